@@ -9,6 +9,7 @@ mod logs;
 mod operation;
 mod record;
 mod run;
+mod scenarios;
 mod schedule;
 mod seeds;
 mod world;

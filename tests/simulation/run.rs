@@ -3,7 +3,7 @@
 mod aftermath;
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Instant;
@@ -14,14 +14,14 @@ use shoal::runtime::DatagramFaults;
 use tokio::time::{Duration, sleep};
 
 use crate::client::Client;
-use crate::operation::{Action, Operation, Outcome};
+use crate::operation::{Action, Outcome};
 use crate::record::{History, Violation};
 use crate::schedule::{Event, Fault, Schedule, Traffic};
 use crate::world::{Access, Cuts, World};
 
 /// How long each phase lasts, in simulated milliseconds.
 pub(crate) const FORM_MS: u64 = 4_000;
-const LOAD_MS: u64 = 22_000;
+pub(crate) const LOAD_MS: u64 = 22_000;
 const QUIET_MS: u64 = 20_000;
 /// Maximum real time of one simulation. A simulation takes about a second.
 const REAL_TIME_MAX: Duration = Duration::from_secs(60);
@@ -58,7 +58,7 @@ pub(crate) fn run(seed: u64) -> Verdict {
     run_schedule(seed, Schedule::generate(seed, LOAD_MS))
 }
 
-fn run_schedule(seed: u64, schedule: Schedule) -> Verdict {
+pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> Verdict {
     let mut world = World::new(seed, schedule.nodes_ever(), schedule.copies);
     if schedule.is_hasty {
         world.hurry();
@@ -291,76 +291,4 @@ impl Load {
         self.history.borrow_mut().end(operation, now_ms(), outcome.clone());
         outcome
     }
-}
-
-/// The operations that began at least five seconds after two nodes of a cluster had lost one protocol to and from the others.
-fn after_halves(nodes: usize, drops: Traffic) -> (Vec<Operation>, Vec<String>) {
-    let halves = Fault::Halves { left: BTreeSet::from([0, 1]), drops };
-    let events = vec![Event { fault: halves, start_ms: 1_000, end_ms: 16_000 }];
-    let schedule = Schedule { nodes, copies: 2, events, ..Schedule::default() };
-    let Verdict { history, failures, .. } = run_schedule(1, schedule);
-    let meanwhile = |one: &Operation| (6_000..14_000).contains(&one.start.ms);
-    (history.operations.into_iter().filter(meanwhile).collect(), failures)
-}
-
-#[test]
-fn halves_that_lose_tcp_serve_apart_and_halves_that_lose_udp_stay_one() {
-    for (nodes, drops) in [(4, Traffic::Tcp), (5, Traffic::Tcp), (4, Traffic::Udp), (5, Traffic::Udp)] {
-        // If only datagrams are lost, nothing is excused, at no time.
-        let (operations, failures) = after_halves(nodes, drops);
-        assert!(failures.is_empty(), "{nodes} nodes, {drops:?}: {}", failures[0]);
-        let failed = operations.iter().filter(|one| matches!(one.outcome(), Some(Outcome::Unknown(_))));
-        let failed: Vec<String> = failed.map(ToString::to_string).collect();
-        assert!(operations.len() > 500 && failed.is_empty(), "{nodes} nodes, {drops:?}: {failed:#?}");
-    }
-}
-
-#[test]
-fn a_key_that_was_deleted_while_a_node_slept_for_eleven_minutes_stays_deleted() {
-    let (mut world, access) = (World::new(1, 3, 2), Access::new(1, false));
-    let (nodes, found) = (world.addresses(), Rc::new(RefCell::new(Vec::new())));
-    let outcomes = found.clone();
-    world.run_clients(async move {
-        let mut client = Client::new(access);
-        for (at_s, action) in [(4, Action::Put("old".into())), (10, Action::Delete), (660, Action::Get)] {
-            sleep(Duration::from_secs(at_s) - turmoil::sim_elapsed().unwrap_or_default()).await;
-            for (node, key) in nodes.iter().flat_map(|node| (0..KEYS).map(move |key| (*node, key))) {
-                // The last node sleeps when the keys are deleted.
-                if action == Action::Get || node == nodes[0] {
-                    let outcome = client.perform(node, key, &action).await;
-                    outcomes.borrow_mut().push(outcome);
-                }
-            }
-        }
-        Ok(())
-    });
-    (0..3).for_each(|node| world.start(node, 3));
-    while !world.step().expect("no task fails") {
-        match world.now_ms() {
-            6_000 => world.pause(2, true),
-            646_000 => world.pause(2, false),
-            _ => {}
-        }
-    }
-    let found = found.take();
-    let count = |wanted: fn(&Outcome) -> bool| found.iter().filter(|outcome| wanted(outcome)).count();
-    assert_eq!(count(|outcome| matches!(outcome, Outcome::Stored { .. })), KEYS);
-    assert_eq!(count(|outcome| *outcome == Outcome::Missing), 3 * KEYS, "{found:?}");
-}
-
-#[test]
-fn a_slow_node_costs_the_clients_of_the_others_nothing_after_five_seconds() {
-    const SLOW: usize = 3;
-    // A call is given up after 100 ms without an answer.
-    let slow = Event { fault: Fault::Slow { node: SLOW, ms: 60 }, start_ms: 1_000, end_ms: LOAD_MS };
-    let schedule = Schedule { nodes: 4, copies: 2, events: vec![slow], ..Schedule::default() };
-    let Verdict { history, .. } = run_schedule(1, schedule);
-    let others = history.operations.iter().filter(|one| one.node != SLOW && one.start.ms > 6_000);
-    let took: Vec<u64> = others.map(Operation::span).map(|(start, end)| end - start).collect();
-    let late = took.iter().filter(|ms| **ms > 50).count();
-    assert!(
-        took.len() > 500 && late * 100 <= took.len(),
-        "{late} of {} requests took over 50 ms",
-        took.len()
-    );
 }

@@ -17,9 +17,9 @@ use parking_lot::Mutex;
 
 use crate::model::{Leases, NodeId, Ring, Slot, SlotSet, UptimeMs};
 
-/// How long a new ring waits for the report of a member from which nothing at all is heard. Only one fault lasts longer:
-/// gossip passes between two members, but connections fail. Until the ring is complete, requests fail over.
-pub(crate) const EXCUSED_AFTER: Duration = Duration::from_millis(1800);
+/// How long a new ring waits for the report of a member from which nothing at all is heard: as long as it takes to set such a member
+/// apart. Conditional writes wait until the ring is complete, so a longer time would let them miss their deadline.
+pub(crate) const EXCUSED_AFTER: Duration = Duration::from_millis(1300);
 
 /// A ring, with the leases and reports under it.
 #[derive(Debug)]

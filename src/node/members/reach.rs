@@ -29,10 +29,9 @@ use crate::runtime::spawn;
 
 /// A member that has not answered over a connection for this long is called through a relay.
 const DETOUR_AFTER: Duration = crate::node::leases::lease::UNHEARD_FOR;
-/// For how long a member cannot be called before this node accuses it. After that it takes up to 800 ms until no ring names
-/// the member and its last lease is over. Until then the member may decide conditions for its own clients, and no other owner
-/// can decide any. The count starts up to 100 ms after the fault, with the last answer that was under way. A request has 2 s.
-const ACCUSED_AFTER: Duration = Duration::from_millis(1000);
+/// For how long a member cannot be called before this node accuses it: the fifth beat after its last answer. That answer may come
+/// one beat after the fault, and the ring changes one beat after the accusation. A conditional write waits for all this, and has 2 s.
+const ACCUSED_AFTER: Duration = Duration::from_millis(900);
 /// A member that lapses again and again for this long counts as silent, though answers arrive.
 const SLOW_AFTER: Duration = Duration::from_millis(2500);
 /// How long after a stall of this process the silence of others counts again.

@@ -34,13 +34,13 @@ impl Access {
         }
         let number = value.bytes().fold(7_usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
         let bytes = PADDED_BYTES.start + number % PADDED_BYTES.len();
-        format!("{value}{:>1$}", "", bytes - value.len())
+        value.to_string() + &" ".repeat(bytes - value.len())
     }
 
     /// Removes the padding. A value without the right padding stays as it is.
     pub(crate) fn unpad(&self, sent: &[u8]) -> String {
         let sent = String::from_utf8_lossy(sent);
-        let value = sent.trim_end();
+        let value = sent.split(' ').next().unwrap_or_default();
         if self.pads && self.pad(value) == sent { value.to_string() } else { sent.into_owned() }
     }
 }

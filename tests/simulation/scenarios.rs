@@ -1,0 +1,243 @@
+//! Schedules that are written by hand, each for a fault that once broke a promise.
+//!
+//! Each runs with one seed. `ROUNDS=20 make simulate` runs it with twenty.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use futures_util::future::LocalBoxFuture;
+use serde_json::Value;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::client::Client;
+use crate::operation::{Action, Operation, Outcome};
+use crate::run::{FORM_MS, LOAD_MS, Verdict, run_schedule};
+use crate::schedule::{Event, Fault, LEAVE_MS, Schedule, Traffic, Way};
+use crate::world::{Access, Cuts, World};
+
+const HOUR_MS: i64 = 3_600_000;
+const KEYS: Range<usize> = 0..24;
+/// The values of these keys take more memory than a small node has.
+const FILLERS: Range<usize> = 100..220;
+
+#[test]
+fn a_write_counts_after_all_clocks_were_set_back_and_nodes_restarted_and_evicted() {
+    for seed in seeds() {
+        let mut cluster = Cluster::new(seed, 2);
+        cluster.set_clocks(HOUR_MS);
+        cluster.start(0..2);
+        cluster.put(1, KEYS, "old");
+        cluster.set_clocks(0);
+        cluster.restart(0);
+        cluster.world.shrink();
+        cluster.restart(1);
+        // Evictions leave tombstones for a minute after a ring change.
+        cluster.wait(65_000);
+        cluster.put(1, FILLERS, "filler");
+        cluster.put(1, KEYS, "new");
+        cluster.expect(0..2, Some("new"));
+    }
+}
+
+#[test]
+fn halves_that_lose_tcp_serve_apart() {
+    serve_in_halves(Traffic::Tcp);
+}
+
+#[test]
+fn halves_that_lose_udp_stay_one() {
+    // The checker excuses nothing if only datagrams are lost.
+    serve_in_halves(Traffic::Udp);
+}
+
+fn serve_in_halves(drops: Traffic) {
+    for (seed, nodes) in seeds().flat_map(|seed| [(seed, 4), (seed, 5)]) {
+        let halves = Fault::Halves { left: BTreeSet::from([0, 1]), drops };
+        let Verdict { history, failures, .. } = under_load(seed, nodes, [(halves, 1_000..16_000)]);
+        assert!(failures.is_empty(), "seed {seed}, {nodes} nodes: {}", failures[0]);
+        let meanwhile = history.operations.iter().filter(|one| (6_000..14_000).contains(&one.start.ms));
+        let failed = meanwhile.clone().filter(|one| matches!(one.outcome(), Some(Outcome::Unknown(_))));
+        let failed: Vec<String> = failed.map(ToString::to_string).collect();
+        assert!(meanwhile.count() > 500 && failed.is_empty(), "seed {seed}, {nodes} nodes: {failed:#?}");
+    }
+}
+
+#[test]
+fn a_key_that_was_deleted_while_a_node_slept_for_eleven_minutes_stays_deleted() {
+    let mut cluster = Cluster::new(1, 3);
+    cluster.start(0..3);
+    cluster.put(0, KEYS, "old");
+    cluster.world.pause(2, true);
+    cluster.wait(4_000);
+    for key in KEYS {
+        assert_eq!(cluster.perform(0, key, Action::Delete), Outcome::Deleted);
+    }
+    cluster.wait(660_000);
+    cluster.world.pause(2, false);
+    cluster.wait(14_000);
+    cluster.expect(0..3, None);
+}
+
+#[test]
+fn a_slow_node_costs_the_clients_of_the_others_nothing_after_five_seconds() {
+    const SLOW: usize = 3;
+    // A call is given up after 100 ms without an answer.
+    let late = vec![(Fault::Slow { node: SLOW, ms: 60 }, 1_000..LOAD_MS)];
+    let stall = |start_ms| (Fault::Pause { node: SLOW }, start_ms..start_ms + 200);
+    let stalling = (1_000..LOAD_MS).step_by(1_000).map(stall).collect();
+    for (seed, faults) in seeds().flat_map(|seed| [(seed, &late), (seed, &stalling)]) {
+        let Verdict { history, .. } = under_load(seed, 4, faults.clone());
+        let others = history.operations.iter().filter(|one| one.node != SLOW && one.start.ms > 6_000);
+        let took: Vec<u64> = others.map(Operation::span).map(|(start, end)| end - start).collect();
+        let (late, all) = (took.iter().filter(|ms| **ms > 50).count(), took.len());
+        assert!(all > 500 && late * 100 <= all, "seed {seed}, {:?}: {late} of {all} over 50 ms", faults[0]);
+    }
+}
+
+#[test]
+fn a_node_that_restarted_after_its_clock_was_set_back_counts_as_dead_when_it_is_killed() {
+    for seed in seeds() {
+        let mut cluster = Cluster::new(seed, 3);
+        cluster.set_clocks(HOUR_MS);
+        cluster.start(0..3);
+        cluster.set_clocks(0);
+        cluster.restart(2);
+        assert_eq!(cluster.status()["healthy_nodes"], 3, "seed {seed}");
+        cluster.world.kill(2);
+        cluster.wait(3_000);
+        assert_eq!(cluster.status()["unhealthy_nodes"], 1, "seed {seed}");
+    }
+}
+
+#[test]
+fn all_nodes_find_what_a_small_owner_evicts_after_a_ring_change() {
+    for seed in seeds() {
+        let mut cluster = Cluster::new(seed, 3);
+        cluster.start(0..2);
+        cluster.put(0, KEYS, "kept");
+        cluster.world.shrink();
+        cluster.start(2..3);
+        // The small node evicts more keys than it has room for tombstones.
+        cluster.put(0, 100..400, "x");
+        cluster.expect(0..3, Some("kept"));
+    }
+}
+
+#[test]
+fn a_condition_is_decided_long_before_its_deadline_when_an_owner_loses_tcp() {
+    // The fault begins at several moments between two beats.
+    for (way, after_ms) in [Way::In, Way::Out, Way::Both].into_iter().flat_map(|way| [(way, 10), (way, 150)])
+    {
+        let mut cluster = Cluster::new(1, 4);
+        cluster.start(0..4);
+        cluster.wait(after_ms);
+        let owners = Schedule { nodes: 4, copies: 2, ..Schedule::default() }.owners(0);
+        let (_, ways) = Fault::Filter { node: owners[1], drops: Traffic::Tcp, way }.filters(4).unwrap();
+        cluster.world.set_cuts(Cuts { tcp: ways.into_iter().collect(), ..Cuts::default() });
+        let began_ms = cluster.world.now_ms();
+        let outcome = cluster.perform(owners[0], 0, Action::Create("lock".into()));
+        let took_ms = cluster.world.now_ms() - began_ms;
+        let is_in_time = matches!(outcome, Outcome::Stored { .. }) && took_ms <= 1_700;
+        assert!(is_in_time, "{way:?}, {after_ms} ms after a beat: {outcome:?} after {took_ms} ms");
+    }
+}
+
+fn seeds() -> Range<u64> {
+    1..1 + crate::from_environment("ROUNDS").unwrap_or(1)
+}
+
+/// Runs the usual clients through these faults, each with its time in milliseconds.
+fn under_load(seed: u64, nodes: usize, faults: impl IntoIterator<Item = (Fault, Range<u64>)>) -> Verdict {
+    let events = faults.into_iter().map(|(fault, ms)| Event { fault, start_ms: ms.start, end_ms: ms.end });
+    run_schedule(seed, Schedule { nodes, copies: 2, events: events.collect(), ..Schedule::default() })
+}
+
+/// A cluster with one client. Time passes only within a call.
+struct Cluster {
+    world: World,
+    seed: u64,
+    jobs: mpsc::UnboundedSender<Job>,
+}
+
+type Job = Box<dyn FnOnce(&mut Client) -> LocalBoxFuture<'_, ()>>;
+
+impl Cluster {
+    fn new(seed: u64, hosts: usize) -> Cluster {
+        let (mut world, mut access) = (World::new(seed, hosts, 2), Access::new(seed, false));
+        access.pads = true;
+        let (jobs, mut waiting) = mpsc::unbounded_channel::<Job>();
+        world.run_clients(async move {
+            let mut client = Client::new(access);
+            while let Some(job) = waiting.recv().await {
+                job(&mut client).await;
+            }
+            Ok(())
+        });
+        Cluster { world, seed, jobs }
+    }
+
+    fn start(&mut self, nodes: Range<usize>) {
+        nodes.for_each(|node| self.world.start(node, 2));
+        self.wait(FORM_MS);
+    }
+
+    fn restart(&mut self, node: usize) {
+        self.world.leave(node);
+        self.wait(LEAVE_MS);
+        self.world.kill(node);
+        self.start(node..node + 1);
+    }
+
+    fn set_clocks(&mut self, ahead_ms: i64) {
+        (0..self.world.addresses().len()).for_each(|node| self.world.set_skew(node, ahead_ms));
+    }
+
+    fn put(&mut self, node: usize, keys: Range<usize>, value: &str) {
+        for key in keys {
+            let outcome = self.perform(node, key, Action::Put(value.into()));
+            assert!(matches!(outcome, Outcome::Stored { .. }), "seed {}, k{key}: {outcome:?}", self.seed);
+        }
+    }
+
+    /// Each of these nodes answers with this value for all [`KEYS`].
+    fn expect(&mut self, nodes: Range<usize>, wanted: Option<&str>) {
+        for (node, key) in nodes.flat_map(|node| KEYS.map(move |key| (node, key))) {
+            match (self.perform(node, key, Action::Get), wanted) {
+                (Outcome::Found { value, .. }, Some(wanted)) if value == wanted => {}
+                (Outcome::Missing, None) => {}
+                (other, _) => panic!("seed {}, k{key} at node{}: {other:?}", self.seed, node + 1),
+            }
+        }
+    }
+
+    fn perform(&mut self, node: usize, key: usize, action: Action) -> Outcome {
+        let address = self.world.addresses()[node];
+        self.run(async move |client| client.perform(address, key, &action).await)
+    }
+
+    /// The numbers of members, as the first node sees them.
+    fn status(&mut self) -> Value {
+        let address = self.world.addresses()[0];
+        let page = self.run(async move |client| client.get(address, "/admin/cluster").await);
+        let page: Value = serde_json::from_slice(&page.expect("the node answers").body).expect("JSON");
+        page["cluster_status"].clone()
+    }
+
+    fn run<T: 'static>(&mut self, job: impl AsyncFnOnce(&mut Client) -> T + 'static) -> T {
+        let (done, mut result) = oneshot::channel();
+        let job: Job = Box::new(|client| Box::pin(async { drop(done.send(job(client).await)) }));
+        self.jobs.send(job).expect("the client runs");
+        loop {
+            self.wait(1);
+            if let Ok(result) = result.try_recv() {
+                return result;
+            }
+        }
+    }
+
+    fn wait(&mut self, ms: u64) {
+        for _ in 0..ms {
+            self.world.step().expect("no task fails");
+        }
+    }
+}
