@@ -103,14 +103,14 @@ pub struct Health {
 
 /// A whole response, whatever its status.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct Received {
     pub(super) head: Parts,
     pub(super) body: Bytes,
 }
 
-impl Answer {
+impl Received {
     /// Returns the answer itself, unless the node refused.
-    pub(super) fn success(self) -> Result<Answer> {
+    pub(super) fn success(self) -> Result<Received> {
         if self.head.status.is_success() { Ok(self) } else { Err(self.refusal()) }
     }
 

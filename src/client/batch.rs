@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use super::answer::Answer;
+use super::answer::Received;
 use super::call::Call;
 use super::{Client, ClientError, Hit, Result, Version};
 use shoal_model::Slot;
@@ -22,12 +22,12 @@ const VALUE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Serialize)]
 struct Body<'a> {
-    operations: &'a [&'a Operation<'a>],
+    operations: &'a [&'a JsonOperation<'a>],
 }
 
 /// An operation as the interface takes it.
 #[derive(Serialize)]
-struct Operation<'a> {
+struct JsonOperation<'a> {
     op: &'static str,
     key: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -41,12 +41,12 @@ struct Operation<'a> {
 #[derive(Deserialize)]
 struct Answered<'a> {
     #[serde(borrow)]
-    results: Vec<Outcome<'a>>,
+    results: Vec<JsonResult<'a>>,
 }
 
 /// The answer to one operation.
 #[derive(Deserialize)]
-struct Outcome<'a> {
+struct JsonResult<'a> {
     status: u16,
     #[serde(borrow)]
     value: Option<Cow<'a, str>>,
@@ -79,8 +79,8 @@ impl Client {
         keys: impl IntoIterator<Item = K>,
     ) -> Vec<Result<Option<Hit>>> {
         let keys: Vec<K> = keys.into_iter().collect();
-        let operations: Vec<_> = keys.iter().map(|key| Operation::new("get", key.as_ref())).collect();
-        let read = |outcome: Outcome<'_>| outcome.hit();
+        let operations: Vec<_> = keys.iter().map(|key| JsonOperation::new("get", key.as_ref())).collect();
+        let read = |outcome: JsonResult<'_>| outcome.hit();
         self.do_all(&operations, read, async |index| self.get(keys[index].as_ref()).await).await
     }
 
@@ -108,28 +108,28 @@ impl Client {
     ) -> Vec<Result<Version>> {
         let entries: Vec<(K, Bytes)> = entries.into_iter().map(|(key, value)| (key, value.into())).collect();
         let operations: Vec<_> =
-            entries.iter().map(|(key, value)| Operation::put(key.as_ref(), value, ttl)).collect();
+            entries.iter().map(|(key, value)| JsonOperation::put(key.as_ref(), value, ttl)).collect();
         let single = async |index: usize| {
             let (key, value) = &entries[index];
             self.put(key.as_ref(), value.clone()).ttl(ttl).await
         };
-        self.do_all(&operations, |outcome: Outcome<'_>| outcome.version(), single).await
+        self.do_all(&operations, |outcome: JsonResult<'_>| outcome.version(), single).await
     }
 
     /// Removes many keys, and tells of each whether it had a value. The results are in the order of the keys, each with its own
     /// error.
     pub async fn batch_delete<K: AsRef<str>>(&self, keys: impl IntoIterator<Item = K>) -> Vec<Result<bool>> {
         let keys: Vec<K> = keys.into_iter().collect();
-        let operations: Vec<_> = keys.iter().map(|key| Operation::new("delete", key.as_ref())).collect();
-        let read = |outcome: Outcome<'_>| outcome.done().map(|outcome| outcome.found);
+        let operations: Vec<_> = keys.iter().map(|key| JsonOperation::new("delete", key.as_ref())).collect();
+        let read = |outcome: JsonResult<'_>| outcome.done().map(|outcome| outcome.found);
         self.do_all(&operations, read, async |index| self.delete(keys[index].as_ref()).await).await
     }
 
     /// Has each operation done by the primary of its key. `single` does the one at an index by itself.
     async fn do_all<T>(
         &self,
-        operations: &[Operation<'_>],
-        read: impl Fn(Outcome<'_>) -> Result<T>,
+        operations: &[JsonOperation<'_>],
+        read: impl Fn(JsonResult<'_>) -> Result<T>,
         single: impl AsyncFn(usize) -> Result<T>,
     ) -> Vec<Result<T>> {
         let ring = self.ring();
@@ -149,16 +149,16 @@ impl Client {
     /// Has operations done by one request. There is a result for each.
     async fn do_together<T>(
         &self,
-        operations: &[Operation<'_>],
+        operations: &[JsonOperation<'_>],
         chunk: &[usize],
-        read: &impl Fn(Outcome<'_>) -> Result<T>,
+        read: &impl Fn(JsonResult<'_>) -> Result<T>,
         single: &impl AsyncFn(usize) -> Result<T>,
     ) -> Vec<Result<T>> {
         let chosen: Vec<_> = chunk.iter().map(|index| &operations[*index]).collect();
         // Strings and numbers: this does not fail.
         let body = serde_json::to_vec(&Body { operations: &chosen }).unwrap_or_default();
         let call = Call { slot: chosen.first().map(|one| one.slot()), ..Call::post_json(PATH, body) };
-        let answer = match self.call(&call).await.and_then(Answer::success) {
+        let answer = match self.call(&call).await.and_then(Received::success) {
             // The node takes fewer at a time than others do.
             Err(error) if error.is_too_large() && chunk.len() > 1 => {
                 let (first, second) = chunk.split_at(chunk.len() / 2);
@@ -185,18 +185,18 @@ impl Client {
     }
 }
 
-impl<'a> Operation<'a> {
-    fn new(op: &'static str, key: &'a str) -> Operation<'a> {
-        Operation { op, key, value: None, encoding: None, ttl: None }
+impl<'a> JsonOperation<'a> {
+    fn new(op: &'static str, key: &'a str) -> JsonOperation<'a> {
+        JsonOperation { op, key, value: None, encoding: None, ttl: None }
     }
 
-    fn put(key: &'a str, value: &'a [u8], ttl: Option<Duration>) -> Operation<'a> {
+    fn put(key: &'a str, value: &'a [u8], ttl: Option<Duration>) -> JsonOperation<'a> {
         let (value, encoding) = match std::str::from_utf8(value) {
             Ok(text) => (text.into(), None),
             Err(_) => (BASE64.encode(value).into(), Some("base64")),
         };
         let ttl = ttl.map(|ttl| ttl.as_secs_f64());
-        Operation { value: Some(value), encoding, ttl, ..Operation::new("put", key) }
+        JsonOperation { value: Some(value), encoding, ttl, ..JsonOperation::new("put", key) }
     }
 
     fn slot(&self) -> Slot {
@@ -209,7 +209,7 @@ impl<'a> Operation<'a> {
 }
 
 /// Splits the operations for one node into those that go together.
-fn cut<'a>(operations: &[Operation<'_>], group: &'a [usize]) -> Vec<&'a [usize]> {
+fn cut<'a>(operations: &[JsonOperation<'_>], group: &'a [usize]) -> Vec<&'a [usize]> {
     let (mut chunks, mut rest) = (Vec::new(), group);
     while !rest.is_empty() {
         let mut bytes = 0;
@@ -226,7 +226,7 @@ fn cut<'a>(operations: &[Operation<'_>], group: &'a [usize]) -> Vec<&'a [usize]>
     chunks
 }
 
-impl Outcome<'_> {
+impl JsonResult<'_> {
     fn done(self) -> Result<Self> {
         if (200..300).contains(&self.status) || self.status == 404 && self.error.is_none() {
             return Ok(self);

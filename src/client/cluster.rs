@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use tracing::Instrument;
 
 use super::access::variable;
-use super::answer::Answer;
+use super::answer::Received;
 use super::call::{Call, JSON, OCTETS};
 use super::load::Loads;
 use super::ring::Ring;
@@ -218,7 +218,7 @@ impl Client {
     }
 
     /// Has the call answered by the first node that can, until the time for the call is over.
-    pub(super) async fn call(&self, call: &Call) -> Result<Answer> {
+    pub(super) async fn call(&self, call: &Call) -> Result<Received> {
         let router = &self.0.router;
         self.0.follower.get_or_init(|| {
             let mut follower = JoinSet::new();
@@ -229,7 +229,7 @@ impl Client {
         self.try_nodes(call).instrument(span).await
     }
 
-    async fn try_nodes(&self, call: &Call) -> Result<Answer> {
+    async fn try_nodes(&self, call: &Call) -> Result<Received> {
         let router = &self.0.router;
         let deadline = Instant::now() + router.config.call_timeout;
         let (mut tried, mut pause, mut doubt, mut last) = (Vec::new(), PAUSE[0], None, None);

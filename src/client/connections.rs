@@ -23,7 +23,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::answer::Answer;
+use super::answer::Received;
 use super::call::{Call, JSON};
 use super::sealed_key::{self, SCHEME, Sent};
 use super::{Access, ClientError, Result};
@@ -79,7 +79,12 @@ impl Connections {
 
     /// Sends a request and reads the whole response, whatever its status. The head of the response has to come until `head_by`, and
     /// the rest until `deadline`.
-    pub(super) async fn exchange(&self, call: &Call, head_by: Instant, deadline: Instant) -> Result<Answer> {
+    pub(super) async fn exchange(
+        &self,
+        call: &Call,
+        head_by: Instant,
+        deadline: Instant,
+    ) -> Result<Received> {
         let started = Instant::now();
         timeout_at(deadline, self.exchange_at_last(call, head_by)).await.unwrap_or_else(|_| {
             let timeout = deadline.saturating_duration_since(started);
@@ -87,7 +92,7 @@ impl Connections {
         })
     }
 
-    async fn exchange_at_last(&self, call: &Call, head_by: Instant) -> Result<Answer> {
+    async fn exchange_at_last(&self, call: &Call, head_by: Instant) -> Result<Received> {
         // A request that waits for a connection until then was surely not done.
         let permit = timeout_at(head_by, self.free.acquire()).await;
         let _permit = permit.map_err(|_| ClientError::Busy { address: self.address.clone() })?;
@@ -119,7 +124,7 @@ impl Connections {
     }
 
     /// Reads the rest of a response, and keeps the connection.
-    async fn finish(&self, sender: Sender, response: Response<Incoming>) -> Result<Answer> {
+    async fn finish(&self, sender: Sender, response: Response<Incoming>) -> Result<Received> {
         let answer = read(response).await?;
         self.idle.lock().push((sender, Instant::now()));
         Ok(answer)
@@ -165,7 +170,7 @@ impl Connections {
         call: &Call,
         head_by: Instant,
         deadline: Instant,
-    ) -> Result<Answer> {
+    ) -> Result<Received> {
         let (_sender, response) = self.open(call, head_by).await?;
         timeout_at(deadline, read(response)).await.unwrap_or_else(|_| {
             let timeout = deadline.saturating_duration_since(head_by);
@@ -278,10 +283,10 @@ fn cause(error: &dyn Error) -> String {
 }
 
 /// Reads the whole body of a response.
-pub(super) async fn read(response: Response<Incoming>) -> Result<Answer> {
+pub(super) async fn read(response: Response<Incoming>) -> Result<Received> {
     let (head, body) = response.into_parts();
     let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
     let body =
         body.map_err(|error| ClientError::Protocol(format!("the answer did not arrive whole: {error}")))?;
-    Ok(Answer { head, body: body.to_bytes() })
+    Ok(Received { head, body: body.to_bytes() })
 }

@@ -21,7 +21,7 @@ pub struct Keys {
 }
 
 #[derive(Deserialize)]
-struct Page {
+struct KeyList {
     keys: Vec<String>,
     cursor: Option<u64>,
 }
@@ -62,7 +62,7 @@ impl Keys {
             let Some(cursor) = self.cursor else { return Ok(None) };
             let prefix = utf8_percent_encode(&self.prefix, ESCAPED);
             let path = format!("/api/v1/keys?prefix={prefix}&cursor={cursor}&limit={PAGE_KEYS}");
-            let page: Page = self.client.call(&Call::new(Method::GET, path, JSON)).await?.json()?;
+            let page: KeyList = self.client.call(&Call::new(Method::GET, path, JSON)).await?.json()?;
             (self.ready, self.cursor) = (page.keys.into_iter(), page.cursor);
         }
     }

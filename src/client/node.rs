@@ -7,7 +7,7 @@ use hyper::Method;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use super::answer::Answer;
+use super::answer::Received;
 use super::call::{Call, JSON, WriteOptions};
 use super::connections::Connections;
 use super::write::Deleted;
@@ -181,12 +181,12 @@ impl NodeClient {
         EventStream::open(&self.connections, Instant::now() + self.timeout).await
     }
 
-    async fn read(&self, path: &str) -> Result<Answer> {
+    async fn read(&self, path: &str) -> Result<Received> {
         self.call(&Call::new(Method::GET, path, JSON)).await
     }
 
     /// Sends a request and reads the whole response, whatever its status.
-    async fn call(&self, call: &Call) -> Result<Answer> {
+    async fn call(&self, call: &Call) -> Result<Received> {
         let deadline = Instant::now() + self.timeout;
         self.connections.exchange(call, deadline, deadline).await
     }

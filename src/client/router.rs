@@ -12,7 +12,7 @@ use hyper::{Method, StatusCode};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
-use super::answer::Answer;
+use super::answer::Received;
 use super::call::{Call, JSON};
 use super::connections::Connections;
 use super::ring::{Node, Ring, RingAnswer};
@@ -72,7 +72,7 @@ impl Router {
     }
 
     /// One request to one node. An answer that another node may not give, or this one a moment later, is an error.
-    pub(super) async fn attempt(&self, node: &Arc<Node>, call: &Call, deadline: Instant) -> Result<Answer> {
+    pub(super) async fn attempt(&self, node: &Arc<Node>, call: &Call, deadline: Instant) -> Result<Received> {
         let started = Instant::now();
         let sending = Duration::from_secs_f64(call.body.len() as f64 / BYTES_PER_SECOND_LEAST);
         let head_by = deadline.min(started + self.config.attempt_timeout + sending);

@@ -194,7 +194,7 @@ fn report(node: &Node, code: StatusCode, mut body: Value) -> Response<Full<Bytes
 }
 
 fn cache_stats(node: &Node) -> Value {
-    let (store, metrics) = (node.store_stats(), node.metrics());
+    let (store, metrics) = (node.readings(), node.metrics());
     json!({
         "total_Hits": metrics.hits.get(),
         "total_Misses": metrics.misses.get(),

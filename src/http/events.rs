@@ -56,5 +56,5 @@ async fn next(mut receiver: broadcast::Receiver<Event>) -> Option<(Event, broadc
 }
 
 fn render(event: &Event) -> sse::Event {
-    sse::Event::default().id(event.id.to_string()).event(event.kind()).data(json!(event).to_string())
+    sse::Event::default().id(event.id.to_string()).event(event.kind).data(json!(event).to_string())
 }

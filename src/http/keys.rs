@@ -11,7 +11,7 @@ use super::error::ApiError;
 use super::negotiation::{self, Choice};
 use super::request::{Format, shown};
 use super::routes::{INTERNAL_PREFIX, PREFIX};
-use super::service::Answer;
+use super::service::HttpResponse;
 use super::state::HttpEdge;
 use super::{reply, request};
 use crate::edge::{Principal, Reach};
@@ -27,7 +27,7 @@ pub(super) async fn serve<B>(
     principal: &Principal,
     head: Parts,
     body: B,
-) -> Answer
+) -> HttpResponse
 where
     B: Body<Data = Bytes, Error: std::fmt::Display> + Unpin,
 {
@@ -53,7 +53,7 @@ async fn answer<B>(
     key: Key,
     request: (Parts, B),
     started: Now,
-) -> Result<Answer, ApiError>
+) -> Result<HttpResponse, ApiError>
 where
     B: Body<Data = Bytes, Error: std::fmt::Display> + Unpin,
 {
@@ -85,7 +85,7 @@ fn judge(
     done: &Done,
     conditions: Option<&ReadConditions>,
     now: UptimeMs,
-) -> Result<Option<Answer>, ApiError> {
+) -> Result<Option<HttpResponse>, ApiError> {
     let (Outcome::Hit(entry), Some(conditions)) = (&done.outcome, conditions) else { return Ok(None) };
     match conditions.judge(entry.version) {
         Verdict::Send => Ok(None),

@@ -36,7 +36,7 @@ impl Profile {
         Profile {
             version: env!("CARGO_PKG_VERSION").into(),
             copies: node.copies(),
-            max_memory: node.store_stats().bytes_max,
+            max_memory: node.readings().bytes_max,
         }
     }
 

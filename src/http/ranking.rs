@@ -44,7 +44,7 @@ struct Ranked {
 
 /// What another member says.
 #[derive(Deserialize)]
-struct Page {
+struct Ranking {
     keys: Vec<Ranked>,
 }
 
@@ -96,7 +96,7 @@ async fn rank(node: &Node, path: &str, wish: &Wish, own: Vec<Ranked>, by: fn(&Ra
         let target = format!("{path}?limit={KEYS_MAX}");
         let asking = members.peers().map(async |member| {
             let (_, body) = node.page(&member.node_id, &target).await.ok()?;
-            serde_json::from_slice::<Page>(&body).ok().map(|page| page.keys)
+            serde_json::from_slice::<Ranking>(&body).ok().map(|page| page.keys)
         });
         pages.extend(join_all(asking).await.into_iter().flatten());
     }

@@ -9,7 +9,7 @@ use hyper::header::{
 use hyper::{Response, StatusCode};
 
 use super::json::{LongJson, body_bytes, is_long, value, whole_seconds, write_body};
-use super::service::Answer;
+use super::service::HttpResponse;
 use crate::model::{ContentType, Entry, UptimeMs, Version};
 use crate::node::{Done, Operation, Outcome};
 use crate::runtime::SHORT_BYTES;
@@ -70,7 +70,7 @@ pub(super) fn whole(body: Bytes) -> Either<Full<Bytes>, axum::body::Body> {
 }
 
 /// The answer to one operation, as a single call gives it.
-pub(super) fn to_response(operation: &Operation, done: &Done, now: UptimeMs) -> Answer {
+pub(super) fn to_response(operation: &Operation, done: &Done, now: UptimeMs) -> HttpResponse {
     let value = value(operation, done).filter(|value| is_long(value));
     let mut gap = 0;
     let bytes = if value.is_some() { SHORT_BYTES } else { body_bytes(operation, done) };

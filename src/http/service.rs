@@ -55,7 +55,7 @@ pub(crate) struct Http {
     router: Router,
 }
 
-pub(super) type Answer = Response<Either<Full<Bytes>, Body>>;
+pub(super) type HttpResponse = Response<Either<Full<Bytes>, Body>>;
 
 impl Protocol for Http {
     async fn serve(&self, stream: TimeoutStream, caller: &Caller, state: &ConnectionState) -> io::Result<()> {
@@ -133,7 +133,7 @@ impl Http {
         caller: &Caller,
         state: &ConnectionState,
         request: Request<Incoming>,
-    ) -> Result<Answer, Infallible> {
+    ) -> Result<HttpResponse, Infallible> {
         let route = routes::traced(request.uri().path());
         let span = route.and_then(|route| traces::of_client(request.method(), route, request.headers()));
         let answer = self.answer(caller, state, request);
@@ -150,7 +150,7 @@ impl Http {
         caller: &Caller,
         state: &ConnectionState,
         request: Request<Incoming>,
-    ) -> Result<Answer, Infallible> {
+    ) -> Result<HttpResponse, Infallible> {
         let _serving = state.begin();
         let fields = fields::check(&request);
         // A client that sends both lengths hopes that a proxy in between reads the other one: nothing may follow.
@@ -241,7 +241,7 @@ impl Http {
         caller: &Caller,
         request: Request<Incoming>,
         expected: security::Hash,
-    ) -> Result<Answer, Infallible> {
+    ) -> Result<HttpResponse, Infallible> {
         let (head, body) = request.into_parts();
         let bytes_max = request::json_bytes_max(self.edge.value_bytes_max).max(batch::BODY_BYTES_MAX);
         // Its memory goes with the guard, as the handler reads it again.
@@ -264,7 +264,7 @@ impl Http {
         caller: &Caller,
         principal: Principal,
         mut request: Request<B>,
-    ) -> Result<Answer, Infallible>
+    ) -> Result<HttpResponse, Infallible>
     where
         B: hyper::body::Body<Data = Bytes, Error: std::error::Error + Send + Sync + 'static>
             + Send
@@ -330,7 +330,7 @@ async fn read_rest(mut body: Incoming) -> bool {
     timeout(UNWANTED_TIMEOUT, reading).await.unwrap_or(false)
 }
 
-fn count_failure(edge: &Edge, response: &Answer) {
+fn count_failure(edge: &Edge, response: &HttpResponse) {
     let (metrics, status) = (edge.node.metrics(), response.status());
     // With 501, the client has asked for what no node can do.
     let is_ours = status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED;

@@ -106,11 +106,6 @@ impl Record {
 }
 
 impl Entry {
-    /// Whether the entry has expired.
-    pub fn is_expired(&self, now: UptimeMs) -> bool {
-        is_over(self.expiry.map(|expiry| expiry.at), now)
-    }
-
     /// The time that the entry has left. None if it has no TTL, zero if it has expired.
     pub fn ttl_left(&self, now: UptimeMs) -> Option<Duration> {
         self.expiry.map(|expiry| Duration::from_millis(expiry.at.since(now)))
@@ -138,6 +133,13 @@ pub(super) fn is_over(expires_at: Option<UptimeMs>, now: UptimeMs) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Entry {
+        /// Whether the entry has expired.
+        pub(crate) fn is_expired(&self, now: UptimeMs) -> bool {
+            is_over(self.expiry.map(|expiry| expiry.at), now)
+        }
+    }
 
     fn entry(at: Option<UptimeMs>) -> Entry {
         let expiry = at.map(|at| Expiry { at, remembered_ms: 0 });

@@ -39,4 +39,4 @@ pub use slots::SlotSet;
 pub use store::{Current, Evicted, Lookup, Put, Store, StoreConfig, StoreError, Swept};
 pub use sync_state::SyncState;
 pub use time::{UnixMs, UptimeMs};
-pub use version::{Clock, Observed, Version, VersionError};
+pub use version::{Clock, Version, VersionError};

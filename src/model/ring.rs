@@ -116,7 +116,7 @@ impl Ring {
     pub fn shares(&self) -> BTreeMap<&NodeId, SlotSet> {
         let mut shares = vec![SlotSet::empty(); self.members.len()];
         for slot in Slot::all() {
-            self.row(slot).iter().for_each(|member| _ = shares[usize::from(*member)].insert(slot));
+            self.row(slot).iter().for_each(|member| shares[usize::from(*member)].insert(slot));
         }
         self.members.iter().zip(shares).collect()
     }

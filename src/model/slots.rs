@@ -42,13 +42,10 @@ impl SlotSet {
         self.0.get_or_insert_with(|| Box::new(NO_WORDS))
     }
 
-    /// Adds a slot. Returns true if the set did not have it.
-    pub fn insert(&mut self, slot: Slot) -> bool {
+    /// Adds a slot.
+    pub fn insert(&mut self, slot: Slot) {
         let (word, bit) = place(slot);
-        let word = &mut self.as_words_mut()[word];
-        let was = *word & bit != 0;
-        *word |= bit;
-        !was
+        self.as_words_mut()[word] |= bit;
     }
 
     /// Whether the set has a slot.
@@ -81,11 +78,7 @@ impl SlotSet {
 
     /// Keeps only the slots for which `wanted` returns true.
     pub fn retain(&mut self, wanted: impl Fn(Slot) -> bool) {
-        let dropped: Vec<Slot> = self.iter().filter(|slot| !wanted(*slot)).collect();
-        for slot in dropped {
-            let (word, bit) = place(slot);
-            self.as_words_mut()[word] &= !bit;
-        }
+        *self = self.iter().filter(|slot| wanted(*slot)).collect();
     }
 
     /// The number of slots in the set.

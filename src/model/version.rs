@@ -116,16 +116,6 @@ pub struct Clock {
     node: u32,
 }
 
-/// Whether the clock accepted a time seen at another node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Observed {
-    /// Later stamps are greater.
-    Accepted,
-    /// It was more than [`Clock::AHEAD_MS_MAX`] ahead; the clock moved only that far. Count these: some node's clock
-    /// is wrong.
-    Clamped,
-}
-
 impl Clock {
     /// How far ahead of this node's own time another's may be, in milliseconds.
     pub const AHEAD_MS_MAX: u64 = 60_000;
@@ -147,14 +137,9 @@ impl Clock {
     pub fn stamp_many(&self, now: UnixMs, count: usize) -> Version {
         let now = time_at(now);
         let first = |last: u64| now.max(last.saturating_add(1));
-        let last_of = |first: u64| first.saturating_add((count as u64).saturating_sub(1));
-        let mut last = self.last.load(Ordering::Relaxed);
+        let next = |last: u64| Some(first(last).saturating_add((count as u64).saturating_sub(1)));
         // The word publishes no other memory, so relaxed order is enough.
-        while let Err(seen) =
-            self.last.compare_exchange_weak(last, last_of(first(last)), Ordering::Relaxed, Ordering::Relaxed)
-        {
-            last = seen;
-        }
+        let (Ok(last) | Err(last)) = self.last.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
         Version { time: first(last), node: self.node }
     }
 
@@ -176,11 +161,12 @@ impl Clock {
         Version { time: existing.time.saturating_add(1), node }
     }
 
-    /// Notes the [`Version::time`] of a write that another node stamped.
-    pub fn observe(&self, time: u64, now: UnixMs) -> Observed {
+    /// Notes the [`Version::time`] of a write that another node stamped. False if it is more than [`Clock::AHEAD_MS_MAX`] ahead: the
+    /// clock moves only that far, because some node's clock is wrong.
+    pub fn observe(&self, time: u64, now: UnixMs) -> bool {
         let limit = limit_at(now);
         self.last.fetch_max(time.min(limit), Ordering::Relaxed);
-        if time > limit { Observed::Clamped } else { Observed::Accepted }
+        time <= limit
     }
 
     /// The greatest time stamped or accepted so far.

@@ -13,7 +13,6 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::error::unexpected;
-use super::leases::lease::UNHEARD_FOR;
 use super::members::udp_check;
 use super::message::{Peeked, Reply, Request};
 use super::{Node, NodeError, Stop};
@@ -97,11 +96,7 @@ impl Node {
         let unknown = || NodeError::NodeNotFound(format!("{node_id} is not a member"));
         let member = self.members().get(node_id).cloned().ok_or_else(unknown)?;
         if member.status == Status::Unhealthy {
-            return if self.0.lifecycle.gossip.forget(node_id.clone()).await {
-                Ok(())
-            } else {
-                Err(unknown())
-            };
+            return self.0.lifecycle.gossip.forget(node_id.clone()).await.then_some(()).ok_or_else(unknown);
         }
         self.0.links.call((node_id, member.address), &Request::Leave, self.deadline()).await?;
         Ok(())
@@ -165,7 +160,7 @@ impl Node {
     /// Returns once the task of the gossip and the store have answered. A node in which one of them hangs never returns.
     pub async fn respond(&self) {
         self.0.lifecycle.gossip.list().await;
-        let _ = self.store_stats();
+        self.0.local.store.len();
     }
 
     /// Waits until the node asks to be stopped.
@@ -198,27 +193,17 @@ impl Node {
 
     async fn fault_to(&self, member: &Member, deadline: Instant) -> Option<PathFault> {
         let Member { node_id, address, .. } = member;
-        let fault = |reason| PathFault { node_id: node_id.clone(), address: *address, reason };
-        if !self.0.links.is_linked(*address, UNHEARD_FOR) {
-            let here = self.0.address;
-            let ping = Request::Ping;
-            let tried = self.0.links.call_directly((node_id, *address), &ping, deadline).await;
-            match tried {
-                // One of the two has just started.
-                Ok(_) => {}
-                Err(LinkError::Rejected { reason, .. } | LinkError::Unreachable { reason, .. })
-                    if reason.to_lowercase().contains("certificate") =>
-                {
-                    return Some(fault(format!("no link from {here} to {address}: {reason}")));
-                }
-                Err(_) => {
-                    let reason = format!("TCP from {here} to {address} does not pass: a firewall?");
-                    return Some(fault(reason));
-                }
+        let here = self.0.address;
+        let reason = match self.0.links.call_directly((node_id, *address), &Request::Ping, deadline).await {
+            Ok(_) => udp_check::check(self, node_id, *address, deadline).await.err()?.to_string(),
+            Err(LinkError::Rejected { reason, .. } | LinkError::Unreachable { reason, .. })
+                if reason.to_lowercase().contains("certificate") =>
+            {
+                format!("no link from {here} to {address}: {reason}")
             }
-        }
-        let udp = udp_check::check(self, node_id, *address, deadline).await;
-        udp.err().map(|failed| fault(failed.to_string()))
+            Err(_) => format!("TCP from {here} to {address} does not pass: a firewall?"),
+        };
+        Some(PathFault { node_id: node_id.clone(), address: *address, reason })
     }
 
     /// How many nodes hold a copy of each entry.
@@ -230,13 +215,13 @@ impl Node {
     /// Reads the state of this node.
     #[must_use]
     pub fn readings(&self) -> Readings {
-        let (store, placement) = (self.store_stats(), self.0.ownership.placement());
+        let (store, placement) = (&self.0.local.store, self.0.ownership.placement());
         Readings {
             joined: self.is_admitted().into(),
             ready: self.why_not_ready().is_empty().into(),
-            entries: store.entries,
-            bytes: store.bytes,
-            bytes_max: store.bytes_max,
+            entries: store.len(),
+            bytes: store.bytes(),
+            bytes_max: store.bytes_max(),
             copies: self.copies().into(),
             under_replicated_slots: self.under_replicated_slots(),
             lacking_slots: placement.lacking_slots(),

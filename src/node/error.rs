@@ -123,15 +123,8 @@ impl From<LinkError> for Failure {
             LinkError::Overloaded(_) | LinkError::TooLong | LinkError::Older(_) => {
                 Failure::Permanent(error.into())
             }
-            LinkError::NotAMember(_)
-            | LinkError::Unreachable { .. }
-            | LinkError::Rejected { .. }
-            | LinkError::Foreign { .. }
-            | LinkError::Refused(_)
-            | LinkError::Itself(_) => Failure::Retry(error.into()),
-            LinkError::Broken(_) | LinkError::Silent(_) | LinkError::Late(_) => {
-                Failure::Ambiguous(error.into())
-            }
+            _ if error.may_be_done() => Failure::Ambiguous(error.into()),
+            _ => Failure::Retry(error.into()),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! What peers send a node over links, as functions of bytes; see [`crate::fuzzing`].
 
-use super::message::{NotCalled, Reply, Request, RequestContext};
+use super::message::{Greeting, Reply, Request, RequestContext};
 use super::{NewValue, Operation};
 use crate::gossip::live_identities;
 use crate::link::fuzz::{frame, frames};
@@ -37,7 +37,7 @@ pub(crate) fn corpus() -> Vec<Vec<u8>> {
     let mut corpus: Vec<Vec<u8>> = requests.iter().map(frame).collect();
     corpus.push(corpus.concat());
     let replies =
-        [Reply::Members("list".into()), Reply::NotCalled(NotCalled::Apart, "why".into()), Reply::Leaving];
+        [Reply::Members("list".into()), Reply::Greeted(Greeting::Apart("why".into())), Reply::Leaving];
     corpus.extend(replies.iter().map(frame));
     corpus
 }

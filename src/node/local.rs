@@ -9,8 +9,8 @@ use std::sync::Arc;
 use super::message::Refusal;
 use super::{Operation, Outcome};
 use crate::model::{
-    Basis, Clock, Condition, Current, Evicted, Key, Lookup, NodeId, Observed, Put, Recent, Record, Slot,
-    SlotSet, Store, StoreConfig, StoreError, UnixMs, UptimeMs, Version, splitmix,
+    Basis, Clock, Condition, Current, Evicted, Key, Lookup, NodeId, Put, Recent, Record, Slot, SlotSet,
+    Store, StoreConfig, StoreError, UnixMs, UptimeMs, Version, splitmix,
 };
 use crate::runtime::busy;
 use crate::security::WINDOW_MS;
@@ -37,17 +37,6 @@ pub(crate) struct Local {
     metrics: Arc<Metrics>,
 }
 
-/// Statistics of a store.
-#[derive(Clone, Copy, Debug)]
-pub struct StoreStats {
-    /// Entries that can be read.
-    pub entries: usize,
-    /// Memory that entries and tombstones take, in bytes.
-    pub bytes: usize,
-    /// The bound on that memory.
-    pub bytes_max: usize,
-}
-
 // Times are this node's uptime in milliseconds, unless their names say otherwise.
 impl Local {
     pub(crate) fn new(node_id: &NodeId, config: StoreConfig, metrics: Arc<Metrics>) -> Local {
@@ -61,7 +50,7 @@ impl Local {
 
     /// Learns the time of another node's versions, so that this node's next ones are later.
     pub(crate) fn observe(&self, time: u64, wall: UnixMs) {
-        if self.versions.observe(time, wall) == Observed::Clamped {
+        if !self.versions.observe(time, wall) {
             self.metrics.clamped_versions.inc();
         }
     }

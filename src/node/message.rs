@@ -1,30 +1,27 @@
 //! The messages that nodes send each other over links, and how a link is to carry each of them.
 //!
+//! This is only their list: the folder of each subject defines the contents of its messages, and handles them.
 //! Values and sets of slots travel raw behind a message; see `model::wire`. Invariant: the order of variants and fields is the wire
 //! format, so a change to it needs another [`PROTOCOL`](crate::link::PROTOCOL).
-
-mod lease;
-mod reply;
 
 use std::net::SocketAddr;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub use self::lease::{Admission, LeaseAnswer, LeaseQuestion, Sender, Unreached};
-pub use self::reply::{NotCalled, Peeked, ReplicaState, Reply};
 pub use super::error::Refusal;
+pub use super::leases::lease::{LeaseAnswer, LeaseQuestion, Sender};
 use super::local::Heads;
-use super::request::operation::Operation;
-use crate::link::{self, Lane, LinkReply, Message, Pool};
-use crate::model::{
-    Basis, Fingerprint, Key, NodeId, Position, Record, Slot, SlotSet, UptimeMs, Version, wire,
-};
+pub use super::members::admission::{Admission, Greeting};
+pub use super::members::reach::Unreached;
+pub use super::replicas::read_repair::{Peeked, ReplicaState};
+use super::request::operation::{Operation, Outcome};
+pub use super::request::owner::RequestContext;
+use crate::link::{Lane, LinkReply, Message, Pool};
+use crate::model::{Basis, Fingerprint, Key, NodeId, Position, Record, Slot, SlotSet, UnixMs, Version, wire};
 
 /// The links of a node to its peers.
 pub type Links = Pool<Request>;
-/// What a node answers to a peer's request.
-pub(crate) type Answer = link::Answer<Reply>;
 
 /// A record that a node is to keep, and what its write was done on, if that is known.
 pub type Item = (Key, Record, Option<Basis>);
@@ -120,6 +117,88 @@ pub enum Request {
     },
 }
 
+/// A reply. Large and rare contents are boxed, because each reply moves through several futures.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Reply {
+    /// To `Request::Do`, in the order of the operations.
+    Done(Result<Outcome, Refusal>, Vec<Result<Outcome, Refusal>>),
+    /// To `Request::Copy`: this node has all the records, in this or a newer version.
+    Copied {
+        /// The answering node goes by another ring than the asking one, or a lease that it granted under another one still runs.
+        is_elsewhere: bool,
+        /// Versions that were there already, by the record's index: newer ones, which stay; if a write waits for the
+        /// reply, also older ones of another node that are so recent that the sender may not have known them.
+        met: Vec<(u32, Version)>,
+    },
+    /// To `Request::Peek`.
+    Peeked(Box<Peeked>),
+    /// To `Request::Digests`: the slots that differ.
+    Differ(Vec<Slot>),
+    /// To `Request::Versions`: the indices of these records.
+    Wanted(Vec<u32>),
+    /// To `Request::Ping`.
+    Pong {
+        /// The answering node.
+        node_id: NodeId,
+        /// Its process.
+        boot: u64,
+    },
+    /// To `Request::Members`: the list, as gossip writes it.
+    Members(#[serde(with = "wire::value")] Bytes),
+    /// To `Request::CallBack`.
+    Greeted(Greeting),
+    /// To `Request::Lease` and `Request::Delegate`.
+    Noted,
+    /// To `Request::Relay`, if the member did not answer it.
+    NotRelayed {
+        /// The request may have arrived all the same.
+        may_be_done: bool,
+    },
+    /// To `Request::Leave`: the node will leave. To others: it is leaving, and does not do that any more.
+    Leaving,
+    /// The answer is too long for this connection; ask again on the bulk connection.
+    AskBulk,
+    /// The request was refused.
+    Refused(Refusal),
+    /// To `Request::Heard`.
+    Heard {
+        /// The length of the longest payload that arrived; zero if none did.
+        bytes: u32,
+        /// The answering node's clock, in unix milliseconds.
+        now: UnixMs,
+    },
+    /// To `Request::Keys`.
+    Keys {
+        /// The keys, one after the other.
+        #[serde(with = "wire::value")]
+        text: Bytes,
+        /// The length of each key.
+        lengths: Vec<u16>,
+        /// Where the next page begins, unless this is the last one.
+        end: Option<Position>,
+    },
+    /// To `Request::Page`.
+    Page {
+        /// The body.
+        #[serde(with = "wire::value")]
+        body: Bytes,
+        /// The HTTP status.
+        status: u16,
+    },
+}
+
+impl From<LinkReply> for Reply {
+    fn from(reply: LinkReply) -> Reply {
+        match reply {
+            LinkReply::AskBulk => Reply::AskBulk,
+            LinkReply::Overloaded => Reply::Refused(Refusal::Overloaded),
+            LinkReply::TooLarge(reason) => Reply::Refused(Refusal::TooLarge(reason)),
+            LinkReply::NotRelayable => Reply::Refused(Refusal::Invalid("it cannot be relayed".into())),
+            LinkReply::NotRelayed { may_be_done } => Reply::NotRelayed { may_be_done },
+        }
+    }
+}
+
 impl Message for Request {
     type Reply = Reply;
 
@@ -195,29 +274,6 @@ impl Message for Request {
     }
 }
 
-/// Why a node is to act as an owner, and how.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RequestContext {
-    /// The ring by which it owns the key.
-    pub ring: Fingerprint,
-    /// Present if the asking node has asked all owners that it reaches, and has given this one the newest record they had. It is the
-    /// uptime of the owner, in milliseconds, as it said when it was asked.
-    pub failover: Option<UptimeMs>,
-    /// The version of a write, whichever owner does it. In a batch the first operation has this version, and each further one the
-    /// next; see [`Version::nth`].
-    pub version: Version,
-    /// Present if an owner may have done the write already: how long ago the client asked for it, in milliseconds.
-    pub tried_ms: Option<u32>,
-}
-
-impl RequestContext {
-    /// The claim of a node that has not asked the other owners.
-    #[must_use]
-    pub fn new(ring: Fingerprint, version: Version) -> RequestContext {
-        RequestContext { ring, failover: None, version, tried_ms: None }
-    }
-}
-
 /// The member to which a request is sent on, and how links carry it; see [`Message`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Relayed {
@@ -255,7 +311,7 @@ mod tests {
         for (frame, message) in [
             (frame(&Request::Ping), &[6][..]),
             (frame(&relayed), &[10, 2, b'n', b'1', 0, 1, 1, 1, 9, 0]),
-            (frame(&Reply::from(LinkReply::Overloaded)), &[13, 6]),
+            (frame(&Reply::from(LinkReply::Overloaded)), &[12, 6]),
         ] {
             assert_eq!(&frame[HEADER_BYTES..], message);
         }

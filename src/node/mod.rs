@@ -70,7 +70,6 @@ mod members {
 
 pub use self::admin::{Location, PathFault, Routes};
 pub use self::error::NodeError;
-pub use self::local::StoreStats;
 pub use self::members::events::{Event, rfc3339};
 pub use self::members::lifecycle::Stop;
 pub use self::members::membership::MemberView;

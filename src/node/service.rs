@@ -6,22 +6,22 @@
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::Node;
 use super::members::join;
-use super::message::{Answer, Refusal, Reply, Request, RequestContext};
+use super::message::{Reply, Request};
 use super::repair::transfer;
-use super::request::scan;
-use super::{Node, Operation, Outcome, Stop};
-use crate::link::{Load, Room, Service, Weight};
+use super::request::{owner, scan};
+use crate::link::{Answer, Service};
 use crate::model::Listing;
 
 impl Service for Node {
     type Request = Request;
 
-    fn call(&self, request: Request, deadline: Instant) -> Answer {
+    fn call(&self, request: Request, deadline: Instant) -> Answer<Reply> {
         let now = || self.uptime_ms();
         Answer::Now(match request {
             Request::Do { first, more, context } => {
-                return perform(self, (first, more), context, deadline);
+                return owner::handle(self, (first, more), context, deadline);
             }
             Request::Copy(theirs, items) => self.keep_copies(theirs, items),
             Request::Peek { key, ring } => Reply::Peeked(Box::new(self.peek_here(&key, ring))),
@@ -77,7 +77,7 @@ impl Service for Node {
                 });
             }
             Request::Leave => {
-                self.0.lifecycle.stop.send_replace(Some(Stop::Leave));
+                self.ask_to_leave();
                 Reply::Leaving
             }
         })
@@ -85,54 +85,10 @@ impl Service for Node {
 }
 
 /// Answers when the task is done.
-fn later<T, F>(node: &Node, task: T) -> Answer
+pub(crate) fn later<T, F>(node: &Node, task: T) -> Answer<Reply>
 where
     T: FnOnce(Node) -> F,
     F: Future<Output = Reply> + Send + 'static,
 {
     Answer::Later(Box::pin(task(node.clone())))
-}
-
-/// Does operations as an owner of their keys. Writes with other copies to wait for are answered later.
-fn perform(
-    node: &Node,
-    (first, more): (Operation, Vec<Operation>),
-    context: RequestContext,
-    deadline: Instant,
-) -> Answer {
-    if more.is_empty() {
-        return match first {
-            Operation::Get(key) => Answer::Now(Reply::Done(node.read(&key, context), Vec::new())),
-            write => later(node, async move |node| {
-                Reply::Done(node.serve(&write, context, deadline).await, Vec::new())
-            }),
-        };
-    }
-    let read_bytes_max = node.batch_read_bytes_max();
-    let operations = [vec![first], more].concat();
-    if !operations.iter().any(Operation::is_write) {
-        let read = operations.iter().map(|operation| node.read(operation.key(), context));
-        return Answer::Now(done(read, read_bytes_max));
-    }
-    later(node, async move |node| {
-        let stamped = operations.iter().enumerate();
-        let stamped: Vec<_> =
-            stamped.map(|(place, operation)| (context.version.nth(place), operation)).collect();
-        done(node.serve_all(&stamped, context, deadline).await.into_iter(), read_bytes_max)
-    })
-}
-
-/// The answers to several operations, with at most `read_bytes_max` bytes of values, and as many as fit one frame.
-pub(crate) fn done(outcomes: impl Iterator<Item = Result<Outcome, Refusal>>, read_bytes_max: usize) -> Reply {
-    let mut load = Load::new(Room { items: usize::MAX, value_bytes: read_bytes_max });
-    let mut bounded = outcomes.map(|outcome| {
-        let weight = outcome.as_ref().map_or_else(Weight::of, Outcome::weight);
-        if load.take(weight) {
-            return outcome;
-        }
-        let reason = format!("the answers of a batch are longer than {read_bytes_max} bytes together");
-        Err(Refusal::TooLarge(reason))
-    });
-    let first = bounded.next().unwrap_or(Err(Refusal::NotSynced));
-    Reply::Done(first, bounded.collect())
 }

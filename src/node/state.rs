@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::leases::lease;
 use super::leases::ownership::Ownership;
 use super::leases::placement::Placement;
-use super::local::{Local, StoreStats};
+use super::local::Local;
 use super::members::health::Health;
 use super::members::lifecycle::Lifecycle;
 use super::members::{join, membership};
@@ -225,13 +225,6 @@ impl Node {
     #[must_use]
     pub fn ring(&self) -> Arc<Ring> {
         self.0.ownership.placement().ring.clone()
-    }
-
-    /// Figures of this node's store.
-    #[must_use]
-    pub fn store_stats(&self) -> StoreStats {
-        let store = &self.0.local.store;
-        StoreStats { entries: store.len(), bytes: store.bytes(), bytes_max: store.bytes_max() }
     }
 
     /// When entries last stopped moving between nodes, and how long that took.

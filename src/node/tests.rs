@@ -12,7 +12,7 @@ use super::message::{Item, Refusal, Reply, Request, RequestContext};
 use super::repair::transfer::{self, ask, questions};
 use super::replicas::replicate;
 use super::request::batch::frames;
-use super::service::done;
+use super::request::owner::done;
 use super::{BATCH_OPERATIONS_MAX, NewValue, Operation, Outcome};
 use crate::link::{BATCH_BYTES_MAX, FRAME_BYTES_LEAST, LinkConfig, Party, Protocols, Weight, carried, cut};
 use crate::model::{

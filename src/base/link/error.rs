@@ -67,6 +67,12 @@ impl LinkError {
         matches!(self, LinkError::Late(_) | LinkError::Overloaded(_) | LinkError::TooLong)
     }
 
+    /// Whether the request was sent, so that the peer may have done it.
+    #[must_use]
+    pub fn may_be_done(&self) -> bool {
+        matches!(self, LinkError::Broken(_) | LinkError::Silent(_) | LinkError::Late(_))
+    }
+
     pub(super) fn unreachable(address: SocketAddr, reason: impl Into<String>) -> LinkError {
         LinkError::Unreachable { address, reason: reason.into() }
     }

@@ -90,11 +90,7 @@ impl<M: Message> Pool<M> {
         match self.call_directly(called, &request, deadline).await {
             Ok(reply) => reply,
             Err(LinkError::Overloaded(_)) => LinkReply::Overloaded.into(),
-            Err(error) => {
-                let may_be_done =
-                    matches!(error, LinkError::Broken(_) | LinkError::Silent(_) | LinkError::Late(_));
-                LinkReply::NotRelayed { may_be_done }.into()
-            }
+            Err(error) => LinkReply::NotRelayed { may_be_done: error.may_be_done() }.into(),
         }
     }
 }

@@ -25,9 +25,9 @@ fn a_full_counter_carries_into_the_milliseconds() {
 #[test]
 fn a_time_far_ahead_moves_the_clock_by_a_minute_at_most() {
     let clock = clock();
-    assert_eq!(clock.observe(61_000 << 16, UnixMs(1_000)), Observed::Accepted);
-    assert_eq!(clock.observe((61_000 << 16) + 1, UnixMs(1_000)), Observed::Clamped);
-    assert_eq!(clock.observe(u64::MAX, UnixMs(1_000)), Observed::Clamped);
+    assert!(clock.observe(61_000 << 16, UnixMs(1_000)));
+    assert!(!clock.observe((61_000 << 16) + 1, UnixMs(1_000)));
+    assert!(!clock.observe(u64::MAX, UnixMs(1_000)));
     assert_eq!(clock.latest(), 61_000 << 16);
 }
 
@@ -90,7 +90,7 @@ proptest! {
                 let time = clock.stamp(UnixMs(now)).time();
                 prop_assert!(time > greatest);
                 greatest = time;
-            } else if clock.observe(seen_at << 16, UnixMs(now)) == Observed::Accepted {
+            } else if clock.observe(seen_at << 16, UnixMs(now)) {
                 greatest = greatest.max(seen_at << 16);
             }
             prop_assert!(clock.latest() >= greatest);

@@ -11,20 +11,62 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until};
 
 use super::placement::{EXCUSED_AFTER, Placement};
 use crate::gossip::Voucher;
 use crate::link::SILENCE;
-use crate::model::{Leases, NodeId, Slot, UptimeMs};
+use crate::model::{Fingerprint, Leases, NodeId, Slot, SlotSet, UnixMs, UptimeMs};
 use crate::node::Node;
-use crate::node::message::{Admission, LeaseAnswer, LeaseQuestion, Links, Request, Sender};
+use crate::node::message::{Admission, Links, Request, Unreached};
 use crate::runtime::spawn;
 
 /// A member counts as out of reach if nothing was heard from it for this long: its answers come at most two periods apart, because it
 /// answers with its own next question.
 pub(crate) const UNHEARD_FOR: Duration =
     PERIOD.checked_mul(5).expect("short").checked_div(2).expect("not by 0");
+
+/// The state of the sending node, in each frame of the lease exchange.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sender {
+    /// Its name.
+    pub node_id: NodeId,
+    /// Its process.
+    pub boot: u64,
+    /// The time of the latest version that it knows.
+    pub clock: u64,
+    /// Its wall clock, in unix milliseconds.
+    pub wall: UnixMs,
+    /// Whether it is a member itself.
+    pub admission: Admission,
+    /// The members that it does not reach over connections of its own, or has reached again only lately.
+    pub unreached: Vec<Unreached>,
+}
+
+/// A question for a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseQuestion {
+    /// The ring of the asking node.
+    pub ring: Fingerprint,
+    /// The uptime of the asking process, in microseconds: later than in all its questions before.
+    pub asked_us: u64,
+}
+
+/// The answer to one question for a lease.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseAnswer {
+    /// The process that asked.
+    pub boot: u64,
+    /// The question's [`LeaseQuestion::asked_us`].
+    pub asked_us: u64,
+    /// How long the question waited at the answering node, in microseconds.
+    pub waited_us: u64,
+    /// The ring for which the answer holds.
+    pub ring: Fingerprint,
+    /// The slots in which the asking node may lack writes, if the lease is granted. If not, it may be later.
+    pub out_of_sync: Option<SlotSet>,
+}
 
 /// A member's question that this node has not answered yet.
 #[derive(Clone, Copy, Debug)]

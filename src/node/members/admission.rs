@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::SetOnce;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::info;
 
 use crate::model::is_planted;
-use crate::node::message::Admission;
 use crate::node::{Node, NodeError};
 
 /// How long a node without join addresses waits for members to find it: it may have been a member a moment ago. In that time,
@@ -26,6 +26,17 @@ const PROBED_WITHIN: Duration = Duration::from_secs(1);
 const UNANSWERED_FOR: Duration = Duration::from_secs(5);
 /// The pause between two looks at the surroundings.
 const LOOK_PERIOD: Duration = Duration::from_millis(20);
+
+/// How far a node has joined the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Admission {
+    /// It calls the addresses that it is to join by.
+    Joining,
+    /// It has found no member there, and would begin a cluster.
+    Bootstrapping,
+    /// It is a member, and serves clients.
+    Admitted,
+}
 
 /// Whether this node is admitted, and what it has found out so far.
 #[derive(Debug, Default)]
@@ -51,8 +62,8 @@ pub(crate) struct Round {
 }
 
 /// The result of greeting one address.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Greeting {
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Greeting {
     /// The node at the address knows this node now. It advertises this address, by which its peers know it.
     Welcomed(SocketAddr),
     /// A node answered, but this node cannot join through it.

@@ -25,6 +25,9 @@ const RECENT: usize = 200;
 pub struct Event {
     /// Grows by one with each event of this process. A snapshot has the number of the last event before it.
     pub id: u64,
+    /// The name of the event for listeners: `member_up`, `ring_changed` …
+    #[serde(skip)]
+    pub kind: &'static str,
     /// Unix milliseconds, by this node's clock.
     #[serde(rename = "time", serialize_with = "as_rfc3339")]
     time: UnixMs,
@@ -32,7 +35,7 @@ pub struct Event {
     news: News,
 }
 
-/// The events that can happen in a cluster.
+/// What an event says.
 #[derive(Clone, Debug, Serialize)]
 #[serde(untagged)]
 pub(crate) enum News {
@@ -44,12 +47,20 @@ pub(crate) enum News {
         /// The events before it, the oldest first.
         recent: Vec<Recent>,
     },
-    MemberUp(MemberNews),
-    MemberSuspect(MemberNews),
-    MemberDown(MemberNews),
-    MemberLeft(MemberNews),
-    MemberUnreachable(PathNews),
-    MemberReachable(PathNews),
+    /// A change that gossip reports of a member.
+    Member {
+        node_id: NodeId,
+        address: SocketAddr,
+        status: &'static str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        detail: Option<&'static str>,
+    },
+    /// A change that the links report of the path to a member.
+    Path {
+        node_id: NodeId,
+        address: SocketAddr,
+        protocol: &'static str,
+    },
     RingChanged {
         ring: Fingerprint,
         previous: Fingerprint,
@@ -76,49 +87,6 @@ pub(crate) struct Recent {
     data: Event,
 }
 
-/// A change that gossip reports of a member.
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct MemberNews {
-    pub(crate) node_id: NodeId,
-    pub(crate) address: SocketAddr,
-    pub(crate) status: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) detail: Option<String>,
-}
-
-/// A change that the links report of the path to a member.
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct PathNews {
-    pub(crate) node_id: NodeId,
-    pub(crate) address: SocketAddr,
-    pub(crate) protocol: &'static str,
-}
-
-impl Event {
-    /// The name of the event for listeners: `member_up`, `ring_changed` …
-    #[must_use]
-    pub fn kind(&self) -> &'static str {
-        self.news.kind()
-    }
-}
-
-impl News {
-    pub(crate) fn kind(&self) -> &'static str {
-        match self {
-            News::Snapshot { .. } => "snapshot",
-            News::MemberUp(_) => "member_up",
-            News::MemberSuspect(_) => "member_suspect",
-            News::MemberDown(_) => "member_down",
-            News::MemberLeft(_) => "member_left",
-            News::MemberUnreachable(_) => "member_unreachable",
-            News::MemberReachable(_) => "member_reachable",
-            News::RingChanged { .. } => "ring_changed",
-            News::SyncStarted { .. } => "sync_started",
-            News::SyncDone { .. } => "sync_done",
-        }
-    }
-}
-
 impl Node {
     /// Returns a snapshot event, and a receiver of all events after it.
     #[must_use]
@@ -128,12 +96,12 @@ impl Node {
         let members = self.members().iter().map(|member| self.describe(member)).collect();
         let ring = self.ring().fingerprint();
         let news = News::Snapshot { node_id: self.id().clone(), ring, members, recent };
-        (Event { id, time: self.wall(), news }, later)
+        (Event { id, kind: "snapshot", time: self.wall(), news }, later)
     }
 
     /// Sends an event to all listeners.
-    pub(crate) fn publish(&self, news: News) {
-        self.0.lifecycle.events.publish(self.wall(), news);
+    pub(crate) fn publish(&self, kind: &'static str, news: News) {
+        self.0.lifecycle.events.publish(kind, self.wall(), news);
     }
 }
 
@@ -159,14 +127,14 @@ impl EventLog {
     /// Returns the id of the last event, the last events, and a receiver of all events after them.
     fn subscribe(&self) -> (u64, Vec<Recent>, broadcast::Receiver<Event>) {
         let past = self.past.lock();
-        let recent = past.recent.iter().map(|data| Recent { event: data.kind(), data: data.clone() });
+        let recent = past.recent.iter().map(|data| Recent { event: data.kind, data: data.clone() });
         (past.last_id, recent.collect(), self.sender.subscribe())
     }
 
-    fn publish(&self, time: UnixMs, news: News) {
+    fn publish(&self, kind: &'static str, time: UnixMs, news: News) {
         let mut past = self.past.lock();
         past.last_id += 1;
-        let event = Event { id: past.last_id, time, news };
+        let event = Event { id: past.last_id, kind, time, news };
         if past.recent.len() == RECENT {
             past.recent.pop_front();
         }
@@ -199,11 +167,11 @@ mod tests {
 
     #[test]
     fn an_event_is_one_flat_object_with_its_time() {
-        let event = Event { id: 0, time: UnixMs(1_764_000_000_000), news: started() };
+        let event = Event { id: 0, kind: "sync_started", time: UnixMs(1_764_000_000_000), news: started() };
         let time = "2025-11-24T16:00:00Z";
         let expected =
             json!({"id": 0, "time": time, "node_id": "n1", "ring": "00000000000000ff", "slots": 7});
-        assert_eq!((event.kind(), json!(event)), ("sync_started", expected));
+        assert_eq!(json!(event), expected);
     }
 
     #[test]
@@ -211,7 +179,7 @@ mod tests {
         let log = EventLog::new();
         std::thread::scope(|scope| {
             for _ in 0..4 {
-                scope.spawn(|| (0..200).for_each(|_| log.publish(UnixMs(0), started())));
+                scope.spawn(|| (0..200).for_each(|_| log.publish("sync_started", UnixMs(0), started())));
             }
             for _ in 0..20 {
                 let (last_id, recent, mut later) = log.subscribe();

@@ -22,7 +22,7 @@ use super::udp_check;
 use crate::gossip::live_identities;
 use crate::link::LinkError;
 use crate::model::NodeId;
-use crate::node::message::{NotCalled, Reply, Request};
+use crate::node::message::{Reply, Request};
 use crate::node::{Node, Stop};
 use crate::runtime::resolve;
 
@@ -230,63 +230,48 @@ async fn first_welcome<F: Future<Output = Greeting>>(
     greetings
 }
 
-async fn greet(node: &Node, address: SocketAddr) -> Greeting {
-    let known = async {
-        let advertised = ask_for_call(node, address).await?;
-        pull(node, address).await.map(|()| advertised)
-    };
-    match known.await {
-        Ok(advertised) => {
-            node.0.lifecycle.gossip.announce(vec![advertised]).await;
-            Greeting::Welcomed(advertised)
-        }
-        Err(failed) => failed,
-    }
-}
-
-/// Has the node at `address` call this one, and returns the address that it advertises. A member that can be reached over only one of
+/// Has the node at `address` call this one back, and joins through it if it is welcome. A member that can be reached over only one of
 /// TCP and UDP would disturb all others.
-async fn ask_for_call(node: &Node, address: SocketAddr) -> Result<SocketAddr, Greeting> {
-    let here = node.0.address;
-    let request = Request::CallBack { node_id: node.0.id.clone(), address: here };
-    let deadline = Instant::now() + PULL_TIMEOUT;
-    Err(match node.0.links.call(address, &request, deadline).await? {
-        Reply::Called { advertised } => return Ok(advertised),
-        Reply::NotCalled(NotCalled::Unreached, reason) => Greeting::TurnedAway(format!(
-            "{address} does not reach this node: {reason}. Other nodes have to reach {here}, over TCP and UDP; if that is not this \
-             node's address for them, set --advertise"
-        )),
-        Reply::NotCalled(NotCalled::Unheard, reason) => {
-            Greeting::Unheard(format!("{address} turns this node away: {reason}"))
+async fn greet(node: &Node, address: SocketAddr) -> Greeting {
+    let request = Request::CallBack { node_id: node.0.id.clone(), address: node.0.address };
+    let greeting = match node.0.links.call(address, &request, Instant::now() + PULL_TIMEOUT).await {
+        Ok(Reply::Greeted(greeting)) => greeting,
+        Ok(_) => Greeting::TurnedAway(format!("{address} gave an answer that does not fit the question")),
+        Err(error) => error.into(),
+    };
+    if let Greeting::Welcomed(advertised) = greeting {
+        if let Err(failed) = pull(node, address).await {
+            return failed;
         }
-        Reply::NotCalled(NotCalled::Apart, reason) => {
-            Greeting::Apart(format!("{address} does not reach this node, and is in no cluster yet: {reason}"))
-        }
-        _ => Greeting::TurnedAway(format!("{address} gave an answer that does not fit the question")),
-    })
+        node.0.lifecycle.gossip.announce(vec![advertised]).await;
+    }
+    greeting
 }
 
-/// Checks whether the node of this name answers at `address`, over TCP and UDP.
+/// Checks whether the node of this name answers at `address`, over TCP and UDP. The reasons are worded for the log of that node.
 pub(crate) async fn call_back(node: &Node, node_id: &NodeId, address: SocketAddr) -> Reply {
     // The reply has to arrive before the joining node stops waiting for it.
-    let deadline = Instant::now() + PULL_TIMEOUT - CALL_MARGIN;
-    if let Err(reason) = call(node, node_id, address, deadline).await {
-        return Reply::NotCalled(
-            if node.is_admitted() { NotCalled::Unreached } else { NotCalled::Apart },
-            reason,
-        );
-    }
-    match udp_check::check(node, node_id, address, deadline).await {
-        Ok(()) => Reply::Called { advertised: node.0.address },
-        Err(failed) if !node.is_admitted() => Reply::NotCalled(NotCalled::Apart, failed.to_string()),
-        Err(failed) => {
-            let reason = failed.to_string();
-            if node.0.complaints.is_due("join refused") {
-                warn!(member = %node_id, %address, reason, "refused a node; more like it are not logged for a minute");
-            }
-            Reply::NotCalled(NotCalled::Unheard, reason)
+    let (here, deadline) = (node.0.address, Instant::now() + PULL_TIMEOUT - CALL_MARGIN);
+    let (has_tcp, reason) = match call(node, node_id, address, deadline).await {
+        Err(reason) => (false, reason),
+        Ok(()) => match udp_check::check(node, node_id, address, deadline).await {
+            Ok(()) => return Reply::Greeted(Greeting::Welcomed(here)),
+            Err(failed) => (true, failed.to_string()),
+        },
+    };
+    Reply::Greeted(if !node.is_admitted() {
+        Greeting::Apart(format!("{here} does not reach this node, and is in no cluster yet: {reason}"))
+    } else if has_tcp {
+        if node.0.complaints.is_due("join refused") {
+            warn!(member = %node_id, %address, reason, "refused a node; more like it are not logged for a minute");
         }
-    }
+        Greeting::Unheard(format!("{here} turns this node away: {reason}"))
+    } else {
+        Greeting::TurnedAway(format!(
+            "{here} does not reach this node: {reason}. Other nodes have to reach {address}, over TCP and UDP; if that is not this \
+             node's address for them, set --advertise"
+        ))
+    })
 }
 
 async fn call(node: &Node, node_id: &NodeId, address: SocketAddr, deadline: Instant) -> Result<(), String> {

@@ -13,7 +13,7 @@ use tokio::sync::broadcast;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::events::{MemberNews, News};
+use super::events::News;
 use super::health::Contact;
 use crate::gossip::GossipEvent;
 use crate::model::{Change, Fingerprint, Member, Members, NodeId, Ring, Slot, Status};
@@ -107,7 +107,7 @@ fn install(node: &Node, owners: &BTreeMap<NodeId, SocketAddr>, departed: &BTreeM
         }
     }
     let news = ring_news(&old.ring, &new.ring);
-    let tell = || news.into_iter().for_each(|news| node.publish(news));
+    let tell = || news.into_iter().for_each(|news| node.publish("ring_changed", news));
     node.0.ownership.change_ring(&node.0.local, &new, tell);
     node.reconsider(&new);
 }
@@ -171,27 +171,22 @@ fn tell(node: &Node, change: Change, member: &Member) {
         node.0.links.forgive(member.address);
         node.0.health.note_up(&member.node_id, node.uptime_ms());
     }
-    let news_of: fn(MemberNews) -> News = match change {
-        Change::Up | Change::Restarted | Change::Recovered => News::MemberUp,
-        Change::Suspected => News::MemberSuspect,
-        Change::Down => News::MemberDown,
-        Change::Left => News::MemberLeft,
-    };
-    let detail = match change {
-        Change::Restarted => Some("restarted".to_string()),
-        Change::Recovered => Some("refuted the suspicion".to_string()),
-        _ => None,
+    let (kind, detail) = match change {
+        Change::Up => ("member_up", None),
+        Change::Restarted => ("member_up", Some("restarted")),
+        Change::Recovered => ("member_up", Some("refuted the suspicion")),
+        Change::Suspected => ("member_suspect", None),
+        Change::Down => ("member_down", None),
+        Change::Left => ("member_left", None),
     };
     let status = if change == Change::Left { "left" } else { member.status.as_str() };
-    let (node_id, address) = (member.node_id.clone(), member.address);
-    let news = news_of(MemberNews { node_id, address, status, detail: detail.clone() });
-    let what = news.kind().replace('_', " ");
+    let (what, address) = (kind.replace('_', " "), member.address);
     if change == Change::Down {
         warn!(member = %member.node_id, %address, detail, "{what}");
     } else {
         info!(member = %member.node_id, %address, detail, "{what}");
     }
-    node.publish(news);
+    node.publish(kind, News::Member { node_id: member.node_id.clone(), address, status, detail });
 }
 
 /// A member as this node sees it, serialised as the admin API shows it.

@@ -15,16 +15,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::events::{News, PathNews};
+use super::events::News;
 use super::health::{Health, Peer};
 use crate::link::SILENCE;
 use crate::model::{Leases, Member, NodeId, Status, UptimeMs, splitmix};
 use crate::node::Node;
 use crate::node::leases::placement::Placement;
-use crate::node::message::{Request, Unreached};
+use crate::node::message::Request;
 use crate::runtime::spawn;
 
 /// A member that has not answered over a connection for this long is called through a relay.
@@ -56,6 +57,15 @@ pub(crate) struct Path {
     /// How often the member was accused.
     accusations: u32,
     probed_at: UptimeMs,
+}
+
+/// A member that the sending node does not reach.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unreached {
+    /// Its [`NodeId::hash64`]: an overloaded cluster has long lists.
+    pub member: u64,
+    /// The member has been out of reach for a while, or was until lately.
+    pub is_accused: bool,
 }
 
 /// The last statements of one member.
@@ -354,8 +364,8 @@ fn tell(node: &Node, member: &NodeId, address: SocketAddr, (is_accused, is_slow)
     } else {
         info!(%member, "TCP to {address} gets answers again");
     }
-    let path = PathNews { node_id: member.clone(), address, protocol: "tcp" };
-    node.publish(if is_accused { News::MemberUnreachable(path) } else { News::MemberReachable(path) });
+    let kind = if is_accused { "member_unreachable" } else { "member_reachable" };
+    node.publish(kind, News::Path { node_id: member.clone(), address, protocol: "tcp" });
 }
 
 #[cfg(test)]

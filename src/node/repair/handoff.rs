@@ -27,14 +27,10 @@ pub(crate) async fn run(node: Node) {
 
 /// Waits until all slots are in sync, and drops what this node does not own. False if something was out of sync again before the end.
 async fn drop_foreign(node: &Node) -> bool {
-    let mut in_sync = node.0.ownership.follow_in_sync();
     if !is_planted("early-drop") {
-        // This fails if the node stops.
-        let _ = in_sync.wait_for(|in_sync| *in_sync).await;
-        if timeout(GRACE, in_sync.wait_for(|in_sync| !in_sync)).await.is_ok() {
-            return false;
-        }
+        node.wait_until_quiet(GRACE).await;
     }
+    let mut in_sync = node.0.ownership.follow_in_sync();
     let placement = node.0.ownership.placement_full();
     let foreign: SlotSet = Slot::all().filter(|slot| !placement.owns(*slot)).collect();
     for slots in node.0.local.parts(&foreign) {

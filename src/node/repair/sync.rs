@@ -69,7 +69,8 @@ pub(crate) async fn run(node: Node) {
                 // Under the lock, so that it is told after the ring that it goes by, and before the next one.
                 node.0.ownership.look(|state| {
                     let (ring, slots) = (node.ring().fingerprint(), state.out_of_sync.slots().len());
-                    node.publish(News::SyncStarted { node_id: node.id().clone(), ring, slots });
+                    let news = News::SyncStarted { node_id: node.id().clone(), ring, slots };
+                    node.publish("sync_started", news);
                 });
             }
             Some((at, before)) if is_done => {
@@ -237,24 +238,19 @@ async fn compare(
     }
 }
 
+/// What sync has moved since this process started.
 fn totals(node: &Node) -> SyncReport {
-    let metrics = &node.0.metrics;
-    SyncReport {
-        keys: metrics.sync_keys.get(),
-        bytes: metrics.sync_bytes.get(),
-        failed: metrics.sync_failures.get(),
-        left_out: metrics.sync_left_out.get(),
-        duration_ms: 0,
-    }
+    report(node, Instant::now(), SyncReport::default())
 }
 
+/// What sync has moved since the moment `started`, at which the totals were `before`.
 fn report(node: &Node, started: Instant, before: SyncReport) -> SyncReport {
-    let now = totals(node);
+    let metrics = &node.0.metrics;
     SyncReport {
-        keys: now.keys - before.keys,
-        bytes: now.bytes - before.bytes,
-        failed: now.failed - before.failed,
-        left_out: now.left_out - before.left_out,
+        keys: metrics.sync_keys.get() - before.keys,
+        bytes: metrics.sync_bytes.get() - before.bytes,
+        failed: metrics.sync_failures.get() - before.failed,
+        left_out: metrics.sync_left_out.get() - before.left_out,
         duration_ms: started.elapsed().as_millis() as u64,
     }
 }
@@ -269,7 +265,7 @@ fn tell_done(node: &Node, started: Instant, before: SyncReport) {
     if is_news && (is_large || node.0.complaints.is_due("brought up to date")) {
         info!(keys, bytes, failed, left_out, duration_ms, "brought the members up to date");
     }
-    node.publish(News::SyncDone { node_id: node.id().clone(), report });
+    node.publish("sync_done", News::SyncDone { node_id: node.id().clone(), report });
 }
 
 /// How long delegation may take when this node stops before sync is complete: one lease, and 400 ms for the messages.

@@ -11,18 +11,48 @@ use std::net::SocketAddr;
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::replicate::Copied;
 use crate::link::{LinkError, SILENCE};
-use crate::model::{Fingerprint, Key, NodeId, Record, Tombstone, UptimeMs, Version};
+use crate::model::{Basis, Fingerprint, Key, NodeId, Record, Tombstone, UptimeMs, Version};
 use crate::node::error::unexpected;
-use crate::node::message::{Peeked, ReplicaState, Reply, Request};
+use crate::node::message::{Reply, Request};
 use crate::node::request::owner::Stamped;
 use crate::node::{Node, NodeError};
 
 /// How many evicted records of one batch are asked for at a time.
 const RECALLING_MAX: usize = 128;
+
+/// What one node's store has under a key, and what that node knows about the slot.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Peeked {
+    /// The record, if there is a live one.
+    pub record: Option<Record>,
+    /// What its write was done on, if that is known.
+    pub basis: Option<Basis>,
+    /// How much the record, or its absence, says about the other owners' records.
+    pub state: ReplicaState,
+    /// The members from which nothing arrives.
+    pub unheard: Vec<NodeId>,
+    /// The members of the answering node's ring, if the asking node has another ring.
+    pub members: Vec<(NodeId, SocketAddr)>,
+    /// The uptime of the answering process, in milliseconds.
+    pub at: UptimeMs,
+}
+
+/// How far a node may answer for a slot, by the asking node's ring.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ReplicaState {
+    /// It does not own the slot, or may lack acknowledged writes.
+    #[default]
+    Unknown,
+    /// It has all acknowledged writes, except those that other owners may have done meanwhile.
+    InSync,
+    /// No other node has anything newer.
+    LeaseHolder,
+}
 
 impl Node {
     /// Asks all owners. If that is not conclusive, asks all other members, too.
@@ -55,15 +85,8 @@ impl Node {
         let placement = self.0.ownership.placement_full();
         let others = placement.owners(key.slot()).filter(|(owner, _)| owner != one).collect();
         let tombstone = |version| Record::Tombstone(Tombstone::of_evicted(version, self.uptime_ms()));
-        let nothing = Peeked {
-            record: evicted.map(tombstone),
-            basis: None,
-            state: ReplicaState::LeaseHolder,
-            unheard: Vec::new(),
-            members: Vec::new(),
-            at: UptimeMs(0),
-        };
-        let mut answers = vec![(one.clone(), Ok(nothing))];
+        let (record, state) = (evicted.map(tombstone), ReplicaState::LeaseHolder);
+        let mut answers = vec![(one.clone(), Ok(Peeked { record, state, ..Peeked::default() }))];
         answers.extend(self.peek_all(placement.ring.fingerprint(), others, key, deadline).await);
         Replies { owners: answers.len(), is_everybody: false, answers }
     }
@@ -121,7 +144,7 @@ impl Node {
         members: Vec<(NodeId, SocketAddr)>,
         key: &Key,
         deadline: Instant,
-    ) -> Vec<Answer> {
+    ) -> Vec<Holding> {
         let asking = members.into_iter().map(async |(member, address)| {
             let peeked = self.peek(ring, (&member, address), key, deadline).await;
             (member, peeked)
@@ -216,19 +239,20 @@ impl Node {
     }
 }
 
-pub(crate) type Answer = (NodeId, Result<Peeked, LinkError>);
+/// A member, and what it holds.
+pub(crate) type Holding = (NodeId, Result<Peeked, LinkError>);
 
 /// The answers of the members that were asked. Those of the owners come first, in the order of the ring.
 pub(crate) struct Replies {
     pub(crate) owners: usize,
     pub(crate) is_everybody: bool,
-    pub(crate) answers: Vec<Answer>,
+    pub(crate) answers: Vec<Holding>,
 }
 
 impl Replies {
     /// Whether no member can have a newer record than those found.
     pub(crate) fn is_conclusive(&self) -> bool {
-        let is_certain = |(member, answer): &Answer| is_certain(answer) || self.is_unheard(member);
+        let is_certain = |(member, answer): &Holding| is_certain(answer) || self.is_unheard(member);
         self.has(ReplicaState::LeaseHolder)
             || self.has(ReplicaState::InSync) && self.owners().iter().all(is_certain)
             || self.is_everybody && self.answers.iter().all(is_certain) && self.not_asked().next().is_none()
@@ -249,7 +273,7 @@ impl Replies {
         self.is_everybody && self.peeked().all(|(_, peeked)| peeked.unheard.contains(member))
     }
 
-    fn owners(&self) -> &[Answer] {
+    fn owners(&self) -> &[Holding] {
         &self.answers[..self.owners]
     }
 
@@ -315,7 +339,7 @@ fn rank(record: &Record) -> (Version, bool) {
     (record.version(), matches!(record, Record::Entry(_)))
 }
 
-fn peeked(answers: &[Answer]) -> impl Iterator<Item = (&NodeId, &Peeked)> {
+fn peeked(answers: &[Holding]) -> impl Iterator<Item = (&NodeId, &Peeked)> {
     answers.iter().filter_map(|(member, answer)| Some((member, answer.as_ref().ok()?)))
 }
 

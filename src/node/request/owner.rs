@@ -7,14 +7,17 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
+use crate::link::{Answer, Load, Room, Weight};
 use crate::model::{
-    Condition, Decision, Entry, Expiry, Key, Record, Slot, Tombstone, Unknown, UptimeMs, Version,
+    Condition, Decision, Entry, Expiry, Fingerprint, Key, Record, Slot, Tombstone, Unknown, UptimeMs, Version,
 };
-use crate::node::message::{Refusal, RequestContext};
+use crate::node::message::{Refusal, Reply};
 use crate::node::replicas::replicate::{Judged, Written};
+use crate::node::service::later;
 use crate::node::{Node, NodeError, Operation, Outcome};
 
 /// How old the answers of the owners may be when a node acts on them in a failover. This is no longer than a coordinator waits
@@ -32,6 +35,29 @@ pub(crate) type Stamped<'a> = (Version, &'a Operation);
 
 /// The result of an operation at an owner that may act, and what it has to copy.
 type Begun<'a> = (Outcome, Option<Written<'a>>);
+
+/// Why a node is to act as an owner, and how.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestContext {
+    /// The ring by which it owns the key.
+    pub ring: Fingerprint,
+    /// Present if the asking node has asked all owners that it reaches, and has given this one the newest record they had. It is the
+    /// uptime of the owner, in milliseconds, as it said when it was asked.
+    pub failover: Option<UptimeMs>,
+    /// The version of a write, whichever owner does it. In a batch the first operation has this version, and each further one the
+    /// next; see [`Version::nth`].
+    pub version: Version,
+    /// Present if an owner may have done the write already: how long ago the client asked for it, in milliseconds.
+    pub tried_ms: Option<u32>,
+}
+
+impl RequestContext {
+    /// The claim of a node that has not asked the other owners.
+    #[must_use]
+    pub fn new(ring: Fingerprint, version: Version) -> RequestContext {
+        RequestContext { ring, failover: None, version, tried_ms: None }
+    }
+}
 
 impl Node {
     /// Does operations as an owner of their keys. Returns the results in the order of the operations.
@@ -262,6 +288,50 @@ impl Node {
         }
         Ok(outcome.for_clients())
     }
+}
+
+/// Does the operations that a coordinator has sent. Writes with other copies to wait for are answered later.
+pub(crate) fn handle(
+    node: &Node,
+    (first, more): (Operation, Vec<Operation>),
+    context: RequestContext,
+    deadline: Instant,
+) -> Answer<Reply> {
+    if more.is_empty() {
+        return match first {
+            Operation::Get(key) => Answer::Now(Reply::Done(node.read(&key, context), Vec::new())),
+            write => later(node, async move |node| {
+                Reply::Done(node.serve(&write, context, deadline).await, Vec::new())
+            }),
+        };
+    }
+    let read_bytes_max = node.batch_read_bytes_max();
+    let operations = [vec![first], more].concat();
+    if !operations.iter().any(Operation::is_write) {
+        let read = operations.iter().map(|operation| node.read(operation.key(), context));
+        return Answer::Now(done(read, read_bytes_max));
+    }
+    later(node, async move |node| {
+        let stamped = operations.iter().enumerate();
+        let stamped: Vec<_> =
+            stamped.map(|(place, operation)| (context.version.nth(place), operation)).collect();
+        done(node.serve_all(&stamped, context, deadline).await.into_iter(), read_bytes_max)
+    })
+}
+
+/// The answers to several operations, with at most `read_bytes_max` bytes of values, and as many as fit one frame.
+pub(crate) fn done(outcomes: impl Iterator<Item = Result<Outcome, Refusal>>, read_bytes_max: usize) -> Reply {
+    let mut load = Load::new(Room { items: usize::MAX, value_bytes: read_bytes_max });
+    let mut bounded = outcomes.map(|outcome| {
+        let weight = outcome.as_ref().map_or_else(Weight::of, Outcome::weight);
+        if load.take(weight) {
+            return outcome;
+        }
+        let reason = format!("the answers of a batch are longer than {read_bytes_max} bytes together");
+        Err(Refusal::TooLarge(reason))
+    });
+    let first = bounded.next().unwrap_or(Err(Refusal::NotSynced));
+    Reply::Done(first, bounded.collect())
 }
 
 impl Operation {

@@ -294,18 +294,18 @@ impl Node {
 }
 
 /// The pauses between the tries of one request.
-struct Pauses {
+pub(super) struct Pauses {
     next: Duration,
     deadline: Instant,
 }
 
 impl Pauses {
-    fn until(deadline: Instant) -> Pauses {
+    pub(super) fn until(deadline: Instant) -> Pauses {
         Pauses { next: PAUSE[0], deadline }
     }
 
     /// Waits before another try. False if there is no time for one.
-    async fn next(&mut self) -> bool {
+    pub(super) async fn next(&mut self) -> bool {
         let left = self.deadline.saturating_duration_since(Instant::now());
         if left > PAUSE[0] {
             // The pause is shorter near the deadline, because a last try may still succeed.

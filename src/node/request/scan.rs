@@ -9,14 +9,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
+use super::route::Pauses;
 use crate::model::{Key, Listing, NodeId, Position, Slot, SlotSet};
 use crate::node::error::unexpected;
 use crate::node::message::{Refusal, Reply, Request};
 use crate::node::{Node, NodeError};
 use crate::runtime::busy;
 
-/// Pause before the next try, if no node answers for a slot alone. A new ring needs about a second.
-const PAUSE: Duration = Duration::from_millis(50);
 /// How long a node reads its store for one page. A page that finds little in that time ends early.
 const READING: Duration = Duration::from_millis(50);
 /// How long it reads until others have their turn. No lock is held for so long.
@@ -31,15 +30,12 @@ impl Node {
     pub async fn scan(&self, prefix: &str, first: Position, keys_max: usize) -> Result<Listing, NodeError> {
         let deadline = self.deadline();
         self.check_admitted(deadline).await?;
+        let mut pauses = Pauses::until(deadline);
         loop {
-            let error = match self.scan_all(prefix, Listing::new(first, keys_max), deadline).await {
-                Ok(page) => return Ok(page),
-                Err(error) => error,
-            };
-            if deadline.saturating_duration_since(Instant::now()) <= PAUSE {
-                return Err(error);
+            let page = self.scan_all(prefix, Listing::new(first, keys_max), deadline).await;
+            if page.is_ok() || !pauses.next().await {
+                return page;
             }
-            sleep(PAUSE).await;
         }
     }
 
