@@ -8,6 +8,7 @@
 mod condition;
 mod content_type;
 mod entry;
+mod heartbeat;
 mod key;
 mod leases;
 mod listing;
@@ -27,6 +28,7 @@ pub mod wire;
 pub use condition::Condition;
 pub use content_type::{ContentType, ContentTypeError};
 pub use entry::{Entry, Expiry, Record, Tombstone};
+pub use heartbeat::Heartbeat;
 pub use key::{Key, KeyError, NodeId, NodeIdError, Slot};
 pub use leases::Leases;
 pub use listing::{Listing, Position};

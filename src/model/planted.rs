@@ -1,4 +1,5 @@
-//! Faults in place of single rules, each of which the simulation must find: `make prove`.
+//! Faults in place of single rules, each of which the simulation must find: `make prove`. One name is no fault:
+//! `few-co-owners` changes the ring, and the simulation must pass with it.
 
 /// Whether the rule of this name is broken on purpose. The environment variable `PLANTED_FAULT` names it, and only builds for
 /// tests (feature `testing`) read that.

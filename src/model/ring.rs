@@ -70,7 +70,13 @@ impl Ring {
         for rank in 0..width {
             matching.fill(rank);
         }
-        let owners = matching.owners.into_boxed_slice();
+        let mut owners = matching.owners.into_boxed_slice();
+        // Only neighbours share slots, so a small simulated cluster has members that are no co-owners, as a large one has.
+        if crate::is_planted("few-co-owners") {
+            for at in (0..owners.len()).filter(|at| at % width > 0) {
+                owners[at] = (owners[at - 1] + 1) % members.len() as u16;
+            }
+        }
         let fingerprint = Fingerprint::of(&members, copies);
         Ring { members: members.into_boxed_slice(), copies, owners, width, fingerprint }
     }

@@ -1,6 +1,7 @@
 //! Whole clusters of [`Machine`]s on a simulated network, without a socket or a sleep. Every run gives the same result.
 
 mod deaths;
+mod large;
 mod partitions;
 mod restarts;
 

@@ -1,11 +1,14 @@
-//! The lease exchange: when this node asks every other member for a lease, what it answers, and what it concludes from the answers.
+//! The lease exchange: when this node asks other members for a lease, what it answers, and what it concludes from the answers.
 //!
-//! [`Leases`] and [`Placement`] say what a lease means. Each frame has a question of its sender, and the answer to the receiver's last
+//! [`Leases`] and [`Placement`] say what a lease means, and [`Heartbeat`] which members a beat leaves out.
+//! Each frame has a question of its sender, and the answer to the receiver's last
 //! one; no frame gets a reply. All nodes send theirs on one beat, by their wall clocks, so that each process wakes once for all members.
 //! Between beats, a node asks only the members that owe it a lease, and they answer at once. The exchange also measures the round trip,
 //! and carries version clocks and admission. Invariants: a lease counts from the moment it was asked for, so this node never trusts it
 //! longer than its grantor does. A slow or silent member delays no other.
 
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,7 +20,7 @@ use tokio::time::{Instant, sleep_until};
 use super::placement::{EXCUSED_AFTER, Placement};
 use crate::gossip::Voucher;
 use crate::link::SILENCE;
-use crate::model::{Fingerprint, Leases, NodeId, Slot, SlotSet, UnixMs, UptimeMs};
+use crate::model::{Fingerprint, Heartbeat, Leases, NodeId, Slot, SlotSet, Status, UnixMs, UptimeMs};
 use crate::node::Node;
 use crate::node::message::{Admission, Links, Request, Unreached};
 use crate::runtime::spawn;
@@ -242,6 +245,34 @@ impl Node {
         placement.reconsider(!bound, is_excused);
     }
 
+    /// The members that this beat leaves out. They count as heard, because only an unanswered question is silence.
+    fn leave_out(&self, heartbeat: &mut Heartbeat, placement: &Placement) -> BTreeSet<NodeId> {
+        let doubted = LazyCell::new(|| self.in_doubt(placement));
+        let answered_us = |member: &NodeId| placement.asked_us(member).filter(|_| !doubted.contains(member));
+        let left_out = heartbeat.beat(self.uptime_us(), answered_us);
+        for (member, address) in placement.others().filter(|(member, _)| left_out.contains(*member)) {
+            self.0.links.hear(address);
+            self.0.health.hear(member, &[], self.uptime_ms());
+        }
+        left_out
+    }
+
+    /// The members that this node asks even if they are no co-owners.
+    fn in_doubt(&self, placement: &Placement) -> BTreeSet<NodeId> {
+        let (view, links) = (self.members(), &self.0.links);
+        let is_unwell = |(member, address): &(&NodeId, SocketAddr)| {
+            view.get(member).is_none_or(|member| member.status != Status::Healthy)
+                || !links.is_linked(*address, UNHEARD_FOR)
+                || links.lapsing_for(*address).is_some()
+                || self.0.health.contact(member).ring != Some(placement.ring.fingerprint())
+                || placement.lacks_writes_of(member)
+        };
+        let mut doubted = self.0.health.disputed(self.uptime_ms());
+        doubted.extend(placement.others().filter(is_unwell).map(|(member, _)| member.clone()));
+        self.0.ownership.look(|state| doubted.extend(state.out_of_sync.members().cloned()));
+        doubted
+    }
+
     /// Expects no reports any more of nodes that own nothing, and have ended or are silent.
     fn dismiss_gone(&self, placement: &Placement) {
         for (member, address) in placement.others().filter(|(member, _)| !placement.is_member(member)) {
@@ -265,25 +296,33 @@ const DEPARTED_FOR: Duration = Duration::from_secs(5);
 /// again in which slots it may lack writes.
 pub(crate) async fn run(node: Node) {
     let mut rings = node.0.ownership.follow_ring();
-    let mut beat_at = Instant::now();
+    let (mut beat_at, mut left_out) = (Instant::now(), BTreeSet::new());
+    let mut ring = node.ring();
+    let mut heartbeat = Heartbeat::new(node.id(), &ring);
     loop {
         let now = Instant::now();
         let mut placement = node.0.ownership.placement_full();
         if !node.0.ownership.is_current(&placement, node.uptime_ms()) {
             placement = node.0.ownership.start_over(&node.0.local, node.uptime_ms());
         }
+        if ring.fingerprint() != placement.ring.fingerprint() {
+            ring = placement.ring.clone();
+            heartbeat = Heartbeat::new(node.id(), &ring);
+        }
         let is_beat = now >= beat_at;
         if is_beat {
             beat_at = now + PERIOD - Duration::from_millis(node.wall().0 % PERIOD.as_millis() as u64);
+            left_out = node.leave_out(&mut heartbeat, &placement);
             node.look_around(&placement);
             node.dismiss_gone(&placement);
         }
         let pause = IMPATIENT_PERIOD * placement.addresses.len() as u32;
-        for (member, address) in placement.others().filter(|(member, _)| !node.has_left(member)) {
+        let is_asked = |member: &NodeId| !left_out.contains(member) && !node.has_left(member);
+        for (member, address) in placement.others().filter(|(member, _)| is_asked(member)) {
             let answered_at_us = placement.asked_us(member).unwrap_or_default();
             let has_answered = node.uptime_us() < answered_at_us + UNHEARD_FOR.as_micros() as u64;
             if is_beat || !has_answered && !node.is_unheard(address) {
-                node.ask(&placement, member, !has_answered && pause < PERIOD);
+                node.ask(&placement, member, !heartbeat.is_mutual(member) || !has_answered && pause < PERIOD);
             }
         }
         if !placement.is_complete() {

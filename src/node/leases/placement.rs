@@ -212,6 +212,11 @@ impl Placement {
         Some(self.reports.lock().get(member)?.as_ref()?.asked_us)
     }
 
+    /// Whether the last report of a member lists any slot.
+    pub(crate) fn lacks_writes_of(&self, member: &NodeId) -> bool {
+        matches!(self.reports.lock().get(member), Some(Some(report)) if !report.out_of_sync.is_empty())
+    }
+
     /// Notes a lease that a member has granted. The lease runs from the question on, and only the slots in `out_of_sync` are out of
     /// sync. An answer to an earlier question than the last answered one comes late, and changes nothing. True if the report
     /// says anything new.

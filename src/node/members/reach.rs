@@ -92,6 +92,18 @@ impl Health {
         self.look(member, |peer| peer.said.is_within(DETOUR_AFTER, now))
     }
 
+    /// The members that cannot reach another one, or that another one cannot reach. While this node accuses a member, these are all
+    /// members, because each of them counts the accusations.
+    pub(crate) fn disputed(&self, now: UptimeMs) -> BTreeSet<NodeId> {
+        let (accuses, rows) = (self.unreached.load().iter().any(|one| one.is_accused), self.members.lock());
+        let said = rows.values().filter(|peer| peer.said.holds(now)).flat_map(|peer| &peer.said.unreached);
+        let named: BTreeSet<u64> = said.map(|one| one.member).collect();
+        let is_disputed = |(member, peer): &(&NodeId, &Peer)| {
+            accuses || !peer.said.unreached.is_empty() || named.contains(&member.hash64())
+        };
+        rows.iter().filter(is_disputed).map(|(member, _)| member.clone()).collect()
+    }
+
     /// A relay to the member `to`: one of the `reached` members that can call it.
     fn relay(&self, to: &NodeId, reached: &[&NodeId], now: UptimeMs) -> Option<NodeId> {
         let hash = to.hash64();

@@ -137,37 +137,6 @@ fn a_death_is_known_everywhere_within_two_seconds() {
 }
 
 #[test]
-fn a_hundred_nodes_agree_on_deaths_within_three_seconds() {
-    agree_on_deaths(100, 1);
-    agree_on_deaths(100, 10);
-}
-
-#[test]
-#[ignore = "takes minutes, even in a release: cargo test --release --package shoal-base a_thousand -- --ignored --nocapture"]
-fn a_thousand_nodes_agree_on_deaths_within_three_seconds() {
-    for (count, dead) in [(300, 1), (300, 30), (1000, 1), (1000, 100)] {
-        agree_on_deaths(count, dead);
-    }
-}
-
-/// Kills so many of `count` nodes at once. All others know within three seconds, and none sends much meanwhile.
-fn agree_on_deaths(count: u16, dead: u16) {
-    let mut world = World::formed(count, 1);
-    let (sent, killed_at) = (world.sent, world.now);
-    (1..=dead).for_each(|number| world.kill(number * 10));
-    let left = usize::from(count - dead);
-    while !world.hosts.keys().all(|port| world.healthy_at(*port) == left) {
-        world.run(Duration::from_millis(50));
-        assert!(world.now - killed_at <= Duration::from_secs(3), "{dead} of {count}: not known");
-    }
-    let known_after = world.now - killed_at;
-    world.run(killed_at + Duration::from_secs(5) - world.now);
-    let sent = (world.sent - sent) / u64::from(count) / 5;
-    println!("{dead} of {count}: known after {known_after:?}, {sent} datagrams a second");
-    assert!(sent <= 50, "{dead} of {count}: each node sends {sent} datagrams a second");
-}
-
-#[test]
 fn what_one_hears_of_a_member_all_know_at_once() {
     for seed in 0..10 {
         let mut world = World::formed(6, seed * 100);
