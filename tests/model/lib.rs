@@ -35,6 +35,7 @@ fn model(copies: usize, ops: &[Kind], menu: &[Fault], changes: u8) -> Model {
         menu: menu.to_vec(),
         faults: 1,
         changes,
+        skips_bystanders: false,
         without: Vec::new(),
     }
 }
@@ -137,6 +138,21 @@ fn with_all_rules_two_ring_changes_hide_no_write() {
         a_write_a_cut_pair_and_a_leave(),
     ];
     demand_safe_so_far(models.into_iter().chain(more), MOST);
+}
+
+#[test]
+#[ignore = "visits 9 million states, which are not all"]
+fn a_failover_that_leaves_out_bystanders_hides_no_write() {
+    // If a node that is cut off is declared dead, that is a split, in which both sides serve.
+    let cut = [Fault::Isolate, Fault::CutPort].map(|fault| model(2, &[Kind::Put], &[fault], 0));
+    let faults = [Fault::Sleep, Fault::CutPair, Fault::Kill, Fault::FalseDeath];
+    let more = [
+        one_copy_a_pause_and_a_death(),
+        a_write_a_cut_pair_and_a_leave(),
+        four_nodes_two_pauses_and_a_death(),
+    ];
+    let models = faults.map(|fault| model(2, &[Kind::Put], &[fault], 1)).into_iter().chain(cut).chain(more);
+    demand_safe_so_far(models.map(|model| Model { skips_bystanders: true, ..model }), MOST / 4);
 }
 
 #[test]

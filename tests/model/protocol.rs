@@ -117,7 +117,7 @@ impl Model {
         (world.reaches(from, to)).then_some(())?;
         let coordinator = &world.nodes[from];
         // A node that is not an owner needs no leases once all members have reported.
-        (world.is_owner(from) || !coordinator.complete).then_some(())?;
+        (world.is_owner(from) || !coordinator.complete || self.skips_bystanders).then_some(())?;
         let ring = coordinator.ring;
         if world.nodes[to].granted[from].ring != ring {
             world.nodes[to].granted[from] = Given::default();
@@ -198,7 +198,7 @@ pub(crate) fn learn(world: &mut World, me: usize, of: usize) -> Option<()> {
     if is_leaving && of != me {
         node.departed |= only(of);
     }
-    node.ring = ring;
+    (node.ring, node.bystanders) = (ring, 0);
     let stays = has(new, me);
     node.lagging = node.lagging & new | if stays { new & !old } else { new } & !only(me);
     node.forget();

@@ -133,6 +133,8 @@ pub(crate) struct Model {
     pub(crate) menu: Vec<Fault>,
     pub(crate) faults: u8,
     pub(crate) changes: u8,
+    /// Whether failovers leave out the members that were bystanders earlier in the same tick. That takes more states.
+    pub(crate) skips_bystanders: bool,
     pub(crate) without: Vec<Rule>,
 }
 

@@ -10,6 +10,7 @@ pub(crate) fn tick(world: &mut World) -> Option<()> {
     let must_wake = world.nodes.iter().any(|node| is_up(node) && node.silent == Some(SLEEP));
     (!must_wake).then_some(())?;
     for node in &mut world.nodes {
+        node.bystanders = 0;
         node.lease.iter_mut().for_each(|left| *left = left.saturating_sub(1));
         for given in &mut node.granted {
             given.left = given.left.saturating_sub(1);
@@ -44,6 +45,9 @@ impl Model {
             if all_reported && !world.is_bound_elsewhere(me, None) {
                 world.nodes[me].complete = true;
             }
+            if self.skips_bystanders && world.nodes[me].bystanders == 0 {
+                world.nodes[me].bystanders = world.bystanders(me);
+            }
         }
         for op in 0..world.ops.len() {
             let Op { owner, phase, kind, version, .. } = world.ops[op];
@@ -66,7 +70,7 @@ impl Model {
             }
         }
         // Facts that no longer matter are reset, so that they do not make two states differ.
-        if self.changes == 0 {
+        if self.changes == 0 && !self.skips_bystanders {
             // There is only one ring: only the leases matter that nodes need to act alone.
             let needed = if world.copies == 1 { world.all() } else { world.owners(world.view) };
             for (me, node) in world.nodes.iter_mut().enumerate() {

@@ -58,6 +58,8 @@ pub(crate) struct Node {
     pub(crate) departed: Set,
     /// The members for which the slot is out of sync: they may lack what this node holds.
     pub(crate) lagging: Set,
+    /// The members that its failovers leave out until the next tick.
+    pub(crate) bystanders: Set,
     pub(crate) complete: bool,
     /// The members that have reported, and those whose report says that this node lacks something.
     pub(crate) reported: Set,
@@ -237,7 +239,14 @@ impl World {
     /// Asks all members for what they hold. With `refused_is_gone`, a member that refuses the connection counts as dead.
     pub(crate) fn ask_all(&self, me: usize, refused_is_gone: bool) -> Answers {
         let ring = self.nodes[me].ring;
-        let asked = self.others(me) | only(me);
+        // Without a running lease, a bystander may have acted under another ring since.
+        let is_bound = |one: &usize| self.nodes[me].lease[*one] > 0 && has(ring, me);
+        let left_out: Set = each(self.nodes[me].bystanders).filter(is_bound).map(only).sum();
+        let mut asked = self.others(me) & !left_out | only(me);
+        // A member with another ring names its members.
+        for other in each(asked).filter(|to| self.reaches(me, *to) && self.nodes[*to].ring != ring) {
+            asked |= self.nodes[other].ring & self.others(me);
+        }
         let answered: Set = each(asked).filter(|to| self.reaches(me, *to)).map(only).sum();
         let is_settled = |member: usize| {
             let is_gone = self.nodes[member].presence == Presence::Gone
@@ -253,6 +262,14 @@ impl World {
             || each(asked).all(is_settled);
         let newest = each(answered).map(|one| self.nodes[one].store).max().unwrap_or(0);
         Answers { answered, newest, conclusive }
+    }
+
+    /// The members that a failover of this node would find to be bystanders: they own nothing, and have handed over everything.
+    pub(crate) fn bystanders(&self, me: usize) -> Set {
+        let (ring, found) = (self.nodes[me].ring, self.ask_all(me, false));
+        let is_settled = found.conclusive && each(found.answered).all(|one| self.nodes[one].ring == ring);
+        let others = each(found.answered & !self.owners(ring) & !only(me));
+        others.filter(|one| is_settled && self.nodes[*one].lagging == 0).map(only).sum()
     }
 
     /// The broken promise in this state, if there is one.

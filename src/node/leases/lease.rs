@@ -247,12 +247,14 @@ impl Node {
 
     /// The members that this beat leaves out. They count as heard, because only an unanswered question is silence.
     fn leave_out(&self, heartbeat: &mut Heartbeat, placement: &Placement) -> BTreeSet<NodeId> {
+        let now = self.uptime_ms();
+        placement.involved.lock().retain(|_, (_, at)| now < *at + Leases::LEASE_MS);
         let doubted = LazyCell::new(|| self.in_doubt(placement));
         let answered_us = |member: &NodeId| placement.asked_us(member).filter(|_| !doubted.contains(member));
         let left_out = heartbeat.beat(self.uptime_us(), answered_us);
         for (member, address) in placement.others().filter(|(member, _)| left_out.contains(*member)) {
             self.0.links.hear(address);
-            self.0.health.hear(member, &[], self.uptime_ms());
+            self.0.health.hear(member, &[], now);
         }
         left_out
     }
@@ -260,8 +262,11 @@ impl Node {
     /// The members that this node asks even if they are no co-owners.
     fn in_doubt(&self, placement: &Placement) -> BTreeSet<NodeId> {
         let (view, links) = (self.members(), &self.0.links);
+        // Failovers leave out only those bystanders whose leases run.
+        let fails_over = !placement.involved.lock().is_empty();
         let is_unwell = |(member, address): &(&NodeId, SocketAddr)| {
-            view.get(member).is_none_or(|member| member.status != Status::Healthy)
+            fails_over
+                || view.get(member).is_none_or(|member| member.status != Status::Healthy)
                 || !links.is_linked(*address, UNHEARD_FOR)
                 || links.lapsing_for(*address).is_some()
                 || self.0.health.contact(member).ring != Some(placement.ring.fingerprint())

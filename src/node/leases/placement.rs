@@ -41,6 +41,8 @@ pub(crate) struct Placement {
     /// Whether every member has reported, or was excused.
     complete: AtomicBool,
     reports: Mutex<Reports>,
+    /// By slot: the members that were no bystanders when a failover last asked all of them, and when it began.
+    pub(crate) involved: Mutex<BTreeMap<Slot, (Vec<NodeId>, UptimeMs)>>,
 }
 
 /// The members that have to report, and the last report of each.
@@ -89,6 +91,7 @@ impl Placement {
             complete: AtomicBool::new(false),
             all_leases: AtomicU64::new(if ring.members().len() == 1 { u64::MAX } else { 0 }),
             reports: Mutex::new(expected.into_iter().map(|member| (member, None)).collect()),
+            involved: Mutex::default(),
             my_place: ring.members().binary_search(me).ok().map(|place| place as u16),
             ring,
             addresses,
@@ -177,6 +180,12 @@ impl Placement {
             is_me || self.leases[usize::from(*place)].load(Ordering::Acquire) > now.0
         });
         is_owner && all_stand_by
+    }
+
+    /// Whether a lease runs that binds the member to this ring.
+    pub(crate) fn has_lease_of(&self, member: &NodeId, now: UptimeMs) -> bool {
+        let place = self.my_place.and(self.place(member));
+        place.is_some_and(|place| self.leases[place].load(Ordering::Acquire) > now.0)
     }
 
     /// Whether this node may act on what a coordinator found at the reachable owners. It may not right after a ring change,

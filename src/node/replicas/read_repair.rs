@@ -4,7 +4,7 @@
 //! [`Replies`] says what the answers prove. This module does not decide which owner acts; `request::route` does. Invariant: unless an
 //! owner knows that no newer record exists, every member is asked, by the coordinator's ring and by the ring of each member that
 //! answers. Members that have left and still hand over are asked, too. A member is left out only if neither the coordinator nor any
-//! member that answered has heard it for a while.
+//! member that answered has heard it for a while, or if it has just said that it is a bystander.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,8 +16,9 @@ use tokio::time::Instant;
 
 use super::replicate::Copied;
 use crate::link::{LinkError, SILENCE};
-use crate::model::{Basis, Fingerprint, Key, NodeId, Record, Tombstone, UptimeMs, Version};
+use crate::model::{Basis, Fingerprint, Key, NodeId, Record, Slot, Tombstone, UptimeMs, Version, is_planted};
 use crate::node::error::unexpected;
+use crate::node::leases::lease::UNHEARD_FOR;
 use crate::node::message::{Reply, Request};
 use crate::node::request::owner::Stamped;
 use crate::node::{Node, NodeError};
@@ -45,32 +46,44 @@ pub struct Peeked {
 /// How far a node may answer for a slot, by the asking node's ring.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicaState {
-    /// It does not own the slot, or may lack acknowledged writes.
+    /// It may lack acknowledged writes, or hold some that an owner lacks.
     #[default]
     Unknown,
     /// It has all acknowledged writes, except those that other owners may have done meanwhile.
     InSync,
     /// No other node has anything newer.
     LeaseHolder,
+    /// It does not own the slot, and the owners have all that it holds there.
+    Bystander,
 }
 
 impl Node {
-    /// Asks all owners. If that is not conclusive, asks all other members, too.
+    /// Asks all owners. If that is not conclusive, asks all other members, too. Further failovers in the slot leave out the bystanders
+    /// for [`UNHEARD_FOR`]: until then, no member that has just answered can count as unheard.
     pub(crate) async fn ask_owners(&self, key: &Key, deadline: Instant) -> Replies {
-        let placement = self.0.ownership.placement_full();
-        let ring = placement.ring.fingerprint();
-        let answers = self.peek_all(ring, placement.owners(key.slot()).collect(), key, deadline).await;
+        let (placement, slot, began) = (self.0.ownership.placement_full(), key.slot(), self.uptime_ms());
+        // Read before the owners answer: a member that becomes a bystander later has handed over what these answers lack.
+        let (ring, known) = (placement.ring.fingerprint(), placement.involved.lock().get(&slot).cloned());
+        let answers = self.peek_all(ring, placement.owners(slot).collect(), key, deadline).await;
         let mut found = Replies { owners: answers.len(), is_everybody: false, answers };
-        if !found.is_conclusive() {
-            // This node counts, too: while it leaves, no ring has it, and it still holds what it has not handed over.
-            let mut others = placement.addresses.clone();
-            others.insert(self.id().clone(), self.0.address);
-            others.retain(|member, _| !placement.ring.owns(member, key.slot()));
-            let answers = self.peek_all(ring, others.into_iter().collect(), key, deadline).await;
-            found.answers.extend(answers);
-            found.is_everybody = true;
-            let more: BTreeMap<NodeId, SocketAddr> = found.not_asked().cloned().collect();
-            found.answers.extend(self.peek_all(ring, more.into_iter().collect(), key, deadline).await);
+        if found.is_conclusive() {
+            return found;
+        }
+        let known = known.filter(|(_, at)| self.uptime_ms() < *at + UNHEARD_FOR.as_millis() as u64);
+        let mut others = placement.addresses.clone();
+        if let Some((involved, _)) = &known {
+            // Only its lease keeps a bystander from acting under another ring.
+            others.retain(|member, _| involved.contains(member) || !placement.has_lease_of(member, began));
+        }
+        // This node counts, too: while it leaves, no ring has it, and it still holds what it has not handed over.
+        others.insert(self.id().clone(), self.0.address);
+        others.retain(|member, _| !placement.ring.owns(member, slot));
+        found.answers.extend(self.peek_all(ring, others.into_iter().collect(), key, deadline).await);
+        found.is_everybody = true;
+        let more: BTreeMap<NodeId, SocketAddr> = found.not_asked().cloned().collect();
+        found.answers.extend(self.peek_all(ring, more.into_iter().collect(), key, deadline).await);
+        if let Some(involved) = found.involved().filter(|_| known.is_none()) {
+            placement.involved.lock().insert(slot, (involved, began));
         }
         found
     }
@@ -161,6 +174,8 @@ impl Node {
             ReplicaState::LeaseHolder
         } else if is_sure && self.0.ownership.is_current(&placement, now) && placement.is_synced(slot) {
             ReplicaState::InSync
+        } else if self.is_bystander(slot) {
+            ReplicaState::Bystander
         } else {
             ReplicaState::Unknown
         };
@@ -169,6 +184,13 @@ impl Node {
         let unheard = self.unheard(&placement);
         let members = if theirs == placement.ring.fingerprint() { Vec::new() } else { placement.members() };
         Peeked { record, basis, state, unheard, members, at: now }
+    }
+
+    fn is_bystander(&self, slot: Slot) -> bool {
+        self.update_sync(|state, placement| {
+            let lags = |owner| state.out_of_sync.of(owner).contains(slot) && !is_planted("holder-left-out");
+            !placement.owns(slot) && !placement.ring.owners(slot).any(lags)
+        })
     }
 
     async fn peek(
@@ -256,6 +278,15 @@ impl Replies {
         self.has(ReplicaState::LeaseHolder)
             || self.has(ReplicaState::InSync) && self.owners().iter().all(is_certain)
             || self.is_everybody && self.answers.iter().all(is_certain) && self.not_asked().next().is_none()
+    }
+
+    /// The members that are no bystanders. None unless the answers are conclusive, and all under one ring.
+    fn involved(&self) -> Option<Vec<NodeId>> {
+        let is_settled = self.is_conclusive() && self.peeked().all(|(_, peeked)| peeked.members.is_empty());
+        let is_involved =
+            |one: &&Holding| !matches!(one.1, Ok(Peeked { state: ReplicaState::Bystander, .. }));
+        is_settled
+            .then(|| self.answers.iter().filter(is_involved).map(|(member, _)| member.clone()).collect())
     }
 
     /// Members that only the ring of another member names. The coordinator may have stalled, or is about to hear of them.

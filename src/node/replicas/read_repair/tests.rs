@@ -1,4 +1,4 @@
-use super::ReplicaState::{InSync, LeaseHolder, Unknown};
+use super::ReplicaState::{Bystander, InSync, LeaseHolder, Unknown};
 use super::*;
 use crate::model::{Clock, Entry, UnixMs, UptimeMs};
 
@@ -68,6 +68,16 @@ fn a_member_that_only_another_ring_names_has_to_be_asked() {
     let without_d = replies([unknown(), unknown()], Some([Ok(c)]));
     assert!(!without_d.is_conclusive());
     assert_eq!(without_d.not_asked().map(|(member, _)| member.clone()).collect::<Vec<_>>(), [id("d")]);
+}
+
+#[test]
+fn bystanders_are_left_out_only_after_conclusive_answers_under_one_ring() {
+    let unknown = || Ok(peeked(Unknown, None));
+    let involved = |d| replies([unknown(), unknown()], Some([Ok(peeked(Bystander, None)), d])).involved();
+    assert_eq!(involved(unknown()), Some(["a", "b", "d"].map(id).to_vec()));
+    assert_eq!(involved(silent()), None);
+    let members = vec![(id("d"), SocketAddr::from(([127, 0, 0, 1], 4)))];
+    assert_eq!(involved(Ok(Peeked { members, ..peeked(Unknown, None) })), None, "d has another ring");
 }
 
 #[test]
