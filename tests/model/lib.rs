@@ -141,7 +141,7 @@ fn with_all_rules_two_ring_changes_hide_no_write() {
 }
 
 #[test]
-#[ignore = "visits 9 million states, which are not all"]
+#[ignore = "visits 14 million states, which are not all"]
 fn a_failover_that_leaves_out_bystanders_hides_no_write() {
     // If a node that is cut off is declared dead, that is a split, in which both sides serve.
     let cut = [Fault::Isolate, Fault::CutPort].map(|fault| model(2, &[Kind::Put], &[fault], 0));

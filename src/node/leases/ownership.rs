@@ -118,6 +118,13 @@ impl Ownership {
         *self.in_sync.borrow()
     }
 
+    /// Whether this node does not own the slot, and the owners have all that it holds there.
+    pub(crate) fn is_bystander(&self, slot: Slot) -> bool {
+        let (state, placement) = (self.sync_state.lock(), self.placement.load());
+        let lags = |owner| state.out_of_sync.of(owner).contains(slot);
+        !placement.owns(slot) && !placement.ring.owners(slot).any(lags)
+    }
+
     /// Follows whether nothing is out of sync.
     pub(crate) fn follow_in_sync(&self) -> watch::Receiver<bool> {
         self.in_sync.subscribe()
@@ -223,6 +230,21 @@ mod tests {
         let ring = ownership.placement().ring.fingerprint();
         let (under, slots) = ownership.grant(&local, &id("b"), (1, 1), ring, Ms(11));
         assert_eq!((under, slots.map(|slots| slots.len())), (ring, Some(usize::from(Slot::COUNT))));
+    }
+
+    #[test]
+    fn a_former_owner_is_a_bystander_once_all_owners_have_its_records() {
+        let ((local, ownership), slot) = (alone(), Slot::new(7).unwrap());
+        assert!(!ownership.is_bystander(slot), "it is the owner");
+        ownership.change_ring(&local, &Arc::new(placement(&["b", "c"], Ms(10))), || {});
+        for owner in ["b", "c"].map(id) {
+            assert!(!ownership.is_bystander(slot), "{owner} lags");
+            ownership.update(&local, |state, _| {
+                let slots = state.out_of_sync.begin(&owner);
+                state.out_of_sync.acknowledge(&owner, &slots);
+            });
+        }
+        assert!(ownership.is_bystander(slot));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::replicate::Copied;
 use crate::link::{LinkError, SILENCE};
-use crate::model::{Basis, Fingerprint, Key, NodeId, Record, Slot, Tombstone, UptimeMs, Version, is_planted};
+use crate::model::{Basis, Fingerprint, Key, NodeId, Record, Tombstone, UptimeMs, Version};
 use crate::node::error::unexpected;
 use crate::node::leases::lease::UNHEARD_FOR;
 use crate::node::message::{Reply, Request};
@@ -174,7 +174,7 @@ impl Node {
             ReplicaState::LeaseHolder
         } else if is_sure && self.0.ownership.is_current(&placement, now) && placement.is_synced(slot) {
             ReplicaState::InSync
-        } else if self.is_bystander(slot) {
+        } else if self.0.ownership.is_bystander(slot) {
             ReplicaState::Bystander
         } else {
             ReplicaState::Unknown
@@ -184,13 +184,6 @@ impl Node {
         let unheard = self.unheard(&placement);
         let members = if theirs == placement.ring.fingerprint() { Vec::new() } else { placement.members() };
         Peeked { record, basis, state, unheard, members, at: now }
-    }
-
-    fn is_bystander(&self, slot: Slot) -> bool {
-        self.update_sync(|state, placement| {
-            let lags = |owner| state.out_of_sync.of(owner).contains(slot) && !is_planted("holder-left-out");
-            !placement.owns(slot) && !placement.ring.owners(slot).any(lags)
-        })
     }
 
     async fn peek(
