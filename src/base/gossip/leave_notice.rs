@@ -46,6 +46,10 @@ impl LeaveNotices {
         LeaveNotices(Arc::new(Mutex::new(LruCache::new(REMEMBERED))))
     }
 
+    pub(super) fn count(&self) -> usize {
+        self.0.lock().len()
+    }
+
     /// Whether a leave notice names this process of the node.
     pub(super) fn has_left(&self, node_id: &NodeId, boot: u64) -> bool {
         self.0.lock().contains(&LeaveNotice { node_id: node_id.clone(), boot })

@@ -11,11 +11,12 @@ use shoal_model::{Absence, Change, Member, Seen};
 impl Machine {
     /// Brings the view up to date. Returns true if it changed.
     pub(in crate::gossip) fn refresh(&mut self, now: ClockReading) -> bool {
-        let sighting = self.sighting();
+        // A dead member leaves the view after some minutes, or with a leave notice.
+        let has_dead = self.members.counts().unhealthy > 0;
+        let besides = if has_dead { now.uptime.0 / 1000 + self.leave_notices.count() as u64 } else { 0 };
+        let sighting = self.sighting().wrapping_add(besides);
         let is_as_before = self.sighting.replace(sighting) == Some(sighting);
-        // The status of a missing member depends on time and on leave notices, which the hash does not cover.
-        let nobody_is_missing = self.members.counts().unhealthy == 0 && self.hearsay.is_empty();
-        if self.has_left || is_as_before && nobody_is_missing {
+        if self.has_left || is_as_before && self.hearsay.is_empty() {
             return false;
         }
         let seen = self.foca.iter_members().map(|member| Seen {

@@ -1,7 +1,8 @@
 //! Large clusters: gossip, and beside it the frames of the lease exchange that each node's [`Heartbeat`] asks for.
 //!
 //! The frames are counted, not sent. A running member grants a lease on the same beat if it has the same ring. The messages of sync are
-//! not counted: they depend on the records.
+//! not counted: they depend on the records. Gossip misses a node now and then, so a node pulls the list of a member with another
+//! ring, as `node::members::join` does.
 
 use std::num::NonZeroU8;
 
@@ -44,7 +45,9 @@ fn agree_on_deaths(count: u16, messages_max: u64) {
         );
         assert!(before.max(after) <= messages_max);
         cluster.world.run(killed_at + Duration::from_secs(5) - cluster.world.now);
-        assert!((cluster.world.sent - datagrams) / u64::from(count) / 5 <= 50, "datagrams a second");
+        // A node tells three others of each death at once, so a hundred deaths take more than gossip's usual 50 a second.
+        let datagrams = (cluster.world.sent - datagrams) / u64::from(count) / 5;
+        assert!(datagrams <= dead.len().max(50) as u64, "{datagrams} datagrams a second");
     }
 }
 
@@ -62,6 +65,8 @@ struct Exchange {
     /// A hash of the members of its ring.
     ring: u64,
     answered_us: BTreeMap<NodeId, u64>,
+    /// When it may pull the next list, and the pause before that.
+    pull: (Duration, Duration),
 }
 
 impl Cluster {
@@ -70,9 +75,12 @@ impl Cluster {
         let ring = Ring::build(self.world.hosts.keys().copied().map(name), NonZeroU8::new(2).unwrap());
         self.leases.retain(|port, _| self.world.hosts.contains_key(port));
         for port in self.world.hosts.keys() {
+            let pull = (Duration::ZERO, BEAT / 2);
             let new = || Heartbeat::new(&name(*port), &ring);
-            let first = || Exchange { heartbeat: new(), next: None, ring: 0, answered_us: BTreeMap::new() };
-            self.leases.entry(*port).or_insert_with(first).next = Some(new());
+            let first =
+                || Exchange { heartbeat: new(), next: None, ring: 0, answered_us: BTreeMap::new(), pull };
+            let exchange = self.leases.entry(*port).or_insert_with(first);
+            (exchange.next, exchange.pull) = (Some(new()), pull);
         }
     }
 
@@ -84,7 +92,10 @@ impl Cluster {
             |host: &Host| host.machine.members().live().fold(0, |sum, one| sum ^ one.node_id.hash64());
         let rings: BTreeMap<u16, u64> = hosts.iter().map(|(port, host)| (*port, ring_of(host))).collect();
         let expected = hosts.keys().fold(0, |sum, port| sum ^ name(*port).hash64());
-        for (port, Exchange { heartbeat, next, ring, answered_us }) in &mut self.leases {
+        let mut pulls = BTreeMap::new();
+        for (port, Exchange { heartbeat, next, ring, answered_us, pull: (pull_at, pause) }) in
+            &mut self.leases
+        {
             if *ring != rings[port] {
                 answered_us.clear();
             }
@@ -101,8 +112,16 @@ impl Cluster {
                 self.frames += 1 + u64::from(theirs.is_some() && !heartbeat.is_mutual(&member.node_id));
                 if theirs == Some(&rings[port]) {
                     answered_us.insert(member.node_id.clone(), now_us);
+                } else if theirs.is_some() && *pull_at <= self.world.now {
+                    *pause = (*pause * 2).min(Duration::from_secs(1));
+                    *pull_at = self.world.now + *pause;
+                    pulls.insert(*port, hosts[&member.address.port()].machine.list());
                 }
             }
+        }
+        for (port, list) in pulls {
+            self.frames += 2;
+            self.world.with(port, |machine, now| machine.apply(&list, now));
         }
         rings.values().all(|ring| *ring == expected)
     }
