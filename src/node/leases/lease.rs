@@ -255,6 +255,7 @@ impl Node {
         for (member, address) in placement.others().filter(|(member, _)| left_out.contains(*member)) {
             self.0.links.hear(address);
             self.0.health.hear(member, &[], now);
+            self.0.health.change(member, |peer| peer.contact.seen_at = Some(now));
         }
         left_out
     }
@@ -318,7 +319,7 @@ pub(crate) async fn run(node: Node) {
         if is_beat {
             beat_at = now + PERIOD - Duration::from_millis(node.wall().0 % PERIOD.as_millis() as u64);
             left_out = node.leave_out(&mut heartbeat, &placement);
-            node.look_around(&placement);
+            node.look_around(&placement, placement.others().count() - left_out.len());
             node.dismiss_gone(&placement);
         }
         let pause = IMPATIENT_PERIOD * placement.addresses.len() as u32;

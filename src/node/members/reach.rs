@@ -199,12 +199,13 @@ struct Survey<'a> {
 }
 
 impl Node {
-    /// Checks which members can be called, sets the relays, and works out which members are set apart. Runs on every beat.
-    pub(crate) fn look_around(&self, placement: &Placement) {
+    /// Checks which members can be called, sets the relays, and works out which members are set apart. Runs on every beat,
+    /// which has `asked` so many members.
+    pub(crate) fn look_around(&self, placement: &Placement, asked: usize) {
         let now = self.uptime_ms();
         self.forget_non_members(placement, now);
         self.0.health.compare_clocks(now);
-        let Survey { reached, missing, unreached } = self.survey(placement, now);
+        let Survey { reached, missing, unreached } = self.survey(placement, asked, now);
         let (health, members) = (&self.0.health, self.members());
         let is_unheard = |member: &&Member| {
             member.status == Status::Suspect
@@ -232,7 +233,7 @@ impl Node {
     }
 
     /// Notes how long each member has not answered, and sorts the members by what follows.
-    fn survey<'a>(&self, placement: &'a Placement, now: UptimeMs) -> Survey<'a> {
+    fn survey<'a>(&self, placement: &'a Placement, asked: usize, now: UptimeMs) -> Survey<'a> {
         let (view, links) = (self.members(), &self.0.links);
         // Silence while this process was stalled does not count. On an overloaded machine, the next stall comes soon.
         let awake_for = Duration::from_millis(now.since(self.woke_at())).saturating_sub(SETTLED_AFTER);
@@ -242,7 +243,7 @@ impl Node {
         let is_late =
             |address| links.lapsing_for(address).is_some() && links.silent_for(address) < DETOUR_AFTER;
         let late = placement.others().filter(|(_, address)| is_late(*address)).count();
-        let may_judge = late <= (placement.others().count() / 10).max(1);
+        let may_judge = late <= (asked / 10).max(1);
         for (member, address) in placement.others() {
             let known = view.get(member).filter(|known| known.address == address);
             if known.is_none() && placement.is_dismissed(member) {
@@ -267,9 +268,10 @@ impl Node {
             } else {
                 survey.missing.push((member, address));
             }
-            // A member that answers for a while and asks nothing can open no connection to this node.
+            // A member that answers for a while and asks nothing, or accuses this node, can open no connection to this node.
             let answers_for = path.reached_since.map(|since| Duration::from_millis(now.since(since)));
-            let is_mute = awake_for >= DETOUR_AFTER && !said.is_within(DETOUR_AFTER, now);
+            let accuses = said.unreached.iter().any(|one| one.is_accused && one.member == self.id().hash64());
+            let is_mute = awake_for >= DETOUR_AFTER && !said.is_within(DETOUR_AFTER, now) || accuses;
             let is_trial = lapsing_for.is_some() || path.is_accused && may_judge;
             if (is_trial || answers_for.is_none_or(|time| time >= DETOUR_AFTER && is_mute))
                 && now >= path.probed_at + PROBE_PERIOD.as_millis() as u64
