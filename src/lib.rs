@@ -34,7 +34,7 @@
 //! # The life of a PUT, and what follows a death
 //!
 //! The primary of the key stores the value. `node::replicas::replicate` copies it to the other owners, and decides when the write is
-//! acknowledged. When gossip declares a member dead, `node::members::membership` computes the next ring, by which other nodes own its
+//! acknowledged. When gossip declares a member dead, `node::members::ring_change` computes the next ring, by which other nodes own its
 //! keys. `node::repair::sync` brings each new owner up to date, and each one that has missed a write.
 //!
 //! # Where new things go

@@ -11,7 +11,7 @@
 //! | `replicas` | the copies of a write: `replicate` brings them to the owners and decides what is acknowledged, `read_repair` finds the newest |
 //! | `leases` | which slots this node owns, and when it may answer for them alone |
 //! | `repair` | records that move: `sync` brings a member up to date that may lack some, `handoff` drops what others own now |
-//! | `members` | who belongs to the cluster: `join` and `leave`, `membership` makes a new ring after each change, `reach` judges who is cut off |
+//! | `members` | who belongs to the cluster: `join` and `leave`, `ring_change` makes a new ring after each change, `reach` judges who is cut off |
 //!
 //! Beside them, `state` has the parts of a node and its tasks, `local` its own data, `message` what travels over links, and `service`
 //! answers it.
@@ -63,8 +63,8 @@ mod members {
     pub(crate) mod join;
     pub(crate) mod leave;
     pub(crate) mod lifecycle;
-    pub(crate) mod membership;
     pub(crate) mod reach;
+    pub(crate) mod ring_change;
     pub(crate) mod udp_check;
 }
 
@@ -72,7 +72,7 @@ pub use self::admin::{Location, PathFault, Routes};
 pub use self::error::NodeError;
 pub use self::members::events::{Event, rfc3339};
 pub use self::members::lifecycle::Stop;
-pub use self::members::membership::MemberView;
+pub use self::members::ring_change::MemberView;
 pub use self::repair::sync::SyncReport;
 pub use self::request::batch::BATCH_OPERATIONS_MAX;
 pub use self::request::memory::ReadBudget;

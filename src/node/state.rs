@@ -20,7 +20,7 @@ use super::leases::placement::Placement;
 use super::local::Local;
 use super::members::health::Health;
 use super::members::lifecycle::Lifecycle;
-use super::members::{join, membership};
+use super::members::{join, ring_change};
 use super::message::{Links, Reply, Request};
 use super::repair::{expiry, handoff, scrub, sync};
 use crate::gossip::Gossip;
@@ -111,8 +111,8 @@ impl Node {
             metrics,
         }));
         let (view, events) = (node.clone(), node.0.lifecycle.gossip.events());
-        tasks.spawn(task(endless("membership", membership::follow_view(view))));
-        tasks.spawn(task(endless("membership", membership::follow_events(node.clone(), events))));
+        tasks.spawn(task(endless("membership", ring_change::follow_view(view))));
+        tasks.spawn(task(endless("membership", ring_change::follow_events(node.clone(), events))));
         // This task ends when the owner of the keyring is dropped first.
         let links = node.clone();
         tasks.spawn(task(critical("links", async move { links.0.links.follow_security().await })));

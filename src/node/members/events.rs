@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use serde::{Serialize, Serializer};
 use tokio::sync::broadcast;
 
-use super::membership::MemberView;
+use super::ring_change::MemberView;
 use crate::model::{Fingerprint, NodeId, UnixMs};
 use crate::node::Node;
 use crate::node::repair::sync::SyncReport;

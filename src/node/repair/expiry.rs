@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::interval;
 
 use crate::node::Node;
-use crate::node::members::membership::note_older;
+use crate::node::members::ring_change::note_older;
 
 /// How often expired records are freed.
 const PERIOD: Duration = Duration::from_millis(250);
