@@ -2,7 +2,7 @@
 
 CARGO ?= cargo
 
-.PHONY: help build dist demo check test test-release fmt lint deny advisories unit simulate test-net test-console test-api image deb prepare-deploy test-deploy model prove fuzz doc bench bench-detect bench-failure bench-idle bench-memory bench-client clean
+.PHONY: help build dist demo check test test-release fmt lint deny advisories unit simulate simulate-large test-net test-console test-api image deb prepare-deploy test-deploy model prove fuzz doc bench bench-detect bench-failure bench-idle bench-memory bench-client clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  %-14s %s\n", $$1, $$2 }'
@@ -23,6 +23,8 @@ demo: ## Run three nodes on this machine, with lines to try
 # What the loop of every hour and `make test` compile: what a node needs, and everything that tests it.
 # More threads than processors, as most system tests wait most of the time.
 TEST := RUST_TEST_THREADS=4 $(CARGO) test --locked --workspace --exclude shoal-benches --no-default-features
+# For long searches: some minutes more to compile, and a third of the time for each simulated cluster.
+OPTIMISED := CARGO_TARGET_DIR=target/optimised CARGO_PROFILE_TEST_OPT_LEVEL=2 CARGO_PROFILE_TEST_DEBUG=false
 # The tests that `docs/guarantees.md` names for reads, writes and failures: real processes, some seconds each.
 PROMISES = $(shell sed -n '/^## Reading/,/^## Changes/s/`/\n/gp' docs/guarantees.md | grep -E '^[a-z]+(_[a-z]+){3,}$$' | sort -u)
 
@@ -64,7 +66,11 @@ unit: ## Unit, property, model, simulation, system and documentation tests
 	SEEDS=30 UNTIL_FAILURE=1 $(TEST)
 
 simulate: ## Whole clusters on a simulated network: SEEDS=5000 new ones and those that failed once, or one with its logs, SEED=17
-	$(TEST) --test simulation -- --nocapture
+	$(if $(SEEDS),$(OPTIMISED)) $(TEST) --test simulation -- --nocapture
+	$(if $(SEED)$(SEEDS),,PLANTED_FAULT=few-co-owners SEEDS=20 UNTIL_FAILURE=1 $(TEST) --test simulation promises -- --nocapture)
+
+simulate-large: ## Gossip and the schedule of leases with 300 and 1000 members, in some minutes
+	$(OPTIMISED) $(CARGO) test --locked --package shoal-base --features testing --lib large -- --ignored --nocapture
 
 test-release: dist ## What only a release has: traces, `shoal top`, and the times that it promises
 	TEST_BINARY=$(TEST_BINARY) $(TEST) --test system -- --ignored
@@ -104,22 +110,22 @@ prepare-deploy: # Image and package for test-deploy
 
 # Partial failures and aimed ones come from seed 10000 on.
 FAULTS := 0:no-tombstones 0:early-drop 0:no-versions 0:restart-is-renewal 0:hasty-bootstrap \
-  10000:no-wake 10000:undelegated 10000:refused-is-gone 10000:evict-without-mark 29966000128:unheard-is-dead
+  10000:no-wait 10000:no-wake 10000:undelegated 10000:refused-is-gone 10000:evict-without-mark 29966000128:unheard-is-dead
 
-model: ## All states of the model of leases and conditional writes that fit: the tests that `make test` leaves out, some minutes
-	$(CARGO) test --locked --package shoal-protocol -- --ignored
+model: ## All states of the model of leases and conditional writes that fit, and the schedule that fails without each rule; some minutes
+	$(CARGO) test --locked --package shoal-protocol -- --include-ignored
 
-prove: model ## Break the node on purpose, in ten ways, and see that the simulation finds each
+prove: model ## Break each rule on purpose, in the model or in the node, and see that a search finds it
 	@for planted in $(FAULTS); do \
 	  first=$${planted%%:*}; fault=$${planted#*:}; \
 	  echo "$$fault:"; \
 	  if PLANTED_FAULT=$$fault FIRST=$(or $(FIRST),$$first) SEEDS=$(or $(SEEDS),500) UNTIL_FAILURE=1 \
-	    $(TEST) --test simulation promises -- --nocapture >target/prove-$$fault.log 2>&1; \
+	    $(OPTIMISED) $(TEST) --test simulation promises -- --nocapture >target/prove-$$fault.log 2>&1; \
 	  then echo "  NOT FOUND"; exit 1; \
 	  elif ! grep -aE "^[0-9]+ seeds in" -A4 target/prove-$$fault.log; \
 	  then tail -20 target/prove-$$fault.log; exit 1; fi; \
 	  seed=$$(sed -n 's/^seed \([0-9]*\) fails.*/\1/p' target/prove-$$fault.log | head -1); \
-	  if ! SEED=$$seed $(TEST) --test simulation promises >target/prove-$$fault.log 2>&1; \
+	  if ! SEED=$$seed $(OPTIMISED) $(TEST) --test simulation promises >target/prove-$$fault.log 2>&1; \
 	  then echo "  seed $$seed fails without the fault, too"; exit 1; fi; \
 	done
 

@@ -22,7 +22,7 @@ impl Model {
         }
         let may_act = match phase {
             Phase::Sent => goes_by_mine && world.has_read_leases(owner),
-            _ => self.may_act_in_failover(world, owner) && (goes_by_mine || !self.has(Rule::AskersTable)),
+            _ => goes_by_mine && self.may_act_in_failover(world, owner),
         };
         if may_act {
             decide(world, op);

@@ -14,8 +14,6 @@ pub(crate) enum Rule {
     HearFirst,
     /// An owner acts in a failover only if no lease runs that it granted under a former ring.
     OldLeases,
-    /// An owner acts in a failover only if it has the coordinator's ring.
-    AskersTable,
     /// A member that refuses a connection may be alive.
     RefusedIsNotGone,
     /// A node that takes a copy sent under another ring marks the slot as out of sync for the owners of its own ring. The sender
