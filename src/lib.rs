@@ -28,7 +28,7 @@
 //! Before a miss becomes a 404, the other owners are asked, too. If no owner is sure, because the ring has just changed or an owner
 //! is silent, the request fails over: all owners are asked, the newest record counts, and owners that lack it are repaired.
 //!
-//! Read leases come from the other owners: each member tells every other, several times a second, in which slots that one may lack
+//! Read leases come from the other owners: each member tells its co-owners, several times a second, in which slots they may lack
 //! writes ([`model::SyncState`]). `docs/consistency.md` has the whole protocol, `docs/glossary.md` the words.
 //!
 //! # The life of a PUT, and what follows a death
