@@ -1,16 +1,16 @@
 //! What a node knows of recent writes: when each arrived, and what came of the conditional ones.
 //!
 //! A coordinator that gets no answer has the write done once more, and its first request may still arrive. `Recent` knows a write by its
-//! version, and knows no keys. Invariant: a note is found only for the write that it was about. One that is forgotten early, because
+//! version, or by a hash of its key. Invariant: a note is found only for the write that it was about. One that is forgotten early, because
 //! another one took its place, counts as never made.
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::{UptimeMs, Version, splitmix};
+use super::{Key, UptimeMs, Version, splitmix};
 
 /// How many writes are remembered: those of half a second at 16 000 a second. A coordinator tries again within 150 ms. They take
-/// 1 MiB in all.
+/// 1.3 MiB in all.
 const PLACES: usize = 8192;
 
 /// What a node has decided about a conditional write.
@@ -60,6 +60,8 @@ pub struct Unknown;
 pub struct Recent {
     arrived: Places<Arrival>,
     decided: Places<Decision>,
+    /// The last write that this node did in a failover, by [`name_of`] its key.
+    failed_over: Places<Version>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -83,6 +85,17 @@ impl Recent {
     /// Remembers that a new write is in the store from now on.
     pub fn note(&self, write: Version, basis: Basis, now: UptimeMs) {
         self.arrived.change(write, |earlier| earlier.unwrap_or(Arrival { at: now, basis }));
+    }
+
+    /// Remembers that this node does a write in a failover, which the primary may not know of.
+    pub fn note_failover(&self, key: &Key, write: Version) {
+        self.failed_over.change(name_of(key), |earlier| earlier.map_or(write, |earlier| earlier.max(write)));
+    }
+
+    /// A write of a failover that a condition with this basis was decided without. A newer record may have replaced it since.
+    pub fn missed_by(&self, key: &Key, basis: Basis) -> Option<Version> {
+        let write = (basis != Basis::Anything).then(|| self.failed_over.find(name_of(key)))?;
+        write.filter(|_| write > basis.version())
     }
 
     /// What a recent write was done on, if it is remembered.
@@ -117,6 +130,11 @@ impl Recent {
             }
         }
     }
+}
+
+/// Stands for a key among notes by version.
+fn name_of(key: &Key) -> Version {
+    Version::new(splitmix::hash(0, key.as_str().as_bytes()), 0)
 }
 
 /// Notes by version. Several versions share a place, where a later note replaces an earlier one.
@@ -169,6 +187,17 @@ mod tests {
         recent.note_decision(mine, Decision::Granted);
         assert_eq!(recent.begin(mine), Some(Decision::Granted));
         assert_eq!(recent.begin(other), None);
+    }
+
+    #[test]
+    fn a_condition_misses_a_failover_of_its_key_that_is_newer_than_its_basis() {
+        let (recent, [key, other]) =
+            (Recent::default(), ["key", "other"].map(|key| Key::parse(key).unwrap()));
+        let [older, write] = [1, 2].map(|time| Version::new(time, 1));
+        recent.note_failover(&key, write);
+        let bases = [Basis::Nothing, Basis::Version(older), Basis::Version(write), Basis::Anything];
+        assert_eq!(bases.map(|basis| recent.missed_by(&key, basis)), [Some(write), Some(write), None, None]);
+        assert_eq!(recent.missed_by(&other, Basis::Nothing), None);
     }
 
     #[test]

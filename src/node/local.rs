@@ -103,11 +103,8 @@ impl Local {
             let on = current.map(|current| current.version);
             if on < Some(version) {
                 let is_plain = *condition == Condition::Always;
-                self.recent.note(
-                    version,
-                    if is_plain { Basis::Anything } else { Basis::decided_on(on) },
-                    now,
-                );
+                let basis = if is_plain { Basis::Anything } else { Basis::decided_on(on) };
+                self.recent.note(version, basis, now);
             }
             Ok(())
         };

@@ -147,13 +147,8 @@ impl Placement {
     pub(crate) fn is_synced_with_owners(&self, slot: Slot) -> bool {
         self.is_synced(slot) || {
             let reports = self.reports.lock();
-            let lists = |member: &NodeId| {
-                reports
-                    .get(member)
-                    .and_then(Option::as_ref)
-                    .is_some_and(|report| report.out_of_sync.contains(slot))
-            };
-            !self.ring.owners(slot).any(lists)
+            let mut of_owners = self.ring.owners(slot).filter_map(|owner| reports.get(owner)?.as_ref());
+            !of_owners.any(|report| report.out_of_sync.contains(slot))
         }
     }
 

@@ -363,7 +363,11 @@ impl Node {
             }
             let other = self.0.local.keep(&key, record, now);
             let is_told = |met: &Version| *met > version || theirs.is_some() && is_overtaken(*met, version);
-            met.extend(other.filter(is_told).map(|other| (index as u32, other)));
+            // A newer record must not hide from the primary that this node has written in its place.
+            let is_hidden = |_: &Basis| other > Some(version);
+            let missed = basis.filter(is_hidden).and_then(|basis| self.0.local.recent.missed_by(&key, basis));
+            let other = missed.map(|missed| missed.min(version)).or(other.filter(is_told));
+            met.extend(other.map(|other| (index as u32, other)));
             let placement = self.0.ownership.placement();
             let is_foreign = theirs.is_some_and(|theirs| theirs != placement.ring.fingerprint());
             if is_foreign || !placement.owns(key.slot()) {

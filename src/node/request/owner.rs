@@ -145,6 +145,9 @@ impl Node {
         match self.0.local.apply(operation, version, at) {
             Ok((outcome, _)) if !operation.is_write() => Ok((outcome, None)),
             Ok((outcome, _)) => {
+                if context.failover.is_some() {
+                    self.0.local.recent.note_failover(key, version);
+                }
                 Ok((outcome, Some(Written::new(index, key, operation.record(version, at), None))))
             }
             Err(Refusal::Overtaken(held)) => {
@@ -171,11 +174,8 @@ impl Node {
         let since = at - u64::from(context.tried_ms?);
         // If nothing is known of it, the clocks tell. A version from the future comes from a clock that was wrong, and may be old.
         let is_later = || held.unix_ms() <= self.stamp_ms() + AHEAD_MS;
-        self.0
-            .local
-            .recent
-            .before(held, write, since)
-            .unwrap_or_else(|Unknown| is_later().then(|| held.previous(write)))
+        let known = self.0.local.recent.before(held, write, since);
+        known.unwrap_or_else(|Unknown| is_later().then(|| held.previous(write)))
     }
 
     /// Decides a conditional write. The primary decides each one once, however often it is asked.
