@@ -93,6 +93,7 @@ const FAILED_ONCE: &[u64] = &[
     50_743,
     49,
     29_969_330_494,
+    29_969_330_723,
 ];
 
 /// The seeds of one run: the list, and `seeds` others from `first` on, which are new ones if nobody requests a first one. A search

@@ -236,7 +236,8 @@ impl Node {
     fn survey<'a>(&self, placement: &'a Placement, asked: usize, now: UptimeMs) -> Survey<'a> {
         let (view, links) = (self.members(), &self.0.links);
         // Silence while this process was stalled does not count. On an overloaded machine, the next stall comes soon.
-        let awake_for = Duration::from_millis(now.since(self.woke_at())).saturating_sub(SETTLED_AFTER);
+        let settling = if self.woke_at() > UptimeMs(0) { SETTLED_AFTER } else { Duration::ZERO };
+        let awake_for = Duration::from_millis(now.since(self.woke_at())).saturating_sub(settling);
         let mut survey = Survey::default();
         let mut members = self.0.health.members.lock();
         // If several members answer late, this node or the whole network is slow, not those members.
