@@ -5,7 +5,6 @@
 //! Invariant: a node id stands in the view once, whatever identities the gossip layer holds for it.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::net::SocketAddr;
 
 use super::key::NodeId;
@@ -147,15 +146,9 @@ impl Members {
     /// How many members are visible, and how many of them are healthy, suspect and dead.
     #[must_use]
     pub fn counts(&self) -> Counts {
-        let mut counts = Counts::default();
-        for member in self.iter() {
-            match member.status {
-                Status::Healthy => counts.healthy += 1,
-                Status::Suspect => counts.suspect += 1,
-                Status::Unhealthy => counts.unhealthy += 1,
-            }
-        }
-        counts
+        let count = |status| self.iter().filter(|member| member.status == status).count();
+        let [healthy, suspect, unhealthy] = [Status::Healthy, Status::Suspect, Status::Unhealthy].map(count);
+        Counts { healthy, suspect, unhealthy }
     }
 
     /// Takes the present sighting of all active peers and says what changed since the last one.
@@ -178,10 +171,8 @@ impl Members {
                 self.leaving.insert(one.node_id, one.address);
                 continue;
             }
-            match seen.entry(one.node_id.clone()) {
-                Entry::Vacant(free) => drop(free.insert(one)),
-                Entry::Occupied(mut held) if one.boot < held.get().boot => drop(held.insert(one)),
-                Entry::Occupied(_) => {}
+            if seen.get(&one.node_id).is_none_or(|held| one.boot < held.boot) {
+                seen.insert(one.node_id.clone(), one);
             }
         }
         let mut changes = Vec::new();

@@ -185,11 +185,13 @@ fn refused(condition: &Condition, live: Option<Version>) -> Refusal {
 impl Local {
     /// The digest of each of these slots, except empty slots. It takes no list of the records: there may be millions.
     pub(crate) fn digests(&self, slots: &SlotSet, now: UptimeMs) -> Vec<(Slot, u64)> {
-        let (mut held, mut sums) = (SlotSet::empty(), Vec::new());
+        // Each node of a new cluster compares with each other one after each join, and `busy` hands a thread over each time.
+        if self.store.len() + self.store.tombstones() == 0 {
+            return Vec::new();
+        }
+        let (mut held, mut sums) = (SlotSet::empty(), vec![0_u64; Slot::COUNT.into()]);
         let mut add = |slot: Slot, key: &[u8], version| {
             held.insert(slot);
-            // Allocated with the first record, because a new cluster compares many slots and has none.
-            sums.resize(Slot::COUNT.into(), 0_u64);
             // A sum does not depend on the order of the records.
             sums[slot.index()] = sums[slot.index()].wrapping_add(of_record(key, version));
         };

@@ -309,7 +309,7 @@ pub(crate) async fn run(node: Node) {
         let now = Instant::now();
         let mut placement = node.0.ownership.placement_full();
         if !node.0.ownership.is_current(&placement, node.uptime_ms()) {
-            placement = node.0.ownership.start_over(&node.0.local, node.uptime_ms());
+            (placement, beat_at) = (node.0.ownership.start_over(&node.0.local, node.uptime_ms()), now);
         }
         if ring.fingerprint() != placement.ring.fingerprint() {
             ring = placement.ring.clone();

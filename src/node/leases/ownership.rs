@@ -28,7 +28,7 @@ pub(crate) struct Ownership {
     stalls: StallDetector,
     /// Whether nothing is out of sync.
     in_sync: watch::Sender<bool>,
-    /// Notified when another ring is in force, or the current one anew.
+    /// Notified when another ring is in force.
     rings: watch::Sender<()>,
     /// Notified when records have to be pushed to a member.
     pub(crate) sync_wanted: Notify,
@@ -58,7 +58,7 @@ impl Ownership {
         self.placement.load_full()
     }
 
-    /// Notifies when another ring is in force, or the current one anew.
+    /// Notifies when another ring is in force.
     pub(crate) fn follow_ring(&self) -> watch::Receiver<()> {
         self.rings.subscribe()
     }
@@ -76,13 +76,11 @@ impl Ownership {
     /// Puts the ring in force anew. Other nodes may have acted in this node's place, so the leases and reports that it has do
     /// not count any more.
     pub(crate) fn start_over(&self, local: &Local, now: UptimeMs) -> Arc<Placement> {
-        let again = self.update(local, |_, placement| {
+        self.update(local, |_, placement| {
             let again = Arc::new(placement.again(now));
             self.placement.store(again.clone());
             again
-        });
-        self.rings.send_replace(());
-        again
+        })
     }
 
     /// Reads the sync state.

@@ -137,10 +137,8 @@ impl Node {
 
     /// Marks all slots as out of sync for their owners, because this node does not know what they hold.
     pub(crate) fn share_everything(&self) {
-        let mark = |state: &mut SyncState, placement: &Placement| {
-            state.out_of_sync.mark_everything(&self.0.id, &placement.ring);
-        };
-        self.0.ownership.note(&self.0.local, mark);
+        self.update_sync(|state, placement| state.out_of_sync.mark_everything(&self.0.id, &placement.ring));
+        self.0.ownership.want_sync();
     }
 
     /// Waits until nothing has been out of sync for `quiet`.
