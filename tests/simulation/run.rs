@@ -6,10 +6,10 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::time::Instant;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use rustix::time::{ClockId, clock_gettime};
 use shoal::runtime::DatagramFaults;
 use tokio::time::{Duration, sleep};
 
@@ -23,8 +23,8 @@ use crate::world::{Access, Cuts, World};
 pub(crate) const FORM_MS: u64 = 4_000;
 pub(crate) const LOAD_MS: u64 = 22_000;
 const QUIET_MS: u64 = 20_000;
-/// Maximum real time of one simulation. A simulation takes about a second.
-const REAL_TIME_MAX: Duration = Duration::from_secs(60);
+/// Maximum CPU time of one simulation, which takes about a second. Other work on the machine does not count.
+const CPU_SECONDS_MAX: i64 = 60;
 const CLIENTS: usize = 6;
 /// Number of keys. Half of all operations use the first [`HOT_KEYS`], so that they conflict. The other keys are left alone for
 /// seconds, so that the effect of a fault is read before it is overwritten.
@@ -95,9 +95,10 @@ fn drive(world: &mut World, load: &Load, schedule: &mut Schedule) -> Result<(), 
     for node in 0..schedule.nodes {
         world.start(node, schedule.nodes);
     }
-    let (mut felt, started) = (vec![false; schedule.events.len()], Instant::now());
+    let cpu_seconds = || clock_gettime(ClockId::ThreadCPUTime).tv_sec;
+    let (mut felt, started) = (vec![false; schedule.events.len()], cpu_seconds());
     loop {
-        if started.elapsed() > REAL_TIME_MAX {
+        if world.now_ms().is_multiple_of(100) && cpu_seconds() - started > CPU_SECONDS_MAX {
             return Err(format!("busy without end: {} s were simulated so far", world.now_ms() / 1000));
         }
         let now_ms = world.now_ms().checked_sub(FORM_MS);
