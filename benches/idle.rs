@@ -46,7 +46,7 @@ fn main() {
 fn rest(binary: &str, size: usize, time: Duration) -> (f64, Duration) {
     let starting = Instant::now();
     let cluster = Cluster::start_build(binary, size, &[]);
-    cluster.wait_until("no entry lacks a copy", PATIENCE, || cluster.is_replicated());
+    cluster.wait_until("no entry lacks a copy", 3 * PATIENCE, || cluster.is_replicated());
     let start = starting.elapsed();
     thread::sleep(SETTLING);
     let pids: Vec<u32> = cluster.running().map(Node::pid).collect();
