@@ -61,8 +61,8 @@ proptest! {
 #[test]
 fn a_member_is_accused_after_a_while_and_cleared_later_each_time() {
     let mut path = Path::default();
-    assert!(!path.look(1, 999 * MS, true, Ms(0)));
-    assert!(path.look(1, 1000 * MS, true, Ms(1)));
+    assert!(!path.look(1, 899 * MS, true, Ms(0)));
+    assert!(path.look(1, 900 * MS, true, Ms(1)));
     assert!(!path.look(1, 10 * MS, true, Ms(1000)) && path.is_accused);
     assert!(!path.look(1, 10 * MS, true, Ms(5999)));
     assert!(path.look(1, 10 * MS, true, Ms(6000)) && !path.is_accused);
