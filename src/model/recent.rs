@@ -60,8 +60,8 @@ pub struct Unknown;
 pub struct Recent {
     arrived: Places<Arrival>,
     decided: Places<Decision>,
-    /// The last write that this node did in a failover, by [`name_of`] its key.
-    failed_over: Places<Version>,
+    /// The newest write that the primary may not have seen, by [`name_of`] its key.
+    unseen: Places<Version>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -87,15 +87,14 @@ impl Recent {
         self.arrived.change(write, |earlier| earlier.unwrap_or(Arrival { at: now, basis }));
     }
 
-    /// Remembers that this node does a write in a failover, which the primary may not know of.
-    pub fn note_failover(&self, key: &Key, write: Version) {
-        self.failed_over.change(name_of(key), |earlier| earlier.map_or(write, |earlier| earlier.max(write)));
+    /// Remembers a write that the primary of its key may not have seen, such as one that this node does in a failover.
+    pub fn note_unseen(&self, key: &Key, write: Version) {
+        self.unseen.change(name_of(key), |earlier| earlier.map_or(write, |earlier| earlier.max(write)));
     }
 
-    /// A write of a failover that a condition with this basis was decided without. A newer record may have replaced it since.
-    pub fn missed_by(&self, key: &Key, basis: Basis) -> Option<Version> {
-        let write = (basis != Basis::Anything).then(|| self.failed_over.find(name_of(key)))?;
-        write.filter(|_| write > basis.version())
+    /// The newest write of [`Recent::note_unseen`]. Another record may have replaced it in the store.
+    pub fn unseen(&self, key: &Key) -> Option<Version> {
+        self.unseen.find(name_of(key))
     }
 
     /// What a recent write was done on, if it is remembered.
@@ -187,17 +186,6 @@ mod tests {
         recent.note_decision(mine, Decision::Granted);
         assert_eq!(recent.begin(mine), Some(Decision::Granted));
         assert_eq!(recent.begin(other), None);
-    }
-
-    #[test]
-    fn a_condition_misses_a_failover_of_its_key_that_is_newer_than_its_basis() {
-        let (recent, [key, other]) =
-            (Recent::default(), ["key", "other"].map(|key| Key::parse(key).unwrap()));
-        let [older, write] = [1, 2].map(|time| Version::new(time, 1));
-        recent.note_failover(&key, write);
-        let bases = [Basis::Nothing, Basis::Version(older), Basis::Version(write), Basis::Anything];
-        assert_eq!(bases.map(|basis| recent.missed_by(&key, basis)), [Some(write), Some(write), None, None]);
-        assert_eq!(recent.missed_by(&other, Basis::Nothing), None);
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::runtime::busy;
 use crate::security::WINDOW_MS;
 use crate::telemetry::Metrics;
 
-/// How much later than another owner's write an owner may stamp a write without having seen the other one. That happens if the
+/// How much newer than another owner's write a conditional write can be whose primary has not seen the other one. That happens if the
 /// other write could not be copied to it. 5 s are for giving up the copy and for the lease to end. The rest is how far the clocks
 /// of two members may differ in a cluster with a secret.
 const UNSEEN_MS: u64 = 5_000 + WINDOW_MS;
@@ -122,15 +122,35 @@ impl Local {
         }
     }
 
-    /// Keeps a record that another node sent. Returns another version that was there, which stays if it is newer.
-    pub(crate) fn keep(&self, key: &Key, record: Record, now: UptimeMs) -> Option<Version> {
+    /// Keeps a record that another node sent, with the basis of its write if that is a new one. Returns a version that speaks against
+    /// the write: one that its condition was decided without, or else a newer one, which stays.
+    pub(crate) fn keep(
+        &self,
+        key: &Key,
+        record: Record,
+        basis: Option<Basis>,
+        now: UptimeMs,
+    ) -> Option<Version> {
         let version = record.version();
+        if let Some(basis) = basis {
+            self.recent.note(version, basis, now);
+        }
+        let is_missed = |other: &Version| {
+            basis.is_some_and(|basis| basis != Basis::Anything && Some(*other) > basis.version())
+                && version.unix_ms().since(other.unix_ms()) <= UNSEEN_MS
+        };
         match self.store.put_if_newer(key, record, now) {
-            Ok(Put::Stored { evicted, older, .. }) => {
+            Ok(Put::Stored { evicted, replaced, older }) => {
                 self.count_evicted(evicted);
-                older
+                // A tombstone agrees with a primary that had no record: each owner forgets tombstones by its own budget.
+                let older = older.filter(|_| replaced || basis != Some(Basis::Nothing));
+                older.filter(is_missed).inspect(|missed| self.recent.note_unseen(key, *missed))
             }
-            Ok(Put::Stale { held }) => Some(held).filter(|held| *held != version),
+            // The store no longer shows what came before the write: it holds a newer one, or this one from a try whose reply was lost.
+            Ok(Put::Stale { held }) => {
+                let missed = self.recent.unseen(key).filter(is_missed).map(|missed| missed.min(version));
+                missed.or((held > version).then_some(held))
+            }
             Err(StoreError::TooLarge { .. }) => {
                 // This node's store is smaller than the sender's. Nothing older counts any more.
                 self.store.note_evicted(key, version, now);
@@ -164,11 +184,6 @@ impl Local {
         self.metrics.evictions.inc_by(evicted.entries as u64);
         self.metrics.evicted_bytes.inc_by(evicted.bytes as u64);
     }
-}
-
-/// Whether the writer of `by` may not have seen `older`, because another node stamped `older` shortly before.
-pub(crate) fn is_overtaken(older: Version, by: Version) -> bool {
-    older < by && older.node() != by.node() && by.unix_ms().since(older.unix_ms()) <= UNSEEN_MS
 }
 
 fn refused(condition: &Condition, live: Option<Version>) -> Refusal {

@@ -42,22 +42,45 @@ fn a_write_whose_condition_fails_or_that_comes_late_changes_nothing() {
 }
 
 #[test]
-fn the_newest_version_stays_and_the_other_one_is_named() {
+fn the_newest_version_stays_and_is_named() {
     let local = local();
     let (own, newer) = (local.versions.stamp(WALL), of_another(100));
     local.apply(&put(Condition::Always), own, Ms(5)).unwrap();
     let record = |version| put(Condition::Always).record(version, Ms(5));
-    assert_eq!(local.keep(&key(), record(newer), Ms(6)), Some(own), "it was there");
-    assert_eq!(local.keep(&key(), record(own), Ms(8)), Some(newer), "it stays");
+    assert_eq!(local.keep(&key(), record(newer), None, Ms(6)), None);
+    assert_eq!(local.keep(&key(), record(own), None, Ms(8)), Some(newer), "it stays");
     assert!(local.holds_since(&key(), newer, Ms(9)) && local.holds_since(&key(), own, Ms(9)));
     let long = |version| match record(version) {
         Record::Entry(entry) => Record::Entry(Entry { value: vec![7; 1 << 20].into(), ..entry }),
         other => other,
     };
-    assert_eq!(local.keep(&key(), long(newer), Ms(9)), None);
+    assert_eq!(local.keep(&key(), long(newer), None, Ms(9)), None);
     assert!(matches!(local.lookup(&key(), Ms(9)), Outcome::Hit(_)), "it is not older than itself");
-    local.keep(&key(), long(of_another(200)), Ms(9));
+    local.keep(&key(), long(of_another(200)), None, Ms(9));
     assert_eq!(local.lookup(&key(), Ms(9)), Outcome::Miss(Some(of_another(200))), "too long for this store");
+}
+
+#[test]
+fn each_copy_of_a_conditional_write_is_told_what_it_was_decided_without() {
+    // One coordinator has stamped all of them.
+    let [seen, unseen, decided, next] = [1, 2, 3, 4].map(of_another);
+    let keep = |local: &Local, version, basis| {
+        local.keep(&key(), put(Condition::Always).record(version, Ms(5)), basis, Ms(5))
+    };
+    let bases = [Basis::Nothing, Basis::Version(seen), Basis::Version(unseen), Basis::Anything];
+    for (basis, missed) in bases.map(Some).into_iter().zip([Some(unseen), Some(unseen), None, None]) {
+        let (twice, hidden) = (local(), local());
+        keep(&twice, unseen, None);
+        assert_eq!([(); 2].map(|()| keep(&twice, decided, basis)), [missed; 2], "{basis:?}");
+        hidden.recent.note_unseen(&key(), unseen);
+        keep(&hidden, next, None);
+        assert_eq!(keep(&hidden, decided, basis), missed.or(Some(next)), "{basis:?}");
+    }
+    for (basis, missed) in [(Basis::Nothing, None), (Basis::Version(seen), Some(unseen))] {
+        let deleted = local();
+        deleted.apply(&Operation::Delete(key(), Condition::Always), unseen, Ms(5)).unwrap();
+        assert_eq!(keep(&deleted, decided, Some(basis)), missed, "{basis:?}");
+    }
 }
 
 #[test]

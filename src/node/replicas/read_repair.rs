@@ -250,7 +250,7 @@ impl Node {
     /// Keeps the newest record that was found in this node's own store.
     fn keep_newest(&self, key: &Key, found: &Replies) {
         let Some((_, newest)) = found.newest() else { return };
-        self.0.local.keep(key, newest.clone(), self.uptime_ms());
+        self.0.local.keep(key, newest.clone(), None, self.uptime_ms());
     }
 }
 

@@ -17,7 +17,6 @@ use crate::model::{Basis, Fingerprint, Key, Leases, NodeId, Record, Slot, Uptime
 use crate::node::Node;
 use crate::node::error::unexpected;
 use crate::node::leases::placement::Placement;
-use crate::node::local::is_overtaken;
 use crate::node::message::{Item, Refusal, Reply, Request};
 
 /// A write that this node has stored and has to copy to others.
@@ -357,17 +356,7 @@ impl Node {
             {
                 self.0.local.store.remove_version(&key, held.version());
             }
-            // The owner that waits for this copy must learn of an older version that its decision may have missed.
-            if let Some(basis) = basis {
-                self.0.local.recent.note(version, basis, now);
-            }
-            let other = self.0.local.keep(&key, record, now);
-            let is_told = |met: &Version| *met > version || theirs.is_some() && is_overtaken(*met, version);
-            // A newer record must not hide from the primary that this node has written in its place.
-            let is_hidden = |_: &Basis| other > Some(version);
-            let missed = basis.filter(is_hidden).and_then(|basis| self.0.local.recent.missed_by(&key, basis));
-            let other = missed.map(|missed| missed.min(version)).or(other.filter(is_told));
-            met.extend(other.map(|other| (index as u32, other)));
+            met.extend(self.0.local.keep(&key, record, basis, now).map(|other| (index as u32, other)));
             let placement = self.0.ownership.placement();
             let is_foreign = theirs.is_some_and(|theirs| theirs != placement.ring.fingerprint());
             if is_foreign || !placement.owns(key.slot()) {

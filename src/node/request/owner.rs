@@ -146,7 +146,7 @@ impl Node {
             Ok((outcome, _)) if !operation.is_write() => Ok((outcome, None)),
             Ok((outcome, _)) => {
                 if context.failover.is_some() {
-                    self.0.local.recent.note_failover(key, version);
+                    self.0.local.recent.note_unseen(key, version);
                 }
                 Ok((outcome, Some(Written::new(index, key, operation.record(version, at), None))))
             }
