@@ -156,6 +156,15 @@ fn a_failover_that_leaves_out_bystanders_hides_no_write() {
 }
 
 #[test]
+#[ignore = "visits 10 million states, which are not all"]
+fn a_create_that_is_granted_by_the_leases_of_a_former_ring_stays_visible() {
+    let faults = [Fault::Sleep, Fault::FalseDeath, Fault::Leave];
+    let twice = faults.map(|fault| model(2, &[Kind::Create], &[fault], 2));
+    let leaving = [1, 2].map(|copies| model(copies, TWO_CREATES, &[Fault::Leave], 1));
+    demand_safe_so_far(twice.into_iter().chain(leaving), MOST / 4);
+}
+
+#[test]
 fn relying_on_what_was_heard_before_a_sleep_hides_a_write() {
     demand_violation(four_nodes_two_pauses_and_a_death(), Rule::Wake);
 }

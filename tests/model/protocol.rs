@@ -45,11 +45,12 @@ impl Model {
     }
 
     pub(crate) fn copy(&self, world: &mut World, op: usize, to: usize) -> Option<()> {
-        let Op { owner, phase, ring, version, kind, .. } = world.ops[op];
+        let Op { owner, phase, ring, version, kind, former_leases, .. } = world.ops[op];
         let Phase::Copying { left, wait, degraded } = phase else { return None };
         world.is_awake(owner).then_some(())?;
         let left = left & !only(to);
-        let is_owner = has(world.owners(world.nodes[owner].ring), to);
+        let is_owner =
+            has(world.owners(if kind == Kind::Create { ring } else { world.nodes[owner].ring }), to);
         let mut phase = Phase::Copying { left, wait, degraded };
         if world.reaches(owner, to) {
             let had = world.nodes[to].store;
@@ -59,7 +60,8 @@ impl Model {
             if world.nodes[to].ring != ring && self.has(Rule::ForeignCopies) {
                 world.nodes[to].lagging |= world.owners(world.nodes[to].ring) & !only(to);
             }
-            let is_doubtful = (had > version || is_elsewhere) && !world.has_read_leases(owner);
+            let has_leases = world.has_read_leases(owner) || former_leases > 0;
+            let is_doubtful = (had > version || is_elsewhere) && !has_leases;
             // A create is decided where the key is absent, so its deciding owner has seen no other record.
             let is_beside = is_owner && had != 0 && had != version;
             if kind == Kind::Create && is_beside {
@@ -76,7 +78,7 @@ impl Model {
                 world.nodes[owner].granted[to].left
             };
             phase = Phase::Copying { left, wait: wait.max(until), degraded: degraded || is_owner };
-            if is_owner {
+            if has(world.owners(world.nodes[owner].ring), to) {
                 world.nodes[owner].lagging |= only(to);
             }
         }
@@ -170,7 +172,7 @@ pub(crate) fn next_version(world: &World) -> u8 {
 }
 
 /// The nodes that need a copy of what an owner writes.
-fn left_of(world: &World, owner: usize) -> Set {
+pub(crate) fn left_of(world: &World, owner: usize) -> Set {
     let node = &world.nodes[owner];
     let also_told = if node.complete { 0 } else { world.others(owner) & !node.reported };
     (world.owners(node.ring) | also_told) & !only(owner)
@@ -193,6 +195,7 @@ pub(crate) fn learn(world: &mut World, me: usize, of: usize) -> Option<()> {
     let old = world.owners(world.nodes[me].ring);
     let ring = world.nodes[me].ring ^ only(of);
     let new = world.owners(ring);
+    let leases = world.rules_alone_for(me);
     let node = &mut world.nodes[me];
     node.departed &= !only(of);
     if is_leaving && of != me {
@@ -202,11 +205,9 @@ pub(crate) fn learn(world: &mut World, me: usize, of: usize) -> Option<()> {
     let stays = has(new, me);
     node.lagging = node.lagging & new | if stays { new & !old } else { new } & !only(me);
     node.forget();
-    // A create that an owner lacked waits for this.
-    let left = left_of(world, me);
     for op in world.ops.iter_mut().filter(|op| op.kind == Kind::Create && op.owner == me) {
-        if let Phase::Copying { .. } = op.phase {
-            (op.phase, op.ring) = (Phase::Copying { left, wait: 0, degraded: false }, ring);
+        if op.former_leases == 0 {
+            op.former_leases = leases;
         }
     }
     Some(())
@@ -218,7 +219,7 @@ pub(crate) fn wake(world: &mut World, me: usize) {
     let left = left_of(world, me);
     for op in world.ops.iter_mut().filter(|op| op.kind == Kind::Create && op.owner == me) {
         if let Phase::Copying { .. } = op.phase {
-            op.phase = Phase::Copying { left, wait: 0, degraded: false };
+            (op.phase, op.former_leases) = (Phase::Copying { left, wait: 0, degraded: false }, 0);
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::protocol::left_of;
 use crate::rules::{Model, Rule};
 use crate::world::{EXCUSED, Given, Kind, NODES, Node, Op, Phase, Presence, SLEEP, World, each, has};
 
@@ -26,6 +27,7 @@ pub(crate) fn tick(world: &mut World) -> Option<()> {
         world.cut_for = (world.cut_for + 1).min(EXCUSED);
     }
     for op in &mut world.ops {
+        op.former_leases = op.former_leases.saturating_sub(1);
         match &mut op.phase {
             // The answers of a failover may be at most a sixth of a lease old, so they expire with a tick.
             Phase::FailingOver => op.phase = Phase::Idle,
@@ -50,15 +52,17 @@ impl Model {
             }
         }
         for op in 0..world.ops.len() {
-            let Op { owner, phase, kind, version, .. } = world.ops[op];
+            copy_again(world, op);
+            let Op { owner, phase, kind, version, former_leases, .. } = world.ops[op];
             let Phase::Copying { left: 0, wait: 0, degraded } = phase else { continue };
             if !world.is_awake(owner) {
                 continue;
             }
             let is_create = kind == Kind::Create;
+            let has_leases = world.rules_alone(owner) || former_leases > 0;
             if is_create && world.nodes[owner].store != version {
                 world.ops[op].phase = Phase::Failed;
-            } else if is_create && self.has(Rule::AllHold) && (degraded || !world.rules_alone(owner)) {
+            } else if is_create && self.has(Rule::AllHold) && (degraded || !has_leases) {
                 // It waits for the next ring.
             } else {
                 world.ops[op].phase = Phase::Acknowledged;
@@ -87,6 +91,19 @@ impl Model {
             }
         }
         renumber(world);
+    }
+}
+
+/// A create that cannot be granted any more under the ring of its copies is copied again, under the ring that its owner has now.
+fn copy_again(world: &mut World, op: usize) {
+    let Op { owner, phase, kind, ring, former_leases, .. } = world.ops[op];
+    if matches!(phase, Phase::Copying { degraded: false, .. }) && former_leases > 0 {
+        return;
+    }
+    world.ops[op].former_leases = 0;
+    if kind == Kind::Create && matches!(phase, Phase::Copying { .. }) && ring != world.nodes[owner].ring {
+        let phase = Phase::Copying { left: left_of(world, owner), wait: 0, degraded: false };
+        world.ops[op] = Op { phase, ring: world.nodes[owner].ring, ..world.ops[op] };
     }
 }
 

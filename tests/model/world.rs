@@ -114,6 +114,8 @@ pub(crate) struct Op {
     pub(crate) ring: Set,
     /// The version that the coordinator gave the write. It stays for as long as an owner may have done the write.
     pub(crate) version: u8,
+    /// Remaining ticks of the leases under which a create is being copied, if its owner has changed its ring since.
+    pub(crate) former_leases: u8,
     /// Whether an owner may have done the write.
     pub(crate) is_tried: bool,
     /// What an owner does for a coordinator that has given up on it, at any time.
@@ -231,9 +233,15 @@ impl World {
 
     /// Whether no other node can decide a create, though this one may still lack a record.
     pub(crate) fn rules_alone(&self, me: usize) -> bool {
+        self.rules_alone_for(me) > 0
+    }
+
+    /// For how many ticks that holds.
+    pub(crate) fn rules_alone_for(&self, me: usize) -> u8 {
         let node = &self.nodes[me];
         let grantors = if self.copies == 1 { node.ring } else { self.owners(node.ring) } & !only(me);
-        self.is_owner(me) && node.complete && each(grantors).all(|grantor| node.lease[grantor] > 0)
+        let shortest = each(grantors).map(|grantor| node.lease[grantor]).min().unwrap_or(LEASE);
+        if self.is_owner(me) && node.complete { shortest } else { 0 }
     }
 
     /// Asks all members for what they hold. With `refused_is_gone`, a member that refuses the connection counts as dead.
@@ -315,6 +323,7 @@ impl Op {
             owner: 0,
             ring: 0,
             version: 0,
+            former_leases: 0,
             is_tried: false,
             late: None,
             in_the_open: false,

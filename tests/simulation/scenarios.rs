@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, join_all};
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 
@@ -142,6 +142,19 @@ fn a_condition_is_decided_long_before_its_deadline_when_an_owner_loses_tcp() {
     }
 }
 
+#[test]
+fn no_create_fails_while_a_node_joins_or_leaves() {
+    for seed in seeds() {
+        let mut cluster = Cluster::new(seed, 4);
+        cluster.start(0..3);
+        cluster.world.start(3, 2);
+        cluster.create_at_once(0, 0..1_600);
+        cluster.wait(FORM_MS);
+        cluster.world.leave(2);
+        cluster.create_at_once(0, 1_600..3_200);
+    }
+}
+
 fn seeds() -> Range<u64> {
     1..1 + crate::from_environment("ROUNDS").unwrap_or(1)
 }
@@ -197,6 +210,22 @@ impl Cluster {
             let outcome = self.perform(node, key, Action::Put(value.into()));
             assert!(matches!(outcome, Outcome::Stored { .. }), "seed {}, k{key}: {outcome:?}", self.seed);
         }
+    }
+
+    /// Has eight clients create these keys without a pause, so that some creates are under way at any moment.
+    fn create_at_once(&mut self, node: usize, keys: Range<usize>) {
+        const CLIENTS: usize = 8;
+        let (address, seed) = (self.world.addresses()[node], self.seed);
+        let create = async move |keys: Range<usize>| {
+            let mut client = Client::new(Access::new(seed, false));
+            for key in keys.step_by(CLIENTS) {
+                let outcome = client.perform(address, key, &Action::Create("lock".into())).await;
+                assert!(matches!(outcome, Outcome::Stored { .. }), "seed {seed}, k{key}: {outcome:?}");
+            }
+        };
+        self.run(async move |_| {
+            join_all((0..CLIENTS).map(|first| create(keys.start + first..keys.end))).await
+        });
     }
 
     /// Each of these nodes answers with this value for all [`KEYS`].

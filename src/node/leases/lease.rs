@@ -211,8 +211,8 @@ impl Node {
     }
 
     /// Whether no other node can decide a condition in the slot.
-    pub(crate) fn rules_alone(&self, slot: Slot) -> bool {
-        self.0.ownership.rules_alone(&self.0.ownership.placement(), slot, self.uptime_ms())
+    pub(crate) fn rules_alone(&self, placement: &Placement, slot: Slot) -> bool {
+        self.0.ownership.rules_alone(placement, slot, self.uptime_ms())
     }
 
     /// Whether this node may act as the owner in a failover, on the answers of the reachable owners.

@@ -118,7 +118,7 @@ impl Node {
             let is_synced = placement.is_synced(slot);
             if operation.is_conditional()
                 && placement.ring.primary(slot) == Some(self.id())
-                && self.rules_alone(slot)
+                && self.rules_alone(&placement, slot)
                 && (!is_synced || self.0.local.store.may_have_evicted(key, now))
             {
                 recalling.push(self.recall(index, (key, *version), is_synced, deadline));

@@ -45,12 +45,11 @@ impl Node {
     /// Copies the writes to all other owners. Returns the indexes of those that must not be acknowledged, with the reasons.
     pub(crate) async fn replicate(
         &self,
+        placement: &Placement,
         written: &mut [Written<'_>],
         deadline: Instant,
     ) -> Vec<(usize, Refusal)> {
-        // The placement is loaded after the writes. A later ring change finds them in the store and passes them on itself.
-        let placement = self.0.ownership.placement_full();
-        let targets = targets(&placement, &self.0.id, written);
+        let targets = targets(placement, &self.0.id, written);
         if targets.is_empty() {
             return Vec::new();
         }
@@ -86,7 +85,7 @@ impl Node {
                         let one = &written[index];
                         let is_elsewhere = is_elsewhere && placement.ring.owns(member, one.key.slot());
                         let other = met.iter().find(|(at, _)| *at == place as u32).map(|(_, other)| *other);
-                        if self.is_lost(&placement, one, is_elsewhere, other) {
+                        if self.is_lost(placement, one, is_elsewhere, other) {
                             failed.push((one.index, one.unconfirmed()));
                         }
                     }
@@ -95,7 +94,7 @@ impl Node {
                 // lease happens only once.
                 Copied::Rejected(_) | Copied::Late | Copied::Failed => {
                     free_at = free_at.max(unacknowledged.mark());
-                    self.note_missed(&placement, member, written, indexes);
+                    self.note_missed(placement, member, written, indexes);
                 }
             }
         }
@@ -131,9 +130,10 @@ impl Node {
         }
     }
 
-    /// Whether all owners have a conditional write, and no other node can have acted in this one's place since `judged`.
-    pub(crate) fn is_held_by_all(&self, one: &Written<'_>, judged: Judged) -> bool {
-        !one.degraded && self.rules_alone(one.key.slot()) && self.woke_at() <= judged.at
+    /// Whether all owners have a conditional write, and no other node can have acted in this one's place since `judged`. The
+    /// leases count under which it was copied, even if the ring has changed meanwhile: that change has marked the slot for the new owners.
+    pub(crate) fn is_held_by_all(&self, placement: &Placement, one: &Written<'_>, judged: Judged) -> bool {
+        !one.degraded && self.rules_alone(placement, one.key.slot()) && self.woke_at() <= judged.at
     }
 
     /// Whether a write must not be acknowledged, according to the answer of an owner that took its copy. `met` is another version
@@ -153,7 +153,7 @@ impl Node {
             met,
             is_met_known: met.is_some_and(|met| self.0.local.holds_since(one.key, met, self.uptime_ms())),
             has_leases: match one.judged {
-                Some(_) => self.rules_alone(one.key.slot()),
+                Some(_) => self.rules_alone(placement, one.key.slot()),
                 None => self.may_answer(placement, one.key.slot()),
             },
         };

@@ -82,14 +82,18 @@ impl Node {
             }));
         }
         if !written.is_empty() {
-            for (index, refusal) in self.replicate(&mut written, deadline).await {
+            // The placement is loaded after the writes. A later ring change finds them in the store and passes them on itself.
+            let placement = self.0.ownership.placement_full();
+            for (index, refusal) in self.replicate(&placement, &mut written, deadline).await {
                 results[index] = Err(refusal);
             }
             for one in &written {
                 let result = &mut results[one.index];
                 let decision = match (&mut *result, one.judged) {
                     (Err(_), Some(_)) => Decision::Unsure,
-                    (Ok(_), Some(judged)) if self.is_held_by_all(one, judged) => Decision::Granted,
+                    (Ok(_), Some(judged)) if self.is_held_by_all(&placement, one, judged) => {
+                        Decision::Granted
+                    }
                     // The coordinator asks again until every owner has it.
                     (Ok(_), Some(_)) => {
                         *result = Err(Refusal::Unconfirmed);
