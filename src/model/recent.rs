@@ -162,9 +162,7 @@ impl<T: Copy> Places<T> {
     }
 
     fn place(&self, version: Version) -> &Place<T> {
-        // Two nodes may stamp one time.
-        let place = splitmix::mix(version.time().wrapping_add(u64::from(version.node()) << 32));
-        &self.0[place as usize % self.0.len()]
+        &self.0[version.hash64() as usize % self.0.len()]
     }
 }
 

@@ -63,7 +63,12 @@ impl Version {
 
     /// A version right before this one, for a write that this one has overtaken. `write` tells it from others.
     pub fn previous(self, write: Version) -> Version {
-        Version { node: (write.time as u32).checked_rem(self.node).unwrap_or_default(), ..self }
+        Version { node: (write.hash64() as u32).checked_rem(self.node).unwrap_or_default(), ..self }
+    }
+
+    /// A hash of both parts, equal on all nodes. The time alone does not name a write: two nodes may stamp the same one.
+    pub fn hash64(self) -> u64 {
+        splitmix::mix(self.time ^ u64::from(self.node) << 32)
     }
 }
 

@@ -205,10 +205,10 @@ impl Local {
             return Vec::new();
         }
         let (mut held, mut sums) = (SlotSet::empty(), vec![0_u64; Slot::COUNT.into()]);
-        let mut add = |slot: Slot, key: &[u8], version| {
+        let mut add = |slot: Slot, key: &[u8], version: Version| {
             held.insert(slot);
             // A sum does not depend on the order of the records.
-            sums[slot.index()] = sums[slot.index()].wrapping_add(of_record(key, version));
+            sums[slot.index()] = sums[slot.index()].wrapping_add(splitmix::hash(version.hash64(), key));
         };
         busy(|| self.store.visit(slots, now, &mut add));
         held.iter().map(|slot| (slot, sums[slot.index()])).collect()
@@ -221,11 +221,6 @@ impl Local {
         let differs = |(slot, digest): &&(Slot, u64)| ours.get(slot).copied().unwrap_or_default() != *digest;
         theirs.iter().filter(differs).map(|(slot, _)| *slot).collect()
     }
-}
-
-fn of_record(key: &[u8], version: Version) -> u64 {
-    let stamp = splitmix::mix(version.time() ^ u64::from(version.node()).rotate_left(32));
-    splitmix::hash(stamp, key)
 }
 
 #[cfg(test)]

@@ -96,6 +96,7 @@ const FAILED_ONCE: &[u64] = &[
     29_969_330_723,
     29_969_392_235,
     29_969_394_233,
+    29_969_490_025,
 ];
 
 /// The seeds of one run: the list, and `seeds` others from `first` on, which are new ones if nobody requests a first one. A search

@@ -16,6 +16,14 @@ fn a_stamp_carries_the_time_it_was_given() {
 }
 
 #[test]
+fn overtaken_writes_of_one_millisecond_keep_versions_of_their_own() {
+    let newer = clock().stamp(UnixMs(9));
+    let writes = [(5, 1), (5, 2), (6, 1)].map(|(ms, node)| Version::new(ms << 16, node));
+    let versions = BTreeSet::from(writes.map(|write| newer.previous(write)));
+    assert!(versions.len() == 3 && versions.last() < Some(&newer), "{versions:?}");
+}
+
+#[test]
 fn a_full_counter_carries_into_the_milliseconds() {
     let clock = clock();
     clock.observe((5 << 16) | 0xffff, UnixMs(5));
