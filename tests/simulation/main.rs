@@ -150,7 +150,8 @@ fn summarize(tried: &Tried, took: Duration) {
 
 #[test]
 fn the_same_seed_gives_the_same_history() {
-    let seed = from_environment("SEED").unwrap_or(3);
+    // In this seed a node resumes again and again, so that many things are ready at once.
+    let seed = from_environment("SEED").unwrap_or(29_969_490_025);
     let runs = [(); 2].map(|()| std::thread::spawn(move || run::run(seed).history));
     let [first, second] = runs.map(|run| run.join().unwrap());
     // Operations that end in the same millisecond may do so in another order: tokio's `watch` wakes its waiters in a random one.

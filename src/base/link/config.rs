@@ -94,6 +94,7 @@ impl LinkConfig {
         let reloads = self.tls.as_ref().map(|tls| tls.reloads());
         async {
             tokio::select! {
+                biased;
                 () = change(keyring) => {}
                 () = change(reloads) => {}
             }

@@ -44,6 +44,7 @@ impl<M: Message> Pool<M> {
             }
         };
         tokio::select! {
+            biased;
             // It fails if this node does not reach the other one either.
             _ = self.answer_on(Lane::Requests, called, service.clone()) => {}
             () = bulk => {}
@@ -63,6 +64,7 @@ impl<M: Message> Pool<M> {
         let Upgraded { stream, early, seals, taken, .. } =
             timeout(CONNECT_TIMEOUT, upgrading).await.map_err(late)??;
         tokio::select! {
+            biased;
             // Another connection proves by the new ones.
             () = change => {}
             // The other end reports what was wrong with it.
