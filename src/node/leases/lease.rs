@@ -1,11 +1,10 @@
 //! The lease exchange: when this node asks other members for a lease, what it answers, and what it concludes from the answers.
 //!
-//! [`Leases`] and [`Placement`] say what a lease means, and [`Heartbeat`] which members a beat leaves out.
-//! Each frame has a question of its sender, and the answer to the receiver's last
-//! one; no frame gets a reply. All nodes send theirs on one beat, by their wall clocks, so that each process wakes once for all members.
-//! Between beats, a node asks only the members that owe it a lease, and they answer at once. The exchange also measures the round trip,
-//! and carries version clocks and admission. Invariants: a lease counts from the moment it was asked for, so this node never trusts it
-//! longer than its grantor does. A slow or silent member delays no other.
+//! [`Leases`] and [`Placement`] say what a lease means, and [`Heartbeat`] which members a beat leaves out. Each frame has a question of
+//! its sender, and the answer to the receiver's last one; no frame gets a reply. All nodes send theirs on one beat, by their wall clocks,
+//! so that each process wakes once for all members. Between beats, a node asks only the members that owe it a lease, and they answer at
+//! once. The exchange also measures the round trip, and carries version clocks and admission. Invariants: a lease counts from the moment
+//! it was asked for, so this node never trusts it longer than its grantor does. A slow or silent member delays no other.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -248,8 +247,8 @@ impl Node {
     /// The members that this beat leaves out. They count as heard, because only an unanswered question is silence.
     fn leave_out(&self, heartbeat: &mut Heartbeat, placement: &Placement) -> BTreeSet<NodeId> {
         let now = self.uptime_ms();
-        placement.involved.lock().retain(|_, (_, at)| now < *at + Leases::LEASE_MS);
-        let doubted = LazyCell::new(|| self.in_doubt(placement));
+        let fails_over = placement.involved.expire(now);
+        let doubted = LazyCell::new(|| self.in_doubt(placement, fails_over));
         let answered_us = |member: &NodeId| placement.asked_us(member).filter(|_| !doubted.contains(member));
         let left_out = heartbeat.beat(self.uptime_us(), answered_us);
         for (member, address) in placement.others().filter(|(member, _)| left_out.contains(*member)) {
@@ -260,11 +259,10 @@ impl Node {
         left_out
     }
 
-    /// The members that this node asks even if they are no co-owners.
-    fn in_doubt(&self, placement: &Placement) -> BTreeSet<NodeId> {
+    /// The members that this node asks even if they are no co-owners. These are all while it `fails_over`, because failovers leave out
+    /// only those bystanders whose leases run.
+    fn in_doubt(&self, placement: &Placement, fails_over: bool) -> BTreeSet<NodeId> {
         let (view, links) = (self.members(), &self.0.links);
-        // Failovers leave out only those bystanders whose leases run.
-        let fails_over = !placement.involved.lock().is_empty();
         let is_unwell = |(member, address): &(&NodeId, SocketAddr)| {
             fails_over
                 || view.get(member).is_none_or(|member| member.status != Status::Healthy)

@@ -16,6 +16,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::model::{Leases, NodeId, Ring, Slot, SlotSet, UptimeMs};
+use crate::node::replicas::read_repair::Involved;
 
 /// How long a new ring waits for the report of a member from which nothing at all is heard: as long as it takes to set such a member
 /// apart. Conditional writes wait until the ring is complete, so a longer time would let them miss their deadline.
@@ -41,8 +42,7 @@ pub(crate) struct Placement {
     /// Whether every member has reported, or was excused.
     complete: AtomicBool,
     reports: Mutex<Reports>,
-    /// By slot: the members that were no bystanders when a failover last asked all of them, and when it began.
-    pub(crate) involved: Mutex<BTreeMap<Slot, (Vec<NodeId>, UptimeMs)>>,
+    pub(crate) involved: Involved,
 }
 
 /// The members that have to report, and the last report of each.
@@ -91,7 +91,7 @@ impl Placement {
             complete: AtomicBool::new(false),
             all_leases: AtomicU64::new(if ring.members().len() == 1 { u64::MAX } else { 0 }),
             reports: Mutex::new(expected.into_iter().map(|member| (member, None)).collect()),
-            involved: Mutex::default(),
+            involved: Involved::default(),
             my_place: ring.members().binary_search(me).ok().map(|place| place as u16),
             ring,
             addresses,

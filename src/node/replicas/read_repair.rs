@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::replicate::Copied;
 use crate::link::{LinkError, SILENCE};
-use crate::model::{Basis, Fingerprint, Key, NodeId, Record, Tombstone, UptimeMs, Version};
+use crate::model::{Basis, Fingerprint, Key, Leases, NodeId, Record, Slot, Tombstone, UptimeMs, Version};
 use crate::node::error::unexpected;
 use crate::node::leases::lease::UNHEARD_FOR;
 use crate::node::message::{Reply, Request};
@@ -57,13 +57,26 @@ pub enum ReplicaState {
     Bystander,
 }
 
+/// By slot: the members that were no bystanders when a failover last asked all of them, and when it began.
+#[derive(Debug, Default)]
+pub(crate) struct Involved(parking_lot::Mutex<BTreeMap<Slot, (Vec<NodeId>, UptimeMs)>>);
+
+impl Involved {
+    /// Forgets the failovers that began over a lease ago. True if any are left.
+    pub(crate) fn expire(&self, now: UptimeMs) -> bool {
+        let mut slots = self.0.lock();
+        slots.retain(|_, (_, at)| now < *at + Leases::LEASE_MS);
+        !slots.is_empty()
+    }
+}
+
 impl Node {
     /// Asks all owners. If that is not conclusive, asks all other members, too. Further failovers in the slot leave out the bystanders
     /// for [`UNHEARD_FOR`]: until then, no member that has just answered can count as unheard.
     pub(crate) async fn ask_owners(&self, key: &Key, deadline: Instant) -> Replies {
         let (placement, slot, began) = (self.0.ownership.placement_full(), key.slot(), self.uptime_ms());
         // Read before the owners answer: a member that becomes a bystander later has handed over what these answers lack.
-        let (ring, known) = (placement.ring.fingerprint(), placement.involved.lock().get(&slot).cloned());
+        let (ring, known) = (placement.ring.fingerprint(), placement.involved.0.lock().get(&slot).cloned());
         let answers = self.peek_all(ring, placement.owners(slot).collect(), key, deadline).await;
         let mut found = Replies { owners: answers.len(), is_everybody: false, answers };
         if found.is_conclusive() {
@@ -83,7 +96,7 @@ impl Node {
         let more: BTreeMap<NodeId, SocketAddr> = found.not_asked().cloned().collect();
         found.answers.extend(self.peek_all(ring, more.into_iter().collect(), key, deadline).await);
         if let Some(involved) = found.involved().filter(|_| known.is_none()) {
-            placement.involved.lock().insert(slot, (involved, began));
+            placement.involved.0.lock().insert(slot, (involved, began));
         }
         found
     }

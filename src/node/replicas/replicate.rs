@@ -94,7 +94,9 @@ impl Node {
                 // lease happens only once.
                 Copied::Rejected(_) | Copied::Late | Copied::Failed => {
                     free_at = free_at.max(unacknowledged.mark());
-                    self.note_missed(placement, member, written, indexes);
+                    for &index in indexes {
+                        self.note_missed(placement, member, &mut written[index]);
+                    }
                 }
             }
         }
@@ -113,21 +115,12 @@ impl Node {
         failed
     }
 
-    /// Notes that a member lacks these writes.
-    fn note_missed(
-        &self,
-        placement: &Placement,
-        member: &NodeId,
-        written: &mut [Written<'_>],
-        indexes: &[usize],
-    ) {
-        for &index in indexes {
-            let one = &mut written[index];
-            one.missed = true;
-            one.degraded |= placement.ring.owns(member, one.key.slot());
-            // A record that was evicted before its slot was marked has left no tombstone. This call makes up for it.
-            self.0.local.store.note_evicted(one.key, one.record.version(), self.uptime_ms());
-        }
+    /// Notes that a member lacks a write.
+    fn note_missed(&self, placement: &Placement, member: &NodeId, one: &mut Written<'_>) {
+        one.missed = true;
+        one.degraded |= placement.ring.owns(member, one.key.slot());
+        // A record that was evicted before its slot was marked has left no tombstone. This call makes up for it.
+        self.0.local.store.note_evicted(one.key, one.record.version(), self.uptime_ms());
     }
 
     /// Whether all owners have a conditional write, and no other node can have acted in this one's place since `judged`. The
