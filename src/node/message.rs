@@ -126,9 +126,8 @@ pub enum Reply {
     Copied {
         /// The answering node goes by another ring than the asking one, or a lease that it granted under another one still runs.
         is_elsewhere: bool,
-        /// Versions that were there already, by the record's index: newer ones, which stay; if a write waits for the
-        /// reply, also older ones of another node that are so recent that the sender may not have known them. For a
-        /// conditional write that has missed a failover, a version between its basis and its own, inclusive.
+        /// Versions that speak against a record, by its index: a newer one, which stays, or one that a conditional write was decided
+        /// without. That one lies above the basis of the write, and not above its own version.
         met: Vec<(u32, Version)>,
     },
     /// To `Request::Peek`.
