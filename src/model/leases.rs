@@ -1,8 +1,8 @@
 //! The leases that this node has granted to other members. (Leases: Gray and Cheriton 1989.)
 //!
 //! For [`Leases::LEASE_MS`] a lease lets a member answer from its own memory, except in the slots that were out of sync when it
-//! was granted; see [`SyncState`](super::SyncState). Times are milliseconds since this process started. Invariant: no member has a
-//! lease while another one may still go by a lease under another ring.
+//! was granted; see [`SyncState`](super::SyncState). Times are milliseconds since this process started. Invariant: while a lease
+//! runs, others are granted only under its ring, or under the ring that its holder has now.
 
 use std::collections::BTreeMap;
 
@@ -24,6 +24,8 @@ struct Lease {
     former: Option<(u64, u64)>,
     /// When the member asked its last question, by its own clock.
     asked_us: u64,
+    /// The ring of that question.
+    theirs: Fingerprint,
     /// The ring under which the last lease was granted, and when; none before the first.
     last: Option<(Fingerprint, UptimeMs)>,
 }
@@ -64,21 +66,17 @@ impl Leases {
             let is_over = |lease: &Lease| lease.last.is_none_or(|(_, at)| now > at + Leases::LEASE_MS);
             self.granted.retain(|other, lease| ring.has_member(other) || !is_over(lease));
             let former = self.granted.get(member).map(|lease| (lease.boot, lease.asked_us));
-            self.granted.insert(member.clone(), Lease { boot, former, asked_us, last: None });
+            self.granted.insert(member.clone(), Lease { boot, former, asked_us, theirs, last: None });
         }
         if let Some(lease) = self.granted.get_mut(member) {
-            lease.asked_us = asked_us;
-            // The member has another ring now, and has forgotten what it was told under the former one.
-            if lease.last.is_some_and(|(under, _)| under != theirs) {
-                lease.last = None;
-            }
+            (lease.asked_us, lease.theirs) = (asked_us, theirs);
         }
     }
 
     /// Grants a lease under `ring` to a member that has asked under it. False while a lease under another ring runs.
     pub(super) fn grant(&mut self, member: &NodeId, ring: &Ring, now: UptimeMs) -> bool {
         let ours = ring.fingerprint();
-        if self.is_bound_elsewhere(Some(member), ours, now) {
+        if self.is_bound_elsewhere(ours, now) {
             return false;
         }
         // A node outside the ring owns no slot by it, so its lease binds nobody.
@@ -88,18 +86,19 @@ impl Leases {
         true
     }
 
-    /// Whether a lease that was granted under another ring than this one still runs. The leases of `except` do not count.
-    pub fn is_bound_elsewhere(&self, except: Option<&NodeId>, ring: Fingerprint, now: UptimeMs) -> bool {
-        self.granted.iter().any(|(member, lease)| {
-            let binds = |(under, at): (Fingerprint, UptimeMs)| under != ring && now <= at + Leases::LEASE_MS;
-            lease.last.is_some_and(binds) && Some(member) != except
-        })
+    /// Whether a lease still runs that was granted under another ring than this one, to a member that has not asked under this one since.
+    /// A question under a third ring does not end the lease: its holder may still acknowledge by it the writes that it was copying.
+    pub fn is_bound_elsewhere(&self, ring: Fingerprint, now: UptimeMs) -> bool {
+        let binds = |(under, at): (Fingerprint, UptimeMs)| under != ring && now <= at + Leases::LEASE_MS;
+        self.granted.values().any(|lease| lease.theirs != ring && lease.last.is_some_and(binds))
     }
 
     /// When the last lease of a member runs out. The process before this one, of the same name, may have granted one up to the
     /// moment at which this one's clock began.
     pub fn end_of(&self, member: &NodeId) -> UptimeMs {
-        let last = self.granted.get(member).and_then(|lease| lease.last);
+        // A member with another ring answers nothing by its former lease.
+        let last =
+            self.granted.get(member).and_then(|lease| lease.last.filter(|last| last.0 == lease.theirs));
         // Both ends cut their clocks to milliseconds, so the other's may run for one more.
         last.map(|(_, at)| at).unwrap_or_default() + Leases::LEASE_MS + 1
     }

@@ -109,7 +109,7 @@ impl Model {
     }
 
     /// Applies an event. `None` if it is not possible in this state.
-    fn happen(&self, world: &mut World, event: Event) -> Option<()> {
+    pub(crate) fn happen(&self, world: &mut World, event: Event) -> Option<()> {
         match event {
             Event::Tick => tick(world)?,
             Event::Send { op, coordinator } => {

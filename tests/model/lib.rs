@@ -15,7 +15,7 @@ mod search;
 mod tick;
 mod world;
 
-use crate::rules::{Fault, Model, Rule};
+use crate::rules::{Event, Fault, Model, Rule};
 use crate::search::{Found, search};
 use crate::world::Kind;
 
@@ -37,6 +37,7 @@ fn model(copies: usize, ops: &[Kind], menu: &[Fault], changes: u8) -> Model {
         changes,
         skips_bystanders: false,
         without: Vec::new(),
+        after: Vec::new(),
     }
 }
 
@@ -156,12 +157,14 @@ fn a_failover_that_leaves_out_bystanders_hides_no_write() {
 }
 
 #[test]
-#[ignore = "visits 10 million states, which are not all"]
-fn a_create_that_is_granted_by_the_leases_of_a_former_ring_stays_visible() {
-    let faults = [Fault::Sleep, Fault::FalseDeath, Fault::Leave];
-    let twice = faults.map(|fault| model(2, &[Kind::Create], &[fault], 2));
-    let leaving = [1, 2].map(|copies| model(copies, TWO_CREATES, &[Fault::Leave], 1));
-    demand_safe_so_far(twice.into_iter().chain(leaving), MOST / 4);
+#[ignore = "visits 12 million states, which are not all"]
+fn a_write_that_is_acknowledged_by_the_leases_of_a_former_ring_stays_visible() {
+    let stored = [Event::Send { op: 0, coordinator: 0 }, Event::Serve { op: 0 }];
+    for node in 0..3 {
+        let after = [stored, [Event::Leave { node }, Event::Learn { node: 0, of: node }]].concat();
+        let models = [Kind::Create, Kind::Put].map(|kind| model(2, &[kind], &[Fault::FalseDeath], 2));
+        demand_safe_so_far(models.map(|model| Model { after: after.clone(), ..model }), MOST / 4);
+    }
 }
 
 #[test]

@@ -72,11 +72,9 @@ impl Model {
         } else {
             let refuses = world.nodes[to].presence == Presence::Gone
                 || has(world.refusing, to) && !self.has(Rule::RefusedIsNotGone);
-            let until = if refuses || !self.has(Rule::WaitForLease) {
-                0
-            } else {
-                world.nodes[owner].granted[to].left
-            };
+            let given = world.nodes[owner].granted[to];
+            let may_answer = !refuses && given.asked == given.ring;
+            let until = if may_answer && self.has(Rule::WaitForLease) { given.left } else { 0 };
             phase = Phase::Copying { left, wait: wait.max(until), degraded: degraded || is_owner };
             if has(world.owners(world.nodes[owner].ring), to) {
                 world.nodes[owner].lagging |= only(to);
@@ -121,14 +119,14 @@ impl Model {
         // A node that is not an owner needs no leases once all members have reported.
         (world.is_owner(from) || !coordinator.complete || self.skips_bystanders).then_some(())?;
         let ring = coordinator.ring;
-        if world.nodes[to].granted[from].ring != ring {
-            world.nodes[to].granted[from] = Given::default();
+        if world.nodes[to].granted[from].left > 0 {
+            world.nodes[to].granted[from].asked = ring;
         }
         let is_bound = self.has(Rule::OneTable) && world.is_bound_elsewhere(to, Some(from));
         if world.nodes[to].ring != ring || is_bound {
             return Some(());
         }
-        world.nodes[to].granted[from] = Given { to: only(from), ring, left: LEASE };
+        world.nodes[to].granted[from] = Given { ring, asked: ring, left: LEASE };
         let is_out_of_sync = has(world.nodes[to].lagging, from);
         let coordinator = &mut world.nodes[from];
         coordinator.lease[to] = LEASE;
@@ -195,7 +193,7 @@ pub(crate) fn learn(world: &mut World, me: usize, of: usize) -> Option<()> {
     let old = world.owners(world.nodes[me].ring);
     let ring = world.nodes[me].ring ^ only(of);
     let new = world.owners(ring);
-    let leases = world.rules_alone_for(me);
+    let (leases, is_synced) = (world.rules_alone_for(me), world.is_synced(me));
     let node = &mut world.nodes[me];
     node.departed &= !only(of);
     if is_leaving && of != me {
@@ -205,8 +203,8 @@ pub(crate) fn learn(world: &mut World, me: usize, of: usize) -> Option<()> {
     let stays = has(new, me);
     node.lagging = node.lagging & new | if stays { new & !old } else { new } & !only(me);
     node.forget();
-    for op in world.ops.iter_mut().filter(|op| op.kind == Kind::Create && op.owner == me) {
-        if op.former_leases == 0 {
+    for op in world.ops.iter_mut().filter(|op| op.owner == me) {
+        if op.former_leases == 0 && (op.kind == Kind::Create || is_synced) {
             op.former_leases = leases;
         }
     }
@@ -217,9 +215,10 @@ pub(crate) fn learn(world: &mut World, me: usize, of: usize) -> Option<()> {
 pub(crate) fn wake(world: &mut World, me: usize) {
     world.nodes[me].forget();
     let left = left_of(world, me);
-    for op in world.ops.iter_mut().filter(|op| op.kind == Kind::Create && op.owner == me) {
-        if let Phase::Copying { .. } = op.phase {
-            (op.phase, op.former_leases) = (Phase::Copying { left, wait: 0, degraded: false }, 0);
+    for op in world.ops.iter_mut().filter(|op| op.owner == me) {
+        op.former_leases = 0;
+        if let (Kind::Create, Phase::Copying { .. }) = (op.kind, op.phase) {
+            op.phase = Phase::Copying { left, wait: 0, degraded: false };
         }
     }
 }

@@ -134,11 +134,18 @@ pub(crate) struct Model {
     /// Whether failovers leave out the members that were bystanders earlier in the same tick. That takes more states.
     pub(crate) skips_bystanders: bool,
     pub(crate) without: Vec<Rule>,
+    /// The search begins after these events, and so reaches longer schedules.
+    pub(crate) after: Vec<Event>,
 }
 
 impl Model {
     pub(crate) fn first(&self) -> World {
-        World::new(self.nodes, self.copies, &self.ops, self.faults, self.changes)
+        let mut world = World::new(self.nodes, self.copies, &self.ops, self.faults, self.changes);
+        for event in &self.after {
+            self.happen(&mut world, *event).expect("the first events are possible");
+            self.rest(&mut world);
+        }
+        world
     }
 
     pub(crate) fn has(&self, rule: Rule) -> bool {

@@ -41,8 +41,9 @@ pub(crate) enum Presence {
 /// A lease that a node gave to another.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub(crate) struct Given {
-    pub(crate) to: Set,
     pub(crate) ring: Set,
+    /// The ring under which its holder has asked last.
+    pub(crate) asked: Set,
     pub(crate) left: u8,
 }
 
@@ -114,7 +115,7 @@ pub(crate) struct Op {
     pub(crate) ring: Set,
     /// The version that the coordinator gave the write. It stays for as long as an owner may have done the write.
     pub(crate) version: u8,
-    /// Remaining ticks of the leases under which a create is being copied, if its owner has changed its ring since.
+    /// Remaining ticks of the leases under which the write is being copied, if its owner has changed its ring since.
     pub(crate) former_leases: u8,
     /// Whether an owner may have done the write.
     pub(crate) is_tried: bool,
@@ -171,7 +172,7 @@ impl World {
             (node.ring, node.complete, node.reported) = (all, true, all & !only(me));
             for other in each(all & !only(me)) {
                 node.lease[other] = LEASE;
-                node.granted[other] = Given { to: only(other), ring: all, left: LEASE };
+                node.granted[other] = Given { ring: all, asked: all, left: LEASE };
             }
         }
         world
@@ -217,7 +218,7 @@ impl World {
     /// Whether a lease still runs that this node granted under another ring to any node but `coordinator`.
     pub(crate) fn is_bound_elsewhere(&self, me: usize, coordinator: Option<usize>) -> bool {
         let node = &self.nodes[me];
-        let binds = |given: &Given| given.left > 0 && given.ring != node.ring;
+        let binds = |given: &Given| given.left > 0 && ![given.ring, given.asked].contains(&node.ring);
         (0..NODES).any(|other| Some(other) != coordinator && binds(&node.granted[other]))
     }
 

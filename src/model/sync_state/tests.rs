@@ -70,7 +70,9 @@ fn nobody_has_a_lease_under_two_rings() {
     };
     assert!(!at(&mut state, "b", &old, Ms(1100)), "it goes by the old table");
     assert!(!at(&mut state, "d", &new, Ms(1100)), "b may still go by the old table");
-    assert!(state.leases.is_bound_elsewhere(None, new.fingerprint(), Ms(1600)));
+    assert!(!at(&mut state, "b", &ring(&["a", "b"]), Ms(1100)), "it has a third ring");
+    assert!(!at(&mut state, "d", &new, Ms(1100)), "b may still acknowledge by its lease");
+    assert!(state.leases.is_bound_elsewhere(new.fingerprint(), Ms(1600)));
     assert!(at(&mut state, "d", &new, Ms(1601)), "what b was told has run out");
     let mut state = settled(&old, Ms(1000));
     state.out_of_sync.change_ring(&id("a"), &old, &new);

@@ -158,7 +158,7 @@ impl Ownership {
 
     /// Whether a lease that this node granted under another ring may still run.
     pub(crate) fn is_bound_elsewhere(&self, ring: Fingerprint, now: UptimeMs) -> bool {
-        self.look(|state| state.leases.is_bound_elsewhere(None, ring, now))
+        self.look(|state| state.leases.is_bound_elsewhere(ring, now))
     }
 
     /// Notes that other nodes may have considered this process dead until now.

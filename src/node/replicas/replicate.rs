@@ -124,7 +124,7 @@ impl Node {
     }
 
     /// Whether all owners have a conditional write, and no other node can have acted in this one's place since `judged`. The
-    /// leases count under which it was copied, even if the ring has changed meanwhile: that change has marked the slot for the new owners.
+    /// leases count under which it was copied, even if the ring has changed meanwhile; see [`Leases::is_bound_elsewhere`].
     pub(crate) fn is_held_by_all(&self, placement: &Placement, one: &Written<'_>, judged: Judged) -> bool {
         !one.degraded && self.rules_alone(placement, one.key.slot()) && self.woke_at() <= judged.at
     }
