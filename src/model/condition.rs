@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::version::Version;
 
-/// What must be true of a key for a write to take place. The owner that stamps the write checks the condition under the
+/// What must be true of a key for a write to take place. The primary checks the condition under the
 /// lock under which it writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
@@ -29,13 +29,6 @@ impl Condition {
             (Condition::Versions(wanted), Some(version)) => wanted.contains(&version),
             (Condition::Absent, Some(_)) | (Condition::Present | Condition::Versions(_), None) => false,
         }
-    }
-
-    /// The oldest version that the live entry can have had when the condition held. None if the condition names no
-    /// version.
-    #[must_use]
-    pub fn oldest(&self) -> Option<Version> {
-        if let Condition::Versions(wanted) = self { wanted.iter().min().copied() } else { None }
     }
 }
 

@@ -13,13 +13,7 @@ use crate::model::{
     Store, StoreConfig, StoreError, UnixMs, UptimeMs, Version, splitmix,
 };
 use crate::runtime::busy;
-use crate::security::WINDOW_MS;
 use crate::telemetry::Metrics;
-
-/// How much newer than another owner's write a conditional write can be whose primary has not seen the other one. That happens if the
-/// other write could not be copied to it. 5 s are for giving up the copy and for the lease to end. The rest is how far the clocks
-/// of two members may differ in a cluster with a secret.
-const UNSEEN_MS: u64 = 5_000 + WINDOW_MS;
 
 /// How many records have their keys and versions listed at a time.
 const RECORDS_AT_ONCE: usize = 50_000;
@@ -137,7 +131,6 @@ impl Local {
         }
         let is_missed = |other: &Version| {
             basis.is_some_and(|basis| basis != Basis::Anything && Some(*other) > basis.version())
-                && version.unix_ms().since(other.unix_ms()) <= UNSEEN_MS
         };
         match self.store.put_if_newer(key, record, now) {
             Ok(Put::Stored { evicted, replaced, older }) => {

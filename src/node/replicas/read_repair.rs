@@ -118,26 +118,28 @@ impl Node {
     }
 
     /// Takes over the records that this primary may lack and that conditions are about: it has evicted them, or a former owner has
-    /// not brought them yet. Returns the indexes of the operations for which a member that may have the record does not answer.
+    /// not brought them yet. Returns the indexes of the operations that cannot be decided now.
     pub(crate) async fn recall_missing(&self, operations: &[Stamped<'_>], deadline: Instant) -> Vec<usize> {
         if !operations.iter().any(|(_, operation)| operation.is_conditional()) {
             return Vec::new();
         }
         let (placement, now) = (self.0.ownership.placement_full(), self.uptime_ms());
         let deadline = deadline.min(Instant::now() + SILENCE);
-        let mut recalling = Vec::new();
-        for (index, (version, operation)) in operations.iter().enumerate() {
+        let (mut recalling, mut unsure) = (Vec::new(), Vec::new());
+        for (index, (version, operation)) in
+            operations.iter().enumerate().filter(|(_, one)| one.1.is_conditional())
+        {
             let (key, slot) = (operation.key(), operation.key().slot());
             let is_synced = placement.is_synced(slot);
-            if operation.is_conditional()
-                && placement.ring.primary(slot) == Some(self.id())
-                && self.rules_alone(&placement, slot)
-                && (!is_synced || self.0.local.store.may_have_evicted(key, now))
-            {
+            if placement.ring.primary(slot) != Some(self.id()) || !self.rules_alone(&placement, slot) {
+                // The leases may arrive before the decision, which would then be made without the recall.
+                unsure.push(index);
+            } else if !is_synced || self.0.local.store.may_have_evicted(key, now) {
                 recalling.push(self.recall(index, (key, *version), is_synced, deadline));
             }
         }
-        stream::iter(recalling).buffered(RECALLING_MAX).filter_map(std::future::ready).collect().await
+        let silent = stream::iter(recalling).buffered(RECALLING_MAX).filter_map(std::future::ready);
+        silent.chain(stream::iter(unsure)).collect().await
     }
 
     async fn recall(

@@ -129,8 +129,8 @@ impl Node {
         !one.degraded && self.rules_alone(placement, one.key.slot()) && self.woke_at() <= judged.at
     }
 
-    /// Whether a write must not be acknowledged, according to the answer of an owner that took its copy. `met` is another version
-    /// that the owner had. It goes by another ring, or is bound by one, if it `is_elsewhere`.
+    /// Whether a write must not be acknowledged, according to the answer of an owner that took its copy. `met` is the version that
+    /// the owner has named against it. The owner goes by another ring, or is bound by one, if it `is_elsewhere`.
     fn is_lost(
         &self,
         placement: &Placement,
@@ -159,7 +159,7 @@ impl Node {
 struct Evidence {
     /// The owner goes by another ring, or another member may still rely on a lease that it gave under a former one.
     is_elsewhere: bool,
-    /// Another version of the key that the owner had.
+    /// The version that the owner has named against the write; see [`Reply::Copied`].
     met: Option<Version>,
     /// This node holds that version, or a newer one.
     is_met_known: bool,
@@ -244,7 +244,7 @@ impl Drop for Unacknowledged<'_> {
 
 /// The result of a request to keep copies.
 pub(crate) enum Copied {
-    /// The member has all the records, in this or a newer version. `met` has other versions that were there, by the record's
+    /// The member has all the records, in this or a newer version. `met` has the versions that speak against a record, by its
     /// index, and `is_elsewhere` says whether it may go by another ring; see [`Reply::Copied`].
     Held { is_elsewhere: bool, met: Vec<(u32, Version)> },
     /// The member answers, but cannot keep some of the records.
