@@ -69,7 +69,7 @@ impl Model {
             events.extend(each(world.nodes[from].lagging).map(|to| Event::Sync { from, to }));
             let news = world.nodes[from].ring ^ world.view;
             events.extend(each(news).map(|of| Event::Learn { node: from, of }));
-            events.push(Event::Exit { node: from });
+            events.extend(self.menu.contains(&Fault::Leave).then_some(Event::Exit { node: from }));
         }
         events.extend((0..self.nodes).map(|node| Event::Wake { node }));
         if world.changes_left > 0 {

@@ -160,6 +160,8 @@ fn a_failover_that_leaves_out_bystanders_hides_no_write() {
 #[ignore = "visits 12 million states, which are not all"]
 fn a_write_that_is_acknowledged_by_the_leases_of_a_former_ring_stays_visible() {
     let stored = [Event::Send { op: 0, coordinator: 0 }, Event::Serve { op: 0 }];
+    // The node that leaves never exits here. If it did, and the other owner were declared dead, no former owner would be left to hold
+    // the new ones back: `docs/consistency.md` names that exception.
     for node in 0..3 {
         let after = [stored, [Event::Leave { node }, Event::Learn { node: 0, of: node }]].concat();
         let models = [Kind::Create, Kind::Put].map(|kind| model(2, &[kind], &[Fault::FalseDeath], 2));

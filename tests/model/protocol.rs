@@ -49,8 +49,7 @@ impl Model {
         let Phase::Copying { left, wait, degraded } = phase else { return None };
         world.is_awake(owner).then_some(())?;
         let left = left & !only(to);
-        let is_owner =
-            has(world.owners(if kind == Kind::Create { ring } else { world.nodes[owner].ring }), to);
+        let is_owner = has(world.owners(ring), to);
         let mut phase = Phase::Copying { left, wait, degraded };
         if world.reaches(owner, to) {
             let had = world.nodes[to].store;
