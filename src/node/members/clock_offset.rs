@@ -2,7 +2,7 @@
 //!
 //! Versions are made of wall clocks: of two concurrent writes, the one by the clock that is ahead wins. Sealed datagrams and
 //! proofs are refused when clocks are too far apart. No duration depends on a wall clock. Invariant: an offset that a long
-//! round trip can explain is not reported.
+//! round trip can explain is neither followed nor reported.
 
 use std::time::Duration;
 
@@ -20,9 +20,9 @@ const TOGETHER_MS: u64 = 500;
 pub(crate) const FOLLOWED_MS: i64 = 30_000;
 
 /// How far the clock of a member is from this node's.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Offset {
-    /// Milliseconds by which the member's clock is ahead, according to the last round trip.
+    /// Milliseconds by which the member's clock is ahead.
     pub(crate) ahead_ms: i64,
     /// Whether a warning was given and the clock is not right again.
     pub(crate) is_apart: bool,
@@ -37,13 +37,14 @@ impl Offset {
         ours: UnixMs,
         round_trip: Duration,
     ) -> Offset {
-        // The answer was sent at some moment within the round trip.
-        let unsure_ms = round_trip.as_millis() as i64 / 2;
-        let ahead_ms = (theirs.0 as i64).saturating_sub(ours.0 as i64).saturating_add(unsure_ms);
-        let (off_ms, unsure_ms) = (ahead_ms.unsigned_abs(), unsure_ms as u64);
-        let was_apart = former.is_some_and(|former| former.is_apart);
-        let is_apart =
-            if was_apart { off_ms + unsure_ms > TOGETHER_MS } else { off_ms >= APART_MS + unsure_ms };
+        // The answer was sent at some moment within the round trip. Its middle would take a delay in one direction for an offset, and
+        // versions would follow that. So the offset moves only as far as the round trip proves.
+        let least_ms = (theirs.0 as i64).saturating_sub(ours.0 as i64);
+        let former = former.unwrap_or_default();
+        let ahead_ms =
+            former.ahead_ms.clamp(least_ms, least_ms.saturating_add(round_trip.as_millis() as i64));
+        let off_ms = ahead_ms.unsigned_abs();
+        let is_apart = if former.is_apart { off_ms > TOGETHER_MS } else { off_ms >= APART_MS };
         Offset { ahead_ms, is_apart }
     }
 
@@ -102,7 +103,7 @@ mod tests {
         for (ahead_ms, is_apart) in
             [(-999, false), (-20_000, true), (-600, true), (20, false), (600, false), (1001, true)]
         {
-            let now = measure(offset, ahead_ms, 2);
+            let now = measure(offset, ahead_ms, 0);
             assert_eq!((now.ahead_ms, now.is_apart), (ahead_ms, is_apart));
             offset = Some(now);
         }
@@ -110,6 +111,7 @@ mod tests {
 
     #[test]
     fn what_a_long_round_trip_could_be_the_reason_of_changes_nothing() {
+        assert_eq!(measure(None, 250, 500).ahead_ms, 0, "the question may have taken all of it");
         assert!(!measure(None, 1200, 500).is_apart);
         let apart = measure(None, 1250, 500);
         assert!(apart.is_apart && measure(Some(apart), 400, 500).is_apart);
