@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use super::config::{LATENESS, SILENCE};
@@ -21,6 +22,8 @@ pub(super) struct Peer<M: Message> {
     pub(super) answering: tokio::sync::Mutex<()>,
     /// By [`Lane`].
     pub(super) lanes: [Arc<Connector<M>>; 2],
+    /// Wakes the calls that wait for a new connection, so that they fail.
+    pub(super) abandoned: Notify,
 }
 
 impl<M: Message> Peer<M> {
@@ -30,6 +33,7 @@ impl<M: Message> Peer<M> {
             liveness: Arc::default(),
             answering: tokio::sync::Mutex::default(),
             lanes: Default::default(),
+            abandoned: Notify::new(),
         }
     }
 
@@ -69,6 +73,12 @@ impl<M: Message> Peer<M> {
                 connection.probe();
             }
         }
+    }
+
+    /// Lets all calls fail that wait for a connection or for an answer. The connections stay, and those being opened are still opened.
+    pub(super) fn abandon(&self) {
+        self.abandoned.notify_waiters();
+        self.lanes.iter().filter_map(|lane| lane.open()).for_each(|connection| connection.abandon());
     }
 
     pub(super) fn close(&self) {

@@ -222,7 +222,13 @@ impl<M: Message> Pool<M> {
             _ => {
                 // A task of its own opens the connection: other callers wait for it, too, and this one may give up.
                 let connecting = spawn(self.connect(peer, called, lane));
-                let connected = peer.wait_for(connecting, patient, deadline).await?;
+                let connected = tokio::select! {
+                    biased;
+                    connected = peer.wait_for(connecting, patient, deadline) => connected?,
+                    () = peer.abandoned.notified() => {
+                        return Err(LinkError::unreachable(peer.address, "it is called through a relay now"));
+                    }
+                };
                 connected.map_err(|_| LinkError::Broken(peer.address))??
             }
         };

@@ -31,8 +31,7 @@ impl<M: Message> Pool<M> {
                 detours.keys().filter(|address| !former.contains_key(address)).copied().collect();
             self.detours.store(Arc::new(detours));
             let peers = self.peers.read();
-            let lanes = new.iter().filter_map(|address| peers.get(address)).flat_map(|peer| &peer.lanes);
-            lanes.filter_map(|lane| lane.open()).for_each(|connection| connection.abandon());
+            new.iter().filter_map(|address| peers.get(address)).for_each(|peer| peer.abandon());
         }
     }
 
