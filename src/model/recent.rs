@@ -103,7 +103,7 @@ impl Recent {
     }
 
     /// The version of a write that counts as done before this greater version, though a client has waited for it since then. None if it
-    /// does not count as done: the greater version was there before, or was decided without the write.
+    /// does not count as done: the greater version was there before, or may be granted without the write in view.
     ///
     /// # Errors
     /// If nothing is known of the greater version.
@@ -117,6 +117,13 @@ impl Recent {
         loop {
             match arrival.basis {
                 _ if arrival.at < since => return Ok(None),
+                // A condition that is never granted promises nothing. An owner may have shown the write already, and so have spoiled it.
+                basis
+                    if basis.version() < Some(write)
+                        && self.decided.find(version) == Some(Decision::Unsure) =>
+                {
+                    return Ok(Some(version.previous(write)));
+                }
                 // Conditions may have been decided meanwhile: the write comes after all of them.
                 Basis::Anything => return Ok(Some(version.previous(write))),
                 // This version was decided on a greater one, which may itself have been decided without the write.
@@ -204,5 +211,7 @@ mod tests {
         assert_eq!(before(last), before(put));
         assert_eq!(recent.before(put, seen, Ms(101)), Ok(None), "it was there before");
         assert_eq!(recent.before(unseen, seen, Ms(0)), Err(Unknown));
+        recent.note_decision(update, Decision::Unsure);
+        assert_eq!(before(next), [Some(seen), Some(update.previous(unseen))], "it was not granted");
     }
 }

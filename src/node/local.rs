@@ -9,8 +9,8 @@ use std::sync::Arc;
 use super::message::Refusal;
 use super::{Operation, Outcome};
 use crate::model::{
-    Basis, Clock, Condition, Current, Evicted, Key, Lookup, NodeId, Put, Recent, Record, Slot, SlotSet,
-    Store, StoreConfig, StoreError, UnixMs, UptimeMs, Version, splitmix,
+    Basis, Clock, Condition, Current, Decision, Evicted, Key, Lookup, NodeId, Put, Recent, Record, Slot,
+    SlotSet, Store, StoreConfig, StoreError, UnixMs, UptimeMs, Version, splitmix,
 };
 use crate::runtime::busy;
 use crate::telemetry::Metrics;
@@ -132,12 +132,16 @@ impl Local {
         let is_missed = |other: &Version| {
             basis.is_some_and(|basis| basis != Basis::Anything && Some(*other) > basis.version())
         };
+        let note_missed = |missed: &Version| {
+            self.recent.note_unseen(key, *missed);
+            self.recent.note_decision(version, Decision::Unsure);
+        };
         match self.store.put_if_newer(key, record, now) {
             Ok(Put::Stored { evicted, replaced, older }) => {
                 self.count_evicted(evicted);
                 // A tombstone agrees with a primary that had no record: each owner forgets tombstones by its own budget.
                 let older = older.filter(|_| replaced || basis != Some(Basis::Nothing));
-                older.filter(is_missed).inspect(|missed| self.recent.note_unseen(key, *missed))
+                older.filter(is_missed).inspect(note_missed)
             }
             // The store no longer shows what came before the write: it holds a newer one, or this one from a try whose reply was lost.
             Ok(Put::Stale { held }) => {
