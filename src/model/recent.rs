@@ -2,7 +2,7 @@
 //!
 //! A coordinator that gets no answer has the write done once more, and its first request may still arrive. `Recent` knows a write by its
 //! version, or by a hash of its key. Invariant: a note is found only for the write that it was about. One that is forgotten early, because
-//! another one took its place, counts as never made.
+//! another one took its place, is not found; see [`Recent::may_have_forgotten`].
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Key, UptimeMs, Version, splitmix};
 
 /// How many writes are remembered: those of half a second at 16 000 a second. A coordinator tries again within 150 ms. They take
-/// 1.3 MiB in all.
+/// 1.5 MiB in all.
 const PLACES: usize = 8192;
 
 /// What a node has decided about a conditional write.
@@ -75,6 +75,11 @@ impl Recent {
     pub fn begin(&self, write: Version) -> Option<Decision> {
         let is_over = |earlier: &Decision| *earlier != Decision::Incomplete;
         self.decided.change(write, |earlier| earlier.filter(is_over).unwrap_or(Decision::Open))
+    }
+
+    /// Whether a decision about this write may have given way to another one.
+    pub fn may_have_forgotten(&self, write: Version) -> bool {
+        write.time() <= self.decided.place(write).lock().1
     }
 
     /// Remembers what came of a conditional write.
@@ -147,8 +152,8 @@ fn name_of(key: &Key) -> Version {
 #[derive(Debug)]
 struct Places<T>(Box<[Place<T>]>);
 
-/// A version, and its note.
-type Place<T> = Mutex<Option<(Version, T)>>;
+/// A version with its note, and the greatest [`Version::time`] of the notes that were replaced here.
+type Place<T> = Mutex<(Option<(Version, T)>, u64)>;
 
 impl<T> Default for Places<T> {
     fn default() -> Places<T> {
@@ -158,14 +163,15 @@ impl<T> Default for Places<T> {
 
 impl<T: Copy> Places<T> {
     fn change(&self, version: Version, change: impl FnOnce(Option<T>) -> T) -> Option<T> {
-        let mut place = self.place(version).lock();
+        let (place, forgotten) = &mut *self.place(version).lock();
         let earlier = place.filter(|(of, _)| *of == version).map(|(_, note)| note);
-        *place = Some((version, change(earlier)));
+        let replaced = place.replace((version, change(earlier))).filter(|(of, _)| *of != version);
+        *forgotten = replaced.map_or(0, |(of, _)| of.time()).max(*forgotten);
         earlier
     }
 
     fn find(&self, version: Version) -> Option<T> {
-        self.place(version).lock().filter(|(of, _)| *of == version).map(|(_, note)| note)
+        self.place(version).lock().0.filter(|(of, _)| *of == version).map(|(_, note)| note)
     }
 
     fn place(&self, version: Version) -> &Place<T> {
@@ -191,6 +197,19 @@ mod tests {
         recent.note_decision(mine, Decision::Granted);
         assert_eq!(recent.begin(mine), Some(Decision::Granted));
         assert_eq!(recent.begin(other), None);
+    }
+
+    #[test]
+    fn a_decision_that_gave_way_does_not_count_as_never_made() {
+        let (recent, first) = (Recent::default(), Version::new(5, 1));
+        let is_rival =
+            |other: &Version| std::ptr::eq(recent.decided.place(*other), recent.decided.place(first));
+        let rival = (1..100 * PLACES).map(|number| first.nth(number)).find(is_rival).unwrap();
+        recent.begin(first);
+        recent.note_decision(first, Decision::Granted);
+        assert!(!recent.may_have_forgotten(first));
+        recent.begin(rival);
+        assert_eq!([first, rival].map(|write| recent.may_have_forgotten(write)), [true, false]);
     }
 
     #[test]

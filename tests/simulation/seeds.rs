@@ -101,6 +101,7 @@ const FAILED_ONCE: &[u64] = &[
     29_969_557_887,
     29_969_594_232,
     29_969_598_875,
+    29_969_609_215,
 ];
 
 /// The seeds of one run: the list, and `seeds` others from `first` on, which are new ones if nobody requests a first one. A search

@@ -190,9 +190,9 @@ impl Node {
         context: RequestContext,
         at: UptimeMs,
     ) -> Result<Begun<'a>, Refusal> {
-        let key = operation.key();
+        let (key, recent) = (operation.key(), &self.0.local.recent);
         self.check_may_decide(key.slot(), context, at)?;
-        match self.0.local.recent.begin(version) {
+        match recent.begin(version) {
             Some(Decision::Granted) => return Ok((operation.done_before(version), None)),
             // The first request is still under way here: the coordinator asks again.
             Some(Decision::Open) => return Err(Refusal::NotSynced),
@@ -202,21 +202,15 @@ impl Node {
             Some(Decision::Unsure) => return Err(Refusal::Unsure),
             None => {}
         }
-        match self.0.local.apply(operation, version, at) {
-            Ok((outcome, on)) => {
-                let judged = Some(Judged { at, on });
-                Ok((outcome, Some(Written::new(index, key, operation.record(version, at), judged))))
-            }
-            Err(refusal) => {
-                self.0.local.recent.note_decision(version, Decision::Refused);
-                // A former primary may have done this write, and not have granted it: the one before a ring change, or the process
-                // before this one.
-                let is_done = self.0.local.store.peek(key, at).is_some_and(|held| held.version() == version)
-                    || context.tried_ms.is_some_and(|tried_ms| at < UptimeMs(tried_ms.into()))
-                    || context.tried_ms.is_some() && matches!(refusal, Refusal::Overtaken(_));
-                Err(if is_done { Refusal::Unsure } else { refusal })
-            }
-        }
+        let (outcome, on) = self.0.local.apply(operation, version, at).map_err(|refusal| {
+            // An earlier try may have done this write: at the primary before a ring change, at the process before this one, or here.
+            let is_unknown = matches!(refusal, Refusal::Overtaken(_)) || recent.may_have_forgotten(version);
+            let is_done = self.0.local.store.peek(key, at).is_some_and(|held| held.version() == version)
+                || context.tried_ms.is_some_and(|tried_ms| is_unknown || at < UptimeMs(tried_ms.into()));
+            recent.note_decision(version, if is_done { Decision::Unsure } else { Decision::Refused });
+            if is_done { Refusal::Unsure } else { refusal }
+        })?;
+        Ok((outcome, Some(Written::new(index, key, operation.record(version, at), Some(Judged { at, on })))))
     }
 
     /// Copies a conditional write once more that some owner lacks.
