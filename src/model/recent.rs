@@ -122,7 +122,7 @@ impl Recent {
         loop {
             match arrival.basis {
                 _ if arrival.at < since => return Ok(None),
-                // A condition that is never granted promises nothing. An owner may have shown the write already, and so have spoiled it.
+                // This conditional write is never granted, so it is no reason to write again. Readers may have seen the first try.
                 basis
                     if basis.version() < Some(write)
                         && self.decided.find(version) == Some(Decision::Unsure) =>

@@ -1,5 +1,5 @@
 //! Runs whole clusters on a simulated network and clock, each from a seed: a seed that fails once fails again. A few need
-//! several tries, because tokio's `watch` wakes its waiters in a random order.
+//! several tries, probably because tokio's `watch` wakes its waiters in a random order.
 //!
 //! `SEEDS=5000 make simulate` runs 5000 new seeds, `SEED=17 make simulate` runs one with its logs. `seeds.rs` has the seeds that
 //! every run tries.

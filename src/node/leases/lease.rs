@@ -259,7 +259,7 @@ impl Node {
         left_out
     }
 
-    /// The members that this node asks even if they are no co-owners. These are all while it `fails_over`, because failovers leave out
+    /// The members that this node asks even if they are no co-owners. It asks all while it `fails_over`, because failovers leave out
     /// only those bystanders whose leases run.
     fn in_doubt(&self, placement: &Placement, fails_over: bool) -> BTreeSet<NodeId> {
         let (view, links) = (self.members(), &self.0.links);

@@ -156,7 +156,7 @@ impl Ownership {
         (ring.fingerprint(), slots)
     }
 
-    /// Whether a lease that this node granted under another ring may still run.
+    /// Whether a lease that this node granted under another ring may still run, and its holder last asked under another ring, too.
     pub(crate) fn is_bound_elsewhere(&self, ring: Fingerprint, now: UptimeMs) -> bool {
         self.look(|state| state.leases.is_bound_elsewhere(ring, now))
     }

@@ -37,8 +37,8 @@ impl Offset {
         ours: UnixMs,
         round_trip: Duration,
     ) -> Offset {
-        // The answer was sent at some moment within the round trip. Its middle would take a delay in one direction for an offset, and
-        // versions would follow that. So the offset moves only as far as the round trip proves.
+        // The answer was sent at some moment within the round trip. A delay in one direction must not count as an offset, because
+        // versions follow the offset. So the offset moves only as far as the round trip proves.
         let least_ms = (theirs.0 as i64).saturating_sub(ours.0 as i64);
         let former = former.unwrap_or_default();
         let ahead_ms =
