@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use futures_util::FutureExt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -47,7 +48,8 @@ type ReplyOf<S> = <<S as Service>::Request as Message>::Reply;
 pub enum Answer<R> {
     /// Served without waiting.
     Now(R),
-    /// Served by waiting for something, while other requests of the connection go on.
+    /// Served by a future that may wait, while other requests of the connection go on. It runs until its first wait before the next
+    /// request begins, so that writes of one key do not overtake each other.
     Later(Pin<Box<dyn Future<Output = R> + Send>>),
 }
 
@@ -180,7 +182,11 @@ impl<S: Service> Serving<S> {
             Answer::Later(_) if self.waiting >= LATER_MAX => {
                 self.answer(asked, &LinkReply::Overloaded.into());
             }
-            Answer::Later(reply) => {
+            Answer::Later(mut reply) => {
+                // A task would not keep the order: tokio runs the one first that was spawned last.
+                if let Some(reply) = (&mut reply).now_or_never() {
+                    return self.answer(asked, &reply);
+                }
                 self.waiting += 1;
                 let later = self.later.clone();
                 spawn_critical("link", async move {

@@ -2,21 +2,25 @@
 
 use super::*;
 
-/// Answers with how many requests came before.
+/// Answers with how many requests began before. A note is served by a future.
 #[derive(Default)]
-struct Counter(AtomicUsize);
+struct Counter(Arc<AtomicUsize>);
 
 impl Service for Counter {
     type Request = Ask;
 
-    fn call(&self, _request: Ask, _deadline: Instant) -> Answer<Told> {
-        let before = self.0.fetch_add(1, Ordering::SeqCst);
-        Answer::Now(Told::Count(before))
+    fn call(&self, request: Ask, _deadline: Instant) -> Answer<Told> {
+        let counter = self.0.clone();
+        let count = move || Told::Count(counter.fetch_add(1, Ordering::SeqCst));
+        match request {
+            Ask::Note => Answer::Later(Box::pin(async move { count() })),
+            _ => Answer::Now(count()),
+        }
     }
 }
 
 #[tokio::test]
-async fn what_is_told_arrives_in_order_without_a_reply_and_opens_no_connection() {
+async fn what_is_told_begins_in_order_without_a_reply_and_opens_no_connection() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let peer = listener.local_addr().unwrap();
     tokio::spawn(async move {
