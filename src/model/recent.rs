@@ -2,7 +2,7 @@
 //!
 //! A coordinator that gets no answer has the write done once more, and its first request may still arrive. `Recent` knows a write by its
 //! version, or by a hash of its key. Invariant: a note is found only for the write that it was about. One that is forgotten early, because
-//! another one took its place, is not found; see [`Recent::may_have_forgotten`].
+//! others took its place, is not found; see [`Recent::may_have_forgotten`].
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -11,7 +11,10 @@ use super::{Key, UptimeMs, Version, splitmix};
 
 /// How many writes are remembered: those of half a second at 16 000 a second. A coordinator tries again within 150 ms. They take
 /// 1.5 MiB in all.
-const PLACES: usize = 8192;
+const NOTES: usize = 8192;
+/// How many notes share a place, as in a set-associative cache. With one, 150 later writes would replace a note in 2 % of all cases; with
+/// four they do so once in a million.
+const WAYS: usize = 4;
 
 /// What a node has decided about a conditional write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -148,30 +151,32 @@ fn name_of(key: &Key) -> Version {
     Version::new(splitmix::hash(0, key.as_str().as_bytes()), 0)
 }
 
-/// Notes by version. Several versions share a place, where a later note replaces an earlier one.
+/// Notes by version. Several versions share a place, where a new note replaces the oldest one.
 #[derive(Debug)]
 struct Places<T>(Box<[Place<T>]>);
 
-/// A version with its note, and the greatest [`Version::time`] of the notes that were replaced here.
-type Place<T> = Mutex<(Option<(Version, T)>, u64)>;
+/// Versions with their notes, the latest first, and the greatest [`Version::time`] of the notes that were replaced here.
+type Place<T> = Mutex<([Option<(Version, T)>; WAYS], u64)>;
 
 impl<T> Default for Places<T> {
     fn default() -> Places<T> {
-        Places((0..PLACES).map(|_| Mutex::default()).collect())
+        Places((0..NOTES / WAYS).map(|_| Mutex::default()).collect())
     }
 }
 
 impl<T: Copy> Places<T> {
     fn change(&self, version: Version, change: impl FnOnce(Option<T>) -> T) -> Option<T> {
-        let (place, forgotten) = &mut *self.place(version).lock();
-        let earlier = place.filter(|(of, _)| *of == version).map(|(_, note)| note);
-        let replaced = place.replace((version, change(earlier))).filter(|(of, _)| *of != version);
+        let (notes, forgotten) = &mut *self.place(version).lock();
+        let own = notes.iter().flatten().position(|(of, _)| *of == version);
+        notes[..=own.unwrap_or(WAYS - 1)].rotate_right(1);
+        let earlier = notes[0].filter(|(of, _)| *of == version).map(|(_, note)| note);
+        let replaced = notes[0].replace((version, change(earlier))).filter(|(of, _)| *of != version);
         *forgotten = replaced.map_or(0, |(of, _)| of.time()).max(*forgotten);
         earlier
     }
 
     fn find(&self, version: Version) -> Option<T> {
-        self.place(version).lock().0.filter(|(of, _)| *of == version).map(|(_, note)| note)
+        self.place(version).lock().0.iter().flatten().find(|(of, _)| *of == version).map(|(_, note)| *note)
     }
 
     fn place(&self, version: Version) -> &Place<T> {
@@ -204,10 +209,13 @@ mod tests {
         let (recent, first) = (Recent::default(), Version::new(5, 1));
         let is_rival =
             |other: &Version| std::ptr::eq(recent.decided.place(*other), recent.decided.place(first));
-        let rival = (1..100 * PLACES).map(|number| first.nth(number)).find(is_rival).unwrap();
+        let mut rivals = (1..100 * NOTES).map(|number| first.nth(number)).filter(is_rival);
         recent.begin(first);
         recent.note_decision(first, Decision::Granted);
+        rivals.by_ref().take(WAYS - 1).for_each(|rival| assert_eq!(recent.begin(rival), None));
+        assert_eq!(recent.decided.find(first), Some(Decision::Granted));
         assert!(!recent.may_have_forgotten(first));
+        let rival = rivals.next().unwrap();
         recent.begin(rival);
         assert_eq!([first, rival].map(|write| recent.may_have_forgotten(write)), [true, false]);
     }

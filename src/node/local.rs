@@ -177,24 +177,6 @@ impl Local {
         busy(|| self.store.largest(count, now))
     }
 
-    fn count_evicted(&self, evicted: Evicted) {
-        self.metrics.evictions.inc_by(evicted.entries as u64);
-        self.metrics.evicted_bytes.inc_by(evicted.bytes as u64);
-    }
-}
-
-fn refused(condition: &Condition, live: Option<Version>) -> Refusal {
-    let wanted = match condition {
-        Condition::Absent => "the key must not exist".to_string(),
-        Condition::Present => "the key must exist".to_string(),
-        Condition::Always | Condition::Versions(_) => "the key must have the given version".to_string(),
-    };
-    let found =
-        live.map_or("it does not exist".to_string(), |version| format!("its version is \"{version}\""));
-    Refusal::PreconditionFailed(format!("{wanted}; {found}"))
-}
-
-impl Local {
     /// The digest of each of these slots, except empty slots. It takes no list of the records: there may be millions.
     pub(crate) fn digests(&self, slots: &SlotSet, now: UptimeMs) -> Vec<(Slot, u64)> {
         // Each node of a new cluster compares with each other one after each join, and `busy` hands a thread over each time.
@@ -218,6 +200,22 @@ impl Local {
         let differs = |(slot, digest): &&(Slot, u64)| ours.get(slot).copied().unwrap_or_default() != *digest;
         theirs.iter().filter(differs).map(|(slot, _)| *slot).collect()
     }
+
+    fn count_evicted(&self, evicted: Evicted) {
+        self.metrics.evictions.inc_by(evicted.entries as u64);
+        self.metrics.evicted_bytes.inc_by(evicted.bytes as u64);
+    }
+}
+
+fn refused(condition: &Condition, live: Option<Version>) -> Refusal {
+    let wanted = match condition {
+        Condition::Absent => "the key must not exist".to_string(),
+        Condition::Present => "the key must exist".to_string(),
+        Condition::Always | Condition::Versions(_) => "the key must have the given version".to_string(),
+    };
+    let found =
+        live.map_or("it does not exist".to_string(), |version| format!("its version is \"{version}\""));
+    Refusal::PreconditionFailed(format!("{wanted}; {found}"))
 }
 
 #[cfg(test)]

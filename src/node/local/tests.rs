@@ -73,6 +73,7 @@ fn each_copy_of_a_conditional_write_is_told_what_it_was_decided_without() {
         keep(&twice, unseen, None);
         assert_eq!([(); 2].map(|()| keep(&twice, decided, basis)), [missed; 2], "{basis:?}");
         hidden.recent.note_unseen(&key(), unseen);
+        assert_eq!(hidden.recent.unseen(&Key::parse("other").unwrap()), None);
         keep(&hidden, next, None);
         assert_eq!(keep(&hidden, decided, basis), missed.or(Some(next)), "{basis:?}");
     }
