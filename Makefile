@@ -110,7 +110,7 @@ prepare-deploy: # Image and package for test-deploy
 
 # Partial failures and aimed ones come from seed 10000 on.
 FAULTS := 0:no-tombstones 0:early-drop 0:no-versions 0:restart-is-renewal 0:hasty-bootstrap \
-  10000:no-wait 10000:no-wake 10000:undelegated 10000:refused-is-gone 10000:evict-without-mark 29966000128:unheard-is-dead
+  10000:no-wait 10000:no-wake 10000:refused-is-gone 10000:evict-without-mark 29966000128:unheard-is-dead
 
 model: ## All states of the model of leases and conditional writes that fit, and the schedule that fails without each rule; some minutes
 	$(CARGO) test --locked --package shoal-protocol -- --include-ignored
@@ -128,6 +128,8 @@ prove: model ## Break each rule on purpose, in the model or in the node, and see
 	  if ! SEED=$$seed $(OPTIMISED) $(TEST) --test simulation promises >target/prove-$$fault.log 2>&1; \
 	  then echo "  seed $$seed fails without the fault, too"; exit 1; fi; \
 	done
+	@echo "undelegated, which takes a written schedule:"
+	@PLANTED_FAULT=undelegated $(OPTIMISED) $(TEST) --test simulation only_holder_has_left 2>&1 | grep -a '^seed .*"old"'
 
 FUZZ := gossip link batch request config
 

@@ -3,11 +3,13 @@
 //! Each runs with one seed. `ROUNDS=20 make simulate` runs it with twenty.
 
 use std::collections::BTreeSet;
+use std::iter::repeat_n;
 use std::ops::Range;
 
 use futures_util::future::{LocalBoxFuture, join_all};
 use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::operation::{Action, Operation, Outcome};
@@ -153,6 +155,60 @@ fn no_create_fails_while_a_node_joins_or_leaves() {
         cluster.world.leave(2);
         cluster.create_at_once(0, 1_600..3_200);
     }
+}
+
+#[test]
+fn a_distant_node_writes_a_key_that_the_clients_of_its_primary_write_all_the_time() {
+    for seed in seeds() {
+        let (mut cluster, [primary, _, distant]) = (Cluster::new(seed, 3), of_three());
+        cluster.start(0..3);
+        cluster.world.set_latency(distant, 5);
+        let addresses = cluster.world.addresses();
+        let put = async move |address, times| {
+            let mut client = Client::new(Access::new(seed, false));
+            for _ in 0..times {
+                let began = Instant::now();
+                let outcome = client.perform(address, 0, &Action::Put("hot".into())).await;
+                let took_ms = began.elapsed().as_millis();
+                let is_in_time = matches!(outcome, Outcome::Stored { .. }) && took_ms <= 100;
+                assert!(is_in_time, "seed {seed}, {address}: {outcome:?} after {took_ms} ms");
+            }
+        };
+        let clients = repeat_n((addresses[primary], 100), 8).chain([(addresses[distant], 10)]);
+        cluster.run(async move |_| join_all(clients.map(|(address, times)| put(address, times))).await);
+    }
+}
+
+#[test]
+fn a_degraded_write_is_visible_after_its_only_holder_has_left() {
+    for seed in seeds() {
+        let (mut cluster, [leaving, lagging, heir]) = (Cluster::new(seed, 3), of_three());
+        cluster.start(0..3);
+        cluster.put(heir, 0..1, "old");
+        // The heir is cut off, too, or it would relay. Its cut ends before the lagging owner is set apart.
+        let cut = |nodes: &[usize]| Cuts {
+            tcp: nodes.iter().flat_map(|node| [(*node, lagging), (lagging, *node)]).collect(),
+            ..Cuts::default()
+        };
+        cluster.world.set_cuts(cut(&[leaving, heir]));
+        cluster.put(leaving, 0..1, "new");
+        cluster.world.leave(leaving);
+        // It has handed over by then.
+        cluster.wait(200);
+        cluster.world.kill(leaving);
+        cluster.world.set_cuts(cut(&[leaving]));
+        // An earlier read would fail over, and repair the key.
+        cluster.wait(3_000);
+        let outcome = cluster.perform(lagging, 0, Action::Get);
+        let is_new = matches!(&outcome, Outcome::Found { value, .. } if value == "new");
+        assert!(is_new, "seed {seed}: {outcome:?}");
+    }
+}
+
+/// Three nodes by their roles for the first key: its primary, its other owner, and the third one.
+fn of_three() -> [usize; 3] {
+    let ranked = Schedule { nodes: 3, copies: 3, ..Schedule::default() }.owners(0);
+    ranked.try_into().expect("all nodes are owners")
 }
 
 fn seeds() -> Range<u64> {

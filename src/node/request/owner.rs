@@ -47,7 +47,8 @@ pub struct RequestContext {
     /// The version of a write, whichever owner does it. In a batch the first operation has this version, and each further one the
     /// next; see [`Version::nth`].
     pub version: Version,
-    /// Present if an owner may have done the write already: how long ago the client asked for it, in milliseconds.
+    /// Present if an owner may have done the write already, or has refused a plain one as overtaken: how long ago the client asked for
+    /// it, in milliseconds.
     pub tried_ms: Option<u32>,
 }
 
@@ -158,7 +159,8 @@ impl Node {
                 // What is held now has to reach all owners, as the write would.
                 let done = self.done_before(version, held, context, at).ok_or(Refusal::Overtaken(held))?;
                 let held = self.0.local.store.peek(key, at).ok_or(Refusal::NotSynced)?;
-                Ok((operation.done_before(done), Some(Written::new(index, key, held, None))))
+                let by_another = done != version && matches!(held, Record::Tombstone(_));
+                Ok((operation.done_before(done, by_another), Some(Written::new(index, key, held, None))))
             }
             Err(refusal) => Err(refusal),
         }
@@ -193,7 +195,7 @@ impl Node {
         let (key, recent) = (operation.key(), &self.0.local.recent);
         self.check_may_decide(key.slot(), context, at)?;
         match recent.begin(version) {
-            Some(Decision::Granted) => return Ok((operation.done_before(version), None)),
+            Some(Decision::Granted) => return Ok((operation.done_before(version, false), None)),
             // The first request is still under way here: the coordinator asks again.
             Some(Decision::Open) => return Err(Refusal::NotSynced),
             Some(Decision::Incomplete) => return self.go_on(index, (version, operation), at),
@@ -224,7 +226,7 @@ impl Node {
         let (record, basis) = held.zip(self.0.local.recent.basis(version)).ok_or(Refusal::Unsure)?;
         let judged = Judged { at, on: basis.version() };
         let written = Written::new(index, operation.key(), record, Some(judged));
-        Ok((operation.done_before(version), Some(written)))
+        Ok((operation.done_before(version, false), Some(written)))
     }
 
     /// Only the primary decides conditions: all owners may have the leases of each other at the same time. What it lacked of the key
@@ -333,12 +335,14 @@ pub(crate) fn done(outcomes: impl Iterator<Item = Result<Outcome, Refusal>>, rea
 }
 
 impl Operation {
-    /// The outcome of a write that was done under this version before. Only the first try saw whether a deleted key existed.
-    fn done_before(&self, version: Version) -> Outcome {
+    /// The outcome of a write that was done under this version before. Only the first try saw whether a deleted key existed. It counts
+    /// as found unless another DELETE has removed it, whose client may have been told so.
+    fn done_before(&self, version: Version, deleted_by_another: bool) -> Outcome {
         match self {
-            Operation::Delete(_, condition) => {
-                Outcome::Deleted { found: *condition != Condition::Absent, degraded: false }
-            }
+            Operation::Delete(_, condition) => Outcome::Deleted {
+                found: *condition != Condition::Absent && !deleted_by_another,
+                degraded: false,
+            },
             _ => Outcome::Stored { version, degraded: false },
         }
     }

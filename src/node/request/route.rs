@@ -111,6 +111,9 @@ impl Node {
             match outcome {
                 Err(Failure::Overtaken(held)) if Instant::now() < deadline => {
                     context.version = self.stamp_after(held);
+                    // A version that overtakes this one, too, arrives while the client waits, so a plain write may count as done
+                    // before it. Otherwise the clients of a node that is nearer to the owner could overtake it for ever.
+                    context.tried_ms = if operation.is_conditional() { context.tried_ms } else { Some(0) };
                 }
                 outcome => {
                     if matches!(outcome, Err(Failure::Ambiguous(_))) {
