@@ -71,10 +71,10 @@ impl<P: Protocol> Connections<P> {
         let is_member = edge.node.is_member(address.ip().to_canonical());
         let place = match edge.connections.admit(address.ip(), is_member) {
             Ok(permit) => Place::Taken(permit),
-            Err(refusal) => {
-                metrics.refuse(refusal.limit());
+            Err(rejection) => {
+                metrics.refuse(rejection.limit());
                 let Ok(permit) = self.refusals.clone().try_acquire_owned() else { return };
-                Place::Refused(refusal, permit)
+                Place::Refused(rejection, permit)
             }
         };
         self.tasks.spawn(task(connection::serve(

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
 use super::connections::ConnectionPermit;
-use super::protocol::{Protocol, Refusal};
+use super::protocol::{Protocol, Rejection};
 use super::state::{Complaint, Edge};
 use super::stream::TimeoutStream;
 use super::timeouts::ConnectionState;
@@ -36,7 +36,7 @@ pub(crate) struct Caller {
     /// The session of TLS, if that is spoken.
     pub(crate) session: Option<Arc<Session>>,
     /// Why this client is served nothing but probes, if it is not.
-    pub(crate) refused: Option<Refusal>,
+    pub(crate) refused: Option<Rejection>,
     /// Counts the connection for as long as anything has it.
     place: Arc<Place>,
 }
@@ -45,7 +45,7 @@ pub(crate) struct Caller {
 pub(super) enum Place {
     Taken(ConnectionPermit),
     /// The client is beyond a limit, and soon gone.
-    Refused(Refusal, #[expect(dead_code, reason = "counts the connection")] OwnedSemaphorePermit),
+    Refused(Rejection, #[expect(dead_code, reason = "counts the connection")] OwnedSemaphorePermit),
 }
 
 impl Caller {
@@ -78,12 +78,12 @@ pub(super) async fn serve<P: Protocol>(
     let _ = notice_loss(&stream, LOSS_TIMEOUT);
     let Some((stream, session)) = secured::<P>(&edge, stream, address).await else { return };
     let refused = match &place {
-        Place::Refused(refusal, _) => Some(*refusal),
-        Place::Taken(_) => edge.lacks_certificate(session.as_ref()).then_some(Refusal::NoCertificate),
+        Place::Refused(rejection, _) => Some(*rejection),
+        Place::Taken(_) => edge.lacks_certificate(session.as_ref()).then_some(Rejection::NoCertificate),
     };
     let caller = Caller { address, session: session.map(Arc::new), refused, place: Arc::new(place) };
     let state = ConnectionState::new(edge.node.metrics().clone());
-    let stream = TimeoutStream::new(stream, state.clone(), edge.account.clone(), P::refusal);
+    let stream = TimeoutStream::new(stream, state.clone(), edge.account.clone(), P::rejection);
     let limits = &edge.limits;
     // Looked at four times in the shortest time that there is for anything.
     let pause = limits.head_timeout.min(limits.body_timeout).min(limits.idle_timeout) / 4;
@@ -127,8 +127,8 @@ async fn secured<P: Protocol>(
     match timeout(patience, first_byte(&mut stream)).await {
         Ok(Ok(Some(security::FIRST_BYTE))) => {}
         Ok(Ok(Some(_))) => {
-            metrics.refuse(Refusal::NotTls.limit());
-            refuse::<P>(stream, Refusal::NotTls).await;
+            metrics.refuse(Rejection::NotTls.limit());
+            refuse::<P>(stream, Rejection::NotTls).await;
             return None;
         }
         _ => return None,
@@ -136,14 +136,14 @@ async fn secured<P: Protocol>(
     match timeout(patience, tls.accept(stream)).await {
         Ok(Ok((stream, session))) => Some((stream, Some(session))),
         Ok(Err(error)) => {
-            metrics.refuse(Refusal::NotTls.limit());
+            metrics.refuse(Rejection::NotTls.limit());
             if edge.complaints.is_due(Complaint::Tls(TlsFailure::of(&error))) {
                 warn!(peer = %address, %error, "a TLS handshake failed; more like it are counted, not logged, for a minute");
             }
             None
         }
         Err(_) => {
-            metrics.refuse(Refusal::HeadTime.limit());
+            metrics.refuse(Rejection::HeadTime.limit());
             None
         }
     }
@@ -151,9 +151,9 @@ async fn secured<P: Protocol>(
 
 /// Tells a client why it is refused, and closes the connection once the client has read that: closing earlier would take the
 /// reason away with it.
-pub(super) async fn refuse<P: Protocol>(mut stream: TcpStream, refusal: Refusal) {
+pub(super) async fn refuse<P: Protocol>(mut stream: TcpStream, rejection: Rejection) {
     let tell = async {
-        stream.write_all(&P::refusal(refusal)).await?;
+        stream.write_all(&P::rejection(rejection)).await?;
         stream.shutdown().await?;
         let mut unread = [0; 1024];
         while stream.read(&mut unread).await? > 0 {}

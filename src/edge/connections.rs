@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::limits::Limits;
-use super::protocol::Refusal;
+use super::protocol::Rejection;
 use crate::runtime::{counted_as, prefix};
 use crate::telemetry::Metrics;
 
@@ -71,16 +71,16 @@ impl ConnectionLimiter {
     /// Permits one more connection from `address`.
     ///
     /// # Errors
-    /// [`Refusal::Connections`] or [`Refusal::ConnectionsPerAddress`].
-    pub(super) fn admit(&self, address: IpAddr, is_member: bool) -> Result<ConnectionPermit, Refusal> {
+    /// [`Rejection::Connections`] or [`Rejection::ConnectionsPerAddress`].
+    pub(super) fn admit(&self, address: IpAddr, is_member: bool) -> Result<ConnectionPermit, Rejection> {
         let address = counted_as(address);
         let reserve = if is_member { RESERVED_FOR_MEMBERS } else { 0 };
         let mut open = self.0.open.lock();
         if open.by_address.get(&address).map_or(0, BTreeMap::len) >= self.0.per_address_max + reserve {
-            return Err(Refusal::ConnectionsPerAddress);
+            return Err(Rejection::ConnectionsPerAddress);
         }
         if open.total - open.closing >= self.0.total_max + reserve && !open.make_room(address) {
-            return Err(Refusal::Connections);
+            return Err(Rejection::Connections);
         }
         open.total += 1;
         open.last_number += 1;
@@ -180,7 +180,7 @@ mod tests {
         let limiter = limiter(3, 2);
         let first = limiter.admit(ip("10.0.0.1"), false).ok().unwrap();
         let _second = limiter.admit(ip("::ffff:10.0.0.1"), false).ok().unwrap();
-        assert_eq!(limiter.admit(ip("10.0.0.1"), false).err(), Some(Refusal::ConnectionsPerAddress));
+        assert_eq!(limiter.admit(ip("10.0.0.1"), false).err(), Some(Rejection::ConnectionsPerAddress));
         drop(first);
         assert!(limiter.admit(ip("10.0.0.1"), false).is_ok());
     }
@@ -197,10 +197,10 @@ mod tests {
         assert_eq!(greedy.each_ref().map(|permit| permit.given_up.is_cancelled()), [false, false, true]);
         assert_eq!(
             admit("2001:db8:1:3::1").err(),
-            Some(Refusal::Connections),
+            Some(Rejection::Connections),
             "the greedy one gets none back"
         );
-        assert_eq!(admit("10.0.0.1").err(), Some(Refusal::Connections), "it would have as many then");
+        assert_eq!(admit("10.0.0.1").err(), Some(Rejection::Connections), "it would have as many then");
         assert!(limiter.admit(ip("10.0.0.1"), true).is_ok(), "a member gets in");
         drop(greedy);
         assert_eq!(limiter.0.open.lock().closing, 0);

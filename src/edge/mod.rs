@@ -27,7 +27,7 @@ pub(crate) use self::hot_keys::HotKeys;
 pub use self::limits::Limits;
 pub(crate) use self::operation::Reach;
 pub(crate) use self::principal::{Denial, Principal};
-pub(crate) use self::protocol::{Protocol, Refusal};
+pub(crate) use self::protocol::{Protocol, Rejection};
 pub(crate) use self::state::Edge;
 pub use self::state::ReloadResult;
 pub(crate) use self::stream::TimeoutStream;

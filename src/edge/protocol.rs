@@ -19,12 +19,12 @@ pub(crate) trait Protocol: Send + Sync + 'static {
     ) -> impl Future<Output = io::Result<()>> + Send;
 
     /// The bytes that tell a client why its connection is closed.
-    fn refusal(refusal: Refusal) -> Vec<u8>;
+    fn rejection(rejection: Rejection) -> Vec<u8>;
 }
 
 /// Why a connection is closed. Each protocol may have words of its own for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum Rejection {
     /// `--max-connections` are open.
     #[error("too many connections are open")]
     Connections,
@@ -45,16 +45,16 @@ pub(crate) enum Refusal {
     HeadMemory,
 }
 
-impl Refusal {
+impl Rejection {
     /// The label under which it is counted.
     pub(super) fn limit(self) -> Limit {
         match self {
-            Refusal::Connections => Limit::Connections,
-            Refusal::ConnectionsPerAddress => Limit::ConnectionsPerAddress,
-            Refusal::NoCertificate => Limit::Forbidden,
-            Refusal::NotTls => Limit::NotTls,
-            Refusal::HeadTime => Limit::HeadTime,
-            Refusal::HeadMemory => Limit::HeadMemory,
+            Rejection::Connections => Limit::Connections,
+            Rejection::ConnectionsPerAddress => Limit::ConnectionsPerAddress,
+            Rejection::NoCertificate => Limit::Forbidden,
+            Rejection::NotTls => Limit::NotTls,
+            Rejection::HeadTime => Limit::HeadTime,
+            Rejection::HeadMemory => Limit::HeadMemory,
         }
     }
 }

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::account::Account;
 use super::bodies::UNCOUNTED_BYTES;
-use super::protocol::Refusal;
+use super::protocol::Rejection;
 use super::timeouts::{ConnectionState, Phase};
 use crate::runtime::{Held, SHORT_BYTES};
 use crate::security::Stream;
@@ -22,7 +22,7 @@ pub(crate) struct TimeoutStream {
     stream: Stream,
     state: Arc<ConnectionState>,
     /// What the client is told when it hits a limit.
-    refusal: fn(Refusal) -> Vec<u8>,
+    rejection: fn(Rejection) -> Vec<u8>,
     account: Arc<Account>,
     /// The part of a head that is here.
     head_bytes: usize,
@@ -34,9 +34,9 @@ impl TimeoutStream {
         stream: Stream,
         state: Arc<ConnectionState>,
         account: Arc<Account>,
-        refusal: fn(Refusal) -> Vec<u8>,
+        rejection: fn(Rejection) -> Vec<u8>,
     ) -> TimeoutStream {
-        TimeoutStream { stream, state, refusal, account, head_bytes: 0, head: Held::default() }
+        TimeoutStream { stream, state, rejection, account, head_bytes: 0, head: Held::default() }
     }
 
     /// The stream without timeouts, for a connection that goes on as something else.
@@ -64,8 +64,8 @@ impl TimeoutStream {
     }
 
     /// Sends the last bytes, as far as the client takes them at once: a slow client may not take anything.
-    fn end_with(&mut self, cx: &mut Context<'_>, refusal: Refusal) {
-        let _ = Pin::new(&mut self.stream).poll_write(cx, &(self.refusal)(refusal));
+    fn end_with(&mut self, cx: &mut Context<'_>, rejection: Rejection) {
+        let _ = Pin::new(&mut self.stream).poll_write(cx, &(self.rejection)(rejection));
         let _ = Pin::new(&mut self.stream).poll_flush(cx);
         self.state.enter(Phase::Over);
     }
@@ -93,7 +93,7 @@ impl AsyncRead for TimeoutStream {
             Phase::Idle if self.state.is_closing() => return Poll::Ready(Ok(())),
             Phase::Idle | Phase::Head | Phase::Busy => {}
             Phase::Late => {
-                self.end_with(cx, Refusal::HeadTime);
+                self.end_with(cx, Rejection::HeadTime);
                 return Poll::Ready(Ok(()));
             }
             Phase::Over => return Poll::Ready(Ok(())),
@@ -104,8 +104,8 @@ impl AsyncRead for TimeoutStream {
         if bytes > 0 && !self.note_head(bytes) {
             // As if nothing more had come: the protocol ends, and gives back what it has.
             buf.set_filled(before);
-            self.state.metrics.refuse(Refusal::HeadMemory.limit());
-            self.end_with(cx, Refusal::HeadMemory);
+            self.state.metrics.refuse(Rejection::HeadMemory.limit());
+            self.end_with(cx, Rejection::HeadMemory);
         }
         read
     }

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::reply::CONFINED;
 use super::request::shown;
-use crate::edge::{Denial, Refusal};
+use crate::edge::{Denial, Rejection};
 use crate::model::NodeId;
 use crate::node::NodeError;
 use crate::runtime::timestamp;
@@ -183,16 +183,16 @@ impl From<NodeError> for ApiError {
     }
 }
 
-impl From<Refusal> for ApiError {
-    fn from(refusal: Refusal) -> ApiError {
-        match refusal {
-            Refusal::Connections | Refusal::ConnectionsPerAddress => {
-                ApiError::overloaded(refusal.to_string())
+impl From<Rejection> for ApiError {
+    fn from(rejection: Rejection) -> ApiError {
+        match rejection {
+            Rejection::Connections | Rejection::ConnectionsPerAddress => {
+                ApiError::overloaded(rejection.to_string())
             }
-            Refusal::NoCertificate => ApiError::forbidden(refusal.to_string()),
-            Refusal::NotTls => ApiError::invalid(format!("{refusal}: use https://")),
-            Refusal::HeadTime => ApiError::timeout("the headers of the request"),
-            Refusal::HeadMemory => ApiError::overloaded("too many long headers are arriving"),
+            Rejection::NoCertificate => ApiError::forbidden(rejection.to_string()),
+            Rejection::NotTls => ApiError::invalid(format!("{rejection}: use https://")),
+            Rejection::HeadTime => ApiError::timeout("the headers of the request"),
+            Rejection::HeadMemory => ApiError::overloaded("too many long headers are arriving"),
         }
     }
 }

@@ -34,7 +34,7 @@ use super::state::{Complaint, HttpConfig, HttpEdge};
 use super::stream::{Gathered, HttpStream};
 use super::{batch, bodies, fields, keys, pages, reply, request};
 use crate::edge::{
-    Caller, ConnectionState, Edge, Limits, Principal, Protocol, Reach, Refusal, TimeoutStream,
+    Caller, ConnectionState, Edge, Limits, Principal, Protocol, Reach, Rejection, TimeoutStream,
 };
 use crate::link::LinkConfig;
 use crate::node::WantedPage;
@@ -68,8 +68,8 @@ impl Protocol for Http {
         self.serve_by(service_fn(|request| self.answer(caller, state, request)), io, state).await
     }
 
-    fn refusal(refusal: Refusal) -> Vec<u8> {
-        ApiError::from(refusal).to_bytes()
+    fn rejection(rejection: Rejection) -> Vec<u8> {
+        ApiError::from(rejection).to_bytes()
     }
 }
 

@@ -45,7 +45,7 @@ pub(crate) enum News {
         ring: Fingerprint,
         members: Vec<MemberView>,
         /// The events before it, the oldest first.
-        recent: Vec<Recent>,
+        recent: Vec<PastEvent>,
     },
     /// A change that gossip reports of a member.
     Member {
@@ -81,7 +81,7 @@ pub(crate) enum News {
 
 /// An earlier event, with its name, which other events have beside them.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Recent {
+pub(crate) struct PastEvent {
     event: &'static str,
     #[serde(flatten)]
     data: Event,
@@ -125,9 +125,9 @@ impl EventLog {
     }
 
     /// Returns the id of the last event, the last events, and a receiver of all events after them.
-    fn subscribe(&self) -> (u64, Vec<Recent>, broadcast::Receiver<Event>) {
+    fn subscribe(&self) -> (u64, Vec<PastEvent>, broadcast::Receiver<Event>) {
         let past = self.past.lock();
-        let recent = past.recent.iter().map(|data| Recent { event: data.kind, data: data.clone() });
+        let recent = past.recent.iter().map(|data| PastEvent { event: data.kind, data: data.clone() });
         (past.last_id, recent.collect(), self.sender.subscribe())
     }
 

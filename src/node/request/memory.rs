@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::route::Performed;
+use super::route::Routed;
 use crate::link::BATCH_BYTES_MAX;
 use crate::node::{Done, Node, NodeError, Operation, Outcome};
 use crate::runtime::{Held, Memory};
@@ -86,7 +86,7 @@ impl ReadBudget {
     /// Does an operation. A read fails if the batch has read too much already.
     pub(crate) async fn bounded<F>(&self, operation: &Operation, perform: F) -> Result<Done, NodeError>
     where
-        F: Future<Output = Performed>,
+        F: Future<Output = Routed>,
     {
         let Operation::Get(_) = operation else { return perform.await.map(|(done, _)| done) };
         // This fails if the semaphore is closed, which never happens.

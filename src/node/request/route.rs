@@ -26,7 +26,7 @@ const PAUSE: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(1
 /// How long before its deadline a read returns the newest record that was found, if the answers are not conclusive.
 const LAST_WORD: Duration = Duration::from_millis(400);
 
-pub(crate) type Performed = Result<(Done, Route), NodeError>;
+pub(crate) type Routed = Result<(Done, Route), NodeError>;
 
 impl Node {
     /// Does one operation, whichever node owns its key, and returns the route that it took. `started` is a moment at which the
@@ -34,7 +34,7 @@ impl Node {
     ///
     /// # Errors
     /// See [`NodeError`].
-    pub async fn perform(&self, operation: &Operation, started: Now) -> Performed {
+    pub async fn perform(&self, operation: &Operation, started: Now) -> Routed {
         match self.read_by_leases(operation, started) {
             Some(miss @ Outcome::Miss(_)) => {
                 let done = self.answer(operation, miss, self.id(), self.deadline()).await;
@@ -61,7 +61,7 @@ impl Node {
         may_answer.then(|| self.0.local.lookup(key, now))
     }
 
-    pub(crate) async fn perform_by(&self, operation: &Operation, deadline: Instant) -> Performed {
+    pub(crate) async fn perform_by(&self, operation: &Operation, deadline: Instant) -> Routed {
         if let Some(outcome) = self.read_by_leases(operation, self.now()) {
             let done = self.answer(operation, outcome, self.id(), deadline).await;
             return Ok((done, Route::Local));
@@ -70,7 +70,7 @@ impl Node {
     }
 
     /// Has the primary of the key do an operation, which may be this node.
-    async fn ask_primary(&self, operation: &Operation, deadline: Instant) -> Performed {
+    async fn ask_primary(&self, operation: &Operation, deadline: Instant) -> Routed {
         let version = self.stamp(usize::from(operation.is_write()));
         let mut context = RequestContext::new(self.0.ownership.placement().ring.fingerprint(), version);
         let (outcome, holder, route) = self.try_primary(operation, &mut context, deadline).await?;
@@ -134,7 +134,7 @@ impl Node {
         route: Route,
         mut context: RequestContext,
         deadline: Instant,
-    ) -> Performed {
+    ) -> Routed {
         match outcome {
             Ok(miss @ Outcome::Miss(_)) => Ok((self.answer(operation, miss, holder, deadline).await, route)),
             Ok(outcome) => Ok((Done::at(holder, outcome), route)),
@@ -180,7 +180,7 @@ impl Node {
         holder: &NodeId,
         mut context: RequestContext,
         deadline: Instant,
-    ) -> Performed {
+    ) -> Routed {
         let (mut silent, mut pauses, mut primary) = (Vec::new(), Pauses::until(deadline), holder.clone());
         loop {
             if matches!(failure, Failure::Ambiguous(_)) {
@@ -213,7 +213,7 @@ impl Node {
         operation: &Operation,
         mut context: RequestContext,
         deadline: Instant,
-    ) -> Performed {
+    ) -> Routed {
         self.0.metrics.failovers.inc();
         let mut pauses = Pauses::until(deadline);
         loop {

@@ -5,7 +5,7 @@ use std::io;
 
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
-use crate::edge::{Caller, ConnectionState, Edge, Protocol, Reach, Refusal, TimeoutStream};
+use crate::edge::{Caller, ConnectionState, Edge, Protocol, Reach, Rejection, TimeoutStream};
 use crate::model::{Condition, Key};
 use crate::node::{NewValue, Operation, Outcome};
 use crate::security::Right;
@@ -19,8 +19,8 @@ impl Protocol for LineProtocol {
         caller: &Caller,
         state: &ConnectionState,
     ) -> io::Result<()> {
-        if let Some(refusal) = caller.refused {
-            return stream.write_all(&LineProtocol::refusal(refusal)).await;
+        if let Some(rejection) = caller.refused {
+            return stream.write_all(&LineProtocol::rejection(rejection)).await;
         }
         let (mut stream, mut line, mut api_key) = (BufReader::new(stream), String::new(), None);
         while stream.read_line(&mut line).await? > 0 {
@@ -34,8 +34,8 @@ impl Protocol for LineProtocol {
         Ok(())
     }
 
-    fn refusal(refusal: Refusal) -> Vec<u8> {
-        format!("ERROR {refusal}\n").into_bytes()
+    fn rejection(rejection: Rejection) -> Vec<u8> {
+        format!("ERROR {rejection}\n").into_bytes()
     }
 }
 
