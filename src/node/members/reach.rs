@@ -26,7 +26,7 @@ use crate::model::{Leases, Member, NodeId, Status, UptimeMs, splitmix};
 use crate::node::Node;
 use crate::node::leases::placement::Placement;
 use crate::node::message::Request;
-use crate::runtime::spawn;
+use crate::runtime::spawn_critical;
 
 /// A member that has not answered over a connection for this long is called through a relay.
 const DETOUR_AFTER: Duration = crate::node::leases::lease::UNHEARD_FOR;
@@ -340,7 +340,7 @@ impl Node {
     /// asks again and again until the next one, and so notices each short lapse, and whether an accused member has recovered.
     fn probe(&self, member: NodeId, address: SocketAddr, is_trial: bool) {
         let (node, began) = (self.clone(), Instant::now());
-        spawn(async move {
+        spawn_critical("probe", async move {
             let reaching = async {
                 loop {
                     let asked_at = Instant::now();
