@@ -102,6 +102,7 @@ const FAILED_ONCE: &[u64] = &[
     29_969_594_232,
     29_969_598_875,
     29_969_609_215,
+    29_969_811_492,
 ];
 
 /// The seeds of one run: the list, and `seeds` others from `first` on, which are new ones if nobody requests a first one. A search

@@ -108,6 +108,14 @@ impl<M: Message> Pool<M> {
         self.peer(address).liveness.hear();
     }
 
+    /// Notes that the node at `address` has answered what it was [told](Pool::tell), with a request of its own. This shows that it can be
+    /// called directly, unless either request took a detour. An answer that `may_be_relayed` says nothing of the way that replies take, so
+    /// it counts only while no reply is missed.
+    pub fn hear_answer(&self, address: SocketAddr, may_be_relayed: bool) {
+        let is_doubtful = may_be_relayed && self.lapsing_for(address).is_some();
+        if is_doubtful || self.has_detour(address) { self.hear_through(address) } else { self.hear(address) }
+    }
+
     /// Closes the connections to all peers but the `wanted` ones. The second argument of `wanted` says whether the peer is being called.
     pub fn retain(&self, wanted: impl Fn(&SocketAddr, bool) -> bool) {
         self.peers.write().retain(|address, peer| {

@@ -170,10 +170,8 @@ impl Node {
         if answer.boot != self.0.boot || !was_asked {
             return;
         }
-        // The answer shows that this node's question has reached the member: directly, unless all requests to it take a detour.
-        if !self.0.links.has_detour(*address) {
-            self.0.links.hear(*address);
-        }
+        let may_be_relayed = sender.unreached.iter().any(|one| one.member == self.id().hash64());
+        self.0.links.hear_answer(*address, may_be_relayed);
         let round_trip_us = self.uptime_us().saturating_sub(answer.asked_us).saturating_sub(answer.waited_us);
         let round_trip = Duration::from_micros(round_trip_us);
         if round_trip >= SILENCE {

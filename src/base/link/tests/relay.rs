@@ -61,3 +61,19 @@ async fn a_member_that_its_relay_does_not_reach_is_unreachable() {
     assert!(matches!(error, LinkError::Unreachable { .. }), "{error:?}");
     assert!(error.to_string().ends_with("nor does n2 reach it"), "{error}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_relayed_answer_does_not_hide_that_replies_are_missed() {
+    let (pool, second) = (Pool::<Ask>::new(config(), metrics()), Duration::from_secs(1));
+    let peer = SocketAddr::from(([127, 0, 0, 1], 2));
+    let is_heard_directly = async |may_be_relayed| {
+        sleep(second).await;
+        pool.hear_answer(peer, may_be_relayed);
+        assert!(pool.has_heard(peer, second));
+        pool.silent_for(peer) < second
+    };
+    pool.hear(peer);
+    assert!(is_heard_directly(true).await);
+    pool.lapse(peer);
+    assert_eq!([is_heard_directly(true).await, is_heard_directly(false).await], [false, true]);
+}
