@@ -193,7 +193,7 @@ fn a_degraded_write_is_visible_after_its_only_holder_has_left() {
         cluster.world.set_cuts(cut(&[leaving, heir]));
         cluster.put(leaving, 0..1, "new");
         cluster.world.leave(leaving);
-        // It has handed over by then.
+        // The handoff to the heir ends within this time.
         cluster.wait(200);
         cluster.world.kill(leaving);
         cluster.world.set_cuts(cut(&[leaving]));

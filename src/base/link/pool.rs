@@ -108,9 +108,9 @@ impl<M: Message> Pool<M> {
         self.peer(address).liveness.hear();
     }
 
-    /// Notes that the node at `address` has answered what it was [told](Pool::tell), with a request of its own. This shows that it can be
-    /// called directly, unless either request took a detour. An answer that `may_be_relayed` says nothing of the way that replies take, so
-    /// it counts only while no reply is missed.
+    /// Notes that the node at `address` has answered a [`Pool::tell`] with a request of its own. The answer counts as direct contact
+    /// unless this node uses a relay. An answer that `may_be_relayed` does not prove that direct replies arrive. So it does not count as
+    /// direct while replies are late or lost.
     pub fn hear_answer(&self, address: SocketAddr, may_be_relayed: bool) {
         let is_doubtful = may_be_relayed && self.lapsing_for(address).is_some();
         if is_doubtful || self.has_detour(address) { self.hear_through(address) } else { self.hear(address) }

@@ -183,7 +183,7 @@ impl<S: Service> Serving<S> {
                 self.answer(asked, &LinkReply::Overloaded.into());
             }
             Answer::Later(mut reply) => {
-                // A task would not keep the order: tokio runs the one first that was spawned last.
+                // Tasks would not keep the order of the frames: tokio runs the newest task first.
                 if let Some(reply) = (&mut reply).now_or_never() {
                     return self.answer(asked, &reply);
                 }

@@ -336,7 +336,7 @@ pub(crate) fn done(outcomes: impl Iterator<Item = Result<Outcome, Refusal>>, rea
 
 impl Operation {
     /// The outcome of a write that was done under this version before. Only the first try saw whether a deleted key existed. It counts
-    /// as found unless another DELETE has removed it, whose client may have been told so.
+    /// as found unless another DELETE has removed it: the client of that DELETE may have been told that it found the key.
     fn done_before(&self, version: Version, deleted_by_another: bool) -> Outcome {
         match self {
             Operation::Delete(_, condition) => Outcome::Deleted {

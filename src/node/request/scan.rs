@@ -76,7 +76,7 @@ impl Node {
             let may_answer = |slot| self.0.ownership.may_answer(&placement, slot, now);
             if self.is_admitted() && slots.iter().all(may_answer) { Ok(()) } else { Err(Refusal::NotSynced) }
         };
-        // The requests behind this one on its link do not wait for the first turn.
+        // A link runs each request until its first wait. This yield keeps the scan from delaying the next requests.
         tokio::task::yield_now().await;
         check_may_answer()?;
         let members = self.ring().members().len();
