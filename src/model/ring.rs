@@ -94,7 +94,7 @@ impl Ring {
     /// The owners of a slot, all distinct, primary first: `copies` of them, or all members if those are
     /// fewer.
     pub fn owners(&self, slot: Slot) -> impl ExactSizeIterator<Item = &NodeId> + '_ {
-        self.row(slot).iter().map(|member| &self.members[usize::from(*member)])
+        self.owner_places(slot).iter().map(|member| &self.members[usize::from(*member)])
     }
 
     /// The first owner, which orders the writes; none without members.
@@ -115,14 +115,14 @@ impl Ring {
     /// The slots that have that node among their owners.
     pub fn slots_owned(&self, node: &NodeId) -> SlotSet {
         let Ok(member) = self.members.binary_search(node) else { return SlotSet::empty() };
-        Slot::all().filter(|slot| self.row(*slot).contains(&(member as u16))).collect()
+        Slot::all().filter(|slot| self.owner_places(*slot).contains(&(member as u16))).collect()
     }
 
     /// The slots that each member is an owner of.
     pub fn shares(&self) -> BTreeMap<&NodeId, SlotSet> {
         let mut shares = vec![SlotSet::empty(); self.members.len()];
         for slot in Slot::all() {
-            self.row(slot).iter().for_each(|member| shares[usize::from(*member)].insert(slot));
+            self.owner_places(slot).iter().for_each(|member| shares[usize::from(*member)].insert(slot));
         }
         self.members.iter().zip(shares).collect()
     }
@@ -140,10 +140,6 @@ impl Ring {
 
     /// The owners of a slot as places in [`Ring::members`], primary first.
     pub fn owner_places(&self, slot: Slot) -> &[u16] {
-        self.row(slot)
-    }
-
-    fn row(&self, slot: Slot) -> &[u16] {
         &self.owners[slot.index() * self.width..][..self.width]
     }
 }
