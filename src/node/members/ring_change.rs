@@ -23,8 +23,10 @@ use crate::node::{Node, rfc3339};
 /// Pause after a change of the view, so that changes within it lead to one new ring: a healing partition renews nearly every
 /// identity at once.
 const DEBOUNCE: Duration = Duration::from_millis(50);
-/// The pause takes at least this many times as long as the last change did, so an overloaded node changes its ring less often.
+/// The pause takes this many times as long as the last change did, so an overloaded node changes its ring less often.
 const PAUSED_FOR: u32 = 10;
+/// The longest pause. The process may have been stopped during the last change, for any length of time.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long after a ring change former owners may still hold records that they have not handed over. A former owner that needs
 /// longer keeps reporting slots as out of sync, and [`note_older`] looks at that too.
 const HANDED_OVER_WITHIN: Duration = Duration::from_secs(60);
@@ -37,7 +39,7 @@ pub(crate) async fn follow_view(node: Node) {
         apart.mark_unchanged();
         apply_view(&node, &members);
         count(&node, &members);
-        let pause = DEBOUNCE.max(PAUSED_FOR * began.elapsed());
+        let pause = (PAUSED_FOR * began.elapsed()).clamp(DEBOUNCE, PAUSE_MAX);
         let goes_on = tokio::select! {
             biased;
             changed = view.changed() => changed.is_ok(),
