@@ -97,6 +97,23 @@ fn a_slow_node_costs_the_clients_of_the_others_nothing_after_five_seconds() {
 }
 
 #[test]
+fn while_all_members_answer_late_a_short_silence_adds_no_load() {
+    const NODES: usize = 10;
+    for seed in seeds() {
+        let mut cluster = Cluster::new(seed, NODES);
+        cluster.start(0..NODES);
+        (0..NODES).for_each(|node| cluster.world.set_latency(node, 60));
+        cluster.wait(1_000);
+        let before = cluster.metric("shoal_link_relayed_total");
+        cluster.world.pause(1, true);
+        cluster.wait(700);
+        cluster.world.pause(1, false);
+        cluster.wait(1_000);
+        assert_eq!(cluster.metric("shoal_link_relayed_total"), before, "seed {seed}");
+    }
+}
+
+#[test]
 fn a_node_that_restarted_after_its_clock_was_set_back_counts_as_dead_when_it_is_killed() {
     for seed in seeds() {
         let mut cluster = Cluster::new(seed, 3);
@@ -306,6 +323,14 @@ impl Cluster {
         let page = self.run(async move |client| client.get(address, "/admin/cluster").await);
         let page: Value = serde_json::from_slice(&page.expect("the node answers").body).expect("JSON");
         page["cluster_status"].clone()
+    }
+
+    /// The line of a metric at the first node.
+    fn metric(&mut self, name: &str) -> String {
+        let address = self.world.addresses()[0];
+        let page = self.run(async move |client| client.get(address, "/metrics").await);
+        let text = String::from_utf8(page.expect("the node answers").body.to_vec()).expect("text");
+        text.lines().find(|line| line.starts_with(name)).expect("the metric exists").into()
     }
 
     fn run<T: 'static>(&mut self, job: impl AsyncFnOnce(&mut Client) -> T + 'static) -> T {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use arc_swap::ArcSwap;
 use parking_lot::RwLock;
@@ -21,12 +22,19 @@ use crate::runtime::spawn;
 use crate::telemetry::Metrics;
 use shoal_model::NodeId;
 
+/// The patience grows by one for this many late members. Fewer members cause little load, whatever is done about them.
+const LATE_PER_STEP: usize = 8;
+/// The greatest patience: half a second of silence then takes four.
+const PATIENCE_MAX: usize = 8;
+
 /// The links of one node to all of its peers.
 pub struct Pool<M: Message> {
     pub(super) config: Arc<LinkConfig>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) peers: RwLock<BTreeMap<SocketAddr, Arc<Peer<M>>>>,
     pub(super) detours: ArcSwap<Detours>,
+    /// The factor by which silence counts more slowly; see [`Pool::note_late`].
+    patience: AtomicU32,
     /// Cancelled when the node stops.
     pub(super) stopped: CancellationToken,
 }
@@ -36,7 +44,7 @@ impl<M: Message> Pool<M> {
     #[must_use]
     pub fn new(config: LinkConfig, metrics: Arc<Metrics>) -> Pool<M> {
         let (peers, detours, stopped) = Default::default();
-        Pool { config: Arc::new(config), metrics, peers, detours, stopped }
+        Pool { config: Arc::new(config), metrics, peers, detours, patience: AtomicU32::new(1), stopped }
     }
 
     /// Asks a member, or whichever node is at an address, and waits for its reply until `deadline`. A request that is not
@@ -178,15 +186,32 @@ impl<M: Message> Pool<M> {
         self.peer(address).liveness.hear_through();
     }
 
+    /// Notes how many members answer late. If many do, the cluster is overloaded, and relays, probes and new rings would only add to
+    /// its load. So the silence of all peers counts more slowly, in [`Pool::has_heard`], [`Pool::silent_for`] and [`Pool::is_linked`]
+    /// (the local health multiplier of Lifeguard; Dadgar, Phillips and Currey 2018).
+    pub fn note_late(&self, members: usize) {
+        self.patience.store((1 + members / LATE_PER_STEP).min(PATIENCE_MAX) as u32, Ordering::Relaxed);
+    }
+
+    /// How much of a silence counts against a peer.
+    pub fn counted(&self, silence: Duration) -> Duration {
+        silence / self.patience.load(Ordering::Relaxed)
+    }
+
     /// Whether anything has arrived from the node at `address` within that time, directly or by a detour. A node that was
     /// never asked counts as heard just now.
     pub fn has_heard(&self, address: SocketAddr, within: Duration) -> bool {
-        self.peer(address).liveness.heard_by_any_way_at().elapsed() < within
+        self.counted(self.unheard_for(address)) < within
+    }
+
+    /// For how long nothing has arrived from the node at `address` in any way, by the clock: the patience does not shorten it.
+    pub fn unheard_for(&self, address: SocketAddr) -> Duration {
+        self.peer(address).liveness.heard_by_any_way_at().elapsed()
     }
 
     /// For how long nothing has arrived directly from the node at `address`, or since it was first asked.
     pub fn silent_for(&self, address: SocketAddr) -> Duration {
-        self.peer(address).liveness.heard_at().elapsed()
+        self.counted(self.peer(address).liveness.heard_at().elapsed())
     }
 
     /// Notes that the node at `address` has answered later than a request can wait.
@@ -203,7 +228,8 @@ impl<M: Message> Pool<M> {
     /// Whether a connection to the node at `address` is open, on which something arrived within that time.
     pub fn is_linked(&self, address: SocketAddr, within: Duration) -> bool {
         let Some(peer) = self.peers.read().get(&address).cloned() else { return false };
-        peer.lanes[Lane::Requests as usize].open().is_some() && peer.liveness.heard_at().elapsed() < within
+        peer.lanes[Lane::Requests as usize].open().is_some()
+            && self.counted(peer.liveness.heard_at().elapsed()) < within
     }
 
     pub(super) fn peer(&self, address: SocketAddr) -> Arc<Peer<M>> {

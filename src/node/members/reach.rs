@@ -89,7 +89,7 @@ impl Health {
 
     /// Whether anything has arrived from the member lately, though it may get nothing of this node.
     pub(crate) fn has_heard(&self, member: &NodeId, now: UptimeMs) -> bool {
-        self.look(member, |peer| peer.said.is_within(DETOUR_AFTER, now))
+        self.look(member, |peer| peer.said.age(now) <= DETOUR_AFTER)
     }
 
     /// The members that cannot reach another one, or that another one cannot reach. While this node accuses a member, these are all
@@ -116,11 +116,11 @@ impl Health {
 
 impl Said {
     fn holds(&self, now: UptimeMs) -> bool {
-        self.is_within(SAID_FOR, now)
+        self.age(now) <= SAID_FOR
     }
 
-    fn is_within(&self, time: Duration, now: UptimeMs) -> bool {
-        self.at.is_some_and(|at| now <= at + time.as_millis() as u64)
+    fn age(&self, now: UptimeMs) -> Duration {
+        self.at.map_or(Duration::MAX, |at| Duration::from_millis(now.since(at)))
     }
 }
 
@@ -240,6 +240,10 @@ impl Node {
         let awake_for = Duration::from_millis(now.since(self.woke_at())).saturating_sub(settling);
         let mut survey = Survey::default();
         let mut members = self.0.health.members.lock();
+        // Only the last answer counts here, so that a cut does not look like overload. Members of a new cluster have given none.
+        let was_late = |peer: &Peer| peer.contact.round_trip.is_none_or(|time| time >= SILENCE);
+        let behind = members.iter().filter(|(member, peer)| was_late(peer) && placement.is_member(member));
+        links.note_late(behind.count());
         // If several members answer late, this node or the whole network is slow, not those members.
         let is_late =
             |address| links.lapsing_for(address).is_some() && links.silent_for(address) < DETOUR_AFTER;
@@ -272,7 +276,7 @@ impl Node {
             // A member that answers for a while and asks nothing, or accuses this node, can open no connection to this node.
             let answers_for = path.reached_since.map(|since| Duration::from_millis(now.since(since)));
             let accuses = said.unreached.iter().any(|one| one.is_accused && one.member == self.id().hash64());
-            let is_mute = awake_for >= DETOUR_AFTER && !said.is_within(DETOUR_AFTER, now) || accuses;
+            let is_mute = awake_for >= DETOUR_AFTER && links.counted(said.age(now)) > DETOUR_AFTER || accuses;
             let is_trial = lapsing_for.is_some() || path.is_accused && may_judge;
             if (is_trial || answers_for.is_none_or(|time| time >= DETOUR_AFTER && is_mute))
                 && now >= path.probed_at + PROBE_PERIOD.as_millis() as u64

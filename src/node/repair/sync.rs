@@ -24,7 +24,7 @@ use tracing::{debug, info};
 use super::transfer::BATCH_TIMEOUT;
 use crate::model::{Leases, NodeId, Slot, SlotSet, SyncState, UptimeMs, is_planted};
 use crate::node::error::unexpected;
-use crate::node::leases::placement::Placement;
+use crate::node::leases::{lease::UNHEARD_FOR, placement::Placement};
 use crate::node::members::events::News;
 use crate::node::message::{Reply, Request};
 use crate::node::{Node, NodeError};
@@ -278,7 +278,8 @@ impl Node {
         let placement = self.0.ownership.placement();
         let is_away = |lagging: &NodeId| {
             let address = placement.addresses.get(lagging);
-            address.is_none_or(|address| self.is_unheard(*address))
+            // This node's patience does not count: the member may have less of it, and stop waiting for this node's report.
+            address.is_none_or(|address| self.0.links.unheard_for(*address) >= UNHEARD_FOR)
         };
         self.0.ownership.look(|state| state.out_of_sync.besides(member, slots, is_away))
     }
