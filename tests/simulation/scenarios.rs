@@ -129,6 +129,24 @@ fn a_node_that_restarted_after_its_clock_was_set_back_counts_as_dead_when_it_is_
 }
 
 #[test]
+fn a_node_that_was_set_apart_serves_at_once_when_it_starts_at_another_address() {
+    const MOVING: usize = 3;
+    for seed in seeds() {
+        let mut cluster = Cluster::new(seed, 4);
+        cluster.start(0..4);
+        cluster.cut_tcp(MOVING, Way::Both);
+        cluster.wait(1_500);
+        cluster.world.kill(MOVING);
+        cluster.world.set_cuts(Cuts::default());
+        cluster.world.relocate(MOVING);
+        cluster.world.start(MOVING, 2);
+        // Its name is free once the former process is declared dead. The others wait for the former address until 5 s after the cut.
+        cluster.wait(2_700);
+        cluster.put(MOVING, KEYS, "moved");
+    }
+}
+
+#[test]
 fn all_nodes_find_what_a_small_owner_evicts_after_a_ring_change() {
     for seed in seeds() {
         let mut cluster = Cluster::new(seed, 3);
@@ -151,8 +169,7 @@ fn a_condition_is_decided_long_before_its_deadline_when_an_owner_loses_tcp() {
         cluster.start(0..4);
         cluster.wait(after_ms);
         let owners = Schedule { nodes: 4, copies: 2, ..Schedule::default() }.owners(0);
-        let (_, ways) = Fault::Filter { node: owners[1], drops: Traffic::Tcp, way }.filters(4).unwrap();
-        cluster.world.set_cuts(Cuts { tcp: ways.into_iter().collect(), ..Cuts::default() });
+        cluster.cut_tcp(owners[1], way);
         let began_ms = cluster.world.now_ms();
         let outcome = cluster.perform(owners[0], 0, Action::Create("lock".into()));
         let took_ms = cluster.world.now_ms() - began_ms;
@@ -272,6 +289,12 @@ impl Cluster {
         self.wait(LEAVE_MS);
         self.world.kill(node);
         self.start(node..node + 1);
+    }
+
+    fn cut_tcp(&mut self, node: usize, way: Way) {
+        let filter = Fault::Filter { node, drops: Traffic::Tcp, way };
+        let (_, ways) = filter.filters(self.world.addresses().len()).expect("it is a filter");
+        self.world.set_cuts(Cuts { tcp: ways.into_iter().collect(), ..Cuts::default() });
     }
 
     fn set_clocks(&mut self, ahead_ms: i64) {

@@ -27,7 +27,7 @@ pub(crate) const EXCUSED_AFTER: Duration = Duration::from_millis(1300);
 pub(crate) struct Placement {
     pub(crate) ring: Arc<Ring>,
     /// The addresses of the members, this node included, and of nodes that have left and still hand over records.
-    pub(crate) addresses: BTreeMap<NodeId, SocketAddr>,
+    pub(crate) addresses: Addresses,
     me: NodeId,
     /// This node's place among the members; none if the ring does not have it.
     my_place: Option<u16>,
@@ -45,6 +45,9 @@ pub(crate) struct Placement {
     pub(crate) involved: Involved,
 }
 
+/// Nodes with their addresses.
+pub(crate) type Addresses = BTreeMap<NodeId, SocketAddr>;
+
 /// The members that have to report, and the last report of each.
 type Reports = BTreeMap<NodeId, Option<Report>>;
 
@@ -59,8 +62,8 @@ impl Placement {
     /// Builds the ring of `members`. The `departed` nodes have left it and may still hold records.
     pub(crate) fn new(
         me: &NodeId,
-        members: &BTreeMap<NodeId, SocketAddr>,
-        departed: &BTreeMap<NodeId, SocketAddr>,
+        members: &Addresses,
+        departed: &Addresses,
         copies: NonZeroU8,
         now: UptimeMs,
     ) -> Placement {
@@ -81,7 +84,7 @@ impl Placement {
     fn begin(
         me: &NodeId,
         ring: Arc<Ring>,
-        addresses: BTreeMap<NodeId, SocketAddr>,
+        addresses: Addresses,
         expected: Vec<NodeId>,
         now: UptimeMs,
     ) -> Placement {
@@ -100,12 +103,10 @@ impl Placement {
         }
     }
 
-    /// Whether the ring has exactly these members, at these addresses.
-    pub(crate) fn goes_by(&self, members: &BTreeMap<NodeId, SocketAddr>) -> bool {
-        self.ring.members().len() == members.len()
-            && members.iter().all(|(member, address)| {
-                self.place(member).is_some() && self.addresses.get(member) == Some(address)
-            })
+    /// Whether the ring has exactly these members, and the placement has the addresses of these members and `departed` nodes.
+    pub(crate) fn goes_by(&self, members: &Addresses, departed: &Addresses) -> bool {
+        let is_listed = |(member, address)| self.addresses.get(member) == Some(address);
+        self.ring.members().iter().eq(members.keys()) && members.iter().chain(departed).all(is_listed)
     }
 
     /// All other nodes that may hold records: the members, and the nodes that have left.

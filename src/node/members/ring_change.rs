@@ -3,7 +3,7 @@
 //! Does not decide which nodes are members; gossip does. Invariant: a ring that is built here gives no slot to a member that
 //! is set apart.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::events::News;
 use super::health::Contact;
 use crate::gossip::GossipEvent;
 use crate::model::{Change, Fingerprint, Member, Members, NodeId, Ring, Slot, Status};
-use crate::node::leases::placement::Placement;
+use crate::node::leases::placement::{Addresses, Placement};
 use crate::node::{Node, rfc3339};
 
 /// Pause after a change of the view, so that changes within it lead to one new ring: a healing partition renews nearly every
@@ -58,7 +58,7 @@ fn apply_view(node: &Node, members: &Members) {
     let address = |member: &Member| (member.node_id.clone(), member.address);
     let staying = members.live().filter(|member| !node.is_leaving() || member.node_id != node.0.id);
     let (distant, owners): (Vec<_>, Vec<_>) = staying.partition(|member| apart.contains(&member.node_id));
-    let owners: BTreeMap<_, _> = owners.into_iter().map(address).collect();
+    let owners: Addresses = owners.into_iter().map(address).collect();
     // These own nothing, and may still hold records that they have to hand over.
     let mut departed = members.leaving().clone();
     departed.extend(distant.into_iter().map(address));
@@ -92,9 +92,9 @@ fn close_unused_links(node: &Node, former: &Placement) {
     node.0.links.retain(is_used);
 }
 
-fn install(node: &Node, owners: &BTreeMap<NodeId, SocketAddr>, departed: &BTreeMap<NodeId, SocketAddr>) {
+fn install(node: &Node, owners: &Addresses, departed: &Addresses) {
     let old = node.0.ownership.placement_full();
-    if old.goes_by(owners) && departed.keys().all(|member| old.addresses.contains_key(member)) {
+    if old.goes_by(owners, departed) {
         return;
     }
     // The ring takes at most some milliseconds to build for a hundred members. This task builds it, so no request waits.
