@@ -140,7 +140,7 @@ fn a_node_that_was_set_apart_serves_at_once_when_it_starts_at_another_address() 
         cluster.world.set_cuts(Cuts::default());
         cluster.world.relocate(MOVING);
         cluster.world.start(MOVING, 2);
-        // Its name is free once the former process is declared dead. The others wait for the former address until 5 s after the cut.
+        // The former process is declared dead within this time. From 5 s after the cut on, a stale address would go unnoticed.
         cluster.wait(2_700);
         cluster.put(MOVING, KEYS, "moved");
     }
