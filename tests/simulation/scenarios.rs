@@ -7,7 +7,7 @@ use std::iter::repeat_n;
 use std::ops::Range;
 
 use futures_util::future::{LocalBoxFuture, join_all};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -93,6 +93,49 @@ fn a_slow_node_costs_the_clients_of_the_others_nothing_after_five_seconds() {
         let took: Vec<u64> = others.map(Operation::span).map(|(start, end)| end - start).collect();
         let (late, all) = (took.iter().filter(|ms| **ms > 50).count(), took.len());
         assert!(all > 500 && late * 100 <= all, "seed {seed}, {:?}: {late} of {all} over 50 ms", faults[0]);
+    }
+}
+
+#[test]
+fn the_member_that_recovers_last_from_a_general_overload_is_not_accused() {
+    const NODES: usize = 5;
+    for seed in seeds() {
+        let mut cluster = Cluster::new(seed, NODES);
+        cluster.start(0..NODES);
+        (0..NODES).for_each(|node| cluster.world.set_latency(node, 60));
+        cluster.wait(3_000);
+        (0..NODES).for_each(|node| cluster.world.set_latency(node, 1));
+        cluster.world.set_latency(NODES - 1, 60);
+        cluster.wait(1_000);
+        cluster.world.set_latency(NODES - 1, 1);
+        // An accusation would come within this time, and would not have ended.
+        cluster.wait(3_000);
+        cluster.expect_no_accusation();
+    }
+}
+
+#[test]
+fn a_member_that_answers_late_after_each_change_of_the_ring_is_not_accused() {
+    const BUSY: usize = 3;
+    const RESTARTING: usize = 4;
+    for seed in seeds() {
+        let mut cluster = Cluster::new(seed, 5);
+        cluster.start(0..RESTARTING);
+        let sync = |cluster: &mut Cluster| {
+            cluster.wait(300);
+            cluster.world.set_latency(BUSY, 60);
+            cluster.wait(600);
+            cluster.world.set_latency(BUSY, 1);
+            cluster.wait(900);
+        };
+        for _ in 0..2 {
+            cluster.world.start(RESTARTING, 2);
+            sync(&mut cluster);
+            cluster.world.leave(RESTARTING);
+            sync(&mut cluster);
+            cluster.world.kill(RESTARTING);
+        }
+        cluster.expect_no_accusation();
     }
 }
 
@@ -332,6 +375,12 @@ impl Cluster {
                 (Outcome::Missing, None) => {}
                 (other, _) => panic!("seed {}, k{key} at node{}: {other:?}", self.seed, node + 1),
             }
+        }
+    }
+
+    fn expect_no_accusation(&mut self) {
+        for member in self.status()["nodes"].as_array().expect("a list") {
+            assert_eq!(member["unreachable_from"], json!([]), "seed {}: {member}", self.seed);
         }
     }
 

@@ -81,6 +81,12 @@ impl Liveness {
         self.lapsed_ms.store(self.since_epoch(now), Ordering::Relaxed);
     }
 
+    /// The current series of lapses began no earlier than this long ago.
+    pub(super) fn forget_lapses(&self, older_than: Duration) {
+        let since_ms = self.since_epoch(Instant::now()).saturating_sub(older_than.as_millis() as u64);
+        self.lapses_since_ms.fetch_max(since_ms, Ordering::Relaxed);
+    }
+
     /// For how long the peer has lapsed again and again; none once it has recovered.
     pub(super) fn lapsing_for(&self) -> Option<Duration> {
         let since_ms = self.lapses_since_ms.load(Ordering::Relaxed);

@@ -219,6 +219,11 @@ impl<M: Message> Pool<M> {
         self.peer(address).liveness.lapse(Instant::now());
     }
 
+    /// Takes the lapses of the node at `address` that are `older_than` this out of [`Pool::lapsing_for`].
+    pub fn forget_lapses(&self, address: SocketAddr, older_than: Duration) {
+        self.peer(address).liveness.forget_lapses(older_than);
+    }
+
     /// For how long the node at `address` has answered late, or not at all, again and again; none if it has not lately. It may answer
     /// other requests meanwhile.
     pub fn lapsing_for(&self, address: SocketAddr) -> Option<Duration> {

@@ -223,13 +223,9 @@ impl Node {
         });
         self.0.links.set_detours(detours.collect());
         let apart = self.members_apart(placement, now);
-        health.apart.send_if_modified(|current| {
-            let changes = **current != apart;
-            if changes {
-                *current = Arc::new(apart);
-            }
-            changes
-        });
+        if **health.apart.borrow() != apart {
+            health.apart.send_replace(Arc::new(apart));
+        }
     }
 
     /// Notes how long each member has not answered, and sorts the members by what follows.
@@ -249,6 +245,9 @@ impl Node {
             |address| links.lapsing_for(address).is_some() && links.silent_for(address) < DETOUR_AFTER;
         let late = placement.others().filter(|(_, address)| is_late(*address)).count();
         let may_judge = late <= (asked / 10).max(1);
+        // An accusation takes a lapse after the others have recovered. The sync after a ring change makes healthy members late, too.
+        let ring_age = Duration::from_millis(now.since(placement.since));
+        let lapses_count_for = if may_judge { ring_age } else { ring_age.min(SLOW_AFTER) };
         for (member, address) in placement.others() {
             let known = view.get(member).filter(|known| known.address == address);
             if known.is_none() && placement.is_dismissed(member) {
@@ -261,6 +260,9 @@ impl Node {
             if path.boot != boot {
                 // The earlier calls that failed went to another process, or to none.
                 links.hear(address);
+            }
+            if !path.is_accused {
+                links.forget_lapses(address, lapses_count_for);
             }
             let lapsing_for = links.lapsing_for(address).filter(|_| may_judge);
             let is_slow = lapsing_for >= Some(SLOW_AFTER);
