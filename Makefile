@@ -2,7 +2,7 @@
 
 CARGO ?= cargo
 
-.PHONY: help build dist demo check test test-release fmt lint deny advisories unit simulate simulate-large test-net test-console test-api image deb prepare-deploy test-deploy model prove fuzz doc bench bench-detect bench-failure bench-idle bench-memory bench-client clean
+.PHONY: help build dist demo check test test-release fmt lint deny advisories unit simulate simulate-large test-net test-console test-api test-redis image deb prepare-deploy test-deploy model prove fuzz doc bench bench-detect bench-failure bench-idle bench-memory bench-client bench-redis clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  %-14s %s\n", $$1, $$2 }'
@@ -93,6 +93,11 @@ target/axe:
 test-api: ## Over 10 000 requests at a cluster, made from its own OpenAPI document; needs pip
 	tests/openapi/run
 
+# Apart from `make test`, as it takes Python packages and some minutes.
+test-redis: ## The public suites of Redis, redis-py, Django, cachelib and django-redis against three nodes; needs Debian, tclsh and pip
+	$(if $(filter file,$(origin TEST_BINARY)),$(CARGO) build --locked --no-default-features)
+	python3 -B tests/redis/suites.py $(ONLY)
+
 image: ## The container image, shoal:latest. BUILDER=IMAGE to build in another image than the official one of Rust
 	docker build --file deploy/Containerfile --tag shoal $(if $(BUILDER),--build-arg BUILDER=$(BUILDER)) \
 	  --build-arg VERSION=$$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml) --build-arg REVISION=$$(git rev-parse HEAD) .
@@ -110,7 +115,9 @@ prepare-deploy: # Image and package for test-deploy
 
 # Partial failures and aimed ones come from seed 10000 on.
 FAULTS := 0:no-tombstones 0:early-drop 0:no-versions 0:restart-is-renewal 0:hasty-bootstrap \
-  10000:no-wait 10000:no-wake 10000:refused-is-gone 10000:evict-without-mark 29966000128:unheard-is-dead
+  10000:no-wait 10000:no-wake 10000:refused-is-gone 10000:evict-without-mark 29966000128:unheard-is-dead \
+  29970500000:edit-twice 29970500000:leases-without-flushes
+SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold past_a_flush:flush-without-all
 
 model: ## All states of the model of leases and conditional writes that fit, and the schedule that fails without each rule; some minutes
 	$(CARGO) test --locked --package shoal-protocol -- --include-ignored
@@ -128,10 +135,12 @@ prove: model ## Break each rule on purpose, in the model or in the node, and see
 	  if ! SEED=$$seed $(OPTIMISED) $(TEST) --test simulation promises >target/prove-$$fault.log 2>&1; \
 	  then echo "  seed $$seed fails without the fault, too"; exit 1; fi; \
 	done
-	@echo "undelegated, which takes a written schedule:"
-	@PLANTED_FAULT=undelegated $(OPTIMISED) $(TEST) --test simulation only_holder_has_left 2>&1 | grep -a '^seed .*"old"'
+	@for planted in $(SCHEDULES); do \
+	  echo "$${planted#*:}, which takes a written schedule:"; \
+	  PLANTED_FAULT=$${planted#*:} $(OPTIMISED) $(TEST) --test simulation $${planted%%:*} 2>&1 | grep -a '^seed .*old' || exit 1; \
+	done
 
-FUZZ := gossip link batch request config
+FUZZ := gossip link batch request resp config
 
 fuzz: ## Ten minutes of fuzzing for each of what strangers can send; needs a nightly compiler and cargo-fuzz. TARGETS="gossip link" for some
 	$(CARGO) +nightly run --release --manifest-path tests/fuzz/Cargo.toml --bin corpus -- tests/fuzz/corpus
@@ -161,6 +170,10 @@ bench-memory: dist ## Resident bytes of an entry, and whether the memory bound h
 
 bench-client: dist ## What the SDK costs beside redis, from a program of its own; needs redis-server
 	$(BENCH) client
+
+bench-redis: dist ## Redis clients: CPU beside redis, a flush of ten million keys, abuse, and six languages through failures; needs root and redis-server
+	ulimit -n 16384 && $(BENCH) redis -- $(FLAGS)
+	$(if $(FLAGS),,TEST_BINARY=$(TEST_BINARY) python3 -B tests/redis/failures.py)
 
 clean: ## Remove everything that was built
 	$(CARGO) clean

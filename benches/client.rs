@@ -4,15 +4,13 @@
 //! else the machine does hits all of them.
 
 use std::error::Error;
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use shoal_client::{Access, Client, ClientConfig, NodeClient};
 use shoal_kit::cluster::Cluster;
-use shoal_kit::http;
 use shoal_kit::node::Node;
-use shoal_kit::process::{PATIENCE, Process, cpu_seconds, poll};
+use shoal_kit::process::{cpu_seconds, start_redis};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -21,7 +19,6 @@ const ROUND: Duration = Duration::from_secs(2);
 const CALLERS: usize = 64;
 const VALUE: &str = "a value of one hundred bytes, as many are: names, numbers, a session, a small piece of a page, a count..";
 const MANY: usize = 10_000;
-const REDIS_PORT: u16 = 16_379;
 
 /// What a subject has done in each round: seconds, calls, seconds on processors of servers, and of this process.
 struct Subject {
@@ -107,18 +104,6 @@ fn addresses(cluster: &Cluster) -> Vec<String> {
 
 fn pids(cluster: &Cluster) -> Vec<u32> {
     cluster.running().map(Node::pid).collect()
-}
-
-/// A redis without persistence. `None` if it is not installed.
-fn start_redis() -> Option<Process> {
-    Command::new("redis-server").arg("--version").stdout(Stdio::null()).status().ok()?;
-    let port = REDIS_PORT.to_string();
-    let mut redis = Command::new("redis-server");
-    redis.args(["--bind", "127.0.0.1", "--save", "", "--port", &port]).stdout(Stdio::null());
-    let redis = Process::of(&mut redis);
-    let listens = || http::connect(([127, 0, 0, 1], REDIS_PORT).into()).is_ok();
-    assert!(poll(PATIENCE, listens), "redis does not listen at port {port}");
-    Some(redis)
 }
 
 /// What callers notice of a node that is killed: how long the calls took that began within two seconds of that.
@@ -225,8 +210,8 @@ async fn many_keys() -> Result<()> {
     let keys: Vec<String> = (0..MANY).map(key).collect();
     let redis = start_redis();
     let mut connection = match &redis {
-        Some(_) => {
-            let client = redis::Client::open(format!("redis://127.0.0.1:{REDIS_PORT}"))?;
+        Some((_, address)) => {
+            let client = redis::Client::open(format!("redis://{address}"))?;
             let mut connection = client.get_multiplexed_async_connection().await?;
             let pairs: Vec<(&String, &str)> = keys.iter().map(|key| (key, VALUE)).collect();
             redis::cmd("MSET").arg(pairs).exec_async(&mut connection).await?;
@@ -252,7 +237,7 @@ async fn many_keys() -> Result<()> {
         subjects[1]
             .measure(&nodes, async || call(CALLERS, async |_, turn| read(&client, turn).await).await)
             .await?;
-        if let (Some(redis), Some(connection)) = (&redis, &mut connection) {
+        if let (Some((redis, _)), Some(connection)) = (&redis, &mut connection) {
             subjects[2]
                 .measure(&[redis.id()], async || {
                     let mut count = 0;

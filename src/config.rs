@@ -7,6 +7,7 @@ mod addresses;
 pub(crate) mod fuzz;
 mod limits;
 mod memory;
+mod redis;
 mod security;
 mod units;
 
@@ -24,6 +25,7 @@ pub use self::addresses::{Advertise, Listen};
 pub use self::limits::LimitArgs;
 pub use self::memory::EntryMemory;
 use self::memory::MaxMemory;
+pub use self::redis::{RedisAdvertise, RedisArgs, RedisConfig};
 pub use self::security::SecurityArgs;
 pub(crate) use self::security::{SECRET_VARIABLE, check_is_path};
 pub(crate) use self::units::server_name;
@@ -53,7 +55,7 @@ pub struct NodeArgs {
     /// Configuration file, TOML. Each of the flags below is a key there; flags and variables take precedence over the file
     #[arg(long, value_name = "FILE", env = "SHOAL_CONFIG")]
     pub config: Option<PathBuf>,
-    /// Address to listen on: HTTP over TCP, gossip over UDP. host:port, a host alone for port 8001, or :port for every address of
+    /// Address to listen on: HTTP and Redis over TCP, gossip over UDP. host:port, a host alone for port 8001, or :port for every address of
     /// this machine
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:8001", env = "SHOAL_LISTEN")]
     pub listen: Listen,
@@ -113,6 +115,9 @@ pub struct NodeArgs {
     /// Flags for secrets, certificates and keys.
     #[command(flatten)]
     pub security: SecurityArgs,
+    /// Further ports for Redis clients.
+    #[command(flatten)]
+    pub redis: RedisArgs,
     /// Limits on what clients may use.
     #[command(flatten)]
     pub limits: LimitArgs,
@@ -150,6 +155,8 @@ pub struct Config {
     pub security: SecurityConfig,
     /// Configuration of the HTTP API.
     pub http: HttpConfig,
+    /// The further ports for Redis clients.
+    pub redis: RedisConfig,
     /// What clients may do at most, in all protocols together.
     pub limits: Limits,
     /// Whether each request about a key is logged.
@@ -210,6 +217,7 @@ impl TryFrom<&NodeArgs> for Config {
                 request_timeout: args.request_timeout.duration(),
                 random_seed: seed,
                 join: seeds,
+                endpoints: None,
             },
             gossip: GossipConfig {
                 cluster: args.cluster.as_str().into(),
@@ -225,6 +233,7 @@ impl TryFrom<&NodeArgs> for Config {
                 hosts: args.hosts(),
                 process_bytes_max: entry_memory.process_bytes.min(available.bytes),
             },
+            redis: args.redis.resolve()?,
             limits,
             access_log: args.access_log,
             security,

@@ -15,11 +15,12 @@ pub struct Target {
 }
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 5] = [
+pub const TARGETS: [Target; 6] = [
     Target { name: "gossip", run: crate::gossip::fuzz::gossip, corpus: crate::gossip::fuzz::corpus },
     Target { name: "link", run: link, corpus: link_corpus },
     Target { name: "batch", run: crate::http::fuzz::batch, corpus: crate::http::fuzz::corpus },
     Target { name: "request", run: crate::http::fuzz::request, corpus: crate::http::fuzz::corpus },
+    Target { name: "resp", run: crate::resp::fuzz::resp, corpus: crate::resp::fuzz::corpus },
     Target { name: "config", run: crate::config::fuzz::config, corpus: crate::config::fuzz::corpus },
 ];
 

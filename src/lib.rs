@@ -1,7 +1,7 @@
 //! shoal: a gossip-based peer-to-peer cache.
 //!
 //! A handful of equal nodes, started with the address of any peer, find each other by SWIM over UDP, place keys on a ring of
-//! 16384 slots, and serve an HTTP interface from any node.
+//! 16384 slots, and serve HTTP and the Redis protocol from any node.
 //!
 //! # The floors
 //!
@@ -11,7 +11,7 @@
 //! | floor | modules | what it is |
 //! | --- | --- | --- |
 //! | 6 | [`cli`], [`config`], [`server`] | assembly: parse, wire together, start, stop |
-//! | 5 | [`http`] | protocols for clients: each a codec and its handlers |
+//! | 5 | [`http`], [`resp`] | protocols for clients: each a codec and its handlers |
 //! | 4 | [`edge`] | what every protocol needs: connections, limits, timeouts, TLS, principals, access log |
 //! | 3 | [`node`] | what the cluster does with a key: own, replicate, repair, hand off |
 //! | 2 | [`gossip`], [`link`], [`client`] | transports |
@@ -39,7 +39,7 @@
 //!
 //! # Where new things go
 //!
-//! - A protocol for clients goes beside `http`: a codec that implements `edge`'s `Protocol` and has `Edge` perform its operations.
+//! - A protocol for clients goes beside `http` and `resp`: a codec that implements `edge`'s `Protocol` and has `Edge` perform its operations.
 //! - [`node::Node::perform`] is the only way to a key. Copies of keys that this node does not own would have a store of their own,
 //!   which is asked there before a request is forwarded.
 //! - Nothing is written to disk. `node` would decide what a snapshot holds and when it is made, and `runtime` would write the file.
@@ -62,4 +62,5 @@ pub mod edge;
 pub mod fuzzing;
 pub mod http;
 pub mod node;
+pub mod resp;
 pub mod server;

@@ -4,8 +4,7 @@
 //! process on a simulated network.
 
 mod example;
-#[cfg(test)]
-mod tests;
+mod port;
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,18 +12,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use rand::RngExt;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+use self::port::SharedPort;
 use crate::config::Config;
 use crate::edge::{Edge, ReloadResult};
 use crate::gossip::{self, Identity, Sealing};
 use crate::http::Http;
 use crate::link::{LinkConfig, Party, Pool, Protocols};
 use crate::node::{Node, Stop};
+use crate::resp::{Port, Resp};
 use crate::runtime::{NodeClock, TcpListener, UdpSocket, endless, spawn_critical};
 use crate::security::{FileError, RENEWAL_DAYS, Security};
 use crate::telemetry::Metrics;
@@ -41,6 +43,8 @@ pub struct Bound {
     tcp: TcpListener,
     udp: UdpSocket,
     address: SocketAddr,
+    /// The further ports for Redis clients, with their addresses.
+    redis: Vec<(Port, TcpListener, SocketAddr)>,
 }
 
 impl Bound {
@@ -55,12 +59,14 @@ impl Bound {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// Another process has the port.
-    #[error("port {port} is in use ({protocol} {address}); choose another one with --listen", port = address.port())]
+    #[error("port {port} is in use ({protocol} {address}); choose another one with --{flag}", port = address.port())]
     PortInUse {
         /// The address that was wanted.
         address: SocketAddr,
         /// TCP or UDP.
         protocol: &'static str,
+        /// The flag that names the address.
+        flag: &'static str,
     },
     /// The system refused.
     #[error("cannot listen on {address} ({protocol}): {source}")]
@@ -74,27 +80,48 @@ pub enum StartError {
     },
 }
 
-/// Binds TCP and UDP to one address; with port 0, to a port that is free for both.
+/// Binds TCP and UDP to the node's address, and TCP to those for further Redis clients. Port 0 stands for one that is free.
 ///
 /// # Errors
-/// When the port is taken, or the address is not this machine's.
-pub async fn bind(listen: SocketAddr) -> Result<Bound, StartError> {
-    let mut attempts = if listen.port() == 0 { PORT_ATTEMPTS } else { 1 };
-    loop {
+/// When a port is taken, or an address is not this machine's.
+pub async fn bind(config: &Config) -> Result<Bound, StartError> {
+    let mut attempts = if config.listen.port() == 0 { PORT_ATTEMPTS } else { 1 };
+    let mut bound = loop {
         attempts -= 1;
-        let tcp = TcpListener::bind(listen).await.map_err(|error| start_error(listen, "TCP", error))?;
-        let address = tcp.local_addr().map_err(|error| start_error(listen, "TCP", error))?;
+        let (tcp, address) = listen(config.listen, "listen").await?;
         match UdpSocket::bind(address).await {
-            Ok(udp) => return Ok(Bound { tcp, udp, address }),
-            Err(error) if attempts == 0 => return Err(start_error(address, "UDP", error)),
+            Ok(udp) => break Bound { tcp, udp, address, redis: Vec::new() },
+            Err(error) if attempts == 0 => return Err(start_error(address, "UDP", "listen", error)),
             Err(_) => {}
         }
+    };
+    let further = [
+        (Port::Sentinel, config.redis.sentinel, "redis-sentinel-listen"),
+        (Port::Cluster, config.redis.cluster, "redis-cluster-listen"),
+    ];
+    for (port, address, flag) in further {
+        if let Some(address) = address {
+            let (listener, address) = listen(address, flag).await?;
+            bound.redis.push((port, listener, address));
+        }
     }
+    Ok(bound)
 }
 
-fn start_error(address: SocketAddr, protocol: &'static str, source: io::Error) -> StartError {
+async fn listen(address: SocketAddr, flag: &'static str) -> Result<(TcpListener, SocketAddr), StartError> {
+    let listening =
+        TcpListener::bind(address).await.and_then(|tcp| tcp.local_addr().map(|bound| (tcp, bound)));
+    listening.map_err(|error| start_error(address, "TCP", flag, error))
+}
+
+fn start_error(
+    address: SocketAddr,
+    protocol: &'static str,
+    flag: &'static str,
+    source: io::Error,
+) -> StartError {
     if source.kind() == io::ErrorKind::AddrInUse {
-        StartError::PortInUse { address, protocol }
+        StartError::PortInUse { address, protocol, flag }
     } else {
         StartError::Listen { address, protocol, source }
     }
@@ -113,7 +140,7 @@ pub struct Server {
 
 /// Starts a node on bound sockets.
 pub fn start(
-    config: Config,
+    mut config: Config,
     security: Arc<Security>,
     bound: Bound,
     clock: NodeClock,
@@ -151,12 +178,22 @@ pub fn start(
         // An error would be a panic, which has ended the process.
         let _ = gossip_task.await;
     }));
+    let at = |port| bound.redis.iter().find(|(kind, ..)| *kind == port).map(|(.., address)| *address);
+    let endpoints = config.redis.endpoints(advertised, at(Port::Sentinel), at(Port::Cluster));
+    config.node.endpoints = (!bound.redis.is_empty()).then(|| Arc::new(endpoints.clone()));
     let (wanted_pages, wanted) = mpsc::channel(1);
     let node = Node::start(config.node, gossip, links, clock, metrics, wanted_pages, &mut tasks);
     let edge = Edge::new(node, config.limits, config.access_log, &security, CancellationToken::new());
+    let resp = Resp::new(edge.clone(), endpoints, config.redis.sentinel_name, config.http.value_bytes_max);
     let http = Http::new(edge.clone(), config.http, link, &security);
     tasks.spawn(endless("pages", http.answer_pages(wanted)));
-    let serving = spawn_critical("http", edge.clone().serve(bound.tcp, http));
+    let further = bound.redis.into_iter().map(|(port, listener, address)| {
+        info!(%address, mode = port.mode(), "a further port serves Redis clients");
+        edge.clone().serve(listener, resp.at(port))
+    });
+    let further = join_all(further);
+    let shared = edge.clone().serve(bound.tcp, SharedPort { http, resp });
+    let serving = spawn_critical("clients", async { drop(tokio::join!(shared, further)) });
     if security.tls().is_some() {
         tasks.spawn(endless("certificates", warn_of_expiry(edge.clone())));
     }

@@ -68,6 +68,7 @@ label! {
         Get = "get",
         Put = "put",
         Delete = "delete",
+        Edit = "edit",
         Batch = "batch",
     }
 }
@@ -115,7 +116,7 @@ const ERRORS: [&str; 6] =
 pub struct Metrics {
     registry: Registry,
     counters: Counters,
-    requests: [[Histogram; 2]; 4],
+    requests: [[Histogram; 2]; Operation::TEXTS.len()],
     gossip_rejected: IntCounterVec,
     refused: [Counter; Limit::TEXTS.len()],
     connections: IntGauge,
@@ -264,7 +265,7 @@ fn refusal_counters(registry: &Registry) -> [Counter; Limit::TEXTS.len()] {
     Limit::TEXTS.map(|reason| family.with_label_values(&[reason]))
 }
 
-fn request_histograms(registry: &Registry) -> [[Histogram; 2]; 4] {
+fn request_histograms(registry: &Registry) -> [[Histogram; 2]; Operation::TEXTS.len()] {
     // The bounds reach from a local hit (tens of microseconds under load) to the longest deadline.
     let bounds = vec![
         50e-6, 100e-6, 250e-6, 500e-6, 1e-3, 2.5e-3, 5e-3, 10e-3, 25e-3, 50e-3, 0.1, 0.25, 0.5, 0.75, 1.0,

@@ -224,6 +224,7 @@ fn introduction(args: &DemoArgs, nodes: &[Node], logs: &Logs) -> String {
     }
     let last = args.nodes - 1;
     let [first, second, third] = [0, 1, 2].map(|index: u16| args.address(index.min(last)));
+    let port = args.port;
     let Node { name, .. } = &nodes[usize::from(last)];
     let (pid, program, arguments) =
         (pid(&nodes[usize::from(last)]), program(), args.arguments(last).join(" "));
@@ -235,6 +236,7 @@ Try, in another terminal:
        -d '{{"value":"hello"}}'
   curl http://{second}/api/v1/cache/greeting
   curl http://{third}/api/v1/cache/greeting
+  redis-cli -p {port} get greeting
   curl -X DELETE http://{second}/api/v1/cache/greeting
   {program} nodes --node {first}
 

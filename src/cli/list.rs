@@ -21,14 +21,16 @@ pub(super) struct ListArgs {
 
 pub(super) async fn run(args: &ListArgs) -> Result<(), Failure> {
     let mut keys = args.target.cluster()?.keys(&args.prefix);
-    let mut lines = String::new();
-    while let Some(key) = keys.next().await? {
+    let mut lines = Vec::new();
+    while let Some(key) = keys.next_bytes().await? {
         if args.null {
-            lines += &key;
-            lines.push('\0');
+            lines.extend(key);
+            lines.push(0);
         } else {
-            lines += &output::escaped(&key);
-            lines.push('\n');
+            for part in key.utf8_chunks() {
+                lines.extend(output::escaped(part.valid()).bytes().chain(part.invalid().escape_ascii()));
+            }
+            lines.push(b'\n');
         }
         if lines.len() > WRITTEN_BYTES {
             output::write(std::mem::take(&mut lines)).await?;

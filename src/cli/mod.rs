@@ -7,6 +7,7 @@ mod delete;
 mod demo;
 mod doctor;
 mod environment;
+mod flush;
 #[cfg(feature = "manual")]
 mod generate;
 mod get;
@@ -45,7 +46,7 @@ use crate::config::NodeArgs;
 /// Exit code for wrong usage, and for every other error that would occur again on a restart with the same flags and environment.
 const UNUSABLE: u8 = 2;
 
-/// A gossip-based peer-to-peer cache: equal nodes, one address each, HTTP from any of them.
+/// A gossip-based peer-to-peer cache: equal nodes, one address each, HTTP and Redis from any of them.
 #[derive(Debug, Parser)]
 #[command(version, arg_required_else_help = true)]
 #[command(after_help = "Exit codes: 0 done, 1 not found or refused, 2 usage, 3 unreachable.\n\n\
@@ -83,6 +84,9 @@ enum Command {
     /// Remove a key
     #[command(after_help = "Example:\n  shoal delete greeting")]
     Delete(delete::DeleteArgs),
+    /// Remove all keys with a prefix, at all nodes at once
+    #[command(after_help = "Examples:\n  shoal flush user:\n  shoal flush ''")]
+    Flush(flush::FlushArgs),
     /// Print the keys of the cluster, one per line, in no order
     #[command(after_help = "Examples:\n  shoal list\n  shoal list user:")]
     List(list::ListArgs),
@@ -223,6 +227,7 @@ async fn run(command: Command, settings: &Settings) -> ExitCode {
         Command::Get(args) => get::run(&args).await,
         Command::Put(args) => put::run(args).await,
         Command::Delete(args) => delete::run(&args).await,
+        Command::Flush(args) => flush::run(&args).await,
         Command::List(args) => list::run(&args).await,
         Command::Bench(args) => bench::run(&args).await,
         Command::Nodes(target) => nodes::run(&target).await,

@@ -70,7 +70,7 @@ async fn start(
 ) -> Result<(server::Server, Option<Traces>), String> {
     let config = Config::try_from(args).map_err(|error| error.to_string())?;
     let security = Security::load(config.security.clone()).map_err(|error| error.to_string())?;
-    let bound = server::bind(config.listen).await.map_err(|error| error.to_string())?;
+    let bound = server::bind(&config).await.map_err(|error| error.to_string())?;
     let node_id = config.node_id(bound.address());
     logs.begin(args.log_format, &args.log, &node_id).map_err(|error| error.to_string())?;
     let traces = args.otlp_endpoint.as_ref().map(|endpoint| Traces::begin(endpoint, &node_id)).transpose();

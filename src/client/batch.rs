@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::answer::Received;
 use super::call::Call;
@@ -27,15 +28,17 @@ struct Body<'a> {
 
 /// An operation as the interface takes it.
 #[derive(Serialize)]
-struct JsonOperation<'a> {
-    op: &'static str,
-    key: &'a str,
+pub(super) struct JsonOperation<'a> {
+    pub(super) op: &'static str,
+    pub(super) key: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) by: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<Cow<'a, str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     encoding: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    ttl: Option<f64>,
+    pub(super) ttl: Option<f64>,
 }
 
 #[derive(Deserialize)]
@@ -46,10 +49,10 @@ struct Answered<'a> {
 
 /// The answer to one operation.
 #[derive(Deserialize)]
-struct JsonResult<'a> {
+pub(super) struct JsonResult<'a> {
     status: u16,
-    #[serde(borrow)]
-    value: Option<Cow<'a, str>>,
+    /// A string, or the object of a hash.
+    value: Option<Value>,
     encoding: Option<&'a str>,
     etag: Option<&'a str>,
     ttl: Option<u64>,
@@ -121,12 +124,12 @@ impl Client {
     pub async fn batch_delete<K: AsRef<str>>(&self, keys: impl IntoIterator<Item = K>) -> Vec<Result<bool>> {
         let keys: Vec<K> = keys.into_iter().collect();
         let operations: Vec<_> = keys.iter().map(|key| JsonOperation::new("delete", key.as_ref())).collect();
-        let read = |outcome: JsonResult<'_>| outcome.done().map(|outcome| outcome.found);
+        let read = |outcome: JsonResult<'_>| outcome.found();
         self.do_all(&operations, read, async |index| self.delete(keys[index].as_ref()).await).await
     }
 
     /// Has each operation done by the primary of its key. `single` does the one at an index by itself.
-    async fn do_all<T>(
+    pub(super) async fn do_all<T>(
         &self,
         operations: &[JsonOperation<'_>],
         read: impl Fn(JsonResult<'_>) -> Result<T>,
@@ -157,7 +160,9 @@ impl Client {
         let chosen: Vec<_> = chunk.iter().map(|index| &operations[*index]).collect();
         // Strings and numbers: this does not fail.
         let body = serde_json::to_vec(&Body { operations: &chosen }).unwrap_or_default();
-        let call = Call { slot: chosen.first().map(|one| one.slot()), ..Call::post_json(PATH, body) };
+        let (slot, is_repeatable) =
+            (chosen.first().map(|one| one.slot()), chosen.iter().all(|one| one.is_repeatable()));
+        let call = Call { slot, is_repeatable, ..Call::post_json(PATH, body) };
         let answer = match self.call(&call).await.and_then(Received::success) {
             // The node takes fewer at a time than others do.
             Err(error) if error.is_too_large() && chunk.len() > 1 => {
@@ -177,7 +182,9 @@ impl Client {
         let mut results: Vec<Result<T>> = outcomes.into_iter().map(read).collect();
         for (result, index) in results.iter_mut().zip(chunk) {
             // What a batch has no room for, a single call has.
-            if result.as_ref().is_err_and(|error| error.is_too_large() || error.is_passing()) {
+            let may_pass = |error: &ClientError| error.is_too_large() || error.is_passing();
+            if result.as_ref().is_err_and(|error| may_pass(error) && (is_repeatable || !error.may_be_done()))
+            {
                 *result = single(*index).await;
             }
         }
@@ -186,8 +193,25 @@ impl Client {
 }
 
 impl<'a> JsonOperation<'a> {
-    fn new(op: &'static str, key: &'a str) -> JsonOperation<'a> {
-        JsonOperation { op, key, value: None, encoding: None, ttl: None }
+    pub(super) fn new(op: &'static str, key: &'a str) -> JsonOperation<'a> {
+        JsonOperation { op, key, by: None, value: None, encoding: None, ttl: None }
+    }
+
+    pub(super) fn increment(key: &'a str, by: i64, ttl: Option<Duration>) -> JsonOperation<'a> {
+        JsonOperation {
+            by: Some(by),
+            ttl: ttl.map(|ttl| ttl.as_secs_f64()),
+            ..JsonOperation::new("increment", key)
+        }
+    }
+
+    pub(super) fn expire(key: &'a str, ttl: Option<Duration>) -> JsonOperation<'a> {
+        let op = if ttl.is_some() { "expire" } else { "persist" };
+        JsonOperation { ttl: ttl.map(|ttl| ttl.as_secs_f64()), ..JsonOperation::new(op, key) }
+    }
+
+    fn is_repeatable(&self) -> bool {
+        matches!(self.op, "get" | "put" | "delete")
     }
 
     fn put(key: &'a str, value: &'a [u8], ttl: Option<Duration>) -> JsonOperation<'a> {
@@ -240,15 +264,20 @@ impl JsonResult<'_> {
         })
     }
 
-    fn hit(self) -> Result<Option<Hit>> {
-        let outcome = self.done()?;
-        let Some(value) = outcome.value.as_ref().filter(|_| outcome.found) else { return Ok(None) };
-        let value = match outcome.encoding {
-            None => Bytes::copy_from_slice(value.as_bytes()),
-            Some(_) => BASE64
-                .decode(value.as_ref())
+    pub(super) fn found(self) -> Result<bool> {
+        self.done().map(|outcome| outcome.found)
+    }
+
+    pub(super) fn hit(self) -> Result<Option<Hit>> {
+        let mut outcome = self.done()?;
+        let value = match (outcome.value.take().filter(|_| outcome.found), outcome.encoding) {
+            (None, _) => return Ok(None),
+            (Some(Value::String(text)), None) => text.into(),
+            (Some(Value::String(text)), Some(_)) => BASE64
+                .decode(text)
                 .map_err(|error| ClientError::Protocol(format!("a value that is not base64: {error}")))?
                 .into(),
+            (Some(hash), _) => hash.to_string().into(),
         };
         let ttl = outcome.ttl.map(Duration::from_secs);
         Ok(Some(Hit { value, content_type: None, ttl, version: outcome.version()? }))

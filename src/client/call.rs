@@ -9,6 +9,7 @@ use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderName, HeaderValue, IF_MATCH, IF_
 use hyper::{Method, Request};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
+use super::batch::JsonOperation;
 use super::{ClientError, Result, Version};
 use shoal_model::Slot;
 
@@ -83,6 +84,14 @@ impl Call {
         let mut call = Call::of_key(Method::DELETE, key, JSON);
         call.add_condition(condition)?;
         Ok(call)
+    }
+
+    /// An edit, whose answer is that of a GET.
+    pub(super) fn edit(edit: &JsonOperation<'_>) -> Call {
+        let mut call = Call::of_key(Method::PATCH, edit.key, OCTETS);
+        call.headers.push((CONTENT_TYPE, HeaderValue::from_static(JSON)));
+        call.body = serde_json::json!({"op": edit.op, "by": edit.by, "ttl": edit.ttl}).to_string().into();
+        Call { is_repeatable: false, ..call }
     }
 
     pub(super) fn post_json(path: &str, body: Vec<u8>) -> Call {

@@ -27,6 +27,7 @@ mod cluster;
 mod config;
 mod connections;
 mod diagnosis;
+mod edit;
 mod error;
 mod events;
 mod keys;

@@ -13,7 +13,7 @@ type HeaderSize = Size<{ 8 << 10 }, { 1 << 20 }>;
 type BodyMemory = Size<{ 1 << 20 }, { 1 << 40 }>;
 type Many = Count<1, 1_000_000>;
 
-/// Limits of the HTTP edge.
+/// Limits of the edge, for HTTP and Redis together.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Limits")]
 pub struct LimitArgs {
@@ -30,7 +30,7 @@ pub struct LimitArgs {
     #[arg(long, value_name = "DURATION", default_value = "30s", env = "SHOAL_BODY_TIMEOUT")]
     pub body_timeout: Timeout,
     /// Maximum time that a connection stays open without a request: 1s to 1h. Choose more than 60s, after which shoal's own client closes
-    /// a connection
+    /// a connection. Redis clients that are served keep theirs
     #[arg(long, value_name = "DURATION", default_value = "75s", env = "SHOAL_IDLE_TIMEOUT")]
     pub idle_timeout: Timeout,
     /// Maximum memory for the long bodies of all requests, and as much again for answers: 1MiB to 1TiB. A single longer value is

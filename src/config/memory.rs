@@ -24,7 +24,7 @@ const BODIES: [usize; 2] = [4 * MIB, 256 * MIB];
 const BYTES_PER_CONNECTION: usize = 256 << 10;
 const CONNECTIONS: [usize; 2] = [64, 8192];
 /// Long values are in memory in three roles: as request bodies, as responses, and on their way from other nodes. Each role takes
-/// at most the memory for bodies and one longest value.
+/// at most the memory for bodies and one longest value. The values that edits make take one longest value more.
 const IN_HAND: usize = 3;
 /// Memory that the process takes besides: 7 MiB at its start, the rest for connections.
 const PROCESS_BYTES: usize = 16 * MIB;
@@ -57,7 +57,7 @@ pub(super) fn process(
     bodies: usize,
     longest_value: usize,
 ) -> Result<EntryMemory, ConfigError> {
-    let in_hand = IN_HAND.saturating_mul(bodies.saturating_add(longest_value));
+    let in_hand = IN_HAND.saturating_mul(bodies.saturating_add(longest_value)).saturating_add(longest_value);
     let process_bytes = entries.saturating_add(in_hand).saturating_add(PROCESS_BYTES);
     if available.is_limited && process_bytes > available.bytes && bodies > self::bodies(entries) {
         let reason = format!(
@@ -130,11 +130,11 @@ mod tests {
     fn entries_take_most_of_a_container_and_a_bounded_part_of_a_machine() {
         let machine = |mib: usize| AvailableMemory { is_limited: false, ..container(mib) };
         assert_eq!(memory(container(128), None), Ok([85, 128]));
-        assert_eq!(memory(container(4096), None), Ok([2744, 3470]));
+        assert_eq!(memory(container(4096), None), Ok([2744, 3478]));
         assert_eq!(memory(container(64), None), Ok([42, 64]), "the rest is for the process itself");
         assert_eq!(memory(container(8), None), Ok([1, 8]));
-        assert_eq!(memory(machine(24 << 10), None), Ok([256, 359]));
-        assert_eq!(memory(machine(256), None), Ok([171, 254]));
+        assert_eq!(memory(machine(24 << 10), None), Ok([256, 367]));
+        assert_eq!(memory(machine(256), None), Ok([171, 262]));
         assert_eq!([1, 85, 4096].map(|mib| bodies(mib * MIB) / MIB), [4, 7, 256]);
         assert_eq!([8, 128, 512, 4096].map(|mib| connections(container(mib))), [64, 512, 2048, 8192]);
     }
@@ -153,15 +153,15 @@ mod tests {
 
     #[test]
     fn what_cannot_fit_is_refused_with_what_would() {
-        assert_eq!(memory(container(128), Some("85MiB")), Ok([85, 146]), "no more than without the flag");
-        assert_eq!(memory(container(1024), Some("700MiB")), Ok([700, 914]));
+        assert_eq!(memory(container(128), Some("85MiB")), Ok([85, 154]), "no more than without the flag");
+        assert_eq!(memory(container(1024), Some("700MiB")), Ok([700, 922]));
         assert_eq!(
             memory(AvailableMemory { is_limited: false, ..container(128) }, Some("1GiB")),
-            Ok([1024, 1319])
+            Ok([1024, 1327])
         );
         assert_eq!(
             memory(container(128), Some("100MiB")).unwrap_err(),
-            "--max-memory \"100MiB\": does not fit: the whole process may take 164MiB then, and the container allows 128MiB; without \
+            "--max-memory \"100MiB\": does not fit: the whole process may take 172MiB then, and the container allows 128MiB; without \
              the flag entries may take 85MiB, and more with a lower --max-value-size or --max-body-memory"
         );
     }

@@ -14,31 +14,34 @@ impl Edge {
     pub(super) fn note(
         &self,
         operation: &Operation,
-        result: &Result<(Done, Route), NodeError>,
+        result: Result<(&Done, Route), &NodeError>,
         took: Duration,
     ) {
         let (kind, name) = match operation {
             Operation::Get(_) => (telemetry::Operation::Get, "GET"),
             Operation::Put(..) => (telemetry::Operation::Put, "PUT"),
             Operation::Delete(..) => (telemetry::Operation::Delete, "DELETE"),
+            Operation::Edit(..) => (telemetry::Operation::Edit, "EDIT"),
         };
-        let route = result.as_ref().map_or(Route::Local, |(_, route)| *route);
+        let route = result.map_or(Route::Local, |(_, route)| route);
         self.node.metrics().request(kind, route, took);
-        self.note_key(operation, result.as_ref().ok().map(|(done, _)| &done.outcome));
+        self.note_key(operation, result.ok().map(|(done, _)| &done.outcome));
         traces::took(route);
         if let (Operation::Get(_), Ok((done, route))) = (operation, result) {
-            self.node.metrics().read(*route, matches!(done.outcome, Outcome::Hit(_)));
+            self.node.metrics().read(route, matches!(done.outcome, Outcome::Hit(_)));
         }
         if self.has_access_log.load(Ordering::Relaxed) {
-            let status = match result.as_ref().map(|(done, _)| &done.outcome) {
+            let status = match result.map(|(done, _)| &done.outcome) {
                 Ok(Outcome::Hit(_)) => "hit",
                 Ok(Outcome::Miss(_) | Outcome::Gone) => "miss",
                 Ok(Outcome::Stored { .. }) => "stored",
                 Ok(Outcome::Deleted { .. }) => "deleted",
+                Ok(Outcome::Edited(edited)) if edited.version.is_some() => "stored",
+                Ok(Outcome::Edited(_)) => "unchanged",
                 Err(_) => "error",
             };
             let duration = format!("{}ms", took.as_millis());
-            tracing::info!(target: ACCESS_LOG, operation = name, key = operation.key().as_str(), duration, status, "request");
+            tracing::info!(target: ACCESS_LOG, operation = name, key = %operation.key(), duration, status, "request");
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::telemetry::{Limit, Metrics};
 
 /// The part of a head or a body that does not count while it arrives: more than nearly every head has, with a key of the
 /// longest kind.
-pub(super) const UNCOUNTED_BYTES: usize = 4 << 10;
+pub(crate) const UNCOUNTED_BYTES: usize = 4 << 10;
 
 /// Bounds the bodies of all requests that this node has in hand.
 pub(crate) struct Bodies {
@@ -71,6 +71,11 @@ impl Bodies {
             bodies.count(&mut permit.long, bytes).await?;
         }
         Ok(())
+    }
+
+    /// Counts `bytes` as a long body if there is room now.
+    pub(crate) fn try_count(&self, permit: &mut BodyPermit, bytes: usize) -> bool {
+        self.account.bodies.try_count(&mut permit.long, bytes)
     }
 
     /// Counts a body that is longer than accepted.

@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
@@ -126,9 +126,9 @@ async fn secured<P: Protocol>(
     let (metrics, patience) = (edge.node.metrics(), edge.limits.head_timeout);
     match timeout(patience, first_byte(&mut stream)).await {
         Ok(Ok(Some(security::FIRST_BYTE))) => {}
-        Ok(Ok(Some(_))) => {
+        Ok(Ok(Some(first))) => {
             metrics.refuse(Rejection::NotTls.limit());
-            refuse::<P>(stream, Rejection::NotTls).await;
+            part(&mut stream, &P::rejection(Rejection::NotTls, first)).await;
             return None;
         }
         _ => return None,
@@ -149,13 +149,13 @@ async fn secured<P: Protocol>(
     }
 }
 
-/// Tells a client why it is refused, and closes the connection once the client has read that: closing earlier would take the
-/// reason away with it.
-pub(super) async fn refuse<P: Protocol>(mut stream: TcpStream, rejection: Rejection) {
+/// Sends a client the last bytes, and returns once the client has read them: closing the connection earlier would take them away
+/// with it.
+pub(crate) async fn part(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), last: &[u8]) {
     let tell = async {
-        stream.write_all(&P::rejection(rejection)).await?;
+        stream.write_all(last).await?;
         stream.shutdown().await?;
-        let mut unread = [0; 1024];
+        let mut unread = vec![0; 4096];
         while stream.read(&mut unread).await? > 0 {}
         io::Result::Ok(())
     };

@@ -24,7 +24,7 @@ pub(crate) struct HotKeys {
 #[derive(Debug)]
 struct Counter {
     hash: u64,
-    key: Box<str>,
+    key: Box<[u8]>,
     weight: f64,
     /// The part of the weight that may be of the keys that had the counter before.
     inherited: f64,
@@ -35,7 +35,7 @@ struct Counter {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct HotKey {
     /// The key.
-    pub(crate) key: Box<str>,
+    pub(crate) key: Box<[u8]>,
     /// Requests for each second, as a lower bound.
     pub(crate) rate: f64,
     /// The length of its value when it was last read or written.
@@ -49,19 +49,19 @@ impl HotKeys {
     /// Counts `requests` for a key, now.
     pub(crate) fn note(&mut self, key: &Key, value_bytes: usize, requests: f64, now: UptimeMs) {
         let weight = requests * self.weight(now);
-        let (hash, value_bytes) = (splitmix::hash(0, key.as_str().as_bytes()), value_bytes as u32);
-        let known = self.counters.iter_mut().find(|one| one.hash == hash && *one.key == *key.as_str());
+        let (hash, value_bytes) = (splitmix::hash(0, key.as_bytes()), value_bytes as u32);
+        let known = self.counters.iter_mut().find(|one| one.hash == hash && *one.key == *key.as_bytes());
         if let Some(counter) = known {
             counter.weight += weight;
             counter.value_bytes = value_bytes;
             return;
         }
         let mut inherited = 0.0;
-        while self.counters.len() == COUNTERS_MAX || self.key_bytes + key.as_str().len() > KEY_BYTES_MAX {
+        while self.counters.len() == COUNTERS_MAX || self.key_bytes + key.as_bytes().len() > KEY_BYTES_MAX {
             inherited = self.drop_smallest();
         }
-        self.key_bytes += key.as_str().len();
-        let key = key.as_str().into();
+        self.key_bytes += key.as_bytes().len();
+        let key = key.as_bytes().into();
         self.counters.push(Counter { hash, key, weight: inherited + weight, inherited, value_bytes });
     }
 
@@ -134,7 +134,7 @@ mod tests {
         let top = hot.top(2, UptimeMs(100_000));
         assert_eq!(
             top.iter().map(|one| (&*one.key, one.value_bytes)).collect::<Vec<_>>(),
-            [("hot", 7), ("warm", 8)]
+            [(&b"hot"[..], 7), (&b"warm"[..], 8)]
         );
         for (found, real) in top.iter().zip([40.0, 20.0]) {
             assert!(found.rate <= real * 1.01 && found.rate > real * 0.5, "{found:?}");
@@ -166,6 +166,6 @@ mod tests {
             assert!(hot.key_bytes <= KEY_BYTES_MAX && hot.counters.len() <= COUNTERS_MAX);
         }
         let top = hot.top(1, UptimeMs(week + 100_000));
-        assert!(&*top[0].key == "hot" && (9.0..10.1).contains(&top[0].rate), "{top:?}");
+        assert!(&*top[0].key == b"hot" && (9.0..10.1).contains(&top[0].rate), "{top:?}");
     }
 }

@@ -21,8 +21,8 @@ mod timeouts;
 
 #[cfg(test)]
 pub(crate) use self::account::Account;
-pub(crate) use self::bodies::{Bodies, BodyPermit};
-pub(crate) use self::connection::Caller;
+pub(crate) use self::bodies::{Bodies, BodyPermit, UNCOUNTED_BYTES};
+pub(crate) use self::connection::{Caller, part};
 pub(crate) use self::hot_keys::HotKeys;
 pub use self::limits::Limits;
 pub(crate) use self::operation::Reach;

@@ -1,11 +1,17 @@
-//! One operation on a key for a client: admitted, performed, noted, and its answer given memory.
+//! Operations on keys for a client: admitted, performed, noted, and their answers given memory.
 //!
 //! The protocol checks the principal's right first: it can refuse a request before it has read the body. Invariant: a value
 //! longer than [`SHORT_BYTES`] that is to be sent has memory until the last of its bytes is gone.
 
-use super::state::{Edge, UnderWay};
-use crate::model::Entry;
-use crate::node::{Done, NodeError, Operation, Outcome};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use tracing::info;
+
+use super::state::{Complaint, Edge, UnderWay};
+use super::{Caller, Principal};
+use crate::model::{Entry, Scope};
+use crate::node::{Done, NodeError, Operation, Outcome, ReadBudget};
 use crate::runtime::Now;
 use crate::runtime::{Held, SHORT_BYTES};
 use crate::telemetry::Route;
@@ -45,7 +51,7 @@ impl Edge {
         let under_way = self.begin()?;
         let result = self.run(operation, reach, started).await;
         let mut at = self.node.now();
-        self.note(operation, &result, at.since(started));
+        self.note(operation, result.as_ref().map(|(done, route)| (done, *route)), at.since(started));
         let (mut done, _) = result?;
         // What a write brought was counted when it came.
         if let Some(bytes) = long_hit(&done, is_wanted) {
@@ -57,7 +63,59 @@ impl Edge {
                 at = self.node.now();
             }
         }
+        if let Outcome::Edited(edited) = &mut done.outcome
+            && let Some(entry) = &mut edited.entry
+        {
+            // The edit is done and cannot be read again, so its value is sent even if no room comes free.
+            let held = self.account.answers.hold(entry.value.len()).await.unwrap_or_default();
+            entry.value = held.counting(std::mem::take(&mut entry.value));
+        }
         Ok(Performed { done, at, under_way })
+    }
+
+    /// Performs operations that arrived together at `started`, as one request. Each is noted by itself. The values that they read
+    /// count in `read`.
+    ///
+    /// # Errors
+    /// Those of [`crate::node::Node::perform_all`], and [`NodeError::Overloaded`] if too many requests are under way. Nothing was
+    /// done then.
+    pub(crate) async fn perform_all(
+        &self,
+        operations: &Arc<Vec<Operation>>,
+        read: &Arc<ReadBudget>,
+        started: Now,
+    ) -> Result<Vec<Result<Done, NodeError>>, NodeError> {
+        let _under_way = self.begin()?;
+        let results = self.node.perform_all(operations, read).await?;
+        let took = self.node.now().since(started);
+        let route =
+            |done: &Done| if done.node_id == *self.node.id() { Route::Local } else { Route::Forwarded };
+        for (operation, result) in operations.iter().zip(&results) {
+            self.note(operation, result.as_ref().map(|done| (done, route(done))), took);
+        }
+        Ok(results)
+    }
+
+    /// Flushes for a client that has the right to write all of these scopes, and logs who it was.
+    ///
+    /// # Errors
+    /// Those of [`crate::node::Node::flush`], and [`NodeError::Overloaded`].
+    pub(crate) async fn flush(
+        &self,
+        scopes: Vec<Scope>,
+        principal: &Principal,
+        caller: &Caller,
+    ) -> Result<(), NodeError> {
+        let _under_way = self.begin()?;
+        let prefix = scopes.first().map(|scope| scope.prefix().escape_ascii().to_string());
+        self.node.flush(scopes).await?;
+        if self.has_access_log.load(Ordering::Relaxed) || self.complaints.is_due(Complaint::Flush) {
+            info!(
+                peer = %caller.address, key = principal.key_name(), prefix,
+                "a client has flushed keys; without --access-log, more flushes are not logged for a minute"
+            );
+        }
+        Ok(())
     }
 
     async fn run(

@@ -82,7 +82,7 @@ mod tests {
         };
         let rate = |name: &str, now| {
             let top = popular.top(10, UptimeMs(now));
-            top.iter().find(|one| &*one.key == name).map_or(0.0, |one| one.rate)
+            top.iter().find(|one| &*one.key == name.as_bytes()).map_or(0.0, |one| one.rate)
         };
         (0..10).for_each(|turn| get("few", 60_000 + 100 * turn));
         assert!((0.6..0.7).contains(&rate("few", 61_000)), "{}", rate("few", 61_000));

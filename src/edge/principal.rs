@@ -99,6 +99,11 @@ impl Authorizer {
         }
     }
 
+    /// Whether there are API keys.
+    pub(crate) fn has_keys(&self) -> bool {
+        self.api_keys.is_some()
+    }
+
     /// The hash of an API key that begins with these bytes, to decrypt one that was sent encrypted.
     pub(crate) fn hash_from(&self, first: &[u8]) -> Option<Hash> {
         self.api_keys.as_ref()?.load().hash_from(first)
@@ -132,19 +137,24 @@ impl Principal {
         if let Principal::Client(grant) = self { Some(&grant.name) } else { None }
     }
 
+    /// The prefixes of the keys that it may read or write. Without any, all keys are in its reach.
+    pub(crate) fn prefixes(&self) -> &[String] {
+        if let Principal::Client(grant) = self { grant.prefixes() } else { &[] }
+    }
+
     /// Checks the right for one key of the cache.
     ///
     /// # Errors
     /// [`Denial::Right`] and [`Denial::Prefix`], which name what was granted instead.
     pub(crate) fn check(&self, right: Right, key: &Key) -> Result<(), Denial> {
-        self.check_prefix(right, key.as_str())
+        self.check_prefix(right, key.as_bytes())
     }
 
     /// Checks the right for all keys of the cache that begin with `prefix`.
     ///
     /// # Errors
     /// [`Denial::Right`] and [`Denial::Prefix`].
-    pub(crate) fn check_prefix(&self, right: Right, prefix: &str) -> Result<(), Denial> {
+    pub(crate) fn check_prefix(&self, right: Right, prefix: &[u8]) -> Result<(), Denial> {
         match self {
             Principal::Client(grant) if !grant.allows(right, prefix) => Err(denied(grant, right)),
             _ => Ok(()),

@@ -18,8 +18,8 @@ pub(crate) trait Protocol: Send + Sync + 'static {
         state: &ConnectionState,
     ) -> impl Future<Output = io::Result<()>> + Send;
 
-    /// The bytes that tell a client why its connection is closed.
-    fn rejection(rejection: Rejection) -> Vec<u8>;
+    /// The bytes that tell a client why its connection is closed. `first` is the first byte that it has sent.
+    fn rejection(rejection: Rejection, first: u8) -> Vec<u8>;
 }
 
 /// Why a connection is closed. Each protocol may have words of its own for it.

@@ -59,6 +59,8 @@ pub(super) enum Complaint {
     Tls(TlsFailure),
     /// The system gave no connection.
     Accept,
+    /// A client has flushed keys.
+    Flush,
 }
 
 /// A request that is under way until this is dropped.
@@ -138,6 +140,26 @@ impl Edge {
         if self.node.is_admitted() && !self.node.is_stopping() {
             self.node.metrics().overloaded.inc();
         }
+    }
+
+    /// Counts an error that is the cluster's fault and not the client's, under the name that HTTP has for it.
+    pub(crate) fn count_failure(&self, error: &NodeError) {
+        let name = match error {
+            NodeError::ForwardFailed(_) => "forward_failed",
+            NodeError::DecodeFailed(_) => "decode_failed",
+            NodeError::NodeNotFound(_) => "node_not_found",
+            NodeError::Joining(_) => "joining",
+            NodeError::Undecided(_) => "undecided",
+            NodeError::Overloaded(_) => {
+                self.count_unavailable();
+                "overloaded"
+            }
+            NodeError::TooLarge(_)
+            | NodeError::PreconditionFailed(_)
+            | NodeError::Unfit(_)
+            | NodeError::TooManyFlushes => return,
+        };
+        self.node.metrics().fail(name);
     }
 
     /// The keys that this node's clients ask for most, at most `count` of them.

@@ -8,6 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::account::Account;
@@ -22,7 +23,11 @@ pub(crate) struct TimeoutStream {
     stream: Stream,
     state: Arc<ConnectionState>,
     /// What the client is told when it hits a limit.
-    rejection: fn(Rejection) -> Vec<u8>,
+    rejection: fn(Rejection, u8) -> Vec<u8>,
+    /// The first byte that the client has sent.
+    first: Option<u8>,
+    /// Bytes that were read and put back.
+    unread: Bytes,
     account: Arc<Account>,
     /// The part of a head that is here.
     head_bytes: usize,
@@ -34,9 +39,15 @@ impl TimeoutStream {
         stream: Stream,
         state: Arc<ConnectionState>,
         account: Arc<Account>,
-        rejection: fn(Rejection) -> Vec<u8>,
+        rejection: fn(Rejection, u8) -> Vec<u8>,
     ) -> TimeoutStream {
-        TimeoutStream { stream, state, rejection, account, head_bytes: 0, head: Held::default() }
+        let (unread, head) = (Bytes::new(), Held::default());
+        TimeoutStream { stream, state, rejection, first: None, unread, account, head_bytes: 0, head }
+    }
+
+    /// Has the next reads return these bytes, which were read before to tell the protocol.
+    pub(crate) fn unread(&mut self, bytes: Bytes) {
+        self.unread = bytes;
     }
 
     /// The stream without timeouts, for a connection that goes on as something else.
@@ -65,7 +76,8 @@ impl TimeoutStream {
 
     /// Sends the last bytes, as far as the client takes them at once: a slow client may not take anything.
     fn end_with(&mut self, cx: &mut Context<'_>, rejection: Rejection) {
-        let _ = Pin::new(&mut self.stream).poll_write(cx, &(self.rejection)(rejection));
+        let last = (self.rejection)(rejection, self.first.unwrap_or_default());
+        let _ = Pin::new(&mut self.stream).poll_write(cx, &last);
         let _ = Pin::new(&mut self.stream).poll_flush(cx);
         self.state.enter(Phase::Over);
     }
@@ -98,9 +110,17 @@ impl AsyncRead for TimeoutStream {
             }
             Phase::Over => return Poll::Ready(Ok(())),
         }
+        if !self.unread.is_empty() {
+            let bytes = self.unread.len().min(buf.remaining());
+            buf.put_slice(&self.unread[..bytes]);
+            // An empty slice lets go of the buffer.
+            self.unread = self.unread.slice(bytes..);
+            return Poll::Ready(Ok(()));
+        }
         let before = buf.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
         let bytes = buf.filled().len() - before;
+        self.first = self.first.or_else(|| buf.filled().get(before).copied());
         if bytes > 0 && !self.note_head(bytes) {
             // As if nothing more had come: the protocol ends, and gives back what it has.
             buf.set_filled(before);

@@ -42,6 +42,8 @@ pub(crate) struct ConnectionState {
     /// Whether the head of the request counts on while the request is served.
     keeps_head: AtomicBool,
     may_have_long_head: AtomicBool,
+    /// Whether the connection stays open however long it is idle.
+    may_idle: AtomicBool,
     pub(super) metrics: Arc<Metrics>,
 }
 
@@ -66,6 +68,7 @@ impl ConnectionState {
             is_closing: AtomicBool::new(false),
             keeps_head: AtomicBool::new(false),
             may_have_long_head: AtomicBool::new(false),
+            may_idle: AtomicBool::new(false),
             metrics,
         })
     }
@@ -90,6 +93,11 @@ impl ConnectionState {
     /// [`ConnectionState::begin`], by a protocol that then makes this request the last one.
     pub(crate) fn keep_head(&self) {
         self.keeps_head.store(true, Ordering::Relaxed);
+    }
+
+    /// Sets whether the connection stays open however long it is idle. It still gives up its place when others need that more.
+    pub(crate) fn set_may_idle(&self, may_idle: bool) {
+        self.may_idle.store(may_idle, Ordering::Relaxed);
     }
 
     pub(super) fn keeps_head(&self) -> bool {
@@ -145,6 +153,7 @@ impl ConnectionState {
                 }
                 (Limit::AnswerTime, Phase::Over)
             }
+            Phase::Idle if self.may_idle.load(Ordering::Relaxed) => return,
             Phase::Idle if waited >= limits.idle_timeout => (Limit::Idle, Phase::Over),
             Phase::Head if waited >= limits.head_timeout => (Limit::HeadTime, Phase::Late),
             Phase::Idle | Phase::Head | Phase::Busy => return,

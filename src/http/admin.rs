@@ -156,13 +156,18 @@ pub(super) async fn locate(State(edge): State<HttpEdge>, uri: Uri) -> Result<Jso
     let location = edge.node.locate(&key).await;
     let owners: Vec<_> =
         location.owners.iter().map(|(node_id, holds)| json!({"node_id": node_id, "holds": holds})).collect();
-    Ok(Json(json!({
-        "key": key.as_str(),
+    let (key, encoding) = super::json::key_text(key.as_bytes());
+    let mut located = json!({
+        "key": key,
         "slot": location.slot,
         "owners": owners,
         "node_id": edge.node.id(),
         "timestamp": now(&edge.node),
-    })))
+    });
+    if let Some(encoding) = encoding {
+        located["key_encoding"] = encoding.into();
+    }
+    Ok(Json(located))
 }
 
 /// The node's own health: 200 while it serves, 503 before it is admitted, with the reason, and while it stops.

@@ -13,6 +13,7 @@ use serde::{Deserialize, Deserializer};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::edit::{self, JsonEdit, Step};
 use super::error::ApiError;
 use super::request::{self, JsonValue};
 use super::state::HttpEdge;
@@ -20,7 +21,7 @@ use super::ttl::JsonTtl;
 use super::{bodies, condition, json, reply};
 use crate::edge::Principal;
 use crate::link::BATCH_BYTES_MAX;
-use crate::model::{Condition, Key};
+use crate::model::Condition;
 use crate::node::{BATCH_OPERATIONS_MAX, Done, NodeError, Operation, Outcome, ReadBudget};
 use crate::security::Right;
 use crate::telemetry::{self, Limit, Route};
@@ -86,6 +87,8 @@ impl<'de> Deserialize<'de> for Items {
 struct Item {
     op: Op,
     key: String,
+    key_encoding: Option<String>,
+    by: Option<Step>,
     if_match: Option<String>,
     if_none_match: Option<String>,
     value: Option<String>,
@@ -102,7 +105,7 @@ enum Op {
     Get,
     Put,
     Delete,
-    /// An error of this operation, not of the batch.
+    /// An edit, or an error of this operation and not of the batch.
     Other(String),
 }
 
@@ -111,6 +114,8 @@ enum Op {
 enum Field {
     Op,
     Key,
+    KeyEncoding,
+    By,
     IfMatch,
     IfNoneMatch,
     Value,
@@ -132,10 +137,13 @@ impl<'de> Deserialize<'de> for Item {
             fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Item, A::Error> {
                 let (mut op, mut key, mut value, mut ttl, mut encoding) = (None, None, None, None, None);
                 let (mut if_match, mut if_none_match, mut unknown) = (None, None, None);
+                let (mut key_encoding, mut by) = (None, None);
                 while let Some(field) = fields.next_key()? {
                     match field {
                         Field::Op => once(&mut op, &mut fields, "op")?,
                         Field::Key => once(&mut key, &mut fields, "key")?,
+                        Field::KeyEncoding => once(&mut key_encoding, &mut fields, "key_encoding")?,
+                        Field::By => once(&mut by, &mut fields, "by")?,
                         Field::IfMatch => once(&mut if_match, &mut fields, "if_match")?,
                         Field::IfNoneMatch => once(&mut if_none_match, &mut fields, "if_none_match")?,
                         Field::Value => once(&mut value, &mut fields, "value")?,
@@ -151,6 +159,8 @@ impl<'de> Deserialize<'de> for Item {
                 Ok(Item {
                     op: op.ok_or_else(|| A::Error::missing_field("op"))?,
                     key: key.ok_or_else(|| A::Error::missing_field("key"))?,
+                    key_encoding: key_encoding.flatten(),
+                    by: by.flatten(),
                     if_match: if_match.flatten(),
                     if_none_match: if_none_match.flatten(),
                     value: value.flatten(),
@@ -216,7 +226,9 @@ pub(super) async fn serve(
         place?;
         let (operation, done) = done.next().ok_or_else(lost)?;
         edge.note_key(operation, done.as_ref().ok().map(|done| &done.outcome));
-        Ok((operation, done?))
+        let mut done = done?;
+        edit::as_read(&mut done);
+        Ok((operation, done))
     });
     let results: Vec<Result<(&Operation, Done), ApiError>> = results.collect();
     let body = answer(&edge, results, &read).await?;
@@ -230,7 +242,16 @@ async fn answer(
     results: Vec<Result<(&Operation, Done), ApiError>>,
     read: &ReadBudget,
 ) -> Result<Bytes, ApiError> {
-    let full = |error: NodeError| ApiError::overloaded(format!("the operations were done, but {error}"));
+    // Clients send a batch again after `overloaded`, and an edit must not be done twice.
+    let has_edit = results.iter().flatten().any(|(operation, _)| matches!(operation, Operation::Edit(..)));
+    let full = |error: NodeError| {
+        let reason = format!("the operations were done, but {error}");
+        ApiError::from(if has_edit {
+            NodeError::ForwardFailed(reason)
+        } else {
+            NodeError::Overloaded(reason)
+        })
+    };
     let (bytes_max, now) = (read.bytes_max(), edge.node.uptime_ms());
     let body_bytes = |result: &Result<(&Operation, Done), ApiError>| match result {
         Ok((operation, done)) => json::body_bytes(operation, done),
@@ -245,7 +266,7 @@ async fn answer(
             out.push(b',');
         }
         match result {
-            Ok((_, Done { outcome: Outcome::Hit(entry), .. }))
+            Ok((Operation::Get(_), Done { outcome: Outcome::Hit(entry), .. }))
                 if !json::fits(&entry.value, bytes_max.saturating_sub(out.len())) =>
             {
                 let reason = format!("the answer to a batch is longer than {bytes_max} bytes");
@@ -277,17 +298,20 @@ pub(super) fn parse_body(
 }
 
 fn parse(item: Item, bytes_max: usize, principal: &Principal) -> Result<Operation, ApiError> {
-    let Item { op, key, if_match, if_none_match, value, ttl, encoding, unknown } = item;
-    let key = Key::parse(key).map_err(|error| ApiError::invalid(error.to_string()))?;
+    let Item { op, key, key_encoding, by, if_match, if_none_match, value, ttl, encoding, unknown } = item;
+    let key = request::json_key(key, key_encoding.as_deref())?;
     let condition = condition::of_item(if_match.as_deref(), if_none_match.as_deref())?;
     principal.check(if matches!(op, Op::Get) { Right::Read } else { Right::Write }, &key)?;
     if let Some(name) = unknown {
         return Err(ApiError::invalid(format!(
-            "there is no field {name} in an operation; known are op, key, value, ttl, encoding, if_match and if_none_match"
+            "there is no field {name} in an operation; known are op, key, key_encoding, value, ttl, encoding, by, if_match and if_none_match"
         )));
     }
     let has_value = value.is_some() || ttl.is_some() || encoding.is_some();
     match op {
+        Op::Get | Op::Put | Op::Delete if by.is_some() => {
+            Err(ApiError::invalid("\"by\" goes with \"increment\""))
+        }
         Op::Get | Op::Delete if has_value => {
             Err(ApiError::invalid("\"value\", \"ttl\" and \"encoding\" go with \"put\""))
         }
@@ -300,10 +324,15 @@ fn parse(item: Item, bytes_max: usize, principal: &Principal) -> Result<Operatio
             let value = JsonValue { value, ttl, encoding }.into_value(bytes_max)?;
             Ok(Operation::Put(key, value, condition))
         }
-        Op::Other(other) => Err(ApiError::invalid(format!(
-            "\"op\" is {}; it must be \"get\", \"put\" or \"delete\"",
-            request::shown(&other)
-        ))),
+        Op::Other(op) => {
+            let edit = JsonEdit { op, by, ttl }.into_edit(condition, r#""get", "put", "delete", "#)?;
+            if value.is_some() || encoding.is_some() {
+                return Err(ApiError::invalid("\"value\" and \"encoding\" go with \"put\""));
+            }
+            // Its answer tells what the key had.
+            principal.check(Right::Read, &key)?;
+            Ok(Operation::Edit(key, Box::new(edit)))
+        }
     }
 }
 

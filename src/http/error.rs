@@ -173,6 +173,10 @@ impl From<NodeError> for ApiError {
         match error {
             NodeError::TooLarge(_) => ApiError::too_large(message),
             NodeError::PreconditionFailed(_) => ApiError::precondition_failed(message),
+            NodeError::Unfit(_) => ApiError::new(StatusCode::CONFLICT, "wrong_value", message),
+            NodeError::TooManyFlushes => {
+                ApiError::new(StatusCode::TOO_MANY_REQUESTS, "too_many_flushes", message)
+            }
             NodeError::Overloaded(_) => ApiError::overloaded(message),
             NodeError::Joining(_) => ApiError::joining(message),
             NodeError::Undecided(_) => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "undecided", message),

@@ -39,7 +39,7 @@ pub(crate) fn batch(bytes: &[u8]) {
     assert!(operations.len() <= count);
     for operation in operations {
         match operation {
-            Ok(operation) => assert!(!operation.key().as_str().is_empty()),
+            Ok(operation) => assert!(!operation.key().as_bytes().is_empty()),
             Err(error) => assert!(error.status.is_client_error() && !error.message.is_empty()),
         }
     }
@@ -50,7 +50,7 @@ pub(crate) fn request(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let mut lines = text.split('\n');
     if let Some(Ok(key)) = lines.next().map(request::key) {
-        assert!((1..=1024).contains(&key.as_str().len()));
+        assert!((1..=1024).contains(&key.as_bytes().len()));
         assert!(key.slot().index() < 16384);
     }
     let mut headers = HeaderMap::new();

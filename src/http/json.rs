@@ -2,6 +2,7 @@
 //!
 //! Invariant: an answer takes little more memory than the value that is in it, however many escapes its JSON has.
 
+use std::borrow::Cow;
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -11,9 +12,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
-use serde::Serialize;
+use serde::{Serialize, Serializer as _};
 
-use crate::model::{Entry, Key, NodeId, UptimeMs, Version};
+use crate::model::{Key, NodeId, UptimeMs, Version, hash};
 use crate::node::{Done, NewValue, Operation, Outcome};
 use crate::runtime::SHORT_BYTES;
 
@@ -63,7 +64,11 @@ pub(super) fn write_body(
     match (&done.outcome, operation) {
         (Outcome::Hit(entry), _) => {
             object.key(operation.key());
-            object.value(&entry.value, gap);
+            if entry.is_hash() {
+                object.hash(&entry.value);
+            } else {
+                object.value(&entry.value, gap);
+            }
             object.found(true);
             if let Some(left) = entry.ttl_left(now) {
                 object.field("ttl", &whole_seconds(left));
@@ -86,24 +91,50 @@ pub(super) fn write_body(
             object.key(operation.key());
             object.found(*found);
         }
+        (Outcome::Edited(edited), _) => {
+            object.key(operation.key());
+            object.found(true);
+            if let Some(left) = edited.ttl {
+                object.field("ttl", &whole_seconds(left));
+            }
+        }
     }
     object.node_id(&done.node_id);
     if let Outcome::Stored { degraded: true, .. } | Outcome::Deleted { degraded: true, .. } = &done.outcome {
         object.field("degraded", &true);
     }
     if let Some(status) = status {
-        if let Outcome::Hit(Entry { version, .. }) | Outcome::Stored { version, .. } = &done.outcome {
-            object.version(*version);
+        if let Some(version) = done.outcome.version() {
+            object.version(version);
         }
         object.field("status", &status);
     }
     object.close();
 }
 
+/// A key as JSON shows it, and its `"key_encoding"` if it is not UTF-8.
+pub(super) fn key_text(key: &[u8]) -> (Cow<'_, str>, Option<&'static str>) {
+    str::from_utf8(key)
+        .map_or_else(|_| (BASE64.encode(key).into(), Some("base64")), |text| (text.into(), None))
+}
+
+/// Appends a hash as a JSON object, of at most twice its length. Returns whether all its fields and values are in base64: they are
+/// if one is not UTF-8, or escapes would make the object longer than that.
+pub(super) fn write_hash(out: &mut Vec<u8>, fields: &[u8]) -> bool {
+    let parts = || hash::pairs(fields).flat_map(<[&[u8]; 2]>::from);
+    let is_text = parts().all(|part| str::from_utf8(part).is_ok())
+        && parts().map(|part| json_bytes(part) + 4).sum::<usize>() <= 2 * fields.len();
+    let text = |part| if is_text { String::from_utf8_lossy(part) } else { BASE64.encode(part).into() };
+    let pairs = hash::pairs(fields).map(|(field, value)| (text(field), text(value)));
+    // Strings into a vector: this does not fail.
+    let _ = serde_json::Serializer::new(out).collect_map(pairs);
+    !is_text
+}
+
 /// Room for the body: exact for values that need no escapes, which most do not.
 pub(super) fn body_bytes(operation: &Operation, done: &Done) -> usize {
     let value = value(operation, done).map_or(0, Bytes::len);
-    operation.key().as_str().len() + value + value / 16 + 160
+    operation.key().as_bytes().len() + value + value / 16 + 160
 }
 
 /// Rounded up: an entry that is there has some time left.
@@ -129,6 +160,7 @@ impl<'a> Object<'a> {
     }
 
     /// Most strings need no escapes, and are copied as they are.
+    #[inline(always)]
     fn text(&mut self, name: &str, text: &str) {
         if needs_escapes(text) {
             return self.field(name, text);
@@ -137,6 +169,7 @@ impl<'a> Object<'a> {
     }
 
     /// A string that needs no escapes.
+    #[inline(always)]
     fn plain(&mut self, name: &str, text: &[u8]) {
         self.name(name);
         self.out.reserve(text.len() + 2);
@@ -146,10 +179,28 @@ impl<'a> Object<'a> {
     }
 
     fn key(&mut self, key: &Key) {
-        self.text("key", key.as_str());
+        if is_plain(key.as_bytes()) {
+            return self.plain("key", key.as_bytes());
+        }
+        let (text, encoding) = key_text(key.as_bytes());
+        self.text("key", &text);
+        if let Some(encoding) = encoding {
+            self.field("key_encoding", encoding);
+        }
+    }
+
+    fn hash(&mut self, hash: &[u8]) {
+        self.name("value");
+        if write_hash(self.out, hash) {
+            self.field("encoding", "base64");
+        }
+        self.field("type", "hash");
     }
 
     fn value(&mut self, value: &[u8], gap: Option<&mut usize>) {
+        if gap.is_none() && is_plain(value) {
+            return self.plain("value", value);
+        }
         let text = std::str::from_utf8(value);
         match (gap, text) {
             (Some(gap), _) => {
@@ -177,6 +228,8 @@ impl<'a> Object<'a> {
         self.plain("node_id", node_id.as_str().as_bytes());
     }
 
+    /// Inlined, the length of each name is known, and copying it takes no call.
+    #[inline(always)]
     fn name(&mut self, name: &str) {
         self.out.extend_from_slice(&[self.separator, b'"']);
         self.out.extend_from_slice(name.as_bytes());
@@ -189,13 +242,23 @@ impl<'a> Object<'a> {
     }
 }
 
-/// Whether a JSON string of this text has escapes (RFC 8259 section 7). Looks at many bytes in a step: the compiler makes vectors of
-/// a loop that does not end early.
+/// Whether a JSON string of this text has escapes (RFC 8259 section 7).
 fn needs_escapes(text: &str) -> bool {
-    let has_one = |some: &[u8]| {
-        some.iter().fold(false, |any, byte| any | (*byte < 0x20 || matches!(byte, b'"' | b'\\')))
-    };
-    text.as_bytes().chunks(256).any(has_one)
+    has_any(text.as_bytes(), is_escaped)
+}
+
+/// Whether these bytes are ASCII without escapes, as most keys and values are. They then need no check for UTF-8.
+fn is_plain(bytes: &[u8]) -> bool {
+    !has_any(bytes, |byte| !byte.is_ascii() | is_escaped(byte))
+}
+
+fn is_escaped(byte: u8) -> bool {
+    byte < 0x20 || matches!(byte, b'"' | b'\\')
+}
+
+/// Looks at many bytes in a step: the compiler makes vectors of a loop that does not end early.
+fn has_any(bytes: &[u8], is_one: impl Fn(u8) -> bool) -> bool {
+    bytes.chunks(256).any(|some| some.iter().fold(false, |any, byte| any | is_one(*byte)))
 }
 
 /// How much of a value is written at a time. A multiple of three, so that pieces of base64 are one text.

@@ -1,4 +1,4 @@
-//! GET, HEAD, PUT and DELETE of one key, for clients and for this node's own store.
+//! GET, HEAD, PUT, PATCH and DELETE of one key, for clients and for this node's own store.
 
 use bytes::Bytes;
 use http_body_util::Either;
@@ -7,14 +7,15 @@ use hyper::body::Body;
 use hyper::http::request::Parts;
 
 use super::condition::{self, ReadConditions, Verdict};
+use super::edit::{self, JsonEdit};
 use super::error::ApiError;
 use super::negotiation::{self, Choice};
 use super::request::{Format, shown};
 use super::routes::{INTERNAL_PREFIX, PREFIX};
 use super::service::HttpResponse;
 use super::state::HttpEdge;
-use super::{reply, request};
-use crate::edge::{Principal, Reach};
+use super::{bodies, json, reply, request};
+use crate::edge::{Denial, Principal, Reach};
 use crate::model::{ContentType, Entry, Key, UptimeMs};
 use crate::node::{Done, NodeError, Operation, Outcome};
 use crate::runtime::Now;
@@ -34,7 +35,7 @@ where
     let started = edge.node.now();
     let prefix = if reach == Reach::Cluster { PREFIX } else { INTERNAL_PREFIX };
     let answered = match request::key(&head.uri.path()[prefix.len()..]) {
-        Ok(key) => match principal.check(right(&head.method), &key) {
+        Ok(key) => match check_rights(principal, &head.method, &key) {
             Ok(()) => answer(edge, reach, key, (head, body), started).await,
             Err(denial) => Err(denial.into()),
         },
@@ -43,8 +44,13 @@ where
     answered.unwrap_or_else(|error| error.to_response().map(Either::Left))
 }
 
-fn right(method: &Method) -> Right {
-    if matches!(*method, Method::GET | Method::HEAD) { Right::Read } else { Right::Write }
+fn check_rights(principal: &Principal, method: &Method, key: &Key) -> Result<(), Denial> {
+    match *method {
+        Method::GET | Method::HEAD => principal.check(Right::Read, key),
+        // Its answer tells what the key had.
+        Method::PATCH => principal.check(Right::Write, key).and_then(|()| principal.check(Right::Read, key)),
+        _ => principal.check(Right::Write, key),
+    }
 }
 
 async fn answer<B>(
@@ -57,19 +63,25 @@ async fn answer<B>(
 where
     B: Body<Data = Bytes, Error: std::fmt::Display> + Unpin,
 {
-    let (operation, form, conditions) = read(edge, key, request).await?;
+    let (operation, form, conditions) = read(edge, reach, key, request).await?;
     let conditions = conditions.as_deref();
     let is_wanted = |entry: &Entry| conditions.is_none_or(|only| only.judge(entry.version) == Verdict::Send);
-    let performed = edge.perform(&operation, reach, started, is_wanted).await?;
+    let mut performed = edge.perform(&operation, reach, started, is_wanted).await?;
+    edit::as_read(&mut performed.done);
     let (done, now) = (&performed.done, performed.at.ms());
     if let Some(instead) = judge(done, conditions, now)? {
         return Ok(instead);
     }
     Ok(match (&done.outcome, form) {
+        (Outcome::Hit(entry), form) if entry.is_hash() => {
+            Box::pin(hash(edge, &operation, done, entry, &form, now)).await?
+        }
         (Outcome::Hit(entry), Form::Accepted(accepted)) => {
             match negotiation::choose(&accepted, entry.content_type.as_ref().map(ContentType::as_str)) {
                 Choice::Json => reply::to_response(&operation, done, now),
                 Choice::Raw => reply::raw(entry, now).map(reply::whole),
+                // An edit is done by now, which an error would deny.
+                Choice::Neither if operation.is_write() => reply::to_response(&operation, done, now),
                 Choice::Neither => return Err(not_acceptable(entry)),
             }
         }
@@ -78,6 +90,32 @@ where
         }
         _ => reply::to_response(&operation, done, now),
     })
+}
+
+/// A hash as a JSON object: in the JSON about its key, or alone. It is written as a whole, and counts in that length.
+async fn hash(
+    edge: &HttpEdge,
+    operation: &Operation,
+    done: &Done,
+    entry: &Entry,
+    form: &Form,
+    now: UptimeMs,
+) -> Result<HttpResponse, ApiError> {
+    let choice = if let Form::Accepted(accepted) = form {
+        negotiation::choose(accepted, Some(ContentType::OCTETS))
+    } else {
+        Choice::Json
+    };
+    let held = edge.account.answers.hold(2 * entry.value.len()).await.map_err(NodeError::from)?;
+    let mut body = Vec::new();
+    match choice {
+        Choice::Json => json::write_body(&mut body, operation, done, now, None, None),
+        Choice::Raw => drop(json::write_hash(&mut body, &entry.value)),
+        Choice::Neither => {
+            return Err(ApiError::not_acceptable("Accept refuses application/json, which a hash is"));
+        }
+    }
+    Ok(reply::with_headers(held.counting(body.into()), entry, now).map(reply::whole))
 }
 
 /// What a client gets instead of a value whose version it has, or does not want.
@@ -119,6 +157,7 @@ enum Form {
 /// with it, and the connection then allocates another one.
 async fn read<B>(
     edge: &HttpEdge,
+    reach: Reach,
     key: Key,
     (head, body): (Parts, B),
 ) -> Result<(Operation, Form, Option<Box<ReadConditions>>), ApiError>
@@ -150,10 +189,27 @@ where
                 None,
             ))
         }
-        other => Err(ApiError::method_not_allowed(
-            format!("{}; a key takes GET, HEAD, PUT and DELETE", shown(other.as_str())),
-            Some("GET, HEAD, PUT, DELETE"),
-        )),
+        // Only a primary may do an edit.
+        Method::PATCH if reach == Reach::Cluster => {
+            check_query(head.uri.query())?;
+            request::check_is_json(&head.headers)?;
+            let form = negotiation::wish(&head.headers)?.map_or(Form::Json, Form::Accepted);
+            let (body, _) =
+                Box::pin(bodies::read(&edge.bodies, &head.headers, body, edit::BODY_BYTES_MAX)).await?;
+            let edit = JsonEdit::parse(&body, condition::of_put(&head.headers)?)?;
+            Ok((Operation::Edit(key, Box::new(edit)), form, None))
+        }
+        other => {
+            let allowed = if reach == Reach::Cluster {
+                "GET, HEAD, PUT, PATCH, DELETE"
+            } else {
+                "GET, HEAD, PUT, DELETE"
+            };
+            Err(ApiError::method_not_allowed(
+                format!("{}; a key takes {allowed}", shown(other.as_str())),
+                Some(allowed),
+            ))
+        }
     }
 }
 
@@ -162,7 +218,7 @@ fn check_query(query: Option<&str>) -> Result<(), ApiError> {
     let is_ttl = |parameter: &str| parameter.split('=').next() == Some("ttl");
     if query.is_some_and(|query| query.split('&').any(is_ttl)) {
         return Err(ApiError::invalid(
-            "ttl is for PUT: neither reading nor deleting a key changes how long it lives",
+            "ttl is for PUT, and in the body of a PATCH: neither reading nor deleting a key changes how long it lives",
         ));
     }
     Ok(())

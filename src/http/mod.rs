@@ -11,9 +11,11 @@ mod condition;
 mod console;
 mod credentials;
 mod diagnosis;
+mod edit;
 mod error;
 mod events;
 mod fields;
+mod flush;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 mod host;

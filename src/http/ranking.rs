@@ -34,12 +34,22 @@ struct Wish {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Ranked {
     key: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_encoding: Option<String>,
     /// Requests for each second; only of hot keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     rate: Option<f64>,
     bytes: usize,
     /// The node that got the most requests for it, or that has it.
     node_id: String,
+}
+
+impl Ranked {
+    fn new(key: &[u8], bytes: usize, node: &Node) -> Ranked {
+        let (key, encoding) = super::json::key_text(key);
+        let (key, key_encoding) = (key.into(), encoding.map(String::from));
+        Ranked { key, key_encoding, rate: None, bytes, node_id: node.id().to_string() }
+    }
 }
 
 /// What another member says.
@@ -52,10 +62,8 @@ struct Ranking {
 pub(super) async fn hot(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<Value>, ApiError> {
     let wish = wish(&uri)?;
     let own = edge.hot_keys(KEYS_MAX).into_iter().map(|one| Ranked {
-        key: one.key.into(),
         rate: Some((one.rate * 100.0).round() / 100.0),
-        bytes: one.value_bytes as usize,
-        node_id: edge.node.id().to_string(),
+        ..Ranked::new(&one.key, one.value_bytes as usize, &edge.node)
     });
     let keys = rank(&edge.node, uri.path(), &wish, own.collect(), |key| key.rate.unwrap_or_default()).await;
     let window = HotKeys::WINDOW_MS as f64 / 1000.0;
@@ -66,12 +74,11 @@ pub(super) async fn hot(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<V
 pub(super) async fn largest(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<Value>, ApiError> {
     let wish = wish(&uri)?;
     let _under_way = edge.begin()?;
-    let own = edge.node.largest_keys(KEYS_MAX).into_iter().map(|(key, bytes)| Ranked {
-        key: key.as_str().into(),
-        rate: None,
-        bytes,
-        node_id: edge.node.id().to_string(),
-    });
+    let own = edge
+        .node
+        .largest_keys(KEYS_MAX)
+        .into_iter()
+        .map(|(key, bytes)| Ranked::new(key.as_bytes(), bytes, &edge.node));
     let keys = rank(&edge.node, uri.path(), &wish, own.collect(), |key| key.bytes as f64).await;
     Ok(Json(json!({"keys": keys, "timestamp": rfc3339(edge.node.wall())})))
 }
@@ -100,11 +107,11 @@ async fn rank(node: &Node, path: &str, wish: &Wish, own: Vec<Ranked>, by: fn(&Ra
         });
         pages.extend(join_all(asking).await.into_iter().flatten());
     }
-    let mut keys: BTreeMap<String, (Ranked, f64)> = BTreeMap::new();
+    let mut keys: BTreeMap<(String, bool), (Ranked, f64)> = BTreeMap::new();
     for one in pages.into_iter().flatten() {
-        let most = by(&one);
-        match keys.get_mut(&one.key) {
-            None => drop(keys.insert(one.key.clone(), (one, most))),
+        let (most, name) = (by(&one), (one.key.clone(), one.key_encoding.is_some()));
+        match keys.get_mut(&name) {
+            None => drop(keys.insert(name, (one, most))),
             Some((known, known_most)) => {
                 let rate = known.rate.zip(one.rate).map(|(one, other)| one + other);
                 if most > *known_most {

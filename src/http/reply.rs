@@ -80,8 +80,8 @@ pub(super) fn to_response(operation: &Operation, done: &Done, now: UptimeMs) -> 
         Outcome::Hit(entry) => with_headers(body.into(), entry, now),
         outcome => {
             let mut response = json(status(outcome), body);
-            if let Outcome::Stored { version, .. } = outcome {
-                response.headers_mut().insert(ETAG, etag(*version));
+            if let Some(version) = outcome.version() {
+                response.headers_mut().insert(ETAG, etag(version));
             }
             response
         }
@@ -95,7 +95,9 @@ pub(super) fn to_response(operation: &Operation, done: &Done, now: UptimeMs) -> 
 /// A hit as the raw bytes that were stored.
 pub(super) fn raw(entry: &Entry, now: UptimeMs) -> Response<Bytes> {
     let mut response = with_headers(entry.value.clone(), entry, now);
-    let content_type = entry.content_type.as_ref().map_or(TEXT, ContentType::as_str);
+    // A Redis client stores any bytes without a type.
+    let untyped = || if str::from_utf8(&entry.value).is_ok() { TEXT } else { ContentType::OCTETS };
+    let content_type = entry.content_type.as_ref().map_or_else(untyped, ContentType::as_str);
     // It was a header's value when it came in; a peer could send anything.
     let content_type =
         HeaderValue::from_str(content_type).unwrap_or(HeaderValue::from_static(ContentType::OCTETS));
@@ -125,12 +127,14 @@ pub(super) fn not_modified(entry: &Entry, now: UptimeMs) -> Response<Bytes> {
 pub(super) fn status(outcome: &Outcome) -> StatusCode {
     match outcome {
         Outcome::Miss(_) | Outcome::Gone => StatusCode::NOT_FOUND,
-        Outcome::Hit(_) | Outcome::Stored { .. } | Outcome::Deleted { .. } => StatusCode::OK,
+        Outcome::Hit(_) | Outcome::Stored { .. } | Outcome::Deleted { .. } | Outcome::Edited(_) => {
+            StatusCode::OK
+        }
     }
 }
 
 /// An answer with the headers of an entry.
-fn with_headers(body: Bytes, entry: &Entry, now: UptimeMs) -> Response<Bytes> {
+pub(super) fn with_headers(body: Bytes, entry: &Entry, now: UptimeMs) -> Response<Bytes> {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
     *headers = OF_ENTRY.with(Clone::clone);

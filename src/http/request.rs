@@ -14,6 +14,7 @@ use serde::de::IgnoredAny;
 
 use super::bodies::{self, too_long};
 use super::error::ApiError;
+use super::json;
 use super::reply::JSON;
 use super::ttl::{self, JsonTtl};
 use crate::edge::Bodies;
@@ -34,6 +35,26 @@ pub(super) fn key(encoded: &str) -> Result<Key, ApiError> {
         true => Key::from_bytes(&percent_decode_str(encoded).collect::<Vec<_>>()),
     };
     key.map_err(|error| ApiError::invalid(error.to_string()))
+}
+
+/// The key in the JSON of a batch.
+pub(super) fn json_key(text: String, encoding: Option<&str>) -> Result<Key, ApiError> {
+    let key = match encoding {
+        None => Key::parse(text),
+        Some(encoding) => Key::from_bytes(&decode(("key", &text), ("key_encoding", encoding))?),
+    };
+    key.map_err(|error| ApiError::invalid(error.to_string()))
+}
+
+/// The bytes of a field in the encoding that another field names. Both come with their names.
+fn decode((name, text): (&str, &str), (field, encoding): (&str, &str)) -> Result<Vec<u8>, ApiError> {
+    if encoding != "base64" {
+        return Err(ApiError::invalid(format!(
+            "\"{field}\" is {}, only \"base64\" is known",
+            shown(encoding)
+        )));
+    }
+    BASE64.decode(text).map_err(|error| ApiError::invalid(format!("\"{name}\" is not base64: {error}")))
 }
 
 /// The value in a PUT's body: raw bytes or a JSON object, as the [`format()`] of the headers says.
@@ -152,6 +173,8 @@ struct PutBody {
     ttl: Option<JsonTtl>,
     encoding: Option<String>,
     key: Option<String>,
+    #[serde(rename = "key_encoding")]
+    _key_encoding: Option<IgnoredAny>,
     #[serde(rename = "found")]
     _found: Option<IgnoredAny>,
     #[serde(rename = "node_id")]
@@ -174,17 +197,7 @@ impl JsonValue {
             self.value.ok_or_else(|| ApiError::invalid("\"value\" is missing; it must be a string"))?;
         let value = match self.encoding.as_deref() {
             None => Bytes::from(text),
-            Some("base64") => Bytes::from(
-                BASE64
-                    .decode(text)
-                    .map_err(|error| ApiError::invalid(format!("\"value\" is not base64: {error}")))?,
-            ),
-            Some(other) => {
-                return Err(ApiError::invalid(format!(
-                    "\"encoding\" is {}, only \"base64\" is known",
-                    shown(other)
-                )));
-            }
+            Some(encoding) => decode(("value", &text), ("encoding", encoding))?.into(),
         };
         if value.len() > bytes_max {
             return Err(too_long(value.len(), bytes_max));
@@ -199,7 +212,7 @@ impl JsonValue {
 fn from_json(body: &[u8], key: &Key, bytes_max: usize) -> Result<NewValue, ApiError> {
     let expected = "{\"value\": \"…\"} with an optional \"ttl\" in seconds";
     let PutBody { value, ttl, encoding, key: named, .. } = parse_json(body, expected)?;
-    if let Some(other) = named.filter(|named| named != key.as_str()) {
+    if let Some(other) = named.filter(|named| *named != json::key_text(key.as_bytes()).0) {
         return Err(ApiError::invalid(format!(
             "\"key\" is {}, which is not the key of the path",
             shown(&other)

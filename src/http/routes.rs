@@ -9,7 +9,7 @@ use hyper::header::CONTENT_TYPE;
 use super::error::ApiError;
 use super::request::shown;
 use super::state::HttpEdge;
-use super::{admin, batch, diagnosis, events, internal, metrics, ranking, reply, ring, scan};
+use super::{admin, batch, diagnosis, events, flush, internal, metrics, ranking, reply, ring, scan};
 
 /// Where clients find keys.
 pub(super) const PREFIX: &str = "/api/v1/cache/";
@@ -58,6 +58,7 @@ pub(super) fn router(edge: HttpEdge) -> Router {
         .route(RING, get(ring::serve))
         .route(OPENAPI, get(async || ([(CONTENT_TYPE, reply::JSON)], include_str!("openapi.json"))))
         .route("/api/v1/keys", get(scan::serve))
+        .route("/api/v1/flush", post(flush::serve))
         .route("/internal/cluster/join", post(internal::join))
         .route("/internal/cluster/leave", post(internal::leave))
         .route("/internal/cluster/health", get(internal::health))

@@ -68,7 +68,7 @@ impl Protocol for Http {
         self.serve_by(service_fn(|request| self.answer(caller, state, request)), io, state).await
     }
 
-    fn rejection(rejection: Rejection) -> Vec<u8> {
+    fn rejection(rejection: Rejection, _: u8) -> Vec<u8> {
         ApiError::from(rejection).to_bytes()
     }
 }

@@ -19,6 +19,9 @@ impl ContentType {
     /// The Content-Type of raw bytes whose type is unknown.
     pub const OCTETS: &str = "application/octet-stream";
 
+    /// Marks a value as a hash; see [`crate::hash`]. No client can send it, because a header has no zero byte.
+    pub(super) const HASH: &str = "\0";
+
     /// Makes a Content-Type of a text after checking its length.
     ///
     /// # Errors
@@ -41,6 +44,11 @@ impl ContentType {
     /// The Content-Type [`ContentType::OCTETS`].
     pub fn octets() -> ContentType {
         ContentType(ContentType::OCTETS.into())
+    }
+
+    /// The mark of a hash.
+    pub(super) fn hash() -> ContentType {
+        ContentType(ContentType::HASH.into())
     }
 
     /// Makes a Content-Type of the bytes that the store kept.

@@ -18,7 +18,7 @@ pub struct Entry {
     /// The bytes as they were put.
     #[serde(with = "wire::value")]
     pub value: Bytes,
-    /// The Content-Type of raw bytes; none for the text of a JSON string.
+    /// The Content-Type of raw bytes; none for the text of a JSON string, and for a string of Redis.
     pub content_type: Option<ContentType>,
     /// The version of the write that made this entry.
     pub version: Version,
@@ -106,6 +106,11 @@ impl Record {
 }
 
 impl Entry {
+    /// Whether the value is a hash; see [`crate::hash`].
+    pub fn is_hash(&self) -> bool {
+        self.content_type.as_ref().is_some_and(|content_type| content_type.as_str() == ContentType::HASH)
+    }
+
     /// The time that the entry has left. None if it has no TTL, zero if it has expired.
     pub fn ttl_left(&self, now: UptimeMs) -> Option<Duration> {
         self.expiry.map(|expiry| Duration::from_millis(expiry.at.since(now)))

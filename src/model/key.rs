@@ -85,10 +85,10 @@ impl TryFrom<u16> for Slot {
     }
 }
 
-/// The name of an entry: 1 to 1024 bytes of UTF-8. It keeps its slot and its position, which are computed only once.
+/// The name of an entry: 1 to 1024 bytes of any value. It keeps its slot and its position, which are computed only once.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Key {
-    text: Box<str>,
+    bytes: Box<[u8]>,
     slot: Slot,
     position: Position,
 }
@@ -97,30 +97,32 @@ impl Key {
     /// The longest key, in bytes.
     pub const BYTES_MAX: usize = 1024;
 
-    /// Makes a key of a text after checking its length.
+    /// Makes a key of a text.
     ///
     /// # Errors
-    /// [`KeyError::Empty`] and [`KeyError::TooLong`].
+    /// As [`Key::from_bytes`].
     pub fn parse(text: impl Into<Box<str>>) -> Result<Key, KeyError> {
-        let text = text.into();
-        check_length(text.len())?;
-        let slot = Slot::of(text.as_bytes());
-        let position = Position::of(slot, text.as_bytes());
-        Ok(Key { text, slot, position })
+        let bytes = text.into().into_boxed_bytes();
+        check_length(bytes.len()).map(|()| Key::of(bytes))
     }
 
     /// Makes a key of untrusted bytes. The length is checked first.
     ///
     /// # Errors
-    /// As [`Key::parse`], and [`KeyError::NotUtf8`].
+    /// [`KeyError::Empty`] and [`KeyError::TooLong`].
     pub fn from_bytes(bytes: &[u8]) -> Result<Key, KeyError> {
         check_length(bytes.len())?;
-        Key::parse(str::from_utf8(bytes).map_err(|_| KeyError::NotUtf8)?)
+        Ok(Key::of(bytes.into()))
     }
 
-    /// The text of the key.
-    pub fn as_str(&self) -> &str {
-        &self.text
+    fn of(bytes: Box<[u8]>) -> Key {
+        let slot = Slot::of(&bytes);
+        Key { position: Position::of(slot, &bytes), bytes, slot }
+    }
+
+    /// The bytes of the key.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.bytes
     }
 
     /// The slot of the key.
@@ -136,13 +138,28 @@ impl Key {
 
 impl Serialize for Key {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.text.serialize(serializer)
+        serializer.serialize_bytes(&self.bytes)
     }
 }
 
 impl<'de> Deserialize<'de> for Key {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Key, D::Error> {
-        Key::parse(Box::<str>::deserialize(deserializer)?).map_err(de::Error::custom)
+        deserializer.deserialize_bytes(KeyVisitor)
+    }
+}
+
+/// Takes the bytes of a key at once. As a sequence, serde would read them one by one.
+struct KeyVisitor;
+
+impl de::Visitor<'_> for KeyVisitor {
+    type Value = Key;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the bytes of a key")
+    }
+
+    fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<Key, E> {
+        Key::from_bytes(bytes).map_err(E::custom)
     }
 }
 
@@ -156,13 +173,16 @@ fn check_length(bytes: usize) -> Result<(), KeyError> {
 
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.text.fmt(f)
+        self.to_string().fmt(f)
     }
 }
 
+/// Bytes that are not UTF-8 are shown as `\xNN`.
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.text.fmt(f)
+        self.bytes
+            .utf8_chunks()
+            .try_for_each(|chunk| write!(f, "{}{}", chunk.valid(), chunk.invalid().escape_ascii()))
     }
 }
 
@@ -174,21 +194,23 @@ impl FromStr for Key {
     }
 }
 
-/// Why a text is not a key.
+/// Why bytes are not a key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// The key is empty.
-    #[error("the key is empty: a key is 1 to 1024 bytes of UTF-8")]
+    #[error("the key is empty: a key is 1 to 1024 bytes")]
     Empty,
     /// The key is longer than [`Key::BYTES_MAX`].
-    #[error("the key has {bytes} bytes: a key is 1 to 1024 bytes of UTF-8")]
+    #[error("the key has {bytes} bytes: a key is 1 to 1024 bytes")]
     TooLong {
         /// The length of the key.
         bytes: usize,
     },
-    /// The key is not UTF-8.
-    #[error("the key is not UTF-8: a key is 1 to 1024 bytes of UTF-8")]
-    NotUtf8,
+    /// The name of a key in database 0 begins as the keys of another database do.
+    #[error(
+        "keys that begin with a zero byte, a number from 1 to 15 and a zero byte belong to that database"
+    )]
+    Reserved,
 }
 
 /// The name of a node, unique in its cluster: 1 to 64 characters, each a letter, a digit, `.`, `_` or `-`.
@@ -297,7 +319,7 @@ mod tests {
         assert_eq!(Key::parse(""), Err(KeyError::Empty));
         assert!(Key::parse("k".repeat(1024)).is_ok());
         assert_eq!(Key::parse("k".repeat(1025)), Err(KeyError::TooLong { bytes: 1025 }));
-        assert_eq!(Key::from_bytes(&[0xff]), Err(KeyError::NotUtf8));
+        assert_eq!(Key::from_bytes(b"a\xff").unwrap().to_string(), "a\\xff");
         assert_eq!(Key::from_bytes("schön".as_bytes()), Key::parse("schön"));
     }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Slot, SlotSet, splitmix};
+use crate::{Scope, Slot, SlotSet, splitmix};
 
 /// A position is the number of a slot, then bits of a hash: 52 bits together, so that JavaScript's numbers can hold it.
 const HASH_BITS: u32 = 38;
@@ -33,7 +33,7 @@ impl Position {
     }
 
     /// The first position from this one on that a key of these slots can have.
-    pub(crate) fn next_in(self, slots: &SlotSet) -> Option<Position> {
+    pub fn next_in(self, slots: &SlotSet) -> Option<Position> {
         let is_wanted = |slot: &usize| Slot::new(*slot as u16).is_some_and(|slot| slots.contains(slot));
         let next = (self.slot()..SLOTS).find(is_wanted)?;
         if next == self.slot() { Some(self) } else { Position::first_of(next) }
@@ -55,6 +55,12 @@ impl Position {
     }
 }
 
+impl From<Position> for u64 {
+    fn from(position: Position) -> u64 {
+        position.0
+    }
+}
+
 const SLOTS: usize = Slot::COUNT as usize;
 
 /// The shard of a slot in a store of `shards`. Each shard has slots that follow each other.
@@ -67,6 +73,23 @@ pub(crate) fn parts(slots: &SlotSet, parts_max: usize) -> Vec<SlotSet> {
     let ordered: Vec<Slot> = slots.iter().collect();
     let parts = ordered.chunks(ordered.len().div_ceil(parts_max).max(1));
     parts.map(|part| part.iter().copied().collect()).collect()
+}
+
+/// The keys that a listing or a count is about.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Filter {
+    /// How they begin.
+    pub scope: Scope,
+    /// Their slots.
+    pub slots: SlotSet,
+    /// Whether their values are hashes, if that matters.
+    pub is_hash: Option<bool>,
+}
+
+impl From<Scope> for Filter {
+    fn from(scope: Scope) -> Filter {
+        Filter { scope, slots: SlotSet::full(), is_hash: None }
+    }
 }
 
 /// The keys of one page: those with the first positions, from a given one on.

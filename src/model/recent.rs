@@ -4,9 +4,12 @@
 //! version, or by a hash of its key. Invariant: a note is found only for the write that it was about. One that is forgotten early, because
 //! others took its place, is not found; see [`Recent::may_have_forgotten`].
 
+use std::collections::BTreeMap;
+
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::edit::Edited;
 use super::{Key, UptimeMs, Version, splitmix};
 
 /// How many writes are remembered: those of half a second at 16 000 a second. A coordinator tries again within 150 ms. They take
@@ -15,6 +18,11 @@ const NOTES: usize = 8192;
 /// How many notes share a place, as in a set-associative cache. With one, 150 later writes would replace a note in 2 % of all cases; with
 /// four they do so once in a million.
 const WAYS: usize = 4;
+
+/// The memory for the answers to edits. That is enough for as many answers without a value as there are notes.
+const ANSWERS_BYTES: usize = 2 << 20;
+/// What an answer takes besides its value, with its part of a node of the tree.
+const ANSWER_BYTES: usize = 256;
 
 /// What a node has decided about a conditional write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +73,8 @@ pub struct Recent {
     decided: Places<Decision>,
     /// The newest write that the primary may not have seen, by [`name_of`] its key.
     unseen: Places<Version>,
+    /// The answers to the latest edits, and the bytes that they take.
+    answers: Mutex<(BTreeMap<Version, Edited>, usize)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -80,9 +90,33 @@ impl Recent {
         self.decided.change(write, |earlier| earlier.filter(is_over).unwrap_or(Decision::Open))
     }
 
-    /// Whether a decision about this write may have given way to another one.
-    pub fn may_have_forgotten(&self, write: Version) -> bool {
-        write.time() <= self.decided.place(write).lock().1
+    /// If a decision about this write may have given way to another one: a version above which that is not so.
+    pub fn may_have_forgotten(&self, write: Version) -> Option<Version> {
+        let forgotten = self.decided.place(write).lock().1;
+        (write.time() <= forgotten).then_some(Version::new(forgotten, u32::MAX))
+    }
+
+    /// Remembers the answer to an edit, for a coordinator that asks again. An answer with a long value is not kept: it would take the
+    /// place of too many others.
+    pub fn note_answer(&self, edit: Version, answer: &Edited) {
+        let bytes_of =
+            |answer: &Edited| ANSWER_BYTES + answer.entry.as_ref().map_or(0, |entry| entry.value.len());
+        if bytes_of(answer) > ANSWERS_BYTES / 4 {
+            return;
+        }
+        let (answers, bytes) = &mut *self.answers.lock();
+        *bytes += bytes_of(answer);
+        *bytes -= answers.insert(edit, answer.clone()).as_ref().map_or(0, bytes_of);
+        while *bytes > ANSWERS_BYTES
+            && let Some((_, oldest)) = answers.pop_first()
+        {
+            *bytes -= bytes_of(&oldest);
+        }
+    }
+
+    /// The answer of [`Recent::note_answer`], unless it is forgotten.
+    pub fn answer(&self, edit: Version) -> Option<Edited> {
+        self.answers.lock().0.get(&edit).cloned()
     }
 
     /// Remembers what came of a conditional write.
@@ -148,7 +182,7 @@ impl Recent {
 
 /// Stands for a key among notes by version.
 fn name_of(key: &Key) -> Version {
-    Version::new(splitmix::hash(0, key.as_str().as_bytes()), 0)
+    Version::new(splitmix::hash(0, key.as_bytes()), 0)
 }
 
 /// Notes by version. Several versions share a place, where a new note replaces the oldest one.
@@ -214,10 +248,10 @@ mod tests {
         recent.note_decision(first, Decision::Granted);
         rivals.by_ref().take(WAYS - 1).for_each(|rival| assert_eq!(recent.begin(rival), None));
         assert_eq!(recent.decided.find(first), Some(Decision::Granted));
-        assert!(!recent.may_have_forgotten(first));
+        assert_eq!(recent.may_have_forgotten(first), None);
         let rival = rivals.next().unwrap();
         recent.begin(rival);
-        assert_eq!([first, rival].map(|write| recent.may_have_forgotten(write)), [true, false]);
+        assert_eq!([first, rival].map(|write| recent.may_have_forgotten(write).is_some()), [true, false]);
     }
 
     #[test]

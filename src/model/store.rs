@@ -11,12 +11,15 @@
 //! tombstones that end first are forgotten early: those of evicted entries before those of deletes. No entry is evicted
 //! for a tombstone, and no tombstone is forgotten for an entry.
 //!
+//! A flush counts as a tombstone of every key that it covers; see [`Store::flush`].
+//!
 //! The store is divided into shards by slot. Each shard has LRU lists behind a lock that is held briefly. Bytes are
 //! counted as the allocator takes them from the machine, so that resident memory follows the budget: see
 //! `store/cost.rs`.
 
 mod cost;
 mod entries;
+mod flush;
 mod hasher;
 mod item;
 mod peek;
@@ -32,6 +35,7 @@ use parking_lot::Mutex;
 
 pub use self::results::{Current, Evicted, Lookup, Put, StoreError, Swept};
 use self::{
+    flush::Flushing,
     item::Item,
     shard::{New, Shard},
 };
@@ -73,6 +77,8 @@ pub struct Store {
     watches: AtomicBool,
     /// The shard at which the last sweep ended.
     swept: AtomicUsize,
+    /// Locked before any shard.
+    flushing: Mutex<Flushing>,
 }
 
 /// How many of the largest entries a shard should have room for.
@@ -104,6 +110,7 @@ impl Store {
             value_bytes_max,
             watches: AtomicBool::new(false),
             swept: AtomicUsize::new(0),
+            flushing: Mutex::default(),
         }
     }
 
@@ -227,6 +234,11 @@ impl Store {
     /// The number of tombstones: remembered deletes and expired entries.
     pub fn tombstones(&self) -> usize {
         self.shards.iter().map(|shard| shard.lock().tombstones()).sum()
+    }
+
+    /// The longest value, in bytes.
+    pub fn value_bytes_max(&self) -> usize {
+        self.value_bytes_max
     }
 
     /// Whether the store has no entry.

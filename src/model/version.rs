@@ -66,6 +66,17 @@ impl Version {
         Version { node: (write.hash64() as u32).checked_rem(self.node).unwrap_or_default(), ..self }
     }
 
+    /// This version if it is greater than the one that is `held`, else one right after that. It asks no clock: a node that stalls
+    /// before the call must not get a version above those that were written meanwhile.
+    pub fn above(self, held: Option<Version>) -> Version {
+        match held {
+            Some(held) if held >= self => {
+                Version { time: held.time.saturating_add(1), node: self.hash64() as u32 }
+            }
+            _ => self,
+        }
+    }
+
     /// A hash of both parts, equal on all nodes. The time alone does not name a write: two nodes may stamp the same one.
     pub fn hash64(self) -> u64 {
         splitmix::mix(self.time ^ u64::from(self.node) << 32)

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use super::error::unexpected;
 use super::members::udp_check;
 use super::message::{Peeked, Reply, Request};
-use super::{Node, NodeError, Stop};
+use super::{Endpoints, Node, NodeError, Stop};
 use crate::link::LinkError;
 use crate::model::{Key, Member, Members, NodeId, Record, Ring, Status, splitmix};
 use crate::telemetry::{PeerReading, Readings};
@@ -53,6 +53,22 @@ impl Node {
         let start = ring.fingerprint().to_bits();
         let version = addresses.fold(start, |state, address| splitmix::hash(state, address.as_bytes()));
         Routes { version, members, ring }
+    }
+
+    /// The further ports of the nodes that clients can turn to now, in the order of their names. A member is left out as soon as it is
+    /// unheard, which is sooner than the ring changes.
+    #[must_use]
+    pub fn endpoints(&self) -> Vec<(NodeId, Arc<Endpoints>)> {
+        let of_member = |(member, address): (NodeId, SocketAddr)| {
+            let endpoints = if member == *self.id() {
+                self.0.config.endpoints.clone()
+            } else {
+                let endpoints = self.0.health.look(&member, |peer| peer.endpoints.clone());
+                endpoints.filter(|_| !self.is_unheard(address))
+            };
+            Some((member, endpoints?))
+        };
+        self.0.ownership.placement().members().into_iter().filter_map(of_member).collect()
     }
 
     /// Notifies when [`Node::routes`] may have changed.

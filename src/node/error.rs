@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::message::Reply;
 use crate::link::LinkError;
-use crate::model::{NodeId, Version};
+use crate::model::edit::EditError;
+use crate::model::{Flushes, NodeId, Version};
 use crate::runtime::NoRoom;
 
 /// Why an operation could not be done.
@@ -18,6 +19,15 @@ pub enum NodeError {
     /// The condition of the write does not hold. Nothing changed.
     #[error("{0}")]
     PreconditionFailed(String),
+    /// The edit does not fit the value. Nothing changed.
+    #[error("{0}")]
+    Unfit(EditError),
+    /// The cluster remembers as many flushes as it can. Nothing changed.
+    #[error(
+        "the cluster remembers {} flushes of the last day, and can take no other: flush a shorter prefix that contains some of them",
+        Flushes::COUNT_MAX
+    )]
+    TooManyFlushes,
     /// This node has not been admitted to the cluster. Nothing changed.
     #[error("{0}")]
     Joining(String),
@@ -36,6 +46,14 @@ pub enum NodeError {
     /// The owner's answer was invalid. A write may have been done.
     #[error("{0}")]
     DecodeFailed(String),
+}
+
+impl NodeError {
+    /// Whether a write that failed with this error may have been done.
+    #[must_use]
+    pub fn may_be_done(&self) -> bool {
+        matches!(self, NodeError::ForwardFailed(_) | NodeError::DecodeFailed(_))
+    }
 }
 
 impl From<LinkError> for NodeError {
@@ -60,6 +78,7 @@ impl From<Refusal> for NodeError {
         match refusal {
             Refusal::TooLarge(reason) => NodeError::TooLarge(reason),
             Refusal::PreconditionFailed(reason) => NodeError::PreconditionFailed(reason),
+            Refusal::Unfit(error) => NodeError::Unfit(error),
             Refusal::Overloaded => NodeError::Overloaded(refusal.to_string()),
             Refusal::NotOwner | Refusal::NotSynced => {
                 NodeError::ForwardFailed("the members do not agree yet about who has the key".into())
@@ -102,6 +121,9 @@ pub enum Refusal {
     /// The node holds this version of the key, which is not older than that of the write: the write needs a newer one.
     #[error("another write of the key came first")]
     Overtaken(Version),
+    /// The edit does not fit the value.
+    #[error("{0}")]
+    Unfit(EditError),
 }
 
 /// Why an owner did not do an operation.

@@ -7,19 +7,37 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::message::Refusal;
+use super::request::flush::Holds;
 use super::{Operation, Outcome};
+use crate::model::edit::{Change, Edit};
 use crate::model::{
-    Basis, Clock, Condition, Current, Decision, Evicted, Key, Lookup, NodeId, Put, Recent, Record, Slot,
-    SlotSet, Store, StoreConfig, StoreError, UnixMs, UptimeMs, Version, splitmix,
+    Basis, Clock, Condition, Current, Decision, Entry, Evicted, Expiry, Key, Lookup, NodeId, Put, Recent,
+    Record, Slot, SlotSet, Store, StoreConfig, StoreError, Tombstone, UnixMs, UptimeMs, Version, is_planted,
+    splitmix,
 };
-use crate::runtime::busy;
+use crate::runtime::{Held, Memory, SHORT_BYTES, busy};
 use crate::telemetry::Metrics;
 
 /// How many records have their keys and versions listed at a time.
 const RECORDS_AT_ONCE: usize = 50_000;
 
+/// How often an edit is applied anew because another write came between. Then its coordinator asks again.
+const EDIT_TRIES: usize = 8;
+/// The memory for the values of edits under way, unless one value may be longer.
+const EDITED_BYTES_LEAST: usize = 4 << 20;
+
 /// Keys, each with the version that is held.
 pub(crate) type Heads = Vec<(Key, Version)>;
+
+/// What an operation did to the store.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Applied {
+    pub(crate) outcome: Outcome,
+    /// The record that it stored.
+    pub(crate) record: Option<Record>,
+    /// The version that the key had before.
+    pub(crate) on: Option<Version>,
+}
 
 /// The part of a node that owns its store.
 pub(crate) struct Local {
@@ -28,13 +46,20 @@ pub(crate) struct Local {
     pub(crate) versions: Clock,
     /// The writes that this node did or copied lately.
     pub(crate) recent: Recent,
+    /// The flushes that are about to come.
+    pub(crate) holds: Holds,
+    /// Bounds the long values that edits have made and not yet copied: a few bytes of a request can make megabytes.
+    edited: Memory,
     metrics: Arc<Metrics>,
 }
 
 // Times are this node's uptime in milliseconds, unless their names say otherwise.
 impl Local {
     pub(crate) fn new(node_id: &NodeId, config: StoreConfig, metrics: Arc<Metrics>) -> Local {
-        Local { store: Store::new(config), versions: Clock::new(node_id), recent: Recent::default(), metrics }
+        let (store, versions) = (Store::new(config), Clock::new(node_id));
+        let edited =
+            Memory::new(store.value_bytes_max().max(EDITED_BYTES_LEAST) + SHORT_BYTES, metrics.clone());
+        Local { store, versions, recent: Recent::default(), holds: Holds::default(), edited, metrics }
     }
 
     /// The time of the latest version that this node knows.
@@ -73,45 +98,120 @@ impl Local {
         self.store.peek(key, now).is_some_and(|held| held.version() >= version)
     }
 
-    /// Does an operation. The condition of a write is judged and its record stored under one lock. Also returns the version that
-    /// was replaced.
+    /// Does an operation. The condition of a write is judged and its record stored under one lock.
     ///
     /// # Errors
-    /// [`Refusal::PreconditionFailed`], [`Refusal::TooLarge`], and [`Refusal::Overtaken`]. Nothing has changed then.
+    /// [`Refusal::PreconditionFailed`], [`Refusal::TooLarge`], [`Refusal::Unfit`], [`Refusal::Overtaken`], and [`Refusal::NotSynced`]
+    /// while a flush holds the key. Nothing has changed then.
     pub(crate) fn apply(
         &self,
         operation: &Operation,
         version: Version,
         now: UptimeMs,
-    ) -> Result<(Outcome, Option<Version>), Refusal> {
-        let (key, condition) = match operation {
-            Operation::Get(key) => return Ok((self.lookup(key, now), None)),
-            Operation::Put(key, _, condition) | Operation::Delete(key, condition) => (key, condition),
-        };
-        let decide = |current: Option<Current>| {
-            let live = current.filter(|current| current.live).map(|current| current.version);
-            if !condition.holds(live) {
-                return Err(refused(condition, live));
+    ) -> Result<Applied, Refusal> {
+        let (key, condition) = (operation.key(), operation.condition());
+        let record = match operation {
+            Operation::Get(key) => {
+                return Ok(Applied { outcome: self.lookup(key, now), record: None, on: None });
             }
+            Operation::Edit(key, edit) => return self.edit(key, edit, version, now),
+            Operation::Put(_, new, _) => Record::Entry(Entry {
+                value: new.value.clone(),
+                content_type: new.content_type.clone(),
+                version,
+                expiry: new.ttl.map(|ttl| Expiry::of_write(ttl, now)),
+            }),
+            Operation::Delete(..) => Record::Tombstone(Tombstone::of_delete(version, now)),
+        };
+        let judge = |current: Option<Current>| {
+            check(condition, current.filter(|current| current.live).map(|current| current.version))
+        };
+        let before = self.write(key, record.clone(), operation.is_conditional(), now, judge)?;
+        let outcome = match operation {
+            Operation::Delete(..) => {
+                Outcome::Deleted { found: before.is_some_and(|one| one.live), degraded: false }
+            }
+            _ => Outcome::Stored { version, degraded: false },
+        };
+        Ok(Applied { outcome, record: Some(record), on: before.map(|before| before.version) })
+    }
+
+    /// The memory for the value that an operation may make. None if other edits have taken it.
+    #[inline]
+    pub(crate) fn hold_for(&self, operation: &Operation, now: impl FnOnce() -> UptimeMs) -> Option<Held> {
+        let Operation::Edit(key, edit) = operation else { return Some(Held::default()) };
+        let old =
+            if let Some(Record::Entry(entry)) = self.store.peek(key, now()) { entry.value.len() } else { 0 };
+        let offset = if let Change::SetRange(offset, _) = edit.change { offset } else { 0 };
+        // The bytes that the edit brings count as a part of its request.
+        self.edited.try_hold(offset.max(old as u64).min(self.store.value_bytes_max() as u64) as usize)
+    }
+
+    /// Applies an edit outside the store's lock, because its value may be long, and once more if another write has come between.
+    ///
+    /// The record gets a version above the one that is held, so no edit is ever overtaken: on a counter that changes within every
+    /// round trip, the coordinator could never stamp one that is new enough.
+    fn edit(&self, key: &Key, edit: &Edit, id: Version, now: UptimeMs) -> Result<Applied, Refusal> {
+        for _ in 0..EDIT_TRIES {
+            let held = self.store.peek(key, now);
+            let on = held.as_ref().map(Record::version);
+            let entry = if let Some(Record::Entry(entry)) = held { Some(entry) } else { None };
+            check(&edit.condition, entry.as_ref().map(|entry| entry.version))?;
+            let applied = edit.apply(entry, id.above(on), self.store.value_bytes_max(), now);
+            let (edited, record) = applied.map_err(Refusal::Unfit)?;
+            let judge = |current: Option<Current>| match current.map(|current| current.version) {
+                current if current == on => Ok(()),
+                current => Err(Refusal::Overtaken(current.unwrap_or(id))),
+            };
+            match record.clone().map(|record| self.write(key, record, true, now, judge)).transpose() {
+                Err(Refusal::Overtaken(_)) => {}
+                written => {
+                    return written.map(|_| Applied {
+                        outcome: Outcome::Edited(Box::new(edited)),
+                        record,
+                        on,
+                    });
+                }
+            }
+        }
+        Err(Refusal::NotSynced)
+    }
+
+    /// Stores the record of a new write if `judge` agrees with what is there. Returns what was there.
+    fn write(
+        &self,
+        key: &Key,
+        record: Record,
+        is_conditional: bool,
+        now: UptimeMs,
+        judge: impl FnOnce(Option<Current>) -> Result<(), Refusal>,
+    ) -> Result<Option<Current>, Refusal> {
+        let version = record.version();
+        let decide = |current: Option<Current>| {
+            if is_conditional && self.holds.cover(key, now) && !is_planted("flush-without-hold") {
+                return Err(Refusal::NotSynced);
+            }
+            judge(current)?;
             // A write that is stored is noted under the store's lock: a task that finds it there finds the note, too.
             let on = current.map(|current| current.version);
             if on < Some(version) {
-                let is_plain = *condition == Condition::Always;
-                let basis = if is_plain { Basis::Anything } else { Basis::decided_on(on) };
-                self.recent.note(version, basis, now);
+                self.recent.note(
+                    version,
+                    if is_conditional { Basis::decided_on(on) } else { Basis::Anything },
+                    now,
+                );
             }
             Ok(())
         };
-        let put = self.store.put_if(key, operation.record(version, now), now, decide);
-        match put.map_err(|error| Refusal::TooLarge(error.to_string()))?? {
+        match self
+            .store
+            .put_if(key, record, now, decide)
+            .map_err(|error| Refusal::TooLarge(error.to_string()))??
+        {
             Put::Stale { held } => Err(Refusal::Overtaken(held)),
             Put::Stored { evicted, replaced, older } => {
                 self.count_evicted(evicted);
-                let outcome = match operation {
-                    Operation::Delete(..) => Outcome::Deleted { found: replaced, degraded: false },
-                    _ => Outcome::Stored { version, degraded: false },
-                };
-                Ok((outcome, older))
+                Ok(older.map(|version| Current { version, live: replaced }))
             }
         }
     }
@@ -139,9 +239,9 @@ impl Local {
         match self.store.put_if_newer(key, record, now) {
             Ok(Put::Stored { evicted, replaced, older }) => {
                 self.count_evicted(evicted);
-                // A tombstone agrees with a primary that had no record: each owner forgets tombstones by its own budget.
-                let older = older.filter(|_| replaced || basis != Some(Basis::Nothing));
-                older.filter(is_missed).inspect(note_missed)
+                // A tombstone agrees with a primary that had no record but a flush: each owner forgets tombstones by its own budget.
+                let was_empty = || basis.and_then(Basis::version) <= self.store.flushed_at(key);
+                older.filter(is_missed).filter(|_| replaced || !was_empty()).inspect(note_missed)
             }
             // The store no longer shows what came before the write: it holds a newer one, or this one from a try whose reply was lost.
             Ok(Put::Stale { held }) => {
@@ -156,8 +256,9 @@ impl Local {
         }
     }
 
-    /// Frees expired records, at most `records_max` of them.
+    /// Frees expired records, at most `records_max` of them, and forgets the flushes whose time is over.
     pub(crate) fn sweep(&self, now: UptimeMs, records_max: usize) {
+        self.store.flush(&[], now);
         let swept = self.store.sweep(now, records_max);
         self.metrics.expirations.inc_by(swept.entries as u64);
     }
@@ -207,7 +308,10 @@ impl Local {
     }
 }
 
-fn refused(condition: &Condition, live: Option<Version>) -> Refusal {
+fn check(condition: &Condition, live: Option<Version>) -> Result<(), Refusal> {
+    if condition.holds(live) {
+        return Ok(());
+    }
     let wanted = match condition {
         Condition::Absent => "the key must not exist".to_string(),
         Condition::Present => "the key must exist".to_string(),
@@ -215,7 +319,7 @@ fn refused(condition: &Condition, live: Option<Version>) -> Refusal {
     };
     let found =
         live.map_or("it does not exist".to_string(), |version| format!("its version is \"{version}\""));
-    Refusal::PreconditionFailed(format!("{wanted}; {found}"))
+    Err(Refusal::PreconditionFailed(format!("{wanted}; {found}")))
 }
 
 #[cfg(test)]

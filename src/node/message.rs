@@ -15,10 +15,13 @@ use super::local::Heads;
 pub use super::members::admission::{Admission, Greeting};
 pub use super::members::reach::Unreached;
 pub use super::replicas::read_repair::{Peeked, ReplicaState};
+pub use super::request::flush::FlushRound;
 use super::request::operation::{Operation, Outcome};
 pub use super::request::owner::RequestContext;
 use crate::link::{Lane, LinkReply, Message, Pool};
-use crate::model::{Basis, Fingerprint, Key, NodeId, Position, Record, Slot, SlotSet, UnixMs, Version, wire};
+use crate::model::{
+    Basis, Filter, Fingerprint, Key, NodeId, Position, Record, Slot, SlotSet, UnixMs, Version, wire,
+};
 
 /// The links of a node to its peers.
 pub type Links = Pool<Request>;
@@ -99,22 +102,22 @@ pub enum Request {
         /// The address that the sender advertises.
         address: SocketAddr,
     },
-    /// Which keys with this prefix do you have, in these slots, if you answer for them alone?
+    /// Which keys do you have that pass this filter, if you answer for its slots alone?
     Keys {
-        /// The slots.
-        slots: SlotSet,
-        /// The beginning of the keys.
-        prefix: Box<str>,
+        /// The filter.
+        filter: Filter,
         /// Where the page begins.
         first: Position,
-        /// The most keys of the page.
-        keys_max: u32,
+        /// The most keys of the page. Without it they are only counted.
+        keys_max: Option<u32>,
     },
     /// Answer this GET as you would answer an operator. A node's HTTP interface does that.
     Page {
         /// Path and query.
         target: Box<str>,
     },
+    /// Do this round of a flush. The fingerprint is that of the sender's ring.
+    Flush(Fingerprint, FlushRound),
 }
 
 /// A reply. Large and rare contents are boxed, because each reply moves through several futures.
@@ -184,6 +187,20 @@ pub enum Reply {
         body: Bytes,
         /// The HTTP status.
         status: u16,
+    },
+    /// To `Request::Keys` without a number of keys.
+    Counted {
+        /// The number of keys on the page.
+        keys: u64,
+        /// Where the next page begins, unless this is the last one.
+        end: Option<Position>,
+    },
+    /// To `Request::Flush`.
+    Flushed {
+        /// The greatest version that the answering node has had.
+        newest: Option<Version>,
+        /// As in [`Reply::Copied`].
+        is_elsewhere: bool,
     },
 }
 

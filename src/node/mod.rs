@@ -7,7 +7,7 @@
 //!
 //! | folder | what it owns |
 //! | --- | --- |
-//! | `request` | one request: `route` finds an owner and fails over, `owner` does the operation there; `batch` does many, `scan` lists keys |
+//! | `request` | one request: `route` finds an owner and fails over, `owner` does the operation there; `batch` does many, `scan` lists keys, `flush` removes all of a prefix |
 //! | `replicas` | the copies of a write: `replicate` brings them to the owners and decides what is acknowledged, `read_repair` finds the newest |
 //! | `leases` | which slots this node owns, and when it may answer for them alone |
 //! | `repair` | records that move: `sync` brings a member up to date that may lack some, `handoff` drops what others own now |
@@ -29,6 +29,7 @@ mod tests;
 
 mod request {
     pub(crate) mod batch;
+    pub(crate) mod flush;
     pub(crate) mod memory;
     pub(crate) mod operation;
     pub(crate) mod owner;
@@ -71,6 +72,7 @@ mod members {
 pub use self::admin::{Location, PathFault, Routes};
 pub use self::error::NodeError;
 pub use self::members::events::{Event, rfc3339};
+pub use self::members::health::Endpoints;
 pub use self::members::lifecycle::Stop;
 pub use self::members::ring_change::MemberView;
 pub use self::repair::sync::SyncReport;

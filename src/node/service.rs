@@ -10,9 +10,8 @@ use super::Node;
 use super::members::join;
 use super::message::{Reply, Request};
 use super::repair::transfer;
-use super::request::{owner, scan};
+use super::request::owner;
 use crate::link::{Answer, Service};
-use crate::model::Listing;
 
 impl Service for Node {
     type Request = Request;
@@ -48,13 +47,10 @@ impl Service for Node {
                     node.0.links.relay((&how.to, address), &request, values, deadline).await
                 });
             }
-            Request::Keys { slots, prefix, first, keys_max } => {
-                let page = Listing::new(first, keys_max as usize);
-                return later(self, async move |node| {
-                    let listed = node.list(&prefix, &slots, page).await;
-                    listed.map_or_else(Reply::Refused, |page| scan::to_reply(&page))
-                });
+            Request::Keys { filter, first, keys_max } => {
+                return later(self, async move |node| node.list(&filter, first, keys_max).await);
             }
+            Request::Flush(theirs, round) => self.take_flush(theirs, round),
             Request::Page { target } => {
                 return later(self, async |node| {
                     let (answer, page) = oneshot::channel();

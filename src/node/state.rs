@@ -18,7 +18,7 @@ use super::leases::lease;
 use super::leases::ownership::Ownership;
 use super::leases::placement::Placement;
 use super::local::Local;
-use super::members::health::Health;
+use super::members::health::{Endpoints, Health};
 use super::members::lifecycle::Lifecycle;
 use super::members::{join, ring_change};
 use super::message::{Links, Reply, Request};
@@ -42,6 +42,8 @@ pub struct NodeConfig {
     pub random_seed: u64,
     /// Addresses of members to join, as `host:port`. The node resolves them again and again until it has joined.
     pub join: Vec<String>,
+    /// The further ports for clients, if there are any.
+    pub endpoints: Option<Arc<Endpoints>>,
 }
 
 /// A handle to the node; clones share it.

@@ -26,7 +26,7 @@ pub fn example<E: Debug>(example: impl AsyncFnOnce(String) -> Result<(), E>) {
     let security = Arc::new(Security::load(SecurityConfig::default()).expect("no files to read"));
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("threads");
     runtime.block_on(async {
-        let bound = bind(config.listen).await.expect("a free port");
+        let bound = bind(&config).await.expect("a free port");
         let server = start(config, security, bound, NodeClock::system(), &mut rand::rng());
         server.node().admitted().await;
         example(server.address().to_string()).await.expect("the example works");

@@ -5,8 +5,12 @@ import schemathesis
 
 @schemathesis.hook
 def filter_case(context, case):
-    """A PUT has its time to live in the query or in the JSON, not in both."""
-    return not (case.query and "ttl" in case.query and isinstance(case.body, dict) and "ttl" in case.body)
+    """A PUT has its time to live in the query or in the JSON, not in both. A long step of an increment is in plain digits."""
+    body = case.body if isinstance(case.body, dict) else {}
+    edits = body["operations"] if isinstance(body.get("operations"), list) else [body]
+    steps = [edit.get("by") for edit in edits if isinstance(edit, dict)]
+    is_rounded = any(isinstance(step, float) and abs(step) >= 1e14 for step in steps)
+    return not (is_rounded or case.query and "ttl" in case.query and "ttl" in body)
 
 
 @schemathesis.hook

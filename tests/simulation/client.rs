@@ -1,4 +1,4 @@
-//! An HTTP client on the simulated network: one connection per node, opened on first use and again when it is lost.
+//! Clients on the simulated network. That of HTTP has one connection per node, opened on first use and again when it is lost.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,6 +12,7 @@ use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
 use shoal::model::{NodeId, UnixMs};
 use shoal::security::{Call, PROOF_HEADER};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::{Duration, timeout};
 use turmoil::net::TcpStream;
 
@@ -80,6 +81,16 @@ impl Client {
             }
             Action::Delete => self.ask(node, Method::DELETE, &path, &[], "").await,
         };
+        self.outcome(action, asked)
+    }
+
+    /// Flushes a prefix. The outcome is that of a delete.
+    pub(crate) async fn flush(&mut self, node: SocketAddr, prefix: &str) -> Outcome {
+        let asked = self.ask(node, Method::POST, &format!("/api/v1/flush?prefix={prefix}"), &[], "").await;
+        self.outcome(&Action::Delete, asked)
+    }
+
+    fn outcome(&self, action: &Action, asked: Result<Answer, Failure>) -> Outcome {
         match asked {
             Ok(answer) => to_outcome(action, answer, &self.access),
             Err(Failure::NotSent) => Outcome::NotSent,
@@ -135,6 +146,20 @@ impl Client {
         self.connections.insert(node, connection);
         Ok(answer)
     }
+}
+
+/// Sends an inline command of Redis over a connection of its own. Returns a bulk string, or the line of any other reply.
+pub(crate) async fn redis(node: SocketAddr, command: &str) -> Result<String, Failure> {
+    let exchange = async {
+        let mut stream = BufReader::new(TcpStream::connect(node).await.map_err(|_| Failure::NotSent)?);
+        stream.write_all(format!("{command}\r\n").as_bytes()).await.map_err(unknown)?;
+        let mut lines = stream.lines();
+        match lines.next_line().await.map_err(unknown)? {
+            Some(line) if line.starts_with('$') && line != "$-1" => lines.next_line().await.map_err(unknown),
+            line => Ok(line),
+        }
+    };
+    timeout(PATIENCE, exchange).await.map_err(unknown)??.ok_or_else(|| unknown("the connection ended"))
 }
 
 async fn connect(node: SocketAddr) -> Result<SendRequest<Full<Bytes>>, Failure> {

@@ -1,6 +1,7 @@
 //! One simulation: it forms a cluster, loads it while faults happen, lets it recover, and checks the result.
 
 mod aftermath;
+mod edits;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -195,12 +196,24 @@ impl Load {
             let random = StdRng::seed_from_u64(seed ^ ((client as u64 + 1) << 40));
             tokio::task::spawn_local(self.clone().client(client, random))
         });
-        for client in clients.collect::<Vec<_>>() {
+        let mut clients: Vec<_> = clients.collect();
+        let mut appending = Vec::new();
+        if edits::are_in(seed) {
+            let random = |number: usize| StdRng::seed_from_u64(seed ^ ((number as u64 + 1) << 50));
+            clients.push(tokio::task::spawn_local(self.clone().flush_now_and_then(random(0))));
+            appending.extend(
+                (1..4).map(|number| tokio::task::spawn_local(self.clone().append(number, random(number)))),
+            );
+        }
+        for client in clients {
             client.await?;
         }
         sleep(Duration::from_millis((LOAD_MS + QUIET_MS).saturating_sub(now_ms()))).await;
         if let Err(reason) = self.check_agreement(self.schedule.nodes_ever()).await {
             self.fail(format!("no agreement after the quiet: {reason}"));
+        }
+        for client in appending {
+            self.check_appended(&client.await?).await;
         }
         let mut client = Client::new(self.access.clone());
         for key in 0..self.keys() {

@@ -5,13 +5,14 @@
 use std::collections::BTreeSet;
 use std::iter::repeat_n;
 use std::ops::Range;
+use std::sync::OnceLock;
 
 use futures_util::future::{LocalBoxFuture, join_all};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::client::Client;
+use crate::client::{Client, redis};
 use crate::operation::{Action, Operation, Outcome};
 use crate::run::{FORM_MS, LOAD_MS, Verdict, run_schedule};
 use crate::schedule::{Event, Fault, LEAVE_MS, Schedule, Traffic, Way};
@@ -282,6 +283,102 @@ fn a_degraded_write_is_visible_after_its_only_holder_has_left() {
     }
 }
 
+#[test]
+fn flushed_keys_stay_gone_through_a_split_a_join_a_death_and_a_restart() {
+    for seed in seeds() {
+        let mut cluster = Cluster::new(seed, 5);
+        cluster.start(0..4);
+        cluster.put(0, KEYS, "old");
+        let pairs = [0, 1].into_iter().flat_map(|left| [(left, 2), (2, left), (left, 3), (3, left)]);
+        cluster.world.set_cuts(Cuts { pairs: pairs.collect(), ..Cuts::default() });
+        cluster.wait(5_000);
+        cluster.flush(0);
+        cluster.expect(0..2, None);
+        cluster.world.set_cuts(Cuts::default());
+        cluster.wait(14_000);
+        cluster.expect(0..4, None);
+        cluster.start(4..5);
+        cluster.world.kill(0);
+        cluster.expect(1..5, None);
+        cluster.start(0..1);
+        cluster.expect(0..5, None);
+    }
+}
+
+#[test]
+fn a_node_that_misses_a_flush_answers_with_no_old_value_once_it_is_acknowledged() {
+    const LATE: usize = 2;
+    for seed in seeds() {
+        let mut cluster = Cluster::new(seed, 3);
+        cluster.start(0..3);
+        cluster.put(0, KEYS, "old");
+        // Only the coordinator is cut off from it, so its other leases go on.
+        cluster.world.set_cuts(Cuts { tcp: [(0, LATE), (LATE, 0)].into(), ..Cuts::default() });
+        cluster.flush(0);
+        cluster.expect(LATE..LATE + 1, None);
+    }
+}
+
+#[test]
+fn no_edit_carries_an_old_value_past_a_flush() {
+    for seed in seeds() {
+        let (mut cluster, [primary, other, third]) = (Cluster::new(seed, 3), of_three());
+        cluster.start(0..3);
+        cluster.world.set_latency(third, 5);
+        let addresses = cluster.world.addresses();
+        // The flush reaches the primary last, while its own clients go on. In the last round it does not reach it at first.
+        for (round, coordinator) in [other, third].repeat(3).into_iter().enumerate() {
+            let ask = async move |address, command| redis(address, command).await.expect("the node answers");
+            let (near, far) = (addresses[primary], addresses[coordinator]);
+            assert_eq!(cluster.run(async move |_| ask(near, "SET k0 old").await), "+OK");
+            if round == 5 {
+                cluster
+                    .world
+                    .set_cuts(Cuts { tcp: [(third, primary), (primary, third)].into(), ..Cuts::default() });
+            }
+            let value = cluster.run(async move |_| {
+                let flushed = OnceLock::new();
+                let append = async |_| {
+                    while flushed.get().is_none() {
+                        ask(near, "APPEND k0 .").await;
+                    }
+                };
+                tokio::join!(
+                    async { flushed.set(ask(far, "FLUSHALL").await).ok() },
+                    join_all((0..8).map(append))
+                );
+                assert_eq!(flushed.get().map(String::as_str), Some("+OK"));
+                ask(near, "GET k0").await
+            });
+            assert!(!value.contains("old"), "seed {seed}, round {round}: {value:.20}");
+        }
+    }
+}
+
+#[test]
+fn a_distant_node_increments_a_counter_that_the_clients_of_its_primary_increment_all_the_time() {
+    for seed in seeds() {
+        let (mut cluster, [primary, _, distant]) = (Cluster::new(seed, 3), of_three());
+        cluster.start(0..3);
+        cluster.world.set_latency(distant, 5);
+        let addresses = cluster.world.addresses();
+        let count = async move |address, times| {
+            for _ in 0..times {
+                let began = Instant::now();
+                let (reply, took_ms) = (redis(address, "INCR k0").await, began.elapsed().as_millis());
+                let is_in_time = reply.as_ref().is_ok_and(|reply| reply.starts_with(':')) && took_ms <= 60;
+                assert!(is_in_time, "seed {seed}, {address}: {reply:?} after {took_ms} ms");
+            }
+        };
+        let clients = repeat_n((addresses[primary], 100), 8).chain([(addresses[distant], 10)]);
+        cluster.run(async move |_| join_all(clients.map(|(address, times)| count(address, times))).await);
+        assert_eq!(
+            cluster.run(async move |_| redis(addresses[distant], "GET k0").await.ok()),
+            Some("810".into())
+        );
+    }
+}
+
 /// Three nodes by their roles for the first key: its primary, its other owner, and the third one.
 fn of_three() -> [usize; 3] {
     let ranked = Schedule { nodes: 3, copies: 3, ..Schedule::default() }.owners(0);
@@ -349,6 +446,11 @@ impl Cluster {
             let outcome = self.perform(node, key, Action::Put(value.into()));
             assert!(matches!(outcome, Outcome::Stored { .. }), "seed {}, k{key}: {outcome:?}", self.seed);
         }
+    }
+
+    fn flush(&mut self, node: usize) {
+        let address = self.world.addresses()[node];
+        assert_eq!(self.run(async move |client| client.flush(address, "k").await), Outcome::Deleted);
     }
 
     /// Has eight clients create these keys without a pause, so that some creates are under way at any moment.

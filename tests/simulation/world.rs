@@ -265,7 +265,7 @@ async fn supervise(launches: Option<mpsc::UnboundedReceiver<Launch>>) -> turmoil
 async fn run(launch: Launch) {
     let Launch { config, security, wall, seed, leave, complaints, .. } = launch;
     let complain = |reason: String| complaints.borrow_mut().push(reason);
-    let bound = match server::bind(config.listen).await {
+    let bound = match server::bind(&config).await {
         Ok(bound) => bound,
         Err(error) => return complain(error.to_string()),
     };

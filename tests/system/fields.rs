@@ -152,7 +152,7 @@ fn what_a_client_states_is_honoured_or_refused_with_the_right_status() {
         ("OPTIONS /api/v1/cache/a", "origin: http://localhost|access-control-request-method: PUT", "", 405),
         ("OPTIONS *", "", "", 405),
         ("CONNECT localhost:80", "", "", 405),
-        ("PATCH /api/v1/cache/a", "", "v", 405),
+        ("PATCH /api/v1/cache/a", "", "v", 400),
         ("BREW /api/v1/cache/a", "", "", 405),
         ("TRACE /admin/nodes", "", "", 405),
         ("POST /api/v1/cache/a", "", "", 405),
@@ -272,7 +272,7 @@ fn a_refusal_names_what_is_accepted() {
         ),
         ("PUT /api/v1/cache/a?tll=60", JSON, BODY, "only ttl=SECONDS"),
         ("POST /api/v1/batch", "content-type: application/xml", "<x/>", "is to be application/json"),
-        ("BREW /api/v1/cache/a", "", "", "GET, HEAD, PUT and DELETE"),
+        ("BREW /api/v1/cache/a", "", "", "GET, HEAD, PUT, PATCH, DELETE"),
     ] {
         let message =
             send(node, line, fields, body).json()["message"].as_str().unwrap_or_default().to_string();
@@ -401,7 +401,7 @@ fn answers_are_no_pages_of_the_nodes_origin() {
         node.request("GET", "/%3Cscript%3E", &[], b""),
         node.request("PATCH", "/api/v1/stats", &[], b""),
         node.request("GET", "/metrics", &[], b""),
-        exchange(node.address, b"GET\r\n\r\n").expect("an answer"),
+        exchange(node.address, b"GET / HTTP/\r\n\r\n").expect("an answer"),
     ];
     for answer in &answers {
         assert_eq!(answer.header("x-content-type-options"), Some("nosniff"), "{answer:?}");

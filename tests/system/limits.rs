@@ -27,7 +27,7 @@ fn headers_and_paths_have_an_end() {
     // What never ends is refused as soon as it is too long, or cut off.
     for (endless, answers) in [
         (format!("GET /{}", "a".repeat(100 << 10)).into_bytes(), &["HTTP/1.1 431 ", "HTTP/1.1 414 "][..]),
-        (vec![0xff; 100 << 10], &["HTTP/1.1 4"]),
+        (vec![0xff; 100 << 10], &["-ERR Protocol error: too big inline request"]),
     ] {
         let mut stream = http::connect(cluster[1].address).expect("a connection");
         let _ = stream.write_all(&endless);
@@ -90,18 +90,12 @@ fn who_is_slow_is_told_that_the_time_is_up() {
 
 /// Bytes of memory that the node has in use.
 fn resident_bytes(node: &mut Node) -> u64 {
-    status_bytes(node, "VmRSS:")
+    shoal_kit::process::status_bytes(node.pid(), "VmRSS:")
 }
 
 /// The most that it ever had.
 fn peak_bytes(node: &mut Node) -> u64 {
-    status_bytes(node, "VmHWM:")
-}
-
-fn status_bytes(node: &mut Node, name: &str) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", node.process().id())).expect("it runs");
-    let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("a figure");
-    line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") << 10
+    shoal_kit::process::status_bytes(node.pid(), "VmHWM:")
 }
 
 #[test]

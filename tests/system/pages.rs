@@ -51,6 +51,8 @@ impl Terminal {
         let shoal = binary();
         let binaries = Path::new(&shoal).parent().expect("a folder").display();
         let output = Command::new(program)
+            // redis-cli then prints what it prints in a terminal.
+            .env("FAKETTY", "1")
             .args(arguments)
             .current_dir(&self.folder)
             .env("PATH", format!("{binaries}:{}", std::env::var("PATH").expect("a path")))

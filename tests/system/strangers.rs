@@ -32,9 +32,9 @@ fn all_answers(node: &Node, bytes: &str) -> String {
 fn what_is_not_well_formed_http_is_refused_in_the_shape_of_all_errors() {
     let cluster = Cluster::start(1);
     for request in [
-        "GET\r\n\r\n",
+        "GET HTTP/1.1\r\n\r\n",
         "\u{16}\u{3}\u{1}\r\n\r\n",
-        "\0\0\0\0\r\n\r\n",
+        "\0\0\0\0 HTTP/1.1\r\n\r\n",
         "GET / HTTP/9.9\r\n\r\n",
         "PUT /api/v1/cache/a HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1\r\ncontent-length: 2\r\n\r\nxx",
         "PUT /api/v1/cache/a HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1, 2\r\n\r\nxx",

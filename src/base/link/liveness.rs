@@ -81,7 +81,7 @@ impl Liveness {
         self.lapsed_ms.store(self.since_epoch(now), Ordering::Relaxed);
     }
 
-    /// The current series of lapses began no earlier than this long ago.
+    /// Shortens the current series of lapses to this length, if it is longer.
     pub(super) fn forget_lapses(&self, older_than: Duration) {
         let since_ms = self.since_epoch(Instant::now()).saturating_sub(older_than.as_millis() as u64);
         self.lapses_since_ms.fetch_max(since_ms, Ordering::Relaxed);

@@ -219,7 +219,7 @@ impl<M: Message> Pool<M> {
         self.peer(address).liveness.lapse(Instant::now());
     }
 
-    /// Takes the lapses of the node at `address` that are `older_than` this out of [`Pool::lapsing_for`].
+    /// Forgets the older lapses of the node at `address`, so that [`Pool::lapsing_for`] is at most `older_than` now.
     pub fn forget_lapses(&self, address: SocketAddr, older_than: Duration) {
         self.peer(address).liveness.forget_lapses(older_than);
     }

@@ -128,10 +128,15 @@ impl Grant {
 
     /// Whether the client has this right for `key`.
     #[must_use]
-    pub fn allows(&self, right: Right, key: &str) -> bool {
-        let is_in_reach =
-            self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| key.starts_with(prefix));
-        self.has(right) && is_in_reach
+    pub fn allows(&self, right: Right, key: impl AsRef<[u8]>) -> bool {
+        let is_in_reach = |prefix: &String| key.as_ref().starts_with(prefix.as_bytes());
+        self.has(right) && (self.prefixes.is_empty() || self.prefixes.iter().any(is_in_reach))
+    }
+
+    /// The prefixes of the keys that it may read or write. Without any, all keys are in its reach.
+    #[must_use]
+    pub fn prefixes(&self) -> &[String] {
+        &self.prefixes
     }
 
     /// Whether the client has this right for some keys. Operators may see the metrics, too.

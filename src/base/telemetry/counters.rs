@@ -42,5 +42,6 @@ counters! {
     sync_bytes: "shoal_sync_bytes_total", "Bytes of the entries moved.";
     sync_failures: "shoal_sync_failures_total", "Attempts to bring a member up to date that it did not acknowledge.";
     sync_left_out: "shoal_sync_left_out_total", "Entries that a member cannot take, not even one by one: it goes without them.";
+    unknown_scripts: "shoal_redis_unknown_scripts_total", "Lua scripts of Redis clients that were refused, because they are not known.";
     link_relayed: "shoal_link_relayed_total", "Requests that took a detour through another member.";
 }

@@ -25,12 +25,17 @@ async fn put(content_type: Option<&str>, query: Option<&str>, body: &str) -> Res
 
 #[test]
 fn a_key_is_what_the_path_decodes_to() {
-    for (path, decoded) in
-        [("a", "a"), ("a/b", "a/b"), ("a%2Fb%20c", "a/b c"), ("%F0%9F%90%9F", "🐟"), ("+", "+")]
-    {
-        assert_eq!(key(path).unwrap().as_str(), decoded);
+    for (path, decoded) in [
+        ("a", "a"),
+        ("a/b", "a/b"),
+        ("a%2Fb%20c", "a/b c"),
+        ("%F0%9F%90%9F", "🐟"),
+        ("+", "+"),
+        ("%FF", "\\xff"),
+    ] {
+        assert_eq!(key(path).unwrap().to_string(), decoded);
     }
-    for bad in ["", "%FF", &"k".repeat(1025)] {
+    for bad in ["", &"k".repeat(1025)] {
         assert_eq!(key(bad).unwrap_err().code, "invalid_request");
     }
 }

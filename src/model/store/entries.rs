@@ -98,12 +98,12 @@ impl Entries {
     /// Finds an item and makes it the most recently used.
     pub(super) fn get(&mut self, key: &Key) -> Option<&Item> {
         let list = self.list_at(key.position());
-        self.lists[list].lru.get_key_value(key.as_str().as_bytes()).map(|(item, ())| item)
+        self.lists[list].lru.get_key_value(key.as_bytes()).map(|(item, ())| item)
     }
 
     /// Reads an item without making it the most recently used.
     pub(super) fn peek<R>(&self, key: &Key, read: impl Fn(&Item) -> R) -> Option<R> {
-        peek(&self.lists[self.list_at(key.position())].lru, key.as_str().as_bytes(), read)
+        peek(&self.lists[self.list_at(key.position())].lru, key.as_bytes(), read)
     }
 
     /// All items, list by list, the least recently used of each first.
@@ -142,7 +142,7 @@ impl Entries {
     /// Removes an item. The table keeps its size until [`Entries::shrink`].
     pub(super) fn take(&mut self, key: &Key) -> Option<Item> {
         let list = self.list_at(key.position());
-        let (item, ()) = self.lists[list].lru.pop_entry(key.as_str().as_bytes())?;
+        let (item, ()) = self.lists[list].lru.pop_entry(key.as_bytes())?;
         self.forget(&item);
         Some(item)
     }
@@ -350,8 +350,8 @@ mod tests {
         let mut grown_by_leftovers = false;
         let mut step = |list: &mut List, insert: Option<u64>, remove: Option<u64>| {
             if let Some(key) = remove.map(|number| Key::parse(number.to_string()).unwrap()) {
-                list.lru.pop_entry(key.as_str().as_bytes()).unwrap();
-                twin.remove(key.as_str().as_bytes()).unwrap();
+                list.lru.pop_entry(key.as_bytes()).unwrap();
+                twin.remove(key.as_bytes()).unwrap();
             }
             if let Some(number) = insert {
                 let key = Key::parse(number.to_string()).unwrap();
@@ -362,7 +362,7 @@ mod tests {
                     expiry: None,
                 };
                 list.push(Item::new(&key, &entry));
-                twin.insert(key.as_str().as_bytes().into(), ());
+                twin.insert(key.as_bytes().into(), ());
             }
             let (followed, real) = (capacity(list.buckets), twin.capacity());
             assert!((followed / 2 + 1..=followed).contains(&real), "{followed} followed, {real} real");

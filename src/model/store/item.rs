@@ -51,7 +51,7 @@ const _: () = assert!(Key::BYTES_MAX - 1 == KEY_LENGTH as usize);
 impl Item {
     /// Copies key and value, so that a slice of a network buffer does not keep the whole buffer alive.
     pub(super) fn new(key: &Key, entry: &Entry) -> Item {
-        let key = key.as_str().as_bytes();
+        let key = key.as_bytes();
         let content_type_length = match &entry.content_type {
             None => Some(0),
             Some(content_type) => u8::try_from(content_type.as_str().len()).ok(),
@@ -78,6 +78,15 @@ impl Item {
         match self {
             Item::Small(packed) => Packed(packed).key_and_value().1.len(),
             Item::Large(large) => large.entry.value.len(),
+        }
+    }
+
+    pub(super) fn is_hash(&self) -> bool {
+        match self {
+            Item::Small(packed) => {
+                Packed(packed).content_type_and_rest().0 == Some(ContentType::HASH.as_bytes())
+            }
+            Item::Large(large) => large.entry.is_hash(),
         }
     }
 
@@ -279,10 +288,10 @@ mod tests {
                 expiry,
             };
             let item = Item::new(&key, &entry);
-            prop_assert_eq!(item.key(), key.as_str().as_bytes());
+            prop_assert_eq!(item.key(), key.as_bytes());
             prop_assert_eq!(item.version(), entry.version);
             prop_assert_eq!(item.expiry(), expiry);
-            prop_assert!(item.cost() > key.as_str().len() + entry.value.len());
+            prop_assert!(item.cost() > key.as_bytes().len() + entry.value.len());
             prop_assert_eq!(item.to_entry(), entry);
         }
     }

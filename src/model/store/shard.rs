@@ -1,14 +1,20 @@
 //! Owns one part of the store: its entries and tombstones, and what they say together about a key.
 //!
 //! It takes no lock: the store has one lock for each shard. Invariants: no key has both an item and a tombstone. An
-//! expired item counts as the tombstone that it leaves, so an answer does not depend on when expired items are freed.
+//! expired item counts as the tombstone that it leaves, and a flushed record as the tombstone of the flush, so an answer
+//! does not depend on when they are freed.
+
+use std::sync::Arc;
 
 use super::{Current, Evicted, Lookup, Swept, entries::Entries, item::Item, tombstones::Tombstones};
-use crate::{Key, Position, Record, Tombstone, UptimeMs, Version};
+use crate::{Filter, Flushes, Key, Position, Record, Slot, Tombstone, UptimeMs, Version};
 
 pub(super) struct Shard {
     entries: Entries,
     tombstones: Tombstones,
+    pub(super) flushes: Arc<Flushes>,
+    /// The greatest version that was ever stored.
+    newest: Option<Version>,
 }
 
 /// The stored form of a new record.
@@ -25,7 +31,7 @@ impl Shard {
     pub(super) fn new(budget: usize, hash_seed: u64) -> Shard {
         let entries = Entries::new(Shard::entries_budget(budget), hash_seed);
         let tombstones = Tombstones::new(budget / TOMBSTONES_SHARE);
-        Shard { entries, tombstones }
+        Shard { entries, tombstones, flushes: Arc::default(), newest: None }
     }
 
     /// The cost of the largest item that fits a shard with this budget.
@@ -50,7 +56,7 @@ impl Shard {
     }
 
     pub(super) fn get(&mut self, key: &Key, now: UptimeMs) -> Lookup {
-        match self.entries.get(key) {
+        match self.entries.get(key).filter(|item| !self.flushes.hide(key.as_bytes(), item.version())) {
             Some(item) if item.expired(now).is_none() => Lookup::Hit(item.to_entry()),
             Some(_) => {
                 if let Some(item) = self.entries.take(key) {
@@ -68,16 +74,45 @@ impl Shard {
 
     pub(super) fn peek(&self, key: &Key, now: UptimeMs) -> Option<Record> {
         let tombstone = || self.tombstone(key, now).map(Record::Tombstone);
-        self.entries.peek(key, |item| record_of(item, now)).unwrap_or_else(tombstone)
+        let record = |item: &Item| record_of(item, now).filter(|_| !self.is_flushed(item));
+        self.entries.peek(key, record).flatten().or_else(tombstone)
     }
 
     pub(super) fn current(&self, key: &Key, now: UptimeMs) -> Option<Current> {
         let tombstone = || self.tombstone(key, now).map(Current::from);
-        self.entries.peek(key, |item| current_of(item, now)).unwrap_or_else(tombstone)
+        let current = |item: &Item| current_of(item, now).filter(|_| !self.is_flushed(item));
+        self.entries.peek(key, current).flatten().or_else(tombstone)
     }
 
+    /// The tombstone of a key or that of its flush, whichever is newer.
     fn tombstone(&self, key: &Key, now: UptimeMs) -> Option<Tombstone> {
-        self.tombstones.get(key.as_str().as_bytes(), now)
+        let own = self.tombstones.get(key.as_bytes(), now);
+        self.flushes.tombstone(key.as_bytes(), own.map(|own| own.version)).or(own)
+    }
+
+    fn is_flushed(&self, item: &Item) -> bool {
+        self.flushes.hide(item.key(), item.version())
+    }
+
+    fn is_live(&self, item: &Item, now: UptimeMs) -> bool {
+        item.expired(now).is_none() && !self.is_flushed(item)
+    }
+
+    /// The greatest version of any record or flush that the shard has had.
+    pub(super) fn newest(&self) -> Option<Version> {
+        self.newest.max(self.flushes.newest())
+    }
+
+    /// Frees the flushed items of the list that has this position. Returns how many, and where the next list begins.
+    pub(super) fn free_flushed(&mut self, position: Position) -> (usize, Option<Position>) {
+        let (items, next) = self.entries.iter_at(position);
+        let flushed = items.filter(|item| self.is_flushed(item));
+        let keys: Vec<Key> = flushed.filter_map(|item| Key::from_bytes(item.key()).ok()).collect();
+        for key in &keys {
+            self.entries.take(key);
+            self.entries.shrink(key);
+        }
+        (keys.len(), next)
     }
 
     /// Whether the entry of this version was evicted, and the shard has nothing newer.
@@ -101,8 +136,12 @@ impl Shard {
     /// Replaces the record of a key. A new item that has already expired leaves only its tombstone, if it leaves one.
     /// An item must cost no more than [`Shard::item_bytes_max`]. If `watches`, the entries that are evicted leave tombstones.
     pub(super) fn replace(&mut self, key: &Key, new: New, watches: bool, now: UptimeMs) -> Evicted {
+        self.newest = self.newest.max(Some(match &new {
+            New::Item(item) => item.version(),
+            New::Tombstone(tombstone) => tombstone.version,
+        }));
         self.entries.take(key);
-        self.tombstones.remove(key.as_str().as_bytes());
+        self.tombstones.remove(key.as_bytes());
         match new {
             New::Item(item) if item.expired(now).is_some() => self.bury(&item, now),
             New::Item(item) => {
@@ -121,14 +160,14 @@ impl Shard {
                     }
                 });
             }
-            New::Tombstone(tombstone) => self.remember(key.as_str().as_bytes(), tombstone.standing(now)),
+            New::Tombstone(tombstone) => self.remember(key.as_bytes(), tombstone.standing(now)),
         }
         self.entries.shrink(key);
         Evicted::default()
     }
 
     pub(super) fn remove_version(&mut self, key: &Key, version: Version) -> bool {
-        if self.tombstones.remove_version(key.as_str().as_bytes(), version) {
+        if self.tombstones.remove_version(key.as_bytes(), version) {
             return true;
         }
         let removed =
@@ -145,27 +184,40 @@ impl Shard {
         now: UptimeMs,
     ) -> (impl Iterator<Item = (&[u8], Version)>, Option<Position>) {
         let (items, next) = self.entries.iter_at(position);
+        let items = items.filter(|item| !self.is_flushed(item));
         (items.filter_map(move |item| Some((item.key(), current_of(item, now)?.version))), next)
     }
 
     /// The keys and versions of the tombstones whose time is not over.
     pub(super) fn deleted_versions(&self, now: UptimeMs) -> impl Iterator<Item = (&[u8], Version)> {
-        self.tombstones.iter(now)
+        self.tombstones.iter(now).filter(|(key, version)| !self.flushes.hide(key, *version))
     }
 
-    /// The keys of the items that have not expired, in the list that has this position, and where the next list begins.
+    /// Calls `see` with the slot and the key of each live item that passes the filter, in the list that has this position. Returns
+    /// where the next list begins.
     pub(super) fn keys_at(
         &self,
         position: Position,
+        filter: &Filter,
         now: UptimeMs,
-    ) -> (impl Iterator<Item = &[u8]>, Option<Position>) {
+        mut see: impl FnMut(Slot, &[u8]),
+    ) -> Option<Position> {
         let (items, next) = self.entries.iter_at(position);
-        (items.filter(move |item| item.expired(now).is_none()).map(Item::key), next)
+        for item in items.filter(|item| filter.scope.covers(item.key()) && self.is_live(item, now)) {
+            let slot = Slot::of(item.key());
+            let is_wanted =
+                filter.slots.contains(slot) && filter.is_hash.is_none_or(|is| is == item.is_hash());
+            // Lists are divided and merged between two calls.
+            if is_wanted && Position::of(slot, item.key()) >= position {
+                see(slot, item.key());
+            }
+        }
+        next
     }
 
-    /// The key of each item that has not expired, with the length of its value.
+    /// The key of each live item, with the length of its value.
     pub(super) fn lengths(&self, now: UptimeMs) -> impl Iterator<Item = (&[u8], usize)> {
-        let items = self.entries.iter().filter(move |item| item.expired(now).is_none());
+        let items = self.entries.iter().filter(move |item| self.is_live(item, now));
         items.map(|item| (item.key(), item.value_bytes()))
     }
 

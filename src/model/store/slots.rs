@@ -1,7 +1,7 @@
 //! Reads the store slot by slot, as sync and handoff do.
 
 use super::Store;
-use crate::{Key, Position, Slot, SlotSet, UptimeMs, Version, listing};
+use crate::{Filter, Key, Position, Slot, SlotSet, UptimeMs, Version, listing};
 
 impl Store {
     /// The number of shards. All entries of a slot are in one shard.
@@ -23,14 +23,18 @@ impl Store {
         versions
     }
 
-    /// Copies the keys that begin with `prefix` from one list: the one that has the position `at`. Returns the first position after
-    /// that list, too. Its shard is locked only while the keys are copied, for less than a millisecond.
-    pub fn keys_at(&self, at: Position, prefix: &str, now: UptimeMs) -> (Vec<Box<[u8]>>, Option<Position>) {
+    /// Calls `see` with the slot and the bytes of each key that passes the filter, from the position `at` to the end of its list.
+    /// Returns the first position after that which such a key can have. The shard is locked meanwhile, so `see` has to be quick.
+    pub fn keys_at(
+        &self,
+        at: Position,
+        filter: &Filter,
+        now: UptimeMs,
+        see: impl FnMut(Slot, &[u8]),
+    ) -> Option<Position> {
         let (number, after_shard) = at.shard(self.shards.len());
-        let shard = self.shards[number].lock();
-        let (listed, next) = shard.keys_at(at, now);
-        let wanted = listed.filter(|key| key.starts_with(prefix.as_bytes()));
-        (wanted.map(Box::from).collect(), next.or(after_shard))
+        let next = self.shards[number].lock().keys_at(at, filter, now, see);
+        next.or(after_shard)?.next_in(&filter.slots)
     }
 
     /// The keys with the longest values, with the length of each value. This goes through all shards, one after another.

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::{Entry, Expiry, Listing, Position, Slot, SlotSet, Tombstone};
+use crate::{Database, Entry, Expiry, Filter, Flush, Listing, Position, Scope, Slot, SlotSet, Tombstone};
 
 mod properties;
 mod tombstones;
@@ -207,21 +207,18 @@ fn keys_are_listed_by_shard_slot_and_prefix_while_they_can_be_read() {
     let listed = |prefix: &str, slots: &SlotSet, now| {
         let (mut listing, mut at) = (Listing::new(Position::START, 1000), Some(Position::START));
         while let Some(position) = at {
-            let (keys, next) = store.keys_at(position, prefix, now);
-            let wanted =
-                keys.iter().map(|key| (Slot::of(key), key)).filter(|(slot, _)| slots.contains(*slot));
-            wanted.for_each(|(slot, key)| listing.add(slot, key));
-            at = next;
+            let filter = Filter { slots: slots.clone(), ..Scope::new(prefix.as_bytes()).into() };
+            at = store.keys_at(position, &filter, now, |slot, key| listing.add(slot, key));
         }
         let mut keys: Vec<Key> = listing.keys().map(|key| Key::from_bytes(key).unwrap()).collect();
-        keys.sort_unstable_by(|one, other| one.as_str().cmp(other.as_str()));
+        keys.sort_unstable_by(|one, other| one.as_bytes().cmp(other.as_bytes()));
         keys
     };
     let mut all: Vec<Key> = (0..100).filter(|number| *number != 1).map(key).collect();
-    all.sort_unstable_by(|one, other| one.as_str().cmp(other.as_str()));
+    all.sort_unstable_by(|one, other| one.as_bytes().cmp(other.as_bytes()));
     assert_eq!(listed("", &SlotSet::full(), NOW), all);
     assert_eq!(listed("", &SlotSet::full(), NOW + 1).len(), 98);
-    assert_eq!(listed(key(7).as_str(), &SlotSet::full(), NOW)[0], key(7));
+    assert_eq!(listed(&key(7).to_string(), &SlotSet::full(), NOW)[0], key(7));
     assert_eq!(listed("", &[key(7).slot()].into_iter().collect(), NOW), [key(7)]);
 }
 
@@ -238,15 +235,15 @@ fn a_listing_reads_a_few_thousand_keys_under_one_lock_whatever_a_slot_holds() {
     }
     let (mut at, mut listed) = (Some(Position::START), Vec::new());
     while let Some(position) = at {
-        let (keys, next) = store.keys_at(position, "", NOW);
-        assert!(keys.len() < 4000);
-        listed.extend(keys.iter().map(|key| Key::from_bytes(key).unwrap()));
-        at = next;
+        let before = listed.len();
+        let see = |_, key: &[u8]| listed.push(Key::from_bytes(key).unwrap());
+        at = store.keys_at(position, &Scope::default().into(), NOW, see);
+        assert!(listed.len() - before < 4000);
     }
     let tagged = store.versions(&[Slot::of(b"tag")].into_iter().collect(), NOW);
     let in_slot = (0..KEYS).filter(|number| key(*number).slot() == Slot::of(b"tag"));
     assert_eq!(tagged.len(), in_slot.count(), "a slot is read whole, though it is in many lists");
-    listed.sort_unstable_by(|one, other| one.as_str().cmp(other.as_str()));
+    listed.sort_unstable_by(|one, other| one.as_bytes().cmp(other.as_bytes()));
     listed.dedup();
     assert_eq!(listed.len(), KEYS);
 }
@@ -397,4 +394,27 @@ fn no_entry_is_evicted_while_others_have_expired() {
     (0..100).for_each(|number| assert!(evicted(number, entry(1, 100), NOW) < 2));
     (100..200).for_each(|number| assert_eq!(evicted(number, entry(1, 100), NOW + 1), 0, "{number}"));
     assert!((0..200).all(|number| peek(&store, number, NOW + 1).is_some()));
+}
+
+#[test]
+fn a_flush_hides_older_records_at_once_and_frees_them_afterwards() {
+    let store = store(64 << 20);
+    let other = Database::new(1).unwrap().key(b"key-1").unwrap();
+    store.put_if_newer(&other, Record::Entry(entry(1, 10)), NOW).unwrap();
+    for number in 0..20_000 {
+        put(&store, number, entry(1, 10));
+    }
+    put(&store, 0, entry(3, 10));
+    let version = Version::new(2, 1);
+    store.flush(&[Flush::new(Database::default().scope(b""), version, NOW)], NOW);
+    let check = || {
+        assert_eq!(store.get(&key(1), NOW), Lookup::Evicted(version));
+        assert_eq!(put(&store, 1, entry(1, 10)), Put::Stale { held: version }, "a late copy stays out");
+        assert!([&key(0), &other].iter().all(|key| matches!(store.get(key, NOW), Lookup::Hit(_))));
+        assert_eq!(store.versions(&SlotSet::full(), NOW).len(), 2);
+    };
+    check();
+    while store.free_flushed().is_some() {}
+    check();
+    assert!(store.len() == 2 && store.bytes() < 4096, "{} bytes are left", store.bytes());
 }

@@ -3,7 +3,7 @@
 //! [`Leases`] and [`Placement`] say what a lease means, and [`Heartbeat`] which members a beat leaves out. Each frame has a question of
 //! its sender, and the answer to the receiver's last one; no frame gets a reply. All nodes send theirs on one beat, by their wall clocks,
 //! so that each process wakes once for all members. Between beats, a node asks only the members that owe it a lease, and they answer at
-//! once. The exchange also measures the round trip, and carries version clocks and admission. Invariants: a lease counts from the moment
+//! once. The exchange also measures the round trip, and carries version clocks, admission and flushes. Invariants: a lease counts from the moment
 //! it was asked for, so this node never trusts it longer than its grantor does. A slow or silent member delays no other.
 
 use std::cell::LazyCell;
@@ -19,9 +19,11 @@ use tokio::time::{Instant, sleep_until};
 use super::placement::{EXCUSED_AFTER, Placement};
 use crate::gossip::Voucher;
 use crate::link::SILENCE;
-use crate::model::{Fingerprint, Heartbeat, Leases, NodeId, Slot, SlotSet, Status, UnixMs, UptimeMs};
-use crate::node::Node;
+use crate::model::{
+    Fingerprint, Flush, Heartbeat, Leases, NodeId, Slot, SlotSet, Status, UnixMs, UptimeMs, is_planted,
+};
 use crate::node::message::{Admission, Links, Request, Unreached};
+use crate::node::{Endpoints, Node};
 use crate::runtime::spawn;
 
 /// A member counts as out of reach if nothing was heard from it for this long: its answers come at most two periods apart, because it
@@ -44,6 +46,8 @@ pub struct Sender {
     pub admission: Admission,
     /// The members that it does not reach over connections of its own, or has reached again only lately.
     pub unreached: Vec<Unreached>,
+    /// Its further ports for clients.
+    pub endpoints: Option<Arc<Endpoints>>,
 }
 
 /// A question for a lease.
@@ -53,6 +57,8 @@ pub struct LeaseQuestion {
     pub ring: Fingerprint,
     /// The uptime of the asking process, in microseconds: later than in all its questions before.
     pub asked_us: u64,
+    /// The digest of the flushes that it has.
+    pub flushes: u64,
 }
 
 /// The answer to one question for a lease.
@@ -68,6 +74,8 @@ pub struct LeaseAnswer {
     pub ring: Fingerprint,
     /// The slots in which the asking node may lack writes, if the lease is granted. If not, it may be later.
     pub out_of_sync: Option<SlotSet>,
+    /// All flushes of the answering node, unless the asking one has the same. No lease counts without them.
+    pub flushes: Vec<Flush>,
 }
 
 /// A member's question that this node has not answered yet.
@@ -99,7 +107,8 @@ impl Node {
         let later = |last: u64| now_us.max(last + 1);
         let last = asked.fetch_update(Ordering::AcqRel, Ordering::Acquire, |last| Some(later(last)));
         let asked_us = later(last.unwrap_or_default());
-        let question = LeaseQuestion { ring: placement.ring.fingerprint(), asked_us };
+        let flushes = self.0.local.store.flushes().digest();
+        let question = LeaseQuestion { ring: placement.ring.fingerprint(), asked_us, flushes };
         let request = Request::Lease { sender: self.sender(), question, answer, at_once };
         if !self.0.links.has_detour(address) && self.0.links.tell((member, address), &request).is_ok() {
             return;
@@ -123,6 +132,7 @@ impl Node {
             |kept: &Waiting| kept.boot == new.boot && kept.question.asked_us > new.question.asked_us;
         self.0.health.change(&sender.node_id, |peer| {
             peer.contact.ring = Some(question.ring);
+            peer.endpoints.clone_from(&sender.endpoints);
             if !peer.question.as_ref().is_some_and(is_late) {
                 peer.question = Some(new);
             }
@@ -150,20 +160,27 @@ impl Node {
             wall: self.wall(),
             admission: self.admission(),
             unreached: self.0.health.unreached.load().to_vec(),
+            endpoints: self.0.config.endpoints.clone(),
         }
     }
 
     fn grant(&self, member: &NodeId, Waiting { boot, question, since_us }: Waiting) -> LeaseAnswer {
-        let LeaseQuestion { ring, asked_us } = question;
+        let LeaseQuestion { ring, asked_us, flushes: theirs } = question;
         let asked = (boot, asked_us);
         let (ring, out_of_sync) =
             self.0.ownership.grant(&self.0.local, member, asked, ring, self.uptime_ms());
         let waited_us = self.uptime_us().saturating_sub(since_us);
-        LeaseAnswer { boot, asked_us, waited_us, ring, out_of_sync }
+        let ours = self.0.local.store.flushes();
+        let is_news = ours.digest() != theirs && !is_planted("leases-without-flushes");
+        let flushes = if is_news { ours.list().to_vec() } else { Vec::new() };
+        LeaseAnswer { boot, asked_us, waited_us, ring, out_of_sync, flushes }
     }
 
     /// Takes a member's answer, which came with its own question. The lease counts only if it was asked for under the current ring.
     pub(crate) fn hear_answer(&self, sender: &Sender, answer: LeaseAnswer) {
+        if !answer.flushes.is_empty() {
+            self.learn_flushes(&answer.flushes);
+        }
         let placement = self.0.ownership.placement_full();
         let Some(address) = placement.addresses.get(&sender.node_id) else { return };
         let was_asked = answer.asked_us <= self.0.health.asked_us.load(Ordering::Acquire);

@@ -1,5 +1,5 @@
 use super::*;
-use crate::model::{Entry, UptimeMs as Ms};
+use crate::model::UptimeMs as Ms;
 use crate::node::NewValue;
 
 /// A wall clock in November 2025, far from the uptimes of these tests.
@@ -20,6 +20,10 @@ fn put(condition: Condition) -> Operation {
     Operation::Put(key(), new, condition)
 }
 
+fn record(version: Version) -> Record {
+    Record::Entry(Entry { value: "value".into(), content_type: None, version, expiry: None })
+}
+
 /// A version that another node stamped `after` after [`WALL`].
 fn of_another(after: u64) -> Version {
     let clock = Clock::new(&NodeId::parse("n2").unwrap());
@@ -30,14 +34,14 @@ fn of_another(after: u64) -> Version {
 fn a_write_whose_condition_fails_or_that_comes_late_changes_nothing() {
     let local = local();
     let first = local.versions.stamp(WALL);
-    assert_eq!(local.apply(&put(Condition::Absent), first, Ms(5)).unwrap().1, None);
+    assert_eq!(local.apply(&put(Condition::Absent), first, Ms(5)).unwrap().on, None);
     let later = local.versions.stamp(WALL);
     let refused = local.apply(&put(Condition::Absent), later, Ms(6));
     assert!(matches!(refused, Err(Refusal::PreconditionFailed(_))));
     let overtaken = local.apply(&put(Condition::Always), of_another(0).min(first), Ms(6));
     assert_eq!(overtaken, Err(Refusal::Overtaken(first)));
     assert_eq!(local.store.peek(&key(), Ms(7)).map(|held| held.version()), Some(first));
-    let (_, on) = local.apply(&put(Condition::Versions([first].into())), later, Ms(8)).unwrap();
+    let on = local.apply(&put(Condition::Versions([first].into())), later, Ms(8)).unwrap().on;
     assert_eq!(on, Some(first));
 }
 
@@ -46,7 +50,6 @@ fn the_newest_version_stays_and_is_named() {
     let local = local();
     let (own, newer) = (local.versions.stamp(WALL), of_another(100));
     local.apply(&put(Condition::Always), own, Ms(5)).unwrap();
-    let record = |version| put(Condition::Always).record(version, Ms(5));
     assert_eq!(local.keep(&key(), record(newer), None, Ms(6)), None);
     assert_eq!(local.keep(&key(), record(own), None, Ms(8)), Some(newer), "it stays");
     assert!(local.holds_since(&key(), newer, Ms(9)) && local.holds_since(&key(), own, Ms(9)));
@@ -64,9 +67,7 @@ fn the_newest_version_stays_and_is_named() {
 fn each_copy_of_a_conditional_write_is_told_what_it_was_decided_without() {
     // One coordinator has stamped all of them.
     let [seen, unseen, decided, next] = [1, 2, 3, 4].map(of_another);
-    let keep = |local: &Local, version, basis| {
-        local.keep(&key(), put(Condition::Always).record(version, Ms(5)), basis, Ms(5))
-    };
+    let keep = |local: &Local, version, basis| local.keep(&key(), record(version), basis, Ms(5));
     let bases = [Basis::Nothing, Basis::Version(seen), Basis::Version(unseen), Basis::Anything];
     for (basis, missed) in bases.map(Some).into_iter().zip([Some(unseen), Some(unseen), None, None]) {
         let (twice, hidden) = (local(), local());

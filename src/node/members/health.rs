@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::clock_offset::{FOLLOWED_MS, Offset};
@@ -42,6 +43,19 @@ pub(crate) struct Peer {
     pub(crate) said: Said,
     /// Its last question for a lease, until this node's next frame to it answers that.
     pub(crate) question: Option<Waiting>,
+    pub(crate) endpoints: Option<Arc<Endpoints>>,
+}
+
+/// The addresses that a node with further ports for Redis clients tells them, each a host and a port. Members learn them of each
+/// other, so that each can name all.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Endpoints {
+    /// For plain clients.
+    pub plain: (String, u16),
+    /// For clients of Sentinel.
+    pub sentinel: Option<(String, u16)>,
+    /// For clients of Redis Cluster.
+    pub cluster: Option<(String, u16)>,
 }
 
 /// The last contact with a member over the link.

@@ -245,7 +245,7 @@ impl Node {
             |address| links.lapsing_for(address).is_some() && links.silent_for(address) < DETOUR_AFTER;
         let late = placement.others().filter(|(_, address)| is_late(*address)).count();
         let may_judge = late <= (asked / 10).max(1);
-        // An accusation takes a lapse after the others have recovered. The sync after a ring change makes healthy members late, too.
+        // An accusation needs a lapse after the others have recovered. The sync after a ring change makes healthy members late, too.
         let ring_age = Duration::from_millis(now.since(placement.since));
         let lapses_count_for = if may_judge { ring_age } else { ring_age.min(SLOW_AFTER) };
         for (member, address) in placement.others() {

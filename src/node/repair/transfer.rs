@@ -61,7 +61,7 @@ impl Node {
 
 /// Splits the records into groups, each as large as one question may be.
 pub(crate) fn questions(heads: &[(Key, Version)]) -> SmallVec<[Vec<&(Key, Version)>; 1]> {
-    cut(heads, ROOM, |(key, version)| Weight::of(&(key.as_str(), version)))
+    cut(heads, ROOM, |(key, version)| Weight::of(&(key, version)))
 }
 
 /// Asks which of these records a member wants: those that it lacks, or `only_older` ones that it holds.
@@ -155,7 +155,7 @@ impl Offer<'_> {
     async fn leave_out(&mut self, key: Key, version: Version, reason: &str) {
         self.node.0.metrics.sync_left_out.inc();
         if self.node.0.complaints.is_due("left out") {
-            let (member, shown): (_, String) = (self.member, key.as_str().chars().take(100).collect());
+            let (member, shown): (_, String) = (self.member, key.to_string().chars().take(100).collect());
             warn!(
                 %member, key = shown, %version, reason,
                 "left out an entry that a member cannot take; more like it are counted, not logged, for a minute"
@@ -187,6 +187,9 @@ impl<T> Parts<T> {
 pub(crate) fn wanted(node: &Node, theirs: &[(Key, Version)], only_older: bool) -> Vec<u32> {
     let is_wanted = |(key, version): &(Key, Version)| {
         let held = node.0.local.store.peek(key, node.uptime_ms());
+        // A flush does not tell whether a later record was evicted here.
+        let held =
+            held.filter(|held| !only_older || Some(held.version()) != node.0.local.store.flushed_at(key));
         held.map_or(!only_older, |held| held.version() < *version || is_planted("no-versions"))
     };
     (0..).zip(theirs).filter(|(_, one)| is_wanted(one)).map(|(index, _)| index).collect()

@@ -156,6 +156,8 @@ impl Node {
         } else {
             let found = self.ask_owners(key, deadline).await;
             // This write may have been decided here before, and a former owner may have done another one since then.
+            let version =
+                self.0.local.recent.answer(version).and_then(|edited| edited.version).unwrap_or(version);
             let basis = self.0.local.recent.basis(version);
             let has_rival = basis.is_some_and(|basis| found.has_rival(version, basis.version()));
             let is_known = found.is_conclusive() && !has_rival;

@@ -356,17 +356,17 @@ impl Node {
                 self.pass_on(key.slot());
             }
         }
-        let is_other = |theirs| theirs != self.ring().fingerprint() || self.is_bound();
-        Reply::Copied { is_elsewhere: theirs.is_some_and(is_other), met }
+        Reply::Copied { is_elsewhere: theirs.is_some_and(|theirs| self.is_elsewhere(theirs)), met }
     }
 
-    /// Whether a lease that this node granted under another ring than the current one may still run.
-    fn is_bound(&self) -> bool {
+    /// Whether this node goes by another ring than `theirs`, or a lease that it granted under another one may still run.
+    pub(crate) fn is_elsewhere(&self, theirs: Fingerprint) -> bool {
         let (placement, now) = (self.0.ownership.placement(), self.uptime_ms());
         // A lease under another ring was granted before this ring came into force, which was a moment after `since`. Every copy
         // gets here, so the cheap check is first.
-        now <= placement.since + 2 * Leases::LEASE_MS
-            && self.0.ownership.is_bound_elsewhere(placement.ring.fingerprint(), now)
+        theirs != placement.ring.fingerprint()
+            || now <= placement.since + 2 * Leases::LEASE_MS
+                && self.0.ownership.is_bound_elsewhere(theirs, now)
     }
 }
 

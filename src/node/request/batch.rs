@@ -5,6 +5,7 @@
 //! bound, because a few short operations may name long values many times.
 
 use std::collections::BTreeMap;
+use std::iter::once;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
@@ -52,20 +53,29 @@ impl Node {
         for same_key in
             by_key(operations).chunk_by(|one, next| operations[*one].key() == operations[*next].key())
         {
-            let [index] = *same_key else {
+            let is_alone = |index: &usize| {
+                let operation = &operations[*index];
+                // The answer to an edit cannot be asked for again if a frame has no room for it.
+                operation.shows_entry() || operation.is_write() && same_key.len() > 1
+            };
+            if same_key.iter().any(is_alone) {
                 chains.push(same_key.to_vec());
                 continue;
-            };
-            // Most reads of this node's own keys are done here and now: a task and its future cost more than the read.
-            results[index] = self.read_at_once(&operations[index], read, now);
-            if results[index].is_none()
-                && let Some(primary) = ring.primary(operations[index].key().slot())
-            {
-                groups.entry(primary).or_default().push(index);
+            }
+            for &index in same_key {
+                // Most reads of this node's own keys are done here and now: a task and its future cost more than the read.
+                results[index] = self.read_at_once(&operations[index], read, now);
+                if results[index].is_none()
+                    && let Some(primary) = ring.primary(operations[index].key().slot())
+                {
+                    groups.entry(primary).or_default().push(index);
+                }
             }
         }
         let context = RequestContext::new(ring.fingerprint(), Version::new(0, 0));
         let mut under_way = tokio::task::JoinSet::new();
+        // The last group needs no task of its own.
+        let last = groups.pop_last();
         for (primary, indexes) in groups {
             let (node, operations, primary) = (self.clone(), operations.clone(), primary.clone());
             let read = read.clone();
@@ -84,10 +94,13 @@ impl Node {
                 done
             })));
         }
+        let mut keep =
+            |done: Vec<_>| done.into_iter().for_each(|(index, done): (usize, _)| results[index] = Some(done));
+        if let Some((primary, indexes)) = last {
+            keep(Box::pin(self.perform_group(primary, operations, &indexes, read, context, deadline)).await);
+        }
         while let Some(group) = under_way.join_next().await {
-            for (index, done) in group.into_iter().flatten() {
-                results[index] = Some(done);
-            }
+            keep(group.unwrap_or_default());
         }
         // An operation has no result only if its task panicked, and the panic was reported.
         let failed =
@@ -119,12 +132,17 @@ impl Node {
         deadline: Instant,
     ) -> Vec<(usize, Result<Done, NodeError>)> {
         let outcomes = if primary == self.id() {
-            self.serve_group(operations, indexes, read, context, deadline).await
+            // In a box, because it is most of this future.
+            Box::pin(self.serve_group(operations, indexes, read, context, deadline)).await
         } else {
             let frames = frames(operations, indexes);
-            let asking =
-                frames.iter().map(|frame| self.forward_frame(primary, frame, read, context, deadline));
-            join_all(asking).await.into_iter().flatten().collect()
+            let ask = |frame| self.forward_frame(primary, frame, read, context, deadline);
+            match &frames[..] {
+                [only] => ask(only).await,
+                several => {
+                    join_all(several.iter().map(|frame| ask(frame))).await.into_iter().flatten().collect()
+                }
+            }
         };
         // This answer completes most operations. A future takes three kilobytes, so only the others get one.
         let (mut results, mut open) = (Vec::with_capacity(indexes.len()), Vec::new());
@@ -142,9 +160,8 @@ impl Node {
             let completed = self.complete(operation, outcome, primary, Route::Forwarded, context, deadline);
             (index, read.bounded(operation, completed).await)
         });
-        let mut completed = stream::iter(completing).buffered(FAILOVERS_MAX);
-        while let Some(result) = completed.next().await {
-            results.push(result);
+        if completing.len() > 0 {
+            results.extend(stream::iter(completing).buffered(FAILOVERS_MAX).collect::<Vec<_>>().await);
         }
         results
     }
@@ -194,17 +211,19 @@ impl Node {
         let Some(first) = operations.next() else { return Vec::new() };
         let request = Request::Do { first, more: operations.collect(), context };
         let ask = async || match self.call(primary, &request, deadline).await? {
-            Reply::Done(first, more) if more.len() + 1 == frame.len() => Ok([vec![first], more].concat()),
+            Reply::Done(first, more) if more.len() + 1 == frame.len() => Ok((first, more)),
             Reply::Refused(refusal) => Err(refusal.into()),
             other => Err(Failure::Permanent(unexpected(primary, &other))),
         };
         // Only reads bring values back, so no write is repeated for lack of memory.
-        let bytes = |done: &Result<Vec<_>, _>| done.iter().flatten().flatten().map(value_bytes).sum();
+        let bytes = |done: &Result<(_, Vec<_>), _>| {
+            done.iter().flat_map(|(first, more)| once(first).chain(more)).flatten().map(value_bytes).sum()
+        };
         let done = read.within(ask, bytes).await.unwrap_or_else(|error| Err(Failure::Permanent(error)));
         let indexes = frame.iter().map(|(index, _)| *index);
         match done {
-            Ok(done) => {
-                let outcomes = done.into_iter().map(|outcome| outcome.map_err(Failure::from));
+            Ok((first, more)) => {
+                let outcomes = once(first).chain(more).map(|outcome| outcome.map_err(Failure::from));
                 context.answered(indexes.zip(outcomes)).collect()
             }
             Err(failure) => context.answered(indexes.map(|index| (index, Err(failure.clone())))).collect(),
@@ -228,7 +247,7 @@ fn by_key(operations: &[Operation]) -> Vec<usize> {
     let key = |index: &usize| operations[*index].key();
     // The slot decides most comparisons.
     indexes.sort_by(|one, other| {
-        key(one).slot().cmp(&key(other).slot()).then_with(|| key(one).as_str().cmp(key(other).as_str()))
+        key(one).slot().cmp(&key(other).slot()).then_with(|| key(one).as_bytes().cmp(key(other).as_bytes()))
     });
     indexes
 }

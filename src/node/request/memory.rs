@@ -83,19 +83,28 @@ impl ReadBudget {
         Ok(found)
     }
 
-    /// Does an operation. A read fails if the batch has read too much already.
+    /// Does an operation. One that brings a value fails if the batch has read too much already.
     pub(crate) async fn bounded<F>(&self, operation: &Operation, perform: F) -> Result<Done, NodeError>
     where
         F: Future<Output = Routed>,
     {
-        let Operation::Get(_) = operation else { return perform.await.map(|(done, _)| done) };
+        if operation.is_write() && !operation.shows_entry() {
+            return perform.await.map(|(done, _)| done);
+        }
         // This fails if the semaphore is closed, which never happens.
         let _permit = self.under_way.acquire().await;
         if self.bytes.load(Ordering::Relaxed) > self.bytes_max {
             return Err(self.too_long());
         }
         let (done, _) = perform.await?;
-        self.hold(value_bytes(&done.outcome)).await?;
+        let bytes = value_bytes(&done.outcome);
+        if operation.is_write() {
+            // The edit is done, and an error would say that it is not. Without room its value counts against the next operations.
+            let bytes = self.hold(bytes).await.map_or(self.bytes_max + 1, |()| bytes);
+            self.bytes.fetch_add(bytes, Ordering::Relaxed);
+            return Ok(done);
+        }
+        self.hold(bytes).await?;
         self.count(done)
     }
 
@@ -116,7 +125,7 @@ impl ReadBudget {
 
 /// The length of the value that was read; zero if there is none.
 pub(crate) fn value_bytes(outcome: &Outcome) -> usize {
-    if let Outcome::Hit(entry) = outcome { entry.value.len() } else { 0 }
+    outcome.entry().map_or(0, |entry| entry.value.len())
 }
 
 impl Node {

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::link::Weight;
+use crate::model::edit::{Edit, Edited, Show};
 use crate::model::{Condition, ContentType, Entry, Key, NodeId, Version, wire};
 
 /// More than the fields of an operation or an outcome take that have a bounded length.
@@ -22,6 +23,8 @@ pub enum Operation {
     Put(Key, NewValue, Condition),
     /// Removes the key if the condition holds.
     Delete(Key, Condition),
+    /// Changes the entry that is there. The primary decides it as it decides a condition.
+    Edit(Key, Box<Edit>),
 }
 
 /// A value before it has a version.
@@ -59,9 +62,31 @@ pub enum Outcome {
         /// Whether some owners have not heard of the delete yet.
         degraded: bool,
     },
+    /// An edit was answered. All owners have what it wrote.
+    Edited(Box<Edited>),
 }
 
 impl Outcome {
+    /// The entry that the outcome brings to the client.
+    #[must_use]
+    pub fn entry(&self) -> Option<&Entry> {
+        match self {
+            Outcome::Hit(entry) => Some(entry),
+            Outcome::Edited(edited) => edited.entry.as_ref(),
+            _ => None,
+        }
+    }
+
+    /// The version of the entry that was read or written.
+    #[must_use]
+    pub fn version(&self) -> Option<Version> {
+        match self {
+            Outcome::Hit(Entry { version, .. }) | Outcome::Stored { version, .. } => Some(*version),
+            Outcome::Edited(edited) => edited.version,
+            Outcome::Miss(_) | Outcome::Gone | Outcome::Deleted { .. } => None,
+        }
+    }
+
     /// Sets whether a write is degraded. Does not change the outcome of a read.
     pub(crate) fn set_degraded(&mut self, now_degraded: bool) {
         if let Outcome::Stored { degraded, .. } | Outcome::Deleted { degraded, .. } = self {
@@ -106,7 +131,10 @@ impl Operation {
     #[must_use]
     pub fn key(&self) -> &Key {
         match self {
-            Operation::Get(key) | Operation::Put(key, ..) | Operation::Delete(key, _) => key,
+            Operation::Get(key)
+            | Operation::Put(key, ..)
+            | Operation::Delete(key, _)
+            | Operation::Edit(key, _) => key,
         }
     }
 
@@ -115,24 +143,32 @@ impl Operation {
             Operation::Get(_) => "get",
             Operation::Put(..) => "put",
             Operation::Delete(..) => "delete",
+            Operation::Edit(..) => "edit",
         }
     }
 
     /// What it takes of a frame at most.
     pub(crate) fn weight(&self) -> Weight {
         match self {
-            Operation::Get(key) => Weight::at_most(FIELDS_BYTES + key.as_str().len(), 0),
+            Operation::Get(key) => Weight::at_most(FIELDS_BYTES + key.as_bytes().len(), 0),
             _ => Weight::of(self),
         }
     }
 
-    pub(crate) fn is_write(&self) -> bool {
+    /// Whether it may change the key.
+    #[must_use]
+    pub fn is_write(&self) -> bool {
         !matches!(self, Operation::Get(_))
     }
 
-    #[must_use]
+    /// Whether only a primary with the leases of all owners may do it.
     pub(crate) fn is_conditional(&self) -> bool {
-        *self.condition() != Condition::Always
+        matches!(self, Operation::Edit(..)) || *self.condition() != Condition::Always
+    }
+
+    /// Whether it is an edit whose answer may have a value.
+    pub(crate) fn shows_entry(&self) -> bool {
+        matches!(self, Operation::Edit(_, edit) if edit.show != Show::Nothing)
     }
 
     /// The condition of a write. A read has none.
@@ -140,6 +176,7 @@ impl Operation {
         match self {
             Operation::Get(_) => &Condition::Always,
             Operation::Put(.., condition) | Operation::Delete(_, condition) => condition,
+            Operation::Edit(_, edit) => &edit.condition,
         }
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! An owner acts only with the read leases of the slot (see [`Placement`](crate::node::leases::placement)), or in a failover, after
 //! the coordinator has asked all owners that can be reached. Only the primary decides a condition, with the leases of all other
-//! owners. A write has the version that its coordinator stamped, so an owner that gets it twice does it once. Invariant: an owner
+//! owners. A write has the version that its coordinator stamped, so an owner that gets it twice does it once. An edit is known
+//! by that version, and its record may get a greater one. Invariant: an owner
 //! that may not act has changed nothing.
 
 use std::time::Duration;
@@ -12,13 +13,13 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use crate::link::{Answer, Load, Room, Weight};
-use crate::model::{
-    Condition, Decision, Entry, Expiry, Fingerprint, Key, Record, Slot, Tombstone, Unknown, UptimeMs, Version,
-};
+use crate::model::{Condition, Decision, Fingerprint, Key, Record, Slot, Unknown, UptimeMs, Version};
+use crate::node::local::Applied;
 use crate::node::message::{Refusal, Reply};
 use crate::node::replicas::replicate::{Judged, Written};
 use crate::node::service::later;
 use crate::node::{Node, NodeError, Operation, Outcome};
+use crate::runtime::Held;
 
 /// How old the answers of the owners may be when a node acts on them in a failover. This is no longer than a coordinator waits
 /// for a silent node before it turns to the next: a node that stalled in between must not act late.
@@ -72,11 +73,14 @@ impl Node {
         let unsure = self.recall_missing(operations, deadline).await;
         let mut results = Served::with_capacity(operations.len());
         let mut written = SmallVec::<[Written<'_>; 1]>::new();
+        let mut held = Held::default();
         for (index, operation) in operations.iter().enumerate() {
-            if unsure.contains(&index) {
+            let room = self.0.local.hold_for(operation.1, || self.uptime_ms());
+            let Some(room) = room.filter(|_| !unsure.contains(&index)) else {
                 results.push(Err(Refusal::NotSynced));
                 continue;
-            }
+            };
+            held.merge(room);
             results.push(self.begin(index, *operation, context).map(|(outcome, one)| {
                 written.extend(one);
                 outcome
@@ -106,7 +110,11 @@ impl Node {
                     }
                     (Err(_), None) => continue,
                 };
-                self.0.local.recent.note_decision(one.record.version(), decision);
+                let (id, version) = (operations[one.index].0, one.record.version());
+                self.0.local.recent.note_decision(id, decision);
+                if version != id {
+                    self.0.local.recent.note_decision(version, decision);
+                }
             }
         }
         results
@@ -148,12 +156,11 @@ impl Node {
         }
         self.check_entitled(key.slot(), context, at)?;
         match self.0.local.apply(operation, version, at) {
-            Ok((outcome, _)) if !operation.is_write() => Ok((outcome, None)),
-            Ok((outcome, _)) => {
-                if context.failover.is_some() {
+            Ok(Applied { outcome, record, .. }) => {
+                if context.failover.is_some() && record.is_some() {
                     self.0.local.recent.note_unseen(key, version);
                 }
-                Ok((outcome, Some(Written::new(index, key, operation.record(version, at), None))))
+                Ok((outcome, record.map(|record| Written::new(index, key, record, None))))
             }
             Err(Refusal::Overtaken(held)) => {
                 // What is held now has to reach all owners, as the write would.
@@ -195,7 +202,7 @@ impl Node {
         let (key, recent) = (operation.key(), &self.0.local.recent);
         self.check_may_decide(key.slot(), context, at)?;
         match recent.begin(version) {
-            Some(Decision::Granted) => return Ok((operation.done_before(version, false), None)),
+            Some(Decision::Granted) => return Ok((self.decided_before((version, operation))?.0, None)),
             // The first request is still under way here: the coordinator asks again.
             Some(Decision::Open) => return Err(Refusal::NotSynced),
             Some(Decision::Incomplete) => return self.go_on(index, (version, operation), at),
@@ -204,29 +211,58 @@ impl Node {
             Some(Decision::Unsure) => return Err(Refusal::Unsure),
             None => {}
         }
-        let (outcome, on) = self.0.local.apply(operation, version, at).map_err(|refusal| {
-            // An earlier try may have done this write: at the primary before a ring change, at the process before this one, or here.
-            let is_unknown = matches!(refusal, Refusal::Overtaken(_)) || recent.may_have_forgotten(version);
+        // An earlier try may have done this write: at the primary before a ring change, at the process before this one, or here.
+        let forgotten = recent.may_have_forgotten(version);
+        let was_tried_before_start = context.tried_ms.is_some_and(|tried_ms| at < UptimeMs(tried_ms.into()));
+        let applied = match (operation, forgotten) {
+            // Nothing in the store tells whether an edit was done. One that arrives late is thus never done under its own version.
+            (Operation::Edit(..), Some(forgotten)) => Err(Refusal::Overtaken(forgotten)),
+            (Operation::Edit(..), None) if was_tried_before_start => Err(Refusal::Unsure),
+            _ => self.0.local.apply(operation, version, at),
+        };
+        let Applied { outcome, record, on } = applied.map_err(|refusal| {
+            let is_unknown = matches!(refusal, Refusal::Overtaken(_)) || forgotten.is_some();
             let is_done = self.0.local.store.peek(key, at).is_some_and(|held| held.version() == version)
-                || context.tried_ms.is_some_and(|tried_ms| is_unknown || at < UptimeMs(tried_ms.into()));
-            recent.note_decision(version, if is_done { Decision::Unsure } else { Decision::Refused });
+                || context.tried_ms.is_some() && is_unknown
+                || was_tried_before_start;
+            // A first try that arrives late may follow a second one that was done and forgotten.
+            let is_refused = !is_done && forgotten.is_none();
+            recent.note_decision(version, if is_refused { Decision::Refused } else { Decision::Unsure });
             if is_done { Refusal::Unsure } else { refusal }
         })?;
-        Ok((outcome, Some(Written::new(index, key, operation.record(version, at), Some(Judged { at, on })))))
+        let Some(record) = record else {
+            recent.note_decision(version, Decision::Refused);
+            return Ok((outcome, None));
+        };
+        if let Outcome::Edited(edited) = &outcome {
+            recent.note_answer(version, edited);
+            self.0.local.observe(record.version().time(), self.wall());
+        }
+        Ok((outcome, Some(Written::new(index, key, record, Some(Judged { at, on })))))
+    }
+
+    /// The outcome of a conditional write that was done here before, and the version of its record.
+    fn decided_before(&self, (version, operation): Stamped<'_>) -> Result<(Outcome, Version), Refusal> {
+        let Operation::Edit(..) = operation else {
+            return Ok((operation.done_before(version, false), version));
+        };
+        let edited = self.0.local.recent.answer(version).ok_or(Refusal::Unsure)?;
+        let written = edited.version.unwrap_or(version);
+        Ok((Outcome::Edited(Box::new(edited)), written))
     }
 
     /// Copies a conditional write once more that some owner lacks.
     fn go_on<'a>(
         &self,
         index: usize,
-        (version, operation): Stamped<'a>,
+        (id, operation): Stamped<'a>,
         at: UptimeMs,
     ) -> Result<Begun<'a>, Refusal> {
+        let (outcome, version) = self.decided_before((id, operation))?;
         let held = self.0.local.store.peek(operation.key(), at).filter(|held| held.version() == version);
         let (record, basis) = held.zip(self.0.local.recent.basis(version)).ok_or(Refusal::Unsure)?;
         let judged = Judged { at, on: basis.version() };
-        let written = Written::new(index, operation.key(), record, Some(judged));
-        Ok((operation.done_before(version, false), Some(written)))
+        Ok((outcome, Some(Written::new(index, operation.key(), record, Some(judged)))))
     }
 
     /// Only the primary decides conditions: all owners may have the leases of each other at the same time. What it lacked of the key
@@ -280,7 +316,7 @@ impl Node {
         let outcome = loop {
             match self.0.local.apply(operation, version, self.uptime_ms()) {
                 Err(Refusal::Overtaken(held)) => version = self.stamp_after(held),
-                done => break done?.0,
+                done => break done?.outcome,
             }
         };
         if operation.is_write() && !self.0.ownership.placement().owns(operation.key().slot()) {
@@ -306,7 +342,7 @@ pub(crate) fn handle(
         };
     }
     let read_bytes_max = node.batch_read_bytes_max();
-    let operations = [vec![first], more].concat();
+    let operations: Vec<Operation> = std::iter::once(first).chain(more).collect();
     if !operations.iter().any(Operation::is_write) {
         let read = operations.iter().map(|operation| node.read(operation.key(), context));
         return Answer::Now(done(read, read_bytes_max));
@@ -344,21 +380,6 @@ impl Operation {
                 degraded: false,
             },
             _ => Outcome::Stored { version, degraded: false },
-        }
-    }
-
-    /// The record that a write leaves. A read leaves none; here it counts as a DELETE.
-    pub(crate) fn record(&self, version: Version, now: UptimeMs) -> Record {
-        match self {
-            Operation::Put(_, new, _) => Record::Entry(Entry {
-                value: new.value.clone(),
-                content_type: new.content_type.clone(),
-                version,
-                expiry: new.ttl.map(|ttl| Expiry::of_write(ttl, now)),
-            }),
-            Operation::Get(_) | Operation::Delete(..) => {
-                Record::Tombstone(Tombstone::of_delete(version, now))
-            }
         }
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::link::SILENCE;
-use crate::model::{NodeId, Record};
+use crate::model::{NodeId, Record, Ring, is_planted};
 use crate::node::error::{Failure, ambiguous, unexpected};
 use crate::node::message::{Reply, Request, RequestContext};
 use crate::node::replicas::read_repair::Replies;
@@ -72,19 +72,20 @@ impl Node {
     /// Has the primary of the key do an operation, which may be this node.
     async fn ask_primary(&self, operation: &Operation, deadline: Instant) -> Routed {
         let version = self.stamp(usize::from(operation.is_write()));
-        let mut context = RequestContext::new(self.0.ownership.placement().ring.fingerprint(), version);
-        let (outcome, holder, route) = self.try_primary(operation, &mut context, deadline).await?;
+        let ring = self.ring();
+        let mut context = RequestContext::new(ring.fingerprint(), version);
+        let (outcome, holder, route) = self.try_primary(&ring, operation, &mut context, deadline).await?;
         self.complete(operation, outcome, &holder, route, context, deadline).await
     }
 
-    /// Asks the primary by the ring in force. Returns its answer, and the primary.
+    /// Asks the primary by this ring. Returns its answer, and the primary.
     async fn try_primary(
         &self,
+        ring: &Ring,
         operation: &Operation,
         context: &mut RequestContext,
         deadline: Instant,
     ) -> Result<(Result<Outcome, Failure>, NodeId, Route), NodeError> {
-        let ring = self.ring();
         context.ring = ring.fingerprint();
         let primary = ring
             .primary(operation.key().slot())
@@ -172,7 +173,8 @@ impl Node {
     }
 
     /// Has a conditional write decided as soon as a primary can: it holds the read leases again, or the next ring names another one.
-    /// A primary decides each write once, but another one that fell silent before may have done the write, too.
+    /// A primary decides each write once, but another one that fell silent before may have done the write, too. A condition then
+    /// fails on what was written, but an edit would be done twice, so it goes to no other primary.
     async fn decide_later(
         &self,
         operation: &Operation,
@@ -192,15 +194,23 @@ impl Node {
                 let is_ambiguous = !silent.is_empty();
                 return Err(if is_ambiguous { ambiguous(&reason) } else { NodeError::Undecided(reason) });
             }
-            let (outcome, asked, route) = self.try_primary(operation, &mut context, deadline).await?;
+            let ring = self.ring();
+            let is_other = |one: &NodeId| Some(one) != ring.primary(operation.key().slot());
+            let may_be_done_elsewhere = silent.iter().any(is_other);
+            if may_be_done_elsewhere && matches!(operation, Operation::Edit(..)) && !is_planted("edit-twice")
+            {
+                return Err(ambiguous("an edit is not done again at another owner"));
+            }
+            let (outcome, asked, route) = self.try_primary(&ring, operation, &mut context, deadline).await?;
             failure = match outcome {
                 Ok(outcome) => return Ok((Done::at(&asked, outcome), route)),
-                Err(Failure::Permanent(error @ NodeError::PreconditionFailed(_)))
-                    if silent.iter().any(|one| *one != asked) =>
+                // Only the verdict of the primary that was silent shows that it has not done the write.
+                Err(Failure::Permanent(error @ (NodeError::PreconditionFailed(_) | NodeError::Unfit(_))))
+                    if !may_be_done_elsewhere =>
                 {
-                    return Err(ambiguous(&format!("now {error}")));
+                    return Err(error);
                 }
-                Err(Failure::Permanent(error)) => return Err(error),
+                Err(Failure::Permanent(error)) => return Err(after_tries(error, context)),
                 Err(failure) => failure,
             };
             primary = asked;
@@ -231,7 +241,7 @@ impl Node {
                 (Operation::Get(_), Some(_)) => found.failure(),
                 (_, Some(_)) => match self.act(operation, &found, &mut context, deadline).await {
                     Ok(done) => return Ok((done, Route::Forwarded)),
-                    Err(Failure::Permanent(error)) => return Err(error),
+                    Err(Failure::Permanent(error)) => return Err(after_tries(error, context)),
                     Err(failure) => failure.into(),
                 },
                 // The failover goes on even if all owners are gone: the ring is about to name others.
@@ -294,6 +304,11 @@ impl Node {
             other => Err(Failure::Permanent(unexpected(owner, &other))),
         }
     }
+}
+
+/// The error of the last try of a write, unless that would hide that an earlier one may have done it.
+fn after_tries(error: NodeError, context: RequestContext) -> NodeError {
+    if context.tried_ms.is_none() || error.may_be_done() { error } else { ambiguous(&format!("now {error}")) }
 }
 
 /// The pauses between the tries of one request.

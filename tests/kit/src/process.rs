@@ -209,3 +209,29 @@ pub fn run(arguments: &[&str]) -> Ended {
     let code = process.wait(PATIENCE).code().expect("no signal ends it");
     Ended { code, output: process.output.text(), errors: process.log.text() }
 }
+
+/// A figure of a process in `/proc`: `VmRSS:` is its resident memory, and `VmHWM:` the most that it ever had.
+pub fn status_bytes(pid: u32, name: &str) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
+    let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("a figure");
+    line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") << 10
+}
+
+/// A redis without persistence, to compare with. `None` if it is not installed.
+pub fn start_redis() -> Option<(Process, SocketAddr)> {
+    Command::new("redis-server").arg("--version").output().ok()?;
+    let address = SocketAddr::from(([127, 0, 0, 1], 16_379));
+    let flags = [
+        "--bind",
+        "127.0.0.1",
+        "--save",
+        "",
+        "--logfile",
+        "/dev/null",
+        "--port",
+        &address.port().to_string(),
+    ];
+    let redis = Process::of(Command::new("redis-server").args(flags));
+    assert!(poll(PATIENCE, || crate::http::connect(address).is_ok()), "redis does not listen at {address}");
+    Some((redis, address))
+}
