@@ -86,7 +86,8 @@ fn million_entries(name: &str, ttl_ms: Option<u64>) -> Outcome {
     let empty = resident("self")?;
     let start = Instant::now();
     for number in 0..ENTRIES {
-        let expiry = |ttl_ms| Expiry { at: UptimeMs(ttl_ms + number as u64 / 100), remembered_ms: 0 };
+        let expiry =
+            |ttl_ms| Expiry { at: UptimeMs(ttl_ms + number as u64 / 100), remembered_ms: 0, given: None };
         store.put_if_newer(
             &key(number)?,
             Record::Entry(Entry { expiry: ttl_ms.map(expiry), ..entry(number, 64) }),

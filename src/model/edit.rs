@@ -9,7 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Condition, ContentType, Entry, Expiry, Record, Tombstone, UptimeMs, Version, hash, wire};
+use super::{
+    Condition, ContentType, Entry, Expiry, Record, Tombstone, UnixMs, UptimeMs, Version, hash, wire,
+};
 
 /// A change of one key. The default changes nothing.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -77,6 +79,8 @@ pub enum Ttl {
     Keep,
     /// This one replaces it.
     Set(Option<Duration>),
+    /// It ends at this Unix time, which is so far away by the clock of the node that was asked.
+    Until(UnixMs, Duration),
     /// It runs on; an entry that has none gets this one.
     OrSet(Duration),
     /// It grows by so much, if there is one.
@@ -158,20 +162,25 @@ impl Edit {
         if reads_value && entry.as_ref().is_some_and(Entry::is_hash) {
             return Err(EditError::WrongType);
         }
-        let left = entry.as_ref().and_then(|entry| entry.ttl_left(now));
+        let given = entry.as_ref().and_then(Entry::given_end);
+        let left = match self.ttl {
+            // One Unix time is neither earlier nor later than itself, however its conversions differ.
+            Ttl::Until(end, left) if given == Some(end) => Some(left),
+            _ => entry.as_ref().and_then(|entry| entry.ttl_left(now)),
+        };
         let (changed, number) = if self.guards.iter().all(|guard| guard.holds(entry.as_ref(), left)) {
             self.change.apply(entry.as_ref(), value_bytes_max)?
         } else {
             (Changed::Nothing, 0)
         };
-        let ttl = self.ttl.apply(left);
+        let (ttl, given) = self.ttl.apply(left, given);
         let (after, ttl) = match changed {
             Changed::Nothing => {
                 let entry = entry.filter(|_| self.show != Show::Nothing);
                 return Ok((Edited { version: None, number, ttl: left, entry }, None));
             }
             Changed::To(value, content_type) if ttl != Some(Duration::ZERO) => {
-                let expiry = ttl.map(|ttl| Expiry::of_write(ttl, now));
+                let expiry = ttl.map(|ttl| Expiry { given, ..Expiry::of_write(ttl, now) });
                 (Some(Entry { value, content_type, version, expiry }), ttl)
             }
             Changed::To(..) | Changed::Deleted => (None, None),
@@ -204,12 +213,14 @@ impl Guard {
 }
 
 impl Ttl {
-    fn apply(self, left: Option<Duration>) -> Option<Duration> {
+    /// What becomes of the time that is left, and of [`Expiry::given`].
+    fn apply(self, left: Option<Duration>, given: Option<UnixMs>) -> (Option<Duration>, Option<UnixMs>) {
         match self {
-            Ttl::Keep => left,
-            Ttl::Set(ttl) => ttl,
-            Ttl::OrSet(ttl) => left.or(Some(ttl)),
-            Ttl::Extend(more) => left.map(|left| left.saturating_add(more)),
+            Ttl::Keep => (left, given),
+            Ttl::Set(ttl) => (ttl, None),
+            Ttl::Until(end, ttl) => (Some(ttl), Some(end)),
+            Ttl::OrSet(ttl) => (left.or(Some(ttl)), given),
+            Ttl::Extend(more) => (left.map(|left| left.saturating_add(more)), None),
         }
     }
 }

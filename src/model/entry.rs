@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::time::UptimeMs;
+use super::time::{UnixMs, UptimeMs};
 use super::{content_type::ContentType, version::Version, wire};
 
 /// A value and the properties that its write gave it.
@@ -34,6 +34,8 @@ pub struct Expiry {
     pub at: UptimeMs,
     /// How long the key is remembered after that, in milliseconds: until [`Tombstone::LIFE_MS`] after the write.
     pub remembered_ms: u32,
+    /// The Unix time that the client gave in place of a duration. Clients get it back as they gave it; it decides nothing.
+    pub given: Option<UnixMs>,
 }
 
 /// Says that a key is gone since a version, so that no older copy brings it back.
@@ -115,6 +117,11 @@ impl Entry {
     pub fn ttl_left(&self, now: UptimeMs) -> Option<Duration> {
         self.expiry.map(|expiry| Duration::from_millis(expiry.at.since(now)))
     }
+
+    /// The Unix time at which the entry expires, if its client gave one.
+    pub fn given_end(&self) -> Option<UnixMs> {
+        self.expiry?.given
+    }
 }
 
 impl Expiry {
@@ -125,7 +132,7 @@ impl Expiry {
         let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         // The result is at most a day, so it fits.
         let remembered_ms = Tombstone::LIFE_MS.saturating_sub(ttl_ms) as u32;
-        Expiry { at: now + ttl_ms, remembered_ms }
+        Expiry { at: now + ttl_ms, remembered_ms, given: None }
     }
 }
 
@@ -147,7 +154,7 @@ mod tests {
     }
 
     fn entry(at: Option<UptimeMs>) -> Entry {
-        let expiry = at.map(|at| Expiry { at, remembered_ms: 0 });
+        let expiry = at.map(|at| Expiry { at, remembered_ms: 0, given: None });
         Entry { value: Bytes::new(), content_type: None, version: Version::new(1, 1), expiry }
     }
 
@@ -177,7 +184,7 @@ mod tests {
         let until = |expiry: Expiry| expiry.at + u64::from(expiry.remembered_ms);
         assert_eq!((until(here), until(there)), (UptimeMs(87_400_000), UptimeMs(86_467_000)));
         let long = Expiry::of_write(Duration::MAX, UptimeMs(5));
-        assert_eq!(long, Expiry { at: UptimeMs::NEVER, remembered_ms: 0 });
+        assert_eq!(long, Expiry { at: UptimeMs::NEVER, remembered_ms: 0, given: None });
         assert_eq!(sent(long, UptimeMs(7), UptimeMs(9)), long);
     }
 }

@@ -16,7 +16,7 @@ use super::request::owner::done;
 use super::{BATCH_OPERATIONS_MAX, NewValue, Operation, Outcome};
 use crate::link::{BATCH_BYTES_MAX, FRAME_BYTES_LEAST, LinkConfig, Party, Protocols, Weight, carried, cut};
 use crate::model::{
-    Basis, Condition, ContentType, Entry, Expiry, Fingerprint, Key, NodeId, Record, Slot, Tombstone,
+    Basis, Condition, ContentType, Entry, Expiry, Fingerprint, Key, NodeId, Record, Slot, Tombstone, UnixMs,
     UptimeMs, Version,
 };
 
@@ -53,7 +53,7 @@ fn key(number: usize, bytes: usize) -> Key {
 
 fn entry(version: Version, type_bytes: Option<usize>, value: Bytes) -> Record {
     let content_type = type_bytes.map(|bytes| ContentType::parse("t".repeat(bytes)).unwrap());
-    let expiry = Some(Expiry { at: UptimeMs::NEVER, remembered_ms: u32::MAX });
+    let expiry = Some(Expiry { at: UptimeMs::NEVER, remembered_ms: u32::MAX, given: Some(UnixMs::NEVER) });
     Record::Entry(Entry { value, content_type, version, expiry })
 }
 

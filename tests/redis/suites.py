@@ -165,8 +165,11 @@ def check(name, is_oracle):
     failed = list((Counter(listed) - passed).elements())
     lines = [f"{name}: {len(listed) - len(failed)} of {len(listed)} pass, in {time.time() - began:.0f} s"]
     lines += [f"  {test}: {reasons.get(test, f'FAILS; see target/redis/{name}.log')}" for test in failed]
+    is_kept = bool(listed) and all(test in reasons for test in failed)
+    # The log is gone after a run of CI, so its failures are printed.
+    lines += [] if is_kept else re.findall(r"^(?:\[(?:err|exception)\]|Expected |E  |FAIL|ERROR|\S*Error).*", output, re.M)[:40]
     print("\n".join(lines), flush=True)
-    return bool(listed) and all(test in reasons for test in failed)
+    return is_kept
 
 
 def main():

@@ -231,6 +231,25 @@ fn databases_keep_their_keys_apart_also_in_lists_and_flushes() {
 }
 
 #[test]
+fn a_unix_time_comes_back_from_every_node_as_it_was_given() {
+    let cluster = Cluster::start(3);
+    let mut nodes: Vec<_> = cluster.running().map(|node| Redis::connect(node.address)).collect();
+    let ways = ["SET k 1 PXAT", "SET k 1 XX PXAT", "PEXPIREAT k", "GETEX k PXAT"];
+    for (round, way) in ways.iter().cycle().take(60).enumerate() {
+        let end = 33_177_117_420_000 + round;
+        nodes[round % 3].ask(&format!("{way} {end}"));
+        nodes[(round + 1) % 3].expect(&[
+            ("INCR k", ":…"),
+            (&format!("PEXPIREAT k {end} GT"), ":0"),
+            (&format!("PEXPIREAT k {end} LT"), ":0"),
+            ("PEXPIRETIME k", &format!(":{end}")),
+        ]);
+    }
+    nodes[0].expect(&[("PEXPIRE k 100000", ":1"), ("TTL k", ":100")]);
+    assert!(nodes[0].ask("PEXPIRETIME k").len() < ":33177117420000".len(), "a duration replaces the time");
+}
+
+#[test]
 fn increments_at_all_nodes_count_once_each_and_watch_loses_no_update() {
     let cluster = Cluster::start(3);
     let step = |redis: &mut Redis| {

@@ -2,7 +2,7 @@
 //!
 //! It does not know the table that holds it. Invariant: an item is hashed and compared by its key alone.
 //!
-//! An item of ordinary size is one allocation: version (12 bytes), key length and flags (2), expiry (12, if any),
+//! An item of ordinary size is one allocation: version (12 bytes), key length and flags (2), expiry (12 or 20, if any),
 //! Content-Type (a length byte and the text, if any), key, value. The list node and the bucket of the table each take
 //! 16 bytes to refer to it.
 
@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 
 use super::cost;
-use crate::{ContentType, Entry, Expiry, Key, UptimeMs, Version, entry::is_over};
+use crate::{ContentType, Entry, Expiry, Key, UnixMs, UptimeMs, Version, entry::is_over};
 
 /// The longest value, in bytes, that a reader copies. Longer values are shared, so a reader holds the shard's lock for
 /// the length of a small memcpy at most.
@@ -43,8 +43,11 @@ const HEADER: usize = 14;
 const KEY_LENGTH: u16 = 0x03ff;
 /// The bytes of an expiry: its time (8), and how long the key is remembered (4).
 const EXPIRY: usize = 12;
+/// The bytes of [`Expiry::given`], which follows them.
+const GIVEN: usize = 8;
 const HAS_EXPIRY: u16 = 0x0400;
 const HAS_CONTENT_TYPE: u16 = 0x0800;
+const HAS_GIVEN: u16 = 0x1000;
 
 const _: () = assert!(Key::BYTES_MAX - 1 == KEY_LENGTH as usize);
 
@@ -154,6 +157,10 @@ fn pack(key: &[u8], entry: &Entry, content_type_length: u8) -> Box<[u8]> {
         tag |= HAS_EXPIRY;
         length += EXPIRY;
     }
+    if entry.given_end().is_some() {
+        tag |= HAS_GIVEN;
+        length += GIVEN;
+    }
     if let Some(text) = content_type {
         tag |= HAS_CONTENT_TYPE;
         length += 1 + text.len();
@@ -165,6 +172,9 @@ fn pack(key: &[u8], entry: &Entry, content_type_length: u8) -> Box<[u8]> {
     if let Some(expiry) = entry.expiry {
         packed.extend_from_slice(&expiry.at.0.to_le_bytes());
         packed.extend_from_slice(&expiry.remembered_ms.to_le_bytes());
+    }
+    if let Some(given) = entry.given_end() {
+        packed.extend_from_slice(&given.0.to_le_bytes());
     }
     if let Some(text) = content_type {
         packed.push(content_type_length);
@@ -200,13 +210,16 @@ impl<'a> Packed<'a> {
         (self.tag() & HAS_EXPIRY != 0).then(|| Expiry {
             at: UptimeMs(u64::from_le_bytes(self.array(HEADER))),
             remembered_ms: u32::from_le_bytes(self.array(HEADER + 8)),
+            given: (self.tag() & HAS_GIVEN != 0)
+                .then(|| UnixMs(u64::from_le_bytes(self.array(HEADER + EXPIRY)))),
         })
     }
 
     /// The Content-Type, if any, and the bytes after it: key and value.
     fn content_type_and_rest(self) -> (Option<&'a [u8]>, &'a [u8]) {
         let tag = self.tag();
-        let rest = &self.0[if tag & HAS_EXPIRY != 0 { HEADER + EXPIRY } else { HEADER }..];
+        let bytes_if = |flag: u16, bytes: usize| if tag & flag != 0 { bytes } else { 0 };
+        let rest = &self.0[HEADER + bytes_if(HAS_EXPIRY, EXPIRY) + bytes_if(HAS_GIVEN, GIVEN)..];
         if tag & HAS_CONTENT_TYPE == 0 {
             return (None, rest);
         }
@@ -277,10 +290,10 @@ mod tests {
             value in prop::collection::vec(any::<u8>(), 0..6000),
             content_type in prop::option::of("[ -~]{0,256}"),
             version: (u64, u32),
-            expiry: Option<(u64, u32)>,
+            expiry: Option<(u64, u32, Option<u64>)>,
         ) {
             let key = Key::parse(key).unwrap();
-            let expiry = expiry.map(|(at, remembered_ms)| Expiry { at: UptimeMs(at), remembered_ms });
+            let expiry = expiry.map(|(at, remembered_ms, given)| Expiry { at: UptimeMs(at), remembered_ms, given: given.map(UnixMs) });
             let entry = Entry {
                 value: value.into(),
                 content_type: content_type.map(|text| ContentType::parse(text).unwrap()),

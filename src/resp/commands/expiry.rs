@@ -1,11 +1,12 @@
 //! Times to live.
 //!
-//! Nodes count the time that is left, on clocks that cannot be set. So a Unix time is converted here, by this node's clock, and comes
-//! back within some milliseconds of what it was.
+//! Nodes count the time that is left, on clocks that cannot be set. So a Unix time is converted here, by this node's clock. The entry
+//! also keeps it as it was given, because the conversion back would be some milliseconds off.
 
 use std::time::Duration;
 
 use super::{Call, Plan, Planned, written};
+use crate::model::UnixMs;
 use crate::model::edit::{Edit, Guard, Ttl};
 use crate::resp::error::{Error, shown};
 use crate::resp::reply::Reply;
@@ -29,6 +30,12 @@ impl Unit {
         let units = [("ex", EX), ("px", PX), ("exat", EXAT), ("pxat", PXAT)];
         units.into_iter().find(|(name, _)| *name == word).map(|(_, unit)| unit)
     }
+
+    /// The time to live for a `time` in this unit, until which so much is `left`.
+    fn ttl(self, time: i64, left: Duration) -> Ttl {
+        let end = UnixMs(time.saturating_mul(self.ms).max(0) as u64);
+        if self.is_absolute { Ttl::Until(end, left) } else { Ttl::Set(Some(left)) }
+    }
 }
 
 fn wall_ms(call: &Call<'_, '_>) -> i64 {
@@ -51,8 +58,13 @@ pub(super) fn positive(call: &Call<'_, '_>, number: usize, unit: Unit) -> Result
     if call.integer(number)? > 0 { left(call, number, unit) } else { Err(invalid(call)) }
 }
 
-pub(super) fn expiring(ttl: Duration) -> Edit {
-    Edit { ttl: Ttl::Set(Some(ttl)), ..Edit::default() }
+/// The time to live that an argument sets. The argument has to be above zero.
+pub(super) fn set_by(call: &Call<'_, '_>, number: usize, unit: Unit) -> Result<Ttl, Error> {
+    Ok(unit.ttl(call.integer(number)?, positive(call, number, unit)?))
+}
+
+pub(super) fn expiring(ttl: Ttl) -> Edit {
+    Edit { ttl, ..Edit::default() }
 }
 
 pub(super) fn persisting() -> Edit {
@@ -68,12 +80,10 @@ pub(super) fn in_ms(ttl: Option<Duration>) -> i64 {
 pub(super) fn ttl(call: &mut Call<'_, '_>, unit: Unit) -> Planned {
     let node = unit.is_absolute.then(|| call.session.shared.edge.node.clone());
     call.read(move |effect| {
-        let since = node.map_or(0, |node| node.wall().0 as i64);
-        Ok(Reply::Integer(match (effect.entry, effect.ttl) {
-            (None, _) => -2,
-            (_, None) => -1,
-            (_, ttl) => in_ms(ttl).saturating_add(since + unit.ms / 2) / unit.ms,
-        }))
+        let Some(entry) = effect.entry else { return Ok(Reply::Integer(-2)) };
+        let Ok(left) = u64::try_from(in_ms(effect.ttl)) else { return Ok(Reply::Integer(-1)) };
+        let ms = node.map_or(left, |node| entry.given_end().unwrap_or_else(|| node.wall() + left).0);
+        Ok(Reply::Integer(i64::try_from(ms).unwrap_or(i64::MAX).saturating_add(unit.ms / 2) / unit.ms))
     })
 }
 
@@ -99,7 +109,7 @@ pub(super) fn expire(call: &mut Call<'_, '_>, unit: Unit) -> Planned {
         [Guard::Persists, Guard::EndsWithin(Duration::MAX), Guard::EndsWithin(ttl), Guard::Outlasts(ttl)];
     let guards =
         guards.into_iter().zip(given).filter_map(|(guard, is_given)| is_given.then_some(guard)).collect();
-    Plan::edit(call.key(1)?, Edit { guards, ..expiring(ttl) }, written)
+    Plan::edit(call.key(1)?, Edit { guards, ..expiring(unit.ttl(call.integer(2)?, ttl)) }, written)
 }
 
 pub(super) fn persist(call: &mut Call<'_, '_>) -> Planned {

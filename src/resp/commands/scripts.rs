@@ -215,7 +215,7 @@ fn release(run: &Run<'_, '_, '_>) -> Planned {
 
 /// Gives the keys that have the token a new time to live.
 fn renew(run: &Run<'_, '_, '_>, unit: Unit) -> Planned {
-    run.edit_each(&Edit { guards: vec![run.is_held()], ..expiring(run.time(1, unit)?) })
+    run.edit_each(&Edit { guards: vec![run.is_held()], ..expiring(Ttl::Set(Some(run.time(1, unit)?))) })
 }
 
 /// As [`renew`], but a time of zero changes nothing.
@@ -258,7 +258,7 @@ fn lock_all(run: &Run<'_, '_, '_>) -> Planned {
 /// Stores the first argument if the key has the second, with a unit and a time if those follow.
 fn compare_and_set(run: &Run<'_, '_, '_>) -> Planned {
     let unit = Unit::named(&run.call.word(run.first + 2));
-    let ttl = Ttl::Set(unit.map(|unit| expiry::positive(run.call, run.first + 3, unit)).transpose()?);
+    let ttl = unit.map_or(Ok(Ttl::Set(None)), |unit| expiry::set_by(run.call, run.first + 3, unit))?;
     let edit = Edit { guards: vec![Guard::Equals(run.value(1))], ttl, ..change(Change::Set(run.value(0))) };
     Plan::edit(run.key()?, edit, |effect| Ok(if effect.is_written { Reply::OK } else { Reply::Integer(0) }))
 }

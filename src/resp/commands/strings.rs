@@ -1,6 +1,7 @@
 //! Strings and numbers.
 //!
-//! A write that does not depend on the old value is a plain put, which any owner can do in a failover. All others are edits.
+//! A write that does not depend on the old value is a plain put, which any owner can do in a failover. All others are edits, and so
+//! is a write with a Unix time, which a put has no room for.
 
 use std::time::Duration;
 
@@ -72,7 +73,7 @@ pub(super) fn set(call: &mut Call<'_, '_>) -> Planned {
             "keepttl" if ttl.is_none() => ttl = Some(Ttl::Keep),
             word => {
                 let unit = Unit::named(word).filter(|_| ttl.is_none()).ok_or(Error::SYNTAX)?;
-                ttl = Some(Ttl::Set(Some(expiry::positive(call, argument()?, unit)?)));
+                ttl = Some(expiry::set_by(call, argument()?, unit)?);
             }
         }
     }
@@ -157,7 +158,7 @@ pub(super) fn getex(call: &mut Call<'_, '_>) -> Planned {
     let edit = match (call.len(), Unit::named(&word)) {
         (2, _) => return call.read(string),
         (3, None) if word == "persist" => expiry::persisting(),
-        (4, Some(unit)) => expiry::expiring(expiry::positive(call, 3, unit)?),
+        (4, Some(unit)) => expiry::expiring(expiry::set_by(call, 3, unit)?),
         _ => return Err(Error::SYNTAX),
     };
     Plan::edit(call.key(1)?, Edit { show: Show::Before, ..edit }, string)

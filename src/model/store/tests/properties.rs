@@ -58,7 +58,7 @@ proptest! {
         for step in steps {
             match step {
                 Step::Put { number, time, bytes, ttl } => {
-                    let expiry = ttl.map(|ttl| Expiry { at: now + ttl, remembered_ms: 0 });
+                    let expiry = ttl.map(|ttl| Expiry { at: now + ttl, remembered_ms: 0, given: None });
                     let entry = Entry { expiry, ..entry(time, bytes) };
                     let before = model.find(number).cloned();
                     match store.put_if_newer(&key(number), Record::Entry(entry.clone()), now).unwrap() {
