@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::state::Edge;
-use crate::node::{Done, NodeError, Operation, Outcome};
+use crate::node::{NodeError, Operation, Outcome};
 use crate::telemetry::{self, ACCESS_LOG, Route, traces};
 
 impl Edge {
@@ -14,7 +14,7 @@ impl Edge {
     pub(super) fn note(
         &self,
         operation: &Operation,
-        result: Result<(&Done, Route), &NodeError>,
+        result: Result<(&Outcome, Route), &NodeError>,
         took: Duration,
     ) {
         let (kind, name) = match operation {
@@ -25,13 +25,13 @@ impl Edge {
         };
         let route = result.map_or(Route::Local, |(_, route)| route);
         self.node.metrics().request(kind, route, took);
-        self.note_key(operation, result.ok().map(|(done, _)| &done.outcome));
+        self.note_key(operation, result.ok().map(|(outcome, _)| outcome));
         traces::took(route);
-        if let (Operation::Get(_), Ok((done, route))) = (operation, result) {
-            self.node.metrics().read(route, matches!(done.outcome, Outcome::Hit(_)));
+        if let (Operation::Get(_), Ok((outcome, route))) = (operation, result) {
+            self.node.metrics().read(route, matches!(outcome, Outcome::Hit(_)));
         }
         if self.has_access_log.load(Ordering::Relaxed) {
-            let status = match result.map(|(done, _)| &done.outcome) {
+            let status = match result.map(|(outcome, _)| outcome) {
                 Ok(Outcome::Hit(_)) => "hit",
                 Ok(Outcome::Miss(_) | Outcome::Gone) => "miss",
                 Ok(Outcome::Stored { .. }) => "stored",

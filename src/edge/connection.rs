@@ -9,6 +9,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{sleep, timeout};
@@ -89,27 +91,32 @@ pub(super) async fn serve<P: Protocol>(
     let pause = limits.head_timeout.min(limits.body_timeout).min(limits.idle_timeout) / 4;
     let mut seen = state.see();
     let mut serving = pin!(protocol.serve(stream, &caller, &state));
-    let mut ended = pin!(async {
+    let ended = pin!(async {
         tokio::select! {
             biased;
-            () = caller.until_given_up() => "the node stops, or others need its place",
-            () = edge.until_disowned(&caller) => "the authority of its certificate was removed",
+            () = caller.until_given_up() => Some("the node stops, or others need its place"),
+            () = edge.until_disowned(&caller) => Some("the authority of its certificate was removed"),
         }
     });
+    let next_look = || sleep(pause).map(|()| None).right_future();
+    // This set polls only the future that was woken. A `select!` would poll the timer and the locks of all of them for each request.
+    let mut watched = FuturesUnordered::from_iter([ended.left_future(), next_look()]);
     let served = loop {
-        tokio::select! {
+        let reason = tokio::select! {
             biased;
             served = serving.as_mut() => break served,
-            reason = ended.as_mut() => {
-                // It may finish what it has begun, but a stream of events would never be finished.
-                state.close();
-                match timeout(STOP_TIMEOUT, serving.as_mut()).await {
-                    Ok(served) => break served,
-                    Err(_) => return debug!(peer = %address, reason, "closed a connection"),
-                }
+            Some(reason) = watched.next() => reason,
+        };
+        if let Some(reason) = reason {
+            // It may finish what it has begun, but a stream of events would never be finished.
+            state.close();
+            match timeout(STOP_TIMEOUT, serving.as_mut()).await {
+                Ok(served) => break served,
+                Err(_) => return debug!(peer = %address, reason, "closed a connection"),
             }
-            () = sleep(pause) => state.check(&mut seen, limits),
         }
+        state.check(&mut seen, limits);
+        watched.push(next_look());
     };
     if let Err(error) = served {
         debug!(%error, "a connection ended early");

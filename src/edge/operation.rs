@@ -6,11 +6,12 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use tracing::info;
 
 use super::state::{Complaint, Edge, UnderWay};
 use super::{Caller, Principal};
-use crate::model::{Entry, Scope};
+use crate::model::{Entry, Key, Scope};
 use crate::node::{Done, NodeError, Operation, Outcome, ReadBudget};
 use crate::runtime::Now;
 use crate::runtime::{Held, SHORT_BYTES};
@@ -51,7 +52,7 @@ impl Edge {
         let under_way = self.begin()?;
         let result = self.run(operation, reach, started).await;
         let mut at = self.node.now();
-        self.note(operation, result.as_ref().map(|(done, route)| (done, *route)), at.since(started));
+        self.note(operation, result.as_ref().map(|(done, route)| (&done.outcome, *route)), at.since(started));
         let (mut done, _) = result?;
         // What a write brought was counted when it came.
         if let Some(bytes) = long_hit(&done, is_wanted) {
@@ -73,6 +74,20 @@ impl Edge {
         Ok(Performed { done, at, under_way })
     }
 
+    /// Reads a key without waiting, if this node may answer alone, and the key is gone or has a short value that is no hash. Otherwise
+    /// it returns None and counts nothing, and the read is for [`Edge::perform`]. Such a read is never under way, so `--max-requests`
+    /// does not refuse it.
+    pub(crate) fn get_at_once(&self, key: Key) -> Option<Option<Bytes>> {
+        let (operation, started) = (Operation::Get(key), self.node.now());
+        let is_final = |found: &Outcome| match found {
+            Outcome::Hit(entry) => entry.value.len() <= SHORT_BYTES && !entry.is_hash(),
+            other => *other == Outcome::Gone,
+        };
+        let found = self.node.read_by_leases(&operation, started, is_final)?;
+        self.note(&operation, Ok((&found, Route::Local)), self.node.now().since(started));
+        Some(if let Outcome::Hit(entry) = found { Some(entry.value) } else { None })
+    }
+
     /// Performs operations that arrived together at `started`, as one request. Each is noted by itself. The values that they read
     /// count in `read`.
     ///
@@ -91,7 +106,7 @@ impl Edge {
         let route =
             |done: &Done| if done.node_id == *self.node.id() { Route::Local } else { Route::Forwarded };
         for (operation, result) in operations.iter().zip(&results) {
-            self.note(operation, result.as_ref().map(|done| (done, route(done))), took);
+            self.note(operation, result.as_ref().map(|done| (&done.outcome, route(done))), took);
         }
         Ok(results)
     }

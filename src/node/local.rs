@@ -76,11 +76,13 @@ impl Local {
 
     /// Reads a key for a client.
     pub(crate) fn lookup(&self, key: &Key, now: UptimeMs) -> Outcome {
-        let outcome = match self.store.get(key, now) {
-            Lookup::Hit(entry) => {
-                self.metrics.hits.inc();
-                return Outcome::Hit(entry);
-            }
+        self.count(self.find(key, now))
+    }
+
+    /// Reads a key, and counts neither a hit nor a miss.
+    pub(crate) fn find(&self, key: &Key, now: UptimeMs) -> Outcome {
+        match self.store.get(key, now) {
+            Lookup::Hit(entry) => Outcome::Hit(entry),
             Lookup::Expired => {
                 self.metrics.expirations.inc();
                 Outcome::Gone
@@ -88,9 +90,14 @@ impl Local {
             Lookup::Deleted(_) => Outcome::Gone,
             Lookup::Evicted(version) => Outcome::Miss(Some(version)),
             Lookup::Miss => Outcome::Miss(None),
-        };
-        self.metrics.misses.inc();
-        outcome
+        }
+    }
+
+    /// Counts what a read found as a hit or a miss.
+    pub(crate) fn count(&self, found: Outcome) -> Outcome {
+        let counter = if found.entry().is_some() { &self.metrics.hits } else { &self.metrics.misses };
+        counter.inc();
+        found
     }
 
     /// Whether this node holds this version of the key, or a newer one.

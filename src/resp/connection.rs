@@ -21,6 +21,7 @@ use super::wire::Wire;
 use crate::edge::{Caller, ConnectionState, Rejection, TimeoutStream};
 use crate::node::Operation;
 use crate::runtime::SHORT_BYTES;
+use crate::security::Right;
 use crate::telemetry::Limit;
 
 /// After so many commands in a row, other connections have their turn.
@@ -108,7 +109,10 @@ impl<'a> Connection<'a> {
     async fn take_all(&mut self) -> io::Result<()> {
         while !self.session.is_over {
             match self.parser.next(&mut self.wire.input, self.session.bounds()) {
-                Ok(Some(command)) => self.take(command).await?,
+                Ok(Some(command)) => match self.get_at_once(&command) {
+                    Some(reply) => self.wire.send(&reply, self.session.dialect).await?,
+                    None => self.take(command).await?,
+                },
                 Ok(None) => break,
                 Err(error) => {
                     self.session.shared.edge.node.metrics().refuse(Limit::Malformed);
@@ -121,6 +125,18 @@ impl<'a> Connection<'a> {
             }
         }
         Ok(())
+    }
+
+    /// The reply to a `GET` that waits for nothing: no earlier command, no other node, and no memory. Most commands are such, and a plan
+    /// costs more than the read. None if the command is another one or has an error; nothing was done or counted then.
+    fn get_at_once(&self, command: &Command) -> Option<Reply> {
+        let is_get = command.len() == 2 && command.get(0).eq_ignore_ascii_case(b"get");
+        if !(is_get && self.pipeline.is_empty() && self.session.is_plain()) {
+            return None;
+        }
+        let (actor, name) = (self.session.actor.as_ref().ok()?, command.get(1));
+        actor.principal.check_prefix(Right::Read, name).ok()?;
+        actor.edge.get_at_once(self.session.database.key(name).ok()?).map(Reply::from)
     }
 
     async fn take(&mut self, command: Command) -> io::Result<()> {

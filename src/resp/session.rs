@@ -159,6 +159,11 @@ impl<'a> Session<'a> {
         if self.actor.is_ok() { Bounds::new(self.shared.value_bytes_max) } else { Bounds::UNAUTHENTICATED }
     }
 
+    /// Whether the next command is done and answered as it stands: it is not redirected, queued or muted.
+    pub(super) fn is_plain(&self) -> bool {
+        self.port == Port::Plain && !self.transaction.is_open() && self.replies == Replies::All
+    }
+
     /// The style of the reply to the command that was just planned.
     pub(super) fn next_style(&mut self) -> Style {
         let is_muted = !matches!(self.replies, Replies::All | Replies::After(0));

@@ -166,6 +166,18 @@ fn a_pipeline_reads_its_own_writes_and_keeps_its_order_wherever_the_keys_are() {
 }
 
 #[test]
+fn each_read_counts_once_as_a_hit_or_a_miss() {
+    let node = Node::start("n1", &[]);
+    let mut redis = Redis::connect(node.address);
+    let long = "v".repeat(100_000);
+    assert!(poll(PATIENCE, || redis.ask("HSET hash field v") == ":1"));
+    assert_eq!(redis.call(&[b"MSET", b"short", b"v", b"long", long.as_bytes(), b"gone", b"v"]), "OK");
+    redis.expect(&[("DEL gone", ":1"), ("GET short", "v"), ("GET long", &long), ("GET hash", "-WRONGTYPE…")]);
+    redis.expect(&[("GET gone", "nil"), ("GET never", "nil"), ("MGET short gone never", "[v nil nil]")]);
+    assert_eq!((node.metric("cache_hits_total"), node.metric("cache_misses_total")), (4, 4));
+}
+
+#[test]
 fn a_pipeline_gets_more_values_than_the_node_has_memory_for_at_once() {
     let cluster =
         Cluster::start_with(2, &["--copies", "1", "--max-memory", "16MiB", "--max-value-size", "1MiB"]);
@@ -357,6 +369,7 @@ fn a_client_does_what_its_api_key_grants_for_as_long_as_the_file_has_it() {
         ("MGET page/1 secret", "-NOPERM \"web\" may read only keys that begin with \"page/\""),
     ]);
     redis.expect(&[
+        ("GET secret", "-NOPERM…"),
         ("MSETNX page/2 a other b", "-NOPERM…"),
         ("WATCH secret", "-NOPERM…"),
         ("KEYS *", "[page/1]"),

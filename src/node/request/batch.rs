@@ -116,8 +116,8 @@ impl Node {
         read: &ReadBudget,
         now: Now,
     ) -> Option<Result<Done, NodeError>> {
-        let found = self.read_by_leases(operation, now).filter(|found| !matches!(found, Outcome::Miss(_)))?;
-        read.try_hold(value_bytes(&found)).then(|| read.count(Done::at(self.id(), found)))
+        let take = |found: &Outcome| !matches!(found, Outcome::Miss(_)) && read.try_hold(value_bytes(found));
+        self.read_by_leases(operation, now, take).map(|found| read.count(Done::at(self.id(), found)))
     }
 
     /// Has a primary do its operations together. Operations that it does not complete take the path of a single operation.

@@ -35,7 +35,7 @@ impl Node {
     /// # Errors
     /// See [`NodeError`].
     pub async fn perform(&self, operation: &Operation, started: Now) -> Routed {
-        match self.read_by_leases(operation, started) {
+        match self.read_by_leases(operation, started, |_| true) {
             Some(miss @ Outcome::Miss(_)) => {
                 let done = self.answer(operation, miss, self.id(), self.deadline()).await;
                 Ok((done, Route::Local))
@@ -53,16 +53,22 @@ impl Node {
         }
     }
 
-    /// Reads from this node's own store, if the operation is a read and the read leases of the moment `now` allow that.
-    pub(crate) fn read_by_leases(&self, operation: &Operation, now: Now) -> Option<Outcome> {
+    /// Reads from this node's own store, if the operation is a read and the read leases of the moment `now` allow that. An outcome
+    /// that the caller does not `take` is not counted, because the key is read again.
+    pub(crate) fn read_by_leases(
+        &self,
+        operation: &Operation,
+        now: Now,
+        take: impl FnOnce(&Outcome) -> bool,
+    ) -> Option<Outcome> {
         let Operation::Get(key) = operation else { return None };
         let (placement, now) = (self.0.ownership.placement(), now.ms());
         let may_answer = self.is_admitted() && self.0.ownership.may_answer(&placement, key.slot(), now);
-        may_answer.then(|| self.0.local.lookup(key, now))
+        may_answer.then(|| self.0.local.find(key, now)).filter(take).map(|found| self.0.local.count(found))
     }
 
     pub(crate) async fn perform_by(&self, operation: &Operation, deadline: Instant) -> Routed {
-        if let Some(outcome) = self.read_by_leases(operation, self.now()) {
+        if let Some(outcome) = self.read_by_leases(operation, self.now(), |_| true) {
             let done = self.answer(operation, outcome, self.id(), deadline).await;
             return Ok((done, Route::Local));
         }
