@@ -146,6 +146,14 @@ enum Changed {
 }
 
 impl Edit {
+    /// Whether it replaces the value, and its answer tells at most whether there was one, as that of a put does.
+    pub fn is_blind(&self) -> bool {
+        let is_blind = |guard: &Guard| matches!(guard, Guard::Absent | Guard::Present);
+        matches!(self.change, Change::Set(_))
+            && self.show == Show::Nothing
+            && self.guards.iter().all(is_blind)
+    }
+
     /// Applies the edit to the live entry of its key. Returns the answer, and the record of this version that is to be stored.
     /// [`Edit::condition`] is for the caller to check.
     ///
@@ -163,9 +171,11 @@ impl Edit {
             return Err(EditError::WrongType);
         }
         let given = entry.as_ref().and_then(Entry::given_end);
-        let left = match self.ttl {
-            // One Unix time is neither earlier nor later than itself, however its conversions differ.
-            Ttl::Until(end, left) if given == Some(end) => Some(left),
+        let left = match (self.ttl, given) {
+            // Guards compare two Unix times exactly if one clock converts both.
+            (Ttl::Until(end, left), Some(given)) => {
+                Some(Duration::from_millis((given + left.as_millis() as u64).since(end)))
+            }
             _ => entry.as_ref().and_then(|entry| entry.ttl_left(now)),
         };
         let (changed, number) = if self.guards.iter().all(|guard| guard.holds(entry.as_ref(), left)) {

@@ -48,13 +48,14 @@ pub(super) struct Effects {
 }
 
 impl Actor {
-    /// Checks the rights for an operation. An edit takes both, because its answer tells what the key had.
+    /// Checks the rights for an operation. Most edits take both, because their answers tell what the key had.
     pub(super) fn check(&self, operation: &Operation) -> Result<(), Error> {
         let key = operation.key().as_bytes();
         let name = &key[Database::of(key).prefix().len()..];
         let rights: &[Right] = match operation {
             Operation::Get(_) => &[Right::Read],
             Operation::Put(..) | Operation::Delete(..) => &[Right::Write],
+            Operation::Edit(_, edit) if edit.is_blind() => &[Right::Write],
             Operation::Edit(..) => &[Right::Write, Right::Read],
         };
         let checked = rights.iter().try_for_each(|right| self.principal.check_prefix(*right, name));

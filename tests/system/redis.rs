@@ -252,6 +252,8 @@ fn a_unix_time_comes_back_from_every_node_as_it_was_given() {
         nodes[round % 3].ask(&format!("{way} {end}"));
         nodes[(round + 1) % 3].expect(&[
             ("INCR k", ":…"),
+            (&format!("PEXPIREAT k {} LT", end - 1), ":1"),
+            (&format!("PEXPIREAT k {end} GT"), ":1"),
             (&format!("PEXPIREAT k {end} GT"), ":0"),
             (&format!("PEXPIREAT k {end} LT"), ":0"),
             ("PEXPIRETIME k", &format!(":{end}")),
@@ -343,7 +345,8 @@ fn a_client_does_what_its_api_key_grants_for_as_long_as_the_file_has_it() {
     let issue =
         |flags: &[&str]| process::run(&[&["key", "--file", &keys], flags].concat()).output.trim().to_string();
     let (web, reader) = (issue(&["web", "--prefix", "page/"]), issue(&["reader", "--rights", "read"]));
-    let all = issue(&["all", "--rights", "read,write,operate"]);
+    let (all, writer) =
+        (issue(&["all", "--rights", "read,write,operate"]), issue(&["writer", "--rights", "write"]));
     let node = Node::start("n1", &["--api-keys-file", &keys, "--cluster-secret-file", &secret]);
     assert!(poll(PATIENCE, || node.is_healthy()));
     let mut redis = Redis::connect(node.address);
@@ -363,6 +366,12 @@ fn a_client_does_what_its_api_key_grants_for_as_long_as_the_file_has_it() {
         ("GET secret", "b"),
         ("INCR n", "-NOPERM…"),
         ("FLUSHDB", "-NOPERM…"),
+    ]);
+    redis.expect(&[
+        (&format!("AUTH {writer}"), "OK"),
+        ("SET secret b XX EXAT 33177117420", "OK"),
+        ("SET secret b GET", "-NOPERM…"),
+        ("SET secret b IFEQ b", "-NOPERM…"),
     ]);
     redis.expect(&[
         (&format!("AUTH web {web}"), "OK"),
