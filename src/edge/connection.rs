@@ -99,7 +99,7 @@ pub(super) async fn serve<P: Protocol>(
         }
     });
     let next_look = || sleep(pause).map(|()| None).right_future();
-    // This set polls only the future that was woken. A `select!` would poll the timer and the locks of all of them for each request.
+    // This set polls only the future that was woken. A `select!` would poll the timer and both signals for each request.
     let mut watched = FuturesUnordered::from_iter([ended.left_future(), next_look()]);
     let served = loop {
         let reason = tokio::select! {

@@ -74,9 +74,10 @@ impl Edge {
         Ok(Performed { done, at, under_way })
     }
 
-    /// Reads a key without waiting, if this node may answer alone, and the key is gone or has a short value that is no hash. Otherwise
-    /// it returns None and counts nothing, and the read is for [`Edge::perform`]. Such a read is never under way, so `--max-requests`
-    /// does not refuse it.
+    /// Reads a key without waiting, so `--max-requests` does not apply. This node must hold the read leases.
+    ///
+    /// Returns a short string, or `Some(None)` for a key that was deleted or has expired. In all other cases it returns `None` and
+    /// counts nothing; the caller then uses [`Edge::perform`].
     pub(crate) fn get_at_once(&self, key: Key) -> Option<Option<Bytes>> {
         let (operation, started) = (Operation::Get(key), self.node.now());
         let is_final = |found: &Outcome| match found {

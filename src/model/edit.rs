@@ -79,7 +79,7 @@ pub enum Ttl {
     Keep,
     /// This one replaces it.
     Set(Option<Duration>),
-    /// It ends at this Unix time, which is so far away by the clock of the node that was asked.
+    /// It ends at this Unix time. The duration is the time until then, by the coordinator's clock.
     Until(UnixMs, Duration),
     /// It runs on; an entry that has none gets this one.
     OrSet(Duration),
@@ -146,7 +146,7 @@ enum Changed {
 }
 
 impl Edit {
-    /// Whether it replaces the value, and its answer tells at most whether there was one, as that of a put does.
+    /// Whether the edit is a blind write: it replaces the value, and its answer shows at most that the key existed.
     pub fn is_blind(&self) -> bool {
         let is_blind = |guard: &Guard| matches!(guard, Guard::Absent | Guard::Present);
         matches!(self.change, Change::Set(_))
@@ -172,7 +172,7 @@ impl Edit {
         }
         let given = entry.as_ref().and_then(Entry::given_end);
         let left = match (self.ttl, given) {
-            // Guards compare two Unix times exactly if one clock converts both.
+            // Guards compare durations. The coordinator's clock converts both Unix times, so the comparison is exact.
             (Ttl::Until(end, left), Some(given)) => {
                 Some(Duration::from_millis((given + left.as_millis() as u64).since(end)))
             }

@@ -34,7 +34,7 @@ pub struct Expiry {
     pub at: UptimeMs,
     /// How long the key is remembered after that, in milliseconds: until [`Tombstone::LIFE_MS`] after the write.
     pub remembered_ms: u32,
-    /// The Unix time that the client gave in place of a duration. Clients get it back as they gave it; it makes no entry expire.
+    /// The Unix time that the client gave in place of a duration. Clients read it back unchanged. Only `at` decides the expiry.
     pub given: Option<UnixMs>,
 }
 

@@ -127,8 +127,8 @@ impl<'a> Connection<'a> {
         Ok(())
     }
 
-    /// The reply to a `GET` that waits for nothing: no earlier command, no other node, and no memory. Most commands are such, and a plan
-    /// costs more than the read. None if the command is another one or has an error; nothing was done or counted then.
+    /// Answers a `GET` without a plan, because a plan costs more than the read. Returns None for another command, for an error, and
+    /// for a read that has to wait for an earlier command, another node or memory. Nothing was counted then.
     fn get_at_once(&self, command: &Command) -> Option<Reply> {
         let is_get = command.len() == 2 && command.get(0).eq_ignore_ascii_case(b"get");
         if !(is_get && self.pipeline.is_empty() && self.session.is_plain()) {

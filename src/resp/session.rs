@@ -159,7 +159,7 @@ impl<'a> Session<'a> {
         if self.actor.is_ok() { Bounds::new(self.shared.value_bytes_max) } else { Bounds::UNAUTHENTICATED }
     }
 
-    /// Whether the next command is done and answered as it stands: it is not redirected, queued or muted.
+    /// Whether the next command cannot be redirected, queued or muted.
     pub(super) fn is_plain(&self) -> bool {
         self.port == Port::Plain && !self.transaction.is_open() && self.replies == Replies::All
     }

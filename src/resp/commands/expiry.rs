@@ -31,7 +31,7 @@ impl Unit {
         units.into_iter().find(|(name, _)| *name == word).map(|(_, unit)| unit)
     }
 
-    /// The time to live for a `time` in this unit, until which so much is `left`.
+    /// The time to live for the argument `time`. `left` is the duration until that time.
     fn ttl(self, time: i64, left: Duration) -> Ttl {
         let end = UnixMs(time.saturating_mul(self.ms).max(0) as u64);
         if self.is_absolute { Ttl::Until(end, left) } else { Ttl::Set(Some(left)) }

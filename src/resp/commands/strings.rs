@@ -1,7 +1,7 @@
 //! Strings and numbers.
 //!
-//! A write that does not depend on the old value is a plain put, which any owner can do in a failover. All others are edits, and so
-//! is a write with a Unix time, which a put has no room for.
+//! A write that does not depend on the old value is a plain put, which any owner can do in a failover. All others are edits. A write
+//! with a Unix time is an edit, too, because a put carries only a duration.
 
 use std::time::Duration;
 
