@@ -35,6 +35,10 @@ impl Action {
             Action::Get | Action::Delete => None,
         }
     }
+
+    pub(crate) fn is_conditional(&self) -> bool {
+        matches!(self, Action::Create(_) | Action::Replace(..))
+    }
 }
 
 /// The outcome of an operation.
@@ -109,9 +113,9 @@ impl Operation {
     /// Whether the answer to a conditional write is ambiguous: the condition may fail only because the write itself was done
     /// before.
     pub(crate) fn is_in_doubt(&self) -> bool {
-        let conditional = matches!(self.action, Action::Create(_) | Action::Replace(..));
         let says_so = |text: &str| text.contains("the write may have been done before");
-        conditional && matches!(self.outcome(), Some(Outcome::Unknown(text)) if says_so(text))
+        self.action.is_conditional()
+            && matches!(self.outcome(), Some(Outcome::Unknown(text)) if says_so(text))
     }
 
     /// Whether every node must order this write before `other`: it was acknowledged before `other` began, or its version is

@@ -104,6 +104,7 @@ const FAILED_ONCE: &[u64] = &[
     29_969_609_215,
     29_969_811_492,
     29_970_384_870,
+    29_971_241_026,
 ];
 
 /// The seeds of one run: the list, and `seeds` others from `first` on, which are new ones if nobody requests a first one. A search

@@ -56,7 +56,12 @@ pub(super) fn must_see<'a>(
     // The version of a later write may be too small, where clocks are too far apart to be followed.
     let is_later = |write: &Operation| read.end.as_ref().is_some_and(|(end, _)| *end < write.start);
     let writes = writes.iter().copied().filter(move |write| is_before(write) && !is_later(write));
-    writes.filter(|write| excuses.must_see(write.at(), read.at()))
+    let is_beside = |write: &Operation| {
+        read.action.is_conditional() && !write.action.is_conditional() && !write.is_older_than(read)
+    };
+    writes
+        .filter(move |write| !(is_beside(write) && excuses.may_miss_a_plain_write(read.at())))
+        .filter(|write| excuses.must_see(write.at(), read.at()))
 }
 
 /// Each version must have one value, and each value one version, because no two writes have the same value. A write was done

@@ -147,6 +147,20 @@ fn nothing_comes_between_a_version_and_what_replaces_it() {
 }
 
 #[test]
+fn a_condition_may_miss_a_plain_write_only_if_they_overlap_in_a_cut_and_a_ring_change() {
+    let cut = (Fault::Pair { from: 2, to: 3, drops: Traffic::Tcp, both_ways: true }, 10, 20);
+    let both = [cut, (Fault::Leave { node: 3 }, 12, 20)];
+    let history =
+        |between: Line, events: &[_]| check(&[put(1, 2, "a"), between, replace(13, 19, "a", "c")], events);
+    let lost = ["a lost update"];
+    assert!(history(put(11, 18, "b"), &both).is_empty());
+    assert_eq!(history(put(11, 18, "b"), &both[..1]), lost);
+    assert_eq!(history(put(11, 18, "b"), &both[1..]), lost);
+    assert_eq!(history(put(11, 12, "b"), &both), lost, "it was acknowledged before");
+    assert_eq!(history(replace(11, 18, "a", "b"), &both), lost, "both have a condition");
+}
+
+#[test]
 fn versions_never_go_back_in_time() {
     assert_eq!(
         check(&[put(1, 2, "b"), put(3, 4, "a")], &[]),

@@ -113,6 +113,16 @@ impl Excuses<'_> {
             && !self.schedule.is_parted(write, read)
     }
 
+    /// Whether a conditional write may be granted without a plain write that overlaps it. `docs/guarantees.md` allows that while the
+    /// ring changes. The checker also demands a second fault, which keeps the plain write from the primary.
+    pub(crate) fn may_miss_a_plain_write(&self, conditional: At) -> bool {
+        let faults =
+            || self.schedule.felt(conditional.start_ms, conditional.end_ms).map(|event| &event.fault);
+        let changes_ring = |fault: &Fault| fault.down().is_some() || matches!(fault, Fault::Join { .. });
+        let parts = |fault: &Fault| fault.is_cut() || fault.down().is_some() && fault.loser().is_none();
+        faults().any(|one| changes_ring(one) && faults().any(|other| other != one && parts(other)))
+    }
+
     /// Whether all copies of a write made at `from_ms` may be lost at `to_ms`.
     pub(crate) fn may_have_lost(&self, from_ms: u64, to_ms: u64) -> bool {
         let mut losses = self.one_too_many.iter().filter(|event| event.fault.loser().is_some());
