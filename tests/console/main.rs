@@ -88,6 +88,16 @@ fn a_key_is_written_found_and_deleted_by_the_keyboard_alone() {
 }
 
 #[test]
+fn a_binary_key_is_listed_as_base64_and_opens_no_other_key() {
+    let cluster = Cluster::start(3);
+    (0..10).for_each(|_| drop(cluster[1].get("/api/v1/cache/%FF%FE")));
+    let page = open(&cluster, 1);
+    page.wait_for("#hot", "//4= (base64)");
+    assert_eq!(page.run("return document.querySelectorAll('#hot button').length"), 0);
+    page.picture("9-binary-key");
+}
+
+#[test]
 fn a_cluster_with_api_keys_asks_for_one_and_refuses_a_wrong_one() {
     let folder = Folder::new();
     let access = |name: &str| folder.path(name).display().to_string();

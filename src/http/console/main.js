@@ -181,11 +181,13 @@ function drawCharts() {
 /** A table of keys; each shows the key when it is pressed. */
 function keyTable(keys, title, value) {
   if (!keys.length) return h('p', {}, t('none'));
-  const open = (name) => h('button', { class: 'plain', onclick: () => key.find(name), 'data-focus': `key ${name}` }, name);
+  // The form takes only text. It would read the base64 text of a binary key as the name of another key.
+  const open = ({ key: name, key_encoding: encoding }) => (encoding ? `${name} (${encoding})`
+    : h('button', { class: 'plain', onclick: () => key.find(name), 'data-focus': `key ${name}` }, name));
   return h('table', {},
     h('thead', {}, h('tr', {}, h('th', {}, t('keyName')), h('th', { class: 'number' }, title), h('th', { class: 'number' }, t('size')))),
     h('tbody', {}, keys.map((one) => h('tr', {},
-      h('td', { class: 'long' }, open(one.key)), h('td', { class: 'number' }, value(one)), h('td', { class: 'number' }, bytes(one.bytes))))));
+      h('td', { class: 'long' }, open(one)), h('td', { class: 'number' }, value(one)), h('td', { class: 'number' }, bytes(one.bytes))))));
 }
 
 async function askHotKeys() {
