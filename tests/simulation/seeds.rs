@@ -105,6 +105,8 @@ const FAILED_ONCE: &[u64] = &[
     29_969_811_492,
     29_970_384_870,
     29_971_241_026,
+    29_971_358_784,
+    29_971_360_083,
 ];
 
 /// The seeds of one run: the list, and `seeds` others from `first` on, which are new ones if nobody requests a first one. A search

@@ -14,7 +14,7 @@ use crate::schedule::Excuses;
 /// All broken promises in the operations on one key.
 pub(super) fn check(operations: &[&Operation], excuses: &Excuses<'_>) -> Vec<String> {
     let writes: Vec<_> = operations.iter().copied().filter(|one| one.action != Action::Get).collect();
-    let mut found = check_names(operations);
+    let mut found = check_names(operations, &writes, excuses);
     for operation in operations {
         let result = match (&operation.action, operation.outcome()) {
             (Action::Get, Some(Outcome::Found { value, version })) => {
@@ -56,18 +56,23 @@ pub(super) fn must_see<'a>(
     // The version of a later write may be too small, where clocks are too far apart to be followed.
     let is_later = |write: &Operation| read.end.as_ref().is_some_and(|(end, _)| *end < write.start);
     let writes = writes.iter().copied().filter(move |write| is_before(write) && !is_later(write));
-    let is_beside = |write: &Operation| {
-        read.action.is_conditional() && !write.action.is_conditional() && !write.is_older_than(read)
-    };
-    writes
-        .filter(move |write| !(is_beside(write) && excuses.may_miss_a_plain_write(read.at())))
-        .filter(|write| excuses.must_see(write.at(), read.at()))
+    writes.filter(|write| excuses.must_see(write.at(), read.at()) && !may_miss(read, write, excuses))
+}
+
+/// Whether a conditional write may be decided without a plain write that overlaps it. The plain write then ends up below the
+/// conditional one, or is done again above it.
+fn may_miss(conditional: &Operation, plain: &Operation, excuses: &Excuses<'_>) -> bool {
+    let overlap = || !plain.is_older_than(conditional) && plain.start.ms <= conditional.span().1;
+    conditional.action.is_conditional()
+        && !plain.action.is_conditional()
+        && overlap()
+        && excuses.may_miss_a_plain_write(conditional.at())
 }
 
 /// Each version must have one value, and each value one version, because no two writes have the same value. A write was done
 /// twice if another write came between two reads that show it under two versions. The version in the write's own answer proves
 /// nothing here: a newer write may have replaced it before it was done.
-fn check_names(operations: &[&Operation]) -> Vec<String> {
+fn check_names(operations: &[&Operation], writes: &[&Operation], excuses: &Excuses<'_>) -> Vec<String> {
     let (mut values, mut seen) = (BTreeMap::new(), BTreeMap::new());
     let mut found = Vec::new();
     for operation in operations {
@@ -83,6 +88,13 @@ fn check_names(operations: &[&Operation]) -> Vec<String> {
     let mut last_of = BTreeMap::new();
     for (place, (version, (value, later))) in seen.iter().enumerate() {
         let Some((last, earlier)) = last_of.insert(value, (place, later)) else { continue };
+        let origin = writes.iter().find(|write| write.action.value() == Some(value));
+        let is_missed = |origin: &&Operation| {
+            writes.iter().any(|other| other.may_be_done() && may_miss(other, origin, excuses))
+        };
+        if origin.is_some_and(is_missed) {
+            continue;
+        }
         let is_between =
             last + 1 < place || operations.iter().any(|one| is_write_between(earlier, one, later));
         let what = if is_between { "a write done twice" } else { "a write under two versions" };

@@ -191,6 +191,20 @@ fn one_value_has_one_version() {
 }
 
 #[test]
+fn a_write_may_be_done_again_only_above_a_condition_that_may_have_missed_it() {
+    let pauses = [2, 3].map(|node| (Fault::Pause { node }, 10, 20));
+    let history = |between: Line, events: &[_]| {
+        let again = Outcome::Found { value: "a".into(), version: "c".into() };
+        let write = (11, 19, Action::Put("a".into()), Outcome::Stored { version: "c".into() });
+        check(&[write, get(12, 13, "a"), between, (17, 18, Action::Get, again)], events)
+    };
+    let twice = ["a write done twice"];
+    assert!(history(create(14, 15, "b"), &pauses).is_empty());
+    assert_eq!(history(create(14, 15, "b"), &pauses[..1]), twice);
+    assert_eq!(history(put(14, 15, "b"), &pauses), twice, "it has no condition");
+}
+
+#[test]
 fn a_condition_fails_for_a_reason() {
     let unjustified = ["refused without a reason"];
     let create = |start, end| (start, end, Action::Create("c".into()), Outcome::Refused);

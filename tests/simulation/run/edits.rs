@@ -72,12 +72,12 @@ impl Load {
         words
     }
 
-    /// No edit is done twice, none that a client may repeat is done at all, and while one node at most is down none is lost.
+    /// No edit is done twice, none that a client may repeat is done at all, and none is lost while an owner runs.
     pub(super) async fn check_appended(&self, words: &[Appended]) {
         let value = redis(self.address(0), "GET log").await.unwrap_or_default();
         let loses_nothing = Kind::of(&self.schedule) >= Kind::Pair
             && !self.schedule.is_small
-            && !self.schedule.excuses().may_have_lost(0, now_ms());
+            && !self.schedule.excuses().may_begin_anew();
         for (word, start_ms, is_done) in words {
             let what = match (value.split(',').filter(|one| one == word).count(), is_done) {
                 (2.., _) => "an edit done twice",

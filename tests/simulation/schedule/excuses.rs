@@ -129,6 +129,12 @@ impl Excuses<'_> {
         losses.any(|event| event.start_ms <= to_ms && from_ms <= event.takes_entries_until_ms())
     }
 
+    /// Whether new owners may ever begin a key anew, because all of its copies are lost or at paused nodes.
+    pub(crate) fn may_begin_anew(&self) -> bool {
+        let takes_all = |fault: &Fault| fault.loser().is_some() || matches!(fault, Fault::Pause { .. });
+        self.one_too_many.iter().any(|event| takes_all(&event.fault))
+    }
+
     /// Whether all copies of a write may be at paused nodes. A write acknowledged during a pause is held by another node.
     fn is_hidden(&self, write: At, read: At) -> bool {
         let mut pauses = self.one_too_many.iter().filter(|event| matches!(event.fault, Fault::Pause { .. }));

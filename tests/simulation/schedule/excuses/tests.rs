@@ -81,7 +81,9 @@ fn pauses_hide_for_a_while_what_was_written_before_and_lose_nothing() {
     assert!(sees(&both, (1_600, 1_700), (2_000, 2_100)), "neither has it");
     assert!(sees(&both, (1_600, 1_700), (3_001, 3_010)), "nor an older one any more");
     assert!(sees(&both, (500, 600), (13_100, 13_200)));
-    assert!(sees(&schedule(&[(PAUSE_0, 1_000, 3_000)]), (500, 600), (2_000, 2_100)));
+    assert!(both.excuses().may_begin_anew());
+    let one = schedule(&[(PAUSE_0, 1_000, 3_000)]);
+    assert!(sees(&one, (500, 600), (2_000, 2_100)) && !one.excuses().may_begin_anew());
 }
 
 #[test]
