@@ -93,6 +93,7 @@ struct Mounted {
     owner: u32,
     group: u32,
     mode: u32,
+    directory_mode: u32,
     is_read_only: bool,
 }
 
@@ -114,12 +115,22 @@ fn secrets_are_taken_by_who_can_write_them_and_by_how_they_are_mounted() {
     }
     // Where another user reaches it.
     fs::copy(binary(), "/mnt/shoal").expect("the binary can be copied");
-    let of_docker = Mounted { file: "secret", owner: 0, group: 0, mode: 0o444, is_read_only: true };
-    let of_kubernetes =
-        Mounted { file: "..data/secret", owner: 0, group: POD_GROUP, mode: 0o440, is_read_only: true };
+    let of_docker = Mounted {
+        file: "secret",
+        owner: 0,
+        group: 0,
+        mode: 0o444,
+        directory_mode: 0o3777,
+        is_read_only: true,
+    };
+    let of_kubernetes = Mounted { file: "..data/secret", group: POD_GROUP, mode: 0o440, ..of_docker };
+    // The kubelet makes the directory of a ConfigMap writable for all, without the sticky bit.
+    let of_config_map = Mounted { directory_mode: 0o2777, ..of_kubernetes };
     for (mounted, complaint) in [
         (&of_docker, None),
         (&of_kubernetes, None),
+        (&of_config_map, None),
+        (&Mounted { is_read_only: false, ..of_config_map }, Some("has permissions 2777")),
         // The file of a user of the machine, who cannot give it to another one.
         (&Mounted { owner: 1_000, ..of_docker }, None),
         (&Mounted { owner: 1_000, is_read_only: false, ..of_docker }, Some("belongs to user 1000")),
@@ -147,7 +158,7 @@ fn start_as_pod(mounted: &Mounted) -> Ended {
         let done = std::process::Command::new("mount").args(arguments).arg(&at).status();
         assert!(done.expect("mount runs (Debian's mount)").success(), "{arguments:?}");
     };
-    mount(&["-t", "tmpfs", "-o", "mode=3777", "tmpfs"]);
+    mount(&["-t", "tmpfs", "-o", &format!("mode={:o}", mounted.directory_mode), "tmpfs"]);
     fs::create_dir_all(at.join("..2026_11_25")).expect("a folder");
     symlink("..2026_11_25", at.join("..data")).expect("a link");
     let file = at.join(mounted.file);

@@ -3,7 +3,8 @@
 //! A user who may write a file, owns it, or may rename a folder on its path can choose the secret. The checks are those of sshd's
 //! `StrictModes` (`safe_path` in OpenSSH's misc.c), with three exceptions. Sticky folders are accepted. The groups of this
 //! process may do what its user may, because Kubernetes gives a pod its secrets that way (`fsGroup`). A file on a read-only mount
-//! may belong to any user and be readable by all, as Docker mounts secrets, because neither can be changed from inside.
+//! may belong to any user and be readable by all, as Docker mounts secrets, because neither can be changed from inside. For the
+//! same reason a directory on a read-only mount is not checked: the kubelet gives a ConfigMap volume the mode 2777.
 //! Invariant: an error names the file or folder and the problem, and repeats nothing of the contents.
 
 use std::ffi::OsString;
@@ -11,6 +12,8 @@ use std::fs::{File, Metadata};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{self, Component, Path, PathBuf};
+
+use rustix::fs::{StatVfs, StatVfsMountFlags, fstatvfs, statvfs};
 
 /// Maximum length of a file.
 const BYTES_MAX: u64 = 1 << 20;
@@ -143,7 +146,7 @@ pub(super) fn read(path: &Path, access: Access) -> Result<String, FileError> {
     let file = File::open(path).map_err(unreadable)?;
     // Metadata of the open file: its path may name another file by now.
     let metadata = file.metadata().map_err(unreadable)?;
-    let is_mounted_read_only = is_mounted_read_only(&file);
+    let is_mounted_read_only = is_read_only(fstatvfs(&file));
     if !is_mounted_read_only {
         check_owner(path, &metadata, &user)?;
     }
@@ -167,10 +170,9 @@ pub(super) fn read(path: &Path, access: Access) -> Result<String, FileError> {
     Ok(text)
 }
 
-/// Whether the file is on a read-only mount. Its owner and permissions cannot be changed from inside.
-fn is_mounted_read_only(file: &File) -> bool {
-    let system = rustix::fs::fstatvfs(file);
-    system.is_ok_and(|system| system.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY))
+/// Whether a mount is read-only. Owners and permissions there cannot be changed from inside.
+fn is_read_only(mount: rustix::io::Result<StatVfs>) -> bool {
+    mount.is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
 }
 
 fn check_owner(path: &Path, metadata: &Metadata, user: &User) -> Result<(), FileError> {
@@ -188,11 +190,14 @@ fn check_way(path: &Path, user: &User) -> Result<(), FileError> {
     let mut ahead = steps(&whole);
     let (mut at, mut links) = (PathBuf::from("/"), 0);
     while let Some(step) = ahead.pop() {
-        let folder = at.symlink_metadata().map_err(unreadable)?;
-        check_owner(&at, &folder, user)?;
-        let mode = folder.mode() & 0o7777;
-        if user.others(&folder) & WRITE != 0 && mode & STICKY == 0 {
-            return Err(FileError::Folder { folder: at, path: path.into(), mode });
+        let is_writable = !is_read_only(statvfs(&at));
+        if is_writable {
+            let directory = at.symlink_metadata().map_err(unreadable)?;
+            check_owner(&at, &directory, user)?;
+            let mode = directory.mode() & 0o7777;
+            if user.others(&directory) & WRITE != 0 && mode & STICKY == 0 {
+                return Err(FileError::Folder { folder: at, path: path.into(), mode });
+            }
         }
         if step == ".." {
             at.pop();
@@ -208,7 +213,9 @@ fn check_way(path: &Path, user: &User) -> Result<(), FileError> {
             return Ok(());
         }
         // In a sticky folder any user can make a link, so the link's owner has to be checked, too.
-        check_owner(&next, &metadata, user)?;
+        if is_writable {
+            check_owner(&next, &metadata, user)?;
+        }
         links += 1;
         if links > LINKS_MAX {
             return Err(unreadable(io::Error::other("too many links")));
