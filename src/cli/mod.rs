@@ -104,7 +104,7 @@ enum Command {
     /// Check whether a node is alive or ready, for health checks; needs no API key
     #[command(after_help = "Examples:\n  shoal health\n  shoal health --ready --node 127.0.0.1:8002")]
     Health(health::HealthArgs),
-    /// Wait until a node is ready and sees enough healthy members
+    /// Wait until a node is ready and enough nodes serve
     #[command(after_help = "Example:\n  shoal wait --healthy 3 --timeout 30s")]
     Wait(wait::WaitArgs),
     /// Look for faults at all nodes: network, clocks, settings, limits; and say how to mend them

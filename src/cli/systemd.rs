@@ -12,7 +12,7 @@ use crate::node::Node;
 /// Tells that the node is ready once it has joined, and that it is alive as often as systemd asks for it. systemd restarts a
 /// process that it does not hear in time.
 pub(super) async fn follow(node: &Node) -> Infallible {
-    node.admitted().await;
+    node.joined().await;
     tell(&[NotifyState::Ready]);
     let Some(silence_max) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
     loop {

@@ -1,4 +1,4 @@
-//! `shoal wait`: returns when enough members are healthy, for scripts that start nodes.
+//! `shoal wait`: returns when enough nodes serve, for scripts that start nodes.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use clap::Args;
 use tokio::time::{Instant, sleep};
 
 use super::{Failure, Target};
-use crate::client::{ClientError, NodeClient};
+use crate::client::{ClientError, Member, NodeClient};
 use crate::config::Span;
 
 /// The pause between two questions.
@@ -14,7 +14,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Args, Debug)]
 pub(super) struct WaitArgs {
-    /// Number of healthy members to wait for
+    /// Number of nodes that must be healthy and serve clients
     #[arg(long, value_name = "N", default_value = "1")]
     healthy: usize,
     /// Maximum time to wait: 0s to 1h
@@ -44,12 +44,19 @@ pub(super) async fn run(args: &WaitArgs) -> Result<(), Failure> {
     }
 }
 
-/// What is missing until the node is ready and sees `wanted` healthy members; `None` if nothing is.
+/// What is missing until the node is ready and `wanted` members serve with its ring; `None` if nothing is.
 async fn missing(client: &NodeClient, wanted: usize) -> Result<Option<String>, ClientError> {
     let reasons = client.why_not_ready().await?;
     if !reasons.is_empty() {
         return Ok(Some(format!("not ready: {}", reasons.join("; "))));
     }
-    let healthy = client.cluster().await?.cluster_status.healthy_nodes;
-    Ok((healthy < wanted).then(|| format!("{healthy} of {wanted} members are healthy")))
+    let cluster = client.cluster().await?;
+    let serves = |member: &&Member| {
+        member.status == "healthy"
+            && member.readiness.as_deref() == Some("serving")
+            && member.ring.as_ref() == Some(&cluster.ring)
+            && member.slots > 0
+    };
+    let serving = cluster.cluster_status.nodes.iter().filter(serves).count();
+    Ok((serving < wanted).then(|| format!("{serving} of {wanted} members are healthy and serve")))
 }

@@ -75,6 +75,10 @@ pub struct Member {
     /// How many slots it is the primary of.
     #[serde(default)]
     pub slots: usize,
+    /// `joining`, `serving` or `stopping`, as the member last reported. `None` if it has not reported yet, or is dead.
+    pub readiness: Option<String>,
+    /// The fingerprint of the member's ring, if it has reported one.
+    pub ring: Option<String>,
 }
 
 /// A key that clients ask for often.

@@ -18,7 +18,7 @@ use super::limits::Limits;
 use super::popular::Popular;
 use super::principal::Authorizer;
 use crate::model::UnixMs;
-use crate::node::{Node, NodeError, Operation, Outcome};
+use crate::node::{Node, NodeError, Operation, Outcome, Readiness};
 use crate::security::{Security, Session, Tls, TlsFailure};
 use crate::telemetry::{Limit, LogLimiter, Readings};
 
@@ -137,7 +137,7 @@ impl Edge {
     /// Counts a request that was refused because the node cannot serve it now. A node that joins or stops refuses requests as
     /// well, and is not overloaded.
     pub(crate) fn count_unavailable(&self) {
-        if self.node.is_admitted() && !self.node.is_stopping() {
+        if self.node.readiness() == Readiness::Serving {
             self.node.metrics().overloaded.inc();
         }
     }

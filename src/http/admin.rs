@@ -15,7 +15,7 @@ use super::state::HttpEdge;
 use super::{pages, reply, request};
 use crate::edge::{Caller, Principal};
 use crate::model::Member;
-use crate::node::{Node, rfc3339};
+use crate::node::{Node, Readiness, rfc3339};
 use crate::security::Right;
 
 /// `GET /api/v1/health`
@@ -23,7 +23,7 @@ pub(super) async fn health(
     State(edge): State<HttpEdge>,
     Extension(caller): Extension<Caller>,
 ) -> Response<Body> {
-    let why_not = edge.node.why_not_admitted().map(|reason| for_operators(&caller, reason));
+    let why_not = edge.node.why_joining().map(|reason| for_operators(&caller, reason));
     health_of(&edge.node, why_not, json!({"uptime": edge.node.uptime().as_secs()})).map(Body::new)
 }
 
@@ -172,13 +172,14 @@ pub(super) async fn locate(State(edge): State<HttpEdge>, uri: Uri) -> Result<Jso
 
 /// The node's own health: 200 while it serves, 503 before it is admitted, with the reason, and while it stops.
 pub(super) fn health_of(node: &Node, why_not: Option<String>, more: Value) -> Response<Full<Bytes>> {
-    let (code, status) = match (node.is_stopping(), &why_not) {
-        (true, _) => (StatusCode::SERVICE_UNAVAILABLE, "stopping"),
-        (false, Some(_)) => (StatusCode::SERVICE_UNAVAILABLE, "joining"),
-        (false, None) => (StatusCode::OK, "healthy"),
+    let readiness = node.readiness();
+    let (code, status) = match readiness {
+        Readiness::Joining => (StatusCode::SERVICE_UNAVAILABLE, "joining"),
+        Readiness::Serving => (StatusCode::OK, "healthy"),
+        Readiness::Stopping => (StatusCode::SERVICE_UNAVAILABLE, "stopping"),
     };
     let mut body = json!({"status": status});
-    if let Some(reason) = why_not {
+    if let Some(reason) = why_not.filter(|_| readiness != Readiness::Serving) {
         body["reason"] = reason.into();
     }
     if let (Value::Object(body), Value::Object(more)) = (&mut body, more) {

@@ -21,7 +21,7 @@ pub(super) async fn serve(State(edge): State<HttpEdge>) -> Json<Value> {
     Json(json!({
         "node_id": node.id(),
         "version": env!("CARGO_PKG_VERSION"),
-        "joining": node.why_not_admitted(),
+        "joining": node.why_joining(),
         "ring": node.ring().fingerprint(),
         "copies": node.copies(),
         "open_to": edge.open_to(),

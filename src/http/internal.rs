@@ -95,7 +95,7 @@ pub(super) async fn health(State(edge): State<HttpEdge>) -> Response {
         "unhealthy_nodes": counts.total() - counts.healthy,
         "ring": edge.node.ring().fingerprint(),
     });
-    admin::health_of(&edge.node, edge.node.why_not_admitted(), more).map(Body::new)
+    admin::health_of(&edge.node, edge.node.why_joining(), more).map(Body::new)
 }
 
 /// `GET /internal/link`: from here on the connection belongs to the link. A refusal repeats the cluster's name if the

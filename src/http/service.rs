@@ -37,7 +37,7 @@ use crate::edge::{
     Caller, ConnectionState, Edge, Limits, Principal, Protocol, Reach, Rejection, TimeoutStream,
 };
 use crate::link::LinkConfig;
-use crate::node::WantedPage;
+use crate::node::{Readiness, WantedPage};
 use crate::runtime::SHORT_BYTES;
 use crate::security::{self, Security};
 use crate::telemetry::{Limit, traces};
@@ -163,7 +163,7 @@ impl Http {
             state.keep_head();
             is_last = true;
         }
-        is_last |= caller.refused.is_some() || self.edge.node.is_stopping();
+        is_last |= caller.refused.is_some() || self.edge.node.readiness() == Readiness::Stopping;
         if caller.refused.is_none()
             && let Some(mut response) = self.answer_browser(caller, &request, page.as_ref())
         {

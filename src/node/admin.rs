@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use super::error::unexpected;
 use super::members::udp_check;
 use super::message::{Peeked, Reply, Request};
-use super::{Endpoints, Node, NodeError, Stop};
+use super::{Endpoints, Node, NodeError, Readiness, Stop};
 use crate::link::LinkError;
 use crate::model::{Key, Member, Members, NodeId, Record, Ring, Status, splitmix};
 use crate::telemetry::{PeerReading, Readings};
@@ -55,18 +55,19 @@ impl Node {
         Routes { version, members, ring }
     }
 
-    /// The further ports of the nodes that clients can turn to now, in the order of their names. A member is left out as soon as it is
-    /// unheard, which is sooner than the ring changes.
+    /// The further ports of the nodes that serve clients now, in the order of their names. A member is left out as soon as it is
+    /// silent or stopping, which is sooner than the ring changes.
     #[must_use]
     pub fn endpoints(&self) -> Vec<(NodeId, Arc<Endpoints>)> {
         let of_member = |(member, address): (NodeId, SocketAddr)| {
-            let endpoints = if member == *self.id() {
-                self.0.config.endpoints.clone()
+            let (endpoints, readiness) = if member == *self.id() {
+                (self.0.config.endpoints.clone(), Some(self.readiness()))
+            } else if self.is_unheard(address) {
+                return None;
             } else {
-                let endpoints = self.0.health.look(&member, |peer| peer.endpoints.clone());
-                endpoints.filter(|_| !self.is_unheard(address))
+                self.0.health.look(&member, |peer| (peer.endpoints.clone(), peer.contact.readiness))
             };
-            Some((member, endpoints?))
+            Some((member, endpoints.filter(|_| readiness == Some(Readiness::Serving))?))
         };
         self.0.ownership.placement().members().into_iter().filter_map(of_member).collect()
     }
@@ -158,10 +159,10 @@ impl Node {
     /// only other owner were stopped then, those would be lost.
     #[must_use]
     pub fn why_not_ready(&self) -> Vec<String> {
-        if self.is_stopping() {
+        if self.readiness() == Readiness::Stopping {
             return vec!["this node is stopping".into()];
         }
-        if let Some(reason) = self.why_not_admitted() {
+        if let Some(reason) = self.why_joining() {
             return vec![format!("this node has not joined a cluster yet: {reason}")];
         }
         let (lacking, owed) = (self.0.ownership.placement().lacking_slots(), self.under_replicated_slots());
@@ -233,7 +234,7 @@ impl Node {
     pub fn readings(&self) -> Readings {
         let (store, placement) = (&self.0.local.store, self.0.ownership.placement());
         Readings {
-            joined: self.is_admitted().into(),
+            joined: self.why_joining().is_none().into(),
             ready: self.why_not_ready().is_empty().into(),
             entries: store.len(),
             bytes: store.bytes(),

@@ -65,6 +65,7 @@ mod members {
     pub(crate) mod leave;
     pub(crate) mod lifecycle;
     pub(crate) mod reach;
+    pub(crate) mod readiness;
     pub(crate) mod ring_change;
     pub(crate) mod udp_check;
 }
@@ -74,6 +75,7 @@ pub use self::error::NodeError;
 pub use self::members::events::{Event, rfc3339};
 pub use self::members::health::Endpoints;
 pub use self::members::lifecycle::Stop;
+pub use self::members::readiness::Readiness;
 pub use self::members::ring_change::MemberView;
 pub use self::repair::sync::SyncReport;
 pub use self::request::batch::BATCH_OPERATIONS_MAX;

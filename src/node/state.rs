@@ -179,17 +179,6 @@ impl Node {
         &self.0.metrics
     }
 
-    /// Has the node say in its health that it is about to stop. It serves on until it leaves.
-    pub fn announce_stop(&self) {
-        self.0.lifecycle.stopping.store(true, Ordering::Release);
-    }
-
-    /// Whether the node is about to stop, or leaving the cluster.
-    #[must_use]
-    pub fn is_stopping(&self) -> bool {
-        self.0.lifecycle.stopping.load(Ordering::Acquire)
-    }
-
     /// Whether the node is leaving the cluster.
     #[must_use]
     pub fn is_leaving(&self) -> bool {

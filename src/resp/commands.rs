@@ -26,7 +26,7 @@ use super::reply::Reply;
 use super::session::Session;
 use crate::model::Key;
 use crate::model::edit::{self, Edit, EditError};
-use crate::node::Operation;
+use crate::node::{Operation, Readiness};
 use crate::security::Right;
 
 /// What is to be done for a command.
@@ -104,6 +104,20 @@ struct Call<'a, 'b> {
 }
 
 impl<'a> Call<'a, '_> {
+    fn readiness(&self) -> Readiness {
+        self.session.shared.edge.node.readiness()
+    }
+
+    /// The replication role. Health checks and Sentinel clients look for `master`. A node that does not serve is no `slave` either:
+    /// some clients would remember that, and refuse to send it writes.
+    fn role(&self) -> &'static str {
+        match self.readiness() {
+            Readiness::Joining => "joining",
+            Readiness::Serving => "master",
+            Readiness::Stopping => "stopping",
+        }
+    }
+
     fn len(&self) -> usize {
         self.command.len()
     }

@@ -28,7 +28,7 @@ pub fn example<E: Debug>(example: impl AsyncFnOnce(String) -> Result<(), E>) {
     runtime.block_on(async {
         let bound = bind(&config).await.expect("a free port");
         let server = start(config, security, bound, NodeClock::system(), &mut rand::rng());
-        server.node().admitted().await;
+        server.node().joined().await;
         example(server.address().to_string()).await.expect("the example works");
     });
 }

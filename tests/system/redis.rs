@@ -74,7 +74,7 @@ impl<S: Read + Write> Redis<S> {
 
     /// Each command has the reply beside it. One that ends with `…` only begins so.
     #[track_caller]
-    fn expect(&mut self, script: &[(&str, &str)]) {
+    pub(crate) fn expect(&mut self, script: &[(&str, &str)]) {
         for (command, wanted) in script {
             let reply = self.ask(command);
             let fits = wanted.strip_suffix('…').map_or(reply == *wanted, |start| reply.starts_with(start));
@@ -109,7 +109,7 @@ fn shown(frame: &Frame) -> String {
 }
 
 /// The address of a further port, by the node's log.
-fn port(node: &Node, mode: &str) -> SocketAddr {
+pub(crate) fn port(node: &Node, mode: &str) -> SocketAddr {
     let find = || {
         let lines = node.log().with_message("a further port serves Redis clients");
         lines.iter().find(|line| line["mode"] == mode)?["address"].as_str()?.parse().ok()
@@ -409,6 +409,7 @@ fn a_client_does_what_its_api_key_grants_for_as_long_as_the_file_has_it() {
 #[test]
 fn a_client_may_be_silent_before_a_command_but_not_within_one() {
     let node = Node::start("n1", &["--header-timeout", "1s", "--body-timeout", "1s", "--idle-timeout", "3s"]);
+    assert!(poll(PATIENCE, || node.is_healthy()));
     let [mut silent, mut idle, mut slow, mut long] = [(); 4].map(|()| Redis::connect(node.address));
     idle.expect(&[("PING", "PONG")]);
     slow.send(b"*2\r\n$3\r\nGET\r\n");
@@ -425,6 +426,7 @@ fn a_client_may_be_silent_before_a_command_but_not_within_one() {
 #[test]
 fn what_is_too_long_or_too_many_is_refused_with_the_reason() {
     let node = Node::start("n1", &["--max-connections", "8"]);
+    assert!(poll(PATIENCE, || node.is_healthy()));
     for (bytes, reason) in [
         ("*1000000000\r\n", "invalid multibulk length"),
         ("*1\r\n$9999999999\r\n", "invalid bulk length"),

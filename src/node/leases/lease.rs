@@ -23,7 +23,7 @@ use crate::model::{
     Fingerprint, Flush, Heartbeat, Leases, NodeId, Slot, SlotSet, Status, UnixMs, UptimeMs, is_planted,
 };
 use crate::node::message::{Admission, Links, Request, Unreached};
-use crate::node::{Endpoints, Node};
+use crate::node::{Endpoints, Node, Readiness};
 use crate::runtime::spawn;
 
 /// A member counts as out of reach if nothing was heard from it for this long: its answers come at most two periods apart, because it
@@ -44,6 +44,8 @@ pub struct Sender {
     pub wall: UnixMs,
     /// Whether it is a member itself.
     pub admission: Admission,
+    /// Whether it serves clients.
+    pub readiness: Readiness,
     /// The members that it does not reach over connections of its own, or has reached again only lately.
     pub unreached: Vec<Unreached>,
     /// Its further ports for clients.
@@ -132,6 +134,7 @@ impl Node {
             |kept: &Waiting| kept.boot == new.boot && kept.question.asked_us > new.question.asked_us;
         self.0.health.change(&sender.node_id, |peer| {
             peer.contact.ring = Some(question.ring);
+            peer.contact.readiness = Some(sender.readiness);
             peer.endpoints.clone_from(&sender.endpoints);
             if !peer.question.as_ref().is_some_and(is_late) {
                 peer.question = Some(new);
@@ -159,6 +162,7 @@ impl Node {
             clock: self.0.local.latest(),
             wall: self.wall(),
             admission: self.admission(),
+            readiness: self.readiness(),
             unreached: self.0.health.unreached.load().to_vec(),
             endpoints: self.0.config.endpoints.clone(),
         }

@@ -42,7 +42,7 @@ pub enum Admission {
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     /// Set once the node is admitted.
-    admitted: SetOnce<()>,
+    pub(super) admitted: SetOnce<()>,
     state: Mutex<State>,
 }
 
@@ -256,11 +256,6 @@ impl Node {
     #[must_use]
     pub fn is_admitted(&self) -> bool {
         self.0.lifecycle.admission.admitted.initialized()
-    }
-
-    /// Waits until this node may answer for the cluster.
-    pub async fn admitted(&self) {
-        self.0.lifecycle.admission.admitted.wait().await;
     }
 
     /// Why this node may not answer for the cluster yet; `None` if it may.

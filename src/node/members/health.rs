@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use super::clock_offset::{FOLLOWED_MS, Offset};
 use super::reach::{Path, Said};
+use super::readiness::Readiness;
 use crate::model::{Fingerprint, NodeId, UnixMs, UptimeMs};
 use crate::node::leases::lease::Waiting;
 use crate::node::message::{Admission, Unreached};
@@ -71,6 +72,8 @@ pub(crate) struct Contact {
     pub(crate) admission: Option<Admission>,
     /// The ring that the member last said it goes by.
     pub(crate) ring: Option<Fingerprint>,
+    /// The readiness that the member last reported.
+    pub(crate) readiness: Option<Readiness>,
 }
 
 impl Health {
@@ -97,7 +100,7 @@ impl Health {
     /// admin API shows a time for it even then.
     pub(crate) fn note_up(&self, member: &NodeId, now: UptimeMs) {
         self.change(member, |Peer { contact, .. }| {
-            (contact.seen_at, contact.admission) = (Some(now), None);
+            (contact.seen_at, contact.admission, contact.readiness) = (Some(now), None, None);
         });
     }
 
@@ -117,7 +120,7 @@ impl Health {
                 round_trip: Some(round_trip),
                 admission: Some(admission),
                 offset: Some(offset),
-                ring: contact.ring,
+                ..*contact
             };
             (offset.is_apart != former.is_some_and(|former| former.is_apart)).then_some(offset)
         })

@@ -18,7 +18,7 @@ use super::health::Contact;
 use crate::gossip::GossipEvent;
 use crate::model::{Change, Fingerprint, Member, Members, NodeId, Ring, Slot, Status};
 use crate::node::leases::placement::{Addresses, Placement};
-use crate::node::{Node, rfc3339};
+use crate::node::{Node, Readiness, rfc3339};
 
 /// Pause after a change of the view, so that changes within it lead to one new ring: a healing partition renews nearly every
 /// identity at once.
@@ -205,6 +205,8 @@ pub struct MemberView {
     slots: usize,
     /// The ring that the member goes by, if it has said so.
     ring: Option<Fingerprint>,
+    /// The readiness that the member last reported; none if it has not reported yet, or is dead.
+    readiness: Option<Readiness>,
     unreachable_from: BTreeSet<NodeId>,
 }
 
@@ -230,6 +232,7 @@ impl Node {
                 seen_at: Some(self.uptime_ms()),
                 round_trip: Some(Duration::ZERO),
                 ring: Some(self.ring().fingerprint()),
+                readiness: Some(self.readiness()),
                 ..Contact::default()
             }
         } else {
@@ -250,6 +253,7 @@ impl Node {
             clock_offset_ms: self.clock_offset_ms(&member.node_id),
             slots: self.ring().slots_of(&member.node_id),
             ring: contact.ring,
+            readiness: contact.readiness.filter(|_| member.status != Status::Unhealthy),
             unreachable_from: self.unreachable_from(&member.node_id),
         }
     }

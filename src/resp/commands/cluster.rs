@@ -1,4 +1,4 @@
-//! Answers for clients of Redis Cluster: a table with one even range of slots for each living node.
+//! Answers for clients of Redis Cluster: a table with one even range of slots for each node that serves.
 //!
 //! The table is not the ring, whose ten thousand ranges would take a megabyte. It need not be, because any node serves any key.
 //! Invariant: `MOVED` names the node that sends it, so it cannot lead in a circle while the tables of nodes differ.
@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use super::scripts::sha1;
 use super::{Call, Planned, Spec, keyspace, reply};
 use crate::model::{NodeId, Slot, UptimeMs, splitmix};
+use crate::node::Readiness;
 use crate::resp::error::Error;
 use crate::resp::parser::Command;
 use crate::resp::reply::Reply;
@@ -72,7 +73,8 @@ impl Table {
                 endpoints.cluster.clone().filter(|new| listed.iter().all(|(_, address)| address != new));
             listed.extend(address.map(|address| (member, address)));
         }
-        if listed.is_empty() {
+        // A node that is excluded from the ring still forwards requests.
+        if listed.is_empty() && node.readiness() == Readiness::Serving {
             listed.extend(own.clone().map(|address| (node.id().clone(), address)));
         }
         let first = |place: usize| (place * usize::from(Slot::COUNT) / listed.len()) as u16;
@@ -131,12 +133,15 @@ pub(super) fn cluster(call: &mut Call<'_, '_>) -> Planned {
         ("slots", 2) => Reply::Array(masters.map(Master::as_range).collect()),
         ("shards", 2) => Reply::Array(masters.map(Master::as_shard).collect()),
         ("nodes", 2) => Reply::Text(masters.map(|master| master.as_line(version)).collect()),
-        ("info", 2) => Reply::Text(format!(
-            "cluster_enabled:1\r\ncluster_state:ok\r\ncluster_slots_assigned:16384\r\ncluster_slots_ok:16384\r\n\
-             cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:{0}\r\ncluster_size:{0}\r\n\
-             cluster_current_epoch:{version}\r\ncluster_my_epoch:{version}\r\n",
-            masters.len()
-        )),
+        ("info", 2) => {
+            let state = if call.readiness() == Readiness::Serving { "ok" } else { "fail" };
+            let (nodes, slots) = (masters.len(), masters.map(|master| master.slots.len()).sum::<usize>());
+            Reply::Text(format!(
+                "cluster_enabled:1\r\ncluster_state:{state}\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{slots}\r\n\
+                 cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:{nodes}\r\ncluster_size:{nodes}\r\n\
+                 cluster_current_epoch:{version}\r\ncluster_my_epoch:{version}\r\n"
+            ))
+        }
         ("myid", 2) => Reply::bulk(id(call.session.shared.edge.node.id())),
         ("keyslot", 3) => Reply::count(Slot::of(call.get(2)).index()),
         ("countkeysinslot", 3) => {

@@ -6,6 +6,7 @@
 use super::cluster::id;
 use super::{Call, Planned, reply};
 use crate::model::NodeId;
+use crate::node::Readiness;
 use crate::resp::Port;
 use crate::resp::error::{Error, shown};
 use crate::resp::reply::Reply;
@@ -13,10 +14,12 @@ use crate::resp::reply::Reply;
 pub(super) fn role(call: &mut Call<'_, '_>) -> Planned {
     reply(Reply::Array(match call.session.port {
         Port::Sentinel => {
-            vec![Reply::bulk("sentinel"), Reply::Array(vec![Reply::bulk(&call.session.shared.sentinel_name)])]
+            let serves = call.readiness() == Readiness::Serving;
+            let masters = serves.then(|| Reply::bulk(&call.session.shared.sentinel_name));
+            vec![Reply::bulk("sentinel"), Reply::Array(masters.into_iter().collect())]
         }
         Port::Plain | Port::Cluster => {
-            vec![Reply::bulk("master"), Reply::Integer(0), Reply::Array(Vec::new())]
+            vec![Reply::bulk(call.role()), Reply::Integer(0), Reply::Array(Vec::new())]
         }
     }))
 }
@@ -24,7 +27,7 @@ pub(super) fn role(call: &mut Call<'_, '_>) -> Planned {
 /// A master of any name is this node, because most clients never compare the name.
 pub(super) fn sentinel(call: &mut Call<'_, '_>) -> Planned {
     let (shared, node) = (call.session.shared, &call.session.shared.edge.node);
-    let serves = node.is_admitted() && !node.is_stopping();
+    let serves = call.readiness() == Readiness::Serving;
     let mut others = node.endpoints();
     others.retain(|(member, endpoints)| member != node.id() && endpoints.sentinel.is_some());
     let master = |name: &str| instance(name, node.id(), &shared.endpoints.plain, "master", others.len());
@@ -44,7 +47,8 @@ pub(super) fn sentinel(call: &mut Call<'_, '_>) -> Planned {
             Reply::Array(sentinels.collect())
         }
         ("slaves" | "replicas", 3) => Reply::Array(Vec::new()),
-        ("ckquorum", 3) => Reply::Status("OK every node is a master, so no quorum is needed"),
+        ("ckquorum", 3) if serves => Reply::Status("OK every node is a master, so no quorum is needed"),
+        ("ckquorum", 3) => return Err(Error::with_code("NOQUORUM", format!("this node is {}", call.role()))),
         ("myid", 2) => Reply::bulk(id(node.id())),
         _ => return Err(call.unknown_subcommand()),
     })

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use super::{Call, Class, Planned, Spec, TABLE, numbers, reply};
 use crate::model::Database;
+use crate::node::Readiness;
 use crate::resp::error::{Error, shown};
 use crate::resp::reply::{Dialect, Reply};
 use crate::resp::session::{Client, Replies};
@@ -53,7 +54,7 @@ pub(super) fn hello(call: &mut Call<'_, '_>) -> Planned {
         ("proto", Reply::Integer(dialect as i64)),
         ("id", Reply::Integer(call.session.id as i64)),
         ("mode", Reply::bulk(call.session.port.mode())),
-        ("role", Reply::bulk("master")),
+        ("role", Reply::bulk(call.role())),
         ("modules", Reply::Array(Vec::new())),
     ]))
 }
@@ -84,10 +85,12 @@ pub(super) fn reset(call: &mut Call<'_, '_>) -> Planned {
 }
 
 pub(super) fn ping(call: &mut Call<'_, '_>) -> Planned {
-    match call.len() {
-        1 => reply(Reply::Status("PONG")),
-        2 => reply(Reply::Bulk(call.value(1))),
-        _ => Err(call.wrong_arity()),
+    match (call.len(), call.readiness()) {
+        (3.., _) => Err(call.wrong_arity()),
+        (_, Readiness::Joining) => Err(Error::fixed("LOADING", "shoal is joining the cluster")),
+        (_, Readiness::Stopping) => Err(Error::fixed("LOADING", "shoal is shutting down")),
+        (2, Readiness::Serving) => reply(Reply::Bulk(call.value(1))),
+        (_, Readiness::Serving) => reply(Reply::Status("PONG")),
     }
 }
 
@@ -268,8 +271,8 @@ pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
                 shared.endpoints.plain.1,
             ),
         ),
-        ("Persistence", "loading:0".into()),
-        ("Replication", "role:master connected_slaves:0 master_repl_offset:0".into()),
+        ("Persistence", format!("loading:{}", u8::from(call.readiness() != Readiness::Serving))),
+        ("Replication", format!("role:{} connected_slaves:0 master_repl_offset:0", call.role())),
         ("Cluster", format!("cluster_enabled:{}", u8::from(port == Port::Cluster))),
     ];
     let principal = &call.session.actor()?.principal;
