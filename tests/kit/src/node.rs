@@ -96,6 +96,8 @@ impl Node {
 
     /// Starts it anew with the address, name and flags it had.
     pub fn restart(&mut self) {
+        // A process that still ran would hold the port against the new one.
+        self.process.kill();
         let (command, flags) = (strs(&self.command), strs(&self.flags));
         *self = Node::start_by(&command, &self.id, self.address, &flags);
     }
