@@ -67,7 +67,8 @@ impl Model {
         for from in each(awake) {
             events.extend(each(world.others(from)).map(|to| Event::Ask { from, to }));
             events.extend(each(world.nodes[from].lagging).map(|to| Event::Sync { from, to }));
-            let news = world.nodes[from].ring ^ world.view;
+            let is_alone = self.menu.contains(&Fault::Partition) && world.is_alone(from);
+            let news = world.nodes[from].ring ^ if is_alone { only(from) } else { world.view };
             events.extend(each(news).map(|of| Event::Learn { node: from, of }));
             events.extend(self.menu.contains(&Fault::Leave).then_some(Event::Exit { node: from }));
         }
@@ -99,7 +100,7 @@ impl Model {
                 Fault::CutPair if is_whole => {
                     events.extend((0..node).map(|b| Event::CutPair { a: node, b }));
                 }
-                Fault::Isolate if is_whole => events.push(Event::Isolate { node }),
+                Fault::Isolate | Fault::Partition if is_whole => events.push(Event::Isolate { node }),
                 Fault::CutPort if is_whole => events.push(Event::CutPort { node }),
                 Fault::Refuse if is_whole => events.push(Event::Refuse { node }),
                 _ => {}
@@ -115,6 +116,7 @@ impl Model {
             Event::Send { op, coordinator } => {
                 let ring = world.nodes[coordinator].ring;
                 let owner = each(world.owners(ring)).next()?;
+                (!self.is_bound_to_primary(&world.ops[op]) || world.ops[op].owner == owner).then_some(())?;
                 // A paused node also receives the operation: it waits in the node's socket.
                 let is_sent = owner == coordinator || !has(world.cut[coordinator] | world.refusing, owner);
                 (is_sent && world.nodes[owner].presence != Presence::Gone).then_some(())?;

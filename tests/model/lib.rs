@@ -31,6 +31,7 @@ fn model(copies: usize, ops: &[Kind], menu: &[Fault], changes: u8) -> Model {
     Model {
         nodes: 3,
         copies,
+        quorum: 0,
         ops: ops.to_vec(),
         menu: menu.to_vec(),
         faults: 1,
@@ -67,6 +68,10 @@ fn a_write_a_cut_pair_and_a_leave() -> Model {
 
 fn four_nodes_two_pauses_and_a_death() -> Model {
     Model { nodes: 4, faults: 2, ..model(2, &[Kind::Put], &[Fault::Sleep], 1) }
+}
+
+fn two_creates_and_a_partition(quorum: u32) -> Model {
+    Model { quorum, ..model(2, TWO_CREATES, &[Fault::Partition], 1) }
 }
 
 fn shown(found: &Found) -> String {
@@ -218,4 +223,26 @@ fn marks_that_stay_with_one_that_leaves_hide_a_write() {
 #[test]
 fn granting_a_create_that_an_owner_lacks_hides_it() {
     demand_violation(model(2, TWO_CREATES, &[Fault::Isolate], 1), Rule::AllHold);
+}
+
+#[test]
+fn without_a_quorum_both_sides_of_a_partition_grant_a_lock() {
+    let found = search(&two_creates_and_a_partition(0), ALL);
+    assert!(
+        found.violation.as_ref().is_some_and(|(what, _)| what == "two creates granted"),
+        "{}",
+        shown(&found)
+    );
+}
+
+#[test]
+#[ignore = "visits 8 million states, which are not all"]
+fn with_a_quorum_no_lock_changes_hands_in_a_partition() {
+    demand_safe_so_far([two_creates_and_a_partition(2)], MOST);
+}
+
+#[test]
+#[ignore = "visits 2 million states"]
+fn a_create_that_goes_to_a_second_primary_is_superseded_after_a_partition() {
+    demand_violation(two_creates_and_a_partition(2), Rule::OnePrimary);
 }

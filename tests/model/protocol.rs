@@ -8,6 +8,10 @@ impl Model {
     pub(crate) fn serve(&self, world: &mut World, op: usize) -> Option<()> {
         let Op { owner, phase, ring, kind, .. } = world.ops[op];
         world.is_awake(owner).then_some(())?;
+        if !self.has_quorum(world, owner, kind) {
+            world.ops[op].phase = Phase::Idle;
+            return Some(());
+        }
         let goes_by_mine = ring == world.nodes[owner].ring;
         // A primary that may lack the record asks everybody for it.
         if phase == Phase::Sent && kind == Kind::Create && goes_by_mine && world.rules_alone(owner) {
@@ -93,7 +97,7 @@ impl Model {
             let held = world.nodes[owner].store;
             let is_due = if kind == Kind::Put { held < version } else { held == 0 };
             let may_act = ring == world.nodes[owner].ring && world.has_read_leases(owner);
-            if !is_due || !may_act {
+            if !is_due || !may_act || !self.has_quorum(world, owner, kind) {
                 return Some(());
             }
             world.nodes[owner].store = version;

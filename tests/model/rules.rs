@@ -1,6 +1,6 @@
 //! The rules of the protocol, each of which a model can leave out, and the events and faults of a cluster.
 
-use crate::world::{Kind, World};
+use crate::world::{Kind, Op, World};
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Rule {
@@ -26,6 +26,8 @@ pub(crate) enum Rule {
     MarksTravel,
     /// A create is granted only if every owner took it. Otherwise the deciding owner copies it again, under the next ring.
     AllHold,
+    /// With a quorum, a create that a primary may have applied goes to no other primary. A term of [`Rule::AllHold`].
+    OnePrimary,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -33,6 +35,8 @@ pub(crate) enum Fault {
     Sleep,
     CutPair,
     Isolate,
+    /// As `Isolate`, and the isolated node declares the others dead in turn.
+    Partition,
     CutPort,
     Refuse,
     /// Gossip declares a running node dead.
@@ -127,6 +131,8 @@ pub(crate) enum Event {
 pub(crate) struct Model {
     pub(crate) nodes: usize,
     pub(crate) copies: usize,
+    /// A primary decides a create only if its ring has this many members. 0: no quorum.
+    pub(crate) quorum: u32,
     pub(crate) ops: Vec<Kind>,
     pub(crate) menu: Vec<Fault>,
     pub(crate) faults: u8,
@@ -152,7 +158,23 @@ impl Model {
         !self.without.contains(&rule)
     }
 
+    /// Whether the node may decide an operation of this kind, as far as the quorum goes.
+    pub(crate) fn has_quorum(&self, world: &World, node: usize, kind: Kind) -> bool {
+        kind == Kind::Put || world.nodes[node].ring.count_ones() >= self.quorum
+    }
+
+    /// Whether the operation may only be sent to the primary that it was sent to before.
+    pub(crate) fn is_bound_to_primary(&self, op: &Op) -> bool {
+        self.quorum > 0 && self.has(Rule::OnePrimary) && op.kind == Kind::Create && op.is_tried
+    }
+
     pub(crate) fn violation(&self, world: &World) -> Option<String> {
+        // Plain reads are not promised across a partition, so only the locks are checked there.
+        if self.menu.contains(&Fault::Partition) {
+            let is_superseded = self.quorum > 0 && world.has_superseded_create();
+            let superseded = is_superseded.then(|| "a granted create is superseded by another".into());
+            return world.double_grant().or(superseded);
+        }
         world.violation(!self.has(Rule::RefusedIsNotGone))
     }
 }

@@ -52,7 +52,7 @@ impl Model {
             }
         }
         for op in 0..world.ops.len() {
-            copy_again(world, op);
+            self.copy_again(world, op);
             let Op { owner, phase, kind, version, former_leases, .. } = world.ops[op];
             let Phase::Copying { left: 0, wait: 0, degraded } = phase else { continue };
             if !world.is_awake(owner) {
@@ -86,24 +86,29 @@ impl Model {
         for op in &mut world.ops {
             match op.phase {
                 Phase::Idle if !op.is_tried => *op = Op { owner: 0, ring: 0, version: 0, ..*op },
+                Phase::Idle if self.is_bound_to_primary(op) => op.ring = 0,
                 Phase::Idle | Phase::Acknowledged | Phase::Failed => *op = Op { owner: 0, ring: 0, ..*op },
                 _ => {}
             }
         }
         renumber(world);
     }
-}
 
-/// A create that cannot be granted any more under the ring of its copies is copied again, under the ring that its owner has now.
-fn copy_again(world: &mut World, op: usize) {
-    let Op { owner, phase, kind, ring, former_leases, .. } = world.ops[op];
-    if matches!(phase, Phase::Copying { degraded: false, .. }) && former_leases > 0 {
-        return;
-    }
-    world.ops[op].former_leases = 0;
-    if kind == Kind::Create && matches!(phase, Phase::Copying { .. }) && ring != world.nodes[owner].ring {
-        let phase = Phase::Copying { left: left_of(world, owner), wait: 0, degraded: false };
-        world.ops[op] = Op { phase, ring: world.nodes[owner].ring, ..world.ops[op] };
+    /// A create that cannot be granted any more under the ring of its copies is copied again, under the ring that its owner has now.
+    fn copy_again(&self, world: &mut World, op: usize) {
+        let Op { owner, phase, kind, ring, former_leases, .. } = world.ops[op];
+        if matches!(phase, Phase::Copying { degraded: false, .. }) && former_leases > 0 {
+            return;
+        }
+        world.ops[op].former_leases = 0;
+        if kind == Kind::Create && matches!(phase, Phase::Copying { .. }) && ring != world.nodes[owner].ring {
+            // Below its quorum the owner refuses to go on, so the create stays unconfirmed.
+            let phase = match self.has_quorum(world, owner, kind) {
+                true => Phase::Copying { left: left_of(world, owner), wait: 0, degraded: false },
+                false => Phase::Copying { left: 0, wait: 0, degraded: true },
+            };
+            world.ops[op] = Op { phase, ring: world.nodes[owner].ring, ..world.ops[op] };
+        }
     }
 }
 

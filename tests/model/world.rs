@@ -281,11 +281,30 @@ impl World {
         others.filter(|one| is_settled && self.nodes[*one].lagging == 0).map(only).sum()
     }
 
+    /// Whether the node has been cut off from all others for long enough to declare them dead.
+    pub(crate) fn is_alone(&self, node: usize) -> bool {
+        self.cut_for >= EXCUSED && self.cut[node] == self.all() & !only(node)
+    }
+
+    /// Whether a node holds a newer version than a granted create, where all operations are creates. The lock then changes hands
+    /// when that version spreads.
+    pub(crate) fn has_superseded_create(&self) -> bool {
+        let mut granted = self.ops.iter().filter(|op| op.phase == Phase::Acknowledged);
+        self.ops.iter().all(|op| op.kind == Kind::Create)
+            && granted.any(|op| self.nodes.iter().any(|node| node.store > op.version))
+    }
+
+    /// The violation, if two creates were granted.
+    pub(crate) fn double_grant(&self) -> Option<String> {
+        let granted = self.ops.iter().filter(|op| op.phase == Phase::Acknowledged && op.kind == Kind::Create);
+        (granted.count() > 1).then(|| "two creates granted".into())
+    }
+
     /// The broken promise in this state, if there is one.
     pub(crate) fn violation(&self, refused_is_gone: bool) -> Option<String> {
         let acknowledged = || self.ops.iter().filter(|op| op.phase == Phase::Acknowledged);
-        if acknowledged().filter(|op| op.kind == Kind::Create).count() > 1 {
-            return Some("two creates granted".into());
+        if let Some(violation) = self.double_grant() {
+            return Some(violation);
         }
         acknowledged().next()?;
         for reader in each(self.all()).filter(|reader| self.is_awake(*reader)) {
