@@ -116,7 +116,7 @@ prepare-deploy: # Image and package for test-deploy
 # Partial failures and aimed ones come from seed 10000 on.
 FAULTS := 0:no-tombstones 0:early-drop 0:no-versions 0:restart-is-renewal 0:hasty-bootstrap \
   10000:no-wait 10000:no-wake 10000:refused-is-gone 10000:evict-without-mark 29966000128:unheard-is-dead \
-  29970500000:edit-twice 29970500000:leases-without-flushes
+  29970500000:edit-twice 29970500000:leases-without-flushes 29971600000:no-quorum 29971600000:retry-with-old-version
 SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold past_a_flush:flush-without-all
 
 model: ## All states of the model of leases and conditional writes that fit, and the schedule that fails without each rule; some minutes

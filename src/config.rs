@@ -46,6 +46,10 @@ type RequestTimeout = Span<1000, 60_000>;
 type StopTime = Span<0, 3_600_000>;
 /// With more than 8 copies, each write would wait for a large part of the cluster.
 type Copies = Count<1, 8>;
+/// A ring has at most this many members.
+type QuorumSize = Count<0, 65_535>;
+/// A shorter time would not cover one attempt to connect.
+type JoinTimeout = Span<1000, 3_600_000>;
 /// Each hop holds a value in several buffers, so values over 1 GiB would take too much memory.
 type ValueSize = Size<1, { 1 << 30 }>;
 
@@ -70,6 +74,14 @@ pub struct NodeArgs {
     /// comma-separated [default: none, which starts a new cluster]
     #[arg(long, value_name = "ADDR", env = "SHOAL_JOIN")]
     pub join: Vec<List<HostPort>>,
+    /// Time to wait for the nodes in --join before starting a new cluster without them: 1s to 1h. Without --quorum, choose more than
+    /// the time for which DNS caches their names
+    #[arg(long, value_name = "DURATION", default_value = "5s", env = "SHOAL_JOIN_TIMEOUT")]
+    pub join_timeout: JoinTimeout,
+    /// Split-brain protection; set it to a majority of the nodes. A node is not ready before it has seen this many members, and
+    /// refuses conditional writes, read-modify-writes and flushes while its ring has fewer. 0 turns it off
+    #[arg(long, value_name = "N", default_value = "0", env = "SHOAL_QUORUM")]
+    pub quorum: QuorumSize,
     /// Name of the cluster. Nodes of a cluster with another name are ignored
     #[arg(long, value_name = "NAME", default_value = "shoal", env = "SHOAL_CLUSTER")]
     pub cluster: ClusterName,
@@ -217,6 +229,8 @@ impl TryFrom<&NodeArgs> for Config {
                 request_timeout: args.request_timeout.duration(),
                 random_seed: seed,
                 join: seeds,
+                join_timeout: args.join_timeout.duration(),
+                quorum: args.quorum.get(),
                 endpoints: None,
             },
             gossip: GossipConfig {

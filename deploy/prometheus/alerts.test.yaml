@@ -7,6 +7,7 @@ tests:
     input_series:
       - {series: 'up{job="shoal", instance="a"}', values: 1x60}
       - {series: 'shoal_joined{job="shoal", node="a"}', values: 1x60}
+      - {series: 'shoal_below_quorum{job="shoal", node="a"}', values: 0x60}
       - {series: 'shoal_ring_info{job="shoal", node="a", ring="00ff"}', values: 1x60}
       - {series: 'shoal_ring_info{job="shoal", node="b", ring="00ff"}', values: 1x60}
       - {series: 'shoal_members{job="shoal", node="a", status="healthy"}', values: 3x60}
@@ -28,6 +29,8 @@ tests:
     input_series:
       - {series: 'up{job="shoal", instance="a"}', values: 1x11 0x24 1x60}
       - {series: 'shoal_joined{job="shoal", node="a"}', values: 1x11 0x24 1x60}
+      - {series: 'shoal_joined{job="shoal", node="b"}', values: 1x95}
+      - {series: 'shoal_below_quorum{job="shoal", node="b"}', values: 0x11 1x24 0x60}
       - {series: 'shoal_ring_info{job="shoal", node="a", ring="00ff"}', values: 1x95}
       - {series: 'shoal_ring_info{job="shoal", node="b", ring="00ee"}', values: _x11 1x24 stale}
       - {series: 'shoal_members{job="shoal", node="a", status="healthy"}', values: 3x11 1x24 3x60}
@@ -48,6 +51,7 @@ tests:
           - {labels: '{alertname="ShoalMemberDead"}', value: 1}
           - {labels: '{alertname="ShoalNotJoined"}', value: 1}
           - {labels: '{alertname="ShoalRingsDiffer"}', value: 1}
+          - {labels: '{alertname="ShoalBelowQuorum"}', value: 1}
           - {labels: '{alertname="ShoalAlone"}', value: 1}
           - {labels: '{alertname="ShoalMemberUnreachable"}', value: 1}
           - {labels: '{alertname="ShoalUnderReplicated"}', value: 1}

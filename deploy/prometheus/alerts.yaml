@@ -33,6 +33,13 @@ groups:
         annotations:
           summary: "The nodes have {{ $value }} different rings"
           runbook_url: docs/operations.md#shoalringsdiffer
+      - alert: ShoalBelowQuorum
+        expr: shoal_below_quorum == 1 and shoal_joined == 1
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} is below quorum, and refuses conditional writes, read-modify-writes and flushes"
+          runbook_url: docs/operations.md#shoalbelowquorum
       - alert: ShoalAlone
         expr: shoal_members{status="healthy"} == 1
         for: 1m

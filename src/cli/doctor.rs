@@ -66,6 +66,17 @@ fn examine(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
         let name = &node.node_id;
         if let Some(reason) = &node.joining {
             find(format!("{name} has not joined: {reason}"), remedy_of(reason));
+        } else if let Some(reason) = &node.alone {
+            find(format!("{name} is alone although it has --join: {reason}"), remedy_of(reason));
+        }
+        if node.ring_members < node.quorum {
+            find(
+                format!(
+                    "{name} is below quorum: its ring has {} of {} members",
+                    node.ring_members, node.quorum
+                ),
+                "start the missing nodes or repair the network; if they are gone for good, lower --quorum and run `shoal reload`",
+            );
         }
         for fault in &node.faults {
             find(format!("{name} and {}: {}", fault.node_id, fault.reason), remedy_of(&fault.reason));
@@ -98,6 +109,17 @@ fn examine(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
             );
         }
     }
+    let members = nodes.iter().map(|node| node.ring_members).max().unwrap_or_default();
+    if let Some(quorum) =
+        nodes.iter().map(|node| node.quorum).find(|quorum| (1..=members / 2).contains(quorum))
+    {
+        find(
+            format!(
+                "both sides of a partition could reach the quorum of {quorum}: the cluster has {members} members"
+            ),
+            &format!("set --quorum to a majority, {}", members / 2 + 1),
+        );
+    }
     for (what, setting, remedy) in COMPARED {
         let mut found: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         nodes.iter().for_each(|node| found.entry(setting(node)).or_default().push(&node.node_id));
@@ -119,7 +141,8 @@ const CLOCKS: &str = "set the clocks by NTP on all machines";
 type Setting = fn(&Diagnosis) -> String;
 
 /// What has to be the same at all nodes.
-const COMPARED: [(&str, Setting, &str); 6] = [
+const COMPARED: [(&str, Setting, &str); 7] = [
+    ("different quorums", |node| node.quorum.to_string(), "give all nodes the same --quorum"),
     ("different numbers of copies", |node| node.copies.to_string(), "start all nodes with the same --copies"),
     (
         "different longest values",
@@ -151,8 +174,10 @@ fn remedy_of(reason: &str) -> &'static str {
         ("clock", CLOCKS),
         ("UDP", "let UDP pass on the port of the nodes, in both directions"),
         ("secret", "give all nodes the same file of secrets"),
+        ("cannot be resolved", "check the names in --join, and DNS"),
         ("name", "give each node a name of its own with --id"),
         ("does not reach", "have --advertise name an address at which the other nodes reach this one"),
+        ("quorum", "start more nodes, and check that --join leads to them"),
     ];
     let known = remedies.iter().find(|(word, _)| reason.contains(word));
     known.map_or(
@@ -169,7 +194,7 @@ mod tests {
 
     fn node(name: &str) -> serde_json::Value {
         json!({
-            "node_id": name, "version": "1.0.0", "joining": null, "ring": "00ff", "copies": 2, "max_value_size": 1,
+            "node_id": name, "version": "1.0.0", "joining": null, "alone": null, "quorum": 0, "ring_members": 2, "ring": "00ff", "copies": 2, "max_value_size": 1,
             "secrets": ["a"], "open_to": "everyone", "certificate_expiry_ms": null, "clock_offsets_ms": {}, "faults": [], "open_files": {"wanted": 10, "max": 10},
             "memory": {"wanted": 10, "max": 10},
         })
@@ -186,6 +211,19 @@ mod tests {
     #[test]
     fn nothing_is_found_where_nothing_is_wrong() {
         assert_eq!(found("copies", json!(2)), Vec::<String>::new());
+    }
+
+    #[test]
+    fn a_quorum_must_be_reached_and_be_a_majority() {
+        let found = |members: usize, quorum: usize| {
+            let mut node = node("a");
+            (node["ring_members"], node["quorum"]) = (json!(members), json!(quorum));
+            let findings = examine(&[serde_json::from_value(node).unwrap()], 0);
+            findings.into_iter().map(|finding| finding.what).collect::<String>()
+        };
+        assert_eq!([found(3, 2), found(2, 2), found(4, 0)], ["", "", ""]);
+        assert_eq!(found(1, 2), "a is below quorum: its ring has 1 of 2 members");
+        assert!(found(4, 2).starts_with("both sides of a partition could reach the quorum of 2"));
     }
 
     #[test]
@@ -208,6 +246,8 @@ mod tests {
                 "b may grow to 9MiB, and the system gives it 8MiB",
             ),
             ("joining", json!("its name is taken"), "b has not joined: its name is taken"),
+            ("alone", json!("nothing listens"), "b is alone although it has --join: nothing listens"),
+            ("quorum", json!(2), "different quorums: 0 at a; 2 at b"),
         ] {
             assert_eq!(found(field, value), [what]);
         }

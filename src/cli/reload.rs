@@ -20,7 +20,7 @@ use crate::server::Server;
 use crate::telemetry::Logs;
 
 /// The flags whose new values a running node takes, by their ids.
-const APPLIED: [&str; 2] = ["log", "access_log"];
+const APPLIED: [&str; 3] = ["log", "access_log", "quorum"];
 /// The pause between two looks at the files. Kubernetes takes a minute to bring a changed secret to a pod.
 const LOOK_PERIOD: Duration = Duration::from_secs(5);
 
@@ -66,6 +66,7 @@ fn reload(server: &Server, logs: &Logs, old: &Settings) -> Result<Settings, Stri
     server.reload().map_err(|error| error.to_string())?;
     logs.set_filter(&args.log);
     server.set_access_log(args.access_log);
+    server.node().set_quorum(args.quorum.get());
     let waiting: Vec<_> = old.changed(&new).into_iter().filter(|id| !APPLIED.contains(&&**id)).collect();
     if !waiting.is_empty() {
         warn!(

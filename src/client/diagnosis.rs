@@ -13,6 +13,12 @@ pub struct Diagnosis {
     pub version: String,
     /// Why it has not joined a cluster yet. `None` if it has.
     pub joining: Option<String>,
+    /// Why no `--join` address leads to a member, if the node has no peers.
+    pub alone: Option<String>,
+    /// The members that its ring needs for conditional writes. 0: no quorum.
+    pub quorum: usize,
+    /// The members that its ring has.
+    pub ring_members: usize,
     /// The fingerprint of its ring.
     pub ring: String,
     /// The copies that it makes of each entry.

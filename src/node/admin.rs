@@ -240,6 +240,8 @@ impl Node {
             bytes: store.bytes(),
             bytes_max: store.bytes_max(),
             copies: self.copies().into(),
+            quorum: self.quorum(),
+            below_quorum: self.check_quorum(&placement.ring).is_err().into(),
             under_replicated_slots: self.under_replicated_slots(),
             lacking_slots: placement.lacking_slots(),
             ring: Some(placement.ring.fingerprint()),

@@ -42,6 +42,10 @@ pub struct NodeConfig {
     pub random_seed: u64,
     /// Addresses of members to join, as `host:port`. The node resolves them again and again until it has joined.
     pub join: Vec<String>,
+    /// How long the join addresses must have been unreachable before the node starts a new cluster.
+    pub join_timeout: Duration,
+    /// The initial [`Node::quorum`].
+    pub quorum: usize,
     /// The further ports for clients, if there are any.
     pub endpoints: Option<Arc<Endpoints>>,
 }
@@ -99,7 +103,7 @@ impl Node {
             ownership: Ownership::new(&identity.node_id, placement),
             links,
             health: Health::default(),
-            lifecycle: Lifecycle::new(gossip),
+            lifecycle: Lifecycle::new(gossip, config.quorum),
             last_move: Mutex::default(),
             rebalancing: tokio::sync::Mutex::default(),
             wanted_pages,

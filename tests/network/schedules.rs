@@ -194,6 +194,61 @@ fn an_owner_whose_port_refuses_is_not_taken_for_dead() {
 }
 
 #[test]
+fn with_a_quorum_no_counter_goes_back_and_no_lock_changes_hands_in_a_partition() {
+    if !is_apart("schedules::with_a_quorum_no_counter_goes_back_and_no_lock_changes_hands_in_a_partition") {
+        return;
+    }
+    let mut net = Net::start(3, Extras { flags: &["--quorum", "2"], ..Extras::default() });
+    let [counters, locks] =
+        ["counter", "lock"].map(|kind| (0..90).map(|number| format!("{kind}-{number}")).collect::<Vec<_>>());
+    for (counter, lock) in counters.iter().zip(&locks) {
+        put(&net.cluster[2], counter, "1000");
+        assert_eq!(create(&net.cluster[2], lock, "holder").status, 204);
+    }
+    begin(&mut net, Lose(1, Both, All, &[2, 3]));
+    let (cluster, until) = (&net.cluster, Instant::now() + Duration::from_secs(4));
+    // A client of one counter and one lock. Returns the greatest count that was acknowledged, and whether the lock was granted.
+    let contend = |node: &Node, counter: &str, lock: &str| {
+        let (mut count, mut is_granted) = (1000, false);
+        while Instant::now() < until {
+            let json = [("content-type", "application/json")];
+            let answer = node.request("PATCH", &key_path(counter), &json, br#"{"op":"increment"}"#);
+            if answer.status == 200 {
+                count = count.max(
+                    answer.json()["value"].as_str().and_then(|count| count.parse().ok()).expect("a count"),
+                );
+            }
+            is_granted |= create(node, lock, &node.id).status == 204;
+            sleep(Duration::from_millis(if node.id == "n1" { 900 } else { 300 }));
+        }
+        (count, is_granted)
+    };
+    let results: Vec<[(u64, bool); 2]> = std::thread::scope(|scope| {
+        let start = |key: usize| {
+            let (counter, lock) = (&counters[key], &locks[key]);
+            [1, 2].map(|node| scope.spawn(move || contend(&cluster[node], counter, lock)))
+        };
+        let clients: Vec<_> = (0..counters.len()).map(start).collect();
+        clients.into_iter().map(|pair| pair.map(|client| client.join().expect("it ends"))).collect()
+    });
+    assert!(cluster[1].log().says("quorum lost"), "{}", cluster[1].log().tail(10));
+    net.drop_rules();
+    cluster.wait_until("the partition has healed", PATIENCE, || cluster.is_replicated());
+
+    let (mut gone_back, mut changed_hands) = (Vec::new(), Vec::new());
+    for ((counter, lock), [isolated, majority]) in counters.iter().zip(&locks).zip(results) {
+        assert!(majority.0 > 1000, "the majority goes on counting {counter}");
+        let has_gone_back =
+            |node: &Node| value(node, counter).parse::<u64>().ok() < Some(isolated.0.max(majority.0));
+        gone_back.extend(cluster.running().any(has_gone_back).then_some(counter));
+        let is_held = cluster.running().all(|node| value(node, lock) == "holder");
+        changed_hands.extend((isolated.1 || majority.1 || !is_held).then_some(lock));
+    }
+    assert_none(&gone_back, &counters, "the counter went back");
+    assert_none(&changed_hands, &locks, "the lock changed hands");
+}
+
+#[test]
 fn a_member_is_back_soon_after_a_long_cut() {
     if !is_apart("schedules::a_member_is_back_soon_after_a_long_cut") {
         return;

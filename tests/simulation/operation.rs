@@ -147,7 +147,7 @@ impl Operation {
 
     pub(crate) fn at(&self) -> At {
         let (start_ms, end_ms) = self.span();
-        At { node: self.node, start_ms, end_ms }
+        At { node: self.node, start_ms, end_ms, is_conditional: self.action.is_conditional() }
     }
 
     pub(crate) fn span(&self) -> (u64, u64) {

@@ -2,6 +2,7 @@
 
 mod aftermath;
 mod edits;
+mod locks;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -61,6 +62,7 @@ pub(crate) fn run(seed: u64) -> Verdict {
 
 pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> Verdict {
     let mut world = World::new(seed, schedule.nodes_ever(), schedule.copies);
+    world.set_quorum(schedule.quorum);
     if schedule.is_hasty {
         world.hurry();
     }
@@ -198,13 +200,17 @@ impl Load {
         });
         let mut clients: Vec<_> = clients.collect();
         let mut appending = Vec::new();
-        if edits::are_in(seed) {
+        if edits::are_in(seed, &self.schedule) {
             let random = |number: usize| StdRng::seed_from_u64(seed ^ ((number as u64 + 1) << 50));
             clients.push(tokio::task::spawn_local(self.clone().flush_now_and_then(random(0))));
             appending.extend(
                 (1..4).map(|number| tokio::task::spawn_local(self.clone().append(number, random(number)))),
             );
         }
+        let locks = match self.schedule.is_protected_by_quorum() {
+            true => self.contend_for_locks(StdRng::seed_from_u64(!seed)).await,
+            false => Vec::new(),
+        };
         for client in clients {
             client.await?;
         }
@@ -215,6 +221,7 @@ impl Load {
         for client in appending {
             self.check_appended(&client.await?).await;
         }
+        self.check_locks(&locks).await;
         let mut client = Client::new(self.access.clone());
         for key in 0..self.keys() {
             if let Err(reason) = self.check_copies(&mut client, key).await {

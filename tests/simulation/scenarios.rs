@@ -66,6 +66,27 @@ fn serve_in_halves(drops: Traffic) {
 }
 
 #[test]
+fn with_a_quorum_an_isolated_node_breaks_no_lock_and_no_counter() {
+    for seed in seeds() {
+        let isolation = Event { fault: Fault::OneAgainstAll { node: 0 }, start_ms: 2_000, end_ms: 6_000 };
+        let schedule =
+            Schedule { nodes: 3, copies: 2, quorum: 2, events: vec![isolation], ..Schedule::default() };
+        let Verdict { history, failures, .. } = run_schedule(seed, schedule);
+        assert!(failures.is_empty(), "seed {seed}: {}", failures[0]);
+        let isolated = |one: &&Operation| one.node == 0 && (4_500..5_900).contains(&one.start.ms);
+        let isolated: Vec<_> =
+            history.operations.iter().filter(isolated).filter(|one| one.action != Action::Delete).collect();
+        assert!(isolated.len() > 10, "seed {seed}: {} operations", isolated.len());
+        for one in isolated {
+            let is_refused =
+                matches!(one.outcome(), Some(Outcome::Unknown(error)) if error.contains("no quorum"));
+            let is_error = matches!(one.outcome(), Some(Outcome::Unknown(_)));
+            assert!(if one.action.is_conditional() { is_refused } else { !is_error }, "seed {seed}: {one}");
+        }
+    }
+}
+
+#[test]
 fn a_key_that_was_deleted_while_a_node_slept_for_eleven_minutes_stays_deleted() {
     let mut cluster = Cluster::new(1, 3);
     cluster.start(0..3);

@@ -95,6 +95,8 @@ pub(crate) struct Schedule {
     pub(crate) nodes: usize,
     /// Copies of each entry.
     pub(crate) copies: u8,
+    /// The `--quorum` of all nodes: a majority, or 0.
+    pub(crate) quorum: usize,
     pub(crate) events: Vec<Event>,
     /// The key that most operations use. A pause waits for a write of this key that is on its way to the node to be paused.
     pub(crate) aim: Option<usize>,
@@ -171,11 +173,11 @@ impl Schedule {
 
 impl fmt::Display for Schedule {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Schedule { nodes, copies, aim, is_small, is_hasty, .. } = self;
+        let Schedule { nodes, copies, quorum, aim, is_small, is_hasty, .. } = self;
         let aim = aim.map(|key| format!(", aimed at k{key}")).unwrap_or_default();
         let [small, hasty] =
             [(is_small, ", small"), (is_hasty, ", hasty")].map(|(is, word)| if *is { word } else { "" });
-        writeln!(out, "{nodes} nodes, {copies} copies{small}{hasty}{aim}")?;
+        writeln!(out, "{nodes} nodes, {copies} copies, quorum {quorum}{small}{hasty}{aim}")?;
         for Event { fault, start_ms, end_ms } in &self.events {
             let [start, end] = [start_ms, end_ms].map(|ms| *ms as f64 / 1000.0);
             writeln!(out, "  {start:7.3} to {end:7.3} s  {fault:?}")?;

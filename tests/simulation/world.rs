@@ -46,6 +46,7 @@ pub(crate) struct World {
     sim: Sim<'static>,
     seed: u64,
     copies: u8,
+    quorum: usize,
     security: SecurityConfig,
     hosts: Vec<Host>,
     /// The hosts that nodes have moved away from.
@@ -111,6 +112,7 @@ impl World {
             sim,
             seed,
             copies,
+            quorum: 0,
             // The clients are on a host of their own.
             security: SecurityConfig { open_to: OpenTo::Everyone, ..SecurityConfig::default() },
             hosts,
@@ -137,6 +139,11 @@ impl World {
     /// Gives the nodes that start from now on only 1 MiB for entries.
     pub(crate) fn shrink(&mut self) {
         self.memory = "1MiB";
+    }
+
+    /// Gives the nodes that start from now on a `--quorum`.
+    pub(crate) fn set_quorum(&mut self, quorum: usize) {
+        self.quorum = quorum;
     }
 
     /// Adds the clients' host, and runs `clients` there.
@@ -170,9 +177,12 @@ impl World {
         let mut random = StdRng::seed_from_u64(self.seed ^ ((node as u64 + 1) << 48) ^ (host.launched << 32));
         let (process, skew_ms) = (Process::new(random.random()), host.skew_ms.clone());
         let running = Running { process: process.clone(), leave: CancellationToken::new() };
+        let mut config =
+            config(node, host.address, &join, (self.copies, self.memory, self.drain), &mut random);
+        config.node.quorum = self.quorum;
         let launch = Launch {
             process,
-            config: config(node, host.address, &join, (self.copies, self.memory, self.drain), &mut random),
+            config,
             security: Arc::new(Security::load(self.security.clone()).expect("its files are right")),
             wall: WallClock::new(move || {
                 UnixMs(clock_ms().saturating_add_signed(skew_ms.load(Ordering::Relaxed)))

@@ -11,7 +11,7 @@ use crate::proxy::bind_both;
 use crate::tls::{self, Authority};
 
 /// Whether the doctor finds this, and recommends that, at a node.
-fn finds(node: SocketAddr, what: &str, remedy: &str) -> bool {
+pub(crate) fn finds(node: SocketAddr, what: &str, remedy: &str) -> bool {
     let ended = run(&["doctor", "--node", &node.to_string()]);
     let is_found = ended.output.contains(what) && ended.output.contains(remedy);
     if !is_found {
@@ -54,6 +54,13 @@ fn a_node_that_stays_outside_is_told_why() {
 }
 
 #[test]
+fn a_node_that_is_alone_although_it_has_join_addresses_is_found() {
+    let node = Node::start("n1", &["--join", &bind_both().2.to_string(), "--join-timeout", "1s"]);
+    assert!(poll(PATIENCE, || node.is_healthy()), "{}", node.log().tail(8));
+    assert!(finds(node.address, "n1 is alone although it has --join: nothing listens", "check --join"));
+}
+
+#[test]
 fn closed_udp_is_found_at_a_member() {
     if !namespace::is_inside("doctor::closed_udp_is_found_at_a_member") {
         return;
@@ -87,7 +94,8 @@ fn a_certificate_that_others_refuse_is_not_called_a_firewall() {
     let doctor = ["doctor", "--node", &node, "--tls-ca", ca.to_str().expect("a path")];
     let mut found = String::new();
     let is_found = poll(PATIENCE, || {
-        found = run(&doctor).output;
+        let ended = run(&doctor);
+        found = ended.output + &ended.errors;
         found.contains("certificate: UnknownIssuer")
     });
     assert!(is_found && !found.contains("firewall"), "{found}");

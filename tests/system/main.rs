@@ -27,6 +27,7 @@ mod moving;
 mod pages;
 mod poison;
 mod proxy;
+mod quorum;
 mod readiness;
 mod redis;
 mod relay;

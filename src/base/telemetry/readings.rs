@@ -61,6 +61,8 @@ readings! {
     bytes: "shoal_store_bytes", "Memory of the entries in the store.";
     bytes_max: "shoal_store_max_bytes", "The bound on the memory of entries.";
     copies: "shoal_copies", "Copies of each entry, as --copies says. All nodes must have the same.";
+    quorum: "shoal_quorum", "Members that the ring needs for conditional writes, as --quorum says. 0: no quorum.";
+    below_quorum: "shoal_below_quorum", "1 if the ring has fewer members than the quorum, else 0.";
     under_replicated_slots: "shoal_under_replicated_slots", "Slots of which some owner may lack something that this node holds.";
     lacking_slots: "shoal_lacking_slots", "Slots of which this node may lack something that another one holds.";
     request_bytes: "shoal_request_memory_bytes", "Memory of long request bodies in hand, and of short ones while many arrive.";

@@ -1,7 +1,8 @@
 //! Admission: whether this node may answer for the cluster yet.
 //!
 //! A node is *admitted* once an admitted member has granted it a lease: both then have the same ring. A node *bootstraps*, which
-//! begins a cluster, only if none of the nodes that it knows can be an admitted member. This module greets no node;
+//! begins a cluster, only if none of the nodes that it knows can be an admitted member, and they make up its quorum.
+//! This module greets no node;
 //! [`super::join`] does. Invariant: until a node is admitted, it answers no request about a key; once admitted, it stays
 //! admitted, even if it is alone.
 
@@ -21,9 +22,8 @@ use crate::node::{Node, NodeError};
 /// How long a node without join addresses waits for members to find it: it may have been a member a moment ago. In that time,
 /// members probe one another several times, and announce themselves once to the members that they believe dead.
 const PROBED_WITHIN: Duration = Duration::from_secs(1);
-/// How long all join addresses must have refused or not answered before a node bootstraps without them. In most places, names
-/// follow replaced containers sooner. A node does not wait for a cluster that is cut off for longer.
-const UNANSWERED_FOR: Duration = Duration::from_secs(5);
+/// How long a node that would bootstrap waits for its peers to agree.
+const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two looks at the surroundings.
 const LOOK_PERIOD: Duration = Duration::from_millis(20);
 
@@ -117,6 +117,8 @@ impl Round {
 /// Decides whether to bootstrap, by one look at the surroundings after another.
 struct Judge {
     was_told: bool,
+    /// See [`NodeConfig::join_timeout`](crate::node::NodeConfig::join_timeout).
+    join_timeout: Duration,
     /// When this node last knew of a node that is, or may be, an admitted member.
     occupied_at: Instant,
     /// Since when this node would bootstrap.
@@ -129,6 +131,7 @@ struct Surroundings<'a> {
     round: Option<&'a Round>,
     /// The live peers, each with the admission that it last reported.
     peers: &'a [(SocketAddr, Option<Admission>)],
+    quorum: usize,
 }
 
 impl Surroundings<'_> {
@@ -154,8 +157,8 @@ impl Default for Verdict {
 }
 
 impl Judge {
-    fn new(was_told: bool, now: Instant) -> Judge {
-        Judge { was_told, occupied_at: now, ready_at: None }
+    fn new(was_told: bool, join_timeout: Duration, now: Instant) -> Judge {
+        Judge { was_told, join_timeout, occupied_at: now, ready_at: None }
     }
 
     fn judge(&mut self, seen: &Surroundings<'_>, now: Instant) -> Verdict {
@@ -168,6 +171,13 @@ impl Judge {
         }
         let alone_for = now.duration_since(self.occupied_at);
         let Some(round) = seen.round else { return Verdict::default() };
+        if seen.peers.len() + 1 < seen.quorum {
+            self.ready_at = None;
+            let waiting = waiting_for_quorum(seen.peers.len() + 1, seen.quorum);
+            return Verdict::Join(
+                round.failure().map_or(waiting.clone(), |reason| format!("{reason}; {waiting}")),
+            );
+        }
         let is_other = |(address, greeting): &&(SocketAddr, Option<Greeting>)| {
             *address != seen.me && *greeting != Some(Greeting::Itself)
         };
@@ -183,7 +193,7 @@ impl Judge {
         let patience = match (all_are_here, knows_whom) {
             (true, true) => Duration::ZERO,
             (true, false) => PROBED_WITHIN,
-            (false, _) => UNANSWERED_FOR,
+            (false, _) => self.join_timeout,
         };
         if alone_for < patience {
             self.ready_at = None;
@@ -197,12 +207,17 @@ impl Judge {
         // A node that has no node to join does not wait for its peers: they are about to join it.
         let all_agree = !knows_whom
             || seen.peers.iter().all(|(_, admission)| *admission == Some(Admission::Bootstrapping));
-        if all_agree || now.duration_since(ready_at) >= UNANSWERED_FOR {
+        if all_agree || now.duration_since(ready_at) >= AGREEMENT_TIMEOUT {
             Verdict::Bootstrap
         } else {
             Verdict::Agree
         }
     }
+}
+
+/// Why a node that has seen too few members is not ready.
+pub(super) fn waiting_for_quorum(members: usize, quorum: usize) -> String {
+    format!("waiting for quorum: {members} of {quorum} members seen (--quorum)")
 }
 
 /// Finds a node that is, or may be, an admitted member. Returns why this node has not joined through it.
@@ -229,7 +244,7 @@ fn occupant(seen: &Surroundings<'_>) -> Option<String> {
 
 /// Looks at the surroundings again and again until the node is admitted.
 pub(crate) async fn run(node: &Node) {
-    let mut judge = Judge::new(!node.0.config.join.is_empty(), Instant::now());
+    let mut judge = Judge::new(!node.0.config.join.is_empty(), node.0.config.join_timeout, Instant::now());
     while !node.is_admitted() {
         let verdict = node.look_about(&mut judge);
         if verdict == Verdict::Bootstrap {
@@ -267,6 +282,13 @@ impl Node {
         })
     }
 
+    /// Why no join address leads to a member, if this node has no peers although it was given addresses of other nodes.
+    #[must_use]
+    pub fn why_alone(&self) -> Option<String> {
+        let round = self.0.lifecycle.admission.state.lock().round.clone()?;
+        round.failure().filter(|_| self.members().peers().next().is_none()).map(str::to_owned)
+    }
+
     /// The admission that this node reports to its peers.
     pub(crate) fn admission(&self) -> Admission {
         if self.is_admitted() {
@@ -284,9 +306,10 @@ impl Node {
         let _ = self.0.lifecycle.admission.admitted.set(());
     }
 
-    /// Fails unless this node is admitted. A node without join addresses is about to be admitted, so the request waits for that.
+    /// Fails unless this node is admitted. A node without join addresses that has its quorum is about to be admitted, so the
+    /// request waits for that.
     pub(crate) async fn check_admitted(&self, deadline: Instant) -> Result<(), NodeError> {
-        if !self.is_admitted() && self.0.config.join.is_empty() {
+        if !self.is_admitted() && self.0.config.join.is_empty() && self.check_quorum(&self.ring()).is_ok() {
             // If the deadline passes first, the check below refuses the request.
             let _ = timeout_at(deadline, self.0.lifecycle.admission.admitted.wait()).await;
         }
@@ -307,7 +330,12 @@ impl Node {
             .map(|peer| (peer.address, self.0.health.contact(&peer.node_id).admission))
             .collect();
         let round = self.0.lifecycle.admission.state.lock().round.clone();
-        let seen = Surroundings { me: self.0.address, round: round.as_deref(), peers: &peers };
+        let seen = Surroundings {
+            me: self.0.address,
+            round: round.as_deref(),
+            peers: &peers,
+            quorum: self.quorum(),
+        };
         judge.judge(&seen, Instant::now())
     }
 }

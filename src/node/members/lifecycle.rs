@@ -9,6 +9,7 @@ use tokio::sync::watch;
 
 use super::admission::Progress;
 use super::events::EventLog;
+use super::quorum::Quorum;
 use crate::gossip::Gossip;
 use crate::model::Members;
 
@@ -27,6 +28,7 @@ pub(crate) struct Lifecycle {
     /// The members, as gossip knows them.
     pub(crate) view: watch::Receiver<Arc<Members>>,
     pub(crate) admission: Progress,
+    pub(crate) quorum: Quorum,
     pub(crate) leaving: AtomicBool,
     /// Told to stop. The node serves on until it leaves.
     pub(crate) stopping: AtomicBool,
@@ -36,11 +38,12 @@ pub(crate) struct Lifecycle {
 }
 
 impl Lifecycle {
-    pub(crate) fn new(gossip: Gossip) -> Lifecycle {
+    pub(crate) fn new(gossip: Gossip, quorum: usize) -> Lifecycle {
         Lifecycle {
             view: gossip.view(),
             gossip,
             admission: Progress::default(),
+            quorum: Quorum::new(quorum),
             leaving: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             stop: watch::channel(None).0,

@@ -39,6 +39,7 @@ pub(crate) async fn follow_view(node: Node) {
         apart.mark_unchanged();
         apply_view(&node, &members);
         count(&node, &members);
+        node.observe_quorum();
         let pause = (PAUSED_FOR * began.elapsed()).clamp(DEBOUNCE, PAUSE_MAX);
         let goes_on = tokio::select! {
             biased;

@@ -65,6 +65,9 @@ impl Node {
         self.check_room(&scopes)?;
         let (mut pauses, mut may_be_done) = (Pauses::until(deadline), false);
         loop {
+            if !may_be_done {
+                self.check_quorum(&self.ring())?;
+            }
             let (began, id) = (self.uptime_ms(), self.stamp(1));
             let hold = FlushRound { id, scopes: scopes.clone(), version: None };
             let newest = self.ask_all(hold.clone(), deadline).await;
@@ -134,7 +137,7 @@ impl Node {
                 _ => return None,
             }
         }
-        placement.is_complete().then_some(greatest)
+        (placement.is_complete() && self.check_quorum(&placement.ring).is_ok()).then_some(greatest)
     }
 
     /// Does a round of a flush whose coordinator goes by the ring `theirs`.

@@ -181,6 +181,9 @@ impl Node {
     /// Has a conditional write decided as soon as a primary can: it holds the read leases again, or the next ring names another one.
     /// A primary decides each write once, but another one that fell silent before may have done the write, too. A condition then
     /// fails on what was written, but an edit would be done twice, so it goes to no other primary.
+    ///
+    /// A primary that is cut off may keep unconfirmed writes, whose versions compete with those of the next primary after the
+    /// partition. So each try gets a new version while that is safe. Once it is not, a node with a quorum tries no other primary.
     async fn decide_later(
         &self,
         operation: &Operation,
@@ -203,9 +206,12 @@ impl Node {
             let ring = self.ring();
             let is_other = |one: &NodeId| Some(one) != ring.primary(operation.key().slot());
             let may_be_done_elsewhere = silent.iter().any(is_other);
-            if may_be_done_elsewhere && matches!(operation, Operation::Edit(..)) && !is_planted("edit-twice")
-            {
-                return Err(ambiguous("an edit is not done again at another owner"));
+            let has_one_primary = matches!(operation, Operation::Edit(..)) || self.quorum() > 0;
+            if may_be_done_elsewhere && has_one_primary && !is_planted("edit-twice") {
+                return Err(ambiguous("it is not repeated at another primary"));
+            }
+            if silent.is_empty() && !is_planted("retry-with-old-version") {
+                context.version = self.stamp(1);
             }
             let (outcome, asked, route) = self.try_primary(&ring, operation, &mut context, deadline).await?;
             failure = match outcome {

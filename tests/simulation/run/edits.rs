@@ -13,6 +13,7 @@ use super::{CLIENTS, LOAD_MS, Load, now_ms};
 use crate::client::{Client, Failure, redis};
 use crate::floors::Kind;
 use crate::operation::Action;
+use crate::schedule::Schedule;
 
 /// It covers one hot key and a quarter of the others.
 const FLUSHED: &str = "k1";
@@ -20,8 +21,8 @@ const FLUSH_PAUSE_MS: std::ops::Range<u64> = 500..3_000;
 const APPEND_PAUSE_MS: std::ops::Range<u64> = 5..40;
 
 /// Whether a seed has these clients. The seeds in `seeds.rs` up to this one failed without them, and would run differently.
-pub(super) fn are_in(seed: u64) -> bool {
-    seed > 29_970_400_000 && seed.is_multiple_of(3)
+pub(super) fn are_in(seed: u64, schedule: &Schedule) -> bool {
+    seed > 29_970_400_000 && seed.is_multiple_of(3) || schedule.quorum > 0
 }
 
 /// A word, when it was sent, and whether it was appended. `None` if the answer does not tell.
@@ -75,7 +76,8 @@ impl Load {
     /// No edit is done twice, none that a client may repeat is done at all, and none is lost while an owner runs.
     pub(super) async fn check_appended(&self, words: &[Appended]) {
         let value = redis(self.address(0), "GET log").await.unwrap_or_default();
-        let loses_nothing = Kind::of(&self.schedule) >= Kind::Pair
+        let loses_nothing = (Kind::of(&self.schedule) >= Kind::Pair
+            || self.schedule.is_protected_by_quorum())
             && !self.schedule.is_small
             && !self.schedule.excuses().may_begin_anew();
         for (word, start_ms, is_done) in words {

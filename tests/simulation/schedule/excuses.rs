@@ -15,6 +15,8 @@ pub(crate) struct At {
     pub(crate) node: usize,
     pub(crate) start_ms: u64,
     pub(crate) end_ms: u64,
+    /// Whether it is a conditional write, which only a ring with the quorum decides.
+    pub(crate) is_conditional: bool,
 }
 
 impl Fault {
@@ -191,6 +193,15 @@ impl Schedule {
         }
         let mut splits = self.events.iter().filter(|event| event.fault.is_split());
         splits.any(|split| {
+            if let Some(majority) = self.quorum_side(split) {
+                // A conditional write is decided on the majority side, whichever node received it.
+                let is_on_majority =
+                    |one: At| one.is_conditional || split.fault.side(one.node) == Some(majority);
+                let is_replicated = is_on_majority(write) || write.end_ms < split.start_ms;
+                if is_replicated && is_on_majority(read) {
+                    return false;
+                }
+            }
             // A request to a node that has lost TCP may be done on either side.
             let lacks_tcp = |one: At| {
                 matches!(split.fault, Fault::Filter { .. } | Fault::Halves { drops: Traffic::Tcp, .. })
@@ -207,6 +218,23 @@ impl Schedule {
                 write.start_ms < split.start_ms || split.is_felt_by(write) && !is_same_side
             }
         })
+    }
+
+    /// The side of a partition that has the quorum, if the other side has fewer nodes than a key has replicas and there is no other
+    /// fault. That side then has every write from before, and it alone decides conditional writes.
+    fn quorum_side(&self, split: &Event) -> Option<bool> {
+        if self.quorum == 0 || self.events.len() > 1 {
+            return None;
+        }
+        let size = |side| (0..self.nodes).filter(|node| split.fault.side(*node) == Some(side)).count();
+        [true, false]
+            .into_iter()
+            .find(|side| size(*side) >= self.quorum && size(!side) < usize::from(self.copies))
+    }
+
+    /// Whether the quorum makes the only fault, a partition, harmless to locks and counters.
+    pub(crate) fn is_protected_by_quorum(&self) -> bool {
+        self.events.iter().any(|event| self.quorum_side(event).is_some())
     }
 
     /// Whether the request's node started so late in a split that either side may have admitted it. The sides find each other

@@ -19,6 +19,8 @@ const HASTY: (u64, u64) = (16, 2);
 const FLAPPING: (u64, u64) = (16, 11);
 /// The first of the seeds whose cluster loses one protocol between two halves, and their divisor and remainder.
 const HALVES: (u64, u64, u64) = (29_966_000_000, 16, 5);
+/// The first of the seeds whose cluster has a quorum and a partition, and their divisor and remainder.
+const QUORUM: (u64, u64, u64) = (29_971_600_000, 8, 4);
 /// The keys that a schedule may aim at. They are among the keys that many clients use.
 const KEYS: std::ops::Range<usize> = 0..4;
 
@@ -41,6 +43,11 @@ pub(super) fn draw(seed: u64, end_ms: u64) -> Option<Schedule> {
         let left = (0..random.random_range(1..=nodes / 2)).collect();
         let drops = if random.random() { Traffic::Tcp } else { Traffic::Udp };
         schedule.add(Fault::Halves { left, drops }, start_ms, for_ms);
+        return Some(schedule);
+    }
+    if seed >= QUORUM.0 && seed % QUORUM.1 == QUORUM.2 {
+        schedule.quorum = nodes / 2 + 1;
+        schedule.add(partition(&mut random, nodes), start_ms, for_ms);
         return Some(schedule);
     }
     if seed % FLAPPING.0 == FLAPPING.1 {
@@ -116,6 +123,16 @@ fn leave_in_haste(mut schedule: Schedule, owners: &[usize], start_ms: u64, rando
     schedule.add(fault, start_ms, leaves_at_ms + leave_ms - start_ms);
     schedule.add(Fault::Leave { node: owners[random.random_range(0..2)] }, leaves_at_ms, leave_ms);
     schedule
+}
+
+/// Cuts off at most half of the nodes, mostly one.
+fn partition(random: &mut StdRng, nodes: usize) -> Fault {
+    let node = random.random_range(0..nodes);
+    match random.random_range(0..6) {
+        0 => Fault::Filter { node, drops: Traffic::Tcp, way: Way::Both },
+        1 => Fault::Halves { left: (0..nodes / 2).collect(), drops: Traffic::All },
+        _ => Fault::OneAgainstAll { node },
+    }
 }
 
 fn pair(random: &mut StdRng, owners: &[usize]) -> Fault {

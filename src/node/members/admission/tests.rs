@@ -6,6 +6,7 @@ struct Start {
     began: Instant,
     round: Option<Round>,
     peers: Vec<(SocketAddr, Option<Admission>)>,
+    quorum: usize,
 }
 
 fn address(last: u8) -> SocketAddr {
@@ -17,7 +18,8 @@ const ME: u8 = 9;
 impl Start {
     fn told(was_told: bool) -> Start {
         let began = Instant::now();
-        Start { judge: Judge::new(was_told, began), began, round: Some(Round::default()), peers: Vec::new() }
+        let judge = Judge::new(was_told, Duration::from_secs(5), began);
+        Start { judge, began, round: Some(Round::default()), peers: Vec::new(), quorum: 0 }
     }
 
     fn greeted(mut self, greeted: &[(u8, Option<Greeting>)]) -> Start {
@@ -31,7 +33,12 @@ impl Start {
     }
 
     fn at(&mut self, ms: u64) -> Verdict {
-        let seen = Surroundings { me: address(ME), round: self.round.as_ref(), peers: &self.peers };
+        let seen = Surroundings {
+            me: address(ME),
+            round: self.round.as_ref(),
+            peers: &self.peers,
+            quorum: self.quorum,
+        };
         self.judge.judge(&seen, self.began + Duration::from_millis(ms))
     }
 
@@ -155,4 +162,20 @@ fn before_the_first_round_of_greetings_nothing_is_known() {
     let mut start = Start::told(true);
     start.round = None;
     start.joins_until(10_000);
+}
+
+#[test]
+fn a_node_starts_no_cluster_below_its_quorum() {
+    let mut node = Start { quorum: 2, ..Start::told(true).greeted(&[(1, absent())]) };
+    node.joins_until(3_600_000);
+    node.peers(&[(1, Some(Admission::Bootstrapping))]);
+    assert_eq!(node.at(3_600_000), Verdict::Bootstrap);
+}
+
+#[test]
+fn the_join_timeout_can_outlast_a_dns_cache() {
+    let mut node = Start::told(true).greeted(&[(1, absent())]);
+    node.judge.join_timeout = Duration::from_secs(35);
+    node.joins_until(35_000);
+    assert_eq!(node.at(35_000), Verdict::Bootstrap);
 }

@@ -8,7 +8,7 @@ fn schedule(events: &[(Fault, u64, u64)]) -> Schedule {
 }
 
 fn at(node: usize, (start_ms, end_ms): (u64, u64)) -> At {
-    At { node, start_ms, end_ms }
+    At { node, start_ms, end_ms, is_conditional: false }
 }
 
 /// Whether a read at a node without faults must show a write made there.
@@ -183,4 +183,21 @@ fn what_is_asked_of_a_node_that_has_lost_tcp_may_be_done_anywhere() {
     assert!(sees(Traffic::Tcp, 0, 1) && !at_the_node.iter().any(|(from, to)| sees(Traffic::Tcp, *from, *to)));
     // Without datagrams it serves as before.
     assert!(at_the_node.iter().all(|(from, to)| sees(Traffic::Udp, *from, *to)));
+}
+
+#[test]
+fn with_a_quorum_a_partition_hides_nothing_between_conditional_writes() {
+    let of_one = Schedule { quorum: 3, ..schedule(&[(Fault::OneAgainstAll { node: 0 }, 1_000, 5_000)]) };
+    let plain = |node, start_ms| at(node, (start_ms, start_ms + 100));
+    let conditional = |node, start_ms| At { is_conditional: true, ..plain(node, start_ms) };
+    let must_see = |schedule: &Schedule, write, read| schedule.excuses().must_see(write, read);
+    assert!(must_see(&of_one, plain(0, 500), conditional(0, 3_000)));
+    assert!(must_see(&of_one, conditional(0, 2_000), conditional(1, 3_000)));
+    assert!(must_see(&of_one, conditional(1, 2_000), conditional(0, 3_000)));
+    assert!(!must_see(&of_one, plain(0, 2_000), conditional(1, 3_000)), "plain writes go on in the minority");
+    assert!(!must_see(&of_one, conditional(1, 2_000), plain(0, 3_000)), "and so do reads");
+
+    let halves = Fault::Halves { left: [0, 1].into(), drops: Traffic::All };
+    let of_two = Schedule { nodes: 5, quorum: 3, ..schedule(&[(halves, 1_000, 5_000)]) };
+    assert!(!must_see(&of_two, conditional(2, 500), conditional(2, 3_000)), "both replicas may be cut off");
 }

@@ -1,0 +1,56 @@
+//! `--quorum` as operators meet it. The simulation and `tests/network` check it under partitions.
+
+use std::time::Duration;
+
+use serde_json::json;
+use shoal_kit::files::Folder;
+
+use crate::cluster::Cluster;
+use crate::doctor::finds;
+use crate::node::key_path;
+use crate::process::{PATIENCE, poll, run};
+use crate::redis::Redis;
+
+#[test]
+fn a_node_is_not_ready_before_it_has_seen_its_quorum() {
+    let mut cluster = Cluster::default();
+    cluster.add(&["--quorum", "2"]);
+    // Without a quorum it would start a cluster after a second.
+    assert!(!poll(Duration::from_secs(2), || cluster[1].is_healthy()));
+    let reason = cluster[1].read("key").expect_error(503, "joining");
+    assert!(reason.contains("1 of 2 members seen (--quorum)"), "{reason}");
+
+    // A node that members admit serves its slots, and still waits for its own quorum before it takes clients.
+    cluster.add(&["--quorum", "3"]);
+    cluster.wait_until("the first node is ready", PATIENCE, || cluster[1].is_healthy());
+    cluster[1].put("key", "value");
+    assert!(!cluster[2].is_healthy());
+    cluster.add(&["--quorum", "2"]);
+    cluster.wait_until("all are ready", PATIENCE, || cluster.is_whole());
+}
+
+#[test]
+fn below_quorum_only_plain_reads_and_writes_are_served_until_a_reload() {
+    let files = Folder::new();
+    let mut cluster = Cluster::start_with(2, &["--config", &files.write("shoal.toml", "quorum = 2\n")]);
+    let mut redis = Redis::connect(cluster[1].address);
+    redis.expect(&[("INCR counter", ":1")]);
+    cluster.kill(2);
+    let node = &cluster[1];
+    cluster.wait_until("it is below quorum", PATIENCE, || node.metric("shoal_below_quorum") == 1);
+
+    let refused = "-TRYAGAIN no quorum: the ring has 1 of the 2 members (--quorum)…";
+    redis.expect(
+        &["INCR counter", "SET lock me NX", "EXPIRE counter 1", "FLUSHALL"].map(|command| (command, refused)),
+    );
+    redis.expect(&[("GET counter", "1"), ("SET key value", "OK"), ("DEL key", ":1"), ("PING", "PONG")]);
+    node.request("PUT", &key_path("lock"), &[("if-none-match", "*")], b"me").expect_error(503, "undecided");
+    node.post("/api/v1/flush?prefix=", &json!({})).expect_error(503, "undecided");
+    assert!(node.log().says("quorum lost") && node.is_healthy());
+    assert!(finds(node.address, "n1 is below quorum", "lower --quorum"));
+
+    files.write("shoal.toml", "quorum = 0\n");
+    assert_eq!(run(&["reload", "--node", &node.address.to_string()]).code, 0);
+    redis.expect(&[("INCR counter", ":2"), ("GET lock", "nil")]);
+    assert_eq!(node.metric("shoal_below_quorum"), 0);
+}
