@@ -25,6 +25,7 @@ use crate::edge::{Edge, ReloadResult};
 use crate::gossip::{self, Identity, Sealing};
 use crate::http::Http;
 use crate::link::{LinkConfig, Party, Pool, Protocols};
+use crate::model::RingSettings;
 use crate::node::{Node, Stop};
 use crate::resp::{Port, Resp};
 use crate::runtime::{NodeClock, TcpListener, UdpSocket, endless, spawn_critical};
@@ -148,12 +149,14 @@ pub fn start(
 ) -> Server {
     let (node_id, advertised) = (config.node_id(bound.address), config.advertised(bound.address));
     let metrics = Metrics::new(&node_id);
-    let identity = Identity::new(node_id, advertised, clock.wall(), random.random());
+    let ring = RingSettings::new(config.node.copies);
+    let identity = Identity { ring, ..Identity::new(node_id, advertised, clock.wall(), random.random()) };
     info!(id = %identity.node_id, address = %advertised, "the node starts");
     let me = Party { address: advertised, node_id: identity.node_id.clone(), boot: identity.boot };
     let mut tasks = JoinSet::new();
     let link = LinkConfig {
         cluster: config.gossip.cluster.clone(),
+        ring,
         me,
         keyring: security.keyring(),
         nonces: Arc::default(),

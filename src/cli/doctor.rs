@@ -141,9 +141,8 @@ const CLOCKS: &str = "set the clocks by NTP on all machines";
 type Setting = fn(&Diagnosis) -> String;
 
 /// What has to be the same at all nodes.
-const COMPARED: [(&str, Setting, &str); 7] = [
+const COMPARED: [(&str, Setting, &str); 6] = [
     ("different quorums", |node| node.quorum.to_string(), "give all nodes the same --quorum"),
-    ("different numbers of copies", |node| node.copies.to_string(), "start all nodes with the same --copies"),
     (
         "different longest values",
         |node| format!("{} bytes", node.max_value_size),
@@ -170,6 +169,7 @@ const COMPARED: [(&str, Setting, &str); 7] = [
 /// What to do about a reason that a node gives.
 fn remedy_of(reason: &str) -> &'static str {
     let remedies = [
+        ("--copies", "start all nodes with the same --copies"),
         ("certificate", "renew the certificates, or give all nodes the same --tls-ca"),
         ("clock", CLOCKS),
         ("UDP", "let UDP pass on the port of the nodes, in both directions"),
@@ -229,7 +229,6 @@ mod tests {
     #[test]
     fn each_fault_is_found_once() {
         for (field, value, what) in [
-            ("copies", json!(3), "different numbers of copies: 2 at a; 3 at b"),
             ("secrets", json!(["b", "a"]), "different secrets: a at a; b,a at b"),
             (
                 "certificate_expiry_ms",

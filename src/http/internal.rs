@@ -107,13 +107,11 @@ pub(super) async fn upgrade(
 ) -> Response {
     let name = request.headers().get(link::CLUSTER_HEADER).cloned();
     let name = name.filter(|name| *name == *edge.link.cluster && request.headers().contains_key(UPGRADE));
-    link_or_refuse(edge, caller, request).unwrap_or_else(|error| {
-        let mut response = error.into_response();
-        if let Some(name) = name {
-            response.headers_mut().insert(link::CLUSTER_HEADER, name);
-        }
-        response
-    })
+    let mut response = link_or_refuse(edge, caller, request).into_response();
+    if let Some(name) = name.filter(|_| response.status() != StatusCode::SWITCHING_PROTOCOLS) {
+        response.headers_mut().insert(link::CLUSTER_HEADER, name);
+    }
+    response
 }
 
 fn link_or_refuse(
@@ -137,18 +135,11 @@ fn link_or_refuse(
     let line = Line::parse(header(headers, Line::HEADER));
     let taken = edge.link.frame_bytes_taken(header(headers, link::FRAME_HEADER));
     let channel = caller.session.as_ref().map(|session| session.channel());
-    let answered =
-        link::answer(&edge.link, line, channel, |name| header(headers, name)).map_err(|refused| {
-            complain(&edge, &caller, Complaint::Refused(discriminant(&refused)), &refused);
-            match refused {
-                Refused::NoSecret | Refused::UnknownSecret(_) => ApiError::unauthorized(refused.to_string()),
-                Refused::Unnamed | Refused::Protocols(_) => ApiError::invalid(refused.to_string()),
-                Refused::Cluster(_)
-                | Refused::SecretNotWanted
-                | Refused::NotCalled { .. }
-                | Refused::Itself => ApiError::forbidden(refused.to_string()),
-            }
-        })?;
+    let answered = link::answer(&edge.link, line, channel, |name| header(headers, name));
+    let answered = match answered {
+        Ok(answered) => answered,
+        Err(refused) => return Ok(refuse(&edge, &caller, &refused)),
+    };
     let mut response = StatusCode::SWITCHING_PROTOCOLS.into_response();
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("upgrade"));
     response.headers_mut().insert(UPGRADE, HeaderValue::from_static(link::PROTOCOL));
@@ -160,6 +151,29 @@ fn link_or_refuse(
     caller.keep_place();
     spawn_critical("link", run_link(edge, caller, hyper::upgrade::on(request), (line, taken), answered));
     Ok(response)
+}
+
+/// The response to a request for a link that the handshake has refused.
+fn refuse(edge: &HttpEdge, caller: &Caller, refused: &Refused) -> Response {
+    complain(edge, caller, Complaint::Refused(discriminant(refused)), refused);
+    let error = match refused {
+        Refused::NoSecret | Refused::UnknownSecret(_) => ApiError::unauthorized,
+        Refused::Unnamed | Refused::Protocols(_) => ApiError::invalid,
+        Refused::Cluster(_)
+        | Refused::Ring { .. }
+        | Refused::SecretNotWanted
+        | Refused::NotCalled { .. }
+        | Refused::Itself => ApiError::forbidden,
+    };
+    let mut response = error(refused.to_string()).into_response();
+    // Only a member's settings are those of the cluster. A node that is still joining must not keep others from starting one.
+    if let Refused::Ring { ours, .. } = refused
+        && edge.node.is_admitted()
+        && let Ok(ours) = HeaderValue::try_from(ours.to_string())
+    {
+        response.headers_mut().insert(link::RING_HEADER, ours);
+    }
+    response
 }
 
 /// Of somebody who is not let in, as anybody may try again and again.

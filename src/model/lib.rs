@@ -41,7 +41,7 @@ pub use members::{Absence, Change, Counts, Member, Members, Seen, Status};
 pub use out_of_sync::OutOfSync;
 pub use planted::is_planted;
 pub use recent::{Basis, Decision, Recent, Unknown};
-pub use ring::{Fingerprint, FingerprintError, Ring};
+pub use ring::{Fingerprint, FingerprintError, Ring, RingSettings};
 pub use scope::{Database, Scope};
 pub use slots::SlotSet;
 pub use store::{Current, Evicted, Lookup, Put, Store, StoreConfig, StoreError, Swept};

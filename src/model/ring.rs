@@ -144,6 +144,37 @@ impl Ring {
     }
 }
 
+/// Everything besides the members that determines a ring. Nodes that differ in it can never agree on one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RingSettings {
+    copies: NonZeroU8,
+    algorithm: u8,
+}
+
+impl RingSettings {
+    /// Increment this when [`Ring::build`] or the fingerprint gives another result for the same input.
+    const ALGORITHM: u8 = 1;
+
+    /// The settings of a node of this release.
+    pub const fn new(copies: NonZeroU8) -> RingSettings {
+        RingSettings { copies, algorithm: Self::ALGORITHM }
+    }
+}
+
+/// Two replicas, as a node has without `--copies`.
+impl Default for RingSettings {
+    fn default() -> RingSettings {
+        RingSettings::new(NonZeroU8::MIN.saturating_add(1))
+    }
+}
+
+/// Names each setting as an operator knows it. Links compare these texts.
+impl fmt::Display for RingSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "--copies {} and ring algorithm {}", self.copies, self.algorithm)
+    }
+}
+
 /// 64 bits that stand for a whole ring: a hash of the sorted members and the number of copies.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Fingerprint(u64);

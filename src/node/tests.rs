@@ -24,6 +24,7 @@ fn frame_bytes_max(value_bytes_max: usize) -> usize {
     let me = Party { address: ([127, 0, 0, 1], 1).into(), node_id: NodeId::parse("n1").unwrap(), boot: 1 };
     let config = LinkConfig {
         cluster: "test".into(),
+        ring: crate::model::RingSettings::default(),
         me,
         keyring: None,
         nonces: Arc::default(),

@@ -112,3 +112,43 @@ fn nodes_that_were_all_given_each_other_begin_together_at_once() {
     }
     cluster.wait_until("all five serve", Duration::from_secs(3), || cluster.is_whole());
 }
+
+/// Asserts that the node stays outside and names the setting, for longer than it would wait before it starts a cluster.
+#[track_caller]
+fn assert_rejected(cluster: &Cluster, outsider: &Node) {
+    assert!(outsider.log().says("has --copies 3"), "{}", outsider.log().tail(8));
+    assert!(crate::doctor::finds(outsider.address, "has not joined: ", "the same --copies"));
+    cluster.wait_until("the others are one ring", PATIENCE, || cluster.is_replicated());
+    let has_joined = poll(Duration::from_secs(3), || {
+        for (node, key) in cluster.running().flat_map(|node| (0..8).map(move |key| (node, key))) {
+            node.put(&format!("key-{key}"), "value");
+        }
+        outsider.is_healthy()
+    });
+    assert!(!has_joined && cluster.is_replicated(), "{}", outsider.log().tail(8));
+}
+
+#[test]
+fn a_node_with_other_ring_settings_stays_outside_and_disturbs_no_member() {
+    let mut cluster = Cluster::start(3);
+    let seed = cluster[2].address.to_string();
+    let flags = ["--copies", "3", "--join-timeout", "1s", "--join", &seed];
+    assert_rejected(&cluster, &Node::start("n4", &flags));
+    assert!(cluster.is_whole(), "the members have never heard of it");
+
+    // The members still call its former process, and it has no join address.
+    cluster.kill(1);
+    assert_rejected(&cluster, &Node::start_at("n1", cluster[1].address, &flags[..4]));
+}
+
+#[test]
+fn a_node_with_other_ring_settings_does_not_keep_a_cluster_from_starting() {
+    let listen = free_addresses::<3>();
+    let join = listen.map(|address| address.to_string()).join(",");
+    let flags = ["--join-timeout", "1s", "--join", &join];
+    let mut cluster = Cluster::default();
+    cluster.admit(Node::start_at("n1", listen[0], &[&flags[..], &["--quorum", "2"]].concat()));
+    let outsider = Node::start_at("n3", listen[2], &[&flags[..], &["--copies", "3"]].concat());
+    cluster.admit(Node::start_at("n2", listen[1], &flags));
+    assert_rejected(&cluster, &outsider);
+}

@@ -30,12 +30,15 @@ fn nothing_is_found_in_a_healthy_cluster() {
 #[test]
 fn settings_that_differ_and_limits_that_are_too_low_are_found() {
     let mut cluster = Cluster::start(1);
-    cluster.add(&["--copies", "3"]);
+    cluster.add(&["--max-value-size", "1KiB"]);
     let seed = cluster[1].address.to_string();
     let few = ["prlimit", "--nofile=600:600", &binary()];
     cluster.admit(Node::start_by(&few, "n3", bind_both().2, &["--join", &seed]));
     let found = |what: &str, remedy: &str| poll(PATIENCE, || finds(cluster[1].address, what, remedy));
-    assert!(found("different numbers of copies: 2 at n1, n3; 3 at n2", "the same --copies"));
+    assert!(found(
+        "different longest values: 1024 bytes at n2; 8388608 bytes at n1, n3",
+        "the same --max-value-size"
+    ));
     assert!(found("n3 may open 600 files, and wants 8704", "raise the limit"));
 }
 

@@ -14,7 +14,7 @@ fn upgraded(node: &Node) -> TcpStream {
     let mut stream = http::connect(node.address).expect("a connection");
     let request = format!(
         "GET /internal/link HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\n\
-         upgrade: shoal-link/8\r\nshoal-cluster: {}\r\n\r\n",
+         upgrade: shoal-link/9\r\nshoal-cluster: {}\r\n\r\n",
         cluster_name()
     );
     stream.write_all(request.as_bytes()).expect("the request goes out");
@@ -141,7 +141,7 @@ fn a_write_replaces_a_version_from_the_future_that_only_another_owner_has() {
 #[test]
 fn the_link_of_another_cluster_is_forbidden_and_what_is_no_upgrade_is_invalid() {
     let cluster = Cluster::start(1);
-    let upgrade = [("connection", "upgrade"), ("upgrade", "shoal-link/8"), ("shoal-cluster", "other")];
+    let upgrade = [("connection", "upgrade"), ("upgrade", "shoal-link/9"), ("shoal-cluster", "other")];
     let refused = |headers| cluster[1].request("GET", "/internal/link", headers, b"");
     let message = refused(&upgrade).expect_error(403, "forbidden");
     assert!(message.contains("other") && !message.contains(&cluster_name()), "{message}");
@@ -155,6 +155,6 @@ fn the_link_of_another_cluster_is_forbidden_and_what_is_no_upgrade_is_invalid() 
         ("shoal-cluster", &cluster_name()),
     ]);
     let message = former.expect_error(400, "invalid_request");
-    assert!(message.contains("shoal-link/8") && message.contains("shoal-link/1"), "{message}");
+    assert!(message.contains("shoal-link/9") && message.contains("shoal-link/1"), "{message}");
     assert!(cluster[1].log().says("shoal-link/1"), "{}", cluster[1].log().tail(3));
 }

@@ -22,8 +22,8 @@ use shoal_model::{UnixMs, splitmix};
 const MAGIC: u8 = 0xB5;
 /// The versions of plain and of sealed datagrams. A version grows when another release can no longer read the
 /// datagrams.
-const VERSION: u8 = 2;
-const SEALED_VERSION: u8 = 3;
+const VERSION: u8 = 4;
+const SEALED_VERSION: u8 = 5;
 /// The label: the magic byte, the version, and four bytes for the cluster's name or the secret's id.
 const LABEL_BYTES: usize = 6;
 const CHECKSUM_BYTES: usize = 8;

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use shoal_model::{NodeId, UnixMs};
+use shoal_model::{NodeId, RingSettings, UnixMs};
 
 /// One process of a node at one address.
 ///
@@ -26,10 +26,12 @@ pub struct Identity {
     pub boot: u64,
     /// Whether the node leaves. It then hands over what it holds, and owns nothing.
     pub is_leaving: bool,
+    /// How the node builds its ring. All members have the same settings.
+    pub ring: RingSettings,
 }
 
 impl Identity {
-    /// The identity of a process that starts at `now`.
+    /// The identity of a process that starts at `now`, with the default ring settings.
     #[must_use]
     pub fn new(node_id: NodeId, address: SocketAddr, now: UnixMs, random: u16) -> Identity {
         Identity {
@@ -38,6 +40,7 @@ impl Identity {
             epoch: now.0,
             boot: (now.0 << 16) | u64::from(random),
             is_leaving: false,
+            ring: RingSettings::default(),
         }
     }
 

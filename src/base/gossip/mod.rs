@@ -116,6 +116,8 @@ pub enum GossipEvent {
     Stalled(Duration),
     /// Another live member, at this address, has this node's id.
     NameTaken(SocketAddr),
+    /// The node at this address has other ring settings. Its datagram was dropped.
+    Incompatible(SocketAddr),
     /// No member answers datagrams any more, although connections show that members are alive.
     Deaf,
     /// Members answer datagrams again.

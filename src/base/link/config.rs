@@ -9,16 +9,19 @@ use super::party::{Nonces, Party};
 use super::protocols::Protocols;
 use crate::runtime::NodeClock;
 use crate::security::{SharedKeyring, Tls};
+use shoal_model::RingSettings;
 
 /// The protocol's name in the `Upgrade` header. Its number grows when the handshake changes incompatibly. What travels afterwards
 /// goes by one of the [`Protocols`].
-pub const PROTOCOL: &str = "shoal-link/8";
+pub const PROTOCOL: &str = "shoal-link/9";
 /// The beginning of the protocol's name in all its versions.
 pub const PROTOCOL_FAMILY: &str = "shoal-link/";
 /// The path at which a node asks for the upgrade.
 pub const PATH: &str = "/internal/link";
 /// The header that names the cluster, so that nodes of two clusters never link.
 pub const CLUSTER_HEADER: &str = "shoal-cluster";
+/// The header with the ring settings of the asking node. A refusal has it only if the answering node is a member of a cluster.
+pub const RING_HEADER: &str = "shoal-ring";
 /// The header in which each end says how long the frames may be that it takes.
 pub const FRAME_HEADER: &str = "shoal-frame";
 
@@ -52,6 +55,8 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct LinkConfig {
     /// The cluster's name. Nodes of another cluster refuse the link.
     pub cluster: String,
+    /// How this node builds its ring. Nodes with other settings refuse the link.
+    pub ring: RingSettings,
     /// This process, as it names itself to peers that have the secret.
     pub me: Party,
     /// The cluster's secrets. Without one of them a node gets no link, and gives none.

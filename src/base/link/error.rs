@@ -29,6 +29,14 @@ pub enum LinkError {
         /// What it said.
         reason: String,
     },
+    /// A member of this cluster is there, and has other ring settings than this node. Nothing was sent.
+    #[error("the cluster at {address} has other ring settings: {reason}")]
+    Incompatible {
+        /// The member.
+        address: SocketAddr,
+        /// What it said.
+        reason: String,
+    },
     /// What answers there is no node of this cluster. Nothing was sent.
     #[error("{address} is no node of this cluster: {reason}")]
     Foreign {

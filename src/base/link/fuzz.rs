@@ -88,6 +88,7 @@ fn handshake(head: &str) {
     let _ = party::calls(head, &me);
     let config = LinkConfig {
         cluster: "fuzz".into(),
+        ring: shoal_model::RingSettings::default(),
         me,
         keyring: None,
         nonces: Arc::default(),

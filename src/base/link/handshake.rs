@@ -12,7 +12,7 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::timeout;
 
-use super::config::{CLUSTER_HEADER, LinkConfig, PROTOCOL};
+use super::config::{CLUSTER_HEADER, LinkConfig, PROTOCOL, RING_HEADER};
 use super::message::Line;
 use super::party::{self, Called, OwnNonce, Party};
 use super::protocols::{NoneShared, Protocols};
@@ -42,6 +42,18 @@ pub enum Refused {
     /// The request is meant for another cluster.
     #[error("this node belongs to another cluster than {0:?}")]
     Cluster(String),
+    /// The two nodes would build different rings.
+    #[error(
+        "the node that asked for the link has {theirs}, and the node at {here} has {ours}; all nodes need the same"
+    )]
+    Ring {
+        /// The answering node.
+        here: std::net::SocketAddr,
+        /// Its settings.
+        ours: shoal_model::RingSettings,
+        /// The settings of the asking node, as it wrote them.
+        theirs: String,
+    },
     /// The two nodes share no protocol.
     #[error("{0}")]
     Protocols(#[from] NoneShared),
@@ -198,6 +210,11 @@ pub fn answer<'a>(
     let theirs = header(CLUSTER_HEADER).unwrap_or_default();
     if theirs != config.cluster {
         return Err(Refused::Cluster(theirs.into()));
+    }
+    // This guards against a mistake, not against an attacker, so a request without the header passes.
+    if let Some(theirs) = header(RING_HEADER).filter(|theirs| *theirs != config.ring.to_string()) {
+        let theirs = theirs.chars().take(100).collect();
+        return Err(Refused::Ring { here: config.me.address, ours: config.ring, theirs });
     }
     let offered = header(Protocols::HEADER);
     // A node that names no protocols leaves them out of its proof, too.

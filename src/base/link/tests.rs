@@ -50,6 +50,7 @@ fn config() -> LinkConfig {
     let node_id = NodeId::parse("test").unwrap();
     LinkConfig {
         cluster: "test".into(),
+        ring: shoal_model::RingSettings::default(),
         me: Party { address: ([127, 0, 0, 1], 1).into(), node_id, boot: 1 },
         keyring: None,
         nonces: Arc::default(),

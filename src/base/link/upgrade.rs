@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::config::{CLUSTER_HEADER, FRAME_HEADER, LOSS_TIMEOUT, LinkConfig, PATH, PROTOCOL};
+use super::config::{CLUSTER_HEADER, FRAME_HEADER, LOSS_TIMEOUT, LinkConfig, PATH, PROTOCOL, RING_HEADER};
 use super::error::LinkError;
 use super::handshake::{Asked, FROM_HEADER, Seals};
 use super::message::Line;
@@ -48,8 +48,9 @@ pub(super) async fn upgrade(
     let asked = Asked::new(config, called);
     let request = format!(
         "GET {PATH} HTTP/1.1\r\nhost: {address}\r\nconnection: upgrade\r\nupgrade: {PROTOCOL}\r\n\
-         {CLUSTER_HEADER}: {}\r\n{FRAME_HEADER}: {}\r\n{}: {}\r\n{}: {}\r\n{}\r\n",
+         {CLUSTER_HEADER}: {}\r\n{RING_HEADER}: {}\r\n{FRAME_HEADER}: {}\r\n{}: {}\r\n{}: {}\r\n{}\r\n",
         config.cluster,
+        config.ring,
         config.frame_bytes_max(),
         Protocols::HEADER,
         config.protocols,
@@ -71,6 +72,7 @@ pub(super) async fn upgrade(
         let reason = format!("it refused the link: {}", reason.as_deref().unwrap_or(status));
         // Only a node of this cluster repeats the name.
         return Err(match header(&head, CLUSTER_HEADER) {
+            _ if header(&head, RING_HEADER).is_some() => LinkError::Incompatible { address, reason },
             Some(name) if name == config.cluster => LinkError::rejected(address, reason),
             _ => LinkError::Foreign { address, reason },
         });

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::SetOnce;
+use tokio::sync::{SetOnce, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::info;
 
@@ -43,6 +43,9 @@ pub enum Admission {
 pub(crate) struct Progress {
     /// Set once the node is admitted.
     pub(super) admitted: SetOnce<()>,
+    /// A node with other ring settings whose gossip reached this one. It counts as a join address: this node may have been
+    /// a member of its cluster before a restart, and must not start a second one beside it.
+    pub(super) incompatible: watch::Sender<Option<SocketAddr>>,
     state: Mutex<State>,
 }
 
@@ -260,6 +263,11 @@ pub(crate) async fn run(node: &Node) {
 }
 
 impl Progress {
+    /// Notes a node with other ring settings. The latest one is kept, and only the first one starts a round early.
+    pub(crate) fn note_incompatible(&self, address: SocketAddr) {
+        self.incompatible.send_if_modified(|known| known.replace(address).is_none());
+    }
+
     /// Keeps the results of a round of greetings.
     pub(crate) fn note_round(&self, round: Round) {
         self.state.lock().round = Some(Arc::new(round));

@@ -15,7 +15,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 use super::admission::{self, Greeting, Round};
 use super::udp_check;
@@ -100,10 +100,12 @@ async fn keep_pulling(node: &Node) {
 
 async fn keep_greeting(node: &Node) {
     let mut view = node.0.lifecycle.view.clone();
+    let mut incompatible = node.0.lifecycle.admission.incompatible.subscribe();
     loop {
         let peers: Vec<SocketAddr> = view.borrow_and_update().peers().map(|peer| peer.address).collect();
         let is_alone = peers.is_empty();
-        let round = greet_missing(node, &peers).await;
+        let found = incompatible.borrow_and_update().filter(|_| is_alone || !node.is_admitted());
+        let round = greet_missing(node, found, &peers).await;
         if let Some(reason) = round.failure().filter(|_| is_alone) {
             complain(node, reason);
         }
@@ -116,8 +118,13 @@ async fn keep_greeting(node: &Node) {
         };
         node.0.lifecycle.admission.note_round(round);
         let first_peer = view.wait_for(|view| is_alone && view.peers().next().is_some());
-        // It does not matter here whether a peer has come.
-        let _ = timeout(pause, first_peer).await;
+        tokio::select! {
+            biased;
+            // It does not matter here whether a peer has come.
+            _ = timeout(pause, first_peer) => {}
+            // This cannot fail: the sender belongs to this node.
+            _ = incompatible.changed() => {}
+        }
     }
 }
 
@@ -181,9 +188,11 @@ const ADDRESSES_AT_ONCE: usize = 8;
 /// How much earlier a member gives up calling back than the joining node stops waiting for the reply.
 const CALL_MARGIN: Duration = Duration::from_millis(500);
 
-/// Greets all join addresses that are not peers, at the same time.
-async fn greet_missing(node: &Node, peers: &[SocketAddr]) -> Round {
-    let rounds = join_all(node.0.config.join.iter().map(|seed| greet_one(node, seed, peers))).await;
+/// Greets all join addresses that are not peers, and the node that was `found` otherwise, at the same time.
+async fn greet_missing(node: &Node, found: Option<SocketAddr>, peers: &[SocketAddr]) -> Round {
+    let found = found.map(|address| address.to_string());
+    let seeds = node.0.config.join.iter().chain(&found);
+    let rounds = join_all(seeds.map(|seed| greet_one(node, seed, peers))).await;
     let mut all = Round::default();
     for round in rounds {
         all.greeted.extend(round.greeted);
@@ -237,7 +246,12 @@ async fn greet(node: &Node, address: SocketAddr) -> Greeting {
     let greeting = match node.0.links.call(address, &request, Instant::now() + PULL_TIMEOUT).await {
         Ok(Reply::Greeted(greeting)) => greeting,
         Ok(_) => Greeting::TurnedAway(format!("{address} gave an answer that does not fit the question")),
-        Err(error) => error.into(),
+        Err(error) => {
+            if matches!(error, LinkError::Incompatible { .. }) && node.0.complaints.is_due("incompatible") {
+                error!(%error, "join rejected");
+            }
+            error.into()
+        }
     };
     if let Greeting::Welcomed(advertised) = greeting {
         if let Err(failed) = pull(node, address).await {

@@ -149,6 +149,7 @@ pub(crate) async fn follow_events(node: Node, mut events: broadcast::Receiver<Go
                 let node = node.clone();
                 crate::runtime::spawn(async move { super::join::check_name(&node, other).await });
             }
+            Ok(GossipEvent::Incompatible(address)) => node.0.lifecycle.admission.note_incompatible(address),
             Ok(GossipEvent::Deaf) => warn!(
                 "TCP works, UDP from this node, {}, gets no answer: a firewall, or a clock? The node suspects no member meanwhile",
                 node.0.address

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use super::{ClockReading, Machine, WATCHDOG_CALLS_MAX};
-use crate::gossip::{Identity, codec};
+use crate::gossip::Identity;
 
 impl Machine {
     pub(in crate::gossip) fn announce(&mut self, addresses: &[SocketAddr], now: ClockReading) {
@@ -39,13 +39,15 @@ impl Machine {
 
     /// Announces an idle node to the sender of a datagram that is meant for a former process at this address. Foca
     /// drops such a datagram, but its sender can tell this node who the members are.
-    pub(super) fn greet_who_asks_for_predecessor(&mut self, payload: &[u8], now: ClockReading) {
+    pub(super) fn greet_who_asks_for_predecessor(
+        &mut self,
+        header: &foca::Header<Identity>,
+        now: ClockReading,
+    ) {
         if self.is_active {
             return;
         }
         let me = self.foca.identity();
-        // Foca itself refuses a payload that cannot be decoded.
-        let Ok(header) = codec::decode_item::<foca::Header<Identity>>(payload) else { return };
         if header.dst.address == me.address && header.dst != *me && header.message != foca::Message::Announce
         {
             self.greet(header.src.address, now);

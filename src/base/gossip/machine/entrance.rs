@@ -2,7 +2,7 @@
 //!
 //! To foca any datagram is a sign of life. A deaf node would become a member by what it sends, be declared dead for
 //! what it does not answer, and become a member again. Invariant: foca sees a datagram of another node only if its
-//! sender is a live member or has just shown that it hears this node.
+//! sender has this node's ring settings, and is a live member or has just shown that it hears this node.
 
 use std::net::SocketAddr;
 
@@ -19,11 +19,18 @@ impl Machine {
         if let Some(message) = Message::decode(payload) {
             return self.follow_path(&message, payload.len(), now);
         }
-        if is_answer(payload) {
+        // Foca itself refuses a payload that cannot be decoded.
+        let Ok(header) = codec::decode_item::<foca::Header<Identity>>(payload) else {
+            return self.hand_on(payload, now);
+        };
+        if header.src.ring != self.foca.identity().ring {
+            return self.events.push(GossipEvent::Incompatible(header.src.address));
+        }
+        if is_answer(&header) {
             self.hear(now);
         }
-        self.greet_who_asks_for_predecessor(payload, now);
-        match self.unproven_sender(payload, now) {
+        self.greet_who_asks_for_predecessor(&header, now);
+        match self.unproven_sender(&header.src, now) {
             Some(sender) => {
                 let me = self.foca.identity().address;
                 if let Some(challenge) = self.paths.hold(payload, sender, me, now.instant) {
@@ -48,12 +55,10 @@ impl Machine {
     }
 
     /// The sender's address, if the sender must first echo a nonce.
-    fn unproven_sender(&self, payload: &[u8], now: ClockReading) -> Option<SocketAddr> {
-        // Foca itself refuses a payload that cannot be decoded.
-        let src = codec::decode_item::<foca::Header<Identity>>(payload).ok()?.src;
+    fn unproven_sender(&self, src: &Identity, now: ClockReading) -> Option<SocketAddr> {
         let is_mine = src.address == self.foca.identity().address;
         let is_proven = is_mine
-            || self.foca.iter_members().any(|member| *member.id() == src)
+            || self.foca.iter_members().any(|member| member.id() == src)
             || self.paths.is_valid(src.address, now.instant);
         (!is_proven).then_some(src.address)
     }
@@ -92,9 +97,8 @@ impl Machine {
     }
 }
 
-/// Whether the payload answers a message that this node has sent.
-fn is_answer(payload: &[u8]) -> bool {
+/// Whether the datagram answers a message that this node has sent.
+fn is_answer(header: &foca::Header<Identity>) -> bool {
     use foca::Message::{Ack, Feed, ForwardedAck};
-    let header = codec::decode_item::<foca::Header<Identity>>(payload);
-    header.is_ok_and(|header| matches!(header.message, Ack(_) | ForwardedAck { .. } | Feed))
+    matches!(header.message, Ack(_) | ForwardedAck { .. } | Feed)
 }
