@@ -155,7 +155,10 @@ fn link_or_refuse(
 
 /// The response to a request for a link that the handshake has refused.
 fn refuse(edge: &HttpEdge, caller: &Caller, refused: &Refused) -> Response {
-    complain(edge, caller, Complaint::Refused(discriminant(refused)), refused);
+    // A node meets itself whenever a join address is one of its own.
+    if *refused != Refused::Itself {
+        complain(edge, caller, Complaint::Refused(discriminant(refused)), refused);
+    }
     let error = match refused {
         Refused::NoSecret | Refused::UnknownSecret(_) => ApiError::unauthorized,
         Refused::Unnamed | Refused::Protocols(_) => ApiError::invalid,

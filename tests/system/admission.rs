@@ -152,3 +152,13 @@ fn a_node_with_other_ring_settings_does_not_keep_a_cluster_from_starting() {
     cluster.admit(Node::start_at("n2", listen[1], &flags));
     assert_rejected(&cluster, &outsider);
 }
+
+#[test]
+fn a_node_whose_join_address_is_its_own_second_address_starts_a_cluster() {
+    let port = bind_both().2.port();
+    let [advertised, second] = [1, 2].map(|host| format!("127.0.0.{host}:{port}"));
+    let flags = ["--advertise", &advertised, "--join", &second, "--insecure"];
+    let node = Node::start_at("n1", ([0, 0, 0, 0], port).into(), &flags);
+    assert!(poll(PATIENCE, || node.is_healthy()), "{}", node.log().tail(8));
+    assert_eq!(node.metric("shoal_link_rejected_total"), 0);
+}

@@ -89,6 +89,25 @@ pub(super) struct Asked<'a> {
     called: Called<'a>,
 }
 
+/// The asking end's part in a cluster without a secret. It proves nothing, and only lets a node recognise its own request.
+pub(super) struct Introduction(OwnNonce);
+
+impl Introduction {
+    pub(super) fn new(config: &LinkConfig) -> Introduction {
+        Introduction(OwnNonce::new(&config.nonces))
+    }
+
+    /// The request's headers.
+    pub(super) fn headers(&self, config: &LinkConfig) -> String {
+        format!("{FROM_HEADER}: {}\r\n{NONCE_HEADER}: {}\r\n", config.me, text(self.0.as_hash()))
+    }
+
+    /// Whether the request has reached this node itself.
+    pub(super) fn came_back(&self) -> bool {
+        self.0.came_back()
+    }
+}
+
 /// A link on which the other end has proved itself.
 pub(super) struct Proved {
     /// The secret that the link rests on.
@@ -221,9 +240,11 @@ pub fn answer<'a>(
     let protocol = config.protocols.share(offered)?;
     let shared = offered.map(|_| protocol.to_string());
     let mut headers: Vec<_> = shared.iter().map(|shared| (Protocols::HEADER, shared.clone())).collect();
-    let asked = header(KEY_HEADER).and_then(KeyId::parse).zip(header(NONCE_HEADER).and_then(bytes));
+    let nonce = header(NONCE_HEADER).and_then(bytes);
+    let asked = header(KEY_HEADER).and_then(KeyId::parse).zip(nonce);
     let keyring = config.keyring.as_ref().map(|keyring| keyring.borrow().clone());
     let (keyring, key, asking_nonce) = match (keyring, asked) {
+        (None, None) if nonce.is_some_and(|nonce| config.nonces.meet(&nonce)) => return Err(Refused::Itself),
         (None, None) => {
             let asking = header(FROM_HEADER).and_then(Party::parse);
             return Ok(Answered { headers, key: None, asking, protocol, handshake: None, is_sealed: false });

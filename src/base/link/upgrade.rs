@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::config::{CLUSTER_HEADER, FRAME_HEADER, LOSS_TIMEOUT, LinkConfig, PATH, PROTOCOL, RING_HEADER};
 use super::error::LinkError;
-use super::handshake::{Asked, FROM_HEADER, Seals};
+use super::handshake::{Asked, Introduction, Seals};
 use super::message::Line;
 use super::party::{Called, Party};
 use super::protocols::Protocols;
@@ -45,7 +45,7 @@ pub(super) async fn upgrade(
     let address = called.address;
     let failed = |error: io::Error| LinkError::unreachable(address, error.to_string());
     let (mut stream, session) = connect(address, config).await?;
-    let asked = Asked::new(config, called);
+    let asked = Asked::new(config, called).ok_or_else(|| Introduction::new(config));
     let request = format!(
         "GET {PATH} HTTP/1.1\r\nhost: {address}\r\nconnection: upgrade\r\nupgrade: {PROTOCOL}\r\n\
          {CLUSTER_HEADER}: {}\r\n{RING_HEADER}: {}\r\n{FRAME_HEADER}: {}\r\n{}: {}\r\n{}: {}\r\n{}\r\n",
@@ -56,15 +56,13 @@ pub(super) async fn upgrade(
         config.protocols,
         Line::HEADER,
         line.as_str(),
-        asked
-            .as_ref()
-            .map_or_else(|| format!("{FROM_HEADER}: {}\r\n", config.me), |asked| asked.headers(config)),
+        asked.as_ref().map_or_else(|plain| plain.headers(config), |asked| asked.headers(config)),
     );
     stream.write_all(request.as_bytes()).await.map_err(failed)?;
     stream.flush().await.map_err(failed)?;
     let (head, early) = read_head(&mut stream, address).await?;
     if !head.starts_with("HTTP/1.1 101 ") {
-        if asked.as_ref().is_some_and(Asked::came_back) {
+        if asked.as_ref().map_or_else(Introduction::came_back, Asked::came_back) {
             return Err(LinkError::Itself(address));
         }
         let status = head.lines().next().unwrap_or_default();
@@ -80,7 +78,7 @@ pub(super) async fn upgrade(
     let protocol = config.protocols.share(header(&head, Protocols::HEADER));
     let protocol = protocol.map_err(|error| LinkError::rejected(address, error.to_string()))?;
     let channel = session.as_ref().map(Session::channel);
-    let proved = asked.map(|asked| asked.check(config, line, channel, |name| header(&head, name)));
+    let proved = asked.ok().map(|asked| asked.check(config, line, channel, |name| header(&head, name)));
     let proved = proved.transpose().map_err(|error| LinkError::rejected(address, error.to_string()))?;
     if let Some(proved) = &proved {
         stream.write_all(&proved.shown).await.map_err(failed)?;
