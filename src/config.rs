@@ -63,7 +63,7 @@ pub struct NodeArgs {
     /// this machine
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:8001", env = "SHOAL_LISTEN")]
     pub listen: Listen,
-    /// Address that this node tells the others, host:port. auto takes this machine's address on the route to the nodes in --join,
+    /// Address that this node tells the others: host:port, or an IP address for the port of --listen. auto takes this machine's address on the route to the nodes in --join,
     /// and the port of --listen [default: the listen address; auto if that is every address]
     #[arg(long, value_name = "ADDR", env = "SHOAL_ADVERTISE")]
     pub advertise: Option<Advertise>,
@@ -290,7 +290,7 @@ impl NodeArgs {
     fn hosts(&self) -> Vec<String> {
         let advertised = match &self.advertise {
             Some(Advertise::At(address)) => Some(address.host().to_string()),
-            Some(Advertise::Auto) | None => None,
+            Some(Advertise::Auto | Advertise::Ip(_)) | None => None,
         };
         let own = [self.listen.0.host().to_string()].into_iter().chain(advertised);
         let own = own.chain(self.security.tls_server_name.iter().map(|name| name.to_str().into_owned()));

@@ -18,7 +18,7 @@ struct Finding {
 }
 
 pub(super) async fn run(target: &Target) -> Result<(), Failure> {
-    let client = target.client()?;
+    let client = target.client().await?;
     let (first, cluster) = (client.diagnose().await?, client.cluster().await?);
     let mut findings = Vec::new();
     let others = cluster.cluster_status.nodes.iter().filter(|member| member.node_id != cluster.current_node);

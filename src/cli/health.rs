@@ -15,7 +15,7 @@ pub(super) struct HealthArgs {
 }
 
 pub(super) async fn run(args: &HealthArgs) -> Result<(), Failure> {
-    let client = args.target.client()?;
+    let client = args.target.client().await?;
     if !args.ready {
         return Ok(client.alive().await?);
     }

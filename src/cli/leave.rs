@@ -12,7 +12,7 @@ use crate::client::ClientError;
 const PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) async fn run(target: &Target) -> Result<(), Failure> {
-    let client = target.client()?;
+    let client = target.only_client()?;
     let node_id = client.leave().await?;
     // Shows nothing where standard error is no terminal.
     let bar = ProgressBar::new(0).with_style(

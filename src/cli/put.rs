@@ -34,7 +34,7 @@ pub(super) async fn run(args: PutArgs) -> Result<(), Failure> {
         "-" => read_input()?,
         _ => args.value.into_bytes(),
     };
-    Ok(args.target.client()?.put(&args.key, value, &args.content_type, args.ttl).await?)
+    Ok(args.target.client().await?.put(&args.key, value, &args.content_type, args.ttl).await?)
 }
 
 fn read_input() -> Result<Vec<u8>, Failure> {

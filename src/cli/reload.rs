@@ -26,7 +26,7 @@ const LOOK_PERIOD: Duration = Duration::from_secs(5);
 
 /// `shoal reload`.
 pub(super) async fn run(target: &Target) -> Result<(), Failure> {
-    let node_id = target.client()?.reload().await?;
+    let node_id = target.only_client()?.reload().await?;
     output::line(&format!("{node_id} has read its settings and files again")).await
 }
 

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
 use rustls::pki_types::ServerName;
@@ -9,7 +10,7 @@ use tokio_rustls::rustls;
 
 use super::Failure;
 use crate::client::{Access, Client, ClientConfig, ClientTls, NodeClient, TlsError};
-use crate::config::{HostPort, Listen, check_is_path, server_name};
+use crate::config::{HostPort, List, Listen, check_is_path, server_name};
 use crate::security::{self, FileError};
 
 /// The variable of the node's `--listen`.
@@ -17,12 +18,15 @@ const LISTEN_VARIABLE: &str = "SHOAL_LISTEN";
 /// The key for operators that the Debian package makes. Only root can read it.
 const KEY_OF_PACKAGE: &str = "/etc/shoal/access/admin-key";
 
+/// How long one of several nodes may take to respond before the next one is tried.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The node that a command calls, and the credentials for it.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Target {
-    /// Address of any node, host:port [default: the node on this machine, at port 8001 or the port in SHOAL_LISTEN]
+    /// Address of any node, host:port, or several with commas between them [default: the node on this machine, at port 8001 or the port in SHOAL_LISTEN]
     #[arg(long, value_name = "ADDR", env = "SHOAL_NODE")]
-    node: Option<HostPort>,
+    node: Option<List<HostPort>>,
     /// File of the API key to send [default: for the node on this machine /etc/shoal/access/admin-key, where the package makes it]
     #[arg(long, value_name = "FILE", env = "SHOAL_KEY_FILE")]
     key_file: Option<PathBuf>,
@@ -42,8 +46,27 @@ pub(super) struct Target {
 }
 
 impl Target {
-    pub(super) fn client(&self) -> Result<NodeClient, Failure> {
-        Ok(NodeClient::new(self.address()?.as_str(), &self.access()?))
+    /// A client of the first node that responds. If none does, it is one of the last node, so that its error is reported.
+    pub(super) async fn client(&self) -> Result<NodeClient, Failure> {
+        let (addresses, access) = (self.addresses()?, self.access()?);
+        let (last, others) = addresses.split_last().expect("there is an address");
+        for address in others {
+            if NodeClient::new(address, &access).with_timeout(ATTEMPT_TIMEOUT).alive().await.is_ok() {
+                return Ok(NodeClient::new(address, &access));
+            }
+        }
+        Ok(NodeClient::new(last, &access))
+    }
+
+    /// A client of the only node, for a command that changes that node: which one must not depend on who responds.
+    pub(super) fn only_client(&self) -> Result<NodeClient, Failure> {
+        match &self.addresses()?[..] {
+            [only] => Ok(NodeClient::new(only, &self.access()?)),
+            several => Err(Failure::Usage(format!(
+                "this command acts on one node, and --node or SHOAL_NODE names {}; choose one with --node",
+                several.len()
+            ))),
+        }
     }
 
     /// A client that turns to other nodes, too.
@@ -57,24 +80,24 @@ impl Target {
     }
 
     fn cluster_by(&self, access: Access) -> Result<Client, Failure> {
-        let addresses = vec![self.address()?.as_str().into()];
+        let addresses = self.addresses()?;
         Ok(Client::with_config(ClientConfig { addresses, access, ..ClientConfig::default() }))
     }
 
-    /// The address of the node. In a container, the variables of the node tell where it listens.
-    pub(super) fn address(&self) -> Result<HostPort, Failure> {
-        if let Some(node) = &self.node {
-            return Ok(node.clone());
+    /// The addresses of the nodes, at least one. In a container, the variables of the node tell where it listens.
+    fn addresses(&self) -> Result<Vec<String>, Failure> {
+        if let Some(List(nodes)) = &self.node {
+            let addresses: Vec<String> = nodes.iter().map(|node| node.as_str().into()).collect();
+            let none = || Failure::Usage("--node must name at least one host:port".into());
+            return Some(addresses).filter(|addresses| !addresses.is_empty()).ok_or_else(none);
         }
-        match std::env::var(LISTEN_VARIABLE) {
+        let listen = match std::env::var(LISTEN_VARIABLE) {
             Ok(listen) if !listen.is_empty() => {
-                let listen = listen.parse::<Listen>();
-                listen
-                    .map(|listen| listen.from_here())
-                    .map_err(|error| Failure::Usage(format!("{LISTEN_VARIABLE}: {error}")))
+                listen.parse().map_err(|error| Failure::Usage(format!("{LISTEN_VARIABLE}: {error}")))?
             }
-            _ => Ok(Listen::default().from_here()),
-        }
+            _ => Listen::default(),
+        };
+        Ok(vec![listen.from_here().as_str().into()])
     }
 
     pub(super) fn access(&self) -> Result<Access, Failure> {

@@ -25,10 +25,9 @@ pub(super) struct WaitArgs {
 }
 
 pub(super) async fn run(args: &WaitArgs) -> Result<(), Failure> {
-    let client = args.target.client()?;
     let until = Instant::now() + args.timeout.duration();
     loop {
-        let failure = match missing(&client, args.healthy).await {
+        let failure = match missing(&args.target.client().await?, args.healthy).await {
             Ok(None) => return Ok(()),
             Ok(Some(missing)) => Failure::Refused(missing),
             Err(error) => match error.into() {

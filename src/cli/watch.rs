@@ -20,7 +20,7 @@ const ROUND_PAUSE: Duration = Duration::from_secs(1);
 const ROUNDS_MAX: usize = 30;
 
 pub(super) async fn run(target: &Target) -> Result<(), Failure> {
-    follow(target.address()?.as_str(), &target.access()?).await
+    follow(target.client().await?.address(), &target.access()?).await
 }
 
 /// Follows the events of the cluster that the node at `address` belongs to, until interrupted.

@@ -65,7 +65,8 @@ impl Client {
     pub fn from_env() -> Result<Client> {
         let mut config = ClientConfig { access: Access::from_env()?, ..ClientConfig::default() };
         if let Some(addresses) = variable("SHOAL_NODE") {
-            config.addresses = addresses.split(',').map(|address| address.trim().to_string()).collect();
+            config.addresses =
+                addresses.split(',').map(str::trim).filter(|one| !one.is_empty()).map(Into::into).collect();
         }
         Ok(Client::with_config(config))
     }

@@ -64,9 +64,11 @@ struct Failure {
 impl Connections {
     /// For the node at `address`, `host:port`, and at most `most` calls at a time. Connects on first use.
     pub(super) fn new(address: &str, access: &Access, most: usize) -> Connections {
+        // A malformed address fails when it is used, with an error that names it.
+        let address = shoal_model::host_port(address).unwrap_or_else(|| address.into());
         Connections {
-            address: address.into(),
-            headers: headers(address, access.api_key.as_deref().filter(|_| !access.seals_key)),
+            headers: headers(&address, access.api_key.as_deref().filter(|_| !access.seals_key)),
+            address,
             access: access.clone(),
             idle: Mutex::default(),
             free: Semaphore::new(most),

@@ -69,13 +69,18 @@ pub enum Advertise {
     Auto,
     /// An address that an operator chose.
     At(HostPort),
+    /// An IP address that an operator chose, with the port that the node listens on. Kubernetes gives a pod's address so.
+    Ip(IpAddr),
 }
 
 impl FromStr for Advertise {
     type Err = ValueError;
 
     fn from_str(text: &str) -> Result<Advertise, ValueError> {
-        if text == "auto" { Ok(Advertise::Auto) } else { text.parse().map(Advertise::At) }
+        if text == "auto" {
+            return Ok(Advertise::Auto);
+        }
+        text.parse().map(Advertise::Ip).or_else(|_| text.parse().map(Advertise::At))
     }
 }
 
@@ -90,6 +95,9 @@ pub(super) fn advertised(
         None if !listen.ip().is_unspecified() => Ok(None),
         None | Some(Advertise::Auto) => Ok(Some(SocketAddr::new(towards(listen, seeds)?, 0))),
         Some(Advertise::At(address)) => told(address, listen).map(Some),
+        Some(Advertise::Ip(ip)) => {
+            told(&HostPort::of(SocketAddr::new(*ip, PORT)), listen).map(|_| Some(SocketAddr::new(*ip, 0)))
+        }
     }
 }
 
@@ -193,6 +201,7 @@ mod tests {
             "{error}"
         );
         assert!(told("0.0.0.0:8001", "0.0.0.0:8001").unwrap_err().contains("or auto"));
+        assert_eq!(told("fd00::5", "[::]:8001").unwrap(), Some(listen("[fd00::5]:0")));
         assert_eq!(advertised(None, listen("10.0.0.5:8001"), &[]).unwrap(), None);
         assert_eq!(told("auto", "10.0.0.5:8001").unwrap(), Some(listen("10.0.0.5:0")));
     }

@@ -40,10 +40,9 @@ impl FromStr for RedisAdvertise {
     type Err = ValueError;
 
     fn from_str(text: &str) -> Result<RedisAdvertise, ValueError> {
-        let (host, port) = match text.parse::<HostPort>() {
-            Ok(_) => text.rsplit_once(':').map_or((text, None), |(host, port)| (host, port.parse().ok())),
-            Err(_) => (text, None),
-        };
+        let address = text.parse::<HostPort>().ok();
+        let with_port = address.as_ref().and_then(|address| address.as_str().rsplit_once(':'));
+        let (host, port) = with_port.map_or((text, None), |(host, port)| (host, port.parse().ok()));
         let host = host.trim_matches(['[', ']']);
         let is_host =
             host.parse::<IpAddr>().map_or(host.parse::<HostName>().is_ok(), |ip| !ip.is_unspecified());

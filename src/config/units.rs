@@ -3,7 +3,7 @@
 //! Flags, environment variables and files take the same text. Invariant: a value lies within the bounds of its type.
 
 use std::fmt;
-use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use serde::Deserialize;
 use tokio_rustls::rustls;
 
 use super::{ConfigError, bad};
+use crate::model::host_port;
 
 /// The text is not a value of the type. The error says what is accepted.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -49,9 +50,9 @@ pub struct HostName(String);
 #[serde(try_from = "String")]
 pub struct ClusterName(String);
 
-/// Values separated by commas. Empty items are ignored, so that a comma may end the list.
+/// Values separated by commas. Spaces around an item and empty items are ignored, so that a comma may end the list.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct List<T>(pub(super) Vec<T>);
+pub struct List<T>(pub(crate) Vec<T>);
 
 impl<const MIN: usize, const MAX: usize> Size<MIN, MAX> {
     pub(super) fn of(bytes: usize) -> Self {
@@ -208,16 +209,8 @@ impl FromStr for HostPort {
     type Err = ValueError;
 
     fn from_str(text: &str) -> Result<HostPort, ValueError> {
-        let is_v6 = |host: &str| {
-            let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-            bare.is_some_and(|bare| bare.parse::<Ipv6Addr>().is_ok())
-        };
-        let is_name = |host: &str| !host.is_empty() && !host.contains([':', '[', ']']);
-        let is_host = |host: &str| is_name(host) || is_v6(host);
-        match text.rsplit_once(':') {
-            Some((host, port)) if is_host(host) && port.parse::<u16>().is_ok() => Ok(HostPort(text.into())),
-            _ => Err(ValueError("must be host:port, for example 127.0.0.1:8001 or [::1]:8001".into())),
-        }
+        let accepted = "must be host:port, for example 127.0.0.1:8001 or [::1]:8001";
+        host_port(text).map(HostPort).ok_or_else(|| ValueError(accepted.into()))
     }
 }
 
@@ -234,7 +227,7 @@ impl FromStr for HostName {
 
     fn from_str(text: &str) -> Result<HostName, ValueError> {
         let fits = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
-        if !text.is_empty() && text.len() <= 253 && text.chars().all(fits) {
+        if !text.is_empty() && text.strip_suffix('.').unwrap_or(text).len() <= 253 && text.chars().all(fits) {
             return Ok(HostName(text.into()));
         }
         Err(ValueError("must be a host name without scheme or port, for example cache.example".into()))
@@ -268,7 +261,12 @@ impl<T: FromStr<Err = ValueError>> FromStr for List<T> {
             item.parse()
                 .map_err(|error| if item == text { error } else { ValueError(format!("{item:?} {error}")) })
         };
-        text.split(',').filter(|item| !item.is_empty()).map(parse).collect::<Result<_, _>>().map(List)
+        text.split(',')
+            .map(str::trim)
+            .filter(|item| !item.is_empty())
+            .map(parse)
+            .collect::<Result<_, _>>()
+            .map(List)
     }
 }
 

@@ -35,7 +35,8 @@ impl<'a> Host<'a> {
         let (name, rest, is_address) = match text.strip_prefix('[') {
             Some(bracketed) => {
                 let (address, rest) = bracketed.split_once(']')?;
-                address.parse::<Ipv6Addr>().ok()?;
+                // A link-local address has its interface after a percent sign.
+                address.split('%').next()?.parse::<Ipv6Addr>().ok()?;
                 (address, rest, true)
             }
             None => {
@@ -70,9 +71,10 @@ impl Hosts {
 
     /// Whether a request to `host` is meant for this node.
     pub(super) fn admit(&self, host: Host<'_>) -> bool {
-        host.is_address
-            || host.name.eq_ignore_ascii_case(LOCALHOST)
-            || self.0.iter().any(|name| name.eq_ignore_ascii_case(host.name))
+        // A fully qualified name may end with a dot.
+        let is_same =
+            |name: &String| name.trim_end_matches('.').eq_ignore_ascii_case(host.name.trim_end_matches('.'));
+        host.is_address || host.name.eq_ignore_ascii_case(LOCALHOST) || self.0.iter().any(is_same)
     }
 
     /// What is accepted, for an error.
@@ -118,9 +120,18 @@ mod tests {
 
     #[test]
     fn addresses_and_the_nodes_own_names_are_admitted() {
-        let hosts = Hosts::new(vec!["node1".into()]);
-        for text in ["127.0.0.1", "192.0.2.7:80", "[2001:db8::1]:8001", "LocalHost:1", "node1", "NODE1:8001"]
-        {
+        let hosts = Hosts::new(vec!["node1".into(), "cache.example.".into()]);
+        for text in [
+            "127.0.0.1",
+            "192.0.2.7:80",
+            "[2001:db8::1]:8001",
+            "LocalHost:1",
+            "node1",
+            "NODE1:8001",
+            "node1.:8001",
+            "cache.example",
+            "[fe80::1%3]:1",
+        ] {
             assert!(Host::parse(text).is_some_and(|host| hosts.admit(host)), "{text}");
         }
         for text in [

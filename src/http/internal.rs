@@ -22,7 +22,7 @@ use super::stream::HttpStream;
 use super::{admin, bodies, request};
 use crate::edge::Caller;
 use crate::link::{self, Answered, Line, Refused};
-use crate::model::NodeId;
+use crate::model::{NodeId, host_port};
 use crate::runtime::{notice_loss, resolve, spawn_critical, timestamp};
 
 /// A member as `/admin/nodes` shows it may be sent as it is; what else it says of itself is for people.
@@ -61,7 +61,10 @@ pub(super) async fn join(
     let Join { node_id, address, .. } = small_json(&edge, request, "{\"node_id\", \"address\"}").await?;
     let _under_way = edge.begin()?;
     let node_id = parse_node_id(&node_id)?;
-    let resolved = resolve(&address).await.ok().and_then(|addresses| addresses.into_iter().next());
+    let resolved = resolve(&host_port(&address).unwrap_or_default())
+        .await
+        .ok()
+        .and_then(|addresses| addresses.into_iter().next());
     let resolved = resolved
         .ok_or_else(|| ApiError::invalid(format!("\"address\" is {address:?}; it must be host:port")))?;
     edge.node

@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+mod address;
 mod condition;
 mod content_type;
 pub mod edit;
@@ -29,6 +30,7 @@ mod time;
 mod version;
 pub mod wire;
 
+pub use address::host_port;
 pub use condition::Condition;
 pub use content_type::{ContentType, ContentTypeError};
 pub use entry::{Entry, Expiry, Record, Tombstone};

@@ -115,3 +115,19 @@ fn host_names_that_differ_at_their_ends_give_two_names_also_where_proc_is_hidden
         "{one} {other}"
     );
 }
+
+#[test]
+fn commands_take_several_addresses_in_the_forms_of_kubernetes() {
+    let cluster = crate::cluster::Cluster::start(1);
+    let (dead, port) = (crate::proxy::bind_both().2, cluster[1].address.port());
+    let nodes = format!("{dead}, tcp://[127.0.0.1]:{port},");
+    let code = |command: &[&str]| {
+        let mut process = Process::spawn_with(&[("SHOAL_NODE", &nodes)], command);
+        (process.wait(PATIENCE).code(), process.log().text())
+    };
+    for command in [&["put", "key", "value"][..], &["get", "key"], &["list"], &["nodes"], &["wait"]] {
+        assert_eq!(code(command), (Some(0), String::new()), "{command:?}");
+    }
+    let (refused, reason) = code(&["leave"]);
+    assert!(refused == Some(2) && reason.contains("choose one with --node"), "{reason}");
+}

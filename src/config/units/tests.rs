@@ -32,19 +32,9 @@ fn the_bounds_of_a_duration_are_said_as_they_may_be_written() {
 }
 
 #[test]
-fn an_ipv6_address_with_a_port_is_in_brackets() {
-    for good in ["node1:1", "127.0.0.1:8001", "[::1]:8001"] {
-        assert_eq!(good.parse::<HostPort>().unwrap().as_str(), good);
-    }
-    for bad in ["::1:8001", "[::1:8001", "[node1]x:1", ":8001", "node1", "node1:65536"] {
-        assert!(bad.parse::<HostPort>().is_err(), "{bad}");
-    }
-}
-
-#[test]
 fn a_list_names_the_item_that_is_wrong() {
     let list = |text: &str| text.parse::<List<HostPort>>().map(|list| list.0.len());
-    assert_eq!((list("a:1,b:2"), list("a:1,"), list("")), (Ok(2), Ok(1), Ok(0)));
+    assert_eq!((list("a:1, b:2"), list("a:1,"), list("")), (Ok(2), Ok(1), Ok(0)));
     assert!(list("a:1,b").unwrap_err().to_string().starts_with("\"b\" must be host:port"));
     assert!(list("b").unwrap_err().to_string().starts_with("must be host:port"));
 }
