@@ -170,6 +170,7 @@ const COMPARED: [(&str, Setting, &str); 6] = [
 fn remedy_of(reason: &str) -> &'static str {
     let remedies = [
         ("--copies", "start all nodes with the same --copies"),
+        ("MTU", "lower the MTU of the nodes' network interfaces to that of the path, or let ICMP pass"),
         ("certificate", "renew the certificates, or give all nodes the same --tls-ca"),
         ("clock", CLOCKS),
         ("UDP", "let UDP pass on the port of the nodes, in both directions"),

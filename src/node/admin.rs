@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::error::unexpected;
-use super::members::udp_check;
+use super::members::{mtu_check, udp_check};
 use super::message::{Peeked, Reply, Request};
 use super::{Endpoints, Node, NodeError, Readiness, Stop};
 use crate::link::LinkError;
@@ -210,8 +210,23 @@ impl Node {
 
     async fn fault_to(&self, member: &Member, deadline: Instant) -> Option<PathFault> {
         let Member { node_id, address, .. } = member;
+        let (here, cause) = (self.0.address, mtu_check::CAUSE);
+        // A black hole may block the link as well, which would then be taken for a firewall.
+        let reason = match tokio::join!(mtu_check::is_black_hole(*address), self.link_fault(member, deadline))
+        {
+            (true, _) => format!(
+                "full-size TCP packets from {here} to {address} are dropped, short ones pass: {cause}"
+            ),
+            (false, fault) => fault?,
+        };
+        Some(PathFault { node_id: node_id.clone(), address: *address, reason })
+    }
+
+    /// Why the link or the datagrams to a member fail, if they do.
+    async fn link_fault(&self, member: &Member, deadline: Instant) -> Option<String> {
+        let Member { node_id, address, .. } = member;
         let here = self.0.address;
-        let reason = match self.0.links.call_directly((node_id, *address), &Request::Ping, deadline).await {
+        Some(match self.0.links.call_directly((node_id, *address), &Request::Ping, deadline).await {
             Ok(_) => udp_check::check(self, node_id, *address, deadline).await.err()?.to_string(),
             Err(LinkError::Rejected { reason, .. } | LinkError::Unreachable { reason, .. })
                 if reason.to_lowercase().contains("certificate") =>
@@ -219,8 +234,7 @@ impl Node {
                 format!("no link from {here} to {address}: {reason}")
             }
             Err(_) => format!("TCP from {here} to {address} does not pass: a firewall?"),
-        };
-        Some(PathFault { node_id: node_id.clone(), address: *address, reason })
+        })
     }
 
     /// How many nodes hold a copy of each entry.

@@ -64,6 +64,7 @@ mod members {
     pub(crate) mod join;
     pub(crate) mod leave;
     pub(crate) mod lifecycle;
+    pub(crate) mod mtu_check;
     pub(crate) mod quorum;
     pub(crate) mod reach;
     pub(crate) mod readiness;

@@ -10,7 +10,7 @@ use shoal_kit::http::Answer;
 use shoal_kit::net::Way::{Both, In, Out};
 use shoal_kit::net::{Extras, Net, is_apart};
 use shoal_kit::node::{Node, key_path};
-use shoal_kit::process::{PATIENCE, Signal, poll};
+use shoal_kit::process::{PATIENCE, Signal, poll, run};
 
 use crate::fault::Packets::{All, Calls, Replies, Tcp};
 use crate::fault::Step::{Lose, Refuse};
@@ -246,6 +246,33 @@ fn with_a_quorum_no_counter_goes_back_and_no_lock_changes_hands_in_a_partition()
     }
     assert_none(&gone_back, &counters, "the counter went back");
     assert_none(&changed_hands, &locks, "the lock changed hands");
+}
+
+#[test]
+fn a_path_that_drops_full_size_packets_is_named_by_the_log_and_by_doctor() {
+    if !is_apart("schedules::a_path_that_drops_full_size_packets_is_named_by_the_log_and_by_doctor") {
+        return;
+    }
+    let net = Net::start(3, Extras::default());
+    let key = net.cluster.key_owned_by(3);
+    for peer in [1, 2] {
+        net.lose(3, In, &["-m", "length", "--length", "1451:"], peer);
+    }
+    let assert_found = |when: &str| {
+        let found = run(&["doctor", "--node", &net.address(1).to_string()]).output;
+        let named =
+            format!("full-size TCP packets from {} to {} are dropped", net.address(1), net.address(3));
+        assert!(found.contains(&named) && found.contains("lower the MTU"), "{when}: {found}");
+    };
+    assert_found("before a long value is sent");
+
+    let node = &net.cluster[1];
+    let is_logged = poll(PATIENCE, || {
+        node.request("PUT", &key_path(&key), &[], &[b'x'; 3000]);
+        !node.log().with_message("full-size TCP packets are dropped").is_empty()
+    });
+    assert!(is_logged, "{}", node.log().tail(20));
+    assert_found("while the link is blocked");
 }
 
 #[test]

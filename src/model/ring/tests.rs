@@ -111,6 +111,7 @@ fn a_dead_primary_is_followed_by_its_replica() {
     }
 }
 
+/// Other results need another `RingSettings::ALGORITHM`.
 #[test]
 fn the_ring_never_changes_between_releases() {
     let ring = ring(&nodes(5), 2);

@@ -21,12 +21,13 @@ use tracing::{info, warn};
 
 use super::events::News;
 use super::health::{Health, Peer};
+use super::mtu_check;
 use crate::link::SILENCE;
 use crate::model::{Leases, Member, NodeId, Status, UptimeMs, splitmix};
 use crate::node::Node;
 use crate::node::leases::placement::Placement;
 use crate::node::message::Request;
-use crate::runtime::spawn_critical;
+use crate::runtime::{spawn, spawn_critical};
 
 /// A member that has not answered over a connection for this long is called through a relay.
 const DETOUR_AFTER: Duration = crate::node::leases::lease::UNHEARD_FOR;
@@ -369,24 +370,33 @@ impl Node {
 }
 
 fn tell(node: &Node, member: &NodeId, address: SocketAddr, (is_accused, is_slow): (bool, bool)) {
-    if is_accused && is_slow {
+    if is_accused {
+        spawn(log_cause(member.clone(), address, is_slow));
+    } else {
+        info!(%member, "TCP to {address} gets answers again");
+    }
+    let kind = if is_accused { "member_unreachable" } else { "member_reachable" };
+    node.publish(kind, News::Path { node_id: member.clone(), address, protocol: "tcp" });
+}
+
+/// Logs the likely reason why a member is reported as unreachable.
+async fn log_cause(member: NodeId, address: SocketAddr, is_slow: bool) {
+    if mtu_check::is_black_hole(address).await {
+        warn!(%member, %address, cause = mtu_check::CAUSE, "full-size TCP packets are dropped");
+    } else if is_slow {
         warn!(
             %member,
             "{address} has often answered too late for {} s: an overloaded machine, or a slow network? If most members say so, it owns no keys",
             SLOW_AFTER.as_secs_f64()
         );
-    } else if is_accused {
+    } else {
         let seconds = ACCUSED_AFTER.as_secs_f64();
         warn!(
             %member,
             "TCP to {address} has had no answer for {seconds} s, though UDP works: a firewall, or an expired certificate? \
              Another member that reaches it relays requests to it, if there is one"
         );
-    } else {
-        info!(%member, "TCP to {address} gets answers again");
     }
-    let kind = if is_accused { "member_unreachable" } else { "member_reachable" };
-    node.publish(kind, News::Path { node_id: member.clone(), address, protocol: "tcp" });
 }
 
 #[cfg(test)]
