@@ -24,7 +24,10 @@ fn a_node_is_not_ready_before_it_has_seen_its_quorum() {
     cluster.add(&["--quorum", "3"]);
     cluster.wait_until("the first node is ready", PATIENCE, || cluster[1].is_healthy());
     cluster[1].put("key", "value");
+    cluster.wait_until("the second node is admitted", PATIENCE, || cluster[2].read("key").status == 200);
     assert!(!cluster[2].is_healthy());
+    let increment = format!("INCR {}", cluster.key_owned_by(1));
+    Redis::connect(cluster[2].address).expect(&[(&increment, "-TRYAGAIN no quorum…")]);
     cluster.add(&["--quorum", "2"]);
     cluster.wait_until("all are ready", PATIENCE, || cluster.is_whole());
 }

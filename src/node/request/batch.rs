@@ -63,6 +63,12 @@ impl Node {
                 continue;
             }
             for &index in same_key {
+                if operations[index].is_conditional()
+                    && let Err(refusal) = self.check_quorum(&ring)
+                {
+                    results[index] = Some(Err(refusal.into()));
+                    continue;
+                }
                 // Most reads of this node's own keys are done here and now: a task and its future cost more than the read.
                 results[index] = self.read_at_once(&operations[index], read, now);
                 if results[index].is_none()

@@ -79,6 +79,9 @@ impl Node {
     async fn ask_primary(&self, operation: &Operation, deadline: Instant) -> Routed {
         let version = self.stamp(usize::from(operation.is_write()));
         let ring = self.ring();
+        if operation.is_conditional() {
+            self.check_quorum(&ring)?;
+        }
         let mut context = RequestContext::new(ring.fingerprint(), version);
         let (outcome, holder, route) = self.try_primary(&ring, operation, &mut context, deadline).await?;
         self.complete(operation, outcome, &holder, route, context, deadline).await
