@@ -75,7 +75,7 @@ fn examine(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
                     "{name} is below quorum: its ring has {} of {} members",
                     node.ring_members, node.quorum
                 ),
-                "start the missing nodes or repair the network; if they are gone for good, lower --quorum and run `shoal reload`",
+                "start the missing nodes or repair the network; if they are gone for good, lower the quorum",
             );
         }
         for fault in &node.faults {

@@ -80,7 +80,6 @@ impl From<Refusal> for NodeError {
             Refusal::PreconditionFailed(reason) => NodeError::PreconditionFailed(reason),
             Refusal::Unfit(error) => NodeError::Unfit(error),
             Refusal::Overloaded => NodeError::Overloaded(refusal.to_string()),
-            Refusal::NoQuorum { .. } => NodeError::Undecided(refusal.to_string()),
             Refusal::NotOwner | Refusal::NotSynced => {
                 NodeError::ForwardFailed("the members do not agree yet about who has the key".into())
             }
@@ -125,16 +124,6 @@ pub enum Refusal {
     /// The edit does not fit the value.
     #[error("{0}")]
     Unfit(EditError),
-    /// The node may be on the minority side of a partition.
-    #[error(
-        "no quorum: the ring has {members} of the {quorum} members (--quorum) that conditional writes, read-modify-writes and flushes need"
-    )]
-    NoQuorum {
-        /// The members of its ring.
-        members: usize,
-        /// The members that it needs.
-        quorum: usize,
-    },
 }
 
 /// Why an owner did not do an operation.

@@ -111,7 +111,9 @@ pub(super) fn check_results(
     edge.count_failure(error);
     Err(match operations {
         _ if !operations.iter().any(Operation::is_write) => Error::of_read(error.clone()),
-        [_] => error.clone().into(),
+        _ if results.iter().all(|result| result.as_ref().is_err_and(|error| !error.may_be_done())) => {
+            error.clone().into()
+        }
         _ => Error::from(error.clone()).not_to_repeat(),
     })
 }

@@ -28,6 +28,8 @@ fn a_node_is_not_ready_before_it_has_seen_its_quorum() {
     assert!(!cluster[2].is_healthy());
     let increment = format!("INCR {}", cluster.key_owned_by(1));
     Redis::connect(cluster[2].address).expect(&[(&increment, "-TRYAGAIN no quorum…")]);
+    let increment = format!("INCR {}", cluster.key_owned_by(2));
+    Redis::connect(cluster[1].address).expect(&[(&increment, ":1")]);
     cluster.add(&["--quorum", "2"]);
     cluster.wait_until("all are ready", PATIENCE, || cluster.is_whole());
 }
@@ -44,13 +46,19 @@ fn below_quorum_only_plain_reads_and_writes_are_served_until_a_reload() {
 
     let refused = "-TRYAGAIN no quorum: the ring has 1 of the 2 members (--quorum)…";
     redis.expect(
-        &["INCR counter", "SET lock me NX", "EXPIRE counter 1", "FLUSHALL"].map(|command| (command, refused)),
+        &["INCR counter", "SET lock me NX", "EXPIRE counter 1", "MSETNX a 1 b 2", "FLUSHALL"]
+            .map(|command| (command, refused)),
     );
+    // A transaction is refused as a whole, unless it has only reads and plain writes.
+    let (multi, set) = (("MULTI", "OK"), ("SET plain 1", "QUEUED"));
+    redis.expect(&[multi, set, ("INCR counter", "QUEUED"), ("EXEC", refused)]);
+    redis.expect(&[("WATCH plain", "OK"), multi, set, ("EXEC", refused), ("GET plain", "nil")]);
+    redis.expect(&[multi, set, ("GET plain", "QUEUED"), ("EXEC", "[OK 1]")]);
     redis.expect(&[("GET counter", "1"), ("SET key value", "OK"), ("DEL key", ":1"), ("PING", "PONG")]);
     node.request("PUT", &key_path("lock"), &[("if-none-match", "*")], b"me").expect_error(503, "undecided");
     node.post("/api/v1/flush?prefix=", &json!({})).expect_error(503, "undecided");
     assert!(node.log().says("quorum lost") && node.is_healthy());
-    assert!(finds(node.address, "n1 is below quorum", "lower --quorum"));
+    assert!(finds(node.address, "n1 is below quorum", "lower the quorum"));
 
     files.write("shoal.toml", "quorum = 0\n");
     assert_eq!(run(&["reload", "--node", &node.address.to_string()]).code, 0);

@@ -1,7 +1,8 @@
 //! Split-brain protection: the number of members that a ring needs for conditional writes, read-modify-writes and flushes.
 //!
 //! The operator sets the number. It is never derived from the size that the cluster had before: nodes that restart on the minority
-//! side of a partition would take their own number for that. Invariant: a node that has reached its quorum once stays ready below it,
+//! side of a partition would take their own number for that. The coordinator checks the ring of each try, and a primary only decides
+//! under that same ring. So a node with a wrong quorum affects no clients but its own. Invariant: a node that has reached its quorum once stays ready below it,
 //! because it still serves plain reads and writes.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -10,8 +11,7 @@ use tokio::sync::SetOnce;
 use tracing::{info, warn};
 
 use crate::model::{Ring, is_planted};
-use crate::node::Node;
-use crate::node::message::Refusal;
+use crate::node::{Node, NodeError};
 
 /// The quorum of a node, and whether its ring has it.
 #[derive(Debug)]
@@ -43,11 +43,17 @@ impl Node {
         self.observe_quorum();
     }
 
-    /// Fails if `ring` has fewer members than the quorum.
-    pub(crate) fn check_quorum(&self, ring: &Ring) -> Result<(), Refusal> {
+    /// Checks that `ring` has the quorum.
+    ///
+    /// # Errors
+    /// [`NodeError::Undecided`] if it has fewer members.
+    pub fn check_quorum(&self, ring: &Ring) -> Result<(), NodeError> {
         let (members, quorum) = (ring.members().len(), self.quorum());
         if members < quorum && !is_planted("no-quorum") {
-            return Err(Refusal::NoQuorum { members, quorum });
+            return Err(NodeError::Undecided(format!(
+                "no quorum: the ring has {members} of the {quorum} members (--quorum) that conditional writes, \
+                 read-modify-writes and flushes need"
+            )));
         }
         Ok(())
     }

@@ -64,9 +64,9 @@ impl Node {
             }
             for &index in same_key {
                 if operations[index].is_conditional()
-                    && let Err(refusal) = self.check_quorum(&ring)
+                    && let Err(error) = self.check_quorum(&ring)
                 {
-                    results[index] = Some(Err(refusal.into()));
+                    results[index] = Some(Err(error));
                     continue;
                 }
                 // Most reads of this node's own keys are done here and now: a task and its future cost more than the read.

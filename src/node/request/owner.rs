@@ -271,11 +271,10 @@ impl Node {
         let placement = self.0.ownership.placement();
         let is_primary = placement.ring.primary(slot) == Some(&self.0.id);
         let is_same_ring = context.ring == placement.ring.fingerprint();
-        if !self.is_admitted() || !is_primary || !is_same_ring {
-            return Err(Refusal::NotSynced);
-        }
-        self.check_quorum(&placement.ring)?;
-        let may_decide = self.0.ownership.rules_alone(&placement, slot, now);
+        let may_decide = self.is_admitted()
+            && is_primary
+            && is_same_ring
+            && self.0.ownership.rules_alone(&placement, slot, now);
         if may_decide { Ok(()) } else { Err(Refusal::NotSynced) }
     }
 

@@ -79,9 +79,6 @@ impl Node {
     async fn ask_primary(&self, operation: &Operation, deadline: Instant) -> Routed {
         let version = self.stamp(usize::from(operation.is_write()));
         let ring = self.ring();
-        if operation.is_conditional() {
-            self.check_quorum(&ring)?;
-        }
         let mut context = RequestContext::new(ring.fingerprint(), version);
         let (outcome, holder, route) = self.try_primary(&ring, operation, &mut context, deadline).await?;
         self.complete(operation, outcome, &holder, route, context, deadline).await
@@ -95,6 +92,9 @@ impl Node {
         context: &mut RequestContext,
         deadline: Instant,
     ) -> Result<(Result<Outcome, Failure>, NodeId, Route), NodeError> {
+        if operation.is_conditional() {
+            self.check_quorum(ring)?;
+        }
         context.ring = ring.fingerprint();
         let primary = ring
             .primary(operation.key().slot())
@@ -216,7 +216,8 @@ impl Node {
             if silent.is_empty() && !is_planted("retry-with-old-version") {
                 context.version = self.stamp(1);
             }
-            let (outcome, asked, route) = self.try_primary(&ring, operation, &mut context, deadline).await?;
+            let tried = self.try_primary(&ring, operation, &mut context, deadline).await;
+            let (outcome, asked, route) = tried.map_err(|error| after_tries(error, context))?;
             failure = match outcome {
                 Ok(outcome) => return Ok((Done::at(&asked, outcome), route)),
                 // Only the verdict of the primary that was silent shows that it has not done the write.

@@ -10,7 +10,7 @@ use std::mem::take;
 use tokio::time::Instant;
 
 use super::strings::change;
-use super::{Call, Plan, Planned, reply};
+use super::{Call, Class, Plan, Planned, Spec, reply};
 use crate::model::edit::{Change, Edit, Guard, Ttl};
 use crate::model::{Condition, Key, Version};
 use crate::node::Operation;
@@ -135,7 +135,30 @@ pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
         Transaction { has_failed: true, .. } => {
             Err(Error::fixed("EXECABORT", "Transaction discarded because of previous errors."))
         }
-        Transaction { queued, watched, .. } => Ok(Plan::Exec(queued.unwrap_or_default(), watched)),
+        Transaction { queued, watched, .. } => {
+            let (queued, node) = (queued.unwrap_or_default(), &call.session.shared.edge.node);
+            // Otherwise its plain writes would be done without the rest.
+            if let Err(error) = node.check_quorum(&node.ring())
+                && queued.iter().any(|command| needs_quorum(call, command, &watched))
+            {
+                call.session.shared.edge.count_failure(&error);
+                return Err(error.into());
+            }
+            Ok(Plan::Exec(queued, watched))
+        }
+    }
+}
+
+/// Whether a queued command is more than a read or a plain write.
+fn needs_quorum(exec: &mut Call<'_, '_>, command: &Command, watched: &Watched) -> bool {
+    let Some(spec) = Spec::find(command.get(0)).filter(|spec| spec.class == Class::Write) else {
+        return false;
+    };
+    match (spec.plan)(&mut Call { name: spec.name, command, session: exec.session }) {
+        Ok(Plan::Keys(operations, _)) => {
+            !watched.is_empty() || operations.iter().any(Operation::is_conditional)
+        }
+        plan => plan.is_ok_and(|plan| plan.may_write()),
     }
 }
 
