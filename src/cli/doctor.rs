@@ -66,6 +66,8 @@ fn examine(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
         let name = &node.node_id;
         if let Some(reason) = &node.joining {
             find(format!("{name} has not joined: {reason}"), remedy_of(reason));
+        } else if let Some(reason) = &node.incompatible {
+            find(format!("{name} cannot share a cluster with a node in --join: {reason}"), remedy_of(reason));
         } else if let Some(reason) = &node.alone {
             find(format!("{name} is alone although it has --join: {reason}"), remedy_of(reason));
         }
@@ -247,6 +249,7 @@ mod tests {
             ),
             ("joining", json!("its name is taken"), "b has not joined: its name is taken"),
             ("alone", json!("nothing listens"), "b is alone although it has --join: nothing listens"),
+            ("incompatible", json!("--copies"), "b cannot share a cluster with a node in --join: --copies"),
             ("quorum", json!(2), "different quorums: 0 at a; 2 at b"),
         ] {
             assert_eq!(found(field, value), [what]);

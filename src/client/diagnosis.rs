@@ -15,6 +15,8 @@ pub struct Diagnosis {
     pub joining: Option<String>,
     /// Why no `--join` address leads to a member, if the node has no peers.
     pub alone: Option<String>,
+    /// Why the node cannot share a cluster with a node at one of its `--join` addresses, if there is such a node.
+    pub incompatible: Option<String>,
     /// The members that its ring needs for conditional writes. 0: no quorum.
     pub quorum: usize,
     /// The members that its ring has.

@@ -23,6 +23,7 @@ pub(super) async fn serve(State(edge): State<HttpEdge>) -> Json<Value> {
         "version": env!("CARGO_PKG_VERSION"),
         "joining": node.why_joining(),
         "alone": node.why_alone(),
+        "incompatible": node.why_incompatible(),
         "quorum": node.quorum(),
         "ring_members": node.ring().members().len(),
         "ring": node.ring().fingerprint(),

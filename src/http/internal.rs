@@ -172,12 +172,9 @@ fn refuse(edge: &HttpEdge, caller: &Caller, refused: &Refused) -> Response {
         | Refused::Itself => ApiError::forbidden,
     };
     let mut response = error(refused.to_string()).into_response();
-    // Only a member's settings are those of the cluster. A node that is still joining must not keep others from starting one.
-    if let Refused::Ring { ours, .. } = refused
-        && edge.node.is_admitted()
-        && let Ok(ours) = HeaderValue::try_from(ours.to_string())
-    {
-        response.headers_mut().insert(link::RING_HEADER, ours);
+    if let Refused::Ring { .. } = refused {
+        let state = if edge.node.is_admitted() { link::RING_MEMBER } else { "joining" };
+        response.headers_mut().insert(link::RING_HEADER, HeaderValue::from_static(state));
     }
     response
 }

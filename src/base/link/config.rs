@@ -20,8 +20,11 @@ pub const PROTOCOL_FAMILY: &str = "shoal-link/";
 pub const PATH: &str = "/internal/link";
 /// The header that names the cluster, so that nodes of two clusters never link.
 pub const CLUSTER_HEADER: &str = "shoal-cluster";
-/// The header with the ring settings of the asking node. A refusal has it only if the answering node is a member of a cluster.
+/// The header with the ring settings of the asking node. In a refusal for other settings, it says whether the answering node is
+/// a [`RING_MEMBER`].
 pub const RING_HEADER: &str = "shoal-ring";
+/// The value of [`RING_HEADER`] in the refusal of a node that is a member of a cluster.
+pub const RING_MEMBER: &str = "member";
 /// The header in which each end says how long the frames may be that it takes.
 pub const FRAME_HEADER: &str = "shoal-frame";
 

@@ -29,13 +29,15 @@ pub enum LinkError {
         /// What it said.
         reason: String,
     },
-    /// A member of this cluster is there, and has other ring settings than this node. Nothing was sent.
-    #[error("the cluster at {address} has other ring settings: {reason}")]
+    /// The node there has other ring settings than this one. Nothing was sent.
+    #[error("{address} has other ring settings: {reason}")]
     Incompatible {
-        /// The member.
+        /// The peer.
         address: SocketAddr,
         /// What it said.
         reason: String,
+        /// Whether it is a member of a cluster, rather than joining.
+        is_member: bool,
     },
     /// What answers there is no node of this cluster. Nothing was sent.
     #[error("{address} is no node of this cluster: {reason}")]

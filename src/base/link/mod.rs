@@ -31,7 +31,7 @@ mod upgrade;
 pub use self::batch::{Batch, Load, Room, Weight, cut};
 pub use self::config::{
     BATCH_BYTES_MAX, BULK_BYTES, CLUSTER_HEADER, FRAME_BYTES_LEAST, FRAME_HEADER, LOSS_TIMEOUT, LinkConfig,
-    PATH, PROTOCOL, PROTOCOL_FAMILY, RING_HEADER, SILENCE,
+    PATH, PROTOCOL, PROTOCOL_FAMILY, RING_HEADER, RING_MEMBER, SILENCE,
 };
 pub use self::error::LinkError;
 #[cfg(feature = "testing")]

@@ -8,7 +8,9 @@ use std::net::SocketAddr;
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::config::{CLUSTER_HEADER, FRAME_HEADER, LOSS_TIMEOUT, LinkConfig, PATH, PROTOCOL, RING_HEADER};
+use super::config::{
+    CLUSTER_HEADER, FRAME_HEADER, LOSS_TIMEOUT, LinkConfig, PATH, PROTOCOL, RING_HEADER, RING_MEMBER,
+};
 use super::error::LinkError;
 use super::handshake::{Asked, Introduction, Seals};
 use super::message::Line;
@@ -68,9 +70,11 @@ pub(super) async fn upgrade(
         let status = head.lines().next().unwrap_or_default();
         let reason = read_reason(&mut stream, early, &head).await;
         let reason = format!("it refused the link: {}", reason.as_deref().unwrap_or(status));
+        if let Some(state) = header(&head, RING_HEADER) {
+            return Err(LinkError::Incompatible { address, reason, is_member: state == RING_MEMBER });
+        }
         // Only a node of this cluster repeats the name.
         return Err(match header(&head, CLUSTER_HEADER) {
-            _ if header(&head, RING_HEADER).is_some() => LinkError::Incompatible { address, reason },
             Some(name) if name == config.cluster => LinkError::rejected(address, reason),
             _ => LinkError::Foreign { address, reason },
         });

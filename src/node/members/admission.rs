@@ -80,6 +80,13 @@ pub enum Greeting {
     Absent(String),
     /// The address leads back to this node.
     Itself,
+    /// The node at the address has other ring settings, so the two can never share a cluster.
+    Incompatible {
+        /// Names the settings of both.
+        reason: String,
+        /// Whether that node is a member of a cluster, rather than joining.
+        is_member: bool,
+    },
 }
 
 impl Greeting {
@@ -89,6 +96,7 @@ impl Greeting {
             Greeting::TurnedAway(reason)
             | Greeting::Unheard(reason)
             | Greeting::Apart(reason)
+            | Greeting::Incompatible { reason, .. }
             | Greeting::Absent(reason) => Some(reason),
             Greeting::Welcomed(_) | Greeting::Itself => None,
         }
@@ -105,6 +113,14 @@ impl Round {
         let of_nodes = greetings().filter(|greeting| !matches!(greeting, Greeting::Absent(_)));
         let reason = of_nodes.chain(greetings()).find_map(Greeting::reason);
         reason.or(self.unresolved.first().map(String::as_str))
+    }
+
+    /// The nodes with other ring settings: for each the reason, and whether it is a member.
+    fn incompatible(&self) -> impl Iterator<Item = (&String, bool)> {
+        self.greeted.iter().filter_map(|(_, greeting)| match greeting {
+            Some(Greeting::Incompatible { reason, is_member }) => Some((reason, *is_member)),
+            _ => None,
+        })
     }
 
     /// Whether this node is kept out because datagrams do not pass.
@@ -126,6 +142,9 @@ struct Judge {
     occupied_at: Instant,
     /// Since when this node would bootstrap.
     ready_at: Option<Instant>,
+    /// Why a cluster with other ring settings has rejected this node. It then never bootstraps: that cluster may only be silent,
+    /// and the two could never merge.
+    rejected: Option<String>,
 }
 
 /// The surroundings of a node that is not admitted.
@@ -161,14 +180,18 @@ impl Default for Verdict {
 
 impl Judge {
     fn new(was_told: bool, join_timeout: Duration, now: Instant) -> Judge {
-        Judge { was_told, join_timeout, occupied_at: now, ready_at: None }
+        Judge { was_told, join_timeout, occupied_at: now, ready_at: None, rejected: None }
     }
 
     fn judge(&mut self, seen: &Surroundings<'_>, now: Instant) -> Verdict {
         if is_planted("hasty-bootstrap") {
             return Verdict::Bootstrap;
         }
-        if let Some(reason) = occupant(seen) {
+        let mut incompatible = seen.round.into_iter().flat_map(Round::incompatible);
+        if let Some((reason, _)) = incompatible.find(|(_, is_member)| *is_member) {
+            self.rejected = Some(format!("{reason}; this node starts no cluster unless it is restarted"));
+        }
+        if let Some(reason) = self.rejected.clone().or_else(|| occupant(seen)) {
             (self.occupied_at, self.ready_at) = (now, None);
             return Verdict::Join(reason);
         }
@@ -242,7 +265,9 @@ fn occupant(seen: &Surroundings<'_>) -> Option<String> {
         None => Some(format!("{address} is a member, by its gossip, and has not answered over TCP")),
         Some(Admission::Joining | Admission::Bootstrapping) => None,
     });
-    turned_away.or(unlike)
+    // Of nodes that start together with different ring settings, only the larger group bootstraps.
+    let outnumbered = seen.round.and_then(|round| round.incompatible().nth(seen.peers.len()));
+    turned_away.or(unlike).or(outnumbered.map(|(reason, _)| reason.clone()))
 }
 
 /// Looks at the surroundings again and again until the node is admitted.
@@ -295,6 +320,13 @@ impl Node {
     pub fn why_alone(&self) -> Option<String> {
         let round = self.0.lifecycle.admission.state.lock().round.clone()?;
         round.failure().filter(|_| self.members().peers().next().is_none()).map(str::to_owned)
+    }
+
+    /// Why this node cannot share a cluster with a node at one of its join addresses, if there is such a node.
+    #[must_use]
+    pub fn why_incompatible(&self) -> Option<String> {
+        let round = self.0.lifecycle.admission.state.lock().round.clone()?;
+        round.incompatible().next().map(|(reason, _)| reason.clone())
     }
 
     /// The admission that this node reports to its peers.

@@ -247,7 +247,9 @@ async fn greet(node: &Node, address: SocketAddr) -> Greeting {
         Ok(Reply::Greeted(greeting)) => greeting,
         Ok(_) => Greeting::TurnedAway(format!("{address} gave an answer that does not fit the question")),
         Err(error) => {
-            if matches!(error, LinkError::Incompatible { .. }) && node.0.complaints.is_due("incompatible") {
+            if matches!(error, LinkError::Incompatible { is_member: true, .. })
+                && node.0.complaints.is_due("incompatible")
+            {
                 error!(%error, "join rejected");
             }
             error.into()
@@ -305,6 +307,7 @@ impl From<LinkError> for Greeting {
         match error {
             // The address leads back to this node, so there is no node to join.
             LinkError::Itself(_) => Greeting::Itself,
+            LinkError::Incompatible { is_member, .. } => Greeting::Incompatible { reason, is_member },
             // It may go by another secret, or be no node at all.
             LinkError::Rejected { .. } => Greeting::Apart(reason),
             LinkError::Unreachable { .. }

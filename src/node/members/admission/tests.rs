@@ -179,3 +179,26 @@ fn the_join_timeout_can_outlast_a_dns_cache() {
     node.joins_until(35_000);
     assert_eq!(node.at(35_000), Verdict::Bootstrap);
 }
+
+fn incompatible(is_member: bool) -> Option<Greeting> {
+    Some(Greeting::Incompatible { reason: "it has another --copies".into(), is_member })
+}
+
+#[test]
+fn a_node_that_a_cluster_has_rejected_for_its_ring_settings_never_starts_another() {
+    let mut node = Start::told(true).greeted(&[(1, incompatible(true)), (2, None)]);
+    node.peers(&[(2, Some(Admission::Bootstrapping))]);
+    node.joins_until(10_000);
+    let mut node = node.greeted(&[(1, absent()), (2, None)]);
+    assert!(matches!(node.at(3_600_000), Verdict::Join(_)), "that cluster may only be silent");
+}
+
+#[test]
+fn of_nodes_that_start_with_different_ring_settings_only_the_larger_group_bootstraps() {
+    for (others, bootstraps) in [(&[1][..], true), (&[1, 3], false)] {
+        let greeted: Vec<_> = others.iter().map(|other| (*other, incompatible(false))).collect();
+        let mut node = Start::told(true).greeted(&greeted);
+        node.peers(&[(2, Some(Admission::Bootstrapping))]);
+        assert_eq!(node.at(60_000) == Verdict::Bootstrap, bootstraps);
+    }
+}
