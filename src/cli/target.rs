@@ -46,16 +46,19 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// A client of the first node that responds. If none does, it is one of the last node, so that its error is reported.
+    /// A client of the first node that serves. If none does, it is one of the first that responds, or else of the first of all, so
+    /// that the command reports why.
     pub(super) async fn client(&self) -> Result<NodeClient, Failure> {
         let (addresses, access) = (self.addresses()?, self.access()?);
-        let (last, others) = addresses.split_last().expect("there is an address");
-        for address in others {
-            if NodeClient::new(address, &access).with_timeout(ATTEMPT_TIMEOUT).alive().await.is_ok() {
-                return Ok(NodeClient::new(address, &access));
+        let mut responding = None;
+        for address in addresses.iter().filter(|_| addresses.len() > 1) {
+            match NodeClient::new(address, &access).with_timeout(ATTEMPT_TIMEOUT).health().await {
+                Ok(health) if health.status == "healthy" => return Ok(NodeClient::new(address, &access)),
+                Ok(_) => responding = responding.or(Some(address)),
+                Err(_) => {}
             }
         }
-        Ok(NodeClient::new(last, &access))
+        Ok(NodeClient::new(responding.unwrap_or(&addresses[0]), &access))
     }
 
     /// A client of the only node, for a command that changes that node: which one must not depend on who responds.

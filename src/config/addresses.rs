@@ -80,7 +80,9 @@ impl FromStr for Advertise {
         if text == "auto" {
             return Ok(Advertise::Auto);
         }
-        text.parse().map(Advertise::Ip).or_else(|_| text.parse().map(Advertise::At))
+        let ip = text.trim_matches(['[', ']']).parse().map(Advertise::Ip);
+        ip.or_else(|_| text.parse().map(Advertise::At))
+            .map_err(|ValueError(accepted)| ValueError(format!("{accepted}, or an IP address, or auto")))
     }
 }
 

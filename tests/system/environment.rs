@@ -120,7 +120,9 @@ fn host_names_that_differ_at_their_ends_give_two_names_also_where_proc_is_hidden
 fn commands_take_several_addresses_in_the_forms_of_kubernetes() {
     let cluster = crate::cluster::Cluster::start(1);
     let (dead, port) = (crate::proxy::bind_both().2, cluster[1].address.port());
-    let nodes = format!("{dead}, tcp://[127.0.0.1]:{port},");
+    let below_quorum = crate::node::Node::start("n2", &["--quorum", "2"]);
+    let joining = below_quorum.address;
+    let nodes = format!("{dead},{joining}, tcp://[127.0.0.1]:{port},");
     let code = |command: &[&str]| {
         let mut process = Process::spawn_with(&[("SHOAL_NODE", &nodes)], command);
         (process.wait(PATIENCE).code(), process.log().text())
