@@ -116,8 +116,13 @@ fn nodes_that_were_all_given_each_other_begin_together_at_once() {
 /// Asserts that the node stays outside and names the setting, for longer than it would wait before it starts a cluster.
 #[track_caller]
 fn assert_rejected(cluster: &Cluster, outsider: &Node) {
-    assert!(outsider.log().says("has --copies 3"), "{}", outsider.log().tail(8));
-    assert!(crate::doctor::finds(outsider.address, "has not joined: ", "the same --copies"));
+    let rejected = outsider.log().only("join rejected");
+    assert!(rejected["error"].as_str().is_some_and(|error| error.contains("has --copies 3")), "{rejected}");
+    assert!(poll(PATIENCE, || crate::doctor::finds(
+        outsider.address,
+        "has not joined: ",
+        "the same --copies"
+    )));
     cluster.wait_until("the others are one ring", PATIENCE, || cluster.is_replicated());
     let has_joined = poll(Duration::from_secs(3), || {
         for (node, key) in cluster.running().flat_map(|node| (0..8).map(move |key| (node, key))) {

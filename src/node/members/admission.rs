@@ -290,7 +290,11 @@ pub(crate) async fn run(node: &Node) {
 impl Progress {
     /// Notes a node with other ring settings. The latest one is kept, and only the first one starts a round early.
     pub(crate) fn note_incompatible(&self, address: SocketAddr) {
-        self.incompatible.send_if_modified(|known| known.replace(address).is_none());
+        let mut state = self.state.lock();
+        if self.incompatible.send_if_modified(|known| known.replace(address).is_none()) {
+            // The node does not bootstrap before that round has ended.
+            state.round = None;
+        }
     }
 
     /// Keeps the results of a round of greetings.
