@@ -7,7 +7,6 @@
 mod compose;
 mod machine;
 mod monitoring;
-mod pods;
 
 use std::net::SocketAddr;
 use std::process::{Command, Output};

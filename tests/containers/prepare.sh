@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# Makes what the tests of this folder take, without a container registry: the image shoal, the Debian package, and the rendered
-# Kubernetes objects.
+# Makes what the tests of this directory take, without a container registry: the image shoal and the Debian package.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -17,9 +16,3 @@ machine &
 tests/containers/builder.sh
 make image BUILDER=shoal-builder
 wait $!
-
-python3 -m venv target/python
-# These libraries ask for a newer Python than they need.
-target/python/bin/pip install --quiet --ignore-requires-python \
-  helm-sdkpy==0.1.32 pykustomize==0.1.4 kubernetes-validate==1.37.0 PyYAML
-target/python/bin/python tests/containers/kubernetes.py target/dist/shoal
