@@ -1,55 +1,54 @@
-{{- if .Values.monitoring }}
+{{- if .Values.monitoring.enabled -}}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "shoal.fullname" . }}
   labels:
-    app.kubernetes.io/name: shoal
-    app.kubernetes.io/instance: {{ .Release.Name }}
-    {{- with .Values.monitoringLabels }}
+    {{- include "shoal.labels" . | nindent 4 }}
+    {{- with .Values.monitoring.labels }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  # The dashboard and the alerts look for the job `shoal`.
-  jobLabel: app.kubernetes.io/name
   selector:
-    matchLabels: {app.kubernetes.io/instance: {{ .Release.Name }}, app.kubernetes.io/component: nodes}
+    matchLabels:
+      app.kubernetes.io/name: {{ include "shoal.name" . | quote }}
+      app.kubernetes.io/instance: {{ .Release.Name | quote }}
+      app.kubernetes.io/component: discovery
   endpoints:
     - port: shoal
       path: /metrics
       interval: 15s
-      {{- if eq .Values.probeScheme "HTTPS" }}
+      {{- if include "shoal.tls" . }}
       scheme: https
       {{- end }}
+      {{- with .Values.monitoring.tlsConfig }}
+      tlsConfig:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
       authorization:
-        credentials: {name: {{ .Values.secret | default .Release.Name }}, key: metrics-key}
+        credentials: {name: {{ include "shoal.secretName" . }}, key: metrics-key}
+      # The dashboard and the alerts select this job.
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: shoal}
+{{- if .Values.networkPolicy.enabled }}
 ---
-# Of the other namespaces, only Prometheus reaches the nodes.
+# Admits Prometheus by the name of its namespace, which is a label that no tenant can choose.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ .Release.Name }}-monitoring
-  labels: {{ include "shoal.labels" . }}
+  name: {{ include "shoal.fullname" . }}-monitoring
+  labels:
+    {{- include "shoal.labels" . | nindent 4 }}
 spec:
-  podSelector: {matchLabels: {{ include "shoal.labels" . }}}
+  podSelector:
+    matchLabels:
+      {{- include "shoal.selectorLabels" . | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
     - from:
-        - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: {{ .Values.monitoringNamespace }}}}
+        - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: {{ quote .Values.monitoring.namespace }}}}
           podSelector: {matchLabels: {app.kubernetes.io/name: prometheus}}
       ports:
         - {port: 8001, protocol: TCP}
----
-apiVersion: monitoring.coreos.com/v1
-kind: PrometheusRule
-metadata:
-  name: {{ .Release.Name }}
-  labels:
-    app.kubernetes.io/name: shoal
-    app.kubernetes.io/instance: {{ .Release.Name }}
-    {{- with .Values.monitoringLabels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
-spec:
-  {{- .Files.Get "alerts.yaml" | nindent 2 }}
+{{- end }}
 {{- end }}

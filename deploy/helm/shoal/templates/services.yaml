@@ -2,26 +2,40 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{ include "shoal.labels" . }}
+  name: {{ include "shoal.fullname" . }}
+  labels:
+    {{- include "shoal.labels" . | nindent 4 }}
+  {{- with .Values.service.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
-  selector: {{ include "shoal.labels" . }}
+  type: {{ .Values.service.type }}
+  selector:
+    {{- include "shoal.selectorLabels" . | nindent 4 }}
   ports:
-    - {name: shoal, port: 8001, targetPort: shoal, protocol: TCP}
+    - {name: shoal, port: {{ .Values.service.port }}, targetPort: shoal, protocol: TCP}
+    - {name: redis, port: {{ .Values.service.redisPort }}, targetPort: shoal, protocol: TCP}
+    {{- range $name, $port := include "shoal.redisPorts" . | fromYaml }}
+    - {name: {{ $name }}, port: {{ $port }}, targetPort: {{ $name }}, protocol: TCP}
+    {{- end }}
 ---
-# For the nodes themselves: the addresses of all pods, those that have not joined yet included.
+# For discovery: the addresses of all pods, including those that have not joined yet.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-nodes
+  name: {{ include "shoal.fullname" . }}-nodes
   labels:
-    app.kubernetes.io/component: nodes
-    app.kubernetes.io/name: shoal
-    app.kubernetes.io/instance: {{ .Release.Name }}
+    {{- include "shoal.labels" . | nindent 4 }}
+    app.kubernetes.io/component: discovery
 spec:
-  selector: {{ include "shoal.labels" . }}
   clusterIP: None
   publishNotReadyAddresses: true
+  selector:
+    {{- include "shoal.selectorLabels" . | nindent 4 }}
   ports:
     - {name: shoal, port: 8001, targetPort: shoal, protocol: TCP}
     - {name: gossip, port: 8001, targetPort: gossip, protocol: UDP}
+    {{- range $name, $port := include "shoal.redisPorts" . | fromYaml }}
+    - {name: {{ $name }}, port: {{ $port }}, targetPort: {{ $name }}, protocol: TCP}
+    {{- end }}

@@ -1,94 +1,114 @@
-{{- $scheme := eq .Values.probeScheme "HTTP" | ternary "" (printf ", scheme: %s" .Values.probeScheme) -}}
+{{- $scheme := printf "http%s" (include "shoal.tls" .) | upper }}
+{{- $redisPorts := include "shoal.redisPorts" . | fromYaml -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ .Release.Name }}
-  labels: {{ include "shoal.labels" . }}
+  name: {{ include "shoal.fullname" . }}
+  labels:
+    {{- include "shoal.labels" . | nindent 4 }}
 spec:
-  replicas: {{ .Values.replicas }}
-  serviceName: {{ .Release.Name }}-nodes
+  replicas: {{ .Values.replicaCount }}
+  serviceName: {{ include "shoal.fullname" . }}-nodes
   selector:
-    matchLabels: {{ include "shoal.labels" . }}
-  # Nodes that start together find each other. An update still replaces one pod at a time.
+    matchLabels:
+      {{- include "shoal.selectorLabels" . | nindent 6 }}
+  # No pod is ready before a quorum runs, so they must start together. An update still replaces one pod at a time.
   podManagementPolicy: Parallel
   template:
     metadata:
-      labels: {{ include "shoal.labels" . }}
+      labels:
+        {{- merge (include "shoal.selectorLabels" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+      annotations:
+        # Covers the settings that need a restart. The quorum is not among them, so scaling restarts no pod.
+        checksum/settings: {{ omit .Values.settings "log" "access-log" "quorum" "join-timeout" | toJson | sha256sum | quote }}
+        {{- with .Values.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
     spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets: {{ toJson . }}
-      {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{ toJson . }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{ toJson . }}
-      {{- end }}
-      # The delay below, 7 s of --drain-timeout, and 3 s more.
+      {{- include "shoal.podSpec" . | nindent 6 }}
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        # The group of this number may read the secrets.
-        fsGroup: 65532
-        seccompProfile: {type: RuntimeDefault}
       affinity:
+        {{- with .Values.affinity }}
+        {{- toYaml . | nindent 8 }}
+        {{- else }}
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
-                labelSelector: {matchLabels: {{ include "shoal.labels" . }}}
+                labelSelector:
+                  matchLabels:
+                    {{- include "shoal.selectorLabels" . | nindent 20 }}
+        {{- end }}
       topologySpreadConstraints:
+        {{- with .Values.topologySpreadConstraints }}
+        {{- toYaml . | nindent 8 }}
+        {{- else }}
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
-          labelSelector: {matchLabels: {{ include "shoal.labels" . }}}
+          labelSelector:
+            matchLabels:
+              {{- include "shoal.selectorLabels" . | nindent 14 }}
+        {{- end }}
       containers:
         - name: shoal
-          image: {{ .Values.image }}
-          args: [node, --config, /etc/shoal/shoal.toml, --join, "{{ .Release.Name }}-nodes:8001"]
+          image: {{ include "shoal.image" . | quote }}
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          args:
+            - node
+            - --config=/etc/shoal/shoal.toml
+            - --join={{ include "shoal.fullname" . }}-nodes:8001
+            - --cluster-secret-file=/run/secrets/shoal/cluster-secret
+            - --api-keys-file=/run/secrets/shoal/api-keys
+            {{- range $name, $port := $redisPorts }}
+            - --{{ $name }}-listen=:{{ $port }}
+            {{- end }}
           env:
-            - {name: SHOAL_CLUSTER_SECRET_FILE, value: /run/secrets/shoal/cluster-secret}
-            - {name: SHOAL_API_KEYS_FILE, value: /run/secrets/shoal/api-keys}
-            # The service and load balancers get this time to notice that a pod stops.
-            - {name: SHOAL_STOP_DELAY, value: 10s}
-            # For `shoal nodes` and other commands in the pod.
-            - {name: SHOAL_KEY_FILE, value: /run/secrets/shoal/admin-key}
-            {{- with .Values.env }}
+            {{- include "shoal.clientEnv" . | nindent 12 }}
+            {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
           ports:
             - {name: shoal, containerPort: 8001, protocol: TCP}
             - {name: gossip, containerPort: 8001, protocol: UDP}
-          # Until a new pod is ready for the first time, others may hold the only copy of some entries. An update waits for that.
-          # Afterwards a pod stays in the service while the others repair what a death has cost.
+            {{- range $name, $port := $redisPorts }}
+            - {name: {{ $name }}, containerPort: {{ $port }}, protocol: TCP}
+            {{- end }}
+          # Until a new pod passes this probe, other pods may hold the only copy of some entries, so an update waits for it.
+          # The readiness probe is weaker: a pod stays in the Service while the cluster repairs the loss of another one.
           startupProbe:
-            httpGet: {path: /readyz, port: shoal{{ $scheme }}}
+            httpGet: {path: /readyz, port: shoal, scheme: {{ $scheme }}}
             periodSeconds: 1
             failureThreshold: 3600
           readinessProbe:
-            httpGet: {path: /api/v1/health, port: shoal{{ $scheme }}}
+            httpGet: {path: /api/v1/health, port: shoal, scheme: {{ $scheme }}}
             periodSeconds: 2
             failureThreshold: 1
           livenessProbe:
-            httpGet: {path: /livez, port: shoal{{ $scheme }}}
+            httpGet: {path: /livez, port: shoal, scheme: {{ $scheme }}}
             periodSeconds: 5
             failureThreshold: 6
-          resources: {{ toJson .Values.resources }}
+          {{- with .Values.resources }}
+          resources:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
+          {{- with .Values.securityContext }}
           securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
           volumeMounts:
-            # As a folder, so that a change arrives while the node runs.
+            # Whole directories, because the kubelet does not update a subPath.
             - {name: settings, mountPath: /etc/shoal, readOnly: true}
             - {name: secrets, mountPath: /run/secrets/shoal, readOnly: true}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: settings
-          configMap: {name: {{ .Release.Name }}}
+          configMap: {name: {{ include "shoal.fullname" . }}}
         - name: secrets
-          secret: {secretName: {{ .Values.secret | default .Release.Name }}, defaultMode: 0440}
+          secret: {secretName: {{ include "shoal.secretName" . }}, defaultMode: 0440}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
