@@ -113,6 +113,10 @@ test-deploy: prepare-deploy ## What deploy/ has, as people use it: image, compos
 prepare-deploy: # Image and package for test-deploy
 	tests/containers/prepare.sh
 
+.PHONY: manifests
+manifests: ## Render deploy/kubernetes from the Helm chart; needs helm
+	deploy/kubernetes/render.sh
+
 # Partial failures and aimed ones come from seed 10000 on.
 FAULTS := 0:no-tombstones 0:early-drop 0:no-versions 0:restart-is-renewal 0:hasty-bootstrap \
   10000:no-wait 10000:no-wake 10000:refused-is-gone 10000:evict-without-mark 29966000128:unheard-is-dead \

@@ -5,6 +5,16 @@ resources: [../base]
 images: [{name: shoal, newName: registry.example/shoal, newTag: 0.1.0}]
 replicas: [{name: shoal, count: 5}]
 patches:
+  # The quorum must stay a majority of the replicas.
+  - patch: |
+      apiVersion: v1
+      kind: ConfigMap
+      metadata:
+        name: shoal
+      data:
+        shoal.toml: |
+          quorum = 3
+          stop-delay = "10s"
   - patch: |
       apiVersion: apps/v1
       kind: StatefulSet
@@ -19,7 +29,7 @@ patches:
                 requiredDuringSchedulingIgnoredDuringExecution:
                   - topologyKey: kubernetes.io/hostname
                     labelSelector:
-                      matchLabels: {app.kubernetes.io/name: shoal, app.kubernetes.io/instance: shoal}
+                      matchLabels: {app.kubernetes.io/name: shoal, app.kubernetes.io/instance: shoal, app.kubernetes.io/component: node}
             containers:
               - name: shoal
                 resources:
