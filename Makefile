@@ -45,7 +45,7 @@ FEATURES := --no-default-features --features manual,top,traces,fuzzing
 LINT := $(CARGO) clippy --locked --workspace $(FEATURES)
 lint: ## Clippy, warnings denied, with all features
 	$(LINT) --all-targets -- -D warnings
-	$(LINT) --test network --test containers --test console -- -D warnings
+	$(LINT) --test network --test containers --test kubernetes --test console -- -D warnings
 
 deny: ## Licences, sources and bans of all crates that are built on
 	@if $(CARGO) deny --version >/dev/null 2>&1; \
@@ -109,13 +109,24 @@ deb: dist ## The Debian package, with units, manual pages and completions; needs
 # Apart from `make test`, as it takes Docker, debootstrap, cargo-deb, Prometheus and root.
 test-deploy: prepare-deploy ## What deploy/ has, as people use it: image, compose file, Debian package and Kubernetes objects, through all that happens to them
 	$(TEST) --test containers -- --nocapture --test-threads=1
+	DOCKER_IMAGE=shoal $(MAKE) test-kubernetes
 
 prepare-deploy: # Image and package for test-deploy
 	tests/containers/prepare.sh
 
-.PHONY: manifests
-manifests: ## Render deploy/kubernetes from the Helm chart; needs helm
-	deploy/kubernetes/render.sh
+.PHONY: manifests test-kubernetes soak-kubernetes
+KUBERNETES := tests/kubernetes/cluster.sh
+
+manifests: ## Render deploy/kubernetes from the Helm chart; needs micromamba
+	$(KUBERNETES) tools deploy/kubernetes/render.sh
+
+# The tests mostly wait for pods, so all of them run at once. Compiled first, because the cluster has no route to a registry.
+test-kubernetes: ## The chart and the manifests on a real Kubernetes; needs root, Debian and micromamba. ONLY=locks for some
+	$(TEST) --test kubernetes --no-run
+	$(KUBERNETES) with env $(TEST) --test kubernetes -- --nocapture --test-threads=20 $(ONLY)
+
+soak-kubernetes: ## Ten installs and ten deletions of all pods, in which no lock may be granted twice
+	ROUNDS=10 $(MAKE) test-kubernetes ONLY=locks::
 
 # Partial failures and aimed ones come from seed 10000 on.
 FAULTS := 0:no-tombstones 0:early-drop 0:no-versions 0:restart-is-renewal 0:hasty-bootstrap \

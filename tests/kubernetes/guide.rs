@@ -1,0 +1,146 @@
+//! What a new user is told to type works as written: `docs/deploy.md`, the chart's README and its notes.
+//!
+//! No `shoal` binary is on the shell's `PATH`, except for the plain manifests.
+
+use std::time::Duration;
+
+use shoal_kit::process::{binary, poll};
+
+use crate::clients::{Error, Redis};
+use crate::namespace::{Namespace, SMALL};
+
+/// For a changed Secret to reach a node. Less than the kubelet's sync period, which the guide's annotation must cut short.
+const KEY_DELIVERY: Duration = Duration::from_secs(45);
+
+/// The commands of the section "Kubernetes". A new block there fails every test until it has a field here.
+struct Guide {
+    install: &'static str,
+    upgrade: &'static str,
+    add_key: &'static str,
+    revoke_key: &'static str,
+    uninstall: &'static str,
+    without_helm: &'static str,
+}
+
+fn guide() -> Guide {
+    let blocks = code_blocks(include_str!("../../docs/deploy.md"), "Kubernetes", "sh");
+    let [install, upgrade, add_key, revoke_key, uninstall, without_helm] =
+        blocks.try_into().expect("six blocks of commands");
+    Guide { install, upgrade, add_key, revoke_key, uninstall, without_helm }
+}
+
+/// The code blocks of one language in a second-level section of a Markdown page.
+fn code_blocks(page: &'static str, section: &str, language: &str) -> Vec<&'static str> {
+    let (_, rest) = page.split_once(&format!("\n## {section}\n")).expect("the section");
+    let section = rest.split("\n## ").next().expect("its text");
+    section.split("```").skip(1).step_by(2).filter_map(|block| block.strip_prefix(language)).collect()
+}
+
+/// The first code block in a section of the chart's README.
+pub(crate) fn readme_yaml(section: &str) -> &'static str {
+    code_blocks(include_str!("../../deploy/helm/shoal/README.md"), section, "yaml")[0]
+}
+
+#[test]
+fn the_helm_commands_of_the_guide_work() {
+    let (namespace, guide) = (Namespace::new("guide"), guide());
+    namespace.run("kubectl label namespace guide pod-security.kubernetes.io/enforce=restricted");
+    let printed = namespace.run(guide.install);
+    assert!(printed.ends_with(&format!("redis://default:{}@shoal.guide.svc:6379", namespace.password())));
+    namespace.run(guide.upgrade);
+    let settings = namespace.run("kubectl exec shoal-4 -- /shoal config --config /etc/shoal/shoal.toml");
+    assert!(
+        settings.contains("\nquorum = 3 ") && settings.contains("request-timeout = \"3s\""),
+        "{settings}"
+    );
+
+    let refusal =
+        namespace.error_of("helm upgrade shoal deploy/helm/shoal --reuse-values --set settings.copies=3");
+    assert!(refusal.contains("cannot change in a running cluster"), "{refusal}");
+    namespace.run(guide.uninstall);
+    assert_eq!(namespace.run("kubectl get secrets,services,statefulsets --output name"), "");
+}
+
+#[test]
+fn the_plain_manifests_work_and_helm_can_take_over_their_secret() {
+    let namespace = Namespace::new("plain");
+    let printed = namespace.run(&format!("shoal() {{ '{}' \"$@\"; }}\n{}", binary(), guide().without_helm));
+    assert!(printed.contains("shoal-0-8001"), "{printed}");
+    namespace.wait_for(3);
+    namespace.run("kubectl apply -k deploy/kubernetes/large --dry-run=server");
+    namespace.run("kubectl kustomize deploy/kubernetes/monitored");
+
+    namespace.run("kubectl delete -k deploy/kubernetes/base");
+    let notes = namespace.run("helm install shoal deploy/helm/shoal --set replicaCount=0");
+    assert!(!notes.contains("shoal-app"), "{notes}");
+    assert_eq!(namespace.secret("shoal", "admin-key"), namespace.run("cat access/admin-key"));
+}
+
+#[test]
+fn an_application_pod_sets_a_key_with_only_the_notes() {
+    let namespace = Namespace::new("notes");
+    let notes = namespace.run(&format!("helm install cache deploy/helm/shoal {SMALL}"));
+    let commands: Vec<_> = notes.lines().filter(|line| line.starts_with("    ")).collect();
+    let printed = namespace.run(&commands.join("\n"));
+    assert!(printed.trim_end().ends_with("hello"), "{printed}");
+
+    let keys = namespace.secret("cache-shoal", "api-keys");
+    assert!(keys.lines().any(|line| line.starts_with("app ") && line.ends_with(" read,write")), "{keys}");
+}
+
+#[test]
+fn a_rollback_restores_no_revoked_key_with_server_side_apply() {
+    revoke_and_roll_back("revoke-server", "--server-side=true");
+}
+
+/// As Helm 3 works.
+#[test]
+fn a_rollback_restores_no_revoked_key_with_client_side_apply() {
+    revoke_and_roll_back("revoke-client", "--server-side=false");
+}
+
+fn revoke_and_roll_back(name: &str, mode: &str) {
+    let (namespace, guide) = (Namespace::new(name), guide());
+    namespace
+        .run(&format!("helm install shoal deploy/helm/shoal {SMALL} --set replicaCount=1 --wait {mode}"));
+    let service = namespace.service(8001);
+    let printed = namespace.run(&format!("exec 2>&1{}", guide.add_key));
+    let key = printed.split_whitespace().find(|word| word.starts_with("web.")).expect("the key is printed");
+    assert!(poll(KEY_DELIVERY, || Redis::connect(service, key).is_ok()), "the new key is not accepted");
+
+    // Revision 2 is made while the key is valid, and revision 1 has generated the Secret.
+    namespace
+        .run(&format!("helm upgrade shoal deploy/helm/shoal --reuse-values --set settings.log=warn {mode}"));
+    namespace.run(guide.revoke_key);
+    namespace.run(&guide.revoke_key.replace("^web ", "^app "));
+    let revoked = namespace.secret("shoal", "api-keys");
+    assert!(!revoked.contains("web ") && !revoked.contains("app "), "{revoked}");
+    namespace
+        .run(&format!("helm upgrade shoal deploy/helm/shoal --reuse-values --set settings.log=info {mode}"));
+    for revision in [2, 1] {
+        namespace.run(&format!("helm rollback shoal {revision} --wait {mode}"));
+        assert_eq!(namespace.secret("shoal", "api-keys"), revoked, "after the rollback to {revision}");
+    }
+    let is_rejected =
+        || matches!(Redis::connect(service, key), Err(Error::Refused(why)) if why.starts_with("WRONGPASS"));
+    assert!(poll(KEY_DELIVERY, is_rejected), "the revoked key is still accepted");
+}
+
+#[test]
+fn the_readme_mounts_a_certificate_for_tls() {
+    let namespace = Namespace::new("tls");
+    let values = readme_yaml("TLS").replace(".default.", ".tls.");
+    namespace.write("values.yaml", &values);
+    // The Secret has the keys that cert-manager gives it.
+    namespace.run(&format!(
+        "certificate() {{ openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes \"$@\"; }}
+         certificate -subj /CN=authority -keyout ca.key -out ca.crt
+         certificate -subj /CN=shoal -keyout tls.key -out tls.crt -CA ca.crt -CAkey ca.key \
+           -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:shoal.tls.svc
+         kubectl create secret generic shoal-tls --from-file=ca.crt --from-file=tls.crt --from-file=tls.key
+         helm install shoal deploy/helm/shoal --values values.yaml {SMALL} --set replicaCount=2 --wait
+         helm test shoal"
+    ));
+    let url = namespace.secret("shoal-app", "url");
+    assert_eq!(namespace.run(&format!("redis-cli --cacert ca.crt -u {url} ping")), "PONG\n");
+}
