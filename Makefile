@@ -2,7 +2,7 @@
 
 CARGO ?= cargo
 
-.PHONY: help build dist demo check test test-release fmt lint deny advisories unit simulate simulate-large test-net test-console test-api test-redis image deb prepare-deploy test-deploy model prove fuzz doc bench bench-detect bench-failure bench-idle bench-memory bench-client bench-redis clean
+.PHONY: help build dist demo check test forget-skipped test-release fmt lint deny advisories unit simulate simulate-large test-net test-console test-api test-redis image deb prepare-deploy test-deploy model prove fuzz doc bench bench-detect bench-failure bench-idle bench-memory bench-client bench-redis clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  %-14s %s\n", $$1, $$2 }'
@@ -28,13 +28,25 @@ OPTIMISED := CARGO_TARGET_DIR=target/optimised CARGO_PROFILE_TEST_OPT_LEVEL=2 CA
 # The tests that `docs/guarantees.md` names for reads, writes and failures: real processes, some seconds each.
 PROMISES = $(shell sed -n '/^## Reading/,/^## Changes/s/`/\n/gp' docs/guarantees.md | grep -E '^[a-z]+(_[a-z]+){3,}$$' | sort -u)
 
-check: fmt lint ## The loop of every hour: lints, unit tests, a short model, 30 simulated clusters, and the promises with real processes
+# See tests/kit/src/needs.rs.
+export SKIPPED_TESTS := $(CURDIR)/target/skipped-tests
+LIST_SKIPPED = @if [ -s "$(SKIPPED_TESTS)" ]; then echo "Skipped, in whole or in part:"; sort -u "$(SKIPPED_TESTS)" | sed 's/^/  /'; \
+  else echo "No test was skipped."; fi
+# For targets that document their own needs: a run that skips their tests must not pass.
+NO_SKIPS := CI=true
+
+check: forget-skipped fmt lint ## The loop of every hour: lints, unit tests, a short model, 30 simulated clusters, and the promises with real processes
 	$(TEST) --no-run
 	$(TEST) --lib --bins
 	FIRST=0 SEEDS=30 UNTIL_FAILURE=1 $(TEST) --test simulation -- promises
 	$(TEST) --test system -- $(PROMISES)
+	$(LIST_SKIPPED)
 
-test: fmt lint deny doc unit ## Everything that must pass
+test: forget-skipped fmt lint deny doc unit ## Everything that must pass; lists the tests that it skipped for a missing tool or privilege
+	$(LIST_SKIPPED)
+
+forget-skipped:
+	@mkdir -p target && rm -f "$(SKIPPED_TESTS)"
 
 fmt: ## Check the format
 	$(CARGO) fmt --all --check
@@ -50,7 +62,7 @@ lint: ## Clippy, warnings denied, with all features
 deny: ## Licences, sources and bans of all crates that are built on
 	@if $(CARGO) deny --version >/dev/null 2>&1; \
 	then $(CARGO) deny --workspace check bans licenses sources; \
-	else echo "cargo-deny is not installed: licences, sources and bans of crates are NOT checked (cargo install --locked cargo-deny)"; fi
+	else mkdir -p target; echo 'make deny needs `cargo-deny` in PATH' | tee -a "$(SKIPPED_TESTS)"; [ "$$CI" != true ]; fi
 
 # Apart from `make test`: an advisory of today says nothing of a change. Exits 1 for a finding alone.
 advisories: ## What RustSec knows of the crates that are built on; needs cargo-deny and, to be of today, the network
@@ -79,7 +91,7 @@ test-release: dist ## What only a release has: traces, `shoal top`, and the time
 # Apart from `make test`, which asks for no rights on this machine; CI runs both. The bound on memory holds for a release alone, as
 # other builds have another allocator.
 test-net: dist ## Nodes in network namespaces under partial faults, as a table; needs root, iptables and faketime. ONLY="pair udp" for some
-	TEST_BINARY=$(TEST_BINARY) $(TEST) --test network -- --nocapture --test-threads=1
+	$(NO_SKIPS) TEST_BINARY=$(TEST_BINARY) $(TEST) --test network -- --nocapture --test-threads=1
 
 # Apart from `make test`, as it takes a browser.
 test-console: target/axe ## The console in a real browser, with pictures of each step; needs chromium, chromedriver and pip
@@ -166,7 +178,7 @@ fuzz: ## Ten minutes of fuzzing for each of what strangers can send; needs a nig
 doc: ## The API documentation, without warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps --document-private-items $(FEATURES)
 
-BENCH = TEST_BINARY=$(TEST_BINARY) $(CARGO) run --profile dist --locked --package shoal-benches --bin
+BENCH = $(NO_SKIPS) TEST_BINARY=$(TEST_BINARY) $(CARGO) run --profile dist --locked --package shoal-benches --bin
 
 bench: dist ## CPU of a local and of a forwarded request beside a bare hyper server; needs wrk. FLAGS="--base BINARY" compares with another build
 	$(BENCH) forward -- $(FLAGS)

@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use crate::cluster::Cluster;
 use crate::files::{Folder, secret};
 use crate::namespace;
+use crate::needs::Need::Tool;
+use crate::needs::lacks;
 use crate::node::Node;
 use crate::process::{PATIENCE, binary, poll, run};
 use crate::proxy::bind_both;
@@ -29,6 +31,9 @@ fn nothing_is_found_in_a_healthy_cluster() {
 
 #[test]
 fn settings_that_differ_and_limits_that_are_too_low_are_found() {
+    if lacks(&[Tool("prlimit")]) {
+        return;
+    }
     let mut cluster = Cluster::start(1);
     cluster.add(&["--max-value-size", "1KiB"]);
     let seed = cluster[1].address.to_string();

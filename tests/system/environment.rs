@@ -2,6 +2,8 @@
 
 use crate::http;
 use crate::namespace::is_inside_of;
+use crate::needs::Need::Tool;
+use crate::needs::lacks;
 use crate::process::{PATIENCE, Process, poll, run};
 
 const AT_ANY_PORT: [&str; 5] = ["node", "--listen", "127.0.0.1:0", "--log-format", "json"];
@@ -64,6 +66,9 @@ fn advertised(flags: &[&str]) -> String {
 
 #[test]
 fn others_are_told_an_address_at_which_the_node_listens() {
+    if lacks(&[Tool("ip"), Tool("mount"), Tool("hostname")]) {
+        return;
+    }
     let name = "environment::others_are_told_an_address_at_which_the_node_listens";
     if !is_inside_of(name, &["--map-root-user", "--net", "--mount"], DUAL_STACK) {
         return;
@@ -91,6 +96,9 @@ fn others_are_told_an_address_at_which_the_node_listens() {
 
 #[test]
 fn host_names_that_differ_at_their_ends_give_two_names_also_where_proc_is_hidden() {
+    if lacks(&[Tool("ip"), Tool("mount"), Tool("hostname")]) {
+        return;
+    }
     let name = "environment::host_names_that_differ_at_their_ends_give_two_names_also_where_proc_is_hidden";
     let set_up = "ip link set lo up && mount -t tmpfs tmpfs /proc && exec \"$@\"";
     if !is_inside_of(name, &["--map-root-user", "--net", "--uts", "--mount"], set_up) {

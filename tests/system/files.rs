@@ -6,6 +6,8 @@ use std::path::PathBuf;
 
 pub(crate) use shoal_kit::files::{Folder, secret};
 
+use crate::needs::Need::{Root, Tool};
+use crate::needs::lacks;
 use crate::process::{Ended, PATIENCE, binary, poll, run};
 
 /// Nobody in particular, and not whoever runs the tests.
@@ -22,8 +24,8 @@ fn start(flag: &str, file: &str, cluster_secret: &str) -> Ended {
 
 #[test]
 fn a_secret_that_another_user_has_or_could_replace_is_refused_with_a_remedy() {
-    if !rustix::process::geteuid().is_root() {
-        return eprintln!("only root can give files away: not shown here");
+    if lacks(&[Root]) {
+        return;
     }
     let folder = Folder::new();
     let cluster_secret = folder.write("cluster-secret", &secret());
@@ -103,8 +105,8 @@ const POD_GROUP: u32 = 2_000;
 #[test]
 fn secrets_are_taken_by_who_can_write_them_and_by_how_they_are_mounted() {
     let name = "files::secrets_are_taken_by_who_can_write_them_and_by_how_they_are_mounted";
-    if !rustix::process::geteuid().is_root() {
-        return eprintln!("only root can mount and become somebody else: not shown here");
+    if lacks(&[Root, Tool("mount"), Tool("umount"), Tool("setpriv")]) {
+        return;
     }
     if !crate::namespace::is_inside_of(
         name,
@@ -196,30 +198,29 @@ fn start_as_pod(mounted: &Mounted) -> Ended {
 
 #[test]
 fn what_belongs_to_root_or_to_the_nodes_own_user_is_taken() {
-    if !rustix::process::geteuid().is_root() {
-        return eprintln!("only root can become somebody else: not shown here");
+    if lacks(&[Root, Tool("setpriv")]) {
+        return;
     }
     let folder = Folder::new();
     let file = folder.write("secret", &secret());
     let own = folder.write("own", &secret());
     chown(&own, Some(OTHER), Some(OTHER)).expect("it is given away");
+    // The other user may have no access to the build directory.
+    let shoal = PathBuf::from(&own).with_file_name("shoal");
+    fs::copy(binary(), &shoal).expect("the binary can be copied");
+    let shoal = shoal.to_str().expect("a path in UTF-8");
     // Of another user, root's folders and its own file are as good.
     let proof = |file: &str| {
         let id = OTHER.to_string();
-        let shoal = &binary();
         let ended = std::process::Command::new("setpriv")
             .args(["--reuid", &id, "--regid", &id, "--clear-groups", "--", shoal, "proof", "--to", "n1"])
             .args(["GET", "/internal/cluster/health", "--cluster-secret-file", file])
-            .output();
-        ended.ok().map(|output| (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned()))
+            .output()
+            .expect("setpriv runs");
+        (ended.status.code(), String::from_utf8_lossy(&ended.stderr).into_owned())
     };
-    let Some((code, errors)) = proof(&own) else {
-        return eprintln!("there is no setpriv: not shown here");
-    };
-    if errors.contains("failed to execute") {
-        return eprintln!("another user cannot reach the binary: not shown here");
-    }
+    let (code, errors) = proof(&own);
     assert_eq!(code, Some(0), "{errors}");
-    let (code, errors) = proof(&file).expect("it ran before");
+    let (code, errors) = proof(&file);
     assert!(code == Some(2) && errors.contains("cannot be read"), "{errors}");
 }

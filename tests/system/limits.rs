@@ -11,6 +11,8 @@ use tokio::net::TcpSocket;
 
 use crate::cluster::Cluster;
 use crate::http::{self, Answer, exchange};
+use crate::needs::Need::Tool;
+use crate::needs::lacks;
 use crate::node::{Node, key_path};
 use crate::process::{PATIENCE, Signal};
 use crate::strangers::refused;
@@ -487,12 +489,15 @@ fn idle_connections_keep_out_neither_other_clients_nor_probes() {
 /// `ss` shows what the system does about a connection on which nothing comes: the test of it takes as long as it lasts.
 #[test]
 fn a_client_whose_machine_is_gone_is_noticed_within_a_minute() {
+    if lacks(&[Tool("ss")]) {
+        return;
+    }
     let node = Node::start("n1", &[]);
     let _idle = http::connect(node.address).expect("a connection");
     let port = format!("sport = :{}", node.address.port());
     let shown = || {
         let listed = std::process::Command::new("ss").args(["-Htno", "state", "established", &port]).output();
-        String::from_utf8_lossy(&listed.expect("ss runs (Debian's iproute2)").stdout).into_owned()
+        String::from_utf8_lossy(&listed.expect("ss runs").stdout).into_owned()
     };
     let is_watched = || {
         let text = shown();

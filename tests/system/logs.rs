@@ -11,6 +11,8 @@ use serde_json::Value;
 
 use crate::cluster::Cluster;
 use crate::files::Folder;
+use crate::needs::Need::Tool;
+use crate::needs::lacks;
 use crate::node::{Node, cluster_name};
 use crate::process::{PATIENCE, Process, Signal, binary, poll, run};
 use crate::proxy::bind_both;
@@ -190,6 +192,9 @@ fn with_processes(limit: usize, folder: &Folder) -> Process {
 
 #[test]
 fn a_node_that_may_not_start_its_threads_says_so_and_ends_or_runs_with_fewer() {
+    if lacks(&[Tool("prlimit")]) {
+        return;
+    }
     let folder = Folder::new();
     std::fs::copy(binary(), folder.path("shoal")).expect("a copy that others may run");
     let mut ended = 0;

@@ -43,7 +43,7 @@ mod traces;
 
 use parking_lot::{Mutex, MutexGuard};
 // For the modules of the tests.
-use shoal_kit::{cluster, http, namespace, node, process};
+use shoal_kit::{cluster, http, namespace, needs, node, process};
 
 /// Held by tests that measure time or start many processes, so that they do not disturb each other.
 fn measured() -> MutexGuard<'static, ()> {

@@ -3,11 +3,12 @@
 //! In what a page shows, `…` stands for anything.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::needs::Need::Tool;
+use crate::needs::lacks;
 use crate::process::{PATIENCE, Process, Signal, binary, poll, run};
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -46,8 +47,8 @@ impl Terminal {
         with_ports(text, self.first_port, SHOWN_PORT)
     }
 
-    /// What a program prints; none if it is not installed.
-    fn run(&self, program: &str, arguments: &[&str]) -> Option<String> {
+    /// What a program prints.
+    fn run(&self, program: &str, arguments: &[&str]) -> String {
         let shoal = binary();
         let binaries = Path::new(&shoal).parent().expect("a folder").display();
         let output = Command::new(program)
@@ -58,27 +59,23 @@ impl Terminal {
             .env("PATH", format!("{binaries}:{}", std::env::var("PATH").expect("a path")))
             .env("SHOAL_NODE", format!("127.0.0.1:{}", self.first_port))
             .env("GOCACHE", self.folder.with_file_name("go"))
-            .output();
-        match output {
-            Err(error) if error.kind() == ErrorKind::NotFound => None,
-            output => {
-                let output = output.expect("it starts");
-                let said = String::from_utf8_lossy(&output.stderr);
-                assert!(output.status.success(), "{program} {arguments:?}: {said}");
-                Some(self.to_page(&String::from_utf8_lossy(&output.stdout)))
-            }
-        }
+            .output()
+            .expect("it starts");
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{program} {arguments:?}: {said}");
+        self.to_page(&String::from_utf8_lossy(&output.stdout))
     }
 
-    /// Runs the program of a block, and gives what it prints.
+    /// Runs the program of a block, and gives what it prints; `None` if it is skipped.
     fn run_block(&self, language: &str, program: &str) -> Option<String> {
         fs::write(self.folder.join(format!("example.{language}")), self.to_here(program))
             .expect("it can be written");
-        match language {
-            "python" => self.run("python3", &["example.python"]),
-            "go" => self.run("go", &["run", "example.go"]),
+        let (tool, arguments) = match language {
+            "python" => ("python3", &["example.python"][..]),
+            "go" => ("go", &["run", "example.go"][..]),
             other => panic!("no way to run {other}"),
-        }
+        };
+        (!lacks(&[Tool(tool)])).then(|| self.run(tool, arguments))
     }
 }
 
@@ -142,6 +139,9 @@ fn assert_shown(page: &Path, command: &str, printed: &str, shown: &str) {
 
 #[test]
 fn every_command_on_the_pages_prints_what_they_say() {
+    if lacks(&[Tool("curl"), Tool("redis-cli")]) {
+        return;
+    }
     let terminal = Terminal::open();
     let port = terminal.first_port.to_string();
     let mut demo = Demo(Process::spawn(["demo", "--port", &port]));
@@ -161,18 +161,16 @@ fn every_command_on_the_pages_prints_what_they_say() {
                 for (command, shown) in commands(block) {
                     let printed = match command {
                         "make demo" => terminal.to_page(&demo.0.output().text()),
-                        _ => terminal.run("sh", &["-euc", &terminal.to_here(command)]).expect("a shell"),
+                        _ => terminal.run("sh", &["-euc", &terminal.to_here(command)]),
                     };
                     assert_shown(page, command, &printed, shown);
                     typed += 1;
                 }
             } else if let (true, Some(("text", shown))) =
                 (["python", "go"].contains(language), blocks.get(number + 1))
+                && let Some(printed) = terminal.run_block(language, block)
             {
-                match terminal.run_block(language, block) {
-                    Some(printed) => assert_shown(page, language, &printed, shown),
-                    None => eprintln!("{language} is not installed: its example was NOT run"),
-                }
+                assert_shown(page, language, &printed, shown);
             }
         }
     }

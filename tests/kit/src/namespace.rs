@@ -7,6 +7,9 @@ use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
+use crate::needs::Need::Tool;
+use crate::needs::{lacks, skip};
+
 const INSIDE: &str = "INSIDE_NAMESPACES_OF_THE_TEST";
 
 /// Sets the namespace up, then becomes the test.
@@ -15,10 +18,11 @@ const SET_UP: &str = "ip link set lo up && \
      iptables -A OUTPUT -p icmp -j DROP && \
      exec \"$@\"";
 
-/// Whether the test named `name` is inside already. If not, it has been run there, and passed.
+/// Whether the test named `name` is inside already. If not, it has been run there and passed, or it is skipped.
 #[track_caller]
 pub fn is_inside(name: &str) -> bool {
-    is_inside_of(name, &["--map-root-user", "--net"], SET_UP)
+    !lacks(&[Tool("unshare"), Tool("ip"), Tool("iptables")])
+        && is_inside_of(name, &["--map-root-user", "--net"], SET_UP)
 }
 
 /// The same for namespaces of these kinds, which `set_up` prepares and then becomes the test.
@@ -27,16 +31,29 @@ pub fn is_inside_of(name: &str, kinds: &[&str], set_up: &str) -> bool {
     if is_rerun() {
         return true;
     }
+    if lacks(&[Tool("unshare")]) {
+        return false;
+    }
+    let unshare = || {
+        let mut command = Command::new("unshare");
+        command.args(kinds).args(["sh", "-c", &format!("exec 2>&1; {set_up}"), "sh"]);
+        command
+    };
+    // Only a trial tells: a sysctl, seccomp, AppArmor or a missing kernel module can each refuse a different step.
+    let trial = unshare().args(["sh", "-c", ":"]).output().expect("unshare runs");
+    if !trial.status.success() {
+        let said = String::from_utf8_lossy(&[trial.stderr, trial.stdout].concat()).trim().replace('\n', " ");
+        skip(&format!("permission to create and configure namespaces ({said})"));
+        return false;
+    }
     let test = std::env::current_exe().expect("the test has a path");
-    let mut inside = Command::new("unshare")
-        .args(kinds)
-        .args(["sh", "-c", &format!("exec 2>&1; {set_up}"), "sh"])
+    let mut inside = unshare()
         .arg(test)
         .args(["--exact", name, "--nocapture", "--include-ignored"])
         .env(INSIDE, "1")
         .stdout(Stdio::piped())
         .spawn()
-        .expect("unshare runs (Debian's util-linux, iproute2 and iptables are needed)");
+        .expect("unshare runs");
     let mut is_known = true;
     let lines = BufReader::new(inside.stdout.take().expect("it is piped")).lines();
     for line in lines.map_while(Result::ok) {

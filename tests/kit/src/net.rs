@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use crate::cluster::Cluster;
 use crate::files::{Folder, secret};
 use crate::namespace::is_inside_of;
+use crate::needs::Need::Tool;
+use crate::needs::lacks;
 use crate::node::Node;
 use crate::process::{PATIENCE, binary};
 
@@ -19,11 +21,11 @@ pub const PORT: &str = "8001";
 /// `ip` keeps the names of namespaces in /run.
 const SET_UP: &str = "mount -t tmpfs tmpfs /run && ip link set lo up && exec \"$@\"";
 
-/// Whether the test named `name` has a network of its own. If not, it has been run in one, and passed.
+/// Whether the test named `name` has a network of its own. If not, it has been run in one and passed, or it is skipped.
 #[track_caller]
 pub fn is_apart(name: &str) -> bool {
     let kinds = ["--map-root-user", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
-    is_inside_of(name, &kinds, SET_UP)
+    !lacks(&["unshare", "mount", "ip", "iptables"].map(Tool)) && is_inside_of(name, &kinds, SET_UP)
 }
 
 /// Packets of connections to the node where they arrive.

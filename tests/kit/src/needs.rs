@@ -1,0 +1,60 @@
+//! What a test needs of the machine besides Rust: tools and privileges.
+//!
+//! Invariant: no test is skipped silently. A skip is printed, and appended to the file that `SKIPPED_TESTS` names, which `make test`
+//! lists at its end. With `CI=true` it is a failure.
+
+use std::fs::OpenOptions;
+use std::io::Write;
+use std::{env, fmt};
+
+#[derive(Clone, Copy)]
+pub enum Need<'a> {
+    /// A program in `PATH`.
+    Tool(&'a str),
+    Root,
+}
+
+impl Need<'_> {
+    fn is_met(self) -> bool {
+        match self {
+            Need::Tool(name) => env::split_paths(&env::var_os("PATH").unwrap_or_default())
+                .any(|directory| directory.join(name).is_file()),
+            Need::Root => rustix::process::geteuid().is_root(),
+        }
+    }
+}
+
+impl fmt::Display for Need<'_> {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Need::Tool(name) => write!(out, "`{name}` in PATH"),
+            Need::Root => write!(out, "root"),
+        }
+    }
+}
+
+/// Whether the machine lacks any of these. If so, the calling test is reported as skipped, and has to return.
+#[track_caller]
+#[must_use]
+pub fn lacks(needs: &[Need]) -> bool {
+    let missing: Vec<_> = needs.iter().filter(|need| !need.is_met()).map(Need::to_string).collect();
+    if !missing.is_empty() {
+        skip(&missing.join(", "));
+    }
+    !missing.is_empty()
+}
+
+/// Reports the calling test as skipped.
+#[track_caller]
+pub(crate) fn skip(missing: &str) {
+    // The test harness names each thread after its test.
+    let line = format!("{} needs {missing}\n", std::thread::current().name().unwrap_or("a test"));
+    assert!(env::var_os("CI").is_none_or(|ci| ci != "true"), "with CI=true no test may be skipped: {line}");
+    // Not `eprintln!`, whose output the harness hides when a test passes.
+    let _ = std::io::stderr().write_all(format!("skipped: {line}").as_bytes());
+    if let Some(path) = env::var_os("SKIPPED_TESTS") {
+        let list = OpenOptions::new().create(true).append(true).open(path);
+        // One write, so that the lines of concurrent tests do not interleave.
+        list.and_then(|mut list| list.write_all(line.as_bytes())).expect("SKIPPED_TESTS is writable");
+    }
+}
