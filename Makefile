@@ -114,11 +114,10 @@ image: ## The container image, shoal:latest. BUILDER=IMAGE to build in another i
 	docker build --file deploy/Containerfile --tag shoal $(if $(BUILDER),--build-arg BUILDER=$(BUILDER)) \
 	  --build-arg VERSION=$$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml) --build-arg REVISION=$$(git rev-parse HEAD) .
 
-deb: dist ## The Debian package, with units, manual pages and completions; needs cargo-deb
-	./target/dist/shoal generate target/package
-	$(CARGO) deb --no-build --locked --profile dist
+deb: dist ## The Debian package, with units, manual pages and completions; needs dpkg-dev
+	deploy/debian/build.sh
 
-# Apart from `make test`, as it takes Docker, debootstrap, cargo-deb, Prometheus and root.
+# Apart from `make test`, as it takes Docker, debootstrap, dpkg-dev, Prometheus and root.
 test-deploy: prepare-deploy ## What deploy/ has, as people use it: image, compose file, Debian package and Kubernetes objects, through all that happens to them
 	$(TEST) --test containers -- --nocapture --test-threads=1
 	DOCKER_IMAGE=shoal $(MAKE) test-kubernetes

@@ -125,7 +125,9 @@ fn a_package_is_installed_runs_is_upgraded_without_a_loss_and_is_purged() {
     }
     for machine in &machines {
         machine.shell(
-            "systemctl stop shoal; dpkg --purge shoal; ! test -e /etc/shoal && ! test -e /usr/bin/shoal",
+            "systemctl enable shoal; dpkg --purge shoal; \
+             ! systemctl is-active shoal && ! test -L /etc/systemd/system/multi-user.target.wants/shoal.service \
+             && ! test -e /etc/shoal && ! test -e /usr/bin/shoal",
         );
     }
 }

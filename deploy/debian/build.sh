@@ -1,0 +1,45 @@
+#!/usr/bin/env bash
+# Packages target/dist/shoal as target/debian/shoal_VERSION_ARCHITECTURE.deb: `make deb`. Needs Debian's dpkg-dev.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+umask 022
+shoal=$PWD/target/dist/shoal
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+root=$work/root
+
+"$shoal" generate "$work"
+gzip --best --no-name "$work"/*.1
+install -D "$shoal" "$root/usr/bin/shoal"
+add() { install -D --mode=644 --target-directory="$root/$1" "${@:2}"; }
+add etc/shoal deploy/shoal.toml
+add usr/lib/systemd/system deploy/systemd/*.service
+add usr/share/man/man1 "$work"/*.1.gz
+add usr/share/fish/vendor_completions.d "$work/shoal.fish"
+add usr/share/zsh/vendor-completions "$work/_shoal"
+install -D --mode=644 "$work/shoal.bash" "$root/usr/share/bash-completion/completions/shoal"
+install -D --mode=644 LICENSE "$root/usr/share/doc/shoal/copyright"
+install -D --target-directory="$root/DEBIAN" deploy/debian/{postinst,prerm,postrm}
+
+# dpkg-shlibdeps insists on the control file of a source package, even an empty one.
+install -D /dev/null "$work/debian/control"
+libraries=$(cd "$work" && dpkg-shlibdeps -O "$root/usr/bin/shoal")
+field() { sed -n "s/^$1 = \"\(.*\)\"/\1/p" Cargo.toml; }
+size=$(du --summarize --apparent-size --block-size=1K "$root" | cut --fields=1)
+echo /etc/shoal/shoal.toml >"$root/DEBIAN/conffiles"
+cat >"$root/DEBIAN/control" <<END
+Package: shoal
+Version: $(field version)-1
+Architecture: $(dpkg --print-architecture)
+Maintainer: The authors of shoal <shoal@localhost>
+Section: database
+Priority: optional
+Installed-Size: $size
+Depends: ${libraries#shlibs:Depends=}
+Description: $(field description)
+ A handful of equal nodes find each other by gossip, share their keys on a ring
+ and keep copies of them. Any node answers for all of them over HTTP and the
+ Redis protocol.
+END
+mkdir -p target/debian
+dpkg-deb --root-owner-group --build "$root" target/debian
