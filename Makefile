@@ -2,7 +2,7 @@
 
 CARGO ?= cargo
 
-.PHONY: help build dist demo check test forget-skipped test-release fmt lint deny advisories unit simulate simulate-large test-net test-console test-api test-redis image deb prepare-deploy test-deploy model prove fuzz doc bench bench-detect bench-failure bench-idle bench-memory bench-client bench-redis clean
+.PHONY: help build dist demo check test forget-skipped test-release fmt lint deny advisories unit simulate simulate-large test-net test-console test-api test-redis image deb debian-images prepare-deploy test-deploy model prove fuzz doc bench bench-detect bench-failure bench-idle bench-memory bench-client bench-redis clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  %-14s %s\n", $$1, $$2 }'
@@ -110,8 +110,8 @@ test-redis: ## The public suites of Redis, redis-py, Django, cachelib and django
 	$(if $(filter file,$(origin TEST_BINARY)),$(CARGO) build --locked --no-default-features)
 	python3 -B tests/redis/suites.py $(ONLY)
 
-image: ## The container image, shoal:latest. BUILDER=IMAGE to build in another image than the official one of Rust
-	docker build --file deploy/Containerfile --tag shoal $(if $(BUILDER),--build-arg BUILDER=$(BUILDER)) \
+image: $(if $(PREBUILT),dist) ## The container image, shoal:latest. BUILDER=IMAGE to build in another image than Rust's; PREBUILT=1 for the binary of `make dist`
+	docker build --file deploy/Containerfile --tag shoal $(if $(BUILDER),--build-arg BUILDER=$(BUILDER)) --build-arg PREBUILT=$(PREBUILT) \
 	  --build-arg VERSION=$$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml) --build-arg REVISION=$$(git rev-parse HEAD) .
 
 deb: dist ## The Debian package, with units, manual pages and completions; needs dpkg-dev
@@ -122,8 +122,12 @@ test-deploy: prepare-deploy ## What deploy/ has, as people use it: image, compos
 	$(TEST) --test containers -- --nocapture --test-threads=1
 	DOCKER_IMAGE=shoal $(MAKE) test-kubernetes
 
-prepare-deploy: # Image and package for test-deploy
-	tests/containers/prepare.sh
+debian-images:
+	tests/containers/debian.sh
+
+# The package and the image, with the same binary. `make soak` compiles the image from source.
+prepare-deploy: deb debian-images
+	$(MAKE) image PREBUILT=1 BUILDER=shoal-debian:bookworm
 
 .PHONY: manifests test-kubernetes soak-kubernetes
 KUBERNETES := tests/kubernetes/cluster.sh

@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 root=$(mktemp -d)
 trap 'rm -rf --one-file-system "$root"' EXIT
-debootstrap --variant=minbase --include=gcc,libc6-dev,make,systemd-sysv,dbus bookworm "$root" >"$root.log" || { cat "$root.log"; exit 1; }
+debootstrap --variant=minbase --include=gcc,libc6-dev,make bookworm "$root" >"$root.log" || { cat "$root.log"; exit 1; }
 rm -rf "$root.log" "$root"/var/cache/apt/* "$root"/var/lib/apt/lists/*
 cargo fetch --locked
 # At its place here: Cargo compiles a crate again whose sources are elsewhere.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use shoal_kit::process::{PATIENCE, poll};
 
-use crate::{BUILDER, IMAGE, NODES, Report, docker, http, output};
+use crate::{DEBIAN, IMAGE, NODES, Report, docker, http, output};
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/compose.yaml");
 const PROJECT: &str = "shoal-test";
@@ -34,7 +34,7 @@ impl Compose {
         compose.call(&["up", "--no-build", "init"]);
         let access = format!("{PROJECT}_access:/run/shoal");
         http::show(
-            docker(&["run", "--rm", "--volume", &access, BUILDER, "cat", "/run/shoal/admin-key"]).trim(),
+            docker(&["run", "--rm", "--volume", &access, DEBIAN, "cat", "/run/shoal/admin-key"]).trim(),
         );
         compose.scale(nodes);
         compose

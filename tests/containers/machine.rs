@@ -6,10 +6,10 @@ use std::time::Duration;
 use shoal_kit::process::{PATIENCE, poll};
 
 use crate::compose::{address, is_whole};
-use crate::{BUILDER, NODES, Report, docker, http, output, try_docker};
+use crate::{DEBIAN, NODES, Report, docker, http, output, try_docker};
 
 /// Debian 12 with systemd 252, and Debian 13 with systemd 257, which reads `Type=notify-reload`.
-const IMAGES: [&str; 2] = [BUILDER, "shoal-machine"];
+const IMAGES: [&str; 2] = [DEBIAN, "shoal-debian:trixie"];
 const NETWORK: &str = "shoal-machines";
 /// What systemd needs of a container: to mount, and to see all processes. Mounts that it makes for a service have to reach it.
 const START: &[&str] = &[

@@ -18,8 +18,8 @@ use shoal_kit::node::key_path;
 
 /// The image of this tree.
 const IMAGE: &str = "shoal";
-/// Debian with a compiler, which has tools that the other image lacks.
-const BUILDER: &str = "shoal-builder";
+/// Debian 12, which has tools that the other image lacks.
+const DEBIAN: &str = "shoal-debian:bookworm";
 const NODES: usize = 3;
 /// Values that are stored once, before everything else.
 const KEPT: usize = 2000;
