@@ -23,6 +23,7 @@ mod keys_and_values;
 mod limits;
 mod link_abuse;
 mod logs;
+mod memory;
 mod moving;
 mod pages;
 mod poison;
