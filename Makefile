@@ -2,7 +2,7 @@
 
 CARGO ?= cargo
 
-.PHONY: help build dist demo check test forget-skipped test-release fmt lint deny advisories unit simulate simulate-large test-net test-console test-api test-redis image deb debian-images prepare-deploy test-deploy model prove fuzz doc bench bench-detect bench-failure bench-idle bench-memory bench-client bench-redis clean
+.PHONY: help build dist demo check test forget-skipped test-release fmt lint deny advisories build-tests unit unit-release simulate simulate-large soak fetch-suites test-net test-console test-api test-redis image deb debian-images prepare-deploy test-deploy model prove fuzz doc bench bench-detect bench-failure bench-idle bench-memory bench-client bench-redis clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  %-14s %s\n", $$1, $$2 }'
@@ -74,6 +74,11 @@ advisories: ## What RustSec knows of the crates that are built on; needs cargo-d
 	  echo "the database of advisories cannot be fetched, for the reason above: advisories are NOT checked"; \
 	fi
 
+# For CI, which compiles everything first: no test that measures time runs beside a compiler.
+build-tests:
+	$(TEST) --no-run
+	$(TEST) --no-run --test '*'
+
 unit: ## Unit, property, model, simulation, system and documentation tests
 	SEEDS=30 UNTIL_FAILURE=1 $(TEST)
 
@@ -84,8 +89,10 @@ simulate: ## Whole clusters on a simulated network: SEEDS=5000 new ones and thos
 simulate-large: ## Gossip and the schedule of leases with 300 and 1000 members, in some minutes
 	$(OPTIMISED) $(CARGO) test --locked --package shoal-base --features testing --lib large -- --ignored --nocapture
 
-test-release: dist ## What only a release has: traces, `shoal top`, and the times that it promises
+test-release: dist unit-release ## What only a release has: traces, `shoal top`, and the times and the memory that it promises
 	TEST_BINARY=$(TEST_BINARY) $(TEST) --test system -- --ignored
+
+unit-release:
 	$(CARGO) test --locked --package shoal --package shoal-base $(FEATURES) --lib -- top:: traces::
 
 # Apart from `make test`, which asks for no rights on this machine; CI runs both. The bound on memory holds for a release alone, as
@@ -102,13 +109,21 @@ target/axe:
 	python3 -m pip install --quiet --no-deps --target $@ axe-playwright-python==0.1.8
 
 # Apart from `make test`, as it takes a Python package and some minutes.
-test-api: ## Over 10 000 requests at a cluster, made from its own OpenAPI document; needs pip
+test-api: target/openapi/bin/schemathesis ## Over 10 000 requests at a cluster, made from its own OpenAPI document; needs pip
 	tests/openapi/run
+
+target/openapi/bin/schemathesis:
+	python3 -m venv target/openapi
+	target/openapi/bin/pip install --quiet schemathesis==4.32.5
 
 # Apart from `make test`, as it takes Python packages and some minutes.
 test-redis: ## The public suites of Redis, redis-py, Django, cachelib and django-redis against three nodes; needs Debian, tclsh and pip
 	$(if $(filter file,$(origin TEST_BINARY)),$(CARGO) build --locked --no-default-features)
 	python3 -B tests/redis/suites.py $(ONLY)
+
+# What the three targets above download. CI does this while it compiles.
+fetch-suites: target/axe target/openapi/bin/schemathesis
+	python3 -B tests/redis/suites.py --fetch
 
 image: $(if $(PREBUILT),dist) ## The container image, shoal:latest. BUILDER=IMAGE to build in another image than Rust's; PREBUILT=1 for the binary of `make dist`
 	docker build --file deploy/Containerfile --tag shoal $(if $(BUILDER),--build-arg BUILDER=$(BUILDER)) --build-arg PREBUILT=$(PREBUILT) \
@@ -169,6 +184,20 @@ prove: model ## Break each rule on purpose, in the model or in the node, and see
 	  echo "$${planted#*:}, which takes a written schedule:"; \
 	  PLANTED_FAULT=$${planted#*:} $(OPTIMISED) $(TEST) --test simulation $${planted%%:*} 2>&1 | grep -a '^seed .*old' || exit 1; \
 	done
+
+# One after the other, also with `make -j`: some of them measure time.
+soak: ## The long searches and measurements that CI has no time for, in some hours; needs what CI installs
+	$(MAKE) simulate
+	$(MAKE) simulate SEEDS=2000
+	$(MAKE) simulate-large
+	$(MAKE) prove
+	$(MAKE) test-net
+	$(MAKE) test-api
+	$(MAKE) bench-memory
+	tests/containers/builder.sh
+	$(MAKE) image BUILDER=shoal-builder
+	$(TEST) --test containers -- the_image_is_small
+	$(MAKE) soak-kubernetes
 
 FUZZ := gossip link batch request resp config
 

@@ -3,6 +3,7 @@
 
     suites.py [SUITE...]            every test in lists/ has to pass, except those in differences.txt
     suites.py --oracle [SUITE...]   makes lists/ anew: the tests that a real redis 7 passes if it allows only shoal's commands
+    suites.py --fetch               only downloads the suites
 
 The suites are fetched into target/redis, and their output is kept there.
 """
@@ -177,6 +178,8 @@ def main():
     if "--inside" in sys.argv:
         return run_suite(names[0], is_oracle)
     fetch()
+    if "--fetch" in sys.argv:
+        return
     names = [name for name in names or SUITES if not (is_oracle and "+" in name)]
     # Most tests wait for a time to live.
     with ThreadPoolExecutor(3) as threads:
