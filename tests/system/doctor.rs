@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use crate::cluster::Cluster;
 use crate::files::{Folder, secret};
 use crate::namespace;
-use crate::needs::Need::Tool;
+use crate::needs::Need::{OpenFiles, Tool};
 use crate::needs::lacks;
 use crate::node::Node;
 use crate::process::{PATIENCE, binary, poll, run};
@@ -24,6 +24,10 @@ pub(crate) fn finds(node: SocketAddr, what: &str, remedy: &str) -> bool {
 
 #[test]
 fn nothing_is_found_in_a_healthy_cluster() {
+    // A node that may open fewer is a finding.
+    if lacks(&[OpenFiles(8704)]) {
+        return;
+    }
     let cluster = Cluster::start(3);
     let ended = run(&["doctor", "--node", &cluster[2].address.to_string()]);
     assert_eq!((ended.code, &*ended.output), (0, "nothing is wrong with n2, n1, n3"), "{}", ended.errors);

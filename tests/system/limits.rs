@@ -11,7 +11,7 @@ use tokio::net::TcpSocket;
 
 use crate::cluster::Cluster;
 use crate::http::{self, Answer, exchange};
-use crate::needs::Need::Tool;
+use crate::needs::Need::{OpenFiles, Tool};
 use crate::needs::lacks;
 use crate::node::{Node, key_path};
 use crate::process::{PATIENCE, Signal};
@@ -238,6 +238,9 @@ fn slow_bodies_and_slow_readers_are_bounded_and_keep_nothing_short_back() {
 
 #[test]
 fn a_thousand_unfinished_heads_or_bodies_take_little_memory_and_keep_nothing_short_back() {
+    if lacks(&[OpenFiles(4096)]) {
+        return;
+    }
     let head = [&b"GET /api/v1/health HTTP/1.1\r\nhost: localhost\r\nx: "[..], &vec![b'y'; 58_000]].concat();
     let body = [
         &b"PUT /api/v1/cache/slow HTTP/1.1\r\nhost: localhost\r\ncontent-length: 16001\r\n\r\n"[..],
@@ -432,6 +435,9 @@ async fn ask_from(source: [u8; 4], to: std::net::SocketAddr, path: &str) -> Stri
 
 #[test]
 fn idle_connections_keep_out_neither_other_clients_nor_probes() {
+    if lacks(&[OpenFiles(4096)]) {
+        return;
+    }
     let flags = ["--max-connections", "500", "--max-connections-per-address", "400"];
     let cluster = Cluster::start_with(2, &flags);
     let _alone = crate::measured();
@@ -526,6 +532,9 @@ fn a_node_that_is_told_to_stop_serves_until_balancers_have_noticed() {
 
 #[test]
 fn five_hundred_connections_that_dawdle_disturb_nobody() {
+    if lacks(&[OpenFiles(4096)]) {
+        return;
+    }
     let cluster = Cluster::start_with(2, &["--header-timeout", "1s"]);
     let to = cluster[1].address;
     let _alone = crate::measured();

@@ -1,4 +1,4 @@
-//! What a test needs of the machine besides Rust: tools and privileges.
+//! What a test needs of the machine besides Rust: tools, privileges and resource limits.
 //!
 //! Invariant: no test is skipped silently. A skip is printed, and appended to the file that `SKIPPED_TESTS` names, which `make test`
 //! lists at its end. With `CI=true` it is a failure.
@@ -7,11 +7,15 @@ use std::fs::OpenOptions;
 use std::io::Write;
 use std::{env, fmt};
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
 #[derive(Clone, Copy)]
 pub enum Need<'a> {
     /// A program in `PATH`.
     Tool(&'a str),
     Root,
+    /// A hard limit of at least this many open files. The soft limit, usually 1024, is raised to the hard one.
+    OpenFiles(u64),
 }
 
 impl Need<'_> {
@@ -20,6 +24,11 @@ impl Need<'_> {
             Need::Tool(name) => env::split_paths(&env::var_os("PATH").unwrap_or_default())
                 .any(|directory| directory.join(name).is_file()),
             Need::Root => rustix::process::geteuid().is_root(),
+            Need::OpenFiles(files) => {
+                let maximum = getrlimit(Resource::Nofile).maximum;
+                maximum.is_none_or(|maximum| maximum >= files)
+                    && setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).is_ok()
+            }
         }
     }
 }
@@ -29,6 +38,7 @@ impl fmt::Display for Need<'_> {
         match self {
             Need::Tool(name) => write!(out, "`{name}` in PATH"),
             Need::Root => write!(out, "root"),
+            Need::OpenFiles(files) => write!(out, "a limit of {files} open files (ulimit -Hn)"),
         }
     }
 }
