@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 use crate::files::{Folder, secret};
 use crate::http;
 use crate::namespace::is_inside_of;
-use crate::needs::Need::Tool;
+use crate::needs::Need::{Root, Tool};
 use crate::needs::lacks;
 use crate::node::Node;
 use crate::process::{PATIENCE, Signal, run};
@@ -196,7 +196,8 @@ fn without_keys_a_node_serves_its_own_machine_and_tells_others_what_to_do() {
     // The machine that runs the tests may have no address but loopback.
     let set_up = "ip link set lo up && ip addr add 192.0.2.1/32 dev lo && ip addr add 192.0.2.2/32 dev lo && exec \"$@\"";
     let name = "access::without_keys_a_node_serves_its_own_machine_and_tells_others_what_to_do";
-    if lacks(&[Tool("ip")]) || !is_inside_of(name, &["--map-root-user", "--net"], set_up) {
+    // In the user namespace of anyone else, `/` belongs to nobody, and a node refuses every secret below it.
+    if lacks(&[Root, Tool("ip")]) || !is_inside_of(name, &["--map-root-user", "--net"], set_up) {
         return;
     }
     let folder = Folder::new();

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use crate::cluster::Cluster;
 use crate::files::{Folder, secret};
 use crate::namespace::is_inside_of;
-use crate::needs::Need::Tool;
+use crate::needs::Need::{Root, Tool};
 use crate::needs::lacks;
 use crate::node::Node;
 use crate::process::{PATIENCE, binary};
@@ -25,7 +25,8 @@ const SET_UP: &str = "mount -t tmpfs tmpfs /run && ip link set lo up && exec \"$
 #[track_caller]
 pub fn is_apart(name: &str) -> bool {
     let kinds = ["--map-root-user", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
-    !lacks(&["unshare", "mount", "ip", "iptables"].map(Tool)) && is_inside_of(name, &kinds, SET_UP)
+    !lacks(&[Root, Tool("unshare"), Tool("mount"), Tool("ip"), Tool("iptables")])
+        && is_inside_of(name, &kinds, SET_UP)
 }
 
 /// Packets of connections to the node where they arrive.
