@@ -6,6 +6,8 @@ use shoal_kit::files::{Folder, secret};
 
 use crate::cluster::Cluster;
 use crate::http;
+use crate::needs::Need::Tool;
+use crate::needs::lacks;
 use crate::node::Node;
 use crate::process::{PATIENCE, Process, run};
 use crate::proxy::bind_both;
@@ -82,6 +84,9 @@ fn wait_returns_when_all_nodes_serve() {
 
 #[test]
 fn the_haproxy_example_sends_clients_only_to_nodes_that_serve() {
+    if lacks(&[Tool("haproxy")]) {
+        return;
+    }
     let files = Folder::new();
     let keys = files.path("api-keys").display().to_string();
     let password = run(&["key", "web", "--file", &keys]).output;
