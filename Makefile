@@ -2,7 +2,7 @@
 
 CARGO ?= cargo
 
-.PHONY: help build dist demo check test forget-skipped test-release fmt lint deny advisories build-tests unit unit-release simulate simulate-large soak fetch-suites test-net test-console test-api test-redis image deb debian-images prepare-deploy test-deploy model prove fuzz doc bench bench-detect bench-failure bench-idle bench-memory bench-client bench-redis clean
+.PHONY: help build dist demo check test forget-skipped test-release fmt lint deny advisories build-tests unit unit-release simulate simulate-large soak fetch-suites test-net test-console test-api test-redis image deb debian-images prepare-deploy test-deploy test-containers model prove fuzz doc bench bench-detect bench-failure bench-idle bench-memory bench-client bench-redis clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  %-14s %s\n", $$1, $$2 }'
@@ -96,9 +96,11 @@ unit-release:
 	$(CARGO) test --locked --package shoal --package shoal-base $(FEATURES) --lib -- top:: traces::
 
 # Apart from `make test`, which asks for no rights on this machine; CI runs both. The bound on memory holds for a release alone, as
-# other builds have another allocator.
+# other builds have another allocator. Clocks and schedules mostly sleep; the other tests need the machine to themselves.
+NETWORK = $(NO_SKIPS) TEST_BINARY=$(TEST_BINARY) $(TEST) --test network --
 test-net: dist ## Nodes in network namespaces under partial faults, as a table; needs root, iptables and faketime. ONLY="pair udp" for some
-	$(NO_SKIPS) TEST_BINARY=$(TEST_BINARY) $(TEST) --test network -- --nocapture --test-threads=1
+	$(NETWORK) --test-threads=3 clocks:: schedules::
+	$(NETWORK) --test-threads=1 --skip clocks:: --skip schedules:: --nocapture
 
 # Apart from `make test`, as it takes a browser.
 test-console: target/axe ## The console in a real browser, with pictures of each step; needs chromium, chromedriver and pip
@@ -132,10 +134,13 @@ image: $(if $(PREBUILT),dist) ## The container image, shoal:latest. BUILDER=IMAG
 deb: dist ## The Debian package, with units, manual pages and completions; needs dpkg-dev
 	deploy/debian/build.sh
 
-# Apart from `make test`, as it takes Docker, debootstrap, dpkg-dev, Prometheus and root.
+# Apart from `make test`, as it takes Docker, debootstrap, dpkg-dev, Prometheus and root. Both suites mostly wait, so they run
+# side by side.
 test-deploy: prepare-deploy ## What deploy/ has, as people use it: image, compose file, Debian package and Kubernetes objects, through all that happens to them
+	DOCKER_IMAGE=shoal $(MAKE) --jobs=2 --output-sync=target test-containers test-kubernetes
+
+test-containers:
 	$(TEST) --test containers -- --nocapture --test-threads=1
-	DOCKER_IMAGE=shoal $(MAKE) test-kubernetes
 
 debian-images:
 	tests/containers/debian.sh
