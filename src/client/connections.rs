@@ -13,7 +13,7 @@ use futures_util::stream::FuturesUnordered;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
-use hyper::header::{AUTHORIZATION, HOST, HeaderName, HeaderValue};
+use hyper::header::{AUTHORIZATION, CONNECTION, HOST, HeaderName, HeaderValue};
 use hyper::{Method, Response};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -143,7 +143,7 @@ impl Connections {
         let mut request = call.to_request(headers).map_err(unsent)?;
         let api_key = self.access.api_key.as_deref().filter(|_| self.access.seals_key);
         if let Some(api_key) = api_key.filter(|_| !PROBES.contains(&&*call.path)) {
-            let sealed = Box::pin(self.sealed(api_key, call, head_by)).await;
+            let sealed = Box::pin(self.sealed(sender, api_key, call, head_by)).await;
             request.headers_mut().insert(AUTHORIZATION, sealed.map_err(unsent)?);
         }
         // Just after a response, the connection is briefly not ready. It need not be closed for that.
@@ -219,13 +219,26 @@ impl Connections {
         Ok(sender)
     }
 
-    /// The API key for one request to this node, which is asked for its name first.
-    async fn sealed(&self, api_key: &str, call: &Call, by: Instant) -> Result<HeaderValue> {
+    /// The API key for one request to the node, which is asked for its name first. That happens on the request's own connection,
+    /// because a load balancer may lead each connection to another node.
+    async fn sealed(
+        &self,
+        sender: &mut Sender,
+        api_key: &str,
+        call: &Call,
+        by: Instant,
+    ) -> Result<HeaderValue> {
         #[derive(Deserialize)]
         struct Alive {
             node_id: String,
         }
-        let alive = self.exchange_apart(&Call::new(Method::GET, PROBES[0], JSON), by, by).await?;
+        let response = self.send(sender, &Call::new(Method::GET, PROBES[0], JSON), by).await;
+        let alive = timeout_at(by, read(response.map_err(|failure| failure.error)?)).await;
+        let alive = alive.map_err(|_| self.unreachable_for("no response in time".into()))??;
+        // A node that is stopping closes each connection after one response.
+        if alive.head.headers.get(CONNECTION).is_some_and(|value| value == "close") {
+            *sender = self.connect(by).await?;
+        }
         let sent = Sent {
             node: &alive.json::<Alive>()?.node_id,
             method: call.method.as_str(),

@@ -419,16 +419,16 @@ fn no_command_gives_its_key_to_whoever_answers() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("an address").to_string();
     let stranger = std::thread::spawn(move || {
-        let [mut call, mut question] = [(); 2].map(|()| listener.accept().expect("a connection").0);
+        let mut call = listener.accept().expect("a connection").0;
         let receive = |stream: &mut TcpStream| {
             let mut request = vec![0; 4096];
             let bytes = stream.read(&mut request).expect("a request");
             String::from_utf8_lossy(&request[..bytes]).into_owned()
         };
         // Before the call is sent, the node is asked for its name.
-        let asked = receive(&mut question);
+        let asked = receive(&mut call);
         let name = "HTTP/1.1 200 OK\r\ncontent-length: 16\r\n\r\n{\"node_id\":\"n1\"}";
-        question.write_all(name.as_bytes()).expect("it is sent");
+        call.write_all(name.as_bytes()).expect("it is sent");
         asked + &receive(&mut call)
     });
     assert_ne!(run(&["nodes", "--node", &address, "--key-file", &key_file]).code, 0);

@@ -1,5 +1,6 @@
 //! Every health check reports the same state, and load balancers and scripts can rely on it.
 
+use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
 use shoal_kit::files::{Folder, secret};
@@ -122,7 +123,12 @@ fn the_haproxy_example_sends_clients_only_to_nodes_that_serve() {
     };
     assert!(haproxy.log().says("shoal/node3 is DOWN"), "{}", haproxy.log().text());
     assert_served_by(&["n1", "n2"]);
+    // Commands encrypt their key for the node at the other end of the connection.
+    let key_file = files.write("web-key", &password);
+    let get = |node: SocketAddr| run(&["get", "key", "--node", &node.to_string(), "--key-file", &key_file]);
+    assert_eq!([front; 4].map(|front| get(front).errors), [""; 4]);
     cluster.ask_to_leave(2);
     assert!(haproxy.log().says("shoal/node2 is DOWN"), "{}", haproxy.log().text());
     assert_served_by(&["n1"]);
+    assert_eq!(get(cluster[2].address).errors, "", "a node that is stopping still serves");
 }

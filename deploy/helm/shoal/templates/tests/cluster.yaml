@@ -2,7 +2,7 @@
 image: {{ include "shoal.image" . | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 env:
-  - {name: SHOAL_NODE, value: "{{ include "shoal.fullname" . }}-0.{{ include "shoal.fullname" . }}-nodes:8001"}
+  - {name: SHOAL_NODE, value: "{{ include "shoal.host" . }}:{{ .Values.service.port }}"}
   {{- include "shoal.clientEnv" . | nindent 2 }}
 resources:
   requests: {cpu: 10m, memory: 64Mi}
@@ -18,7 +18,7 @@ volumeMounts:
   {{- end }}
 {{- end -}}
 # All replicas form one cluster, the Service leads to it, and it returns what it stores. The image has no shell, so each step is a
-# container. Commands encrypt their API key for one node, so those that need a key call the first pod instead of the Service.
+# container.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -35,9 +35,6 @@ spec:
   initContainers:
     - name: wait
       args: [wait, --healthy={{ .Values.replicaCount }}]
-      {{- include "shoal.testContainer" . | nindent 6 }}
-    - name: service
-      args: [health, --ready, "--node={{ include "shoal.host" . }}:{{ .Values.service.port }}"]
       {{- include "shoal.testContainer" . | nindent 6 }}
     - name: put
       args: [put, helm-test, passed, --ttl=300]
