@@ -137,7 +137,7 @@ pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
         }
         Transaction { queued, watched, .. } => {
             let (queued, node) = (queued.unwrap_or_default(), &call.session.shared.edge.node);
-            // Otherwise its plain writes would be done without the rest.
+            // Otherwise only its plain writes would take effect.
             if let Err(error) = node.check_quorum(&node.ring())
                 && queued.iter().any(|command| needs_quorum(call, command, &watched))
             {
