@@ -4,7 +4,7 @@
 //! the nodes. Invariant: namespaces and processes are gone with the test, however it ends, for the kernel takes them.
 
 use std::net::SocketAddr;
-use std::process::Command;
+use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use crate::cluster::Cluster;
@@ -17,9 +17,10 @@ use crate::process::{PATIENCE, binary};
 
 /// The port of every node, for TCP and UDP.
 pub const PORT: &str = "8001";
-/// For `/admin`, as the test is on another machine.
-/// `ip` keeps the names of namespaces in /run.
-const SET_UP: &str = "mount -t tmpfs tmpfs /run && ip link set lo up && exec \"$@\"";
+/// `ip` keeps the names of namespaces in /run. `faketime` names a semaphore in /dev/shm after its process id, which is the same in
+/// the PID namespaces of concurrent tests.
+const SET_UP: &str =
+    "mount -t tmpfs tmpfs /run && mount -t tmpfs tmpfs /dev/shm && ip link set lo up && exec \"$@\"";
 
 /// Whether the test named `name` has a network of its own. If not, it has been run in one and passed, or it is skipped.
 #[track_caller]
@@ -120,7 +121,9 @@ impl Net {
     /// Those by which a process asks a file for its wall clock, once a second.
     fn clock_variables(&self) -> Vec<String> {
         let library = Command::new("faketime").args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"]).output();
-        let library = library.expect("faketime is installed (Debian's faketime)").stdout;
+        let Output { status, stdout: library, stderr } =
+            library.expect("faketime is installed (Debian's faketime)");
+        assert!(status.success(), "faketime: {}", String::from_utf8_lossy(&stderr));
         self.set_clock(0);
         vec![
             format!("LD_PRELOAD={}", String::from_utf8_lossy(&library).trim()),
