@@ -118,6 +118,11 @@ impl Operation {
             && matches!(self.outcome(), Some(Outcome::Unknown(text)) if says_so(text))
     }
 
+    /// Whether the node has refused the operation because its ring is below the quorum.
+    pub(crate) fn lacks_quorum(&self) -> bool {
+        matches!(self.outcome(), Some(Outcome::Unknown(text)) if text.contains("no quorum"))
+    }
+
     /// Whether every node must order this write before `other`: it was acknowledged before `other` began, or its version is
     /// smaller.
     pub(crate) fn is_before(&self, other: &Operation) -> bool {

@@ -124,6 +124,7 @@ impl History {
                 outcome => matches!(outcome, Some(Outcome::Unknown(_) | Outcome::NotSent)),
             };
             let is_excused = schedule.may_fail(At { end_ms: up_to, ..operation.at() })
+                || operation.lacks_quorum() && schedule.may_lack_quorum(operation.at())
                 || operation.is_in_doubt() && schedule.is_felt(start, up_to);
             let what = match (is_late, is_error && !is_excused) {
                 _ if !schedule.was_up(operation.node, start, up_to) => return None,

@@ -78,10 +78,11 @@ fn with_a_quorum_an_isolated_node_breaks_no_lock_and_no_counter() {
             history.operations.iter().filter(isolated).filter(|one| one.action != Action::Delete).collect();
         assert!(isolated.len() > 10, "seed {seed}: {} operations", isolated.len());
         for one in isolated {
-            let is_refused =
-                matches!(one.outcome(), Some(Outcome::Unknown(error)) if error.contains("no quorum"));
             let is_error = matches!(one.outcome(), Some(Outcome::Unknown(_)));
-            assert!(if one.action.is_conditional() { is_refused } else { !is_error }, "seed {seed}: {one}");
+            assert!(
+                if one.action.is_conditional() { one.lacks_quorum() } else { !is_error },
+                "seed {seed}: {one}"
+            );
         }
     }
 }

@@ -237,6 +237,15 @@ impl Schedule {
         self.events.iter().any(|event| self.quorum_side(event).is_some())
     }
 
+    /// Whether the request's node is on a side of a partition that has fewer nodes than the quorum, and so has to refuse conditional
+    /// writes and flushes: "only the majority side of a partition decides" in `docs/guarantees.md`.
+    pub(crate) fn may_lack_quorum(&self, one: At) -> bool {
+        let mut splits = self.felt(one.start_ms, one.end_ms).filter(|event| event.fault.is_split());
+        splits.any(|Event { fault, .. }| {
+            (0..self.nodes).filter(|node| fault.side(*node) == fault.side(one.node)).count() < self.quorum
+        })
+    }
+
     /// Whether the request's node started so late in a split that either side may have admitted it. The sides find each other
     /// only some time after the cut has ended.
     fn may_join_either(&self, split: &Event, one: At) -> bool {

@@ -200,4 +200,6 @@ fn with_a_quorum_a_partition_hides_nothing_between_conditional_writes() {
     let halves = Fault::Halves { left: [0, 1].into(), drops: Traffic::All };
     let of_two = Schedule { nodes: 5, quorum: 3, ..schedule(&[(halves, 1_000, 5_000)]) };
     assert!(!must_see(&of_two, conditional(2, 500), conditional(2, 3_000)), "both replicas may be cut off");
+    assert!(of_two.may_lack_quorum(plain(1, 3_000)) && !of_two.may_lack_quorum(plain(2, 3_000)));
+    assert!(!of_two.may_lack_quorum(plain(1, 500)), "before the partition");
 }
