@@ -2,7 +2,7 @@
 //! several tries, probably because tokio's `watch` wakes its waiters in a random order.
 //!
 //! `SEEDS=5000 make simulate` runs 5000 new seeds, `SEED=17 make simulate` runs one with its logs. `seeds.rs` has the seeds that
-//! every run tries.
+//! failed once.
 
 mod client;
 mod floors;

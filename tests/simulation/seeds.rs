@@ -1,6 +1,6 @@
 //! The seeds that a run tries.
 //!
-//! Invariant: a seed that ever failed stays in the list, and every run tries it.
+//! Invariant: a seed that ever failed stays in the list, and `make simulate` tries it. `make soak` runs that; CI does not.
 
 use std::collections::BTreeSet;
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -2,9 +2,8 @@
 //!
 //! A node is *admitted* once an admitted member has granted it a lease: both then have the same ring. A node *bootstraps*, which
 //! begins a cluster, only if none of the nodes that it knows can be an admitted member, and they make up its quorum.
-//! This module greets no node;
-//! [`super::join`] does. Invariant: until a node is admitted, it answers no request about a key; once admitted, it stays
-//! admitted, even if it is alone.
+//! This module greets no node; [`super::join`] does. Invariant: until a node is admitted, it answers no request about a key; once
+//! admitted, it stays admitted, even if it is alone.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

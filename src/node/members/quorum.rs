@@ -2,8 +2,8 @@
 //!
 //! The operator sets the number. It is never derived from the size that the cluster had before: nodes that restart on the minority
 //! side of a partition would take their own number for that. The coordinator checks the ring of each try, and a primary only decides
-//! under that same ring. So a node with a wrong quorum affects no clients but its own. Invariant: a node that has reached its quorum once stays ready below it,
-//! because it still serves plain reads and writes.
+//! under that same ring. So a node with a wrong quorum affects no clients but its own. Invariant: a node that has reached its
+//! quorum once stays ready below it, because it still serves plain reads and writes.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
