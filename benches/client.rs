@@ -1,7 +1,12 @@
-//! What the SDK costs: one client for many callers, owners asked directly, and many keys in one call beside redis.
+//! Benchmarks for the Rust client. They measure:
 //!
-//! The nodes are release binaries, which `make dist` makes. Rounds of all subjects alternate, so that whatever
-//! else the machine does hits all of them.
+//! - One client shared by many callers.
+//! - Direct reads, compared with forwarded reads.
+//! - Batch reads, compared with Redis.
+//! - Failover.
+//!
+//! The nodes run the release binary built by `make dist`. The benchmark alternates between setups in short
+//! rounds, so that background noise affects all setups equally.
 
 use std::error::Error;
 use std::time::{Duration, Instant};
@@ -18,9 +23,10 @@ const ROUNDS: usize = 7;
 const ROUND: Duration = Duration::from_secs(2);
 const CALLERS: usize = 64;
 const VALUE: &str = "a value of one hundred bytes, as many are: names, numbers, a session, a small piece of a page, a count..";
-const MANY: usize = 10_000;
+const KEYS: usize = 10_000;
 
-/// What a subject has done in each round: seconds, calls, seconds on processors of servers, and of this process.
+/// A setup being benchmarked, and its measurements. Each round records the elapsed time, the number of keys
+/// read, and the server and client CPU time. Times are in seconds.
 struct Subject {
     name: &'static str,
     rounds: Vec<[f64; 4]>,
@@ -31,7 +37,7 @@ impl Subject {
         Subject { name, rounds: Vec::new() }
     }
 
-    /// Measures one round; `work` returns how many keys it has read.
+    /// Measures one round. `work` returns the number of keys that it read.
     async fn measure(&mut self, servers: &[u32], work: impl AsyncFnOnce() -> Result<usize>) -> Result<()> {
         let this = [std::process::id()];
         let (started, before, own) = (Instant::now(), cpu_seconds(servers), cpu_seconds(&this));
@@ -41,18 +47,18 @@ impl Subject {
         Ok(())
     }
 
-    fn median(&self, figure: impl Fn(&[f64; 4]) -> f64) -> f64 {
-        // The first round opens connections.
-        let mut figures: Vec<f64> = self.rounds.iter().skip(1).map(figure).collect();
-        figures.sort_by(f64::total_cmp);
-        figures[figures.len() / 2]
+    fn median(&self, metric: impl Fn(&[f64; 4]) -> f64) -> f64 {
+        // Skip the first round, which opens the connections.
+        let mut values: Vec<f64> = self.rounds.iter().skip(1).map(metric).collect();
+        values.sort_by(f64::total_cmp);
+        values[values.len() / 2]
     }
 }
 
 fn print(title: &str, subjects: &[Subject]) {
     println!(
         "\n{title}\n{:44}{:>10}{:>12}{:>16}{:>16}",
-        "", "keys/s", "µs a key", "CPU: servers", "CPU: client"
+        "", "keys/s", "µs/key", "CPU: servers", "CPU: client"
     );
     for subject in subjects {
         println!(
@@ -66,10 +72,11 @@ fn print(title: &str, subjects: &[Subject]) {
     }
 }
 
-/// Has each caller read keys, one after another, until the round is over.
-async fn call(callers: usize, read: impl AsyncFn(usize, usize) -> Result<()>) -> Result<usize> {
+/// Runs one round with `callers` concurrent callers, each of which issues one read at a time. Returns the
+/// total number of reads.
+async fn run_callers(callers: usize, read: impl AsyncFn(usize, usize) -> Result<()>) -> Result<usize> {
     let until = Instant::now() + ROUND;
-    let calling = (0..callers).map(async |caller| {
+    let tasks = (0..callers).map(async |caller| {
         let mut count = 0;
         while Instant::now() < until {
             read(caller, caller + count * callers).await?;
@@ -77,15 +84,15 @@ async fn call(callers: usize, read: impl AsyncFn(usize, usize) -> Result<()>) ->
         }
         Ok(count)
     });
-    join_all(calling).await.into_iter().sum()
+    join_all(tasks).await.into_iter().sum()
 }
 
 fn key(number: usize) -> String {
-    format!("key-{}", number % MANY)
+    format!("key-{}", number % KEYS)
 }
 
-async fn fill(client: &Client) -> Result<()> {
-    for stored in client.batch_set((0..MANY).map(|number| (key(number), VALUE)), None).await {
+async fn preload(client: &Client) -> Result<()> {
+    for stored in client.batch_set((0..KEYS).map(|number| (key(number), VALUE)), None).await {
         stored?;
     }
     Ok(())
@@ -95,7 +102,7 @@ async fn fill(client: &Client) -> Result<()> {
 async fn main() -> Result<()> {
     many_callers().await?;
     many_keys().await?;
-    a_death().await
+    node_failure().await
 }
 
 fn addresses(cluster: &Cluster) -> Vec<String> {
@@ -106,44 +113,45 @@ fn pids(cluster: &Cluster) -> Vec<u32> {
     cluster.running().map(Node::pid).collect()
 }
 
-/// What callers notice of a node that is killed: how long the calls took that began within two seconds of that.
-async fn a_death() -> Result<()> {
-    let (mut took, mut failed) = (Vec::new(), 0);
+/// Kills a node, then measures latency and counts failures for the calls that start in the next two seconds.
+async fn node_failure() -> Result<()> {
+    let (mut latencies, mut failed) = (Vec::new(), 0);
     for _ in 0..ROUNDS {
         let mut nodes = Cluster::start(3);
         let client = Client::new(addresses(&nodes));
-        fill(&client).await?;
-        // Connections are open and the ring is known.
-        call(CALLERS, async |_, turn| read(&client, turn).await).await?;
+        preload(&client).await?;
+        // Warm up: open the connections and fetch the ring.
+        run_callers(CALLERS, async |_, iteration| read(&client, iteration).await).await?;
         nodes.kill(3);
         let killed = Instant::now();
-        let calling = (0..CALLERS).map(async |caller| {
+        let tasks = (0..CALLERS).map(async |caller| {
             let mut calls = Vec::new();
             while killed.elapsed() < ROUND {
                 let (started, key) = (Instant::now(), key(caller + calls.len() * CALLERS));
-                let is_done = match calls.len() % 5 {
+                let succeeded = match calls.len() % 5 {
                     0 => client.put(&key, VALUE).await.is_ok(),
                     _ => client.get(&key).await.is_ok_and(|hit| hit.is_some()),
                 };
-                calls.push((started.elapsed(), is_done));
+                calls.push((started.elapsed(), succeeded));
             }
             calls
         });
-        for (duration, is_done) in join_all(calling).await.into_iter().flatten() {
-            took.push(duration);
-            failed += usize::from(!is_done);
+        for (duration, succeeded) in join_all(tasks).await.into_iter().flatten() {
+            latencies.push(duration);
+            failed += usize::from(!succeeded);
         }
     }
-    took.sort_unstable();
-    let at = |part: f64| took[((took.len() - 1) as f64 * part) as usize].as_secs_f64() * 1e3;
+    latencies.sort_unstable();
+    let percentile_ms =
+        |quantile: f64| latencies[((latencies.len() - 1) as f64 * quantile) as usize].as_secs_f64() * 1e3;
     println!(
-        "\nOne of three nodes killed, {ROUNDS} times, 64 callers, the first 2 s after it: {} calls, {failed} failed; \
-         p50 {:.1} ms, p99 {:.1} ms, p99.9 {:.1} ms, longest {:.0} ms",
-        took.len(),
-        at(0.5),
-        at(0.99),
-        at(0.999),
-        at(1.0)
+        "\nKill 1 of 3 nodes ({ROUNDS} trials, 64 callers), first 2 s: {} calls, {failed} failed; \
+         p50 {:.1} ms, p99 {:.1} ms, p99.9 {:.1} ms, max {:.0} ms",
+        latencies.len(),
+        percentile_ms(0.5),
+        percentile_ms(0.99),
+        percentile_ms(0.999),
+        percentile_ms(1.0)
     );
     Ok(())
 }
@@ -152,62 +160,75 @@ async fn many_callers() -> Result<()> {
     let cluster = Cluster::start(3);
     let (nodes, addresses) = (pids(&cluster), addresses(&cluster));
     let shared = Client::new(&addresses);
-    fill(&shared).await?;
-    let own: Vec<Client> = (0..CALLERS).map(|_| Client::new(&addresses)).collect();
-    let narrow = Client::with_config(ClientConfig {
+    preload(&shared).await?;
+    let per_caller_clients: Vec<Client> = (0..CALLERS).map(|_| Client::new(&addresses)).collect();
+    let single_connection = Client::with_config(ClientConfig {
         addresses: addresses.clone(),
         connections_per_node: 1,
         ..ClientConfig::default()
     });
-    let mut subjects = ["one client", "one client for each caller", "one client, one connection to a node"]
-        .map(Subject::new);
+    let mut subjects =
+        ["one client", "one client per caller", "one client, one connection per node"].map(Subject::new);
     for _ in 0..=ROUNDS {
-        let [one, each, queued] = &mut subjects;
-        one.measure(&nodes, async || call(CALLERS, async |_, turn| read(&shared, turn).await).await).await?;
-        each.measure(&nodes, async || {
-            call(CALLERS, async |caller, turn| read(&own[caller], turn).await).await
-        })
-        .await?;
+        let [shared_subject, per_caller_subject, queued] = &mut subjects;
+        shared_subject
+            .measure(&nodes, async || {
+                run_callers(CALLERS, async |_, iteration| read(&shared, iteration).await).await
+            })
+            .await?;
+        per_caller_subject
+            .measure(&nodes, async || {
+                run_callers(CALLERS, async |caller, iteration| {
+                    read(&per_caller_clients[caller], iteration).await
+                })
+                .await
+            })
+            .await?;
         queued
-            .measure(&nodes, async || call(CALLERS, async |_, turn| read(&narrow, turn).await).await)
+            .measure(&nodes, async || {
+                run_callers(CALLERS, async |_, iteration| read(&single_connection, iteration).await).await
+            })
             .await?;
     }
     print("Three nodes, 64 callers, GET", &subjects);
 
     let first = NodeClient::new(&addresses[0], &Access::default());
-    let mut elsewhere = Vec::new();
-    for number in 0..MANY / 10 {
+    let mut remote_keys = Vec::new();
+    for number in 0..KEYS / 10 {
         if cluster[1].get(&format!("/internal/cache/{}", key(number))).status != 200 {
-            elsewhere.push(number);
+            remote_keys.push(number);
         }
     }
-    let mut subjects = ["asked of its owner", "asked of a node that has to forward it"].map(Subject::new);
+    let mut subjects = ["sent to the owner", "forwarded by a non-owner"].map(Subject::new);
     for _ in 0..=ROUNDS {
         let [direct, forwarded] = &mut subjects;
-        let number = |turn| elsewhere[turn % elsewhere.len()];
+        let number = |iteration| remote_keys[iteration % remote_keys.len()];
         direct
-            .measure(&nodes, async || call(8, async |_, turn| read(&shared, number(turn)).await).await)
+            .measure(&nodes, async || {
+                run_callers(8, async |_, iteration| read(&shared, number(iteration)).await).await
+            })
             .await?;
-        let ask = async |_, turn| found(first.get(&key(number(turn))).await?.is_some());
-        forwarded.measure(&nodes, async || call(8, ask).await).await?;
+        let read_forwarded =
+            async |_, iteration| expect_found(first.get(&key(number(iteration))).await?.is_some());
+        forwarded.measure(&nodes, async || run_callers(8, read_forwarded).await).await?;
     }
-    print("Three nodes, 8 callers, GET of keys that the first node does not have", &subjects);
+    print("Three nodes, 8 callers, GET of keys that the first node does not own", &subjects);
     Ok(())
 }
 
 async fn read(client: &Client, number: usize) -> Result<()> {
-    found(client.get(&key(number)).await?.is_some())
+    expect_found(client.get(&key(number)).await?.is_some())
 }
 
-fn found(is_found: bool) -> Result<()> {
+fn expect_found(is_found: bool) -> Result<()> {
     if is_found { Ok(()) } else { Err("a key is missing".into()) }
 }
 
 async fn many_keys() -> Result<()> {
     let cluster = Cluster::start(5);
     let (nodes, client) = (pids(&cluster), Client::new(addresses(&cluster)));
-    fill(&client).await?;
-    let keys: Vec<String> = (0..MANY).map(key).collect();
+    preload(&client).await?;
+    let keys: Vec<String> = (0..KEYS).map(key).collect();
     let redis = start_redis();
     let mut connection = match &redis {
         Some((_, address)) => {
@@ -227,7 +248,7 @@ async fn many_keys() -> Result<()> {
                 let mut count = 0;
                 for _ in 0..10 {
                     for hit in client.batch_get(&keys).await {
-                        found(hit?.is_some())?;
+                        expect_found(hit?.is_some())?;
                         count += 1;
                     }
                 }
@@ -235,7 +256,9 @@ async fn many_keys() -> Result<()> {
             })
             .await?;
         subjects[1]
-            .measure(&nodes, async || call(CALLERS, async |_, turn| read(&client, turn).await).await)
+            .measure(&nodes, async || {
+                run_callers(CALLERS, async |_, iteration| read(&client, iteration).await).await
+            })
             .await?;
         if let (Some((redis, _)), Some(connection)) = (&redis, &mut connection) {
             subjects[2]
@@ -244,7 +267,7 @@ async fn many_keys() -> Result<()> {
                     for _ in 0..10 {
                         let values: Vec<Vec<u8>> =
                             redis::cmd("MGET").arg(&keys).query_async(connection).await?;
-                        found(values.iter().all(|value| value.len() == VALUE.len()))?;
+                        expect_found(values.iter().all(|value| value.len() == VALUE.len()))?;
                         count += values.len();
                     }
                     Ok(count)
@@ -254,7 +277,7 @@ async fn many_keys() -> Result<()> {
     }
     print("Five nodes, 10000 keys in one call", &subjects);
     if redis.is_none() {
-        println!("redis-server is not installed: no row for MGET");
+        println!("redis-server is not installed; skipping MGET");
     }
     Ok(())
 }

@@ -1,38 +1,38 @@
-//! How much memory entries take: `make bench-memory`.
+//! Measures the memory usage of entries: `make bench-memory`.
 //!
-//! Resident memory as the kernel counts it, in a process of its own for each measurement (this program starts
-//! itself again), less what the process takes with an empty store. Last, whole nodes that are filled over HTTP.
+//! Reports resident memory (RSS), minus the RSS of a process with an empty store. The program re-executes
+//! itself so that each case runs in a fresh process. The last cases measure a real node, filled over HTTP,
+//! instead of a standalone store.
 
 #[cfg(feature = "jemalloc")]
 #[path = "../src/allocator.rs"]
 mod allocator;
 
-use std::{
-    env,
-    error::Error,
-    fs,
-    process::Command,
-    sync::Barrier,
-    thread::{self, sleep},
-    time::{Duration, Instant},
-};
+use std::error::Error;
+use std::process::Command;
+use std::sync::Barrier;
+use std::thread::{self, sleep};
+use std::time::{Duration, Instant};
+use std::{env, fs};
 
 use bytes::Bytes;
 use serde_json::json;
-use shoal_kit::node::{Node, promised_mib};
-use shoal_model::{Entry, Expiry, Key, Lookup, Record, Store, StoreConfig, Tombstone, UptimeMs, Version};
+use shoal_kit::node::{Node, memory_limit_mib};
+use shoal_store::{Lookup, Source, Store, StoreConfig};
+use shoal_types::{Entry, Expiry, Key, Record, Tombstone, UptimeMs, Version};
 
 const MIB: usize = 1 << 20;
 const BUDGET: usize = 128 * MIB;
-/// Resident memory may be this much more than the budget.
+/// Maximum ratio of resident memory to the store's memory budget.
 const RATIO_MAX: f64 = 1.10;
-/// The same once long values have taken the place of a store full of short ones: the keys of the new entries keep pages of the old
-/// ones in use.
-const RATIO_AFTER_SHORT_MAX: f64 = 1.35;
+/// Maximum ratio of resident memory to the budget after large values have replaced all of the small values in
+/// a full store. Fragmentation makes this ratio higher than `RATIO_MAX`: the allocator cannot free the pages
+/// that held the small entries, because it places the new keys in them.
+const RATIO_AFTER_SMALL_MAX: f64 = 1.35;
 
 type Outcome = Result<(), Box<dyn Error>>;
 
-/// A name to choose it by, and what it runs.
+/// A benchmark case: its command-line name and the function that runs it.
 type Case = (&'static str, fn() -> Outcome);
 
 const CASES: [Case; 12] = [
@@ -42,9 +42,7 @@ const CASES: [Case; 12] = [
     ("small", || bounded("16 B + 64 B", 4 * BUDGET, |_| 64)),
     ("mixed", || bounded("1 B to 16 KiB", 4 * BUDGET, |random| 1 + random % (16 << 10))),
     ("skewed", || {
-        bounded("1 B to 1 MiB, most of them short", 4 * BUDGET, |random| {
-            ((random >> 32) % MIB) >> (random % 20)
-        })
+        bounded("1 B to 1 MiB, mostly small", 4 * BUDGET, |random| ((random >> 32) % MIB) >> (random % 20))
     }),
     ("large", || bounded("64 KiB to 1 MiB", 8 * BUDGET, |random| (64 << 10) + random % (MIB - (64 << 10)))),
     ("churn", churn),
@@ -55,17 +53,19 @@ const CASES: [Case; 12] = [
 ];
 
 fn main() -> Outcome {
-    let wanted = env::args().skip(1).find(|argument| !argument.starts_with('-'));
+    let selected = env::args().skip(1).find(|argument| !argument.starts_with('-'));
     if let Some(run) = env::var("MEMORY_CASE").ok().and_then(|name| find(&name)) {
         return run();
     }
-    let mut broken = Vec::new();
-    for (name, _) in CASES.iter().filter(|(name, _)| wanted.as_deref().is_none_or(|wanted| *name == wanted)) {
+    let mut failed = Vec::new();
+    for (name, _) in
+        CASES.iter().filter(|(name, _)| selected.as_deref().is_none_or(|selected| *name == selected))
+    {
         if !Command::new(env::current_exe()?).env("MEMORY_CASE", name).status()?.success() {
-            broken.push(*name);
+            failed.push(*name);
         }
     }
-    if broken.is_empty() { Ok(()) } else { Err(format!("more memory than promised: {broken:?}").into()) }
+    if failed.is_empty() { Ok(()) } else { Err(format!("memory limit exceeded in: {failed:?}").into()) }
 }
 
 fn find(name: &str) -> Option<fn() -> Outcome> {
@@ -86,44 +86,46 @@ fn million_entries(name: &str, ttl_ms: Option<u64>) -> Outcome {
     let empty = resident("self")?;
     let start = Instant::now();
     for number in 0..ENTRIES {
-        let expiry =
-            |ttl_ms| Expiry { at: UptimeMs(ttl_ms + number as u64 / 100), remembered_ms: 0, given: None };
+        let expiry = |ttl_ms| Expiry { at: UptimeMs(ttl_ms + number as u64 / 100), unix_time: None };
         store.put_if_newer(
             &key(number)?,
-            Record::Entry(Entry { expiry: ttl_ms.map(expiry), ..entry(number, 64) }),
+            &Record::Entry(Entry { expiry: ttl_ms.map(expiry), ..entry(number, 64) }),
+            Source::Replica,
             UptimeMs(0),
         )?;
     }
     let took = start.elapsed().as_nanos() as usize / ENTRIES;
-    let each = |bytes: usize| bytes as f64 / ENTRIES as f64;
+    let per_entry = |bytes: usize| bytes as f64 / ENTRIES as f64;
     println!(
-        "{name}: {:.1} B resident an entry (redis 7: 174, memcached: 150), {:.1} counted; {took} ns a put",
-        each(resident("self")? - empty),
-        each(store.bytes()),
+        "{name}: {:.1} B resident per entry (redis 7: 174, memcached: 150), {:.1} counted; {took} ns per put",
+        per_entry(resident("self")? - empty),
+        per_entry(store.bytes()),
     );
     let start = Instant::now();
     let hits = (0..ENTRIES).filter(|number| hit(&store, number * 7919 % ENTRIES)).count();
-    println!("  a get of any took {} ns, {hits} hits", start.elapsed().as_nanos() as usize / ENTRIES);
+    println!("  {} ns per random get, {hits} hits", start.elapsed().as_nanos() as usize / ENTRIES);
     Ok(())
 }
 
-/// Deletes far beyond the part of the memory that is for them, so that they come and go.
+/// Writes far more tombstones than fit in the tombstone memory budget, so that old tombstones are continually
+/// evicted.
 fn tombstones() -> Outcome {
     let store = Store::new(config(1024 * MIB));
     let empty = resident("self")?;
     for number in 0..1_000_000_u64 {
         let (version, now) = (Version::new(number, 1), UptimeMs(number / 100));
-        let tombstone = Tombstone::of_delete(version, now);
-        // Keys of no order: 2^64 divided by the golden ratio, the multiplier of Fibonacci hashing (Knuth 1973).
+        let tombstone = Tombstone::for_delete(version);
+        // Scramble the key order with the Fibonacci hashing multiplier, 2^64 divided by the golden ratio
+        // (Knuth 1973).
         let key = key(number.wrapping_mul(0x9e37_79b9_7f4a_7c15) as usize)?;
-        store.put_if_newer(&key, Record::Tombstone(tombstone), now)?;
+        store.put_if_newer(&key, &Record::Tombstone(tombstone), Source::Replica, now)?;
     }
     let kept = store.tombstones();
-    let each = |bytes: usize| bytes as f64 / kept as f64;
+    let per_entry = |bytes: usize| bytes as f64 / kept as f64;
     println!(
         "{kept} tombstones with keys of 16 B: {:.1} B resident each, {:.1} counted",
-        each(resident("self")? - empty),
-        each(store.bytes()),
+        per_entry(resident("self")? - empty),
+        per_entry(store.bytes()),
     );
     Ok(())
 }
@@ -136,8 +138,8 @@ fn bounded(name: &str, total: usize, size: fn(usize) -> usize) -> Outcome {
     report(name, &store, empty, size, RATIO_MAX)
 }
 
-/// Short values, then long ones, then short ones again: the allocator's pages for one are of no use to the
-/// next.
+/// Fills the store in phases that alternate between small and large values. Each phase uses a different size
+/// class, so the allocator cannot reuse the previous phase's pages.
 fn churn() -> Outcome {
     const SIZES: [fn(usize) -> usize; 7] = [
         |random| 40 + random % 40,
@@ -152,13 +154,14 @@ fn churn() -> Outcome {
     let empty = resident("self")?;
     for (round, size) in SIZES.into_iter().enumerate() {
         fill(&store, round << 32, 2 * BUDGET, size)?;
-        let ratio_max = if round == 1 { RATIO_AFTER_SHORT_MAX } else { RATIO_MAX };
-        report(&format!("churn, now of {} B and more", size(0)), &store, empty, size, ratio_max)?;
+        let ratio_max = if round == 1 { RATIO_AFTER_SMALL_MAX } else { RATIO_MAX };
+        report(&format!("churn, values from {} B", size(0)), &store, empty, size, ratio_max)?;
     }
     Ok(())
 }
 
-/// Each thread has pages of its own and keeps them while it lives, so they wait until all is measured.
+/// Fills the store from four threads. The threads stay alive during the measurement, so that the allocator's
+/// per-thread memory is included.
 fn threads() -> Outcome {
     const THREADS: usize = 4;
     let store = Store::new(config(BUDGET));
@@ -184,7 +187,8 @@ fn threads() -> Outcome {
     })
 }
 
-/// A node with a budget of 128 MiB takes four times as much in batches over four connections.
+/// Writes 512 MiB to a node that has a 128 MiB memory budget. The writes are batched and sent over four
+/// connections.
 fn node(name: &str, size: fn(usize) -> usize) -> Outcome {
     const CONNECTIONS: usize = 4;
     let node = Node::start("memory", &["--max-memory", "128MiB"]);
@@ -210,21 +214,21 @@ fn node(name: &str, size: fn(usize) -> usize) -> Outcome {
     thread::scope(|scope| (0..CONNECTIONS).for_each(|number| drop(scope.spawn(move || put(number)))));
     let ratio = (resident(&process)? - empty) as f64 / BUDGET as f64;
     let verdict = if ratio <= RATIO_MAX { "" } else { " TOO MUCH" };
-    let (peak, promised) = (peak_mib(&process)?, promised_mib(&node.log().text()));
-    let kept = if peak <= promised { "" } else { " TOO MUCH" };
+    let (peak, limit) = (peak_mib(&process)?, memory_limit_mib(&node.log().text()));
+    let peak_verdict = if peak <= limit { "" } else { " TOO MUCH" };
     println!(
-        "a node filled with values of {name}: resident ÷ budget {ratio:.3}{verdict}; {} MiB empty, at most {peak} MiB, \
-         promised {promised}{kept}",
+        "node filled with values of {name}: resident ÷ budget {ratio:.3}{verdict}; {} MiB empty, peak {peak} MiB, \
+         limit {limit} MiB{peak_verdict}",
         empty / MIB
     );
-    if verdict.is_empty() && kept.is_empty() { Ok(()) } else { Err(name.into()) }
+    if verdict.is_empty() && peak_verdict.is_empty() { Ok(()) } else { Err(name.into()) }
 }
 
-/// Resident memory at once, and after some seconds with a trickle of writes, in which an allocator that keeps freed memory
-/// for a while would give it back.
+/// Reports resident memory immediately, and again after a few seconds of light write load. The delay gives
+/// the allocator time to return freed memory to the OS.
 fn report(name: &str, store: &Store, empty: usize, size: fn(usize) -> usize, ratio_max: f64) -> Outcome {
     let ratio = || resident("self").map(|bytes| bytes.saturating_sub(empty) as f64 / BUDGET as f64);
-    let at_once = ratio()?;
+    let initial = ratio()?;
     for pause in 1..=8 {
         sleep(Duration::from_millis(300));
         fill(store, (1 << 60) + (pause << 32), BUDGET / 256, size)?;
@@ -232,7 +236,7 @@ fn report(name: &str, store: &Store, empty: usize, size: fn(usize) -> usize, rat
     let settled = ratio()?;
     let verdict = if settled <= ratio_max { "" } else { " TOO MUCH" };
     println!(
-        "{name}: resident ÷ budget {at_once:.3} at once, {settled:.3} settled{verdict}; {:.3} counted, \
+        "{name}: resident ÷ budget {initial:.3} immediately, {settled:.3} settled{verdict}; {:.3} counted, \
          {} entries in {} shards",
         store.bytes() as f64 / BUDGET as f64,
         store.len(),
@@ -247,12 +251,17 @@ fn fill(store: &Store, first: usize, total: usize, size: fn(usize) -> usize) -> 
         if filled >= total {
             break;
         }
-        // xorshift64 (Marsaglia 2003): the same sizes each time.
+        // Generate reproducible sizes with xorshift64 (Marsaglia 2003).
         random ^= random << 13;
         random ^= random >> 7;
         random ^= random << 17;
         let bytes = size(random as usize >> 1);
-        store.put_if_newer(&key(number)?, Record::Entry(entry(number, bytes)), UptimeMs(0))?;
+        store.put_if_newer(
+            &key(number)?,
+            &Record::Entry(entry(number, bytes)),
+            Source::Replica,
+            UptimeMs(0),
+        )?;
         filled += bytes + 16;
     }
     Ok(())
@@ -262,7 +271,7 @@ fn config(resident_bytes_max: usize) -> StoreConfig {
     StoreConfig::for_resident(resident_bytes_max, MIB, 0x5eed)
 }
 
-/// Sixteen bytes.
+/// Returns a 16-byte key.
 fn key(number: usize) -> Result<Key, Box<dyn Error>> {
     Ok(Key::parse(format!("{number:016x}"))?)
 }
@@ -280,14 +289,15 @@ fn hit(store: &Store, number: usize) -> bool {
     key(number).is_ok_and(|key| matches!(store.get(&key, UptimeMs(0)), Lookup::Hit(_)))
 }
 
-/// The most that was resident of a process.
+/// The peak resident memory of a process, in MiB.
 fn peak_mib(process: &str) -> Result<usize, Box<dyn Error>> {
     let status = fs::read_to_string(format!("/proc/{process}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).ok_or("no peak")?;
+    let line =
+        status.lines().find_map(|line| line.strip_prefix("VmHWM:")).ok_or("status has no VmHWM line")?;
     Ok(line.trim().trim_end_matches(" kB").parse::<usize>()? >> 10)
 }
 
-/// Resident bytes of a process: the second number of `/proc/self/statm`, in pages of 4 KiB.
+/// The resident memory of a process in bytes, from the second field of `/proc/PID/statm` (in 4 KiB pages).
 fn resident(process: &str) -> Result<usize, Box<dyn Error>> {
     let statm = fs::read_to_string(format!("/proc/{process}/statm"))?;
     let pages: usize = statm.split(' ').nth(1).ok_or("statm has no second field")?.parse()?;

@@ -1,16 +1,17 @@
-//! Fuzz targets: the parsers of untrusted input, as functions of bytes. cargo-fuzz runs them (`tests/fuzz`, with the feature
-//! `fuzzing`), and so does the seeded test below.
+//! Fuzz targets for the parsers of untrusted input. They are run by cargo-fuzz (`tests/fuzz`, with the
+//! `fuzzing` feature) and by the seeded test below.
 //!
-//! Invariant: a target returns for any bytes. It asserts whatever else must hold.
+//! Invariant: a target returns without panicking for any input. Other properties are checked by assertions in
+//! the target.
 
 /// One fuzz target.
 #[derive(Clone, Copy)]
 pub struct Target {
     /// The name of its binary in `tests/fuzz`.
     pub name: &'static str,
-    /// Parses the bytes.
+    /// Runs the target on one input.
     pub run: fn(&[u8]),
-    /// Valid inputs, to start from.
+    /// Returns valid inputs to seed the fuzzer.
     pub corpus: fn() -> Vec<Vec<u8>>,
 }
 
@@ -24,7 +25,7 @@ pub const TARGETS: [Target; 6] = [
     Target { name: "config", run: crate::config::fuzz::config, corpus: crate::config::fuzz::corpus },
 ];
 
-/// The frames that arrive over a link, and the messages in them.
+/// Fuzzes link frames and the messages that they carry.
 fn link(bytes: &[u8]) {
     crate::link::fuzz::link(bytes);
     crate::node::fuzz::messages(bytes);
@@ -34,12 +35,12 @@ fn link_corpus() -> Vec<Vec<u8>> {
     [crate::link::fuzz::corpus(), crate::node::fuzz::corpus()].concat()
 }
 
-/// Runs the target of this name.
+/// Runs the target called `name`.
 ///
 /// # Panics
-/// When there is no such target, or one of its assertions fails.
+/// Panics if there is no such target, or if one of its assertions fails.
 pub fn run(name: &str, bytes: &[u8]) {
-    let target = TARGETS.iter().find(|target| target.name == name).expect("a target of this name");
+    let target = TARGETS.iter().find(|target| target.name == name).expect("fuzz target should exist");
     (target.run)(bytes);
 }
 
@@ -50,10 +51,10 @@ mod tests {
 
     use super::*;
 
-    /// Number of changed inputs for each target.
+    /// Number of mutated inputs per target.
     const INPUTS: u64 = 20_000;
 
-    fn changed(corpus: &[Vec<u8>], random: &mut StdRng) -> Vec<u8> {
+    fn mutate(corpus: &[Vec<u8>], random: &mut StdRng) -> Vec<u8> {
         let mut bytes = corpus[random.random_range(0..corpus.len())].clone();
         for _ in 0..random.random_range(0..8) {
             let at = random.random_range(0..=bytes.len());
@@ -84,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn no_bytes_bring_anything_to_a_panic() {
+    fn mutated_inputs_never_cause_a_panic() {
         for target in TARGETS {
             let corpus = (target.corpus)();
             assert!(!corpus.is_empty());
@@ -92,7 +93,7 @@ mod tests {
                 (target.run)(bytes);
             }
             for seed in 0..INPUTS {
-                let bytes = changed(&corpus, &mut StdRng::seed_from_u64(seed));
+                let bytes = mutate(&corpus, &mut StdRng::seed_from_u64(seed));
                 let outcome = std::panic::catch_unwind(|| (target.run)(&bytes));
                 assert!(outcome.is_ok(), "{} with seed {seed}: {bytes:?}", target.name);
             }

@@ -1,59 +1,78 @@
 //! shoal: a gossip-based peer-to-peer cache.
 //!
-//! A handful of equal nodes, started with the address of any peer, find each other by SWIM over UDP, place keys on a ring of
-//! 16384 slots, and serve HTTP and the Redis protocol from any node.
+//! All nodes have the same role. A node starts with the address of any peer and discovers the others with
+//! SWIM over UDP. Keys are distributed over 16384 hash slots, and every node serves both HTTP and the Redis
+//! protocol.
 //!
-//! # The floors
+//! # Layers
 //!
-//! Imports point downwards only, test code included. The transports do not know each other, nor do the protocols. `client` and
-//! `model` are crates of their own, and so are the other modules of floors 1 and 2 together: a change above compiles none of them.
+//! A module never imports from a higher layer, even in tests. Each module in layers 0 to 2 is a separate
+//! crate, so it is not recompiled when a higher layer changes.
 //!
-//! | floor | modules | what it is |
+//! | layer | module | responsibility |
 //! | --- | --- | --- |
-//! | 6 | [`cli`], [`config`], [`server`] | assembly: parse, wire together, start, stop |
-//! | 5 | [`http`], [`resp`] | protocols for clients: each a codec and its handlers |
-//! | 4 | [`edge`] | what every protocol needs: connections, limits, timeouts, TLS, principals, access log |
-//! | 3 | [`node`] | what the cluster does with a key: own, replicate, repair, hand off |
-//! | 2 | [`gossip`], [`link`], [`client`] | transports |
-//! | 1 | [`security`], [`telemetry`], [`runtime`] | secrets and proofs; logs, metrics and traces; network, clocks, tasks |
-//! | 0 | [`model`] | pure: no sockets, no clock, no global randomness |
+//! | 6 | [`cli`], [`config`], [`server`] | the command line, configuration, startup and shutdown |
+//! | 5 | [`http`] | the client, internal and admin HTTP APIs, and the web console |
+//! | 5 | [`resp`] | the Redis protocol and its commands |
+//! | 4 | [`edge`] | connections, limits, authentication and the access log, for all client protocols |
+//! | 3 | [`node`] | request routing, replication, leases, repair, join and leave |
+//! | 2 | [`gossip`] | membership and failure detection: SWIM over UDP |
+//! | 2 | [`link`] | node-to-node RPC over TCP |
+//! | 2 | [`client`] | the Rust SDK |
+//! | 1 | [`security`] | cluster secrets, TLS and API keys |
+//! | 1 | [`runtime`] | sockets, clocks and tasks, real or simulated |
+//! | 1 | [`telemetry`] | logs, metrics and traces |
+//! | 0 | [`ring`] | the owners of each slot, as a pure function of the members |
+//! | 0 | [`store`] | the in-memory store, with LRU eviction |
+//! | 0 | [`types`] | keys, slots, versions and records |
 //!
-//! # The life of a GET
+//! Layer 0 is pure: it has no sockets, no clock and no global randomness.
 //!
-//! `edge` accepts the connection, and `http` parses the path into a [`model::Key`], which knows its slot. `edge` admits and counts
-//! the operation, and [`node::Node::perform`] looks up the slot in the ring. If this node owns the slot and holds its read leases, it
-//! reads its [`model::Store`]. Otherwise it sends one frame over its `link` to the primary, and one frame comes back. `http` writes
-//! the value into one buffer and answers.
+//! # A read
 //!
-//! Before a miss becomes a 404, the other owners are asked, too. If no owner is sure, because the ring has just changed or an owner
-//! is silent, the request fails over: all owners are asked, the newest record counts, and owners that lack it are repaired.
+//! `edge` accepts the connection, and `http/client/keys.rs` parses the path into a [`types::Key`].
+//! [`node::Node::perform`] looks up the key's slot in the ring ([`ring::Ring::owners`]). If this node owns
+//! the slot and holds its read leases, it reads its own [`store::Store`]. Otherwise it forwards the request
+//! to the primary over a `link`. If the primary does not respond or does not hold the read leases, the
+//! request fails over: the coordinator queries all owners, returns the newest record and repairs the stale
+//! replicas.
 //!
-//! Read leases come from the other owners: each member tells its co-owners, several times a second, in which slots they may lack
-//! writes ([`model::SyncState`]). `docs/consistency.md` has the whole protocol, `docs/glossary.md` the words.
+//! `/internal/cache/{key}` skips the routing and uses the local store (`http/internal/cache.rs`).
 //!
-//! # The life of a PUT, and what follows a death
+//! # A write
 //!
-//! The primary of the key stores the value. `node::replicas::replicate` copies it to the other owners, and decides when the write is
-//! acknowledged. When gossip declares a member dead, `node::members::ring_change` computes the next ring, by which other nodes own its
-//! keys. `node::repair::sync` brings each new owner up to date, and each one that has missed a write.
+//! The coordinator assigns a version, and the primary stores the value. If the store is full, it first evicts
+//! its least recently used entries (`store/entries.rs`). The primary then replicates the write to the other
+//! owners (`node/replicas/replicate.rs`). It acknowledges the write once every owner has applied it. If an
+//! owner misses the write, the primary first waits for that owner's lease to expire.
 //!
-//! # Where new things go
+//! # A node failure
 //!
-//! - A protocol for clients goes beside `http` and `resp`: a codec that implements `edge`'s `Protocol` and has `Edge` perform its operations.
-//! - [`node::Node::perform`] is the only way to a key. Copies of keys that this node does not own would have a store of their own,
-//!   which is asked there before a request is forwarded.
-//! - Nothing is written to disk. `node` would decide what a snapshot holds and when it is made, and `runtime` would write the file.
+//! 1. The foca crate implements SWIM. It probes members and times out suspects (`gossip/machine.rs`).
+//! 2. `gossip/machine/view.rs` classifies the member as dead, and `gossip/members.rs` records the change.
+//!    foca calls this state `Down`, and the APIs call it `unhealthy`.
+//! 3. Every node switches to the same new ring (`node/members/ring_change.rs`). [`ring::Ring::build`]
+//!    computes the new owners.
+//! 4. The remaining owners sync the affected slots to the new owners (`node/repair/sync.rs`).
+//!
+//! `docs/consistency.md` specifies the protocol, and `CONTRIBUTING.md` explains where to add new code.
 
 #![forbid(unsafe_code)]
 
-/// Has the examples of this page compiled.
+/// Compiles the examples in `docs/clients.md` as doc tests.
 #[cfg(doctest)]
 #[doc = include_str!("../docs/clients.md")]
 pub struct Clients;
 
-pub use shoal_base::{gossip, link, runtime, security, telemetry};
 pub use shoal_client as client;
-pub use shoal_model as model;
+pub use shoal_gossip as gossip;
+pub use shoal_link as link;
+pub use shoal_ring as ring;
+pub use shoal_runtime as runtime;
+pub use shoal_security as security;
+pub use shoal_store as store;
+pub use shoal_telemetry as telemetry;
+pub use shoal_types as types;
 
 pub mod cli;
 pub mod config;

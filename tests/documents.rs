@@ -1,57 +1,62 @@
-//! What the pages in `docs/` say of the code is there.
+//! Checks that the docs are consistent with the code.
 
 use std::fs;
 use std::path::Path;
 
-/// All code of the tests, and of the modules that have tests beside them.
-fn code(folder: &Path, text: &mut String) {
-    for entry in fs::read_dir(folder).expect("it can be read") {
-        let path = entry.expect("it can be read").path();
+/// Appends the contents of every Rust file under `dir` to `text`.
+fn collect_sources(dir: &Path, text: &mut String) {
+    for entry in fs::read_dir(dir).expect("directory should be readable") {
+        let path = entry.expect("directory should be readable").path();
         if path.is_dir() {
-            code(&path, text);
+            collect_sources(&path, text);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
-            text.push_str(&fs::read_to_string(&path).expect("it is text"));
+            text.push_str(&fs::read_to_string(&path).expect("source file should be UTF-8"));
         }
     }
 }
 
-/// Test names are sentences; nothing else in backticks is, but for metrics.
-fn is_name_of_a_test(word: &str) -> bool {
+/// Returns `true` if `word` looks like a test name: it is in snake case, has at least four parts, and is not
+/// a metric name.
+fn is_test_name(word: &str) -> bool {
     !word.starts_with("shoal_")
         && word.matches('_').count() >= 3
         && word.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_'))
 }
 
 #[test]
-fn the_unit_for_many_nodes_is_the_one_for_one_with_other_settings() {
+fn systemd_template_unit_matches_the_single_node_unit() {
     let unit = |name| {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/systemd").join(name);
-        fs::read_to_string(path).expect("it is there")
+        fs::read_to_string(path).expect("file should be readable")
     };
-    let one = unit("shoal.service").replace("cache\n", "cache (%i)\n").replace("shoal.toml", "%i.toml");
-    assert_eq!(unit("shoal@.service"), one);
+    let expected = unit("shoal.service").replace("cache\n", "cache (%i)\n").replace("shoal.toml", "%i.toml");
+    assert_eq!(unit("shoal@.service"), expected);
 }
 
 #[test]
-fn each_test_that_a_page_names_exists() {
+fn every_test_cited_in_the_docs_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut text = String::new();
-    ["src", "tests"].iter().for_each(|folder| code(&root.join(folder), &mut text));
+    ["src", "tests"].iter().for_each(|dir| collect_sources(&root.join(dir), &mut text));
     for page in ["docs/guarantees.md", "docs/consistency.md"] {
-        let page = fs::read_to_string(root.join(page)).expect("it is there");
-        let names: Vec<&str> = page.split('`').filter(|word| is_name_of_a_test(word)).collect();
+        let page = fs::read_to_string(root.join(page)).expect("file should be readable");
+        let names: Vec<&str> = page.split('`').filter(|word| is_test_name(word)).collect();
         assert!(names.len() > 20, "{names:?}");
         let missing: Vec<_> = names.iter().filter(|name| !text.contains(&format!("fn {name}("))).collect();
-        assert!(missing.is_empty(), "no tests are called {missing:?}");
+        assert!(missing.is_empty(), "docs cite tests that do not exist: {missing:?}");
     }
 }
 
 #[test]
-fn links_between_pages_lead_somewhere_and_the_first_page_is_short() {
+fn doc_links_resolve_and_readme_is_short() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut pages = ["README.md", "README.zh-CN.md", "deploy/README.md"].map(|page| root.join(page)).to_vec();
-    let docs =
-        fs::read_dir(root.join("docs")).expect("it can be read").map(|entry| entry.expect("an entry").path());
+    let mut pages =
+        ["README.md", "README.zh-CN.md", "CONTRIBUTING.md", "deploy/README.md", "tests/README.md"]
+            .map(|page| root.join(page))
+            .to_vec();
+    let docs = fs::read_dir(root.join("docs"))
+        .expect("directory should be readable")
+        .map(|entry| entry.expect("directory should be readable").path());
     pages.extend(docs.filter(|path| path.extension().is_some_and(|extension| extension == "md")));
     let read =
         |path: &Path| fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
@@ -62,24 +67,31 @@ fn links_between_pages_lead_somewhere_and_the_first_page_is_short() {
                 continue;
             }
             let (file, heading) = link.split_once('#').unwrap_or((link, ""));
-            let target =
-                if file.is_empty() { page.clone() } else { page.parent().expect("a folder").join(file) };
-            assert!(target.exists(), "{} links to {link}", page.display());
-            // As GitHub makes them of headings.
+            let target = if file.is_empty() {
+                page.clone()
+            } else {
+                page.parent().expect("page should have a parent directory").join(file)
+            };
+            assert!(target.exists(), "{} has a broken link to {link}", page.display());
+            // Converts a heading to an anchor the way GitHub does.
             let anchor = |line: &str| {
-                let kept = |c: &char| c.is_alphanumeric() || " -_".contains(*c);
+                let is_kept = |c: &char| c.is_alphanumeric() || " -_".contains(*c);
                 line.trim_start_matches('#')
                     .trim()
                     .to_lowercase()
                     .chars()
-                    .filter(kept)
+                    .filter(is_kept)
                     .collect::<String>()
                     .replace(' ', "-")
             };
-            let is_there = |text: String| {
+            let has_heading = |text: String| {
                 text.lines().filter(|line| line.starts_with('#')).any(|line| anchor(line) == heading)
             };
-            assert!(heading.is_empty() || is_there(read(&target)), "{} links to {link}", page.display());
+            assert!(
+                heading.is_empty() || has_heading(read(&target)),
+                "{} has a broken link to {link}",
+                page.display()
+            );
         }
     }
 }

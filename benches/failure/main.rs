@@ -1,10 +1,16 @@
-//! What clients notice when nodes die, stop, leave, restart or join: real processes, under a load whose answers are checked.
+//! Measures the impact on clients when nodes crash, pause, leave, restart or join. Runs real processes under
+//! load, and verifies the responses.
 //!
-//! `make bench-failure` runs all scenarios, `make bench-failure FLAGS="kill split"` only these. Ends with an error
-//! if a promise was broken. `split` needs iproute2, iptables and the right to make namespaces.
+//! `make bench-failure` runs all scenarios, and `make bench-failure FLAGS="kill partition"` runs only the
+//! named ones. The run fails if a check fails. `partition` requires iproute2, iptables and permission to
+//! create namespaces.
+//!
+//! Except in `copies-cost` and `partition`, the cluster is full and its entries keep expiring. `--not-full`
+//! stores only the verified keys instead. `make bench-full FLAGS=hot` measures the hit ratio across a kill.
 
+mod background;
 mod cost;
-mod split;
+mod partition;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,41 +21,43 @@ use std::time::{Duration, Instant};
 use shoal_kit::cluster::Cluster;
 use shoal_kit::load::Kind::{self, Get, Put};
 use shoal_kit::load::{Keys, Load, Sample, latencies, name};
-use shoal_kit::{namespace, node::Node};
+use shoal_kit::{full, namespace, node::Node};
+
+use background::Writer;
 
 const KEYS: usize = 100_000;
 const PER_SECOND: f64 = 5000.0;
 const GETS_AND_PUTS: &[Kind] = &[Put, Get, Get, Get, Get];
-/// Longer than anything here takes unless it is broken.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// Before and after a fault.
-const CALM: Duration = Duration::from_secs(4);
-/// In which latency is reported apart.
-const SHOCK: Duration = Duration::from_secs(2);
-/// The promises.
+/// A generous timeout that is reached only if something is broken.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Duration of steady load before and after a fault.
+const STEADY_PERIOD: Duration = Duration::from_secs(4);
+/// Latency is reported separately for this period after each fault.
+const FAULT_WINDOW: Duration = Duration::from_secs(2);
+/// The pass/fail thresholds for the scenarios.
 const REPLICATED_WITHIN: Duration = Duration::from_secs(10);
 const P99_MS_MAX: f64 = 50.0;
-const DAWDLED_P99_MS_MAX: f64 = 20.0;
+const SLOWLORIS_P99_MS_MAX: f64 = 20.0;
 
 type Scenario = (&'static str, fn() -> Vec<String>);
 
 const SCENARIOS: [Scenario; 10] = [
-    ("kill", || one_fault(Blow::Kill)),
-    ("term", || one_fault(Blow::Term)),
-    ("stop", || one_fault(Blow::Stop)),
+    ("kill", || one_fault(Fault::Kill)),
+    ("term", || one_fault(Fault::Term)),
+    ("stop", || one_fault(Fault::Stop)),
     ("rolling", rolling),
-    ("two", two),
+    ("two", double_failure),
     ("join", join),
     ("slowloris", slowloris),
     ("sync-cost", cost::sync),
     ("copies-cost", cost::copies),
-    ("split", split::run),
+    ("partition", partition::run),
 ];
 
 fn main() {
     let chosen: Vec<String> =
         std::env::args().skip(1).filter(|argument| !argument.starts_with('-')).collect();
-    let mut broken = 0;
+    let mut failed = 0;
     for (name, run) in SCENARIOS {
         if !chosen.is_empty() && !chosen.iter().any(|chosen| chosen == name) {
             continue;
@@ -57,83 +65,101 @@ fn main() {
         if !namespace::is_rerun() {
             println!("{name}");
         }
-        for promise in run() {
-            println!("  BROKEN: {promise}");
-            broken += 1;
+        for description in run() {
+            println!("  FAILED: {description}");
+            failed += 1;
         }
     }
-    assert!(broken == 0, "{broken} promises were broken");
+    assert!(failed == 0, "{failed} checks failed");
 }
 
-/// Collects what was promised and not kept.
+/// Collects the descriptions of failed checks.
 #[derive(Default)]
-struct Promises(Vec<String>);
+struct Checks(Vec<String>);
 
-impl Promises {
-    fn keep(&mut self, kept: bool, promise: impl Into<String>) {
-        if !kept {
-            self.0.push(promise.into());
+impl Checks {
+    fn check(&mut self, passed: bool, description: impl Into<String>) {
+        if !passed {
+            self.0.push(description.into());
         }
     }
 
-    /// Reports requests that failed, or found less than was acknowledged.
-    fn keep_all_right(&mut self, samples: &[Sample], promise: &str) {
+    /// Checks that no request failed or returned data older than an acknowledged write.
+    fn check_no_errors(&mut self, samples: &[Sample], description: &str) {
         let faults: Vec<_> =
             samples.iter().filter_map(|sample| Some((sample.due, sample.fault()?))).collect();
         println!("  {} requests, {} failed", samples.len(), faults.len());
         faults.iter().take(5).for_each(|(due, fault)| println!("  {:.3} s: {fault}", due.as_secs_f64()));
-        self.keep(faults.is_empty(), promise);
+        self.check(faults.is_empty(), description);
     }
 
-    /// Reports a load during which these faults happened.
-    fn keep_under_load(&mut self, samples: &[Sample], faults: &[Duration]) {
-        let is_shock = |sample: &&Sample| {
+    /// Prints the latency and errors in `samples` and checks them against the thresholds. `faults` holds the
+    /// times at which faults were injected.
+    fn check_load(&mut self, samples: &[Sample], faults: &[Duration]) {
+        let is_after_fault = |sample: &&Sample| {
             let due = sample.due + Duration::from_millis(100);
-            faults.iter().any(|fault| (*fault..*fault + SHOCK).contains(&due))
+            faults.iter().any(|fault| (*fault..*fault + FAULT_WINDOW).contains(&due))
         };
-        let calm = latencies(samples.iter().filter(|sample| !is_shock(sample)));
-        let shock = latencies(samples.iter().filter(is_shock));
+        let steady = latencies(samples.iter().filter(|sample| !is_after_fault(sample)));
+        let after_fault = latencies(samples.iter().filter(is_after_fault));
         println!(
-            "  latency p50 {:.1} ms, p99 {:.1} ms; within 2 s of a fault p99 {:.1} ms, slowest {:.0} ms",
-            calm.median(),
-            calm.quantile(0.99),
-            shock.quantile(0.99),
-            shock.max(),
+            "  latency p50 {:.1} ms, p99 {:.1} ms; within 2 s of a fault p99 {:.1} ms, max {:.0} ms",
+            steady.median(),
+            steady.quantile(0.99),
+            after_fault.quantile(0.99),
+            after_fault.max(),
         );
-        self.keep_all_right(samples, "no request fails");
-        self.keep(calm.quantile(0.99) <= P99_MS_MAX, format!("p99 is at most {P99_MS_MAX} ms"));
+        self.check_no_errors(samples, "no request fails");
+        self.check(steady.quantile(0.99) <= P99_MS_MAX, format!("p99 is at most {P99_MS_MAX} ms"));
     }
 
-    /// All keys are there, in the newest version, in two copies.
-    fn keep_keys(&mut self, cluster: &Cluster, keys: &Keys) {
+    /// Checks that every key reads back at its newest version, and that each sampled key has two replicas.
+    fn check_keys(&mut self, cluster: &Cluster, keys: &Keys) {
         const STEP: usize = 50;
-        let node = cluster.running().next().expect("a node runs");
-        let lost = keys.old_at(node.address).len();
-        let short = (0..KEYS).step_by(STEP).filter(|key| holders(node, *key).len() != 2).count();
-        println!("  {lost} of {KEYS} keys lost; {short} of {} without two copies", KEYS / STEP);
-        self.keep(lost == 0, "no key is lost");
-        self.keep(short == 0, "every key has two copies");
+        let node = cluster.running().next().expect("a node should be running");
+        let lost = keys.stale_at(node.address).len();
+        let under_replicated = (0..KEYS).step_by(STEP).filter(|key| holders(node, *key).len() != 2).count();
+        println!("  {lost} of {KEYS} keys lost; {under_replicated} of {} without two replicas", KEYS / STEP);
+        self.check(lost == 0, "no key is lost");
+        self.check(under_replicated == 0, "every key has two replicas");
     }
 }
 
-/// A cluster that has so many keys.
-fn filled(nodes: usize, keys: usize) -> (Cluster, Arc<Keys>) {
-    let cluster = Cluster::start(nodes);
+/// Starts a full cluster of `nodes` nodes, whose most recently used entries are `keys` verified keys.
+fn preloaded_cluster(nodes: usize, keys: usize) -> (Cluster, Arc<Keys>, Option<Writer>) {
+    let cluster = Cluster::start_with(nodes, &[&memory_flag(nodes, keys)]);
+    if is_full() {
+        full::fill(&cluster);
+    }
     let keys = Keys::store(keys, cluster[1].address);
     wait_until_replicated(&cluster);
-    (cluster, keys)
+    let writer = is_full().then(|| Writer::start(cluster[2].address));
+    (cluster, keys, writer)
+}
+
+fn is_full() -> bool {
+    !std::env::args().any(|argument| argument == "--not-full")
+}
+
+/// Sizes the nodes of a full cluster so that the verified keys take about half of the memory after one node
+/// fails. LRU then has no reason to evict them.
+fn memory_flag(nodes: usize, keys: usize) -> String {
+    const REPLICA_BYTES: usize = 300;
+    let verified_bytes = 2 * keys * REPLICA_BYTES / (nodes - 1);
+    let mib = if is_full() { ((2 * verified_bytes) >> 20).max(16) } else { 256 };
+    format!("--max-memory={mib}MiB")
 }
 
 fn wait_until_replicated(cluster: &Cluster) {
-    cluster.wait_until("all nodes have all copies", PATIENCE, || cluster.is_replicated());
+    cluster.wait_until("all keys are fully replicated", TIMEOUT, || cluster.is_replicated());
 }
 
-/// The addresses of all nodes but one.
+/// The addresses of all nodes except node `number`.
 fn others(cluster: &Cluster, number: usize) -> Vec<SocketAddr> {
     cluster.addresses().into_iter().filter(|address| *address != cluster[number].address).collect()
 }
 
-/// The owners of a key that hold it.
+/// The IDs of the owners that currently store the key.
 fn holders(node: &Node, key: usize) -> BTreeSet<String> {
     let located = node.get(&format!("/admin/locate/{}", name(key))).expect(200);
     let owners = located["owners"].as_array().expect("owners").iter();
@@ -142,139 +168,145 @@ fn holders(node: &Node, key: usize) -> BTreeSet<String> {
 }
 
 #[derive(Clone, Copy)]
-enum Blow {
+enum Fault {
     Kill,
     Term,
     Stop,
 }
 
-/// One of five nodes is killed, told to stop, or stopped for ten seconds.
-fn one_fault(blow: Blow) -> Vec<String> {
+/// Injects one fault into a five-node cluster: a node is killed, stopped gracefully, or paused for ten
+/// seconds.
+fn one_fault(fault: Fault) -> Vec<String> {
     const VICTIM: usize = 3;
-    let (mut cluster, keys) = filled(5, KEYS);
-    let mut promises = Promises::default();
+    let (mut cluster, keys, _writer) = preloaded_cluster(5, KEYS);
+    let mut checks = Checks::default();
     let load = Load::start(&keys, &others(&cluster, VICTIM), PER_SECOND, GETS_AND_PUTS);
-    sleep(CALM);
-    let (mut faults, struck) = (vec![load.now()], Instant::now());
-    match blow {
-        Blow::Stop => {
+    sleep(STEADY_PERIOD);
+    let (mut faults, injected_at) = (vec![load.now()], Instant::now());
+    match fault {
+        Fault::Stop => {
             cluster.stop(VICTIM);
             sleep(Duration::from_secs(10));
             faults.push(load.now());
             cluster.resume(VICTIM);
-            // At once, from the node that was stopped: nothing that it missed.
+            // Read from the resumed node immediately: it must not return stale values.
             let reads = Load::start(&keys, &[cluster[VICTIM].address], 500.0, &[Get]);
-            sleep(CALM);
-            promises.keep_all_right(&reads.stop(), "the resumed node answers nothing old");
+            sleep(STEADY_PERIOD);
+            checks.check_no_errors(&reads.stop(), "the resumed node returns no stale values");
         }
-        Blow::Kill => cluster.kill(VICTIM),
-        Blow::Term => {
+        Fault::Kill => cluster.kill(VICTIM),
+        Fault::Term => {
             cluster.terminate(VICTIM);
-            println!("  exited after {:.2} s", struck.elapsed().as_secs_f64());
+            println!("  exited after {:.2} s", injected_at.elapsed().as_secs_f64());
         }
     }
     wait_until_replicated(&cluster);
-    if !matches!(blow, Blow::Stop) {
-        let took = struck.elapsed();
-        println!("  two copies of everything again after {:.2} s", took.as_secs_f64());
-        promises.keep(took <= REPLICATED_WITHIN, "two copies again within 10 s");
-        sleep(CALM);
+    if !matches!(fault, Fault::Stop) {
+        let took = injected_at.elapsed();
+        println!("  fully replicated again after {:.2} s", took.as_secs_f64());
+        checks.check(took <= REPLICATED_WITHIN, "fully replicated again within 10 s");
+        sleep(STEADY_PERIOD);
     }
-    promises.keep_under_load(&load.stop(), &faults);
-    promises.keep_keys(&cluster, &keys);
-    promises.0
+    checks.check_load(&load.stop(), &faults);
+    checks.check_keys(&cluster, &keys);
+    checks.0
 }
 
-/// All five nodes are restarted, empty, one after the other.
+/// Restarts all five nodes, one at a time. Each node restarts with an empty store.
 fn rolling() -> Vec<String> {
-    let (mut cluster, keys) = filled(5, KEYS);
-    let mut promises = Promises::default();
+    let (mut cluster, keys, _writer) = preloaded_cluster(5, KEYS);
+    let mut checks = Checks::default();
     let load = Load::start(&keys, &cluster.addresses(), PER_SECOND, GETS_AND_PUTS);
-    sleep(CALM);
+    sleep(STEADY_PERIOD);
     let mut faults = Vec::new();
     let started = Instant::now();
     for number in 1..=5 {
-        load.aim(&others(&cluster, number));
-        // What was sent to it is answered.
+        load.set_targets(&others(&cluster, number));
+        // Wait for the in-flight requests to this node to complete.
         sleep(Duration::from_millis(200));
         faults.push(load.now());
         cluster.terminate(number);
         faults.push(load.now());
         cluster.restart(number);
         wait_until_replicated(&cluster);
-        load.aim(&cluster.addresses());
+        load.set_targets(&cluster.addresses());
     }
     println!("  five restarts took {:.1} s", started.elapsed().as_secs_f64());
-    sleep(CALM);
-    promises.keep_under_load(&load.stop(), &faults);
-    promises.keep_keys(&cluster, &keys);
-    promises.0
+    sleep(STEADY_PERIOD);
+    checks.check_load(&load.stop(), &faults);
+    checks.check_keys(&cluster, &keys);
+    checks.0
 }
 
-/// Two nodes die at the same instant: what had its two copies there is lost, and nothing else.
-fn two() -> Vec<String> {
-    const FEWER: usize = KEYS / 10;
-    let (mut cluster, keys) = filled(5, FEWER);
-    let mut promises = Promises::default();
+/// Kills two nodes simultaneously. A key may be lost only if both of its replicas were on those nodes.
+fn double_failure() -> Vec<String> {
+    const KEY_COUNT: usize = KEYS / 10;
+    let (mut cluster, keys, _writer) = preloaded_cluster(5, KEY_COUNT);
+    let mut checks = Checks::default();
     let victims = ["n2", "n4"].map(str::to_string).into();
-    let doomed: Vec<usize> = (0..FEWER).filter(|key| holders(&cluster[1], *key) == victims).collect();
+    let expected_lost: Vec<usize> =
+        (0..KEY_COUNT).filter(|key| holders(&cluster[1], *key) == victims).collect();
     [4, 2].into_iter().for_each(|number| cluster.kill(number));
     wait_until_replicated(&cluster);
-    let lost = keys.old_at(cluster[1].address);
-    println!("  {} of {FEWER} keys lost; {} had both copies at the two", lost.len(), doomed.len());
-    promises.keep(lost == doomed, "exactly the keys are lost that had both copies there");
-    promises.0
+    let lost = keys.stale_at(cluster[1].address);
+    println!(
+        "  {} of {KEY_COUNT} keys lost; {} had both replicas on the killed nodes",
+        lost.len(),
+        expected_lost.len()
+    );
+    checks.check(lost == expected_lost, "exactly the keys with both replicas on the killed nodes are lost");
+    checks.0
 }
 
-/// A sixth node joins.
+/// Adds a sixth node to a five-node cluster.
 fn join() -> Vec<String> {
     const STEP: usize = 25;
-    let (mut cluster, keys) = filled(5, KEYS);
-    let mut promises = Promises::default();
+    let (mut cluster, keys, _writer) = preloaded_cluster(5, KEYS);
+    let mut checks = Checks::default();
     let owners = |cluster: &Cluster| -> Vec<BTreeSet<String>> {
         (0..KEYS).step_by(STEP).map(|key| holders(&cluster[1], key)).collect()
     };
     let before = owners(&cluster);
     let load = Load::start(&keys, &cluster.addresses(), PER_SECOND, GETS_AND_PUTS);
-    sleep(CALM);
+    sleep(STEADY_PERIOD);
     let (fault, started) = (load.now(), Instant::now());
-    let newcomer = cluster.add(&[]);
-    // A load balancer would wait for its health, too.
-    cluster.wait_until("the newcomer serves", PATIENCE, || cluster[newcomer].is_healthy());
-    load.aim(&cluster.addresses());
+    let new_node = cluster.add(&[&memory_flag(5, KEYS)]);
+    // Wait for the node to become healthy, as a load balancer would.
+    cluster.wait_until("the new node is healthy", TIMEOUT, || cluster[new_node].is_healthy());
+    load.set_targets(&cluster.addresses());
     wait_until_replicated(&cluster);
-    println!("  joined and filled within {:.2} s", started.elapsed().as_secs_f64());
-    sleep(CALM);
-    promises.keep_under_load(&load.stop(), &[fault]);
+    println!("  joined and synced within {:.2} s", started.elapsed().as_secs_f64());
+    sleep(STEADY_PERIOD);
+    checks.check_load(&load.stop(), &[fault]);
     let after = owners(&cluster);
     let moved: usize =
         after.iter().zip(&before).map(|(after, before)| after.difference(before).count()).sum();
-    let at_the_newcomer = after.iter().filter(|owners| owners.contains(&cluster[newcomer].id)).count();
-    let unavoidable = (2 * before.len()) as f64 / 6.0;
+    let on_new_node = after.iter().filter(|owners| owners.contains(&cluster[new_node].id)).count();
+    let minimum = (2 * before.len()) as f64 / 6.0;
     println!(
-        "  of {} copies {moved} moved, {at_the_newcomer} of them to the newcomer; a sixth is {unavoidable:.0}: {:.3}",
+        "  of {} replicas, {moved} moved, {on_new_node} of them to the new node; the minimum is {minimum:.0}, ratio {:.3}",
         2 * before.len(),
-        moved as f64 / unavoidable
+        moved as f64 / minimum
     );
-    promises.keep(moved as f64 <= 1.10 * unavoidable, "no more than 1.10 of what must moves");
-    promises.keep_keys(&cluster, &keys);
-    promises.0
+    checks.check(moved as f64 <= 1.10 * minimum, "at most 1.10 times the minimum number of replicas move");
+    checks.check_keys(&cluster, &keys);
+    checks.0
 }
 
-/// Five hundred connections send their headers a byte at a time, while everybody else goes on.
+/// Slowloris attack: 500 connections send their headers one byte at a time during normal load.
 fn slowloris() -> Vec<String> {
-    let (cluster, keys) = filled(3, KEYS / 10);
-    let mut promises = Promises::default();
+    let (cluster, keys, _writer) = preloaded_cluster(3, KEYS / 10);
+    let mut checks = Checks::default();
     let load = Load::start(&keys, &cluster.addresses(), 2000.0, GETS_AND_PUTS);
-    sleep(CALM);
-    let began = load.now();
-    let (opened, closed) = dawdle(cluster[1].address, Duration::from_secs(15));
-    let ended = load.now();
-    sleep(CALM);
+    sleep(STEADY_PERIOD);
+    let attack_start = load.now();
+    let (opened, closed) = send_slow_headers(cluster[1].address, Duration::from_secs(15));
+    let attack_end = load.now();
+    sleep(STEADY_PERIOD);
     let samples = load.stop();
-    let during = latencies(samples.iter().filter(|sample| (began..ended).contains(&sample.due)));
-    let before = latencies(samples.iter().filter(|sample| sample.due < began));
-    println!("  {opened} connections dawdled, {closed} of them were closed");
+    let during = latencies(samples.iter().filter(|sample| (attack_start..attack_end).contains(&sample.due)));
+    let before = latencies(samples.iter().filter(|sample| sample.due < attack_start));
+    println!("  {opened} slow connections opened, {closed} closed by the node");
     println!(
         "  latency p50 {:.1} ms, p99 {:.1} ms; before p50 {:.1} ms, p99 {:.1} ms",
         during.median(),
@@ -282,29 +314,30 @@ fn slowloris() -> Vec<String> {
         before.median(),
         before.quantile(0.99),
     );
-    promises.keep_all_right(&samples, "no request fails");
-    promises.keep(opened == 500 && closed == 500, "all that dawdle are closed");
-    promises.keep(during.quantile(0.99) <= DAWDLED_P99_MS_MAX, "p99 is at most 20 ms meanwhile");
-    promises.0
+    checks.check_no_errors(&samples, "no request fails");
+    checks.check(opened == 500 && closed == 500, "all slow connections are closed");
+    checks.check(during.quantile(0.99) <= SLOWLORIS_P99_MS_MAX, "p99 is at most 20 ms during the attack");
+    checks.0
 }
 
-/// How many connections sent headers a byte every half second, and how many of them were closed within that time.
+/// Opens many connections and sends one header byte on each every 500 ms, for the given duration. Returns how
+/// many connections were opened and how many of them the node closed.
 #[tokio::main(flavor = "current_thread")]
-async fn dawdle(node: SocketAddr, time: Duration) -> (usize, usize) {
+async fn send_slow_headers(node: SocketAddr, time: Duration) -> (usize, usize) {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let mut streams = Vec::new();
     for _ in 0..500 {
-        let mut stream = tokio::net::TcpStream::connect(node).await.expect("the node listens");
-        stream.write_all(b"GET /api/v1/health HTTP/1.1\r\nx: ").await.expect("it reads");
+        let mut stream = tokio::net::TcpStream::connect(node).await.expect("node should accept connections");
+        stream.write_all(b"GET /api/v1/health HTTP/1.1\r\nx: ").await.expect("request should be sent");
         streams.push(stream);
     }
     let (opened, started, mut closed) = (streams.len(), Instant::now(), 0);
     while started.elapsed() < time {
         let mut open = Vec::new();
         for mut stream in streams {
-            let mut answer = [0; 64];
-            let read = tokio::time::timeout(Duration::ZERO, stream.read(&mut answer)).await;
-            // Whatever arrives is the end of it.
+            let mut response = [0; 64];
+            let read = tokio::time::timeout(Duration::ZERO, stream.read(&mut response)).await;
+            // Any response or EOF means that the node is closing the connection.
             if read.is_ok() || stream.write_all(b"y").await.is_err() {
                 closed += 1;
             } else {

@@ -1,18 +1,18 @@
-//! One round of load by wrk, and what it cost the processes under it.
+//! Runs one round of load with wrk and measures the servers' CPU time.
 
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use shoal_kit::figures::flag;
+use shoal_kit::measurements::flag;
 use shoal_kit::process::cpu_seconds;
 
 use super::{Subject, value_bytes};
 
-/// Values travel as raw bytes from here on.
-const RAW_BYTES_LEAST: usize = 64 << 10;
+/// Values of at least this size are sent as raw bytes.
+const RAW_BYTES_MIN: usize = 64 << 10;
 
-/// One round of one subject.
+/// The measurements from one round of load against one server setup.
 pub(crate) struct Round {
     pub(crate) cpu_us: f64,
     pub(crate) per_second: f64,
@@ -24,19 +24,19 @@ pub(crate) struct Round {
 pub(crate) struct Load {
     seconds: u32,
     pub(crate) connections: usize,
-    /// Whether values travel as raw bytes, not in JSON.
+    /// Whether values are sent as raw bytes instead of JSON.
     pub(crate) is_raw: bool,
     script: PathBuf,
 }
 
 impl Load {
     pub(crate) fn new(seconds: u32) -> Load {
-        let is_there = Command::new("wrk").arg("-v").output().is_ok();
-        assert!(is_there, "wrk is not on PATH; install it with: apt-get install wrk");
+        let is_installed = Command::new("wrk").arg("-v").output().is_ok();
+        assert!(is_installed, "wrk is not on PATH; install it with: apt-get install wrk");
         let script = std::env::temp_dir().join("load.lua");
         let (value_bytes, connections) = (value_bytes(), flag("--connections", 64));
-        let is_raw = value_bytes >= RAW_BYTES_LEAST;
-        fs::write(&script, script_text(value_bytes, is_raw)).expect("a file can be written");
+        let is_raw = value_bytes >= RAW_BYTES_MIN;
+        fs::write(&script, script_text(value_bytes, is_raw)).expect("wrk script should be writable");
         Load { seconds, connections, is_raw, script }
     }
 
@@ -48,14 +48,14 @@ impl Load {
             .arg(&self.script)
             .args([&subject.url, "--", subject.method])
             .output()
-            .expect("wrk runs");
+            .expect("wrk should run");
         let spent = cpu_seconds(&subject.pids) - before;
         let text = String::from_utf8_lossy(&output.stdout);
         let line = text.lines().find_map(|line| line.strip_prefix("measured ")).unwrap_or_default();
         let numbers: Vec<f64> = line.split(' ').filter_map(|number| number.parse().ok()).collect();
         let [requests, duration_us, p50_us, p99_us, errors] = numbers[..] else {
-            let said = String::from_utf8_lossy(&output.stderr);
-            panic!("wrk did not measure {}: {}, {text}{said}", subject.name, output.status);
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            panic!("wrk produced no measurement for {}: {}, {text}{stderr}", subject.name, output.status);
         };
         assert!(requests > 0.0 && errors == 0.0, "{}: {errors} of {requests} requests failed", subject.name);
         let cpu_us = spent * 1e6 / requests;
@@ -63,7 +63,7 @@ impl Load {
     }
 }
 
-/// Requests are made up once, not by calling Lua for each: a script without `request` costs wrk nothing.
+/// Generates the wrk script. The script builds the request once and reuses it, to minimize wrk's overhead.
 fn script_text(value_bytes: usize, is_raw: bool) -> String {
     let (content_type, before, after) = match is_raw {
         true => ("application/octet-stream", "", ""),

@@ -1,59 +1,64 @@
-//! What a request costs in CPU: at the node that owns the key, through another node, in a cluster that has a secret, under
-//! TLS, and in a bare hyper server.
+//! Measures CPU time per request in several setups, called subjects: a request to the key's owner, a request
+//! forwarded through another node, nodes with a cluster secret, nodes with TLS, and a bare hyper server.
 //!
-//! Every subject answers the same bytes under the same headers to the same load, one short round after the other
-//! (A B C A B C …), so that whatever else the machine does hits all of them. CPU is user and system time of all threads
-//! of the processes concerned. Flags: `--rounds N`, `--seconds S`, `--only TEXT` for the subjects whose name contains it,
-//! and `--base BINARY` for another build of the node in the same rounds, which is how a change is compared with what was
-//! before it. `--value-bytes N` and `--connections N` change the load; values of 64 KiB and more travel as raw bytes, and only
-//! between nodes.
+//! Every subject returns the same body and headers under the same load. Short rounds are interleaved (A B C A
+//! B C …), so that background noise affects all subjects equally. CPU time is the user and system time of all
+//! threads in the processes involved.
+//!
+//! Flags:
+//!
+//! - `--rounds N` and `--seconds S`: the number and duration of rounds.
+//! - `--only TEXT`: run only the subjects whose name contains `TEXT`.
+//! - `--base BINARY`: also measure another build in the same rounds, for before-and-after comparisons.
+//! - `--value-bytes N` and `--connections N`: change the load. Values of 64 KiB or more are sent as raw
+//!   bytes, and the hyper and nginx baselines are skipped.
 
 #[cfg(feature = "jemalloc")]
 #[path = "../../src/allocator.rs"]
 mod allocator;
-mod closed;
+mod baselines;
 mod load;
-mod peers;
+mod secure;
 
 use load::{Load, Round};
 use shoal_kit::cluster::Cluster;
-use shoal_kit::figures::{Figures, flag};
+use shoal_kit::measurements::{Measurements, flag};
 use shoal_kit::node::key_path;
 use shoal_kit::process::{Process, binary};
 
-const ONE_COPY: [&str; 2] = ["--copies", "1"];
+const ONE_REPLICA: [&str; 2] = ["--copies", "1"];
 
-/// How long the value is.
+/// The value size in bytes.
 fn value_bytes() -> usize {
     flag("--value-bytes", 100)
 }
 
 fn main() {
-    if let Some(answer) = peers::bare_asked_for() {
-        return peers::serve_bare(answer);
+    if let Some(response) = baselines::bare_response_from_args() {
+        return baselines::serve_bare(response);
     }
     let (rounds, seconds) = (flag("--rounds", 7), flag("--seconds", 3));
     let load = Load::new(seconds);
     let this = Pair::start(&binary(), &[]);
     let mut subjects = this.subjects("");
     if !load.is_raw {
-        subjects.insert(0, peers::bare(&this.answer));
+        subjects.insert(0, baselines::bare(&this.response));
     }
-    let files = closed::Files::new();
-    let sealed = Pair::start(&binary(), &files.secret_flags());
-    subjects.extend(sealed.subjects("sealed "));
-    let tls = closed::start_tls(&files, &this);
+    let files = secure::Files::new();
+    let with_secret = Pair::start(&binary(), &files.secret_flags());
+    subjects.extend(with_secret.subjects("encrypted "));
+    let tls = secure::start_tls(&files, &this);
     subjects.extend(tls.subjects("TLS "));
     if !load.is_raw {
-        match peers::nginx_pair(&this.answer) {
+        match baselines::nginx_pair(&this.response) {
             Some(nginx) => subjects.push(nginx),
-            None => println!("nginx is not on PATH: no row for nginx proxying to nginx"),
+            None => println!("nginx is not on PATH; skipping the nginx baseline"),
         }
     }
     let base = flag("--base", String::new());
     let mut bases = Vec::new();
     if !base.is_empty() {
-        for (name, flags) in [("base ", &[][..]), ("base sealed ", &files.secret_flags())] {
+        for (name, flags) in [("base ", &[][..]), ("base encrypted ", &files.secret_flags())] {
             let pair = Pair::start(&base, flags);
             subjects.extend(pair.subjects(name));
             bases.push(pair);
@@ -63,7 +68,8 @@ fn main() {
     let only = flag("--only", String::new());
     subjects.retain(|subject| subject.name.contains(&only));
     for subject in &subjects {
-        // To open connections, fault in memory, and fail early.
+        // Run a warm-up round, so that connection setup and page faults are not measured. The warm-up also
+        // exposes a broken setup early.
         load.run(subject);
     }
     for round in 0..rounds {
@@ -79,14 +85,14 @@ fn main() {
     print_ratios(&subjects);
 }
 
-/// Something that is put under load.
+/// A server setup and request type to benchmark.
 pub(crate) struct Subject {
     name: String,
     method: &'static str,
     url: String,
     pids: Vec<u32>,
     rounds: Vec<Round>,
-    /// Kept running as long as the subject is measured.
+    /// Processes that must stay alive while the subject is measured.
     _processes: Vec<Process>,
 }
 
@@ -95,40 +101,43 @@ impl Subject {
         Subject { name: name.into(), method, url, pids, rounds: Vec::new(), _processes: Vec::new() }
     }
 
-    pub(crate) fn keeping(mut self, processes: Vec<Process>) -> Subject {
+    pub(crate) fn with_processes(mut self, processes: Vec<Process>) -> Subject {
         self._processes = processes;
         self
     }
 
-    fn cpu(&self) -> Figures {
+    fn cpu(&self) -> Measurements {
         self.rounds.iter().map(|round| round.cpu_us).collect()
     }
 }
 
-/// Two nodes, and a key whose only copy is at the first.
+/// A two-node cluster, and a key that is stored only on the first node.
 struct Pair {
     cluster: Cluster,
     scheme: &'static str,
     key: String,
-    answer: Answer,
+    response: CannedResponse,
 }
 
-/// What a local GET answers, for others to answer the same.
-pub(crate) struct Answer {
+/// A node's response to a GET for a key that it owns. The baseline servers return the same response.
+pub(crate) struct CannedResponse {
     pub(crate) etag: String,
     pub(crate) body: String,
 }
 
 impl Pair {
     fn start(binary: &str, flags: &[&str]) -> Pair {
-        let cluster = Cluster::start_build(binary, 2, &[&ONE_COPY, flags].concat());
+        let cluster = Cluster::start_with_binary(binary, 2, &[&ONE_REPLICA, flags].concat());
         let key = cluster.key_owned_by(1);
         cluster[1].put(&key, &"v".repeat(value_bytes()));
         let located = cluster[2].get(&format!("/admin/locate/{key}")).expect(200);
         assert_eq!(located["owners"], serde_json::json!([{"node_id": "n1", "holds": true}]));
         let hit = cluster[1].read(&key);
-        let answer = Answer { etag: hit.header("etag").expect("a tag").into(), body: hit.text() };
-        Pair { cluster, scheme: "http", key, answer }
+        let response = CannedResponse {
+            etag: hit.header("etag").expect("response should have an ETag").into(),
+            body: hit.text(),
+        };
+        Pair { cluster, scheme: "http", key, response }
     }
 
     fn subjects(&self, prefix: &str) -> Vec<Subject> {
@@ -152,7 +161,7 @@ fn print_subjects(subjects: &[Subject]) {
         "", "CPU µs/request", "min–max", "requests/s", "p50 µs", "p99 µs"
     );
     for subject in subjects {
-        let median = |of: fn(&Round) -> f64| subject.rounds.iter().map(of).collect::<Figures>().median();
+        let median = |of: fn(&Round) -> f64| subject.rounds.iter().map(of).collect::<Measurements>().median();
         let cpu = subject.cpu();
         println!(
             "{:<28}{:>16.2}{:>16}{:>12.0}{:>10.0}{:>10.0}",
@@ -166,18 +175,18 @@ fn print_subjects(subjects: &[Subject]) {
     }
 }
 
-/// Each ratio is worked out within a round; what is printed is the median of the rounds.
+/// Prints the CPU time ratios between subjects. Each ratio is computed per round, and the median is printed.
 fn print_ratios(subjects: &[Subject]) {
-    println!("\n{:<44}{:>8}{:>16}", "CPU, round by round", "median", "min–max");
+    println!("\n{:<44}{:>8}{:>16}", "CPU ratio per round", "median", "min–max");
     let pairs = [
         ("local GET", "bare hyper GET"),
         ("forwarded GET", "local GET"),
         ("forwarded PUT", "local PUT"),
         ("forwarded GET", "nginx to nginx GET"),
-        ("sealed local GET", "local GET"),
-        ("sealed forwarded GET", "forwarded GET"),
-        ("sealed local PUT", "local PUT"),
-        ("sealed forwarded PUT", "forwarded PUT"),
+        ("encrypted local GET", "local GET"),
+        ("encrypted forwarded GET", "forwarded GET"),
+        ("encrypted local PUT", "local PUT"),
+        ("encrypted forwarded PUT", "forwarded PUT"),
         ("TLS local GET", "local GET"),
         ("TLS forwarded GET", "forwarded GET"),
         ("TLS local PUT", "local PUT"),
@@ -188,7 +197,7 @@ fn print_ratios(subjects: &[Subject]) {
     let find = |name: &str| subjects.iter().find(|subject| subject.name == name);
     for (of, over) in pairs.into_iter().chain(over_base) {
         let (Some(of), Some(over)) = (find(of), find(over)) else { continue };
-        let ratio = of.cpu().over(&over.cpu());
+        let ratio = of.cpu().divided_by(&over.cpu());
         let range = format!("{:.2}–{:.2}", ratio.min(), ratio.max());
         println!("{:<44}{:>8.3}{:>16}", format!("{} ÷ {}", of.name, over.name), ratio.median(), range);
     }

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Packages target/dist/shoal as target/debian/shoal_VERSION_ARCHITECTURE.deb: `make deb`. Needs Debian's dpkg-dev.
+# Packages target/dist/shoal as target/debian/shoal_VERSION_ARCHITECTURE.deb: `make deb`. Requires Debian's dpkg-dev.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 umask 022
@@ -21,7 +21,7 @@ install -D --mode=644 "$work/shoal.bash" "$root/usr/share/bash-completion/comple
 install -D --mode=644 LICENSE "$root/usr/share/doc/shoal/copyright"
 install -D --target-directory="$root/DEBIAN" deploy/debian/{postinst,prerm,postrm}
 
-# dpkg-shlibdeps insists on the control file of a source package, even an empty one.
+# dpkg-shlibdeps requires a source package control file, but an empty one is enough.
 install -D /dev/null "$work/debian/control"
 libraries=$(cd "$work" && dpkg-shlibdeps -O "$root/usr/bin/shoal")
 field() { sed -n "s/^$1 = \"\(.*\)\"/\1/p" Cargo.toml; }
@@ -37,9 +37,9 @@ Priority: optional
 Installed-Size: $size
 Depends: ${libraries#shlibs:Depends=}
 Description: $(field description)
- A handful of equal nodes find each other by gossip, share their keys on a ring
- and keep copies of them. Any node answers for all of them over HTTP and the
- Redis protocol.
+ A small cluster of equal nodes that discover each other by gossip, partition
+ keys on a hash ring and replicate them. Any node serves any key over HTTP and
+ the Redis protocol.
 END
 mkdir -p target/debian
 dpkg-deb --root-owner-group --build "$root" target/debian

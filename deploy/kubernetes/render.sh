@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Renders the plain manifests from the Helm chart: `make manifests`. An argument names another directory to write them to.
+# Renders the plain manifests from the Helm chart: `make manifests`. An optional argument sets the output directory.
 set -euo pipefail
 here=$(dirname "$0")
 out=${1:-$here}

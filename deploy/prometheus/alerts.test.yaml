@@ -1,8 +1,8 @@
-# Each alert is silent while all is well, fires while something lasts, and clears after it.
+# Each alert is inactive in a healthy cluster, fires while its condition holds, and resolves afterward.
 rule_files: [alerts.yaml]
 evaluation_interval: 5s
 tests:
-  - name: all is well
+  - name: healthy cluster
     interval: 5s
     input_series:
       - {series: 'up{job="shoal", instance="a"}', values: 1x60}
@@ -12,7 +12,7 @@ tests:
       - {series: 'shoal_ring_info{job="shoal", node="b", ring="00ff"}', values: 1x60}
       - {series: 'shoal_members{job="shoal", node="a", status="healthy"}', values: 3x60}
       - {series: 'shoal_members{job="shoal", node="a", status="unhealthy"}', values: 0x60}
-      - {series: 'shoal_unreached_members{job="shoal", node="a"}', values: 0x60}
+      - {series: 'shoal_unreachable_members{job="shoal", node="a"}', values: 0x60}
       - {series: 'shoal_under_replicated_slots{job="shoal", node="a"}', values: 0x60}
       - {series: 'shoal_errors_total{job="shoal", node="a", error="forward_failed"}', values: 7x60}
       - {series: 'shoal_clock_offset_seconds{job="shoal", node="a", member="b"}', values: 0.01x60}
@@ -24,7 +24,7 @@ tests:
     promql_expr_test:
       - {expr: 'count(ALERTS) or vector(0)', eval_time: 4m, exp_samples: [{labels: '{}', value: 0}]}
 
-  - name: everything goes wrong for two minutes
+  - name: every alert condition holds for two minutes
     interval: 5s
     input_series:
       - {series: 'up{job="shoal", instance="a"}', values: 1x11 0x24 1x60}
@@ -35,7 +35,7 @@ tests:
       - {series: 'shoal_ring_info{job="shoal", node="b", ring="00ee"}', values: _x11 1x24 stale}
       - {series: 'shoal_members{job="shoal", node="a", status="healthy"}', values: 3x11 1x24 3x60}
       - {series: 'shoal_members{job="shoal", node="a", status="unhealthy"}', values: 0x11 2x24 0x60}
-      - {series: 'shoal_unreached_members{job="shoal", node="a"}', values: 0x11 1x24 0x60}
+      - {series: 'shoal_unreachable_members{job="shoal", node="a"}', values: 0x11 1x24 0x60}
       - {series: 'shoal_under_replicated_slots{job="shoal", node="a"}', values: 0x11 9x24 0x60}
       - {series: 'shoal_errors_total{job="shoal", node="a", error="forward_failed"}', values: 0x11 1+1x24 25x60}
       - {series: 'shoal_clock_offset_seconds{job="shoal", node="a", member="b"}', values: 0x11 -20x24 0x60}
@@ -52,12 +52,12 @@ tests:
           - {labels: '{alertname="ShoalNotJoined"}', value: 1}
           - {labels: '{alertname="ShoalRingsDiffer"}', value: 1}
           - {labels: '{alertname="ShoalBelowQuorum"}', value: 1}
-          - {labels: '{alertname="ShoalAlone"}', value: 1}
+          - {labels: '{alertname="ShoalNodeIsolated"}', value: 1}
           - {labels: '{alertname="ShoalMemberUnreachable"}', value: 1}
           - {labels: '{alertname="ShoalUnderReplicated"}', value: 1}
           - {labels: '{alertname="ShoalErrors"}', value: 1}
           - {labels: '{alertname="ShoalClockOffset"}', value: 1}
-          - {labels: '{alertname="ShoalFewFiles"}', value: 1}
-          - {labels: '{alertname="ShoalLogLost"}', value: 1}
+          - {labels: '{alertname="ShoalFileDescriptorsHigh"}', value: 1}
+          - {labels: '{alertname="ShoalLogLinesDropped"}', value: 1}
           - {labels: '{alertname="ShoalCertificateExpires"}', value: 1}
       - {expr: 'count(ALERTS) or vector(0)', eval_time: 7m30s, exp_samples: [{labels: '{}', value: 0}]}

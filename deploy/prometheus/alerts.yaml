@@ -1,4 +1,4 @@
-# Alerts of a shoal cluster. Each one has its section in docs/operations.md: what it means, and what to do.
+# Alerting rules for a shoal cluster. Each alert has a runbook section in docs/operations.md.
 #
 #   promtool check rules alerts.yaml
 #   promtool test rules alerts.test.yaml
@@ -10,7 +10,7 @@ groups:
         for: 15s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} is not responding"
           runbook_url: docs/operations.md#shoalnodedown
       - alert: ShoalMemberDead
         expr: max by (job) (shoal_members{status="unhealthy"}) > 0
@@ -24,7 +24,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node }} has not joined the cluster and answers no requests"
+          summary: "{{ $labels.node }} has not joined the cluster and is not serving requests"
           runbook_url: docs/operations.md#shoalnotjoined
       - alert: ShoalRingsDiffer
         expr: count by (job) (count by (job, ring) (shoal_ring_info)) > 1
@@ -38,59 +38,59 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node }} is below quorum, and refuses conditional writes, read-modify-writes and flushes"
+          summary: "{{ $labels.node }} is below quorum and rejects conditional writes, read-modify-writes and flushes"
           runbook_url: docs/operations.md#shoalbelowquorum
-      - alert: ShoalAlone
+      - alert: ShoalNodeIsolated
         expr: shoal_members{status="healthy"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node }} sees no other healthy member, so no entry has a second copy"
-          runbook_url: docs/operations.md#shoalalone
+          summary: "{{ $labels.node }} sees no other healthy member, so no entry has a second replica"
+          runbook_url: docs/operations.md#shoalnodeisolated
       - alert: ShoalMemberUnreachable
-        expr: shoal_unreached_members > 0
+        expr: shoal_unreachable_members > 0
         for: 15s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} does not reach {{ $value }} members over TCP or UDP"
+          summary: "{{ $labels.node }} cannot reach {{ $value }} members over TCP or UDP"
           runbook_url: docs/operations.md#shoalmemberunreachable
       - alert: ShoalUnderReplicated
         expr: shoal_under_replicated_slots > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Entries of {{ $value }} slots on {{ $labels.node }} lack a copy"
+          summary: "{{ $value }} slots on {{ $labels.node }} are under-replicated"
           runbook_url: docs/operations.md#shoalunderreplicated
       - alert: ShoalErrors
         expr: sum by (job, node, error) (rate(shoal_errors_total{error!="joining"}[1m])) > 0
         for: 15s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} answers requests with the error {{ $labels.error }}"
+          summary: "{{ $labels.node }} is failing requests with the error {{ $labels.error }}"
           runbook_url: docs/operations.md#shoalerrors
       - alert: ShoalClockOffset
         expr: abs(shoal_clock_offset_seconds) > 1
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: "The clocks of {{ $labels.node }} and {{ $labels.member }} are {{ $value }} s apart"
+          summary: "Clock skew between {{ $labels.node }} and {{ $labels.member }} is {{ $value }} s"
           runbook_url: docs/operations.md#shoalclockoffset
-      - alert: ShoalFewFiles
+      - alert: ShoalFileDescriptorsHigh
         expr: process_open_fds{job="shoal"} / process_max_fds > 0.8
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} has opened {{ $value | humanizePercentage }} of the files that it may open"
-          runbook_url: docs/operations.md#shoalfewfiles
-      - alert: ShoalLogLost
+          summary: "{{ $labels.node }} is using {{ $value | humanizePercentage }} of its file descriptor limit"
+          runbook_url: docs/operations.md#shoalfiledescriptorshigh
+      - alert: ShoalLogLinesDropped
         expr: increase(shoal_log_lines_dropped_total[5m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} cannot write its log"
-          runbook_url: docs/operations.md#shoalloglost
+          summary: "{{ $labels.node }} is dropping log lines"
+          runbook_url: docs/operations.md#shoalloglinesdropped
       - alert: ShoalCertificateExpires
         expr: (shoal_tls_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 24 * 3600
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.node }} or its authority expires in {{ $value | humanizeDuration }}"
+          summary: "The TLS certificate or CA certificate of {{ $labels.node }} expires in {{ $value | humanizeDuration }}"
           runbook_url: docs/operations.md#shoalcertificateexpires

@@ -1,4 +1,4 @@
-# Scrapes all nodes of compose.yaml: their name stands for the address of each.
+# Scrapes all nodes in compose.yaml. The service name resolves to the address of every node.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s

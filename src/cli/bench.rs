@@ -1,7 +1,8 @@
-//! `shoal bench`: asks a cluster as many clients would, and tells how long its answers take.
+//! `shoal bench`: a load generator that simulates many clients and reports throughput and latency.
 //!
-//! The latency of a request counts from the moment at which it was due, also if an earlier one held it up: otherwise a stall of the
-//! cluster would show in one request alone ("coordinated omission"; Gil Tene, "How NOT to Measure Latency").
+//! Latency is measured from the time a request was scheduled, even if an earlier request delayed it. This
+//! avoids coordinated omission, where a long stall shows up in only one sample (Gil Tene, "How NOT to Measure
+//! Latency").
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,41 +24,42 @@ use super::{Failure, Target, output};
 use crate::client::{Client, ClientError};
 use crate::config::{Count, Size, Span};
 
-/// The keys that it writes begin with this, and expire some minutes after the end.
+/// Prefix of the benchmark's keys. The keys expire a few minutes after the run.
 const PREFIX: &str = "shoal-bench";
-const KEPT_AFTER: Duration = Duration::from_secs(300);
-/// How many keys are written at a time before the start.
-const FILLED_AT_ONCE: usize = 10_000;
-/// Longer than any request takes.
+const TTL_AFTER_RUN: Duration = Duration::from_secs(300);
+/// Number of keys per batch when preloading.
+const PRELOAD_BATCH_SIZE: usize = 10_000;
+/// Upper bound of the latency histograms, in microseconds. No request takes this long.
 const LATENCY_US_MAX: u64 = 60_000_000;
 const PERCENTILES: [(&str, f64); 5] =
     [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999), ("max", 1.0)];
 
 #[derive(Args, Debug)]
 pub(super) struct BenchArgs {
-    /// How long to measure: 1s to 1h
+    /// Duration of the measurement: 1s to 1h
     #[arg(long, value_name = "DURATION", default_value = "10s")]
     duration: Span<1000, 3_600_000>,
-    /// How long to run before that without measuring: 0s to 1h
+    /// Duration of the warm-up, which is not measured: 0s to 1h
     #[arg(long, value_name = "DURATION", default_value = "1s")]
     warm_up: Span<0, 3_600_000>,
-    /// Number of callers at the same time: 1 to 10000
+    /// Number of concurrent callers: 1 to 10000
     #[arg(long, value_name = "N", default_value = "64")]
     callers: Count<1, 10_000>,
-    /// Requests per second of all callers together [default: as many as are answered]
+    /// Target rate in requests per second, across all callers [default: unlimited]
     #[arg(long, value_name = "N")]
     rate: Option<Count<1, 10_000_000>>,
     /// Number of keys: 1 to 100000000
     #[arg(long, value_name = "N", default_value = "10000")]
     keys: Count<1, 100_000_000>,
-    /// Length of a value: 0B to 64MiB
+    /// Size of each value: 0B to 64MiB
     #[arg(long, value_name = "SIZE", default_value = "100B")]
     value_size: Size<0, { 64 << 20 }>,
-    /// Part of the requests that read, from 0 to 1; the others write
-    #[arg(long, value_name = "SHARE", default_value = "0.9", value_parser = share)]
+    /// Fraction of requests that are reads, from 0 to 1; the rest are writes
+    #[arg(long, value_name = "SHARE", default_value = "0.9", value_parser = parse_fraction)]
     reads: f64,
-    /// Choose keys by a Zipf distribution with this exponent, above 0; about 1 is usual on the web [default: all alike]
-    #[arg(long, value_name = "EXPONENT", value_parser = exponent)]
+    /// Pick keys from a Zipf distribution with this exponent, which must be greater than 0. An exponent of
+    /// about 1 is typical of web traffic [default: uniform]
+    #[arg(long, value_name = "EXPONENT", value_parser = parse_exponent)]
     zipf: Option<f64>,
     /// Print the result as JSON
     #[arg(long)]
@@ -66,26 +68,26 @@ pub(super) struct BenchArgs {
     target: Target,
 }
 
-fn share(text: &str) -> Result<f64, String> {
-    let share = text.parse().ok().filter(|share| (0.0..=1.0).contains(share));
-    share.ok_or_else(|| "it must be a number from 0 to 1".into())
+fn parse_fraction(text: &str) -> Result<f64, String> {
+    let fraction = text.parse().ok().filter(|fraction| (0.0..=1.0).contains(fraction));
+    fraction.ok_or_else(|| "must be a number from 0 to 1".into())
 }
 
-fn exponent(text: &str) -> Result<f64, String> {
+fn parse_exponent(text: &str) -> Result<f64, String> {
     let exponent = text.parse().ok().filter(|exponent: &f64| exponent.is_finite() && *exponent > 0.0);
-    exponent.ok_or_else(|| "it must be a number above 0".into())
+    exponent.ok_or_else(|| "must be a number greater than 0".into())
 }
 
-/// What callers have seen.
-struct Seen {
+/// Latencies, misses and errors recorded by one or more callers.
+struct Stats {
     reads: Histogram<u64>,
     writes: Histogram<u64>,
     misses: u64,
     errors: BTreeMap<String, u64>,
 }
 
-/// What all callers share.
-struct Plan {
+/// The workload, shared by all callers.
+struct Workload {
     client: Client,
     value: Bytes,
     keys: usize,
@@ -94,21 +96,23 @@ struct Plan {
     zipf: Option<Zipf<f64>>,
     callers: usize,
     rate: Option<f64>,
-    /// When callers begin, when what they see begins to count, and when they end.
+    /// Start of the warm-up, start of the measurement, and end of the run.
     times: [Instant; 3],
 }
 
 pub(super) async fn run(args: &BenchArgs) -> Result<(), Failure> {
-    let client = args.target.cluster_under_load()?;
+    let client = args.target.high_rate_cluster()?;
     let (warm_up, duration) = (args.warm_up.duration(), args.duration.duration());
     let keys = args.keys.get();
-    // Values that repeat nothing, as a network in between may compress.
+    // Use random bytes, so that network compression cannot skew the result.
     let value: Bytes = StdRng::seed_from_u64(1).random_iter::<u8>().take(args.value_size.bytes()).collect();
-    let ttl = warm_up + duration + KEPT_AFTER;
-    fill(&client, keys, &value, ttl).await?;
+    let ttl = warm_up + duration + TTL_AFTER_RUN;
+    preload(&client, keys, &value, ttl).await?;
     let start = Instant::now();
-    let zipf = args.zipf.map(|exponent| Zipf::new(keys as f64, exponent).expect("both are above 0"));
-    let plan = Arc::new(Plan {
+    let zipf = args
+        .zipf
+        .map(|exponent| Zipf::new(keys as f64, exponent).expect("key count and exponent should be positive"));
+    let workload = Arc::new(Workload {
         client,
         value,
         keys,
@@ -119,13 +123,14 @@ pub(super) async fn run(args: &BenchArgs) -> Result<(), Failure> {
         rate: args.rate.map(|rate| rate.get() as f64),
         times: [start, start + warm_up, start + warm_up + duration],
     });
-    let mut callers: JoinSet<Seen> = (0..plan.callers).map(|number| call(plan.clone(), number)).collect();
-    let mut all = Seen::new();
-    let bar = progress("measures", (warm_up + duration).as_millis() as u64);
+    let mut callers: JoinSet<Stats> =
+        (0..workload.callers).map(|number| run_caller(workload.clone(), number)).collect();
+    let mut total = Stats::new();
+    let bar = progress_bar("running", (warm_up + duration).as_millis() as u64);
     loop {
         tokio::select! {
-            seen = callers.join_next() => match seen {
-                Some(Ok(seen)) => all.add(seen),
+            stats = callers.join_next() => match stats {
+                Some(Ok(stats)) => total.merge(stats),
                 Some(Err(panic)) => return Err(Failure::Refused(panic.to_string())),
                 None => break,
             },
@@ -134,27 +139,28 @@ pub(super) async fn run(args: &BenchArgs) -> Result<(), Failure> {
     }
     bar.finish_and_clear();
     if args.json {
-        output::line(&all.to_json(duration).to_string()).await
+        output::line(&total.to_json(duration).to_string()).await
     } else {
-        output::write(all.to_text(duration)).await
+        output::write(total.to_text(duration)).await
     }
 }
 
-fn progress(what: &str, length: u64) -> ProgressBar {
-    let style = ProgressStyle::with_template("{prefix} {wide_bar} {percent} %").expect("a valid template");
-    ProgressBar::new(length).with_style(style).with_prefix(what.to_string())
+fn progress_bar(label: &str, length: u64) -> ProgressBar {
+    let style = ProgressStyle::with_template("{prefix} {wide_bar} {percent} %")
+        .expect("progress bar template should be valid");
+    ProgressBar::new(length).with_style(style).with_prefix(label.to_string())
 }
 
 fn key(number: usize) -> String {
     format!("{PREFIX}:{number}")
 }
 
-/// Stores a value under each key, so that reads find one.
-async fn fill(client: &Client, keys: usize, value: &Bytes, ttl: Duration) -> Result<(), Failure> {
-    let bar = progress("stores", keys as u64);
-    for first in (0..keys).step_by(FILLED_AT_ONCE) {
-        let some = first..keys.min(first + FILLED_AT_ONCE);
-        let entries = some.map(|number| (key(number), value.clone()));
+/// Preloads every key so that reads hit.
+async fn preload(client: &Client, keys: usize, value: &Bytes, ttl: Duration) -> Result<(), Failure> {
+    let bar = progress_bar("preloading", keys as u64);
+    for first in (0..keys).step_by(PRELOAD_BATCH_SIZE) {
+        let batch = first..keys.min(first + PRELOAD_BATCH_SIZE);
+        let entries = batch.map(|number| (key(number), value.clone()));
         for stored in client.batch_set(entries, Some(ttl)).await {
             stored?;
         }
@@ -164,44 +170,47 @@ async fn fill(client: &Client, keys: usize, value: &Bytes, ttl: Duration) -> Res
     Ok(())
 }
 
-/// One caller, with one request at a time.
-async fn call(plan: Arc<Plan>, number: usize) -> Seen {
-    let (mut seen, mut random) = (Seen::new(), StdRng::seed_from_u64(number as u64));
-    let [start, counts_from, end] = plan.times;
-    for turn in 0_usize.. {
-        let due = match plan.rate {
+/// Runs one caller, which keeps a single request in flight.
+async fn run_caller(workload: Arc<Workload>, number: usize) -> Stats {
+    let (mut stats, mut random) = (Stats::new(), StdRng::seed_from_u64(number as u64));
+    let [start, measure_from, end] = workload.times;
+    for iteration in 0_usize.. {
+        let due = match workload.rate {
             None => Instant::now(),
-            // The callers take turns.
-            Some(rate) => start + Duration::from_secs_f64((turn * plan.callers + number) as f64 / rate),
+            // Interleave the callers' requests so that they are evenly spaced.
+            Some(rate) => {
+                start + Duration::from_secs_f64((iteration * workload.callers + number) as f64 / rate)
+            }
         };
         if due >= end {
             break;
         }
         sleep_until(due).await;
-        let place = match &plan.zipf {
-            None => random.random_range(0..plan.keys),
+        let key_index = match &workload.zipf {
+            None => random.random_range(0..workload.keys),
             Some(zipf) => zipf.sample(&mut random) as usize - 1,
         };
-        let (key, is_read) = (key(place), random.random_bool(plan.reads));
+        let (key, is_read) = (key(key_index), random.random_bool(workload.reads));
         let result = if is_read {
-            plan.client.get(&key).await.map(|hit| hit.is_some())
+            workload.client.get(&key).await.map(|hit| hit.is_some())
         } else {
-            plan.client.put(&key, plan.value.clone()).ttl(plan.ttl).await.map(|_| true)
+            workload.client.put(&key, workload.value.clone()).ttl(workload.ttl).await.map(|_| true)
         };
-        if due >= counts_from {
-            seen.note(is_read, due.elapsed(), result);
+        if due >= measure_from {
+            stats.record(is_read, due.elapsed(), result);
         }
     }
-    seen
+    stats
 }
 
-impl Seen {
-    fn new() -> Seen {
-        let latencies = || Histogram::new_with_max(LATENCY_US_MAX, 3).expect("bounds that fit together");
-        Seen { reads: latencies(), writes: latencies(), misses: 0, errors: BTreeMap::new() }
+impl Stats {
+    fn new() -> Stats {
+        let latencies =
+            || Histogram::new_with_max(LATENCY_US_MAX, 3).expect("histogram bounds should be valid");
+        Stats { reads: latencies(), writes: latencies(), misses: 0, errors: BTreeMap::new() }
     }
 
-    fn note(&mut self, is_read: bool, latency: Duration, result: Result<bool, ClientError>) {
+    fn record(&mut self, is_read: bool, latency: Duration, result: Result<bool, ClientError>) {
         match result {
             Ok(is_found) => {
                 self.misses += u64::from(!is_found);
@@ -212,8 +221,8 @@ impl Seen {
         }
     }
 
-    fn add(&mut self, other: Seen) {
-        // Both have the same bounds.
+    fn merge(&mut self, other: Stats) {
+        // `add` cannot fail, because the histograms have the same bounds.
         let _ = self.reads.add(other.reads);
         let _ = self.writes.add(other.writes);
         self.misses += other.misses;
@@ -225,29 +234,30 @@ impl Seen {
     }
 
     fn to_json(&self, duration: Duration) -> serde_json::Value {
-        let mut all =
+        let mut report =
             json!({"duration_s": duration.as_secs_f64(), "misses": self.misses, "errors": self.errors});
         for (name, latencies) in self.kinds() {
-            let at = PERCENTILES
-                .map(|(percentile, part)| (percentile.to_string(), latencies.value_at_quantile(part).into()));
+            let at = PERCENTILES.map(|(percentile, quantile)| {
+                (percentile.to_string(), latencies.value_at_quantile(quantile).into())
+            });
             let at: serde_json::Map<_, _> = at.into_iter().collect();
-            all[name] = json!({
+            report[name] = json!({
                 "count": latencies.len(),
                 "per_second": latencies.len() as f64 / duration.as_secs_f64(),
                 "latency_us": at,
             });
         }
-        all
+        report
     }
 
     fn to_text(&self, duration: Duration) -> String {
-        let mut text = format!("{:8}{:>10}{:>10}", "", "count", "per s");
+        let mut text = format!("{:8}{:>10}{:>10}", "", "count", "req/s");
         PERCENTILES.iter().for_each(|(percentile, _)| text += &format!("{percentile:>10}"));
         for (name, latencies) in self.kinds() {
             let per_second = latencies.len() as f64 / duration.as_secs_f64();
             text += &format!("\n{name:8}{:>10}{per_second:>10.0}", latencies.len());
-            for (_, part) in PERCENTILES {
-                text += &format!("{:>7.2} ms", latencies.value_at_quantile(part) as f64 / 1000.0);
+            for (_, quantile) in PERCENTILES {
+                text += &format!("{:>7.2} ms", latencies.value_at_quantile(quantile) as f64 / 1000.0);
             }
         }
         text +=
@@ -257,10 +267,10 @@ impl Seen {
     }
 }
 
-/// The kind of an error, without what differs from call to call.
+/// Describes an error without per-request details, so that errors can be grouped.
 fn kind(error: &ClientError) -> String {
     match error {
-        ClientError::Unreachable { address, .. } => format!("{address} cannot be reached"),
+        ClientError::Unreachable { address, .. } => format!("{address} is unreachable"),
         ClientError::Interrupted { address, .. } => format!("{address} closed the connection"),
         ClientError::Refused { error, .. } => error.clone(),
         other => other.to_string(),
@@ -272,27 +282,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_callers_have_seen_is_one_table() {
-        let mut seen = Seen::new();
+    fn caller_stats_are_merged_into_one_report() {
+        let mut stats = Stats::new();
         for _ in 0..3 {
-            let mut other = Seen::new();
-            other.note(true, Duration::from_millis(2), Ok(true));
-            other.note(true, Duration::from_millis(2), Ok(false));
-            other.note(false, Duration::from_millis(4), Ok(true));
+            let mut other = Stats::new();
+            other.record(true, Duration::from_millis(2), Ok(true));
+            other.record(true, Duration::from_millis(2), Ok(false));
+            other.record(false, Duration::from_millis(4), Ok(true));
             let error = ClientError::Refused {
                 status: 503,
                 error: "overloaded".into(),
                 message: "full".into(),
                 retry_after: None,
             };
-            other.note(false, Duration::from_millis(4), Err(error));
-            seen.add(other);
+            other.record(false, Duration::from_millis(4), Err(error));
+            stats.merge(other);
         }
-        let result = seen.to_json(Duration::from_secs(2));
+        let result = stats.to_json(Duration::from_secs(2));
         assert_eq!((&result["reads"]["count"], &result["reads"]["per_second"]), (&json!(6), &json!(3.0)));
         assert_eq!((&result["writes"]["count"], &result["misses"]), (&json!(3), &json!(3)));
         assert_eq!(result["errors"], json!({"overloaded": 3}));
-        let text = seen.to_text(Duration::from_secs(2));
+        let text = stats.to_text(Duration::from_secs(2));
         assert!(text.contains("2.00 ms") && text.ends_with("3 x overloaded\n"), "{text}");
     }
 }

@@ -1,4 +1,4 @@
-//! `shoal config`: prints the settings that a node would have, as a configuration file, with the source of each.
+//! `shoal config`: prints the effective node configuration as TOML, with the source of each setting.
 
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ use crate::security::SecretSource;
 
 #[derive(Args, Debug)]
 pub(super) struct ConfigArgs {
-    /// Only check this configuration file
+    /// Validate this configuration file instead of printing the settings
     #[arg(long, value_name = "FILE", conflicts_with = "config")]
     check: Option<PathBuf>,
     #[command(flatten)]
@@ -24,7 +24,8 @@ pub(super) async fn run(args: &ConfigArgs, settings: &Settings) -> Result<(), Fa
     let secret = args.node.security.secret().map_err(usage)?;
     let mut node = args.node.clone();
     if secret.is_none() {
-        // A service manager gives the secret to the node alone, so that its absence here is no error.
+        // Use a placeholder secret so that validation passes. The node may get its secret from a service
+        // manager, in which case this command cannot see it.
         node.security.cluster_secret_file = Some("secret".into());
     }
     let config = Config::try_from(&node).map_err(usage)?;
@@ -33,26 +34,26 @@ pub(super) async fn run(args: &ConfigArgs, settings: &Settings) -> Result<(), Fa
     }
     let mut text = String::new();
     let (derived, command) = (config.derived(), Cli::command());
-    let node = command.find_subcommand("node").expect("the command that runs a node");
+    let node = command.find_subcommand("node").expect("the `node` subcommand should exist");
     for flag in node.get_arguments().filter(|flag| !FILE_FLAGS.contains(&flag.get_id().as_str())) {
         let Some(key) = flag.get_long() else { continue };
         let derived = derived.iter().find(|(name, _)| *name == key).map(|(_, value)| &**value);
         text.push_str(&line(key, flag, settings, derived));
     }
     text.push_str(match secret {
-        Some(SecretSource::Environment(_)) => "# The cluster's secret comes from SHOAL_CLUSTER_SECRET.\n",
-        Some(SecretSource::Credential(_)) => "# The cluster's secret comes from the service manager.\n",
+        Some(SecretSource::Environment(_)) => "# The cluster secret is set by SHOAL_CLUSTER_SECRET.\n",
+        Some(SecretSource::Credential(_)) => "# The cluster secret is provided by the service manager.\n",
         Some(SecretSource::File(_)) => "",
-        None => "# There is no cluster secret here.\n",
+        None => "# No cluster secret is configured.\n",
     });
     output::write(text).await
 }
 
-/// One setting, or a comment that it is not set.
+/// Formats one setting as a TOML line, or as a comment if it is not set.
 fn line(key: &str, flag: &Arg, settings: &Settings, derived: Option<&str>) -> String {
     let mut values = settings.values(flag.get_id().as_str());
     values.extend(derived.filter(|_| values.is_empty()).map(str::to_string));
-    let values: Vec<String> = values.into_iter().map(|text| written(flag, text)).collect();
+    let values: Vec<String> = values.into_iter().map(|text| to_toml(flag, text)).collect();
     let value = match &values[..] {
         [] => return format!("# {key} is not set.\n"),
         [value] => value.clone(),
@@ -62,8 +63,8 @@ fn line(key: &str, flag: &Arg, settings: &Settings, derived: Option<&str>) -> St
     format!("{:<40} # {source}\n", format!("{key} = {value}"))
 }
 
-/// A value in the syntax of TOML.
-fn written(flag: &Arg, text: String) -> String {
+/// Formats a value as TOML.
+fn to_toml(flag: &Arg, text: String) -> String {
     let is_bare = matches!(flag.get_action(), ArgAction::SetTrue) || text.parse::<i64>().is_ok();
     if is_bare { text } else { Value::String(text).to_string() }
 }
@@ -74,7 +75,7 @@ mod tests {
 
     use super::*;
 
-    /// The sections of `docs/configuration.md` that have the flags: a table for each heading of `shoal node --help`.
+    /// Generates the flag reference in `docs/configuration.md`: one table per heading of `shoal node --help`.
     fn tables(node: &clap::Command) -> String {
         let mut text = String::new();
         let mut section = None;
@@ -94,9 +95,10 @@ mod tests {
         text
     }
 
-    /// A default that depends on something stands in the help text, in brackets.
+    /// Formats one table row. If the flag's default is computed at run time, the row shows the
+    /// `[default: ...]` part of its help text.
     fn row(name: &str, flag: &Arg) -> String {
-        let help = flag.get_help().expect("every flag has a text").to_string();
+        let help = flag.get_help().expect("every flag should have help text").to_string();
         let (before, rest) = help.split_once(" [default: ").unwrap_or((&help, ""));
         let (derived, after) = rest.split_once(']').unwrap_or_default();
         let fixed: Vec<_> = flag.get_default_values().iter().map(|value| value.to_string_lossy()).collect();
@@ -108,12 +110,12 @@ mod tests {
             values => format!("`{}`", values.join(",")),
         };
         let values = flag.get_value_names().filter(|_| !is_switch).unwrap_or_default();
-        let written: String = values.iter().map(|value| format!(" {value}")).collect();
-        format!("| `--{name}{written}` | {default} | {before}{after}. |\n")
+        let value_names: String = values.iter().map(|value| format!(" {value}")).collect();
+        format!("| `--{name}{value_names}` | {default} | {before}{after}. |\n")
     }
 
     #[test]
-    fn the_page_of_the_settings_has_every_flag() {
+    fn configuration_docs_list_every_flag() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/configuration.md");
         let page = fs::read_to_string(path).unwrap();
         let introduction = page.split("\n## ").next().unwrap();
@@ -121,7 +123,7 @@ mod tests {
         let expected = format!("{introduction}{}", tables(command.find_subcommand("node").unwrap()));
         if page != expected {
             fs::write(path, expected).unwrap();
-            panic!("docs/configuration.md did not have the flags as they are. It has them now: commit it");
+            panic!("docs/configuration.md was out of date and has been regenerated; commit it");
         }
     }
 }

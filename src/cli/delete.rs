@@ -1,4 +1,4 @@
-//! `shoal delete`: removes a key.
+//! `shoal delete`: deletes a key.
 
 use clap::Args;
 
@@ -6,7 +6,7 @@ use super::{Failure, Target};
 
 #[derive(Args, Debug)]
 pub(super) struct DeleteArgs {
-    /// The key
+    /// Key to delete
     key: String,
     #[command(flatten)]
     target: Target,

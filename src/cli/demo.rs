@@ -1,4 +1,4 @@
-//! `shoal demo`: runs several nodes on this machine, and prints commands to try.
+//! `shoal demo`: runs a local cluster and prints example commands.
 
 use std::fs::{DirBuilder, File};
 use std::io;
@@ -17,24 +17,24 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::{Failure, node, output, watch};
 use crate::client::{Access, Cluster, NodeClient};
 
-/// How long the nodes may take to find each other.
-const FORMING_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a node may take to stop before it is killed.
-const STOPPING_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the cluster to form.
+const FORMATION_TIMEOUT: Duration = Duration::from_secs(20);
+/// Grace period for a node to stop before it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the demo waits for its last line to be written.
-const FAREWELL_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long to wait for the shutdown message to be written to stdout.
+const FINAL_MESSAGE_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Args, Debug)]
 pub(super) struct DemoArgs {
-    /// Number of nodes, 1-50
+    /// Number of nodes: 1 to 50
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=50))]
     nodes: u16,
-    /// Port of the first node, 1-65000; the others use the ports after it
+    /// Port of the first node: 1 to 65000. Additional nodes use consecutive ports (PORT+1, PORT+2, ...)
     #[arg(long, value_name = "PORT", default_value_t = 8001)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=65000))]
     port: u16,
-    /// Show the nodes' logs here instead of writing them to files
+    /// Print the nodes' logs to the terminal instead of writing them to files
     #[arg(long)]
     logs: bool,
 }
@@ -44,7 +44,8 @@ impl DemoArgs {
         format!("127.0.0.1:{}", self.port + index)
     }
 
-    /// The arguments of one node. It joins all others, so that any node can be killed and started again.
+    /// Returns the command-line arguments for one node. Each node lists all the others as seeds, so any node
+    /// can be killed and restarted.
     fn arguments(&self, index: u16) -> Vec<String> {
         let others = (0..self.nodes).filter(|other| *other != index).map(|other| self.address(other));
         let mut arguments: Vec<String> =
@@ -56,7 +57,7 @@ impl DemoArgs {
             arguments.extend(["--join".to_string(), join]);
         }
         if std::env::var_os("SHOAL_MAX_MEMORY").is_none() {
-            // By default, each node would take most of a container's memory.
+            // Set a memory limit, because by default each node would use most of the container's memory.
             arguments.extend(["--max-memory", "32MiB"].map(String::from));
         }
         arguments
@@ -65,43 +66,44 @@ impl DemoArgs {
 
 pub(super) async fn run(args: &DemoArgs) -> Result<(), Failure> {
     check_ports(args)?;
-    let logs = if args.logs { Logs::Shown } else { Logs::Kept(log_folder()?) };
+    let logs = if args.logs { Logs::Terminal } else { Logs::Files(create_log_dir()?) };
     let mut nodes = Vec::new();
-    let ended = tokio::select! {
-        // The signal is polled first, so that no node starts before a signal would stop it.
+    let result = tokio::select! {
+        // Poll `shutdown_signal` first, so that the signal handlers are installed before any node starts.
         biased;
-        () = stop_wanted() => Ok(()),
-        ended = play(args, &mut nodes, &logs) => ended,
+        () = shutdown_signal() => Ok(()),
+        result = run_cluster(args, &mut nodes, &logs) => result,
     };
-    // The terminal may be closed or blocked. The nodes must stop even then.
-    let _ = timeout(FAREWELL_TIMEOUT, output::line("\nstopping the nodes")).await;
+    // Print with a timeout and ignore errors, so that a closed or blocked terminal cannot keep the demo from
+    // stopping the nodes.
+    let _ = timeout(FINAL_MESSAGE_TIMEOUT, output::line("\nstopping the nodes")).await;
     stop(&mut nodes).await;
-    if let (Ok(()), Logs::Kept(folder)) = (&ended, &logs) {
-        // A folder that stays does no harm.
-        let _ = std::fs::remove_dir_all(folder);
+    if let (Ok(()), Logs::Files(dir)) = (&result, &logs) {
+        // Best effort: a leftover directory is harmless.
+        let _ = std::fs::remove_dir_all(dir);
     }
-    ended
+    result
 }
 
-/// Where the nodes' logs go.
+/// Destination of the nodes' logs.
 enum Logs {
-    Shown,
-    Kept(PathBuf),
+    Terminal,
+    Files(PathBuf),
 }
 
 impl Logs {
-    fn of(&self, name: &str) -> io::Result<Stdio> {
+    fn stdio_for(&self, name: &str) -> io::Result<Stdio> {
         match self {
-            Logs::Shown => Ok(Stdio::inherit()),
-            Logs::Kept(folder) => Ok(File::create(folder.join(format!("{name}.log")))?.into()),
+            Logs::Terminal => Ok(Stdio::inherit()),
+            Logs::Files(dir) => Ok(File::create(dir.join(format!("{name}.log")))?.into()),
         }
     }
 
-    /// Ends an error message with where to look.
+    /// Returns the log location, to append to an error message.
     fn hint(&self) -> String {
         match self {
-            Logs::Shown => "see above".into(),
-            Logs::Kept(folder) => format!("see the logs in {}", folder.display()),
+            Logs::Terminal => "see above".into(),
+            Logs::Files(dir) => format!("see the logs in {}", dir.display()),
         }
     }
 }
@@ -109,30 +111,30 @@ impl Logs {
 struct Node {
     name: String,
     process: Child,
-    ended: bool,
+    has_exited: bool,
 }
 
-async fn play(args: &DemoArgs, nodes: &mut Vec<Node>, logs: &Logs) -> Result<(), Failure> {
+async fn run_cluster(args: &DemoArgs, nodes: &mut Vec<Node>, logs: &Logs) -> Result<(), Failure> {
     for index in 0..args.nodes {
         nodes.push(start(args, index, logs)?);
     }
     wait_until_formed(args, nodes, logs).await?;
     output::write(introduction(args, nodes, logs)).await?;
     tokio::select! {
-        failure = follow(args) => Err(failure),
-        failure = report_deaths(nodes) => Err(failure),
+        failure = follow_events(args) => Err(failure),
+        failure = report_exits(nodes) => Err(failure),
     }
 }
 
-/// Shows the events until the output is closed, even after a time without any node.
-async fn follow(args: &DemoArgs) -> Failure {
+/// Prints cluster events until stdout is closed. Keeps reconnecting even if all nodes are down for a while.
+async fn follow_events(args: &DemoArgs) -> Failure {
     for index in (0..args.nodes).cycle() {
-        if let Err(Failure::NobodyReads) = watch::follow(&args.address(index), &Access::default()).await {
+        if let Err(Failure::OutputClosed) = watch::follow(&args.address(index), &Access::default()).await {
             break;
         }
         sleep(Duration::from_secs(1)).await;
     }
-    Failure::NobodyReads
+    Failure::OutputClosed
 }
 
 fn check_ports(args: &DemoArgs) -> Result<(), Failure> {
@@ -140,19 +142,20 @@ fn check_ports(args: &DemoArgs) -> Result<(), Failure> {
         let address = args.address(index);
         if TcpListener::bind(&address).is_err() || UdpSocket::bind(&address).is_err() {
             let port = args.port + index;
-            return Err(Failure::Usage(format!("port {port} is in use; choose others with --port")));
+            return Err(Failure::Usage(format!("port {port} is in use; choose another range with --port")));
         }
     }
     Ok(())
 }
 
-/// Makes a new folder with a random name. All users may write to the temporary folder, so another user could have made a folder
-/// with a known name.
-fn log_folder() -> Result<PathBuf, Failure> {
-    let folder = std::env::temp_dir().join(format!("shoal-demo-{:08x}", rand::random::<u32>()));
-    let made = DirBuilder::new().mode(0o700).create(&folder);
-    made.map_err(|error| Failure::Usage(format!("cannot make {} for the logs: {error}", folder.display())))?;
-    Ok(folder)
+/// Creates a log directory in the world-writable temp directory. The name is random, so that another user
+/// cannot predict it and create the directory first.
+fn create_log_dir() -> Result<PathBuf, Failure> {
+    let dir = std::env::temp_dir().join(format!("shoal-demo-{:08x}", rand::random::<u32>()));
+    let created = DirBuilder::new().mode(0o700).create(&dir);
+    created
+        .map_err(|error| Failure::Usage(format!("cannot create log directory {}: {error}", dir.display())))?;
+    Ok(dir)
 }
 
 fn start(args: &DemoArgs, index: u16, logs: &Logs) -> Result<Node, Failure> {
@@ -160,35 +163,37 @@ fn start(args: &DemoArgs, index: u16, logs: &Logs) -> Result<Node, Failure> {
     let start = || {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(args.arguments(index)).args(["--log-format", "text"]);
-        // These variables would give every node the same address, or lead it into another cluster.
+        // Remove these variables, because inheriting them would make all nodes advertise the same address or
+        // join another cluster.
         command.env_remove("SHOAL_ADVERTISE").env_remove("SHOAL_JOIN");
-        // Each node has its own process group, so that Ctrl-C reaches only the demo, which then stops the nodes.
+        // Start each node in its own process group, so that Ctrl-C reaches only the demo process. The demo
+        // then stops the nodes itself.
         command
             .process_group(0)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(logs.of(&name)?)
+            .stderr(logs.stdio_for(&name)?)
             .kill_on_drop(true)
             .spawn()
     };
     let process =
         start().map_err(|error: io::Error| Failure::Usage(format!("cannot start {name}: {error}")))?;
-    Ok(Node { name, process, ended: false })
+    Ok(Node { name, process, has_exited: false })
 }
 
-/// Waits until every node sees all of them, in a ring that has slots for each.
+/// Waits until every node reports that all members are healthy and have been assigned slots.
 async fn wait_until_formed(args: &DemoArgs, nodes: &mut [Node], logs: &Logs) -> Result<(), Failure> {
-    let deadline = Instant::now() + FORMING_TIMEOUT;
+    let deadline = Instant::now() + FORMATION_TIMEOUT;
     for index in 0..args.nodes {
         let client = NodeClient::new(args.address(index), &Access::default());
         while !is_up(&client, nodes.len()).await {
-            let ended = nodes.iter_mut().find_map(|node| Some((node.process.try_wait().ok()??, &node.name)));
-            if let Some((status, name)) = ended {
-                return Err(Failure::Refused(format!("{name} ended with {status}; {}", logs.hint())));
+            let exited = nodes.iter_mut().find_map(|node| Some((node.process.try_wait().ok()??, &node.name)));
+            if let Some((status, name)) = exited {
+                return Err(Failure::Refused(format!("{name} exited ({status}); {}", logs.hint())));
             }
             if Instant::now() > deadline {
                 return Err(Failure::Unreachable(format!(
-                    "the nodes did not find each other; {}",
+                    "timed out waiting for the cluster to form; {}",
                     logs.hint()
                 )));
             }
@@ -198,13 +203,13 @@ async fn wait_until_formed(args: &DemoArgs, nodes: &mut [Node], logs: &Logs) -> 
     Ok(())
 }
 
-/// Whether the node serves, and sees `count` members.
+/// Whether the node is healthy and sees `count` healthy members.
 async fn is_up(client: &NodeClient, count: usize) -> bool {
-    client.cluster().await.is_ok_and(|cluster| is_whole(&cluster, count))
+    client.cluster().await.is_ok_and(|cluster| is_fully_formed(&cluster, count))
         && client.health().await.is_ok_and(|health| health.status == "healthy")
 }
 
-fn is_whole(cluster: &Cluster, count: usize) -> bool {
+fn is_fully_formed(cluster: &Cluster, count: usize) -> bool {
     let nodes = &cluster.cluster_status.nodes;
     nodes.len() == count && nodes.iter().all(|node| node.status == "healthy" && node.slots > 0)
 }
@@ -213,14 +218,14 @@ fn introduction(args: &DemoArgs, nodes: &[Node], logs: &Logs) -> String {
     let pid = |node: &Node| node.process.id().map_or_else(|| "?".into(), |pid| pid.to_string());
     let greeting = match nodes.len() {
         1 => "1 node is up:".to_string(),
-        count => format!("{count} nodes are up and see each other:"),
+        count => format!("{count} nodes are up and have formed a cluster:"),
     };
-    let mut text = format!("The console: http://{}/\n\n{greeting}\n\n", args.address(0));
+    let mut text = format!("Web console: http://{}/\n\n{greeting}\n\n", args.address(0));
     for (index, node) in (0..).zip(nodes) {
         text.push_str(&format!("  {:7} http://{}   pid {}\n", node.name, args.address(index), pid(node)));
     }
-    if let Logs::Kept(folder) = logs {
-        text.push_str(&format!("\nTheir logs are in {} until the demo ends.\n", folder.display()));
+    if let Logs::Files(dir) = logs {
+        text.push_str(&format!("\nLogs are in {} until the demo exits.\n", dir.display()));
     }
     let last = args.nodes - 1;
     let [first, second, third] = [0, 1, 2].map(|index: u16| args.address(index.min(last)));
@@ -230,7 +235,7 @@ fn introduction(args: &DemoArgs, nodes: &[Node], logs: &Logs) -> String {
         (pid(&nodes[usize::from(last)]), program(), args.arguments(last).join(" "));
     text.push_str(&format!(
         r#"
-Try, in another terminal:
+Try these commands in another terminal:
 
   curl -X PUT http://{first}/api/v1/cache/greeting -H 'Content-Type: application/json' \
        -d '{{"value":"hello"}}'
@@ -240,33 +245,34 @@ Try, in another terminal:
   curl -X DELETE http://{second}/api/v1/cache/greeting
   {program} nodes --node {first}
 
-Kill {name}, and see below how the others notice:
+Kill {name}, and watch the other nodes detect it in the events below:
 
   kill -9 {pid}
 
-Start it again. This node does not end with the demo:
+Restart it (the restarted node keeps running after the demo exits):
 
   {program} {arguments}
 
-What happens, as `shoal watch` shows it (Ctrl-C stops the nodes):
+Cluster events, as shown by `shoal watch` (Ctrl-C stops the nodes):
 
 "#
     ));
     text
 }
 
-/// The name that this program was called by, for commands that can be pasted.
+/// Returns the name that this program was invoked with, so that the example commands can be run exactly as
+/// printed.
 fn program() -> String {
     std::env::args().next().unwrap_or_else(|| "shoal".into())
 }
 
-/// Prints how each node ended, until the output is closed.
-async fn report_deaths(nodes: &mut [Node]) -> Failure {
+/// Prints the exit status of each node that exits. Runs until stdout is closed.
+async fn report_exits(nodes: &mut [Node]) -> Failure {
     loop {
-        for node in nodes.iter_mut().filter(|node| !node.ended) {
+        for node in nodes.iter_mut().filter(|node| !node.has_exited) {
             if let Ok(Some(status)) = node.process.try_wait() {
-                node.ended = true;
-                let line = format!("              the process of {} ended: {status}", node.name);
+                node.has_exited = true;
+                let line = format!("              {} exited ({status})", node.name);
                 if let Err(failure) = output::line(&line).await {
                     return failure;
                 }
@@ -276,23 +282,25 @@ async fn report_deaths(nodes: &mut [Node]) -> Failure {
     }
 }
 
-/// Waits for Ctrl-C, SIGTERM, or the end of the terminal. The last one would not reach the nodes' own process groups.
-async fn stop_wanted() {
-    // Fails only for signals that cannot be caught.
-    let mut hangup = signal(SignalKind::hangup()).expect("SIGHUP can be caught");
+/// Waits for Ctrl-C, SIGTERM or SIGHUP. The demo must handle SIGHUP and stop the nodes itself: they run in
+/// separate process groups, so they do not receive SIGHUP when the terminal closes.
+async fn shutdown_signal() {
+    // Registering a handler fails only for signals that cannot be caught.
+    let mut hangup = signal(SignalKind::hangup()).expect("SIGHUP should be catchable");
     tokio::select! {
-        () = node::signalled() => {}
+        () = node::stop_signal() => {}
         _ = hangup.recv() => {}
     }
 }
 
-/// Stops all nodes at once. If they stopped one after another, each would hand its entries to the next one to stop.
+/// Stops all nodes concurrently. If they stopped one by one, each would hand off its entries to a node that
+/// is about to stop.
 async fn stop(nodes: &mut [Node]) {
-    let deadline = Instant::now() + STOPPING_TIMEOUT;
+    let deadline = Instant::now() + STOP_TIMEOUT;
     for node in nodes.iter() {
-        // A node that has ended and was waited for has no process id.
+        // A process that has exited and been reaped has no PID.
         if let Some(pid) = node.process.id().and_then(|pid| Pid::from_raw(pid as i32)) {
-            // Fails if the process has just ended, which does no harm.
+            // Ignore the error, which can only mean that the process has just exited.
             let _ = kill_process(pid, Signal::TERM);
         }
     }
@@ -308,7 +316,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_node_joins_all_others_so_that_any_may_be_started_again() {
+    fn every_node_uses_all_others_as_seeds() {
         let args = DemoArgs { nodes: 3, port: 8001, logs: false };
         assert_eq!(
             args.arguments(1).join(" "),
@@ -317,12 +325,12 @@ mod tests {
     }
 
     #[test]
-    fn a_port_in_use_is_named() {
+    fn error_names_the_port_in_use() {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();
         let Err(Failure::Usage(reason)) = check_ports(&DemoArgs { nodes: 1, port, logs: false }) else {
-            panic!("port {port} is taken");
+            panic!("port {port} should be reported as in use");
         };
-        assert_eq!(reason, format!("port {port} is in use; choose others with --port"));
+        assert_eq!(reason, format!("port {port} is in use; choose another range with --port"));
     }
 }

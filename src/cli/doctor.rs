@@ -1,4 +1,4 @@
-//! `shoal doctor`: asks every node what is wrong, compares their settings, and says how to mend it.
+//! `shoal doctor`: collects diagnostics from every node, compares their settings, and suggests fixes.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -7,13 +7,14 @@ use super::{Failure, Target, output};
 use crate::client::{Diagnosis, Member, NodeClient};
 use crate::security::RENEWAL_DAYS;
 
-/// Clocks further apart are a fault: a later write could give way to an earlier one.
+/// Maximum tolerated clock skew. With more skew, an earlier write could get a greater version than a later
+/// write and overwrite it.
 const CLOCK_OFFSET_MS_MAX: i64 = 1000;
 
-/// Something that is wrong, and what to do about it.
+/// A problem and its suggested fix.
 #[derive(Debug, PartialEq, Eq)]
 struct Finding {
-    what: String,
+    problem: String,
     remedy: String,
 }
 
@@ -25,168 +26,176 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
     let mut nodes = vec![first];
     for member in others {
         if member.status == "unhealthy" {
-            findings.push(dead(member));
+            findings.push(dead_member(member));
             continue;
         }
         match NodeClient::new(&member.address, &target.access()?).diagnose().await {
             Ok(diagnosis) => nodes.push(diagnosis),
             Err(error) => findings.push(Finding {
-                what: format!("{} does not answer this command: {error}", member.node_id),
-                remedy: "run the command where all nodes can be reached, with an API key that may operate the cluster".into(),
+                problem: format!("cannot get diagnostics from {}: {error}", member.node_id),
+                remedy: "run this command from a host that can reach all nodes, with an API key that has the `operate` right".into(),
             }),
         }
     }
-    findings.extend(examine(&nodes, jiff::Timestamp::now().as_millisecond() as u64));
+    findings.extend(find_problems(&nodes, jiff::Timestamp::now().as_millisecond() as u64));
     let names: Vec<_> = nodes.iter().map(|node| &*node.node_id).collect();
     if findings.is_empty() {
-        return output::line(&format!("nothing is wrong with {}", names.join(", "))).await;
+        return output::line(&format!("no problems found on {}", names.join(", "))).await;
     }
     let mut text = String::new();
-    for Finding { what, remedy } in &findings {
-        // Writing to a string does not fail.
-        let _ = writeln!(text, "{what}\n  -> {remedy}");
+    for Finding { problem, remedy } in &findings {
+        // Writing to a `String` cannot fail.
+        let _ = writeln!(text, "{problem}\n  -> {remedy}");
     }
     output::write(text).await?;
-    Err(Failure::Refused(format!("{} faults were found; {} answered", findings.len(), names.join(", "))))
+    Err(Failure::Refused(format!("{} problem(s) found; nodes checked: {}", findings.len(), names.join(", "))))
 }
 
-fn dead(member: &Member) -> Finding {
+fn dead_member(member: &Member) -> Finding {
     Finding {
-        what: format!("{} at {} is dead", member.node_id, member.address),
-        remedy: "start it again; if it runs, look at its log, and at the network between it and the others"
+        problem: format!("{} at {} is dead", member.node_id, member.address),
+        remedy: "restart the node; if it is already running, check its log and its connectivity to the other nodes"
             .into(),
     }
 }
 
-/// Everything that is wrong according to the nodes themselves.
-fn examine(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
+/// Finds all problems in the diagnostics that the nodes reported.
+fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let mut find = |what: String, remedy: &str| findings.push(Finding { what, remedy: remedy.into() });
+    let mut report =
+        |problem: String, remedy: &str| findings.push(Finding { problem, remedy: remedy.into() });
     for node in nodes {
         let name = &node.node_id;
         if let Some(reason) = &node.joining {
-            find(format!("{name} has not joined: {reason}"), remedy_of(reason));
+            report(format!("{name} has not joined: {reason}"), remedy_for(reason));
         } else if let Some(reason) = &node.incompatible {
-            find(format!("{name} cannot share a cluster with a node in --join: {reason}"), remedy_of(reason));
+            report(
+                format!("{name} is incompatible with a node listed in --join: {reason}"),
+                remedy_for(reason),
+            );
         } else if let Some(reason) = &node.alone {
-            find(format!("{name} is alone although it has --join: {reason}"), remedy_of(reason));
+            report(format!("{name} has no peers although --join is set: {reason}"), remedy_for(reason));
         }
         if node.ring_members < node.quorum {
-            find(
+            report(
                 format!(
-                    "{name} is below quorum: its ring has {} of {} members",
+                    "{name} is below quorum: its ring has {} of the {} required members",
                     node.ring_members, node.quorum
                 ),
-                "start the missing nodes or repair the network; if they are gone for good, lower the quorum",
+                "start the missing nodes or fix the network; if the nodes are permanently gone, lower the quorum",
             );
         }
         for fault in &node.faults {
-            find(format!("{name} and {}: {}", fault.node_id, fault.reason), remedy_of(&fault.reason));
+            report(
+                format!("communication problem between {name} and {}: {}", fault.node_id, fault.reason),
+                remedy_for(&fault.reason),
+            );
         }
         for (member, offset_ms) in &node.clock_offsets_ms {
-            // Each pair of nodes is named once.
+            // Check only positive offsets, so that each pair of nodes is reported once.
             if *offset_ms > CLOCK_OFFSET_MS_MAX {
-                let apart = *offset_ms as f64 / 1000.0;
-                find(format!("the clock of {member} is {apart:.1} s ahead of that of {name}"), CLOCKS);
+                let skew_s = *offset_ms as f64 / 1000.0;
+                report(format!("clock skew: {member} is {skew_s:.1} s ahead of {name}"), CLOCK_SKEW_REMEDY);
             }
         }
         if let Some(days) =
             node.certificate_expiry_ms.map(|at| days_until(at, now_ms)).filter(|days| *days < RENEWAL_DAYS)
         {
-            find(
-                format!("the certificate of {name} or its authority expires in {days} days"),
-                "renew it: docs/security.md says how, without failing a request",
+            report(
+                format!("the certificate or CA certificate of {name} expires in {days} day(s)"),
+                "renew the certificate; see docs/security.md for how to rotate certificates without downtime",
             );
         }
         if let Some(max) = node.open_files.max.filter(|max| *max < node.open_files.wanted) {
-            let what = format!("{name} may open {max} files, and wants {}", node.open_files.wanted);
-            find(what, "raise the limit (ulimit -n, LimitNOFILE= in a unit), or lower --max-connections");
+            let problem =
+                format!("{name} has an open file limit of {max} but needs {}", node.open_files.wanted);
+            report(
+                problem,
+                "raise the limit (ulimit -n, or LimitNOFILE= in the systemd unit), or lower --max-connections",
+            );
         }
         if let Some(max) = node.memory.max.filter(|max| *max < node.memory.wanted) {
             let [wanted, max] = [node.memory.wanted, max].map(|bytes| bytes >> 20);
-            let what = format!("{name} may grow to {wanted}MiB, and the system gives it {max}MiB");
-            find(
-                what,
-                "raise the limit of the container or unit, or start the node with a lower --max-memory",
-            );
+            let problem = format!("{name} may use up to {wanted}MiB of memory but is limited to {max}MiB");
+            report(problem, "raise the memory limit of the container or systemd unit, or lower --max-memory");
         }
     }
     let members = nodes.iter().map(|node| node.ring_members).max().unwrap_or_default();
     if let Some(quorum) =
         nodes.iter().map(|node| node.quorum).find(|quorum| (1..=members / 2).contains(quorum))
     {
-        find(
+        report(
             format!(
-                "both sides of a partition could reach the quorum of {quorum}: the cluster has {members} members"
+                "both sides of a partition could reach the quorum of {quorum}, because the cluster has {members} members"
             ),
-            &format!("set --quorum to a majority, {}", members / 2 + 1),
+            &format!("set --quorum to a majority ({})", members / 2 + 1),
         );
     }
-    for (what, setting, remedy) in COMPARED {
-        let mut found: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-        nodes.iter().for_each(|node| found.entry(setting(node)).or_default().push(&node.node_id));
-        if found.len() > 1 {
-            let each = found.iter().map(|(value, nodes)| format!("{value} at {}", nodes.join(", ")));
-            find(format!("{what}: {}", each.collect::<Vec<_>>().join("; ")), remedy);
+    for (problem, setting, remedy) in MUST_MATCH {
+        let mut nodes_by_value: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        nodes.iter().for_each(|node| nodes_by_value.entry(setting(node)).or_default().push(&node.node_id));
+        if nodes_by_value.len() > 1 {
+            let groups =
+                nodes_by_value.iter().map(|(value, nodes)| format!("{value} on {}", nodes.join(", ")));
+            report(format!("{problem}: {}", groups.collect::<Vec<_>>().join("; ")), remedy);
         }
     }
     findings
 }
 
-/// Whole days, negative once it is over.
+/// Whole days from `now_ms` until `at_ms`; negative if `at_ms` is in the past.
 fn days_until(at_ms: u64, now_ms: u64) -> i64 {
     (at_ms as i64 - now_ms as i64).div_euclid(24 * 3600 * 1000)
 }
 
-const CLOCKS: &str = "set the clocks by NTP on all machines";
+const CLOCK_SKEW_REMEDY: &str = "synchronize the clocks of all hosts with NTP";
 
 type Setting = fn(&Diagnosis) -> String;
 
-/// What has to be the same at all nodes.
-const COMPARED: [(&str, Setting, &str); 6] = [
-    ("different quorums", |node| node.quorum.to_string(), "give all nodes the same --quorum"),
+/// The settings that must match on all nodes, as tuples of (mismatch message, getter, suggested fix).
+const MUST_MATCH: [(&str, Setting, &str); 6] = [
+    ("quorum mismatch", |node| node.quorum.to_string(), "use the same --quorum on all nodes"),
     (
-        "different longest values",
+        "maximum value size mismatch",
         |node| format!("{} bytes", node.max_value_size),
-        "start all nodes with the same --max-value-size",
+        "use the same --max-value-size on all nodes",
     ),
     (
-        "different secrets",
+        "cluster secret mismatch",
         |node| if node.secrets.is_empty() { "none".into() } else { node.secrets.join(",") },
-        "give all nodes the same file of secrets",
+        "use the same cluster secret file on all nodes",
     ),
     (
-        "open to different callers",
+        "access policy mismatch",
         |node| node.open_to.clone(),
-        "start all nodes with the same --api-keys-file, --anonymous-clients, --insecure and --tls-client-ca",
+        "use the same --api-keys-file, --anonymous-clients, --insecure and --tls-client-ca on all nodes",
     ),
-    ("different versions", |node| node.version.clone(), "finish the upgrade"),
+    ("version mismatch", |node| node.version.clone(), "upgrade all nodes to the same version"),
     (
-        "different rings",
+        "ring mismatch",
         |node| node.ring.clone(),
-        "if that lasts for more than some seconds, look at the network between these nodes",
+        "if this persists for more than a few seconds, check the network between these nodes",
     ),
 ];
 
-/// What to do about a reason that a node gives.
-fn remedy_of(reason: &str) -> &'static str {
+/// Suggests a fix by searching a node's error message for known keywords. The first match wins.
+fn remedy_for(reason: &str) -> &'static str {
     let remedies = [
-        ("--copies", "start all nodes with the same --copies"),
-        ("MTU", "lower the MTU of the nodes' network interfaces to that of the path, or let ICMP pass"),
-        ("certificate", "renew the certificates, or give all nodes the same --tls-ca"),
-        ("clock", CLOCKS),
-        ("UDP", "let UDP pass on the port of the nodes, in both directions"),
-        ("secret", "give all nodes the same file of secrets"),
-        ("cannot be resolved", "check the names in --join, and DNS"),
-        ("name", "give each node a name of its own with --id"),
-        ("does not reach", "have --advertise name an address at which the other nodes reach this one"),
-        ("quorum", "start more nodes, and check that --join leads to them"),
+        ("--copies", "use the same --copies on all nodes"),
+        ("MTU", "lower the MTU of the nodes' network interfaces to the path MTU, or allow ICMP"),
+        ("certificate", "renew the certificates, or use the same --tls-ca on all nodes"),
+        ("clock", CLOCK_SKEW_REMEDY),
+        ("UDP", "allow UDP on the nodes' port in both directions"),
+        ("secret", "use the same cluster secret file on all nodes"),
+        ("cannot be resolved", "check the host names in --join and the DNS configuration"),
+        ("duplicate node ID", "give each node a unique --id"),
+        ("cannot reach this node", "set --advertise to an address that the other nodes can reach"),
+        ("quorum", "start more nodes, and check that --join points to them"),
     ];
-    let known = remedies.iter().find(|(word, _)| reason.contains(word));
-    known.map_or(
-        "let TCP and UDP pass on the port of the nodes, and check --join and --advertise",
-        |(_, remedy)| remedy,
-    )
+    let matched = remedies.iter().find(|(keyword, _)| reason.contains(keyword));
+    matched.map_or("allow TCP and UDP on the nodes' port, and check --join and --advertise", |(_, remedy)| {
+        remedy
+    })
 }
 
 #[cfg(test)]
@@ -203,57 +212,61 @@ mod tests {
         })
     }
 
-    /// What is found if the second of two nodes has this field.
-    fn found(field: &str, value: serde_json::Value) -> Vec<String> {
-        let mut odd = node("b");
-        odd[field] = value;
-        let nodes: Vec<Diagnosis> = serde_json::from_value(json!([node("a"), odd])).unwrap();
-        examine(&nodes, 0).into_iter().map(|finding| finding.what).collect()
+    /// Returns the problems found in a two-node cluster whose second node has `field` set to `value`.
+    fn problems_with(field: &str, value: serde_json::Value) -> Vec<String> {
+        let mut modified = node("b");
+        modified[field] = value;
+        let nodes: Vec<Diagnosis> = serde_json::from_value(json!([node("a"), modified])).unwrap();
+        find_problems(&nodes, 0).into_iter().map(|finding| finding.problem).collect()
     }
 
     #[test]
-    fn nothing_is_found_where_nothing_is_wrong() {
-        assert_eq!(found("copies", json!(2)), Vec::<String>::new());
+    fn healthy_cluster_has_no_findings() {
+        assert_eq!(problems_with("copies", json!(2)), Vec::<String>::new());
     }
 
     #[test]
-    fn a_quorum_must_be_reached_and_be_a_majority() {
-        let found = |members: usize, quorum: usize| {
+    fn quorum_must_be_met_and_be_a_majority() {
+        let problems = |members: usize, quorum: usize| {
             let mut node = node("a");
             (node["ring_members"], node["quorum"]) = (json!(members), json!(quorum));
-            let findings = examine(&[serde_json::from_value(node).unwrap()], 0);
-            findings.into_iter().map(|finding| finding.what).collect::<String>()
+            let findings = find_problems(&[serde_json::from_value(node).unwrap()], 0);
+            findings.into_iter().map(|finding| finding.problem).collect::<String>()
         };
-        assert_eq!([found(3, 2), found(2, 2), found(4, 0)], ["", "", ""]);
-        assert_eq!(found(1, 2), "a is below quorum: its ring has 1 of 2 members");
-        assert!(found(4, 2).starts_with("both sides of a partition could reach the quorum of 2"));
+        assert_eq!([problems(3, 2), problems(2, 2), problems(4, 0)], ["", "", ""]);
+        assert_eq!(problems(1, 2), "a is below quorum: its ring has 1 of the 2 required members");
+        assert!(problems(4, 2).starts_with("both sides of a partition could reach the quorum of 2"));
     }
 
     #[test]
-    fn each_fault_is_found_once() {
-        for (field, value, what) in [
-            ("secrets", json!(["b", "a"]), "different secrets: a at a; b,a at b"),
+    fn each_problem_is_reported_once() {
+        for (field, value, problem) in [
+            ("secrets", json!(["b", "a"]), "cluster secret mismatch: a on a; b,a on b"),
             (
                 "certificate_expiry_ms",
                 json!(86_400_001),
-                "the certificate of b or its authority expires in 1 days",
+                "the certificate or CA certificate of b expires in 1 day(s)",
             ),
-            ("open_to", json!("clients"), "open to different callers: clients at b; everyone at a"),
-            ("version", json!("1.1.0"), "different versions: 1.0.0 at a; 1.1.0 at b"),
-            ("clock_offsets_ms", json!({"a": 20_000}), "the clock of a is 20.0 s ahead of that of b"),
-            ("open_files", json!({"wanted": 10, "max": 9}), "b may open 9 files, and wants 10"),
+            ("open_to", json!("clients"), "access policy mismatch: clients on b; everyone on a"),
+            ("version", json!("1.1.0"), "version mismatch: 1.0.0 on a; 1.1.0 on b"),
+            ("clock_offsets_ms", json!({"a": 20_000}), "clock skew: a is 20.0 s ahead of b"),
+            ("open_files", json!({"wanted": 10, "max": 9}), "b has an open file limit of 9 but needs 10"),
             (
                 "memory",
                 json!({"wanted": 9 << 20, "max": 8 << 20}),
-                "b may grow to 9MiB, and the system gives it 8MiB",
+                "b may use up to 9MiB of memory but is limited to 8MiB",
             ),
-            ("joining", json!("its name is taken"), "b has not joined: its name is taken"),
-            ("alone", json!("nothing listens"), "b is alone although it has --join: nothing listens"),
-            ("incompatible", json!("--copies"), "b cannot share a cluster with a node in --join: --copies"),
-            ("quorum", json!(2), "different quorums: 0 at a; 2 at b"),
+            ("joining", json!("duplicate node ID"), "b has not joined: duplicate node ID"),
+            ("alone", json!("nothing listens"), "b has no peers although --join is set: nothing listens"),
+            ("incompatible", json!("--copies"), "b is incompatible with a node listed in --join: --copies"),
+            ("quorum", json!(2), "quorum mismatch: 0 on a; 2 on b"),
         ] {
-            assert_eq!(found(field, value), [what]);
+            assert_eq!(problems_with(field, value), [problem]);
         }
-        assert_eq!(found("clock_offsets_ms", json!({"a": -20_000})), Vec::<String>::new(), "a says it, too");
+        assert_eq!(
+            problems_with("clock_offsets_ms", json!({"a": -20_000})),
+            Vec::<String>::new(),
+            "a negative offset is reported by the other node"
+        );
     }
 }

@@ -1,8 +1,10 @@
-//! Which environment variables count.
+//! Filters and validates environment variables.
 //!
-//! An empty variable counts as unset, because orchestrators leave empty variables behind. A variable that names a file counts
-//! even if it is empty: ignoring the file of API keys would let every client in. Invariant: a node does not start with an unknown
-//! variable that has shoal's prefix.
+//! An empty variable is treated as unset, because orchestrators often define variables with empty values.
+//! Variables that hold a file path are the exception. If the node ignored an empty path for the API key file,
+//! it would start without API keys and might accept any client.
+//!
+//! Invariant: a node refuses to start if an unknown `SHOAL_*` variable is set.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -11,35 +13,35 @@ use clap::{Arg, Command};
 
 use crate::config::SECRET_VARIABLE;
 
-/// Prefix of every variable of shoal.
+/// Prefix of all shoal environment variables.
 const PREFIX: &str = "SHOAL_";
 
-/// Makes the command ignore its empty variables, except those that name a file.
+/// Makes the command ignore empty environment variables, except those that hold a file path.
 pub(super) fn without_empty(command: Command) -> Command {
-    let keeps = |arg: &Arg| {
+    let should_keep = |arg: &Arg| {
         let name = arg.get_env().and_then(OsStr::to_str).unwrap_or_default();
-        names_a_file(name) || !std::env::var_os(name).is_some_and(|value| value.is_empty())
+        is_file_path(name) || !std::env::var_os(name).is_some_and(|value| value.is_empty())
     };
-    let command = command.mut_args(|arg| if keeps(&arg) { arg } else { arg.env(None::<&str>) });
+    let command = command.mut_args(|arg| if should_keep(&arg) { arg } else { arg.env(None::<&str>) });
     command.mut_subcommands(without_empty)
 }
 
-fn names_a_file(variable: &str) -> bool {
+fn is_file_path(variable: &str) -> bool {
     variable == "SHOAL_CONFIG"
         || variable.ends_with("_FILE")
         || variable.starts_with("SHOAL_TLS_") && variable != "SHOAL_TLS_SERVER_NAME"
 }
 
-/// Checks that each variable with the prefix sets a flag of the command or of its subcommands.
+/// Checks that every `SHOAL_*` variable corresponds to a flag of the command or one of its subcommands.
 ///
 /// # Errors
-/// Names the unknown variable, and the nearest known one.
+/// Returns a message that names the unknown variable and suggests the most similar valid name.
 pub(super) fn check(command: &Command) -> Result<(), String> {
     let mut known = BTreeSet::from([SECRET_VARIABLE.to_string()]);
     collect(command, &mut known);
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     match names.filter(|name| name.starts_with(PREFIX)).find(|name| !is_known(name, &known)) {
-        Some(unknown) => Err(complaint(&unknown, &known)),
+        Some(unknown) => Err(unknown_variable_error(&unknown, &known)),
         None => Ok(()),
     }
 }
@@ -51,12 +53,13 @@ fn collect(command: &Command, known: &mut BTreeSet<String>) {
 }
 
 fn is_known(name: &str, known: &BTreeSet<String>) -> bool {
-    known.contains(name) || is_of_kubernetes(name)
+    known.contains(name) || is_set_by_kubernetes(name)
 }
 
-/// Whether Kubernetes may have set this variable. It gives every container of a namespace variables for its services, including a
-/// service called shoal or shoal-web. Source: Kubernetes documentation, "Accessing the Service", environment variables.
-fn is_of_kubernetes(name: &str) -> bool {
+/// Whether Kubernetes may have set this variable. Kubernetes injects variables for each service into every
+/// container in the namespace, so a service named shoal or shoal-web produces `SHOAL_*` variables. See
+/// "Accessing the Service" in the Kubernetes documentation.
+fn is_set_by_kubernetes(name: &str) -> bool {
     let is_port = |rest: &str| {
         let mut words = rest.split('_');
         let is_number = words.next().is_some_and(|port| port.parse::<u16>().is_ok());
@@ -70,12 +73,14 @@ fn is_of_kubernetes(name: &str) -> bool {
         || name.rsplit_once("_PORT_").is_some_and(|(_, rest)| is_port(rest))
 }
 
-fn complaint(unknown: &str, known: &BTreeSet<String>) -> String {
+fn unknown_variable_error(unknown: &str, known: &BTreeSet<String>) -> String {
     let nearest = nearest(unknown, known.iter().map(String::as_str));
-    format!("{unknown}: there is no such variable; the nearest is {nearest}, and `shoal node --help` has all")
+    format!(
+        "unknown environment variable {unknown}; did you mean {nearest}? See `shoal node --help` for the full list"
+    )
 }
 
-/// The known name that is most like an unknown one.
+/// Returns the known name with the smallest Damerau-Levenshtein distance to `unknown`.
 pub(super) fn nearest<'a>(unknown: &str, known: impl Iterator<Item = &'a str>) -> &'a str {
     known.min_by_key(|name| strsim::damerau_levenshtein(unknown, name)).unwrap_or_default()
 }
@@ -89,14 +94,16 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_variable_is_told_the_nearest() {
+    fn misspelled_variable_suggests_the_closest_name() {
         assert!(!is_known("SHOAL_MAX_MEMRY", &known()));
-        assert!(complaint("SHOAL_MAX_MEMRY", &known()).contains("the nearest is SHOAL_MAX_MEMORY"));
-        assert!(complaint("SHOAL_JION", &known()).contains("the nearest is SHOAL_JOIN"));
+        assert!(
+            unknown_variable_error("SHOAL_MAX_MEMRY", &known()).contains("did you mean SHOAL_MAX_MEMORY?")
+        );
+        assert!(unknown_variable_error("SHOAL_JION", &known()).contains("did you mean SHOAL_JOIN?"));
     }
 
     #[test]
-    fn variables_of_kubernetes_services_are_no_mistakes() {
+    fn kubernetes_service_variables_are_accepted() {
         for name in [
             "SHOAL_SERVICE_HOST",
             "SHOAL_SERVICE_PORT",
@@ -114,8 +121,8 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_keeps_somebody_out_is_never_left_out() {
-        assert!(names_a_file("SHOAL_API_KEYS_FILE") && names_a_file("SHOAL_TLS_CLIENT_CA"));
-        assert!(!names_a_file("SHOAL_TLS_SERVER_NAME") && !names_a_file("SHOAL_JOIN"));
+    fn empty_security_file_variables_are_not_ignored() {
+        assert!(is_file_path("SHOAL_API_KEYS_FILE") && is_file_path("SHOAL_TLS_CLIENT_CA"));
+        assert!(!is_file_path("SHOAL_TLS_SERVER_NAME") && !is_file_path("SHOAL_JOIN"));
     }
 }

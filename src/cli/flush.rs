@@ -1,4 +1,4 @@
-//! `shoal flush`: removes all keys with a prefix.
+//! `shoal flush`: deletes all keys with a prefix.
 
 use clap::Args;
 
@@ -6,7 +6,7 @@ use super::{Failure, Target};
 
 #[derive(Args, Debug)]
 pub(super) struct FlushArgs {
-    /// The beginning of the keys; '' for all keys
+    /// Key prefix; use '' to delete all keys
     prefix: String,
     #[command(flatten)]
     target: Target,

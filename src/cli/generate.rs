@@ -1,4 +1,4 @@
-//! `shoal generate`: what a package installs beside the binary.
+//! `shoal generate`: writes man pages and shell completions for packaging.
 
 use std::path::PathBuf;
 
@@ -7,12 +7,12 @@ use clap_complete::Shell;
 
 use super::{Cli, Failure};
 
-/// The shells whose packages have a folder for completions.
+/// Shells that have a standard directory for packaged completions.
 const SHELLS: [Shell; 3] = [Shell::Bash, Shell::Fish, Shell::Zsh];
 
 #[derive(Args, Debug)]
 pub(super) struct GenerateArgs {
-    /// The directory. It is created if it is not there
+    /// Output directory; created if it does not exist
     directory: PathBuf,
 }
 

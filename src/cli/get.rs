@@ -1,4 +1,4 @@
-//! `shoal get`: writes a value to standard output.
+//! `shoal get`: writes a value to stdout.
 
 use std::io::{self, IsTerminal};
 
@@ -8,7 +8,7 @@ use super::{Failure, Target, output};
 
 #[derive(Args, Debug)]
 pub(super) struct GetArgs {
-    /// The key
+    /// Key to read
     key: String,
     #[command(flatten)]
     target: Target,

@@ -1,4 +1,4 @@
-//! `shoal health`: asks one node whether it is alive or ready, for the health checks of containers and scripts.
+//! `shoal health`: checks one node's liveness or readiness, for container health checks and scripts.
 
 use clap::Args;
 
@@ -6,8 +6,8 @@ use super::{Failure, Target};
 
 #[derive(Args, Debug)]
 pub(super) struct HealthArgs {
-    /// Ask whether the node is ready: it has joined, it does not leave, and no entry lacks a copy because of it. Without this
-    /// flag: whether it is alive
+    /// Check readiness instead of liveness. A node is ready if it has joined the cluster, is not shutting
+    /// down, and has no entries left to sync to or from other nodes
     #[arg(long)]
     ready: bool,
     #[command(flatten)]

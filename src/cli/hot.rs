@@ -1,4 +1,4 @@
-//! `shoal hot`: the keys that clients ask for most.
+//! `shoal hot`: prints the most frequently requested keys.
 
 use clap::Args;
 
@@ -7,7 +7,7 @@ use crate::config::Count;
 
 #[derive(Args, Debug)]
 pub(super) struct HotArgs {
-    /// Number of keys: 1 to 100
+    /// Number of keys to show: 1 to 100
     #[arg(long, value_name = "N", default_value = "20")]
     limit: Count<1, 100>,
     #[command(flatten)]

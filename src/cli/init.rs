@@ -1,7 +1,9 @@
-//! `shoal init`: makes the files that the nodes of a new cluster share.
+//! `shoal init`: generates the cluster secret and API keys for a new cluster.
 //!
-//! Invariant: a secret and a file of API keys that exist are left as they are. That file is made after the keys that it lists, so that a
-//! run that was interrupted can be repeated.
+//! Invariant: the command never overwrites an existing cluster secret or `api-keys` file.
+//!
+//! An interrupted run is safe to repeat. Each client's API key is saved to its own file before `api-keys` is
+//! written. If `api-keys` is missing, the next run generates new API keys and replaces those files.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write as _};
@@ -15,63 +17,66 @@ use crate::security::{Grant, Right, Secret};
 
 const SECRET: &str = "cluster-secret";
 const API_KEYS: &str = "api-keys";
-/// For their owner alone.
+/// File mode: readable and writable only by the owner.
 const PRIVATE: u32 = 0o600;
-/// The first keys: the file, the client's name, its rights, and who may read the file. Prometheus often runs as another user, and its
-/// key opens nothing but the figures.
+/// The initial API keys: file name, client name, rights and file mode. The metrics key is world-readable,
+/// because Prometheus often runs as another user. This is acceptable because the key grants access only to
+/// metrics.
 const KEYS: [(&str, &str, &[Right], u32); 2] =
     [("admin-key", "admin", &Right::ALL, PRIVATE), ("metrics-key", "metrics", &[Right::Metrics], 0o644)];
 
 #[derive(Args, Debug)]
 pub(super) struct InitArgs {
-    /// Folder for the files; it is made if it does not exist
-    folder: PathBuf,
+    /// Output directory; created if it does not exist
+    directory: PathBuf,
 }
 
 pub(super) async fn run(args: &InitArgs) -> Result<(), Failure> {
-    let folder = args.folder.display();
-    let made = make(&args.folder).map_err(|error| Failure::Usage(format!("{folder}: {error}")))?;
-    let text = if made {
+    let dir = args.directory.display();
+    let created =
+        create_missing(&args.directory).map_err(|error| Failure::Usage(format!("{dir}: {error}")))?;
+    let text = if created {
         format!(
-            "Give the first two of these files to every node:\n\n  \
-             {folder}/{SECRET}  proves that a node belongs to the cluster\n  \
-             {folder}/{API_KEYS}        who may do what; `shoal key NAME --file {folder}/{API_KEYS}` adds a client\n  \
-             {folder}/admin-key       an API key that may do everything; commands take it with --key-file\n  \
-             {folder}/metrics-key     an API key for Prometheus"
+            "Install the first two files on every node:\n\n  \
+             {dir}/{SECRET}  authenticates the nodes to each other\n  \
+             {dir}/{API_KEYS}        clients and their rights; add one with `shoal key NAME --file {dir}/{API_KEYS}`\n  \
+             {dir}/admin-key       API key with all rights; pass it to commands with --key-file\n  \
+             {dir}/metrics-key     API key for Prometheus"
         )
     } else {
-        format!("{folder} has a secret and API keys already; nothing was changed")
+        format!("{dir} already contains a cluster secret and API keys; nothing was changed")
     };
     output::line(&text).await
 }
 
-/// Returns false if there is nothing to make.
-fn make(folder: &Path) -> io::Result<bool> {
-    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    let lacks = |name| folder.join(name).try_exists().map(|exists| !exists);
-    let (lacks_keys, lacks_secret) = (lacks(API_KEYS)?, lacks(SECRET)?);
-    if lacks_keys {
+/// Creates the missing files. Returns `false` if they all exist already.
+fn create_missing(dir: &Path) -> io::Result<bool> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    let is_missing = |name| dir.join(name).try_exists().map(|exists| !exists);
+    let (keys_missing, secret_missing) = (is_missing(API_KEYS)?, is_missing(SECRET)?);
+    if keys_missing {
         let mut lines = Vec::new();
         for (file, client, rights, mode) in KEYS {
             let issued = Grant::issue(client, rights, &[], &mut rand::rng());
             let (key, grant) = issued.map_err(io::Error::other)?;
-            // Without a line end: Kubernetes would make it a part of the key.
-            write(folder, file, mode, &key)?;
+            // Write the key without a trailing newline, because Kubernetes would treat the newline as part of
+            // the key.
+            write_atomically(dir, file, mode, &key)?;
             lines.push(format!("{grant}\n"));
         }
-        write(folder, API_KEYS, PRIVATE, &lines.concat())?;
+        write_atomically(dir, API_KEYS, PRIVATE, &lines.concat())?;
     }
-    if lacks_secret {
-        write(folder, SECRET, PRIVATE, &Secret::generate(&mut rand::rng()).to_text())?;
+    if secret_missing {
+        write_atomically(dir, SECRET, PRIVATE, &Secret::generate(&mut rand::rng()).to_text())?;
     }
-    Ok(lacks_keys || lacks_secret)
+    Ok(keys_missing || secret_missing)
 }
 
-/// Writes a file as a whole or not at all.
-fn write(folder: &Path, name: &str, mode: u32, text: &str) -> io::Result<()> {
-    let unfinished = folder.join(format!(".{name}"));
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&unfinished)?;
+/// Writes a file atomically, by renaming a temporary file.
+fn write_atomically(dir: &Path, name: &str, mode: u32, text: &str) -> io::Result<()> {
+    let temp_path = dir.join(format!(".{name}"));
+    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&temp_path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    fs::rename(unfinished, folder.join(name))
+    fs::rename(temp_path, dir.join(name))
 }

@@ -1,4 +1,4 @@
-//! `shoal key`: makes an API key for a client.
+//! `shoal key`: generates an API key for a client.
 
 use std::fs::{self, OpenOptions};
 use std::io::{ErrorKind, Write as _};
@@ -12,16 +12,17 @@ use crate::security::{ApiKeys, FileError, Grant, Right};
 
 #[derive(Args, Debug)]
 pub(super) struct KeyArgs {
-    /// Name of the client: 1-64 of letters, digits, '.', '_', '-'
+    /// Client name: 1 to 64 characters from letters, digits, '.', '_' and '-'
     name: String,
-    /// What the client may do, with commas between: read, write, metrics, operate
+    /// Comma-separated rights to grant: read, write, metrics, operate
     #[arg(long, value_name = "RIGHTS", value_delimiter = ',', default_value = "read,write")]
     rights: Vec<Right>,
-    /// Prefix of the keys that the client may use in the cache; repeatable [default: it may use all keys]
+    /// Allow the client to access only the cache keys that start with this prefix; repeatable [default: all
+    /// keys]
     #[arg(long, value_name = "PREFIX")]
     prefix: Vec<String>,
-    /// File to add the client to, which is made if it does not exist [default: print the client's line to standard output, and the
-    /// key to standard error]
+    /// Add an entry for the client to this API key file, creating the file if necessary [default: print the
+    /// entry to stdout and the key to stderr]
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
 }
@@ -33,26 +34,32 @@ pub(super) async fn run(args: KeyArgs) -> Result<(), Failure> {
         add(file, &grant).map_err(|error| Failure::Usage(error.to_string()))?;
         return output::line(&key).await;
     }
-    // The key is printed first: the line in the file is useless without it.
-    output::side_line(&format!("The key of {}, which is kept nowhere else: {key}", grant.name)).await?;
+    // Print the key first, and then its entry for the API key file. The entry is useless without the key, so
+    // it must not be printed if printing the key fails.
+    output::stderr_line(&format!(
+        "API key for {} (save it now; it is not stored anywhere): {key}",
+        grant.name
+    ))
+    .await?;
     output::line(&grant.to_string()).await
 }
 
-/// Adds a client to a file of API keys.
+/// Appends an entry for a client to an API key file.
 ///
 /// # Errors
-/// When the file cannot be read or written, or would not be valid with the new line. Then it is as before.
+/// Fails if the file cannot be read or written, or if the new entry would make it invalid. The file is then
+/// left unchanged.
 fn add(file: &Path, grant: &Grant) -> Result<(), FileError> {
-    let unusable = |source| FileError::Unreadable { path: file.into(), source };
+    let unreadable = |source| FileError::Unreadable { path: file.into(), source };
     let text = match fs::read_to_string(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-        read => read.map_err(unusable)?,
+        read => read.map_err(unreadable)?,
     };
-    let end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
-    let added = format!("{end}{grant}\n");
+    let separator = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
+    let added = format!("{separator}{grant}\n");
     ApiKeys::parse(&format!("{text}{added}")).map_err(|error| FileError::contents(file, error))?;
     let opened = OpenOptions::new().append(true).create(true).mode(0o600).open(file);
     opened
         .and_then(|mut file| file.write_all(added.as_bytes()).and_then(|()| file.sync_all()))
-        .map_err(unusable)
+        .map_err(unreadable)
 }

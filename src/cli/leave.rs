@@ -1,4 +1,4 @@
-//! `shoal leave`: has a node leave the cluster, and waits until it has handed over its entries.
+//! `shoal leave`: makes a node leave the cluster, and waits for its handoff to finish.
 
 use std::time::Duration;
 
@@ -8,34 +8,35 @@ use tokio::time::sleep;
 use super::{Failure, Target, output};
 use crate::client::ClientError;
 
-/// The pause between two questions. A node that has handed over everything still answers for a second.
-const PAUSE: Duration = Duration::from_millis(100);
+/// How often to poll the handoff progress. A node stops responding one second after its handoff ends, so an
+/// interval above one second could miss the final state.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) async fn run(target: &Target) -> Result<(), Failure> {
-    let client = target.only_client()?;
+    let client = target.single_node_client()?;
     let node_id = client.leave().await?;
-    // Shows nothing where standard error is no terminal.
+    // The bar is hidden if stderr is not a terminal.
     let bar = ProgressBar::new(0).with_style(
-        ProgressStyle::with_template("{prefix} hands over its entries {wide_bar} {pos}/{len} slots")
-            .expect("a valid template"),
+        ProgressStyle::with_template("{prefix} is handing off entries {wide_bar} {pos}/{len} slots")
+            .expect("progress bar template should be valid"),
     );
     bar.set_prefix(node_id.clone());
-    let mut left = 0;
+    let mut remaining = 0;
     loop {
         match client.under_replicated_slots().await {
-            Ok(slots) => left = slots,
-            // The process has ended.
+            Ok(slots) => remaining = slots,
+            // The node has exited.
             Err(ClientError::Unreachable { .. } | ClientError::Interrupted { .. }) => break,
             Err(error) => return Err(error.into()),
         }
-        bar.set_length(bar.length().unwrap_or_default().max(left));
-        bar.set_position(bar.length().unwrap_or_default() - left);
-        sleep(PAUSE).await;
+        bar.set_length(bar.length().unwrap_or_default().max(remaining));
+        bar.set_position(bar.length().unwrap_or_default() - remaining);
+        sleep(POLL_INTERVAL).await;
     }
     bar.finish_and_clear();
-    if left > 0 {
-        let reason = format!("{node_id} has stopped before the entries of {left} slots were handed over");
+    if remaining > 0 {
+        let reason = format!("{node_id} stopped before finishing its handoff (slots remaining: {remaining})");
         return Err(Failure::Refused(reason));
     }
-    output::line(&format!("{node_id} has left and stopped")).await
+    output::line(&format!("{node_id} left the cluster and stopped")).await
 }

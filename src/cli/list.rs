@@ -4,15 +4,16 @@ use clap::Args;
 
 use super::{Failure, Target, output};
 
-/// About how much is written at a time.
-const WRITTEN_BYTES: usize = 64 << 10;
+/// Output is written whenever the buffer exceeds this size.
+const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
 
 #[derive(Args, Debug)]
 pub(super) struct ListArgs {
-    /// Print only keys that begin with this
+    /// List only keys with this prefix
     #[arg(default_value = "", hide_default_value = true)]
     prefix: String,
-    /// End each key with a NUL character instead of a line break, and print it as it is. For `xargs -0` and other programs
+    /// Print keys without escaping, and end each key with NUL instead of a newline (for `xargs -0` and
+    /// similar tools)
     #[arg(short = '0', long)]
     null: bool,
     #[command(flatten)]
@@ -32,7 +33,7 @@ pub(super) async fn run(args: &ListArgs) -> Result<(), Failure> {
             }
             lines.push(b'\n');
         }
-        if lines.len() > WRITTEN_BYTES {
+        if lines.len() > OUTPUT_BUFFER_BYTES {
             output::write(std::mem::take(&mut lines)).await?;
         }
     }

@@ -1,5 +1,7 @@
-//! The command line: parses it, checks the environment, and runs the command; each command has its own file. Invariant: the exit
-//! code tells how a command ended, even if its output cannot be written.
+//! The command-line interface: parses arguments, validates the environment and runs a subcommand. Each
+//! subcommand has its own module.
+//!
+//! Invariant: a command exits with a meaningful exit code even if it cannot write to stdout or stderr.
 
 mod bench;
 mod config;
@@ -43,16 +45,19 @@ use self::target::Target;
 use crate::client::ClientError;
 use crate::config::NodeArgs;
 
-/// Exit code for wrong usage, and for every other error that would occur again on a restart with the same flags and environment.
-const UNUSABLE: u8 = 2;
+/// Exit code for usage errors, and for other errors that persist until the flags or the environment are
+/// changed.
+const EXIT_USAGE: u8 = 2;
 
-/// A gossip-based peer-to-peer cache: equal nodes, one address each, HTTP and Redis from any of them.
+/// A gossip-based peer-to-peer cache. Every node serves HTTP and Redis on a single address.
 #[derive(Debug, Parser)]
 #[command(version, arg_required_else_help = true)]
-#[command(after_help = "Exit codes: 0 done, 1 not found or refused, 2 usage, 3 unreachable.\n\n\
+#[command(
+    after_help = "Exit codes: 0 success, 1 not found or rejected, 2 usage error, 3 node unreachable.\n\n\
     Examples:\n  shoal demo\n  shoal node --listen 127.0.0.1:8001 --id node1\n  \
     shoal node --listen 127.0.0.1:8002 --id node2 --join 127.0.0.1:8001\n  \
-    shoal put greeting hello && shoal get greeting --node 127.0.0.1:8002")]
+    shoal put greeting hello && shoal get greeting --node 127.0.0.1:8002"
+)]
 pub struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -66,96 +71,96 @@ enum Command {
         shoal node --listen 0.0.0.0:8001 --advertise 10.0.0.5:8001 --join cache.internal:8001 \
         --cluster-secret-file secret")]
     Node(Box<NodeArgs>),
-    /// Print the settings that a node would have, with the source of each
+    /// Print the effective node configuration and the source of each setting
     #[command(
         after_help = "Examples:\n  shoal config --config shoal.toml\n  shoal config --check shoal.toml"
     )]
     Config(Box<config::ConfigArgs>),
-    /// Run several nodes on this machine, to try things out
+    /// Run a local demo cluster
     #[command(after_help = "Examples:\n  shoal demo\n  shoal demo --nodes 5 --port 9001")]
     Demo(demo::DemoArgs),
-    /// Write a key's value to standard output
+    /// Print the value of a key
     #[command(after_help = "Examples:\n  shoal get greeting\n  shoal get 'photos/1 2.png' > 12.png")]
     Get(get::GetArgs),
-    /// Store a value under a key
+    /// Set the value of a key
     #[command(after_help = "Examples:\n  shoal put greeting hello\n  shoal put greeting hello --ttl 60\n  \
         shoal put photo --content-type image/png - < photo.png")]
     Put(put::PutArgs),
-    /// Remove a key
+    /// Delete a key
     #[command(after_help = "Example:\n  shoal delete greeting")]
     Delete(delete::DeleteArgs),
-    /// Remove all keys with a prefix, at all nodes at once
+    /// Delete all keys with a prefix, cluster-wide
     #[command(after_help = "Examples:\n  shoal flush user:\n  shoal flush ''")]
     Flush(flush::FlushArgs),
-    /// Print the keys of the cluster, one per line, in no order
+    /// List keys, one per line, in no particular order
     #[command(after_help = "Examples:\n  shoal list\n  shoal list user:")]
     List(list::ListArgs),
-    /// Put load on a cluster, and print how long its answers take
+    /// Benchmark a cluster's throughput and latency
     #[command(
         after_help = "Examples:\n  shoal bench\n  shoal bench --rate 5000 --duration 1m --zipf 1 --reads 0.95 --json"
     )]
     Bench(bench::BenchArgs),
-    /// Show the members of the cluster
+    /// List the cluster's members
     #[command(after_help = "Example:\n  shoal nodes --node 127.0.0.1:8002")]
     Nodes(Target),
-    /// Show the keys that clients ask for most
+    /// Show the most frequently requested keys
     #[command(after_help = "Examples:\n  shoal hot\n  shoal hot --limit 5 --node 127.0.0.1:8002")]
     Hot(hot::HotArgs),
-    /// Check whether a node is alive or ready, for health checks; needs no API key
+    /// Check a node's liveness or readiness; no API key required
     #[command(after_help = "Examples:\n  shoal health\n  shoal health --ready --node 127.0.0.1:8002")]
     Health(health::HealthArgs),
-    /// Wait until a node is ready and enough nodes serve
+    /// Wait until a node is ready and a given number of nodes are serving
     #[command(after_help = "Example:\n  shoal wait --healthy 3 --timeout 30s")]
     Wait(wait::WaitArgs),
-    /// Look for faults at all nodes: network, clocks, settings, limits; and say how to mend them
+    /// Check all nodes for network, clock, configuration and resource problems, and suggest fixes
     #[command(after_help = "Example:\n  shoal doctor --node 127.0.0.1:8002")]
     Doctor(Target),
-    /// Have a node leave the cluster and stop, and wait until it has handed over its entries
+    /// Decommission a node: hand off its entries, leave the cluster and stop
     #[command(after_help = "Example:\n  shoal leave --node 127.0.0.1:8002")]
     Leave(Target),
-    /// Have a node read its configuration file, secrets, certificates and keys again
+    /// Reload a node's configuration file, secrets, certificates and API keys
     #[command(after_help = "Example:\n  shoal reload --node 127.0.0.1:8002")]
     Reload(Target),
-    /// Make the files that the nodes of a new cluster share: its secret, API keys, and keys for you and for Prometheus
+    /// Generate the cluster secret and initial API keys (admin and Prometheus) for a new cluster
     #[command(after_help = "Example:\n  shoal init access\n  \
         shoal node --listen :8001 --cluster-secret-file access/cluster-secret --api-keys-file access/api-keys")]
     Init(init::InitArgs),
-    /// Print a new cluster secret, for --cluster-secret-file of every node
+    /// Generate a cluster secret for --cluster-secret-file
     #[command(after_help = "Example:\n  (umask 077; shoal secret > cluster-secret)")]
     Secret,
-    /// Make an API key for a client
+    /// Generate an API key for a client
     #[command(after_help = "Examples:\n  shoal key web --file api-keys\n  \
         shoal key reports --rights read --prefix report/ --file api-keys\n  \
         shoal key prometheus --rights metrics --file api-keys")]
     Key(key::KeyArgs),
-    /// Print the header that authorizes one call of /internal, in a cluster that has a secret
+    /// Print the signature header for an /internal request (required if the cluster has a secret)
     #[command(after_help = "Example:\n  \
         curl -H \"$(shoal proof --to node1 GET /internal/cluster/health)\" 127.0.0.1:8001/internal/cluster/health")]
     Proof(proof::ProofArgs),
-    /// Show the events of the cluster, one per line
+    /// Stream cluster events, one per line
     #[command(after_help = "Example:\n  shoal watch --node 127.0.0.1:8002")]
     Watch(Target),
-    /// Show members, rates, hot keys and events, and keep them up to date; q quits
+    /// Show a live view of members, request rates, hot keys and events; press q to quit
     #[cfg(feature = "top")]
     #[command(after_help = "Example:\n  shoal top --node 127.0.0.1:8002")]
     Top(Target),
-    /// Write manual pages and shell completions to a directory, for a package
+    /// Generate man pages and shell completions for packaging
     #[cfg(feature = "manual")]
     #[command(after_help = "Example:\n  shoal generate package")]
     Generate(generate::GenerateArgs),
 }
 
-/// Why a command failed.
+/// The reason a command failed, which determines its exit code.
 #[derive(Debug)]
 enum Failure {
-    /// The key was not found, or the node refused the request. Exit code 1.
+    /// The key was not found, or the node rejected the request. Exit code 1.
     Refused(String),
-    /// The command was used wrongly. Exit code 2.
+    /// Invalid usage. Exit code 2.
     Usage(String),
-    /// No node answered. Exit code 3.
+    /// No node responded. Exit code 3.
     Unreachable(String),
-    /// The reader of the output has closed it.
-    NobodyReads,
+    /// The process reading from stdout closed the pipe.
+    OutputClosed,
 }
 
 impl From<ClientError> for Failure {
@@ -177,7 +182,7 @@ pub fn main() -> ExitCode {
     let parsed = read.and_then(|settings| Ok((Cli::from_arg_matches(&settings.matches)?.command, settings)));
     let (parsed, settings) = match parsed {
         Ok(parsed) => parsed,
-        Err(help) => return show(&help),
+        Err(message) => return print_clap_message(&message),
     };
     if matches!(parsed, Command::Node(_) | Command::Config(_))
         && let Err(reason) = environment::check(&Cli::command())
@@ -187,10 +192,10 @@ pub fn main() -> ExitCode {
     if let Command::Node(args) = &parsed {
         return node::run(args, settings);
     }
-    match runtime::of_command() {
+    match runtime::for_command() {
         Ok(runtime) => {
             let code = runtime.block_on(run(parsed, &settings));
-            // Does not wait for output that is still to be written, or names that are still being resolved.
+            // Exit without waiting for blocking tasks, such as pending writes to stdout or DNS lookups.
             runtime.shutdown_background();
             code
         }
@@ -198,30 +203,31 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Prints clap's message: help, the version, or what is wrong with the command line.
-fn show(help: &clap::Error) -> ExitCode {
-    match help.print() {
-        Err(error) if !help.use_stderr() && error.kind() != ErrorKind::BrokenPipe => {
-            fail(&format!("standard output: {error}"));
+/// Prints clap's output: help, the version or a usage error.
+fn print_clap_message(message: &clap::Error) -> ExitCode {
+    match message.print() {
+        Err(error) if !message.use_stderr() && error.kind() != ErrorKind::BrokenPipe => {
+            fail(&format!("cannot write to stdout: {error}"));
             ExitCode::FAILURE
         }
-        _ => ExitCode::from(help.exit_code() as u8),
+        _ => ExitCode::from(message.exit_code() as u8),
     }
 }
 
-/// Prints why the command could not start. The exit code tells it even if standard error cannot be written.
+/// Prints a startup error to stderr and returns `EXIT_USAGE`. Write errors are ignored.
 fn fail(reason: &str) -> ExitCode {
     let _ = writeln!(io::stderr(), "shoal: {reason}");
-    ExitCode::from(UNUSABLE)
+    ExitCode::from(EXIT_USAGE)
 }
 
 /// Runs any command except `node`.
 async fn run(command: Command, settings: &Settings) -> ExitCode {
-    // These commands print for a person, who may close the output early. For the others, output that is cut off is an error.
-    let is_for_people =
+    // These interactive commands exit successfully if stdout is closed, because users often pipe them into
+    // `head`. All other commands treat a closed stdout as an error.
+    let is_interactive =
         matches!(command, Command::Demo(_) | Command::List(_) | Command::Nodes(_) | Command::Watch(_));
-    let done = match command {
-        Command::Node(_) => unreachable!("a node has a runtime of its own"),
+    let result = match command {
+        Command::Node(_) => unreachable!("`main` should have handled the `node` command"),
         Command::Config(args) => config::run(&args, settings).await,
         Command::Demo(args) => demo::run(&args).await,
         Command::Get(args) => get::run(&args).await,
@@ -247,14 +253,14 @@ async fn run(command: Command, settings: &Settings) -> ExitCode {
         #[cfg(feature = "manual")]
         Command::Generate(args) => generate::run(&args),
     };
-    let (code, reason) = match done {
+    let (code, reason) = match result {
         Ok(()) => return ExitCode::SUCCESS,
-        Err(Failure::NobodyReads) if is_for_people => return ExitCode::SUCCESS,
-        Err(Failure::NobodyReads) => return ExitCode::FAILURE,
+        Err(Failure::OutputClosed) if is_interactive => return ExitCode::SUCCESS,
+        Err(Failure::OutputClosed) => return ExitCode::FAILURE,
         Err(Failure::Refused(reason)) => (1, reason),
-        Err(Failure::Usage(reason)) => (UNUSABLE, reason),
+        Err(Failure::Usage(reason)) => (EXIT_USAGE, reason),
         Err(Failure::Unreachable(reason)) => (3, reason),
     };
-    output::complain(&reason).await;
+    output::print_error(&reason).await;
     ExitCode::from(code)
 }

@@ -19,47 +19,47 @@ use crate::server;
 use crate::telemetry::{self, Logs, Traces};
 
 pub(super) fn run(args: &NodeArgs, settings: Settings) -> ExitCode {
-    // The log starts first, so that nothing a node does depends on whether its log can be written.
+    // Start the non-blocking logger first, so that writing a log message never blocks the node.
     let logs = match Logs::start() {
         Ok(logs) => logs,
-        Err(error) => return super::fail(&runtime::too_few(&error)),
+        Err(error) => return super::fail(&runtime::spawn_error_message(&error)),
     };
-    let NodeRuntime { runtime, shortage } = match runtime::of_node() {
+    let NodeRuntime { runtime, shortage } = match runtime::for_node() {
         Ok(started) => started,
         Err(reason) => return fail(&reason),
     };
     let code = runtime.block_on(critical("main", serve(args, settings, &logs, shortage)));
-    // Does not wait for names that are still being resolved.
+    // Exit without waiting for pending DNS lookups.
     runtime.shutdown_background();
     code
 }
 
 async fn serve(args: &NodeArgs, settings: Settings, logs: &Logs, shortage: Option<String>) -> ExitCode {
-    // SIGHUP must be caught before anything else, because it ends the process until then. Fails only for signals that cannot be
-    // caught.
-    let hangup = signal(SignalKind::hangup()).expect("SIGHUP can be caught");
-    // Without this, a node that is told to stop while it starts ends as if it had crashed.
-    let told_to_stop = signalled();
-    // The last spans are sent when everything else is done.
+    // Install the SIGHUP handler first, because SIGHUP terminates the process by default.
+    let hangup = signal(SignalKind::hangup()).expect("SIGHUP should be catchable");
+    // Install the SIGTERM and SIGINT handlers before starting the node. Otherwise, either signal would kill
+    // the process during startup, and the exit would look like a crash.
+    let stop_requested = stop_signal();
+    // Keep `_traces` alive until this function returns, because dropping it exports the remaining spans.
     let (started, _traces) = match start(args, logs, shortage).await {
         Ok(started) => started,
         Err(reason) => return fail(&reason),
     };
     let stop = tokio::select! {
-        stop = started.stop_wanted() => stop,
-        () = told_to_stop => Stop::Leave,
-        never = systemd::follow(started.node()) => match never {},
-        never = reload::when_asked(&started, logs, settings, hangup) => match never {},
+        stop = started.stop_requested() => stop,
+        () = stop_requested => Stop::Leave,
+        never = systemd::notify_loop(started.node()) => match never {},
+        never = reload::reload_loop(&started, logs, settings, hangup) => match never {},
     };
     systemd::stopping();
     if let Stop::Fatal(reason) = stop {
-        started.abandon().await;
+        started.abort().await;
         return fail(&reason);
     }
     tokio::select! {
         () = started.shutdown() => ExitCode::SUCCESS,
-        // A second signal ends the process without waiting for the rest of the shutdown.
-        () = signalled() => ExitCode::FAILURE,
+        // A second signal aborts the graceful shutdown.
+        () = stop_signal() => ExitCode::FAILURE,
     }
 }
 
@@ -72,54 +72,55 @@ async fn start(
     let security = Security::load(config.security.clone()).map_err(|error| error.to_string())?;
     let bound = server::bind(&config).await.map_err(|error| error.to_string())?;
     let node_id = config.node_id(bound.address());
-    logs.begin(args.log_format, &args.log, &node_id).map_err(|error| error.to_string())?;
-    let traces = args.otlp_endpoint.as_ref().map(|endpoint| Traces::begin(endpoint, &node_id)).transpose();
+    logs.init(args.log_format, &args.log, &node_id).map_err(|error| error.to_string())?;
+    let traces = args.otlp_endpoint.as_ref().map(|endpoint| Traces::init(endpoint, &node_id)).transpose();
     let traces = traces.map_err(|error| format!("--otlp-endpoint: {error}"))?;
     let open_to = Some(config.security.open_to).filter(|_| !config.listen.ip().is_loopback());
     let (files, entry_memory) = (config.limits.open_files(), config.entry_memory);
     let started = server::start(config, Arc::new(security), bound, NodeClock::system(), &mut rand::rng());
-    info!("{entry_memory}");
+    info!(limits = %entry_memory, "memory limits configured");
     raise_file_limit(files);
     if let Some(shortage) = shortage {
-        warn!("this node has fewer threads than processors: {shortage}");
+        warn!(reason = %shortage, "running with fewer worker threads than CPUs");
     }
     match open_to {
         None | Some(OpenTo::OwnMachine) => {}
         Some(OpenTo::Clients) => {
             warn!(
-                "this node serves clients without API keys (--anonymous-clients): whoever reaches it may read and write everything"
+                "anonymous access enabled (--anonymous-clients); any client that can reach this node can read and write all keys"
             );
         }
         Some(OpenTo::Everyone) => {
-            warn!("this node is open (--insecure): whoever reaches it may do everything");
+            warn!(
+                "authentication disabled (--insecure); any client that can reach this node has full access"
+            );
         }
     }
     Ok((started, traces))
 }
 
-/// Raises the limit of open files as far as the system permits. The usual 1024 are too few for the connections of a node.
+/// Raises the soft limit on open files to the hard limit. The usual default of 1024 is too low for a node's
+/// connections.
 fn raise_file_limit(wanted: usize) {
     let limit = getrlimit(Resource::Nofile);
-    // Fails where the system forbids it. The warning below then says what that means.
+    // Ignore errors: if the limit is still too low, a warning is logged below.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
     if let Some(files) = open_files_max().filter(|files| *files < wanted as u64) {
-        warn!(
-            files,
-            wanted, "the system lets this process have fewer open files than --max-connections needs"
-        );
+        warn!(limit = files, required = wanted, "open file limit is too low for --max-connections");
     }
 }
 
 fn fail(reason: &str) -> ExitCode {
-    telemetry::last_words(reason);
-    ExitCode::from(super::UNUSABLE)
+    telemetry::log_fatal(reason);
+    ExitCode::from(super::EXIT_USAGE)
 }
 
-/// Catches SIGTERM and SIGINT from the call on, and is ready when one has come.
-pub(super) fn signalled() -> impl Future<Output = ()> {
+/// Installs SIGTERM and SIGINT handlers immediately, and returns a future that completes when either signal
+/// arrives.
+pub(super) fn stop_signal() -> impl Future<Output = ()> {
     let mut signals = [SignalKind::terminate(), SignalKind::interrupt()].map(|kind| {
-        // Fails only for signals that cannot be caught.
-        signal(kind).expect("SIGTERM and SIGINT can be caught")
+        // Installing a handler fails only for signals that cannot be caught.
+        signal(kind).expect("SIGTERM and SIGINT should be catchable")
     });
     async move {
         let [terminate, interrupt] = &mut signals;

@@ -1,4 +1,4 @@
-//! `shoal nodes`: the members of the cluster, as a table.
+//! `shoal nodes`: prints the cluster's members as a table.
 
 use super::{Failure, Target, output};
 use crate::client::{Cluster, Member};
@@ -8,8 +8,8 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
 }
 
 fn render(cluster: &Cluster) -> String {
-    let head = ["NODE", "ADDRESS", "STATUS", "SLOTS", "RTT", "LAST SEEN"].map(str::to_string);
-    let rows: Vec<_> = std::iter::once(head).chain(cluster.cluster_status.nodes.iter().map(row)).collect();
+    let header = ["NODE", "ADDRESS", "STATUS", "SLOTS", "RTT", "LAST SEEN"].map(str::to_string);
+    let rows: Vec<_> = std::iter::once(header).chain(cluster.cluster_status.nodes.iter().map(row)).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default();
     let widths: Vec<_> = (0..6).map(width).collect();
     let mut text = String::new();
@@ -18,7 +18,7 @@ fn render(cluster: &Cluster) -> String {
         text.push_str(cells.join("  ").trim_end());
         text.push('\n');
     }
-    text.push_str(&format!("ring {}, as {} sees it\n", cluster.ring, cluster.current_node));
+    text.push_str(&format!("ring {}, as seen by {}\n", cluster.ring, cluster.current_node));
     text
 }
 
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_columns_are_aligned() {
+    fn table_columns_are_aligned() {
         let cluster = serde_json::json!({"current_node": "a", "ring": "00ff", "cluster_status": {
         "total_nodes": 2, "healthy_nodes": 1, "nodes": [
             {"node_id": "a", "address": "127.0.0.1:1", "status": "healthy", "last_seen": "now",
@@ -54,7 +54,7 @@ mod tests {
             "NODE    ADDRESS       STATUS     SLOTS  RTT      LAST SEEN\n\
              a       127.0.0.1:1   healthy    16384  -        now\n\
              node-b  127.0.0.1:22  unhealthy  0      1.23 ms  -\n\
-             ring 00ff, as a sees it\n"
+             ring 00ff, as seen by a\n"
         );
     }
 }

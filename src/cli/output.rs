@@ -1,7 +1,8 @@
-//! Output of the commands: results go to standard output, errors to standard error.
+//! Command output: results go to stdout and errors to stderr.
 //!
-//! tokio's blocking threads do the writing, so that a command still sees signals while its output is not read. A closed pipe or a
-//! full disk ends a command with an error, where `println!` would panic.
+//! Writes run on tokio's blocking threads, so a command still handles signals while its output is blocked.
+//! Unlike `println!`, these functions return an error instead of panicking if the pipe is closed or the disk
+//! is full.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -11,15 +12,15 @@ use tokio::time::timeout;
 
 use super::Failure;
 
-/// How long a command that fails waits for its error message to be written.
-const COMPLAINT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for writing an error message to stderr.
+const ERROR_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Writes and flushes all bytes: an error after the command has ended would go unnoticed.
+/// Writes all bytes to stdout and flushes, so that a write error is detected before the command exits.
 pub(super) async fn write(bytes: impl AsRef<[u8]>) -> Result<(), Failure> {
     let written = write_to(&mut tokio::io::stdout(), bytes.as_ref()).await;
     written.map_err(|error| match error.kind() {
-        ErrorKind::BrokenPipe => Failure::NobodyReads,
-        _ => Failure::Refused(format!("standard output: {error}")),
+        ErrorKind::BrokenPipe => Failure::OutputClosed,
+        _ => Failure::Refused(format!("cannot write to stdout: {error}")),
     })
 }
 
@@ -27,24 +28,27 @@ pub(super) async fn line(text: &str) -> Result<(), Failure> {
     write(format!("{text}\n")).await
 }
 
-/// Writes a line to standard error and fails if that is not possible.
-pub(super) async fn side_line(text: &str) -> Result<(), Failure> {
+/// Writes a line to stderr.
+pub(super) async fn stderr_line(text: &str) -> Result<(), Failure> {
     let written = write_to(&mut tokio::io::stderr(), format!("{text}\n").as_bytes()).await;
-    written.map_err(|error| Failure::Refused(format!("standard error: {error}")))
+    written.map_err(|error| Failure::Refused(format!("cannot write to stderr: {error}")))
 }
 
-/// Prints why the command failed. If that is not possible, only the exit code tells.
-pub(super) async fn complain(reason: &str) {
+/// Prints an error message to stderr. Write errors are ignored, because the exit code also reports that the
+/// command failed.
+pub(super) async fn print_error(reason: &str) {
     let text = format!("shoal: {reason}\n");
-    let _ = timeout(COMPLAINT_TIMEOUT, write_to(&mut tokio::io::stderr(), text.as_bytes())).await;
+    let _ = timeout(ERROR_WRITE_TIMEOUT, write_to(&mut tokio::io::stderr(), text.as_bytes())).await;
 }
 
-/// A client's text in a line of ours. Characters that end a line or control a terminal are escaped.
+/// Escapes line breaks and terminal control characters, so that client-supplied text is safe to print on one
+/// line.
 pub(super) fn escaped(text: &str) -> String {
-    // Separators of lines, and Unicode's Bidi_Control, which changes the order in which text is shown.
-    let is_mark = |c| matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    // Matches the Unicode line and paragraph separators, and the `Bidi_Control` characters that can reorder
+    // displayed text.
+    let is_separator_or_bidi = |c| matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     text.chars().fold(String::with_capacity(text.len()), |mut line, c| {
-        if c.is_control() || is_mark(c) {
+        if c.is_control() || is_separator_or_bidi(c) {
             line.extend(c.escape_default());
         } else {
             line.push(c);
@@ -63,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_key_gives_orders_to_a_terminal_or_looks_like_two() {
+    fn control_characters_and_line_breaks_are_escaped() {
         assert_eq!(escaped("user:1 \u{e9} \\n"), "user:1 \u{e9} \\n");
         assert_eq!(escaped("a\nb\r\u{1b}]0;title\u{7}"), "a\\nb\\r\\u{1b}]0;title\\u{7}");
         assert_eq!(escaped("\u{9b}1m\u{202e}\u{2028}\u{7f}"), "\\u{9b}1m\\u{202e}\\u{2028}\\u{7f}");

@@ -9,37 +9,37 @@ use super::{Failure, Target};
 
 #[derive(Args, Debug)]
 pub(super) struct PutArgs {
-    /// The key
+    /// Key to write
     key: String,
-    /// The value, or - to read it from standard input
+    /// Value to store; use - to read the value from stdin
     value: String,
-    /// Time to live in seconds [default: for ever]
-    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+    /// Time to live in seconds [default: no expiry]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     ttl: Option<Duration>,
-    /// Media type that the value is stored with
+    /// Media type to store with the value
     #[arg(long, value_name = "TYPE", default_value = "text/plain; charset=utf-8")]
     content_type: String,
     #[command(flatten)]
     target: Target,
 }
 
-fn seconds(text: &str) -> Result<Duration, String> {
+fn parse_seconds(text: &str) -> Result<Duration, String> {
     let ttl = text.parse().ok().filter(|seconds: &f64| *seconds > 0.0);
     let ttl = ttl.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    ttl.ok_or_else(|| "it must be a number of seconds above 0".into())
+    ttl.ok_or_else(|| "must be a number of seconds greater than 0".into())
 }
 
 pub(super) async fn run(args: PutArgs) -> Result<(), Failure> {
     let value = match args.value.as_str() {
-        "-" => read_input()?,
+        "-" => read_stdin()?,
         _ => args.value.into_bytes(),
     };
     Ok(args.target.client().await?.put(&args.key, value, &args.content_type, args.ttl).await?)
 }
 
-fn read_input() -> Result<Vec<u8>, Failure> {
+fn read_stdin() -> Result<Vec<u8>, Failure> {
     let mut value = Vec::new();
     let read = io::stdin().lock().read_to_end(&mut value);
-    read.map_err(|error| Failure::Usage(format!("standard input: {error}")))?;
+    read.map_err(|error| Failure::Usage(format!("cannot read stdin: {error}")))?;
     Ok(value)
 }

@@ -1,6 +1,7 @@
-//! Reading the settings of a running node again: `shoal reload` asks for it, and the node does it.
+//! Configuration reload: the `shoal reload` command, and the task that performs reloads in a running node.
 //!
-//! A node also does it on SIGHUP, and when one of its files has changed. Invariant: a reload that fails changes nothing.
+//! A node also reloads on SIGHUP and when a watched file changes. Invariant: if a reload fails, the node
+//! keeps its previous configuration.
 
 use std::convert::Infallible;
 use std::fs;
@@ -19,42 +20,43 @@ use crate::config::NodeArgs;
 use crate::server::Server;
 use crate::telemetry::Logs;
 
-/// The flags whose new values a running node takes, by their ids.
-const APPLIED: [&str; 3] = ["log", "access_log", "quorum"];
-/// The pause between two looks at the files. Kubernetes takes a minute to bring a changed secret to a pod.
-const LOOK_PERIOD: Duration = Duration::from_secs(5);
+/// IDs of the flags that can change without a restart.
+const RELOADABLE: [&str; 3] = ["log", "access_log", "quorum"];
+/// Interval between checks for changed files. Polling faster would gain little, because Kubernetes takes
+/// about a minute to propagate a changed secret to a pod.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// `shoal reload`.
+/// Runs `shoal reload`.
 pub(super) async fn run(target: &Target) -> Result<(), Failure> {
-    let node_id = target.only_client()?.reload().await?;
-    output::line(&format!("{node_id} has read its settings and files again")).await
+    let node_id = target.single_node_client()?.reload().await?;
+    output::line(&format!("{node_id} reloaded its configuration")).await
 }
 
-/// Reloads whenever a signal, a client or a changed file asks for it.
-pub(super) async fn when_asked(
+/// Reloads the configuration on SIGHUP, when a client requests a reload, or when a watched file changes.
+pub(super) async fn reload_loop(
     server: &Server,
     logs: &Logs,
     mut settings: Settings,
     mut hangup: Signal,
 ) -> Infallible {
-    let mut files = Files::new(server.files().into_iter().chain(settings.path()));
+    let mut files = WatchedFiles::new(server.files().into_iter().chain(settings.path()));
     loop {
-        let asked = tokio::select! {
+        let responder = tokio::select! {
             _ = hangup.recv() => None,
-            asked = server.reload_wanted() => Some(asked),
+            responder = server.reload_requested() => Some(responder),
             () = files.changed() => None,
         };
         systemd::reloading();
         let reloaded = reload(server, logs, &settings);
         systemd::reloaded();
         match &reloaded {
-            Ok(_) => info!("the settings, secrets, certificates and keys were read again"),
-            Err(error) => error!(%error, "nothing was changed: settings and files are as they were"),
+            Ok(_) => info!("configuration reloaded"),
+            Err(error) => error!(%error, "reload failed; keeping the previous configuration"),
         }
         let result = reloaded.map(|new| settings = new);
-        if let Some(asked) = asked {
-            // Fails if the client has gone.
-            let _ = asked.send(result);
+        if let Some(responder) = responder {
+            // Ignore the error if the client has already disconnected.
+            let _ = responder.send(result);
         }
     }
 }
@@ -62,53 +64,52 @@ pub(super) async fn when_asked(
 fn reload(server: &Server, logs: &Logs, old: &Settings) -> Result<Settings, String> {
     let new =
         Settings::read(&environment::without_empty(Cli::command())).map_err(|error| error.to_string())?;
-    let args = NodeArgs::from_arg_matches(new.of_command()).map_err(|error| error.to_string())?;
+    let args = NodeArgs::from_arg_matches(new.subcommand_matches()).map_err(|error| error.to_string())?;
     server.reload().map_err(|error| error.to_string())?;
     logs.set_filter(&args.log);
     server.set_access_log(args.access_log);
     server.node().set_quorum(args.quorum.get());
-    let waiting: Vec<_> = old.changed(&new).into_iter().filter(|id| !APPLIED.contains(&&**id)).collect();
-    if !waiting.is_empty() {
-        warn!(
-            settings = waiting.join(", "),
-            "these settings have changed, and take effect at the next start"
-        );
+    let need_restart: Vec<_> =
+        old.changed(&new).into_iter().filter(|id| !RELOADABLE.contains(&&**id)).collect();
+    if !need_restart.is_empty() {
+        warn!(settings = need_restart.join(", "), "changed settings require a restart to take effect");
     }
     Ok(new)
 }
 
-/// Files that may change, each with the stamp that it had at the last look.
-struct Files(Vec<(PathBuf, Option<Stamp>)>);
+/// The watched files, each with its state at the last poll.
+struct WatchedFiles(Vec<(PathBuf, Option<FileState>)>);
 
-/// A file that was written or replaced has another stamp: device, inode, length, and time of the last change of any kind.
-type Stamp = (u64, u64, u64, (i64, i64));
+/// A file's device, inode, size and ctime. At least one of these changes when the file is modified or
+/// replaced.
+type FileState = (u64, u64, u64, (i64, i64));
 
-impl Files {
-    fn new(paths: impl Iterator<Item = PathBuf>) -> Files {
-        Files(paths.map(|path| (path.clone(), stamp(&path))).collect())
+impl WatchedFiles {
+    fn new(paths: impl Iterator<Item = PathBuf>) -> WatchedFiles {
+        WatchedFiles(paths.map(|path| (path.clone(), file_state(&path))).collect())
     }
 
-    /// Waits until a file has changed, and then until no file changes any more: several may belong together, such as a
-    /// certificate and its key.
+    /// Waits until a watched file changes, and then until a poll finds no further changes. The second wait is
+    /// needed because related files, such as a certificate and its key, may be updated one after the other.
     async fn changed(&mut self) {
         let mut has_changed = false;
         loop {
-            sleep(LOOK_PERIOD).await;
-            let mut changes_now = false;
+            sleep(POLL_INTERVAL).await;
+            let mut changed_this_poll = false;
             for (path, last) in &mut self.0 {
-                let now = stamp(path);
-                changes_now |= now != std::mem::replace(last, now);
+                let now = file_state(path);
+                changed_this_poll |= now != std::mem::replace(last, now);
             }
-            if has_changed && !changes_now {
+            if has_changed && !changed_this_poll {
                 return;
             }
-            has_changed |= changes_now;
+            has_changed |= changed_this_poll;
         }
     }
 }
 
-/// `None` if there is no such file.
-fn stamp(path: &Path) -> Option<Stamp> {
+/// Returns the state of the file at `path`, or `None` if the file does not exist.
+fn file_state(path: &Path) -> Option<FileState> {
     let file = fs::metadata(path).ok()?;
     Some((file.dev(), file.ino(), file.len(), (file.ctime(), file.ctime_nsec())))
 }

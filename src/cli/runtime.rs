@@ -1,7 +1,7 @@
-//! The tokio runtime, and the check that the system permits its threads.
+//! Builds the tokio runtime without exceeding the system's thread limit.
 //!
-//! If the system refuses a thread, tokio panics, or a task that needs one waits for ever. So this module first tests how many
-//! threads it can start, and keeps one from the start on which names are resolved.
+//! If a thread cannot be spawned, tokio either panics or leaves a task waiting forever. To avoid both, this
+//! module checks at startup how many threads it can spawn, and reserves one blocking thread for DNS lookups.
 
 use std::fs;
 use std::io;
@@ -12,109 +12,111 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
-use super::UNUSABLE;
-use crate::telemetry::last_words;
+use super::EXIT_USAGE;
+use crate::telemetry::log_fatal;
 
-/// Longer than any process runs.
-const FOR_EVER: Duration = Duration::from_secs(1 << 32);
-/// How long a new thread may take to run its first task.
+/// A thread keep-alive time so long that idle threads never exit.
+const FOREVER: Duration = Duration::from_secs(1 << 32);
+/// Timeout for a new thread to run its first task.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long ended threads may still count against the system's limit.
-const GONE_WITHIN: Duration = Duration::from_millis(100);
+/// Maximum time to wait for the kernel to reap exited threads. Until they are reaped, they count against the
+/// system's thread limit.
+const THREAD_REAP_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(super) struct NodeRuntime {
     pub(super) runtime: Runtime,
-    /// Why the runtime has fewer threads than it should, for the log.
+    /// A message that explains why the runtime has fewer worker threads than requested. `None` if all of them
+    /// started.
     pub(super) shortage: Option<String>,
 }
 
-/// The runtime of a node: one worker for each processor, or as many as the system permits.
-pub(super) fn of_node() -> Result<NodeRuntime, String> {
-    let wanted = workers_wanted();
-    // One more thread resolves names.
-    let (permitted, error) = permitted(wanted + 1);
-    let workers = permitted.saturating_sub(1);
+/// Builds a node's runtime with one worker thread per CPU, or fewer if the system's thread limit is too low.
+pub(super) fn for_node() -> Result<NodeRuntime, String> {
+    let wanted = default_workers();
+    // Reserve one extra thread for DNS lookups.
+    let (allowed, error) = probe_thread_limit(wanted + 1);
+    let workers = allowed.saturating_sub(1);
     let mut builder = Builder::new_multi_thread();
     let shortage = match error {
-        Some(error) if workers == 0 => return Err(too_few(&error)),
+        Some(error) if workers == 0 => return Err(spawn_error_message(&error)),
         Some(error) => {
             builder.worker_threads(workers);
-            Some(format!("{workers} of {wanted} worker threads: {error}; {REMEDY}"))
+            Some(format!("started {workers} of {wanted} worker threads: {error}; {HINT}"))
         }
         None => None,
     };
     Ok(NodeRuntime { runtime: build(builder)?, shortage })
 }
 
-/// The runtime of the other commands.
-pub(super) fn of_command() -> Result<Runtime, String> {
-    match permitted(1).1 {
-        Some(error) => Err(too_few(&error)),
+/// Builds the single-threaded runtime used by every command except `node`.
+pub(super) fn for_command() -> Result<Runtime, String> {
+    match probe_thread_limit(1).1 {
+        Some(error) => Err(spawn_error_message(&error)),
         None => build(Builder::new_current_thread()),
     }
 }
 
-const REMEDY: &str = "the limit is that of processes and threads (ulimit -u, or pids.max of the cgroup)";
+const HINT: &str = "check the limit on processes and threads (ulimit -u, or the cgroup's pids.max)";
 
-/// The error message for a process that cannot start the threads it needs.
-pub(super) fn too_few(error: &io::Error) -> String {
-    format!("the system does not let this process start the threads that it needs: {error}; {REMEDY}")
+/// Formats the error message for a failure to spawn the required threads.
+pub(super) fn spawn_error_message(error: &io::Error) -> String {
+    format!("cannot spawn the required threads: {error}; {HINT}")
 }
 
 fn build(mut builder: Builder) -> Result<Runtime, String> {
-    // The system may refuse threads after the test, too. Then tokio panics, and its clean-up could wait for ever, so the hook
-    // exits.
+    // If tokio fails to spawn a thread despite the earlier check, it panics and may hang while unwinding.
+    // Install a panic hook that exits the process instead.
     std::panic::set_hook(Box::new(|_| {
-        last_words(&too_few(&io::ErrorKind::WouldBlock.into()));
-        std::process::exit(UNUSABLE.into());
+        log_fatal(&spawn_error_message(&io::ErrorKind::WouldBlock.into()));
+        std::process::exit(EXIT_USAGE.into());
     }));
-    let runtime = builder.enable_all().thread_keep_alive(FOR_EVER).build();
-    let runtime = runtime.map_err(|error| format!("the system gives this process no runtime: {error}"))?;
+    let runtime = builder.enable_all().thread_keep_alive(FOREVER).build();
+    let runtime = runtime.map_err(|error| format!("cannot create the tokio runtime: {error}"))?;
     let started = runtime
         .block_on(async { timeout(START_TIMEOUT, tokio::task::spawn_blocking(|| ())).await })
-        .map_err(|late| too_few(&late.into()));
+        .map_err(|elapsed| spawn_error_message(&elapsed.into()));
     drop(std::panic::take_hook());
     match started {
         Ok(_) => Ok(runtime),
         Err(reason) => {
-            // Dropping the runtime would wait for that thread.
+            // Shut down without waiting. Dropping the runtime would block on a thread that failed to start.
             runtime.shutdown_background();
             Err(reason)
         }
     }
 }
 
-/// The number of workers that tokio would start.
-fn workers_wanted() -> usize {
-    let set = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|text| text.parse().ok());
-    set.or(thread::available_parallelism().ok().map(usize::from)).unwrap_or(1)
+/// The number of workers that tokio starts by default.
+fn default_workers() -> usize {
+    let configured = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|text| text.parse().ok());
+    configured.or(thread::available_parallelism().ok().map(usize::from)).unwrap_or(1)
 }
 
-/// How many of `wanted` more threads the system permits, and the error at the first that it refuses.
-fn permitted(wanted: usize) -> (usize, Option<io::Error>) {
-    let before = threads();
+/// Tries to spawn `wanted` threads. Returns how many started, and the first error, if any.
+fn probe_thread_limit(wanted: usize) -> (usize, Option<io::Error>) {
+    let before = thread_count();
     let gate = Arc::new(Mutex::new(()));
     let closed = gate.lock();
     let mut started = Vec::new();
-    let mut refusal = None;
-    while started.len() < wanted && refusal.is_none() {
+    let mut spawn_error = None;
+    while started.len() < wanted && spawn_error.is_none() {
         let gate = gate.clone();
         match thread::Builder::new().spawn(move || drop(gate.lock())) {
             Ok(thread) => started.push(thread),
-            Err(error) => refusal = Some(error),
+            Err(error) => spawn_error = Some(error),
         }
     }
     drop(closed);
     let count = started.len();
-    // These threads cannot panic.
+    // Ignore the results of `join`, because the threads cannot panic.
     started.into_iter().for_each(|thread| drop(thread.join()));
-    // A thread counts against the limit until the system has removed it, shortly after its end.
-    let patience = (0..GONE_WITHIN.as_millis()).take_while(|_| threads() > before);
-    patience.for_each(|_| thread::sleep(Duration::from_millis(1)));
-    (count, refusal)
+    // Wait for the kernel to reap the exited threads. Until then, they still count against the thread limit.
+    let polls = (0..THREAD_REAP_TIMEOUT.as_millis()).take_while(|_| thread_count() > before);
+    polls.for_each(|_| thread::sleep(Duration::from_millis(1)));
+    (count, spawn_error)
 }
 
-/// The number of threads of this process; 0 where the system does not tell.
-fn threads() -> usize {
+/// The number of threads in this process, or 0 if `/proc` is unavailable.
+fn thread_count() -> usize {
     fs::read_dir("/proc/self/task").map_or(0, Iterator::count)
 }

@@ -1,7 +1,9 @@
-//! The settings of a node: what the command line gives goes before variables, and these before the configuration file.
+//! Merges a node's settings. Flags take precedence over environment variables, which take precedence over the
+//! configuration file.
 //!
-//! A file becomes flags, so that the parser of a flag also reads its key in the file. Invariant: every flag of `shoal node` but
-//! `--config` has a key of its own name, and no other key exists.
+//! Settings in the file are converted to command-line flags, so that the same parser handles the file and the
+//! command line. Invariant: the file accepts one key for each flag of `shoal node` except `--config`, and no
+//! other keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -15,22 +17,22 @@ use toml::{Table, Value};
 use super::environment::nearest;
 use crate::security;
 
-/// The flags that name a configuration file, by their ids. The first takes precedence.
+/// IDs of the flags that specify a configuration file, in order of precedence.
 pub(super) const FILE_FLAGS: [&str; 2] = ["check", "config"];
 
-/// A parsed command line, with the settings of its configuration file.
+/// The parsed command line, merged with the settings from the configuration file.
 #[derive(Clone)]
 pub(super) struct Settings {
     pub(super) matches: ArgMatches,
-    /// The file, and the ids of the flags that have their values from it.
+    /// The path of the configuration file, and the IDs of the flags whose values came from that file.
     pub(super) file: Option<(PathBuf, BTreeSet<String>)>,
 }
 
 impl Settings {
-    /// Parses the command line of this process, and reads the configuration file that it names.
+    /// Parses this process's command line and the configuration file that it specifies.
     ///
     /// # Errors
-    /// When the command line or the file is wrong.
+    /// Fails if the command line or the file is invalid.
     pub(super) fn read(command: &Command) -> Result<Settings, Error> {
         Settings::parse(command, std::env::args_os().collect())
     }
@@ -42,58 +44,64 @@ impl Settings {
             Some((name, given, FILE_FLAGS.into_iter().find_map(path)?.clone()))
         });
         let Some((name, given, path)) = named else { return Ok(Settings { matches, file: None }) };
-        let refuse =
+        let invalid =
             |reason: String| Error::raw(ErrorKind::ValueValidation, format!("{reason}\n")).with_cmd(command);
-        // Who can change this file can name another file of secrets.
-        let text = security::public_text(&path).map_err(|error| refuse(error.to_string()))?;
+        // `read_public_file` also checks the file's permissions. The check is needed because anyone who can
+        // modify the configuration file could make the node load a different secret.
+        let text = security::read_public_file(&path).map_err(|error| invalid(error.to_string()))?;
         let flags = command.find_subcommand(name).into_iter().flat_map(Command::get_arguments);
         let flags = flags.filter(|flag| !FILE_FLAGS.contains(&flag.get_id().as_str()));
         let flags = flags.filter_map(|flag| Some((flag.get_long()?, flag))).collect();
-        let found = parse(&text, &flags).map_err(|reason| refuse(format!("{}: {reason}", path.display())))?;
+        let found =
+            parse(&text, &flags).map_err(|reason| invalid(format!("{}: {reason}", path.display())))?;
         let mut from_file = BTreeSet::new();
-        for (flag, words) in found {
+        for (flag, args) in found {
             let id = flag.get_id().as_str();
             let is_given =
                 matches!(given.value_source(id), Some(ValueSource::CommandLine | ValueSource::EnvVariable));
             if !is_given {
                 from_file.insert(id.to_string());
-                arguments.extend(words);
+                arguments.extend(args);
             }
         }
         let matches = command.clone().try_get_matches_from(&arguments)?;
         Ok(Settings { matches, file: Some((path, from_file)) })
     }
 
-    /// What was parsed for the command itself.
-    pub(super) fn of_command(&self) -> &ArgMatches {
+    /// The parsed arguments of the subcommand.
+    pub(super) fn subcommand_matches(&self) -> &ArgMatches {
         self.matches.subcommand().map_or(&self.matches, |(_, matches)| matches)
     }
 
-    /// The values of the command's flag, as they were written.
+    /// The raw, unparsed values of a subcommand flag.
     pub(super) fn values(&self, id: &str) -> Vec<String> {
-        let raw = self.of_command().try_get_raw(id).ok().flatten();
+        let raw = self.subcommand_matches().try_get_raw(id).ok().flatten();
         raw.into_iter().flatten().map(|value| value.to_string_lossy().into_owned()).collect()
     }
 
-    /// The configuration file, if there is one.
+    /// Returns the path of the configuration file, if any.
     pub(super) fn path(&self) -> Option<PathBuf> {
         self.file.as_ref().map(|(path, _)| path.clone())
     }
 
-    /// The ids of the flags that have other values in `other`.
+    /// Returns the IDs of the flags whose values differ between `self` and `other`.
     pub(super) fn changed(&self, other: &Settings) -> Vec<String> {
-        let ids =
-            self.of_command().ids().map(clap::Id::as_str).filter(|id| self.values(id) != other.values(id));
+        let ids = self
+            .subcommand_matches()
+            .ids()
+            .map(clap::Id::as_str)
+            .filter(|id| self.values(id) != other.values(id));
         ids.map(str::to_string).collect()
     }
 
-    /// Where the value of the command's flag comes from; `None` if it has none.
+    /// Returns where the value of `flag` came from (the command line, an environment variable, the
+    /// configuration file or the default), or `None` if the flag has no value.
     pub(super) fn source(&self, flag: &Arg) -> Option<String> {
         let id = flag.get_id().as_str();
         if let Some((path, _)) = self.file.as_ref().filter(|(_, from_file)| from_file.contains(id)) {
             return Some(path.display().to_string());
         }
-        match self.of_command().value_source(id)? {
+        match self.subcommand_matches().value_source(id)? {
             ValueSource::CommandLine => Some(format!("--{}", flag.get_long()?)),
             ValueSource::EnvVariable => Some(flag.get_env()?.to_string_lossy().into_owned()),
             _ => Some("default".into()),
@@ -103,27 +111,28 @@ impl Settings {
 
 type Flags<'a> = BTreeMap<&'a str, &'a Arg>;
 
-/// The flags that the file gives, each with the words that a command line would have for it.
+/// Parses a configuration file. Returns each flag that the file sets, together with the equivalent
+/// command-line arguments.
 fn parse<'a>(text: &str, flags: &Flags<'a>) -> Result<Vec<(&'a Arg, Vec<OsString>)>, String> {
     let table: Table = text.parse().map_err(|error: toml::de::Error| error.to_string())?;
     let entries = table.into_iter().map(|(key, value)| {
         let flag = *flags.get(&*key).ok_or_else(|| {
             let nearest = nearest(&key, flags.keys().copied());
-            format!("there is no key {key:?}; the nearest is {nearest}, and `shoal config` shows all")
+            format!("unknown key {key:?}; did you mean {nearest}? Run `shoal config` to list all keys")
         })?;
-        let words = words(&key, flag, value)?;
-        check(flag, &words)?;
-        Ok((flag, words))
+        let args = to_args(&key, flag, value)?;
+        check(flag, &args)?;
+        Ok((flag, args))
     });
     entries.collect()
 }
 
-/// The words that a command line would have for this key.
-fn words(key: &str, flag: &Arg, value: Value) -> Result<Vec<OsString>, String> {
-    let word = |value: &Value| match value {
+/// Converts a key-value pair from the configuration file to command-line arguments.
+fn to_args(key: &str, flag: &Arg, value: Value) -> Result<Vec<OsString>, String> {
+    let to_arg = |value: &Value| match value {
         Value::String(text) => Ok(format!("--{key}={text}").into()),
         Value::Integer(number) => Ok(format!("--{key}={number}").into()),
-        _ => Err(format!("{key} must be a string or a whole number, not {value}")),
+        _ => Err(format!("{key} must be a string or an integer, not {value}")),
     };
     let is_switch = matches!(flag.get_action(), ArgAction::SetTrue);
     match value {
@@ -131,16 +140,17 @@ fn words(key: &str, flag: &Arg, value: Value) -> Result<Vec<OsString>, String> {
         Value::Boolean(false) if is_switch => Ok(Vec::new()),
         other if is_switch => Err(format!("{key} must be true or false, not {other}")),
         Value::Array(values) if matches!(flag.get_action(), ArgAction::Append) => {
-            values.iter().map(word).collect()
+            values.iter().map(to_arg).collect()
         }
-        other => word(&other).map(|word| vec![word]),
+        other => to_arg(&other).map(|to_arg| vec![to_arg]),
     }
 }
 
-/// Has the flag's own parser check the value, so that an error names the file.
-fn check(flag: &Arg, words: &[OsString]) -> Result<(), String> {
-    let alone = Command::new("shoal").no_binary_name(true).arg(flag.clone().env(None::<&str>));
-    let parsed = alone.try_get_matches_from(words);
+/// Validates one setting from the configuration file. This runs before the settings are merged with the
+/// command line, so that an error message can name the file.
+fn check(flag: &Arg, args: &[OsString]) -> Result<(), String> {
+    let single_flag = Command::new("shoal").no_binary_name(true).arg(flag.clone().env(None::<&str>));
+    let parsed = single_flag.try_get_matches_from(args);
     parsed.map(drop).map_err(|error| {
         let text = error.to_string();
         let reason = text.split("\n\n").next().unwrap_or_default();
@@ -158,10 +168,10 @@ mod tests {
     use crate::cli::Cli;
 
     fn parse(text: &str, arguments: &[&str]) -> Result<Settings, String> {
-        let folder = std::env::temp_dir().join(format!("shoal-settings-{}", std::process::id()));
-        fs::create_dir_all(&folder).unwrap();
+        let dir = std::env::temp_dir().join(format!("shoal-settings-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
         let name = format!("{:?}.toml", std::thread::current().id());
-        let path = folder.join(name);
+        let path = dir.join(name);
         fs::write(&path, text).unwrap();
         let all = ["shoal", "node", "--config", path.to_str().unwrap()]
             .into_iter()
@@ -172,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_gives_what_neither_flags_nor_variables_give() {
+    fn file_supplies_settings_not_set_by_flags_or_variables() {
         let text = "copies = 3\nmax-memory = \"1GiB\"\njoin = [\"a:1\", \"b:2\"]\naccess-log = true\n";
         let settings = parse(text, &["--copies", "1"]).unwrap();
         assert_eq!(settings.values("copies"), ["1"]);
@@ -184,18 +194,21 @@ mod tests {
     }
 
     #[test]
-    fn an_error_in_a_file_names_the_file_the_key_and_what_is_accepted() {
-        for (text, said) in [
-            ("max-memry = 1", "there is no key \"max-memry\"; the nearest is max-memory"),
-            ("config = \"other\"", "there is no key \"config\""),
-            ("copies = 9", "invalid value '9' for '--copies <N>': must be a whole number from 1 to 8"),
+    fn file_error_names_the_file_key_and_accepted_values() {
+        for (text, expected) in [
+            ("max-memry = 1", "unknown key \"max-memry\"; did you mean max-memory?"),
+            ("config = \"other\"", "unknown key \"config\""),
+            ("copies = 9", "invalid value '9' for '--copies <N>': must be an integer from 1 to 8"),
             ("detection = \"psychic\"", "possible values: lan, fast, relaxed"),
-            ("copies = [1, 2]", "copies must be a string or a whole number"),
+            ("copies = [1, 2]", "copies must be a string or an integer"),
             ("access-log = \"on\"", "access-log must be true or false"),
             ("copies = ", "line 1"),
         ] {
             let error = parse(text, &[]).map(drop).unwrap_err();
-            assert!(error.contains(".toml: ") && error.contains(said), "{said:?} is missing in {error}");
+            assert!(
+                error.contains(".toml: ") && error.contains(expected),
+                "{expected:?} not found in {error}"
+            );
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Tells systemd how the node is: ready, reloading, stopping, alive. See sd_notify(3).
+//! Sends ready, reloading, stopping and watchdog notifications to systemd. See `sd_notify(3)`.
 //!
-//! Another service manager sets no `NOTIFY_SOCKET`, and then nothing is sent.
+//! Nothing is sent if `NOTIFY_SOCKET` is not set, for example when the node is not running under systemd.
 
 use std::convert::Infallible;
 
@@ -9,35 +9,36 @@ use tokio::time::sleep;
 
 use crate::node::Node;
 
-/// Tells that the node is ready once it has joined, and that it is alive as often as systemd asks for it. systemd restarts a
-/// process that it does not hear in time.
-pub(super) async fn follow(node: &Node) -> Infallible {
-    node.joined().await;
-    tell(&[NotifyState::Ready]);
-    let Some(silence_max) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
+/// Waits for the node to join a cluster, then notifies systemd that the node is ready. If the systemd
+/// watchdog is enabled, also sends periodic pings; systemd restarts the process if they stop.
+pub(super) async fn notify_loop(node: &Node) -> Infallible {
+    node.lifecycle.joined().await;
+    notify(&[NotifyState::Ready]);
+    let Some(watchdog_timeout) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
     loop {
-        node.respond().await;
-        tell(&[NotifyState::Watchdog]);
-        sleep(silence_max / 3).await;
+        node.ping_components().await;
+        notify(&[NotifyState::Watchdog]);
+        sleep(watchdog_timeout / 3).await;
     }
 }
 
 pub(super) fn reloading() {
-    // systemd takes the message only with the time. The clock can always be read.
+    // systemd requires a timestamp with the `Reloading` notification, so skip the notification if the clock
+    // cannot be read. That does not happen in practice.
     if let Ok(now) = NotifyState::monotonic_usec_now() {
-        tell(&[NotifyState::Reloading, now]);
+        notify(&[NotifyState::Reloading, now]);
     }
 }
 
 pub(super) fn reloaded() {
-    tell(&[NotifyState::Ready]);
+    notify(&[NotifyState::Ready]);
 }
 
 pub(super) fn stopping() {
-    tell(&[NotifyState::Stopping]);
+    notify(&[NotifyState::Stopping]);
 }
 
-fn tell(state: &[NotifyState<'_>]) {
-    // systemd notices by itself what it is not told.
+fn notify(state: &[NotifyState<'_>]) {
+    // Ignore errors. If a required notification is lost, systemd times out waiting for it.
     let _ = sd_notify::notify(state);
 }

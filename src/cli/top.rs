@@ -1,4 +1,4 @@
-//! `shoal top`: members, rates, hot keys and events in a terminal, kept up to date.
+//! `shoal top`: a live terminal view of members, request rates, hot keys and events.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,83 +16,86 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use super::{Failure, Target, watch};
 use crate::client::{Client, ClientError, Cluster, Event, EventStream, HotKey, Member};
 
-/// How often the figures are read.
-const PERIOD: Duration = Duration::from_secs(1);
-const EVENTS_KEPT: usize = 100;
+/// Interval between refreshes.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const EVENTS_MAX: usize = 100;
 const HOT_KEYS: usize = 20;
 
-/// What the screen shows.
+/// The data that `shoal top` displays.
 #[derive(Default)]
 struct View {
     cluster: Option<Cluster>,
-    figures: BTreeMap<String, Figures>,
+    stats: BTreeMap<String, NodeStats>,
     hot_keys: Vec<HotKey>,
-    /// The newest first.
+    /// Recent events, newest first.
     events: Vec<String>,
-    /// Why nothing new is known.
+    /// The error from the last refresh, if it failed.
     error: Option<String>,
 }
 
-/// The figures of one node.
+/// The metrics of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-struct Figures {
+struct NodeStats {
     entries: f64,
     bytes: f64,
     requests: f64,
-    /// Requests for each second since the last look.
+    /// Requests per second since the last refresh.
     rate: f64,
 }
 
 pub(super) async fn run(target: &Target) -> Result<(), Failure> {
     let client = target.cluster()?;
     let mut view = View::default();
-    // Before the screen is taken, so that an error can be read.
-    view.look(&client, PERIOD).await?;
-    let mut terminal =
-        ratatui::try_init().map_err(|error| Failure::Refused(format!("no terminal: {error}")))?;
-    let shown = follow(&client, &mut view, |view| terminal.draw(|frame| draw(view, frame)).map(drop)).await;
+    // Refresh once before switching to the alternate screen, so that any initial error is printed to the
+    // normal screen and stays visible.
+    view.refresh(&client, REFRESH_INTERVAL).await?;
+    let mut terminal = ratatui::try_init()
+        .map_err(|error| Failure::Refused(format!("cannot initialize the terminal: {error}")))?;
+    let result =
+        event_loop(&client, &mut view, |view| terminal.draw(|frame| draw(view, frame)).map(drop)).await;
     ratatui::restore();
-    shown.map_err(|error| Failure::Refused(format!("the terminal: {error}")))
+    result.map_err(|error| Failure::Refused(format!("terminal error: {error}")))
 }
 
-/// Keeps the view up to date until a key says that it is enough.
-async fn follow(
+/// Refreshes and redraws the view until the user quits.
+async fn event_loop(
     client: &Client,
     view: &mut View,
     mut show: impl FnMut(&View) -> std::io::Result<()>,
 ) -> std::io::Result<()> {
     let (mut keys, mut events) = (quit_key(), client.events().await.ok());
-    let mut look = interval(PERIOD);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut looked_at = Instant::now();
+    let mut ticker = interval(REFRESH_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut refreshed_at = Instant::now();
     loop {
         show(view)?;
         tokio::select! {
             _ = keys.recv() => return Ok(()),
-            event = next(&mut events, client) => view.note(&event),
-            _ = look.tick() => {
-                let passed = looked_at.elapsed();
-                looked_at = Instant::now();
-                view.error = view.look(client, passed).await.err().map(|error| error.to_string());
+            event = next_event(&mut events, client) => view.add_event(&event),
+            _ = ticker.tick() => {
+                let elapsed = refreshed_at.elapsed();
+                refreshed_at = Instant::now();
+                view.error = view.refresh(client, elapsed).await.err().map(|error| error.to_string());
             }
         }
     }
 }
 
-/// The next event, of another node if the stream ends.
-async fn next(events: &mut Option<EventStream>, client: &Client) -> Event {
+/// Returns the next cluster event. If the stream ends, reconnects to any available node.
+async fn next_event(events: &mut Option<EventStream>, client: &Client) -> Event {
     loop {
         if let Some(stream) = events
             && let Ok(event) = stream.next().await
         {
             return event;
         }
-        sleep(PERIOD / 10).await;
+        sleep(REFRESH_INTERVAL / 10).await;
         *events = client.events().await.ok();
     }
 }
 
-/// A channel that closes when q, Escape or Ctrl-C is pressed. A thread waits for the keys, and ends with the process.
+/// Spawns a thread that reads keyboard input, and returns a channel that closes when the user presses q,
+/// Escape or Ctrl-C.
 fn quit_key() -> mpsc::Receiver<()> {
     let (pressed, keys) = mpsc::channel(1);
     std::thread::spawn(move || {
@@ -112,37 +115,37 @@ fn quit_key() -> mpsc::Receiver<()> {
 }
 
 impl View {
-    async fn look(&mut self, client: &Client, passed: Duration) -> Result<(), ClientError> {
+    async fn refresh(&mut self, client: &Client, elapsed: Duration) -> Result<(), ClientError> {
         let (cluster, metrics, hot_keys) =
             tokio::join!(client.cluster(), client.metrics(), client.hot_keys(HOT_KEYS));
         self.cluster = Some(cluster?);
         self.hot_keys = hot_keys?;
-        let mut figures = read_figures(&metrics?);
-        for (node, now) in &mut figures {
-            let before = self.figures.get(node).map_or(now.requests, |before| before.requests);
-            now.rate = (now.requests - before).max(0.0) / passed.as_secs_f64();
+        let mut stats = parse_stats(&metrics?);
+        for (node, now) in &mut stats {
+            let before = self.stats.get(node).map_or(now.requests, |before| before.requests);
+            now.rate = (now.requests - before).max(0.0) / elapsed.as_secs_f64();
         }
-        self.figures = figures;
+        self.stats = stats;
         Ok(())
     }
 
-    fn note(&mut self, event: &Event) {
+    fn add_event(&mut self, event: &Event) {
         if event.kind != "snapshot" {
             let lines = watch::render(event, &TimeZone::system());
             self.events.splice(..0, lines);
-            self.events.truncate(EVENTS_KEPT);
+            self.events.truncate(EVENTS_MAX);
         }
     }
 }
 
-/// Reads what is shown of each node out of Prometheus' text format.
-fn read_figures(metrics: &str) -> BTreeMap<String, Figures> {
-    let mut figures: BTreeMap<String, Figures> = BTreeMap::new();
+/// Parses metrics in the Prometheus text format, and returns the values to display for each node.
+fn parse_stats(metrics: &str) -> BTreeMap<String, NodeStats> {
+    let mut stats: BTreeMap<String, NodeStats> = BTreeMap::new();
     for line in metrics.lines().filter(|line| !line.starts_with('#')) {
         let Some((name, value)) = line.rsplit_once(' ') else { continue };
         let node = name.split("node=\"").nth(1).and_then(|rest| rest.split('"').next());
         let (Some(node), Ok(value)) = (node, value.parse::<f64>()) else { continue };
-        let node = figures.entry(node.into()).or_default();
+        let node = stats.entry(node.into()).or_default();
         match name.split('{').next() {
             Some("shoal_store_entries") => node.entries = value,
             Some("shoal_store_bytes") => node.bytes = value,
@@ -150,7 +153,7 @@ fn read_figures(metrics: &str) -> BTreeMap<String, Figures> {
             _ => {}
         }
     }
-    figures
+    stats
 }
 
 fn draw(view: &View, frame: &mut Frame<'_>) {
@@ -167,42 +170,40 @@ fn draw(view: &View, frame: &mut Frame<'_>) {
         None => Line::from(vec![
             "shoal  ".bold(),
             health.fg(color),
-            format!("  ring {}  q quits", cluster.ring).into(),
+            format!("  ring {}  press q to quit", cluster.ring).into(),
         ]),
     };
     frame.render_widget(text, head);
     let widths = [15, 22, 10, 6, 9, 10, 7].map(Constraint::Length);
     let names = ["NODE", "ADDRESS", "STATUS", "SHARE", "ENTRIES", "MEMORY", "REQ/S"];
-    let rows = status.nodes.iter().map(|member| row(member, view.figures.get(&member.node_id)));
+    let rows = status.nodes.iter().map(|member| row(member, view.stats.get(&member.node_id)));
     frame.render_widget(Table::new(rows, widths).column_spacing(0).header(Row::new(names).bold()), table);
     let [events, keys] = Layout::horizontal([Constraint::Fill(3), Constraint::Fill(2)]).areas(below);
     let titled = |title: &'static str| Block::new().borders(Borders::TOP).title(title);
     let lines: Vec<Line<'_>> = view.events.iter().map(|event| event.as_str().into()).collect();
     frame.render_widget(Paragraph::new(lines).wrap(Wrap { trim: false }).block(titled("Events ")), events);
     let hot = view.hot_keys.iter().map(|key| Line::from(format!("{:>8.1}  {}", key.rate, key.key)));
-    frame.render_widget(
-        Paragraph::new(hot.collect::<Vec<_>>()).block(titled("Hottest keys, requests/s ")),
-        keys,
-    );
+    frame
+        .render_widget(Paragraph::new(hot.collect::<Vec<_>>()).block(titled("Hot keys (requests/s) ")), keys);
 }
 
-fn row<'a>(member: &'a Member, figures: Option<&Figures>) -> Row<'a> {
+fn row<'a>(member: &'a Member, stats: Option<&NodeStats>) -> Row<'a> {
     let color = match member.status.as_str() {
         "healthy" => Color::Reset,
         "suspect" => Color::Yellow,
         _ => Color::Red,
     };
-    let figure = |write: fn(&Figures) -> String| {
-        figures.filter(|_| member.status == "healthy").map_or_else(|| "-".into(), write)
+    let cell = |write: fn(&NodeStats) -> String| {
+        stats.filter(|_| member.status == "healthy").map_or_else(|| "-".into(), write)
     };
     Row::new([
         member.node_id.clone(),
         member.address.clone(),
         member.status.clone(),
         format!("{:.0} %", member.slots as f64 / 163.84),
-        figure(|figures| figures.entries.to_string()),
-        figure(|figures| format!("{:.1} MiB", figures.bytes / f64::from(1 << 20))),
-        figure(|figures| format!("{:.0}", figures.rate)),
+        cell(|stats| stats.entries.to_string()),
+        cell(|stats| format!("{:.1} MiB", stats.bytes / f64::from(1 << 20))),
+        cell(|stats| format!("{:.0}", stats.rate)),
     ])
     .style(Style::new().fg(color))
 }
@@ -216,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everything_fits_an_ordinary_terminal() {
+    fn view_fits_a_standard_terminal() {
         let cluster = json!({"current_node": "n1", "ring": "00e707d17ae1bba5", "cluster_status": {
         "total_nodes": 2, "healthy_nodes": 1, "nodes": [
             {"node_id": "n1", "address": "127.0.0.1:8001", "status": "healthy", "slots": 16384},
@@ -224,11 +225,11 @@ mod tests {
         ]}});
         let metrics = "# HELP x y\nshoal_store_entries{node=\"n1\"} 1234\nshoal_store_bytes{node=\"n1\"} 2097152\n\
              shoal_request_duration_seconds_count{operation=\"get\",node=\"n1\"} 5\n";
-        let figures = read_figures(metrics);
-        assert_eq!(figures["n1"], Figures { entries: 1234.0, bytes: 2_097_152.0, requests: 5.0, rate: 0.0 });
+        let stats = parse_stats(metrics);
+        assert_eq!(stats["n1"], NodeStats { entries: 1234.0, bytes: 2_097_152.0, requests: 5.0, rate: 0.0 });
         let view = View {
             cluster: Some(serde_json::from_value(cluster).unwrap()),
-            figures,
+            stats,
             events: vec!["12:00:00.000  n2 (127.0.0.1:8002) is dead".into()],
             hot_keys: vec![HotKey { key: "user:7".into(), rate: 12.5, bytes: 3, node_id: "n1".into() }],
             error: None,
@@ -244,7 +245,7 @@ mod tests {
             "n2 (127.0.0.1:8002) is dead",
             "12.5  user:7",
         ] {
-            assert!(screen.contains(text), "{text:?} is missing in\n{screen}");
+            assert!(screen.contains(text), "{text:?} not found in\n{screen}");
         }
     }
 }

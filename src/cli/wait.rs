@@ -1,4 +1,4 @@
-//! `shoal wait`: returns when enough nodes serve, for scripts that start nodes.
+//! `shoal wait`: blocks until a given number of nodes are serving. Intended for scripts that start a cluster.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use super::{Failure, Target};
 use crate::client::{ClientError, Member, NodeClient};
 use crate::config::Span;
 
-/// The pause between two questions.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Interval between polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Args, Debug)]
 pub(super) struct WaitArgs {
-    /// Number of nodes that must be healthy and serve clients
+    /// Number of nodes that must be healthy and serving clients
     #[arg(long, value_name = "N", default_value = "1")]
     healthy: usize,
     /// Maximum time to wait: 0s to 1h
@@ -25,37 +25,39 @@ pub(super) struct WaitArgs {
 }
 
 pub(super) async fn run(args: &WaitArgs) -> Result<(), Failure> {
-    let until = Instant::now() + args.timeout.duration();
+    let deadline = Instant::now() + args.timeout.duration();
     loop {
-        let failure = match missing(&args.target.client().await?, args.healthy).await {
+        let failure = match unmet_condition(&args.target.client().await?, args.healthy).await {
             Ok(None) => return Ok(()),
-            Ok(Some(missing)) => Failure::Refused(missing),
+            Ok(Some(reason)) => Failure::Refused(reason),
             Err(error) => match error.into() {
-                // The node may not have started yet. Other errors stay.
+                // Retry if the node is unreachable, because it may not have started yet. All other errors are
+                // fatal.
                 unreachable @ Failure::Unreachable(_) => unreachable,
                 other => return Err(other),
             },
         };
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             return Err(failure);
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// What is missing until the node is ready and `wanted` members serve with its ring; `None` if nothing is.
-async fn missing(client: &NodeClient, wanted: usize) -> Result<Option<String>, ClientError> {
+/// Checks that the node is ready and that at least `wanted` members are serving with the same ring. Returns a
+/// description of the failed check, or `None` if both checks pass.
+async fn unmet_condition(client: &NodeClient, wanted: usize) -> Result<Option<String>, ClientError> {
     let reasons = client.why_not_ready().await?;
     if !reasons.is_empty() {
         return Ok(Some(format!("not ready: {}", reasons.join("; "))));
     }
     let cluster = client.cluster().await?;
-    let serves = |member: &&Member| {
+    let is_serving = |member: &&Member| {
         member.status == "healthy"
             && member.readiness.as_deref() == Some("serving")
             && member.ring.as_ref() == Some(&cluster.ring)
             && member.slots > 0
     };
-    let serving = cluster.cluster_status.nodes.iter().filter(serves).count();
-    Ok((serving < wanted).then(|| format!("{serving} of {wanted} members are healthy and serve")))
+    let serving = cluster.cluster_status.nodes.iter().filter(is_serving).count();
+    Ok((serving < wanted).then(|| format!("{serving} of {wanted} members are healthy and serving")))
 }

@@ -1,6 +1,7 @@
-//! `shoal watch`: prints the events of the cluster, one per line.
+//! `shoal watch`: prints cluster events, one per line.
 //!
-//! If its node dies, the command continues with another node that it has learned of from the events.
+//! The command learns the addresses of other nodes from the events. If its current node fails, the command
+//! reconnects to one of those addresses.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,27 +15,27 @@ use super::{Failure, Target, output};
 use crate::client::{Access, ClientError, Event, EventStream, NodeClient};
 use crate::runtime::timestamp;
 
-/// Pause between rounds through all known nodes.
-const ROUND_PAUSE: Duration = Duration::from_secs(1);
-/// Number of rounds without an answer from any node before the command gives up.
-const ROUNDS_MAX: usize = 30;
+/// Delay between reconnection rounds. Each round tries all known nodes.
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+/// Number of failed reconnection rounds before the command gives up.
+const RECONNECT_ROUNDS_MAX: usize = 30;
 
 pub(super) async fn run(target: &Target) -> Result<(), Failure> {
     follow(target.client().await?.address(), &target.access()?).await
 }
 
-/// Follows the events of the cluster that the node at `address` belongs to, until interrupted.
+/// Connects to the node at `address` and prints cluster events until interrupted.
 pub(super) async fn follow(address: &str, access: &Access) -> Result<(), Failure> {
-    let mut known = Known::new(address);
+    let mut known = KnownNodes::new(address);
     let mut rounds = 0;
     let zone = TimeZone::system();
-    // The first connection is not retried: a mistyped address should fail at once.
+    // The first connection is not retried, so that a mistyped address fails immediately.
     let mut stream = NodeClient::new(address, access).events().await?;
     loop {
         let lost = loop {
             match stream.next().await {
                 Ok(event) => {
-                    known.learn(&event);
+                    known.update(&event);
                     for line in render(&event, &zone) {
                         output::line(&line).await?;
                     }
@@ -42,52 +43,53 @@ pub(super) async fn follow(address: &str, access: &Access) -> Result<(), Failure
                 Err(error) => break error,
             }
         };
-        say(&lost.to_string()).await?;
+        print_status(&lost.to_string()).await?;
         stream = loop {
-            match another(&mut known, access).await {
+            match reconnect(&mut known, access).await {
                 Ok(stream) => break stream,
-                Err(error) if rounds == ROUNDS_MAX => return Err(error.into()),
+                Err(error) if rounds == RECONNECT_ROUNDS_MAX => return Err(error.into()),
                 Err(_) => rounds += 1,
             }
-            sleep(ROUND_PAUSE).await;
+            sleep(RECONNECT_DELAY).await;
         };
-        say(&format!("now listening to {}", known.current)).await?;
+        print_status(&format!("reconnected to {}", known.current)).await?;
         rounds = 0;
     }
 }
 
-/// Connects to the first known node that answers; the current one is tried last.
-async fn another(known: &mut Known, access: &Access) -> Result<EventStream, ClientError> {
-    let mut last = None;
+/// Connects to the first known node that responds. The previously connected node is tried last.
+async fn reconnect(known: &mut KnownNodes, access: &Access) -> Result<EventStream, ClientError> {
+    let mut last_error = None;
     for address in known.candidates() {
         match NodeClient::new(&address, access).events().await {
             Ok(stream) => {
                 known.current = address;
                 return Ok(stream);
             }
-            Err(error) => last = Some(error),
+            Err(error) => last_error = Some(error),
         }
     }
-    Err(last.unwrap_or_else(|| ClientError::Protocol("no other node is known".into())))
+    Err(last_error
+        .unwrap_or_else(|| ClientError::Protocol("cannot reconnect: no known node addresses".into())))
 }
 
-async fn say(what: &str) -> Result<(), Failure> {
+async fn print_status(message: &str) -> Result<(), Failure> {
     let time = local_time(&timestamp(), &TimeZone::system());
-    output::line(&format!("{time}  {what}")).await
+    output::line(&format!("{time}  {message}")).await
 }
 
-/// The node that is listened to, and the addresses of all known nodes by name.
-struct Known {
+/// The address of the connected node, and a map from node ID to address for all known nodes.
+struct KnownNodes {
     current: String,
     addresses: BTreeMap<String, String>,
 }
 
-impl Known {
-    fn new(address: &str) -> Known {
-        Known { current: address.to_string(), addresses: BTreeMap::new() }
+impl KnownNodes {
+    fn new(address: &str) -> KnownNodes {
+        KnownNodes { current: address.to_string(), addresses: BTreeMap::new() }
     }
 
-    fn learn(&mut self, event: &Event) {
+    fn update(&mut self, event: &Event) {
         let members = event.data["members"].as_array().map_or(&[][..], Vec::as_slice);
         let is_gone = ["member_down", "member_left"].contains(&event.kind.as_str());
         for member in members.iter().chain([&event.data]) {
@@ -95,7 +97,8 @@ impl Known {
             else {
                 continue;
             };
-            // Something else may answer at its address soon.
+            // Remove the address of a node that has died or left, because another process may reuse that
+            // address.
             if is_gone || member["status"] == "unhealthy" {
                 self.addresses.remove(node_id);
             } else {
@@ -110,34 +113,34 @@ impl Known {
     }
 }
 
-/// The lines that describe an event, with its time in the reader's time zone.
+/// Formats an event as lines of text. The timestamp is shown in the time zone `zone`.
 pub(super) fn render(event: &Event, zone: &TimeZone) -> Vec<String> {
     let data = &event.data;
     let time = local_time(text(data, "time"), zone);
     let member = || format!("{} ({})", text(data, "node_id"), text(data, "address"));
-    // A node of an older release does not name itself here.
-    let teller = || data["node_id"].as_str().unwrap_or("the node");
+    // Nodes that run an older release do not include `node_id` in sync events.
+    let reporter = || data["node_id"].as_str().unwrap_or("the node");
     let detail = || data["detail"].as_str().map(|detail| format!(", {detail}")).unwrap_or_default();
     let line = match event.kind.as_str() {
         "snapshot" => return snapshot(data, &time),
         "member_up" => format!("{} is up{}", member(), detail()),
-        "member_suspect" => format!("{} does not answer and is suspected{}", member(), detail()),
+        "member_suspect" => format!("{} is not responding and is suspect{}", member(), detail()),
         "member_down" => format!("{} is dead{}", member(), detail()),
         "member_left" => format!("{} has left{}", member(), detail()),
         "ring_changed" => format!(
-            "new ring {}: {}, {} with another primary",
+            "new ring {}: {}, {} changed primary",
             text(data, "ring"),
             count(data["members"].as_u64(), "member"),
             count(data["slots_moved"].as_u64(), "slot")
         ),
-        "sync_started" => format!("{} checks whether other nodes lack copies", teller()),
+        "sync_started" => format!("{} started a sync", reporter()),
         "sync_done" => {
             let [keys, bytes, ms] = ["keys", "bytes", "duration_ms"].map(|field| data[field].as_u64());
             match keys {
-                Some(0) => format!("{} found no missing copies", teller()),
+                Some(0) => format!("{} finished a sync; no keys were missing", reporter()),
                 _ => format!(
-                    "{} sent copies of {}, {}, in {} ms",
-                    teller(),
+                    "{} synced {} ({}) in {} ms",
+                    reporter(),
                     count(keys, "key"),
                     count(bytes, "byte"),
                     number(ms)
@@ -177,8 +180,8 @@ fn number(number: Option<u64>) -> String {
     number.map_or_else(|| "?".into(), |number| number.to_string())
 }
 
-fn count(things: Option<u64>, noun: &str) -> String {
-    format!("{} {noun}{}", number(things), if things == Some(1) { "" } else { "s" })
+fn count(amount: Option<u64>, noun: &str) -> String {
+    format!("{} {noun}{}", number(amount), if amount == Some(1) { "" } else { "s" })
 }
 
 fn local_time(rfc3339: &str, zone: &TimeZone) -> String {
@@ -202,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn each_event_is_a_readable_line() {
+    fn each_event_renders_as_one_line() {
         let member = json!({"node_id": "node2", "address": "127.0.0.1:8002", "status": "unhealthy"});
         assert_eq!(lines("member_down", member.clone()), ["22:30:00.120  node2 (127.0.0.1:8002) is dead"]);
         let mut restarted = member;
@@ -210,20 +213,20 @@ mod tests {
         assert_eq!(lines("member_up", restarted), ["22:30:00.120  node2 (127.0.0.1:8002) is up, restarted"]);
         assert_eq!(
             lines("ring_changed", json!({"ring": "00ff", "members": 2, "slots_moved": 5461})),
-            ["22:30:00.120  new ring 00ff: 2 members, 5461 slots with another primary"]
+            ["22:30:00.120  new ring 00ff: 2 members, 5461 slots changed primary"]
         );
         assert_eq!(
             lines("sync_done", json!({"node_id": "node1", "keys": 1, "bytes": 100, "duration_ms": 7})),
-            ["22:30:00.120  node1 sent copies of 1 key, 100 bytes, in 7 ms"]
+            ["22:30:00.120  node1 synced 1 key (100 bytes) in 7 ms"]
         );
         assert_eq!(
             lines("sync_done", json!({"node_id": "node1", "keys": 0})),
-            ["22:30:00.120  node1 found no missing copies"]
+            ["22:30:00.120  node1 finished a sync; no keys were missing"]
         );
     }
 
     #[test]
-    fn a_snapshot_has_a_line_for_each_member() {
+    fn snapshot_has_one_line_per_member() {
         let member = json!({"node_id": "node1", "address": "127.0.0.1:8001", "status": "healthy"});
         assert_eq!(
             lines("snapshot", json!({"node_id": "node1", "ring": "00ff", "members": [member]})),
@@ -232,11 +235,11 @@ mod tests {
     }
 
     #[test]
-    fn missing_fields_and_unknown_events_are_shown_all_the_same() {
+    fn missing_fields_and_unknown_events_are_still_rendered() {
         assert_eq!(lines("member_up", json!({})), ["22:30:00.120  ? (?) is up"]);
         assert_eq!(
             lines("ring_changed", json!({})),
-            ["22:30:00.120  new ring ?: ? members, ? slots with another primary"]
+            ["22:30:00.120  new ring ?: ? members, ? slots changed primary"]
         );
         let unknown = lines("new_kind", json!({}));
         assert_eq!(unknown, [format!("22:30:00.120  new_kind {{\"time\":\"{TIME}\"}}")]);
@@ -244,28 +247,28 @@ mod tests {
     }
 
     #[test]
-    fn the_time_is_that_of_the_readers_zone() {
+    fn time_is_shown_in_the_local_zone() {
         let tokyo = TimeZone::fixed(jiff::tz::offset(9));
         assert_eq!(local_time(TIME, &tokyo), "07:30:00.120");
     }
 
     #[test]
-    fn a_watcher_knows_where_to_turn_after_the_snapshot() {
-        let mut known = Known::new("127.0.0.1:1");
+    fn reconnect_candidates_follow_membership_events() {
+        let mut known = KnownNodes::new("127.0.0.1:1");
         let members =
             json!([{"node_id": "a", "address": "127.0.0.1:1"}, {"node_id": "b", "address": "127.0.0.1:2"}]);
-        known.learn(&Event {
+        known.update(&Event {
             kind: "snapshot".into(),
             data: json!({"node_id": "a", "members": members}),
             ..Event::default()
         });
-        known.learn(&Event {
+        known.update(&Event {
             kind: "member_up".into(),
             data: json!({"node_id": "c", "address": "127.0.0.1:3"}),
             ..Event::default()
         });
         assert_eq!(known.candidates(), ["127.0.0.1:2", "127.0.0.1:3", "127.0.0.1:1"]);
-        known.learn(&Event {
+        known.update(&Event {
             kind: "member_down".into(),
             data: json!({"node_id": "b", "address": "127.0.0.1:2"}),
             ..Event::default()

@@ -1,4 +1,4 @@
-//! What a client shows to nodes, and which nodes it trusts.
+//! Client credentials and TLS configuration.
 
 use std::fmt;
 use std::io;
@@ -13,124 +13,137 @@ use tokio_rustls::{TlsConnector, rustls};
 
 use super::ClientError;
 
-/// A client's credentials, and the nodes that it trusts. The default is no credentials and plain TCP.
+/// A client's credentials and TLS settings. The default is plain TCP without credentials.
 #[derive(Clone, Default)]
 pub struct Access {
     /// The client's API key.
     pub api_key: Option<String>,
-    /// Whether the key is sent encrypted with its own hash, so that only a node that knows it can read it. This is for tools, also
-    /// without TLS: the clocks may be 30 s apart, and a node takes at most 2000 such requests a second.
-    pub seals_key: bool,
-    /// TLS, for nodes that use it.
+    /// Whether to encrypt the API key before sending it. A node can decrypt the key only if it has the key's
+    /// hash.
+    ///
+    /// This option is intended for command-line tools, and works with or without TLS. The client's clock must
+    /// be within 30 s of the node's clock. Each node accepts at most 2000 requests per second that use an
+    /// encrypted key.
+    pub encrypts_key: bool,
+    /// The TLS configuration, if the nodes use TLS.
     pub tls: Option<ClientTls>,
 }
 
 impl Access {
-    /// The credentials that the command line takes, too: an API key from the file in `SHOAL_KEY_FILE`, and TLS with the authorities in
-    /// `SHOAL_TLS_CA`. For nodes that ask for a certificate, `SHOAL_TLS_CERT` and `SHOAL_TLS_KEY` name the client's.
-    /// `SHOAL_TLS_SERVER_NAME` is the name in the nodes' certificates, if it is not their address.
+    /// Reads the credentials from the environment variables that the `shoal` CLI uses:
+    ///
+    /// - `SHOAL_KEY_FILE`: the file that contains the API key.
+    /// - `SHOAL_TLS_CA`: the file that contains the trusted CA certificates. Setting this variable enables
+    ///   TLS.
+    /// - `SHOAL_TLS_CERT` and `SHOAL_TLS_KEY`: the client certificate and private key files, for nodes that
+    ///   require them.
+    /// - `SHOAL_TLS_SERVER_NAME`: the server name to expect in node certificates. Defaults to the host in the
+    ///   node's address.
     ///
     /// # Errors
-    /// [`ClientError::Invalid`] if a file cannot be read or used.
+    /// Returns [`ClientError::Invalid`] if a file is unreadable or invalid.
     pub fn from_env() -> super::Result<Access> {
-        let api_key = file("SHOAL_KEY_FILE")?.map(|key| key.trim().to_string());
-        let Some(ca) = file("SHOAL_TLS_CA")? else { return Ok(Access { api_key, ..Access::default() }) };
-        let own = file("SHOAL_TLS_CERT")?.zip(file("SHOAL_TLS_KEY")?);
+        let api_key = read_env_file("SHOAL_KEY_FILE")?.map(|key| key.trim().to_string());
+        let Some(ca) = read_env_file("SHOAL_TLS_CA")? else {
+            return Ok(Access { api_key, ..Access::default() });
+        };
+        let identity = read_env_file("SHOAL_TLS_CERT")?.zip(read_env_file("SHOAL_TLS_KEY")?);
         let invalid = |error: &dyn fmt::Display| ClientError::Invalid(format!("TLS: {error}"));
-        let tls = ClientTls::from_pem(&ca, own.as_ref().map(|(certificate, key)| (&**certificate, &**key)));
+        let tls =
+            ClientTls::from_pem(&ca, identity.as_ref().map(|(certificate, key)| (&**certificate, &**key)));
         let tls = tls.map_err(|error| invalid(&error))?;
-        let Some(name) = variable("SHOAL_TLS_SERVER_NAME") else {
-            return Ok(Access { api_key, tls: Some(tls), seals_key: false });
+        let Some(name) = env_var("SHOAL_TLS_SERVER_NAME") else {
+            return Ok(Access { api_key, tls: Some(tls), encrypts_key: false });
         };
         let name = ServerName::try_from(name).map_err(|error| invalid(&error))?;
-        Ok(Access { api_key, tls: Some(tls.with_server_name(name)), seals_key: false })
+        Ok(Access { api_key, tls: Some(tls.with_server_name(name)), encrypts_key: false })
     }
 }
 
-/// A variable that is set and not empty.
-pub(super) fn variable(name: &str) -> Option<String> {
+/// Returns the value of an environment variable, or `None` if it is unset or empty.
+pub(super) fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// The text of the file that a variable names.
-fn file(name: &str) -> super::Result<Option<String>> {
+/// Reads the file whose path is in the environment variable `name`.
+fn read_env_file(name: &str) -> super::Result<Option<String>> {
     let read = |path: String| {
         let text = std::fs::read_to_string(&path);
-        text.map_err(|error| ClientError::Invalid(format!("{path}, from {name}: {error}")))
+        text.map_err(|error| ClientError::Invalid(format!("cannot read {path} (from {name}): {error}")))
     };
-    variable(name).map(read).transpose()
+    env_var(name).map(read).transpose()
 }
 
 impl fmt::Debug for Access {
-    /// Without the key.
+    /// Formats the settings with the API key redacted.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (api_key, tls) = (self.api_key.as_ref().map(|_| "…"), self.tls.is_some());
         f.debug_struct("Access").field("api_key", &api_key).field("tls", &tls).finish()
     }
 }
 
-/// TLS towards nodes.
+/// The TLS configuration for connections to nodes.
 #[derive(Clone)]
 pub struct ClientTls {
     connector: TlsConnector,
     server_name: Option<ServerName<'static>>,
 }
 
-/// Why texts are no certificates or keys.
+/// An error in a PEM certificate or private key.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// The text of the authorities cannot be used.
+    /// The CA certificates are invalid.
     #[error("{0}")]
-    Authorities(String),
-    /// The text of the client's own certificate cannot be used.
+    Ca(String),
+    /// The client certificate is invalid.
     #[error("{0}")]
     Certificate(String),
-    /// The text of the client's private key cannot be used.
-    #[error("no private key: {0}")]
+    /// The client's private key is missing or invalid.
+    #[error("invalid private key: {0}")]
     Key(String),
 }
 
 impl ClientTls {
-    /// Trusts nodes whose certificates are from the authorities in `ca`, PEM. `own` is the client's certificate and its private
-    /// key, PEM, for nodes that ask for one.
+    /// Creates a configuration that trusts the PEM-encoded CA certificates in `ca`. `identity` is the
+    /// PEM-encoded client certificate and private key, for nodes that require one.
     ///
     /// # Errors
-    /// When a text is not what it should be.
-    pub fn from_pem(ca: &str, own: Option<(&str, &str)>) -> Result<ClientTls, TlsError> {
+    /// Returns a [`TlsError`] if a certificate or the key is invalid.
+    pub fn from_pem(ca: &str, identity: Option<(&str, &str)>) -> Result<ClientTls, TlsError> {
         let mut roots = RootCertStore::empty();
-        for authority in certificates(ca).map_err(TlsError::Authorities)? {
-            roots.add(authority).map_err(|error| TlsError::Authorities(error.to_string()))?;
+        for ca_certificate in certificates(ca).map_err(TlsError::Ca)? {
+            roots.add(ca_certificate).map_err(|error| TlsError::Ca(error.to_string()))?;
         }
-        let unusable = |error: rustls::Error| TlsError::Certificate(error.to_string());
+        let invalid = |error: rustls::Error| TlsError::Certificate(error.to_string());
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider);
-        let config = config.with_safe_default_protocol_versions().map_err(unusable)?;
+        let config = config.with_safe_default_protocol_versions().map_err(invalid)?;
         let config = config.with_root_certificates(roots);
-        let config = match own {
+        let config = match identity {
             None => config.with_no_client_auth(),
             Some((certificate, key)) => {
                 let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
                 let key = key.map_err(|error| TlsError::Key(error.to_string()))?;
                 let chain = certificates(certificate).map_err(TlsError::Certificate)?;
-                config.with_client_auth_cert(chain, key).map_err(unusable)?
+                config.with_client_auth_cert(chain, key).map_err(invalid)?
             }
         };
         Ok(ClientTls { connector: Arc::new(config).into(), server_name: None })
     }
 
-    /// Expects this name in the nodes' certificates, instead of the host that is called.
+    /// Verifies node certificates against `name` instead of the host in the node's address.
     #[must_use]
     pub fn with_server_name(self, name: ServerName<'static>) -> ClientTls {
         ClientTls { server_name: Some(name), ..self }
     }
 
-    /// Does the handshake with the node at `host`.
+    /// Performs the TLS handshake with the node at `host`.
     ///
     /// # Errors
-    /// When the other side does not prove to be that node, or does not speak TLS.
+    /// Fails if the node's certificate cannot be verified or the node does not support TLS.
     pub async fn connect(&self, stream: TcpStream, host: &str) -> io::Result<TlsStream<TcpStream>> {
-        let named = || ServerName::try_from(host.to_string()).map_err(io::Error::other);
-        let name = self.server_name.clone().map_or_else(named, Ok)?;
+        let from_host = || ServerName::try_from(host.to_string()).map_err(io::Error::other);
+        let name = self.server_name.clone().map_or_else(from_host, Ok)?;
         self.connector.connect(name, stream).await
     }
 }
@@ -139,7 +152,7 @@ fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match certificates {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        Ok(_) => Err("no certificate in it; it must be PEM".into()),
+        Ok(_) => Err("no PEM certificate found".into()),
         Err(error) => Err(error.to_string()),
     }
 }

@@ -1,4 +1,5 @@
-//! Many keys in one call: split by the nodes that they belong to, sent at the same time, answered in the order of the keys.
+//! Batch operations. The client groups the keys by primary node, sends the groups concurrently, and returns
+//! the results in input order.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -10,14 +11,15 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use shoal_types::Slot;
 
-use super::answer::Received;
 use super::call::Call;
+use super::response::RawResponse;
 use super::{Client, ClientError, Hit, Result, Version};
-use shoal_model::Slot;
 
 const PATH: &str = "/api/v1/batch";
-/// What one request carries at most: the interface takes no more operations, and long requests hold up short ones.
+/// The API's limit on the number of operations in one batch request. The client also limits the total size of
+/// the values to `VALUE_BYTES_MAX`, so that large requests do not delay small ones.
 const OPERATIONS_MAX: usize = 1000;
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
@@ -26,7 +28,7 @@ struct Body<'a> {
     operations: &'a [&'a JsonOperation<'a>],
 }
 
-/// An operation as the interface takes it.
+/// An operation in the API's JSON format.
 #[derive(Serialize)]
 pub(super) struct JsonOperation<'a> {
     pub(super) op: &'static str,
@@ -42,16 +44,16 @@ pub(super) struct JsonOperation<'a> {
 }
 
 #[derive(Deserialize)]
-struct Answered<'a> {
+struct BatchResponse<'a> {
     #[serde(borrow)]
     results: Vec<JsonResult<'a>>,
 }
 
-/// The answer to one operation.
+/// The result of one operation.
 #[derive(Deserialize)]
 pub(super) struct JsonResult<'a> {
     status: u16,
-    /// A string, or the object of a hash.
+    /// The value as a JSON string, or as a JSON object if the key holds a Redis hash.
     value: Option<Value>,
     encoding: Option<&'a str>,
     etag: Option<&'a str>,
@@ -64,7 +66,7 @@ pub(super) struct JsonResult<'a> {
 }
 
 impl Client {
-    /// Reads many keys. The results are in the order of the keys, each with its own error.
+    /// Reads multiple keys. Returns one result per key, in input order.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -83,11 +85,11 @@ impl Client {
     ) -> Vec<Result<Option<Hit>>> {
         let keys: Vec<K> = keys.into_iter().collect();
         let operations: Vec<_> = keys.iter().map(|key| JsonOperation::new("get", key.as_ref())).collect();
-        let read = |outcome: JsonResult<'_>| outcome.hit();
-        self.do_all(&operations, read, async |index| self.get(keys[index].as_ref()).await).await
+        let parse = |outcome: JsonResult<'_>| outcome.hit();
+        self.run_batch(&operations, parse, async |index| self.get(keys[index].as_ref()).await).await
     }
 
-    /// Stores many values, all with the same time to live. The results are in the order of the values, each with its own error.
+    /// Stores multiple values with the same TTL. Returns one result per entry, in input order.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -95,12 +97,14 @@ impl Client {
     /// # shoal::server::example(async |address| {
     /// # let cache = Client::new([address]);
     /// let names = [("user:7", "Alice"), ("user:8", "Bob")];
-    /// for ((key, _), stored) in names.iter().zip(cache.batch_set(names, Some(Duration::from_secs(60))).await) {
+    /// let results = cache.batch_set(names, Some(Duration::from_secs(60))).await;
+    /// for ((key, _), stored) in names.iter().zip(results) {
     ///     if let Err(error) = stored {
     ///         println!("{key} was not stored: {error}");
     ///     }
     /// }
-    /// assert!(cache.batch_delete(["user:7", "user:8"]).await.into_iter().all(|found| found.is_ok_and(|found| found)));
+    /// let deleted = cache.batch_delete(["user:7", "user:8"]).await;
+    /// assert!(deleted.into_iter().all(|found| found.is_ok_and(|found| found)));
     /// # Ok::<(), ClientError>(())
     /// # });
     /// ```
@@ -116,74 +120,80 @@ impl Client {
             let (key, value) = &entries[index];
             self.put(key.as_ref(), value.clone()).ttl(ttl).await
         };
-        self.do_all(&operations, |outcome: JsonResult<'_>| outcome.version(), single).await
+        self.run_batch(&operations, |outcome: JsonResult<'_>| outcome.version(), single).await
     }
 
-    /// Removes many keys, and tells of each whether it had a value. The results are in the order of the keys, each with its own
-    /// error.
+    /// Deletes multiple keys. Returns one result per key, in input order. A result is `Ok(true)` if the key
+    /// existed.
     pub async fn batch_delete<K: AsRef<str>>(&self, keys: impl IntoIterator<Item = K>) -> Vec<Result<bool>> {
         let keys: Vec<K> = keys.into_iter().collect();
         let operations: Vec<_> = keys.iter().map(|key| JsonOperation::new("delete", key.as_ref())).collect();
-        let read = |outcome: JsonResult<'_>| outcome.found();
-        self.do_all(&operations, read, async |index| self.delete(keys[index].as_ref()).await).await
+        let parse = |outcome: JsonResult<'_>| outcome.found();
+        self.run_batch(&operations, parse, async |index| self.delete(keys[index].as_ref()).await).await
     }
 
-    /// Has each operation done by the primary of its key. `single` does the one at an index by itself.
-    pub(super) async fn do_all<T>(
+    /// Groups the operations by primary and sends them in batches. If an operation must be retried as an
+    /// individual request, `single` is called with the operation's index.
+    pub(super) async fn run_batch<T>(
         &self,
         operations: &[JsonOperation<'_>],
-        read: impl Fn(JsonResult<'_>) -> Result<T>,
+        parse: impl Fn(JsonResult<'_>) -> Result<T>,
         single: impl AsyncFn(usize) -> Result<T>,
     ) -> Vec<Result<T>> {
         let ring = self.ring();
         let mut groups: BTreeMap<Option<u8>, Vec<usize>> = BTreeMap::new();
         for (index, operation) in operations.iter().enumerate() {
-            groups.entry(ring.place(operation.slot())).or_default().push(index);
+            groups.entry(ring.primary_index(operation.slot())).or_default().push(index);
         }
-        let chunks: Vec<&[usize]> = groups.values().flat_map(|group| cut(operations, group)).collect();
-        let asking = chunks.iter().map(|chunk| self.do_together(operations, chunk, &read, &single));
-        let done = join_all(asking).await;
+        let chunks: Vec<&[usize]> =
+            groups.values().flat_map(|group| split_into_chunks(operations, group)).collect();
+        let requests = chunks.iter().map(|chunk| self.run_chunk(operations, chunk, &parse, &single));
+        let done = join_all(requests).await;
         let mut results: Vec<(usize, Result<T>)> =
             chunks.into_iter().zip(done).flat_map(|(chunk, done)| chunk.iter().copied().zip(done)).collect();
         results.sort_unstable_by_key(|(index, _)| *index);
         results.into_iter().map(|(_, result)| result).collect()
     }
 
-    /// Has operations done by one request. There is a result for each.
-    async fn do_together<T>(
+    /// Sends a chunk of operations in one request, and returns one result per operation.
+    async fn run_chunk<T>(
         &self,
         operations: &[JsonOperation<'_>],
         chunk: &[usize],
-        read: &impl Fn(JsonResult<'_>) -> Result<T>,
+        parse: &impl Fn(JsonResult<'_>) -> Result<T>,
         single: &impl AsyncFn(usize) -> Result<T>,
     ) -> Vec<Result<T>> {
-        let chosen: Vec<_> = chunk.iter().map(|index| &operations[*index]).collect();
-        // Strings and numbers: this does not fail.
-        let body = serde_json::to_vec(&Body { operations: &chosen }).unwrap_or_default();
-        let (slot, is_repeatable) =
-            (chosen.first().map(|one| one.slot()), chosen.iter().all(|one| one.is_repeatable()));
-        let call = Call { slot, is_repeatable, ..Call::post_json(PATH, body) };
-        let answer = match self.call(&call).await.and_then(Received::success) {
-            // The node takes fewer at a time than others do.
+        let selected: Vec<_> = chunk.iter().map(|index| &operations[*index]).collect();
+        // Serializing strings and numbers cannot fail.
+        let body = serde_json::to_vec(&Body { operations: &selected }).unwrap_or_default();
+        let (slot, is_idempotent) = (
+            selected.first().map(|operation| operation.slot()),
+            selected.iter().all(|operation| operation.is_idempotent()),
+        );
+        let call = Call { slot, is_idempotent, ..Call::post_json(PATH, body) };
+        let response = match self.call(&call).await.and_then(RawResponse::success) {
+            // The batch exceeded the node's size limit, so split the chunk in half and retry each half.
             Err(error) if error.is_too_large() && chunk.len() > 1 => {
                 let (first, second) = chunk.split_at(chunk.len() / 2);
-                let mut results = Box::pin(self.do_together(operations, first, read, single)).await;
-                results.extend(Box::pin(self.do_together(operations, second, read, single)).await);
+                let mut results = Box::pin(self.run_chunk(operations, first, parse, single)).await;
+                results.extend(Box::pin(self.run_chunk(operations, second, parse, single)).await);
                 return results;
             }
             Err(error) => return chunk.iter().map(|_| Err(error.clone())).collect(),
-            Ok(answer) => answer,
+            Ok(response) => response,
         };
-        let answered = serde_json::from_slice::<Answered<'_>>(&answer.body).map(|answered| answered.results);
-        let Some(outcomes) = answered.ok().filter(|outcomes| outcomes.len() == chunk.len()) else {
-            let error = ClientError::Protocol("an answer that does not fit the batch".into());
+        let parsed = serde_json::from_slice::<BatchResponse<'_>>(&response.body).map(|parsed| parsed.results);
+        let Some(outcomes) = parsed.ok().filter(|outcomes| outcomes.len() == chunk.len()) else {
+            let error = ClientError::Protocol("malformed batch response".into());
             return chunk.iter().map(|_| Err(error.clone())).collect();
         };
-        let mut results: Vec<Result<T>> = outcomes.into_iter().map(read).collect();
+        let mut results: Vec<Result<T>> = outcomes.into_iter().map(parse).collect();
         for (result, index) in results.iter_mut().zip(chunk) {
-            // What a batch has no room for, a single call has.
-            let may_pass = |error: &ClientError| error.is_too_large() || error.is_passing();
-            if result.as_ref().is_err_and(|error| may_pass(error) && (is_repeatable || !error.may_be_done()))
+            // An operation that is too large for a batch may still succeed as an individual request.
+            let is_retryable = |error: &ClientError| error.is_too_large() || error.is_transient();
+            if result
+                .as_ref()
+                .is_err_and(|error| is_retryable(error) && (is_idempotent || !error.is_ambiguous()))
             {
                 *result = single(*index).await;
             }
@@ -210,7 +220,7 @@ impl<'a> JsonOperation<'a> {
         JsonOperation { ttl: ttl.map(|ttl| ttl.as_secs_f64()), ..JsonOperation::new(op, key) }
     }
 
-    fn is_repeatable(&self) -> bool {
+    fn is_idempotent(&self) -> bool {
         matches!(self.op, "get" | "put" | "delete")
     }
 
@@ -232,8 +242,8 @@ impl<'a> JsonOperation<'a> {
     }
 }
 
-/// Splits the operations for one node into those that go together.
-fn cut<'a>(operations: &[JsonOperation<'_>], group: &'a [usize]) -> Vec<&'a [usize]> {
+/// Splits one node's operations into chunks. Each chunk fits in a single request.
+fn split_into_chunks<'a>(operations: &[JsonOperation<'_>], group: &'a [usize]) -> Vec<&'a [usize]> {
     let (mut chunks, mut rest) = (Vec::new(), group);
     while !rest.is_empty() {
         let mut bytes = 0;
@@ -241,17 +251,17 @@ fn cut<'a>(operations: &[JsonOperation<'_>], group: &'a [usize]) -> Vec<&'a [usi
             bytes += operations[**index].value_bytes();
             bytes <= VALUE_BYTES_MAX
         };
-        // One operation goes, however long it is.
+        // Always take at least one operation, even if its value exceeds `VALUE_BYTES_MAX`.
         let count = rest.iter().take(OPERATIONS_MAX).take_while(fits).count().max(1);
-        let (chunk, later) = rest.split_at(count);
+        let (chunk, remaining) = rest.split_at(count);
         chunks.push(chunk);
-        rest = later;
+        rest = remaining;
     }
     chunks
 }
 
 impl JsonResult<'_> {
-    fn done(self) -> Result<Self> {
+    fn success(self) -> Result<Self> {
         if (200..300).contains(&self.status) || self.status == 404 && self.error.is_none() {
             return Ok(self);
         }
@@ -265,17 +275,17 @@ impl JsonResult<'_> {
     }
 
     pub(super) fn found(self) -> Result<bool> {
-        self.done().map(|outcome| outcome.found)
+        self.success().map(|outcome| outcome.found)
     }
 
     pub(super) fn hit(self) -> Result<Option<Hit>> {
-        let mut outcome = self.done()?;
+        let mut outcome = self.success()?;
         let value = match (outcome.value.take().filter(|_| outcome.found), outcome.encoding) {
             (None, _) => return Ok(None),
             (Some(Value::String(text)), None) => text.into(),
             (Some(Value::String(text)), Some(_)) => BASE64
                 .decode(text)
-                .map_err(|error| ClientError::Protocol(format!("a value that is not base64: {error}")))?
+                .map_err(|error| ClientError::Protocol(format!("invalid base64 value in response: {error}")))?
                 .into(),
             (Some(hash), _) => hash.to_string().into(),
         };
@@ -284,8 +294,8 @@ impl JsonResult<'_> {
     }
 
     fn version(self) -> Result<Version> {
-        let outcome = self.done()?;
+        let outcome = self.success()?;
         let version = outcome.etag.map(|etag| Version(format!("\"{etag}\"").into()));
-        version.ok_or_else(|| ClientError::Protocol("an answer without the version of the value".into()))
+        version.ok_or_else(|| ClientError::Protocol("batch result is missing the etag field".into()))
     }
 }

@@ -1,4 +1,4 @@
-//! Requests of the HTTP API as values, so that one can be sent several times and to several nodes.
+//! Node-independent representations of HTTP API requests, so that a request can be retried on any node.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -8,30 +8,30 @@ use http_body_util::Full;
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::{Method, Request};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use shoal_types::Slot;
 
 use super::batch::JsonOperation;
 use super::{ClientError, Result, Version};
-use shoal_model::Slot;
 
-/// Escapes all but the unreserved characters of RFC 3986.
+/// The characters to percent-encode: everything except the unreserved characters of RFC 3986.
 pub(super) const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 pub(super) const OCTETS: &str = "application/octet-stream";
 pub(super) const JSON: &str = "application/json";
 
-/// One request. It names no node.
+/// An API request that can be sent to any node.
 #[derive(Clone, Debug)]
 pub(super) struct Call {
     pub(super) method: Method,
     pub(super) path: String,
     pub(super) headers: Vec<(HeaderName, HeaderValue)>,
     pub(super) body: Bytes,
-    /// The slot of the key that it is for. Its primary is the best node to ask.
+    /// The slot of the request's key, used to route the request to the primary.
     pub(super) slot: Option<Slot>,
-    /// Whether doing it twice comes to the same as doing it once.
-    pub(super) is_repeatable: bool,
+    /// Whether the request is safe to execute more than once.
+    pub(super) is_idempotent: bool,
 }
 
-/// What a write takes besides its key and value.
+/// The optional parameters of a write.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WriteOptions {
     pub(super) ttl: Option<Duration>,
@@ -39,7 +39,7 @@ pub(super) struct WriteOptions {
     pub(super) condition: Option<Condition>,
 }
 
-/// When a write is to be done.
+/// The precondition of a write.
 #[derive(Clone, Debug)]
 pub(super) enum Condition {
     Absent,
@@ -54,44 +54,44 @@ impl Call {
             headers: vec![(ACCEPT, HeaderValue::from_static(accept))],
             body: Bytes::new(),
             slot: None,
-            is_repeatable: true,
+            is_idempotent: true,
         }
     }
 
-    fn of_key(method: Method, key: &str, accept: &'static str) -> Call {
+    fn for_key(method: Method, key: &str, accept: &'static str) -> Call {
         let path = format!("/api/v1/cache/{}", utf8_percent_encode(key, ESCAPED));
         Call { slot: Some(Slot::of(key.as_bytes())), ..Call::new(method, path, accept) }
     }
 
     pub(super) fn get(key: &str) -> Call {
-        Call::of_key(Method::GET, key, OCTETS)
+        Call::for_key(Method::GET, key, OCTETS)
     }
 
     pub(super) fn put(key: &str, value: Bytes, options: &WriteOptions) -> Result<Call> {
-        let mut call = Call::of_key(Method::PUT, key, JSON);
+        let mut call = Call::for_key(Method::PUT, key, JSON);
         if let Some(ttl) = options.ttl {
-            // Into a string: this does not fail.
+            // Writing to a `String` cannot fail.
             let _ = write!(call.path, "?ttl={}", ttl.as_secs_f64());
         }
         let content_type = options.content_type.as_deref().unwrap_or(OCTETS);
-        call.add(CONTENT_TYPE, content_type)?;
+        call.add_header(CONTENT_TYPE, content_type)?;
         call.body = value;
         call.add_condition(options.condition.as_ref())?;
         Ok(call)
     }
 
     pub(super) fn delete(key: &str, condition: Option<&Condition>) -> Result<Call> {
-        let mut call = Call::of_key(Method::DELETE, key, JSON);
+        let mut call = Call::for_key(Method::DELETE, key, JSON);
         call.add_condition(condition)?;
         Ok(call)
     }
 
-    /// An edit, whose answer is that of a GET.
-    pub(super) fn edit(edit: &JsonOperation<'_>) -> Call {
-        let mut call = Call::of_key(Method::PATCH, edit.key, OCTETS);
+    /// Builds a read-modify-write request. The response has the same format as a GET response.
+    pub(super) fn rmw(rmw: &JsonOperation<'_>) -> Call {
+        let mut call = Call::for_key(Method::PATCH, rmw.key, OCTETS);
         call.headers.push((CONTENT_TYPE, HeaderValue::from_static(JSON)));
-        call.body = serde_json::json!({"op": edit.op, "by": edit.by, "ttl": edit.ttl}).to_string().into();
-        Call { is_repeatable: false, ..call }
+        call.body = serde_json::json!({"op": rmw.op, "by": rmw.by, "ttl": rmw.ttl}).to_string().into();
+        Call { is_idempotent: false, ..call }
     }
 
     pub(super) fn post_json(path: &str, body: Vec<u8>) -> Call {
@@ -101,9 +101,9 @@ impl Call {
         call
     }
 
-    pub(super) fn add(&mut self, name: HeaderName, value: &str) -> Result<()> {
+    pub(super) fn add_header(&mut self, name: HeaderName, value: &str) -> Result<()> {
         let value = HeaderValue::try_from(value)
-            .map_err(|_| ClientError::Invalid(format!("{value:?} cannot be the header {name}")))?;
+            .map_err(|_| ClientError::Invalid(format!("invalid value {value:?} for header {name}")))?;
         self.headers.push((name, value));
         Ok(())
     }
@@ -111,15 +111,16 @@ impl Call {
     fn add_condition(&mut self, condition: Option<&Condition>) -> Result<()> {
         match condition {
             None => return Ok(()),
-            Some(Condition::Absent) => self.add(IF_NONE_MATCH, "*")?,
-            Some(Condition::Version(version)) => self.add(IF_MATCH, &version.to_string())?,
+            Some(Condition::Absent) => self.add_header(IF_NONE_MATCH, "*")?,
+            Some(Condition::Version(version)) => self.add_header(IF_MATCH, &version.to_string())?,
         }
-        // The second time, the condition would fail on what the first time has written.
-        self.is_repeatable = false;
+        // A conditional write is not idempotent: if the first attempt succeeded, a retry would fail the
+        // precondition.
+        self.is_idempotent = false;
         Ok(())
     }
 
-    /// The request, with headers of the connection that it goes by.
+    /// Builds the HTTP request, adding the per-node `headers`.
     pub(super) fn to_request(&self, headers: &[(HeaderName, HeaderValue)]) -> Result<Request<Full<Bytes>>> {
         let mut request = Request::new(Full::new(self.body.clone()));
         *request.method_mut() = self.method.clone();

@@ -1,6 +1,7 @@
-//! The client of a whole cluster: makes each call, and makes it again where that is safe.
+//! The cluster client, which executes calls and retries them when it is safe to do so.
 //!
-//! The router chooses the nodes. Invariant: a call that may have been done is made again only if doing it twice comes to the same.
+//! `Router` chooses the node for each attempt. Invariant: a call that may already have been executed is
+//! retried only if it is idempotent.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -12,20 +13,21 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::Instrument;
 
-use super::access::variable;
-use super::answer::Received;
+use super::access::env_var;
 use super::call::{Call, JSON, OCTETS};
 use super::load::Loads;
+use super::response::RawResponse;
 use super::ring::Ring;
-use super::router::{Router, follow_ring, jittered, no_address};
+use super::router::{Router, jittered, no_address, watch_ring};
 use super::{Access, ClientConfig, Cluster, Delete, EventStream, Hit, HotKey, Put, Result};
 
-/// Pause after all nodes have failed; it doubles from the first value up to the second.
-const PAUSE: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(500)];
+/// The minimum and maximum delays for exponential backoff. A call backs off only after it has failed on every
+/// node.
+const BACKOFF: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(500)];
 
-/// A client of a whole cluster. Clones share its connections and what it knows of the ring.
+/// A client for a shoal cluster. Clones share the connection pool and the cached ring.
 ///
-/// A call that is cancelled, because its future is dropped, may or may not have been done.
+/// Dropping a call's future cancels the call, but the cluster may still execute the request.
 #[derive(Clone)]
 pub struct Client(Arc<Inner>);
 
@@ -37,21 +39,23 @@ impl fmt::Debug for Client {
 
 struct Inner {
     router: Arc<Router>,
-    /// Follows the ring from the first call on, and ends with the last clone.
-    follower: OnceLock<JoinSet<()>>,
+    /// The background task that keeps the cached ring up to date. The task starts on the first call and is
+    /// aborted when the last `Client` clone is dropped.
+    ring_watcher: OnceLock<JoinSet<()>>,
     loads: Loads,
 }
 
 impl Client {
-    /// A client of the cluster that these nodes belong to, `host:port`. Connects on first use.
+    /// Creates a client from the `host:port` addresses of one or more nodes. Connects on first use.
     #[must_use]
     pub fn new<A: Into<String>>(addresses: impl IntoIterator<Item = A>) -> Client {
         let addresses = addresses.into_iter().map(Into::into).collect();
         Client::with_config(ClientConfig { addresses, ..ClientConfig::default() })
     }
 
-    /// A client with the settings of the command line: the addresses in `SHOAL_NODE`, with commas between them, and
-    /// [`Access::from_env`]. Without addresses it is for the node on this machine.
+    /// Creates a client from the environment variables that the `shoal` CLI uses. `SHOAL_NODE` is a
+    /// comma-separated list of node addresses, and defaults to the node on localhost. See
+    /// [`Access::from_env`] for the other variables.
     ///
     /// ```no_run
     /// # use shoal_client::{Client, ClientError};
@@ -61,30 +65,34 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`ClientError::Invalid`](super::ClientError::Invalid) if a file cannot be read or used.
+    /// Returns [`ClientError::Invalid`](super::ClientError::Invalid) if a file is unreadable or invalid.
     pub fn from_env() -> Result<Client> {
         let mut config = ClientConfig { access: Access::from_env()?, ..ClientConfig::default() };
-        if let Some(addresses) = variable("SHOAL_NODE") {
-            config.addresses =
-                addresses.split(',').map(str::trim).filter(|one| !one.is_empty()).map(Into::into).collect();
+        if let Some(addresses) = env_var("SHOAL_NODE") {
+            config.addresses = addresses
+                .split(',')
+                .map(str::trim)
+                .filter(|address| !address.is_empty())
+                .map(Into::into)
+                .collect();
         }
         Ok(Client::with_config(config))
     }
 
-    /// A client with other settings than the usual ones.
+    /// Creates a client with a custom configuration.
     #[must_use]
     pub fn with_config(config: ClientConfig) -> Client {
         let router = Arc::new(Router::new(config));
-        Client(Arc::new(Inner { router, follower: OnceLock::new(), loads: Loads::default() }))
+        Client(Arc::new(Inner { router, ring_watcher: OnceLock::new(), loads: Loads::default() }))
     }
 
-    /// The settings of the client.
+    /// Returns the client's configuration.
     #[must_use]
     pub fn config(&self) -> &ClientConfig {
         &self.0.router.config
     }
 
-    /// Reads a key. `None` if it has no value.
+    /// Reads a key. Returns `None` if it does not exist.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -93,7 +101,7 @@ impl Client {
     /// cache.put("logo", "<svg/>").content_type("image/svg+xml").await?;
     /// if let Some(hit) = cache.get("logo").await? {
     ///     assert_eq!(hit.content_type.as_deref(), Some("image/svg+xml"));
-    ///     assert_eq!(hit.ttl, None, "it does not expire");
+    ///     assert_eq!(hit.ttl, None, "no TTL was set");
     /// }
     /// # Ok::<(), ClientError>(())
     /// # });
@@ -105,7 +113,7 @@ impl Client {
         self.call(&Call::get(key)).await?.hit()
     }
 
-    /// Stores a value, once this is awaited. [`Put`] has the options.
+    /// Stores a value when awaited. See [`Put`] for options.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -120,7 +128,7 @@ impl Client {
         Put::new(self, key, Ok(value.into()))
     }
 
-    /// Removes a key, once this is awaited, and tells whether it had a value. [`Delete`] has the options.
+    /// Deletes a key when awaited, and returns whether it existed. See [`Delete`] for options.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -128,7 +136,7 @@ impl Client {
     /// # let cache = Client::new([address]);
     /// let version = cache.put("session", "alice").await?;
     /// assert!(cache.delete("session").if_version(&version).await?);
-    /// assert!(!cache.delete("session").await?, "it was gone already");
+    /// assert!(!cache.delete("session").await?, "already deleted");
     /// # Ok::<(), ClientError>(())
     /// # });
     /// ```
@@ -136,7 +144,8 @@ impl Client {
         Delete::new(self, key)
     }
 
-    /// The cluster as one of its nodes sees it. Takes an API key with the right `operate`, or a node on this machine.
+    /// Returns one node's view of the cluster. Requires an API key with the `operate` permission, unless the
+    /// client runs on the same machine as the node.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -154,8 +163,8 @@ impl Client {
         self.call(&Call::new(Method::GET, "/admin/cluster", JSON)).await?.json()
     }
 
-    /// The keys that clients of the whole cluster ask for most, at most `limit` of them, from 1 to 100. Takes an API key with the right
-    /// `operate`, or a node on this machine.
+    /// Returns the most frequently requested keys in the cluster, up to `limit` (1 to 100). Requires an API
+    /// key with the `operate` permission, unless the client runs on the same machine as the node.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -168,17 +177,19 @@ impl Client {
         self.call(&Call::new(Method::GET, path, JSON)).await?.json::<Ranking>().map(|ranking| ranking.keys)
     }
 
-    /// The figures of all members that answer, in Prometheus' text format. Takes an API key with the right `metrics`, or a node on this machine.
+    /// Returns the metrics of all reachable members, in the Prometheus text format. Requires an API key with
+    /// the `metrics` permission, unless the client runs on the same machine as the node.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
     pub async fn metrics(&self) -> Result<String> {
-        let answer = self.call(&Call::new(Method::GET, "/metrics?cluster=true", OCTETS)).await?.success()?;
-        Ok(String::from_utf8_lossy(&answer.body).into_owned())
+        let response =
+            self.call(&Call::new(Method::GET, "/metrics?cluster=true", OCTETS)).await?.success()?;
+        Ok(String::from_utf8_lossy(&response.body).into_owned())
     }
 
-    /// The cluster's events from now on, as one of its nodes tells them, beginning with a snapshot. Takes an API key with the right
-    /// `operate`, or a node on this machine.
+    /// Subscribes to cluster events from one node. The first event is a snapshot of the cluster. Requires an
+    /// API key with the `operate` permission, unless the client runs on the same machine as the node.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -186,7 +197,8 @@ impl Client {
     /// # let cache = Client::new([address]);
     /// let mut events = cache.events().await?;
     /// let event = events.next().await?;
-    /// assert_eq!((event.kind.as_str(), event.data["members"][0]["status"].as_str()), ("snapshot", Some("healthy")));
+    /// assert_eq!(event.kind, "snapshot");
+    /// assert_eq!(event.data["members"][0]["status"], "healthy");
     /// # Ok::<(), ClientError>(())
     /// # });
     /// ```
@@ -195,80 +207,81 @@ impl Client {
     /// See [`ClientError`](super::ClientError).
     pub async fn events(&self) -> Result<EventStream> {
         let mut tried = Vec::new();
-        let mut last = None;
+        let mut last_error = None;
         while let Some(node) = self.0.router.choose(None, &tried) {
-            let head_by = Instant::now() + self.0.router.config.attempt_timeout;
-            match EventStream::open(&node.connections, head_by).await {
-                Err(error) if error.is_passing() || self.0.router.is_elsewhere(&node, &error) => {
-                    last = Some(error);
+            let head_deadline = Instant::now() + self.0.router.config.attempt_timeout;
+            match EventStream::open(&node.connections, head_deadline).await {
+                Err(error) if error.is_transient() || self.0.router.is_remote_rejection(&node, &error) => {
+                    last_error = Some(error);
                 }
                 result => return result,
             }
             tried.push(node);
         }
-        Err(last.unwrap_or_else(no_address))
+        Err(last_error.unwrap_or_else(no_address))
     }
 
     pub(super) fn loads(&self) -> &Loads {
         &self.0.loads
     }
 
-    /// What is known of the ring.
+    /// Returns the cached ring.
     pub(super) fn ring(&self) -> Arc<Ring> {
         self.0.router.ring()
     }
 
-    /// Has the call answered by the first node that can, until the time for the call is over.
-    pub(super) async fn call(&self, call: &Call) -> Result<Received> {
+    /// Executes a call, retrying on other nodes until one responds or the call times out.
+    pub(super) async fn call(&self, call: &Call) -> Result<RawResponse> {
         let router = &self.0.router;
-        self.0.follower.get_or_init(|| {
-            let mut follower = JoinSet::new();
-            follower.spawn(follow_ring(router.clone()));
-            follower
+        self.0.ring_watcher.get_or_init(|| {
+            let mut ring_watcher = JoinSet::new();
+            ring_watcher.spawn(watch_ring(router.clone()));
+            ring_watcher
         });
         let span = tracing::debug_span!("shoal", method = %call.method);
         self.try_nodes(call).instrument(span).await
     }
 
-    async fn try_nodes(&self, call: &Call) -> Result<Received> {
+    async fn try_nodes(&self, call: &Call) -> Result<RawResponse> {
         let router = &self.0.router;
         let deadline = Instant::now() + router.config.call_timeout;
-        let (mut tried, mut pause, mut doubt, mut last) = (Vec::new(), PAUSE[0], None, None);
-        // The shortest time that one of the nodes asks for.
-        let mut rest = Duration::MAX;
+        let (mut tried, mut backoff, mut ambiguous_error, mut last_error) =
+            (Vec::new(), BACKOFF[0], None, None);
+        // The shortest retry delay requested by the nodes tried so far.
+        let mut retry_delay = Duration::MAX;
         loop {
             let Some(node) = router.choose(call.slot, &tried) else {
                 if tried.is_empty() {
                     return Err(no_address());
                 }
                 tried.clear();
-                let wait = jittered(pause).max(rest);
+                let wait = jittered(backoff).max(retry_delay);
                 if let Some(error) =
-                    last.take().filter(|_| deadline.saturating_duration_since(Instant::now()) <= wait)
+                    last_error.take().filter(|_| deadline.saturating_duration_since(Instant::now()) <= wait)
                 {
-                    return Err(doubt.unwrap_or(error));
+                    return Err(ambiguous_error.unwrap_or(error));
                 }
                 sleep(wait).await;
-                rest = Duration::MAX;
-                pause = (pause * 2).min(PAUSE[1]);
+                retry_delay = Duration::MAX;
+                backoff = (backoff * 2).min(BACKOFF[1]);
                 continue;
             };
             let error = match router.attempt(&node, call, deadline).await {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            tracing::debug!(node = node.connections.address(), %error, "an attempt has failed");
-            let is_last = !error.is_passing() && !router.is_elsewhere(&node, &error)
-                || error.may_be_done() && !call.is_repeatable
-                || deadline.saturating_duration_since(Instant::now()) <= pause;
-            rest = rest.min(error.rest());
-            if error.may_be_done() {
-                doubt = Some(error.clone());
+            tracing::debug!(node = node.connections.address(), %error, "request attempt failed");
+            let is_last = !error.is_transient() && !router.is_remote_rejection(&node, &error)
+                || error.is_ambiguous() && !call.is_idempotent
+                || deadline.saturating_duration_since(Instant::now()) <= backoff;
+            retry_delay = retry_delay.min(error.retry_delay());
+            if error.is_ambiguous() {
+                ambiguous_error = Some(error.clone());
             }
             if is_last {
-                return Err(doubt.unwrap_or(error));
+                return Err(ambiguous_error.unwrap_or(error));
             }
-            last = Some(error);
+            last_error = Some(error);
             tried.push(node);
         }
     }

@@ -1,4 +1,4 @@
-//! The settings of a client.
+//! Client configuration.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{Access, ClientError};
 
-/// The settings of a [`Client`](super::Client).
+/// The configuration of a [`Client`](super::Client).
 ///
 /// ```
 /// # use std::{sync::Arc, time::Duration};
@@ -25,23 +25,26 @@ use super::{Access, ClientError};
 /// ```
 #[derive(Clone)]
 pub struct ClientConfig {
-    /// Addresses of nodes, `host:port`. One is enough to find the others; with several, a client also starts while one is down.
+    /// Seed node addresses, as `host:port`. One seed is enough to discover the whole cluster. With several
+    /// seeds, the client can start even if one of them is down.
     pub addresses: Vec<String>,
-    /// The credentials to show, and the nodes to trust.
+    /// The credentials and TLS settings.
     pub access: Access,
-    /// How long a call may take with all its attempts.
+    /// The timeout for a call, including all retries.
     pub call_timeout: Duration,
-    /// How long one node may take until its answer begins, before another one is asked. A value that is sent adds a second for each
-    /// megabyte.
+    /// How long to wait for a node's response headers before trying another node. The client adds one second
+    /// for each megabyte of request body.
     pub attempt_timeout: Duration,
-    /// How many calls one node gets at a time; each takes a connection. Others wait.
+    /// Maximum number of connections per node, which also limits concurrent calls to that node. Additional
+    /// calls wait for a free connection.
     pub connections_per_node: usize,
-    /// Called after each attempt, for metrics. Must not block.
+    /// A callback invoked after each attempt, for example to record metrics. It must not block.
     pub on_attempt: Option<OnAttempt>,
 }
 
 impl Default for ClientConfig {
-    /// The node on this machine, without credentials; 5 s for a call, 1 s for an attempt, 32 connections to a node.
+    /// Returns a configuration that connects to `127.0.0.1:8001` without credentials. It has a 5 s call
+    /// timeout, a 1 s attempt timeout and at most 32 connections per node.
     fn default() -> ClientConfig {
         ClientConfig {
             addresses: vec!["127.0.0.1:8001".into()],
@@ -66,19 +69,20 @@ impl fmt::Debug for ClientConfig {
     }
 }
 
-/// What a client calls after each attempt.
+/// A callback invoked after each attempt.
 pub type OnAttempt = Arc<dyn Fn(&Attempt<'_>) + Send + Sync>;
 
-/// One request to one node.
+/// The outcome of one attempt to send a request to a node.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Attempt<'a> {
     /// The address of the node.
     pub address: &'a str,
-    /// The HTTP method. Batches are `POST`.
+    /// The HTTP method. Batches use `POST`.
     pub method: &'a str,
-    /// How long the node took for the whole answer.
+    /// The time from the start of the attempt until it failed or the full response was read.
     pub duration: Duration,
-    /// Why there is no answer. A refusal that another attempt would not change counts as an answer.
+    /// The reason the attempt failed. This is `None` if the node responded with either a success or a
+    /// non-retryable error.
     pub error: Option<&'a ClientError>,
 }

@@ -1,6 +1,7 @@
-//! The connections to one node: kept between calls, and bounded.
+//! A bounded pool of keep-alive connections to one node.
 //!
-//! HTTP/1.1 answers one request at a time, so calls at the same time take a connection each, and wait for one when all are in use.
+//! An HTTP/1.1 connection handles one request at a time, so each concurrent call uses a separate connection.
+//! If all connections are in use, new calls wait.
 
 use std::error::Error;
 use std::io;
@@ -23,55 +24,59 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::answer::Received;
 use super::call::{Call, JSON};
-use super::sealed_key::{self, SCHEME, Sent};
+use super::encrypted_key::{self, RequestContext, SCHEME};
+use super::response::RawResponse;
 use super::{Access, ClientError, Result};
 
-/// What nodes answer to everyone.
+/// The health probe paths, which require no authentication.
 const PROBES: [&str; 3] = ["/livez", "/readyz", "/api/v1/health"];
-/// Maximum length of a response body: a value, or a description of the cluster.
+/// Maximum size of a response body.
 const BODY_BYTES_MAX: usize = 1 << 30;
 
-/// A connection that was idle for longer is closed and not used again: the node closes it after 75 s by default, perhaps while the next
-/// request is on its way.
+/// Maximum idle time of a pooled connection. This is shorter than the node's default idle timeout (75 s), so
+/// that the client does not reuse a connection just as the node closes it.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
-/// How long an address of a name has for itself before the next one is tried as well: RFC 8305, section 5.
+/// How long to wait for a connection attempt before also trying the next resolved address (Happy Eyeballs;
+/// RFC 8305, section 5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 pub(super) type Sender = SendRequest<Full<Bytes>>;
 
-/// The way to one node.
-pub(super) struct Connections {
+/// The connection pool for one node.
+pub(super) struct ConnectionPool {
     address: String,
-    /// What each request says of the node and the client. An error if that cannot stand in a header.
+    /// The `Host` and `Authorization` headers to send with every request, or an error if the address or the
+    /// API key is not a valid header value.
     headers: Result<Vec<(HeaderName, HeaderValue)>>,
     access: Access,
-    /// Open and without a request, each with the time since when. The last used one is at the end.
+    /// The idle connections, each with the time it became idle. The most recently used connection is last.
     idle: Mutex<Vec<(Sender, Instant)>>,
-    /// A permit for each connection that may be in use.
-    free: Semaphore,
+    /// Limits the number of connections in use.
+    permits: Semaphore,
 }
 
-/// How a request failed on a connection.
+/// A failed attempt to send a request on a connection.
 struct Failure {
     error: ClientError,
-    /// Whether the request was not sent at all.
+    /// Whether the attempt failed before any part of the request was sent.
     is_unsent: bool,
 }
 
-impl Connections {
-    /// For the node at `address`, `host:port`, and at most `most` calls at a time. Connects on first use.
-    pub(super) fn new(address: &str, access: &Access, most: usize) -> Connections {
-        // A malformed address fails when it is used, with an error that names it.
-        let address = shoal_model::host_port(address).unwrap_or_else(|| address.into());
-        Connections {
-            headers: headers(&address, access.api_key.as_deref().filter(|_| !access.seals_key)),
+impl ConnectionPool {
+    /// Creates a connection pool for the node at `address` (`host:port`). The pool allows up to
+    /// `max_connections` concurrent calls, and connects on first use.
+    pub(super) fn new(address: &str, access: &Access, max_connections: usize) -> ConnectionPool {
+        // Do not reject a malformed address here. The first call will fail with an error that includes the
+        // address.
+        let address = shoal_types::host_port(address).unwrap_or_else(|| address.into());
+        ConnectionPool {
+            headers: headers(&address, access.api_key.as_deref().filter(|_| !access.encrypts_key)),
             address,
             access: access.clone(),
             idle: Mutex::default(),
-            free: Semaphore::new(most),
+            permits: Semaphore::new(max_connections),
         }
     }
 
@@ -79,36 +84,38 @@ impl Connections {
         &self.address
     }
 
-    /// Sends a request and reads the whole response, whatever its status. The head of the response has to come until `head_by`, and
-    /// the rest until `deadline`.
+    /// Sends a request and reads the full response, regardless of its status code. The response headers must
+    /// arrive by `head_deadline`, and the body by `deadline`.
     pub(super) async fn exchange(
         &self,
         call: &Call,
-        head_by: Instant,
+        head_deadline: Instant,
         deadline: Instant,
-    ) -> Result<Received> {
+    ) -> Result<RawResponse> {
         let started = Instant::now();
-        timeout_at(deadline, self.exchange_at_last(call, head_by)).await.unwrap_or_else(|_| {
+        timeout_at(deadline, self.exchange_inner(call, head_deadline)).await.unwrap_or_else(|_| {
             let timeout = deadline.saturating_duration_since(started);
             Err(ClientError::Timeout { address: self.address.clone(), timeout })
         })
     }
 
-    async fn exchange_at_last(&self, call: &Call, head_by: Instant) -> Result<Received> {
-        // A request that waits for a connection until then was surely not done.
-        let permit = timeout_at(head_by, self.free.acquire()).await;
+    async fn exchange_inner(&self, call: &Call, head_deadline: Instant) -> Result<RawResponse> {
+        // If waiting for a permit times out, the request has not been sent, so report `Busy` rather than
+        // `Timeout`.
+        let permit = timeout_at(head_deadline, self.permits.acquire()).await;
         let _permit = permit.map_err(|_| ClientError::Busy { address: self.address.clone() })?;
-        // A node may close an idle connection at any moment, even while a request is on its way. It then goes on another one.
-        while let Some(mut kept) = self.take_idle() {
-            match self.send(&mut kept, call, head_by).await {
-                Ok(response) => return self.finish(kept, response).await,
-                Err(failure) if !failure.is_unsent && !call.is_repeatable => return Err(failure.error),
+        // The node may close a pooled connection at any time, even just after the client has sent a request
+        // on it. In that case, retry on another connection if the request is idempotent or was never sent.
+        while let Some(mut pooled) = self.take_idle() {
+            match self.send(&mut pooled, call, head_deadline).await {
+                Ok(response) => return self.finish(pooled, response).await,
+                Err(failure) if !failure.is_unsent && !call.is_idempotent => return Err(failure.error),
                 Err(Failure { error: error @ ClientError::Timeout { .. }, .. }) => return Err(error),
                 Err(_) => {}
             }
         }
-        let mut sender = self.connect(head_by).await?;
-        let response = self.send(&mut sender, call, head_by).await.map_err(|failure| failure.error)?;
+        let mut sender = self.connect(head_deadline).await?;
+        let response = self.send(&mut sender, call, head_deadline).await.map_err(|failure| failure.error)?;
         self.finish(sender, response).await
     }
 
@@ -116,7 +123,7 @@ impl Connections {
         let mut idle = self.idle.lock();
         while let Some((sender, since)) = idle.pop() {
             if since.elapsed() > IDLE_MAX {
-                // The others have been idle for longer.
+                // Discard all remaining connections, because they have been idle even longer than this one.
                 idle.clear();
             } else if !sender.is_closed() {
                 return Some(sender);
@@ -125,31 +132,32 @@ impl Connections {
         None
     }
 
-    /// Reads the rest of a response, and keeps the connection.
-    async fn finish(&self, sender: Sender, response: Response<Incoming>) -> Result<Received> {
-        let answer = read(response).await?;
+    /// Reads the response body and returns the connection to the pool.
+    async fn finish(&self, sender: Sender, response: Response<Incoming>) -> Result<RawResponse> {
+        let received = read(response).await?;
         self.idle.lock().push((sender, Instant::now()));
-        Ok(answer)
+        Ok(received)
     }
 
     async fn send(
         &self,
         sender: &mut Sender,
         call: &Call,
-        head_by: Instant,
+        head_deadline: Instant,
     ) -> std::result::Result<Response<Incoming>, Failure> {
         let unsent = |error| Failure { error, is_unsent: true };
         let headers = self.headers.as_deref().map_err(|error| unsent(error.clone()))?;
         let mut request = call.to_request(headers).map_err(unsent)?;
-        let api_key = self.access.api_key.as_deref().filter(|_| self.access.seals_key);
+        let api_key = self.access.api_key.as_deref().filter(|_| self.access.encrypts_key);
         if let Some(api_key) = api_key.filter(|_| !PROBES.contains(&&*call.path)) {
-            let sealed = Box::pin(self.sealed(sender, api_key, call, head_by)).await;
-            request.headers_mut().insert(AUTHORIZATION, sealed.map_err(unsent)?);
+            let authorization = Box::pin(self.encrypted_key(sender, api_key, call, head_deadline)).await;
+            request.headers_mut().insert(AUTHORIZATION, authorization.map_err(unsent)?);
         }
-        // Just after a response, the connection is briefly not ready. It need not be closed for that.
+        // Wait until the connection can accept a request. Even a healthy connection may not be ready
+        // immediately after the previous response.
         sender.ready().await.map_err(|error| unsent(self.unreachable(&error)))?;
         let started = Instant::now();
-        match timeout_at(head_by, sender.try_send_request(request)).await {
+        match timeout_at(head_deadline, sender.try_send_request(request)).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(mut failed)) => {
                 if failed.take_message().is_some() {
@@ -159,108 +167,117 @@ impl Connections {
                 Err(Failure { error: ClientError::Interrupted { address, reason }, is_unsent: false })
             }
             Err(_) => {
-                let timeout = head_by.saturating_duration_since(started);
+                let timeout = head_deadline.saturating_duration_since(started);
                 let error = ClientError::Timeout { address: self.address.clone(), timeout };
                 Err(Failure { error, is_unsent: false })
             }
         }
     }
 
-    /// Does what [`Connections::exchange`] does, on a connection of its own: neither does the call wait for others, nor they for it.
-    pub(super) async fn exchange_apart(
+    /// Like [`ConnectionPool::exchange`], but uses a dedicated connection, so the call neither waits for nor
+    /// blocks other calls.
+    pub(super) async fn exchange_dedicated(
         &self,
         call: &Call,
-        head_by: Instant,
+        head_deadline: Instant,
         deadline: Instant,
-    ) -> Result<Received> {
-        let (_sender, response) = self.open(call, head_by).await?;
+    ) -> Result<RawResponse> {
+        let (_sender, response) = self.open(call, head_deadline).await?;
         timeout_at(deadline, read(response)).await.unwrap_or_else(|_| {
-            let timeout = deadline.saturating_duration_since(head_by);
+            let timeout = deadline.saturating_duration_since(head_deadline);
             Err(ClientError::Timeout { address: self.address.clone(), timeout })
         })
     }
 
-    /// Opens a connection for one call that reads its response itself.
-    pub(super) async fn open(&self, call: &Call, head_by: Instant) -> Result<(Sender, Response<Incoming>)> {
-        let mut sender = self.connect(head_by).await?;
-        let response = self.send(&mut sender, call, head_by).await.map_err(|failure| failure.error)?;
+    /// Sends a request on a dedicated connection, and returns the response without reading its body.
+    pub(super) async fn open(
+        &self,
+        call: &Call,
+        head_deadline: Instant,
+    ) -> Result<(Sender, Response<Incoming>)> {
+        let mut sender = self.connect(head_deadline).await?;
+        let response = self.send(&mut sender, call, head_deadline).await.map_err(|failure| failure.error)?;
         Ok((sender, response))
     }
 
-    async fn connect(&self, by: Instant) -> Result<Sender> {
+    async fn connect(&self, deadline: Instant) -> Result<Sender> {
         let started = Instant::now();
-        timeout_at(by, self.connect_at_last()).await.unwrap_or_else(|_| {
-            let waited = by.saturating_duration_since(started);
-            Err(self.unreachable_for(format!("no connection within {:.1} s", waited.as_secs_f64())))
+        timeout_at(deadline, self.connect_inner()).await.unwrap_or_else(|_| {
+            let waited = deadline.saturating_duration_since(started);
+            Err(self.unreachable_with(format!("connection timed out after {:.1} s", waited.as_secs_f64())))
         })
     }
 
-    async fn connect_at_last(&self) -> Result<Sender> {
+    async fn connect_inner(&self) -> Result<Sender> {
         let addresses = lookup_host(&self.address).await.map_err(|error| self.unreachable(&error))?;
         let stream = connect_to_any(addresses).await.map_err(|error| self.unreachable(&error))?;
-        // Fails if the connection is already closed. The handshake then reports that.
+        // `set_nodelay` fails only if the connection is already closed. In that case, the handshake reports
+        // the error.
         let _ = stream.set_nodelay(true);
-        let Some(tls) = &self.access.tls else { return self.shake_hands(stream).await };
+        let Some(tls) = &self.access.tls else { return self.handshake(stream).await };
         let host = self.address.rsplit_once(':').map_or(self.address.as_str(), |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']');
-        self.shake_hands(tls.connect(stream, host).await.map_err(|error| self.unreachable(&error))?).await
+        self.handshake(tls.connect(stream, host).await.map_err(|error| self.unreachable(&error))?).await
     }
 
-    async fn shake_hands(
+    async fn handshake(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     ) -> Result<Sender> {
         let connected = http1::handshake(TokioIo::new(stream)).await;
         let (sender, connection) = connected.map_err(|error| self.unreachable(&error))?;
         tokio::spawn(async move {
-            // The request that an error interrupts reports it.
+            // Ignore the result. A connection error also fails the in-flight request, which reports the error
+            // to the caller.
             let _ = connection.await;
         });
         Ok(sender)
     }
 
-    /// The API key for one request to the node, which is asked for its name first. That happens on the request's own connection,
-    /// because a load balancer may lead each connection to another node.
-    async fn sealed(
+    /// Encrypts the API key for one request. Encryption requires the node's ID, so this method fetches the ID
+    /// first. It uses `sender`, the connection that will carry the request, because a load balancer could
+    /// route another connection to a different node.
+    async fn encrypted_key(
         &self,
         sender: &mut Sender,
         api_key: &str,
         call: &Call,
-        by: Instant,
+        deadline: Instant,
     ) -> Result<HeaderValue> {
         #[derive(Deserialize)]
         struct Alive {
             node_id: String,
         }
-        let response = self.send(sender, &Call::new(Method::GET, PROBES[0], JSON), by).await;
-        let alive = timeout_at(by, read(response.map_err(|failure| failure.error)?)).await;
-        let alive = alive.map_err(|_| self.unreachable_for("no response in time".into()))??;
-        // A node that is stopping closes each connection after one response.
+        let response = self.send(sender, &Call::new(Method::GET, PROBES[0], JSON), deadline).await;
+        let alive = timeout_at(deadline, read(response.map_err(|failure| failure.error)?)).await;
+        let alive = alive.map_err(|_| self.unreachable_with("timed out waiting for a response".into()))??;
+        // Reconnect if necessary: a node that is shutting down closes each connection after one response.
         if alive.head.headers.get(CONNECTION).is_some_and(|value| value == "close") {
-            *sender = self.connect(by).await?;
+            *sender = self.connect(deadline).await?;
         }
-        let sent = Sent {
+        let context = RequestContext {
             node: &alive.json::<Alive>()?.node_id,
             method: call.method.as_str(),
             target: &call.path,
-            // Before 1970, the node says that the clock is wrong.
+            // If the system clock is set before 1970, send 0, which the node rejects with a clock skew error.
             at_ms: UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64),
             nonce: rand::random(),
         };
-        let value = HeaderValue::try_from(format!("{SCHEME} {}", sealed_key::seal(api_key, sent)));
+        let value = HeaderValue::try_from(format!("{SCHEME} {}", encrypted_key::encrypt(api_key, context)));
         value.map_err(|error| ClientError::Invalid(error.to_string()))
     }
 
     fn unreachable(&self, error: &dyn Error) -> ClientError {
-        self.unreachable_for(cause(error))
+        self.unreachable_with(cause(error))
     }
 
-    fn unreachable_for(&self, reason: String) -> ClientError {
+    fn unreachable_with(&self, reason: String) -> ClientError {
         ClientError::Unreachable { address: self.address.clone(), reason }
     }
 }
 
-/// Connects to the first of these addresses that answers. One that does not answer delays the others only a little.
+/// Tries each address and returns the first successful connection. Attempts start at short intervals and run
+/// concurrently, so an unresponsive address causes only a brief delay.
 pub(super) async fn connect_to_any(mut addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
     let mut attempts = FuturesUnordered::new();
     let mut last_error = None;
@@ -268,7 +285,8 @@ pub(super) async fn connect_to_any(mut addresses: impl Iterator<Item = SocketAdd
         match addresses.next() {
             Some(address) => attempts.push(TcpStream::connect(address)),
             None if attempts.is_empty() => {
-                let no_address = || io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+                let no_address =
+                    || io::Error::new(io::ErrorKind::NotFound, "host name resolved to no addresses");
                 return Err(last_error.unwrap_or_else(no_address));
             }
             None => {}
@@ -282,7 +300,8 @@ pub(super) async fn connect_to_any(mut addresses: impl Iterator<Item = SocketAdd
 }
 
 fn headers(address: &str, api_key: Option<&str>) -> Result<Vec<(HeaderName, HeaderValue)>> {
-    let invalid = |what| ClientError::Invalid(format!("the {what} has characters that HTTP cannot carry"));
+    let invalid =
+        |what| ClientError::Invalid(format!("{what} contains characters that are invalid in an HTTP header"));
     let mut headers = vec![(HOST, HeaderValue::try_from(address).map_err(|_| invalid("address"))?)];
     if let Some(api_key) = api_key {
         let mut value = HeaderValue::try_from(format!("Bearer {api_key}")).map_err(|_| invalid("API key"))?;
@@ -292,16 +311,17 @@ fn headers(address: &str, api_key: Option<&str>) -> Result<Vec<(HeaderName, Head
     Ok(headers)
 }
 
-/// Hyper's error has the system's error as its source.
+/// Returns the message of the error's source, or of the error itself if it has no source. This exposes the OS
+/// errors that hyper wraps in its own error type.
 fn cause(error: &dyn Error) -> String {
     error.source().map_or_else(|| error.to_string(), ToString::to_string)
 }
 
 /// Reads the whole body of a response.
-pub(super) async fn read(response: Response<Incoming>) -> Result<Received> {
+pub(super) async fn read(response: Response<Incoming>) -> Result<RawResponse> {
     let (head, body) = response.into_parts();
     let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
     let body =
-        body.map_err(|error| ClientError::Protocol(format!("the answer did not arrive whole: {error}")))?;
-    Ok(Received { head, body: body.to_bytes() })
+        body.map_err(|error| ClientError::Protocol(format!("failed to read the response body: {error}")))?;
+    Ok(RawResponse { head, body: body.to_bytes() })
 }

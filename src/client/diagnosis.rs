@@ -1,64 +1,68 @@
-//! What a node tells of itself to `shoal doctor`.
+//! The diagnostic report that a node provides for `shoal doctor`.
 
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-/// A node's faults, and its settings that have to be those of the others.
+/// A node's diagnostic report: the problems that it has detected, and the settings that must be identical on
+/// all nodes.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Diagnosis {
-    /// The node that answered.
+    /// The ID of the node that responded.
     pub node_id: String,
-    /// Its version of shoal.
+    /// The shoal version that the node runs.
     pub version: String,
-    /// Why it has not joined a cluster yet. `None` if it has.
+    /// The reason the node has not joined a cluster yet. `None` if it has joined.
     pub joining: Option<String>,
-    /// Why no `--join` address leads to a member, if the node has no peers.
+    /// The reason the node could not join a cluster through its `--join` addresses. `None` if the node has
+    /// peers or if `--join` is not set.
     pub alone: Option<String>,
-    /// Why the node cannot share a cluster with a node at one of its `--join` addresses, if there is such a node.
+    /// If a node listed in `--join` is incompatible with this node, this field holds the reason.
     pub incompatible: Option<String>,
-    /// The members that its ring needs for conditional writes. 0: no quorum.
+    /// The minimum ring size for conditional writes (`--quorum`), or 0 if no quorum is configured.
     pub quorum: usize,
-    /// The members that its ring has.
+    /// The number of members in the node's ring.
     pub ring_members: usize,
-    /// The fingerprint of its ring.
+    /// The fingerprint of the node's ring.
     pub ring: String,
-    /// The copies that it makes of each entry.
+    /// The replication factor (`--copies`).
     pub copies: u8,
-    /// Whom it serves.
+    /// A human-readable description of the node's access policy.
     pub open_to: String,
-    /// The longest value that it takes, in bytes.
+    /// The maximum value size, in bytes.
     pub max_value_size: u64,
-    /// When its certificate or the authority expires, in milliseconds of Unix time. `None` without TLS.
+    /// The expiry time of the node's certificate or its CA certificate, in Unix milliseconds. `None` if TLS
+    /// is disabled.
     pub certificate_expiry_ms: Option<u64>,
-    /// The ids of its secrets, of which the first seals.
+    /// The key IDs of the node's cluster secrets. The node encrypts with the first secret.
     pub secrets: Vec<String>,
-    /// How many milliseconds the clocks of the other members are ahead of its own.
+    /// The clock offset of each peer in milliseconds, by node ID. An offset is positive if the peer's clock
+    /// is ahead of this node's clock.
     pub clock_offsets_ms: BTreeMap<String, i64>,
-    /// What does not pass between it and other members.
+    /// Connectivity problems between this node and other members.
     pub faults: Vec<Fault>,
-    /// The open files that it wants, and may have.
-    pub open_files: Bound,
-    /// The bytes of memory that it may grow to, and may have.
-    pub memory: Bound,
+    /// The number of file descriptors that the node needs, and the system's limit on open files.
+    pub open_files: ResourceLimit,
+    /// The maximum amount of memory that the node may need, and the system's memory limit. Both are in bytes.
+    pub memory: ResourceLimit,
 }
 
-/// Something that does not pass between two nodes.
+/// A connectivity problem between two nodes.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Fault {
-    /// The other member.
+    /// The other member's node ID.
     pub node_id: String,
-    /// Its address.
+    /// The other member's address.
     pub address: String,
-    /// What does not pass, and in which direction.
+    /// A description of which traffic is blocked, and in which direction.
     pub reason: String,
 }
 
-/// What a node wants of something, and what the system lets it have.
+/// The amount of a resource that a node needs, and the system's limit on that resource.
 #[derive(Clone, Copy, Debug, Deserialize)]
-pub struct Bound {
-    /// What the node may need.
+pub struct ResourceLimit {
+    /// The maximum amount of the resource that the node may need.
     pub wanted: u64,
-    /// The system's limit. `None`: there is none.
+    /// The system limit. `None` if unlimited.
     pub max: Option<u64>,
 }

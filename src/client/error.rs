@@ -1,79 +1,82 @@
-//! Why a call failed, and whether a write may have been done all the same.
+//! The client's error type.
 
 use std::time::Duration;
 
-/// Why a call failed. [`ClientError::may_be_done`] tells whether a write may have been done.
+/// The reason a call failed. Use [`ClientError::is_ambiguous`] to check whether a failed write may still have
+/// been applied.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
-    /// No connection could be made. Nothing was done.
-    #[error("{address} cannot be reached: {reason}")]
+    /// The connection could not be established. The request was not executed.
+    #[error("{address} is unreachable: {reason}")]
     Unreachable {
-        /// The node.
+        /// The node's address.
         address: String,
-        /// What went wrong.
+        /// The cause of the failure.
         reason: String,
     },
-    /// The connection broke before the answer was there. A write may have been done.
-    #[error("the connection to {address} broke: {reason}")]
+    /// The connection was lost before the response arrived. A write may have been applied.
+    #[error("connection to {address} lost: {reason}")]
     Interrupted {
-        /// The node.
+        /// The node's address.
         address: String,
-        /// What went wrong.
+        /// The cause of the failure.
         reason: String,
     },
-    /// The node did not answer in time. A write may have been done.
-    #[error("{address} did not answer within {:.1} s", timeout.as_secs_f64())]
+    /// The node did not respond in time. A write may have been applied.
+    #[error("{address} did not respond within {:.1} s", timeout.as_secs_f64())]
     Timeout {
-        /// The node.
+        /// The node's address.
         address: String,
-        /// The time that the node had to answer.
+        /// The timeout that elapsed.
         timeout: Duration,
     },
-    /// This client's other calls had all connections to the node; see
-    /// [`ClientConfig::connections_per_node`](super::ClientConfig::connections_per_node). Nothing was done.
+    /// The request was not sent, because all of this client's connections to the node were in use. See
+    /// [`ClientConfig::connections_per_node`](super::ClientConfig::connections_per_node).
     #[error("all connections to {address} are in use")]
     Busy {
-        /// The node.
+        /// The node's address.
         address: String,
     },
-    /// The condition of the write does not hold. Nothing was done.
+    /// The precondition of a conditional write was not met. Nothing was written.
     #[error("{0}")]
     PreconditionFailed(String),
-    /// The node refused the call and said why.
+    /// The node returned an error response.
     #[error("{error}: {message}")]
     Refused {
         /// The HTTP status.
         status: u16,
-        /// The error's name, such as `forbidden` or `overloaded`.
+        /// The error code, such as `forbidden` or `overloaded`.
         error: String,
-        /// The error in words.
+        /// A human-readable description of the error.
         message: String,
-        /// How long the client should wait before it asks again, if the node says so.
+        /// How long to wait before retrying, if the node sent `Retry-After`.
         retry_after: Option<Duration>,
     },
-    /// The response is not one that a node sends. A write may have been done.
+    /// The response was malformed or unexpected. A write may have been applied.
     #[error("{0}")]
     Protocol(String),
-    /// The call cannot be made: a header or a value cannot be written. Nothing was done.
+    /// The request or the configuration is invalid, for example because a header or value cannot be encoded.
+    /// The request was not executed.
     #[error("{0}")]
     Invalid(String),
 }
 
-/// The names of the errors with which a node says that an owner may have done a write.
+/// The error codes that indicate that a failed write may still have been applied.
 const AMBIGUOUS: [&str; 2] = ["forward_failed", "decode_failed"];
-/// The names of the errors that another node may not have, or this one a moment later.
-const PASSING: [&str; 6] =
+/// The error codes for transient failures. Retrying later or on another node may succeed.
+const TRANSIENT: [&str; 6] =
     ["joining", "overloaded", "undecided", "node_not_found", "forward_failed", "decode_failed"];
 
 impl ClientError {
-    /// Whether a write that failed with this error may have been done, or may still be done.
+    /// Returns whether a write that failed with this error may have been applied, or may still be applied
+    /// later.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
     /// # async fn create(cache: &Client) -> Result<(), ClientError> {
     /// match cache.put("order:7", "paid").if_absent().await {
-    ///     Err(error) if error.may_be_done() => println!("read order:7 to see what became of it"),
+    ///     Err(error) if error.is_ambiguous() => println!("outcome unknown; read order:7 to check"),
     ///     Err(error) => println!("nothing was written: {error}"),
     ///     Ok(version) => println!("written as {version}"),
     /// }
@@ -81,7 +84,7 @@ impl ClientError {
     /// # }
     /// ```
     #[must_use]
-    pub fn may_be_done(&self) -> bool {
+    pub fn is_ambiguous(&self) -> bool {
         match self {
             ClientError::Interrupted { .. } | ClientError::Timeout { .. } | ClientError::Protocol(_) => true,
             ClientError::Refused { error, .. } => AMBIGUOUS.contains(&error.as_str()),
@@ -92,8 +95,9 @@ impl ClientError {
         }
     }
 
-    /// Whether the node is gone, silent, or not serving, so that the next calls had better go elsewhere.
-    pub(super) fn is_of_node(&self) -> bool {
+    /// Returns whether the error indicates that the node is down, unresponsive or not serving. Later calls
+    /// should avoid such a node.
+    pub(super) fn is_node_failure(&self) -> bool {
         match self {
             ClientError::Unreachable { .. }
             | ClientError::Interrupted { .. }
@@ -106,21 +110,23 @@ impl ClientError {
         }
     }
 
-    /// Whether the node has no API keys, and serves only clients on its own machine.
-    pub(super) fn is_for_its_own_machine(&self) -> bool {
+    /// Returns `true` if the node rejected the request because it has no API keys configured. Such a node
+    /// serves only local clients.
+    pub(super) fn is_local_only(&self) -> bool {
         matches!(self, ClientError::Refused { error, .. } if error == "no_keys")
     }
 
-    /// Whether another node may do the call, or this one a moment later.
-    pub(super) fn is_passing(&self) -> bool {
-        self.is_of_node()
+    /// Returns whether retrying later or on another node may succeed.
+    pub(super) fn is_transient(&self) -> bool {
+        self.is_node_failure()
             || matches!(self, ClientError::Busy { .. })
-            || matches!(self, ClientError::Refused { error, .. } if PASSING.contains(&error.as_str()))
+            || matches!(self, ClientError::Refused { error, .. } if TRANSIENT.contains(&error.as_str()))
     }
 
-    /// How long an overloaded node asks to be left alone. Other refusals pass sooner than their `Retry-After` says: a node that dies is
-    /// replaced within a second.
-    pub(super) fn rest(&self) -> Duration {
+    /// Returns how long to wait before a retry: the `Retry-After` delay if the node is overloaded, and zero
+    /// otherwise. The client ignores `Retry-After` for other errors, because they usually clear up sooner.
+    /// For example, a dead node's slots are reassigned within a second.
+    pub(super) fn retry_delay(&self) -> Duration {
         match self {
             ClientError::Refused { error, retry_after, .. } if error == "overloaded" => {
                 retry_after.unwrap_or_default()
@@ -129,7 +135,7 @@ impl ClientError {
         }
     }
 
-    /// Whether the request, or the answer to it, is longer than the node takes.
+    /// Returns whether the request or its response exceeds the node's size limit.
     pub(super) fn is_too_large(&self) -> bool {
         matches!(self, ClientError::Refused { status: 413, .. })
     }

@@ -1,4 +1,5 @@
-//! Server-Sent Events, parsed as the HTML standard says ("Interpreting an event stream").
+//! A Server-Sent Events client. The parser follows the section "Interpreting an event stream" of the HTML
+//! standard.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,29 +13,30 @@ use tokio::time::{Instant, timeout};
 
 use super::ClientError;
 use super::call::Call;
-use super::connections::{self, Connections, Sender};
+use super::connections::{self, ConnectionPool, Sender};
 
 const EVENTS: &str = "text/event-stream";
 
-/// A node sends a sign of life every 5 s. After this long without one, the stream counts as broken.
-const SILENCE: Duration = Duration::from_secs(15);
-/// Maximum length of an event and of a line. A snapshot of a thousand members takes a third of it.
+/// How long to wait for data before treating the stream as broken. Nodes send a keep-alive every 5 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum size of an event or a line. For comparison, the snapshot event of a 1000-member cluster is about a
+/// third of this size.
 const EVENT_BYTES_MAX: usize = 1 << 20;
-/// May be the first character of a stream; it is ignored.
+/// The Unicode byte order mark, which the parser skips at the start of a stream.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
-/// One event.
+/// A cluster event.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Event {
-    /// Grows by one with each event of the node, so a gap shows that events were lost.
+    /// A per-node sequence number. A gap means that events were lost.
     pub id: String,
-    /// `snapshot`, `member_up`, `ring_changed` …
+    /// The event type, such as `snapshot`, `member_up` or `ring_changed`.
     pub kind: String,
     /// The event's JSON data.
     pub data: Value,
 }
 
-/// The events of one node, in order.
+/// An ordered stream of events from one node.
 pub struct EventStream {
     address: String,
     /// Keeps the connection open.
@@ -45,15 +47,16 @@ pub struct EventStream {
 }
 
 impl EventStream {
-    /// Opens the stream of a node. The node has to answer until `by`.
-    pub(super) async fn open(node: &Connections, by: Instant) -> Result<EventStream, ClientError> {
-        let (sender, response) = node.open(&Call::new(Method::GET, "/admin/events", EVENTS), by).await?;
+    /// Opens a node's event stream. The response headers must arrive by `deadline`.
+    pub(super) async fn open(node: &ConnectionPool, deadline: Instant) -> Result<EventStream, ClientError> {
+        let (sender, response) =
+            node.open(&Call::new(Method::GET, "/admin/events", EVENTS), deadline).await?;
         if !response.status().is_success() {
-            return Err(connections::read(response).await?.refusal());
+            return Err(connections::read(response).await?.to_error());
         }
         let content_type = response.headers().get(CONTENT_TYPE);
         if !content_type.is_some_and(|value| value.as_bytes().starts_with(EVENTS.as_bytes())) {
-            return Err(ClientError::Protocol("/admin/events is not a stream of events".into()));
+            return Err(ClientError::Protocol("/admin/events did not return an event stream".into()));
         }
         Ok(EventStream {
             address: node.address().into(),
@@ -64,23 +67,23 @@ impl EventStream {
         })
     }
 
-    /// The next event.
+    /// Waits for the next event.
     ///
     /// # Errors
-    /// When the node closes the stream, sends nothing for 15 s, or sends anything but events.
+    /// Fails if the node closes the stream, sends nothing for 15 s, or sends a malformed event.
     pub async fn next(&mut self) -> Result<Event, ClientError> {
         loop {
             if let Some(event) = self.ready.pop_front() {
                 return Ok(event);
             }
-            let gone = |reason: &str| ClientError::Interrupted {
+            let interrupted = |reason: &str| ClientError::Interrupted {
                 address: self.address.clone(),
                 reason: reason.into(),
             };
-            match timeout(SILENCE, self.body.frame()).await {
-                Err(_) => return Err(gone("it has been silent for 15 s")),
-                Ok(None) => return Err(gone("it closed the stream of events")),
-                Ok(Some(Err(_))) => return Err(gone("the stream of events broke")),
+            match timeout(IDLE_TIMEOUT, self.body.frame()).await {
+                Err(_) => return Err(interrupted("no data received for 15 s")),
+                Ok(None) => return Err(interrupted("event stream closed by the node")),
+                Ok(Some(Err(_))) => return Err(interrupted("failed to read the event stream")),
                 Ok(Some(Ok(frame))) => {
                     let data = frame.into_data().unwrap_or_default();
                     self.parser
@@ -92,27 +95,28 @@ impl EventStream {
     }
 }
 
-/// Parses bytes into events. A chunk may end anywhere in a line.
+/// An incremental event parser. Input chunks may end in the middle of a line.
 #[derive(Default)]
 struct Parser {
     line: Vec<u8>,
-    /// The last byte was a carriage return. A line feed that follows belongs to the same line end.
-    returned: bool,
-    begun: bool,
+    /// Whether the previous byte was a CR. Used to treat CRLF as a single line ending.
+    after_cr: bool,
+    started: bool,
     kind: String,
     data: String,
-    /// The id of this event. An event without an id has the one before it, as the standard says.
+    /// The current event ID. As the HTML standard requires, an event without an `id` field keeps the ID of
+    /// the previous event.
     id: String,
 }
 
 impl Parser {
     fn feed(&mut self, bytes: &[u8], out: &mut VecDeque<Event>) -> Result<(), EventError> {
         for &byte in bytes {
-            let returned = std::mem::replace(&mut self.returned, byte == b'\r');
+            let after_cr = std::mem::replace(&mut self.after_cr, byte == b'\r');
             match byte {
-                b'\n' if returned => {}
+                b'\n' if after_cr => {}
                 b'\n' | b'\r' => self.end_line(out)?,
-                _ if self.line.len() == EVENT_BYTES_MAX => return Err(EventError::TooLong),
+                _ if self.line.len() == EVENT_BYTES_MAX => return Err(EventError::TooLarge),
                 _ => self.line.push(byte),
             }
         }
@@ -121,7 +125,7 @@ impl Parser {
 
     fn end_line(&mut self, out: &mut VecDeque<Event>) -> Result<(), EventError> {
         let line = String::from_utf8_lossy(&std::mem::take(&mut self.line)).into_owned();
-        let first = !std::mem::replace(&mut self.begun, true);
+        let first = !std::mem::replace(&mut self.started, true);
         let line = if first { line.trim_start_matches(BYTE_ORDER_MARK) } else { &line };
         if line.is_empty() {
             return self.dispatch(out);
@@ -130,13 +134,13 @@ impl Parser {
         let value = value.strip_prefix(' ').unwrap_or(value);
         match field {
             "event" => self.kind = value.to_string(),
-            "data" if self.data.len() + value.len() > EVENT_BYTES_MAX => return Err(EventError::TooLong),
+            "data" if self.data.len() + value.len() > EVENT_BYTES_MAX => return Err(EventError::TooLarge),
             "data" => {
                 self.data.push_str(value);
                 self.data.push('\n');
             }
             "id" if !value.contains('\0') => self.id = value.to_string(),
-            // Comments and unknown fields are ignored.
+            // Ignore SSE comment lines and unknown fields.
             _ => {}
         }
         Ok(())
@@ -156,12 +160,12 @@ impl Parser {
     }
 }
 
-/// Why a stream has no valid events.
+/// An error that occurred while parsing an event.
 #[derive(Debug, thiserror::Error)]
 enum EventError {
-    #[error("an event of over a megabyte")]
-    TooLong,
-    #[error("an event whose data is not JSON: {0}")]
+    #[error("event exceeds the size limit of 1 MiB")]
+    TooLarge,
+    #[error("event data is not valid JSON: {0}")]
     NotJson(#[from] serde_json::Error),
 }
 
@@ -176,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_read_however_they_are_cut_and_however_lines_end() {
+    fn events_parse_with_any_chunking_and_line_ending() {
         let text =
             ": alive\n\nid: 1\nevent: member_up\ndata: {\"a\":\ndata: 1}\n\nevent:x\ndata:2\n\ndata:3\n\n";
         let expected = [
@@ -191,17 +195,17 @@ mod tests {
                 for part in text.as_bytes().chunks(step) {
                     parser.feed(part, &mut events).unwrap();
                 }
-                assert_eq!(events, expected, "lines that end with {end:?}, {step} bytes at a time");
+                assert_eq!(events, expected, "line ending {end:?}, {step} bytes at a time");
             }
         }
     }
 
     #[test]
-    fn an_event_without_end_is_refused_on_one_line_and_on_many() {
+    fn oversized_event_is_rejected_on_one_line_or_many() {
         let line = format!("data: {}\n", "x".repeat(1000));
         for text in [line.repeat(2000), "x".repeat(2 * EVENT_BYTES_MAX)] {
-            let fed = Parser::default().feed(text.as_bytes(), &mut VecDeque::new());
-            assert!(matches!(fed, Err(EventError::TooLong)), "{fed:?}");
+            let result = Parser::default().feed(text.as_bytes(), &mut VecDeque::new());
+            assert!(matches!(result, Err(EventError::TooLarge)), "{result:?}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! Lists keys, page by page.
+//! Paginated key listing.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -9,16 +9,17 @@ use serde::Deserialize;
 use super::call::{Call, ESCAPED, JSON};
 use super::{Client, ClientError, Result};
 
-/// The longest page: each one makes the nodes read a part of their stores.
+/// The number of keys to request per page. The client uses the API's maximum, because every page request
+/// makes the nodes scan part of their stores.
 const PAGE_KEYS: usize = 50_000;
 
-/// The keys of a cluster that begin with a prefix, in no order; see [`Client::keys`].
+/// An unordered listing of the keys that start with a prefix; see [`Client::keys`].
 #[derive(Debug)]
 pub struct Keys {
     client: Client,
     prefix: String,
     ready: std::vec::IntoIter<Vec<u8>>,
-    /// Where the next page begins. `None` after the last one.
+    /// The cursor of the next page. `None` after the last page.
     cursor: Option<u64>,
 }
 
@@ -30,15 +31,18 @@ struct KeyList {
     cursor: Option<u64>,
 }
 
-/// A key that is not UTF-8, in base64.
+/// A key that is not valid UTF-8 and is therefore sent as base64.
 #[derive(Deserialize)]
 struct BinaryKey {
     key: String,
 }
 
 impl Client {
-    /// Lists the keys that begin with `prefix`, in no order. Fetches them page by page, while other calls go on. A key that exists all
-    /// the time is listed once. One that is written or removed meanwhile may be listed or not.
+    /// Lists the keys that start with `prefix`, in no particular order. Pages are fetched on demand and do
+    /// not block other calls.
+    ///
+    /// A key that exists throughout the listing is returned exactly once. A key that is written or deleted
+    /// during the listing may or may not be returned.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -60,10 +64,12 @@ impl Client {
 }
 
 impl Keys {
-    /// The next key that is UTF-8, as all keys of this client are. `None` after the last one.
+    /// Returns the next key, or `None` at the end of the listing. Skips keys that are not valid UTF-8; only
+    /// other clients can create such keys.
     ///
     /// # Errors
-    /// See [`ClientError`]. The next call tries again, and loses no key.
+    /// See [`ClientError`]. After an error, calling this method again retries the failed page request, so no
+    /// keys are lost.
     pub async fn next(&mut self) -> Result<Option<String>> {
         while let Some(key) = self.next_bytes().await? {
             if let Ok(text) = String::from_utf8(key) {
@@ -73,10 +79,10 @@ impl Keys {
         Ok(None)
     }
 
-    /// The next key, whatever its bytes. `None` after the last one.
+    /// Returns the next key as raw bytes, or `None` at the end.
     ///
     /// # Errors
-    /// As [`Keys::next`].
+    /// Same as [`Keys::next`].
     pub async fn next_bytes(&mut self) -> Result<Option<Vec<u8>>> {
         loop {
             if let Some(key) = self.ready.next() {
@@ -87,9 +93,9 @@ impl Keys {
             let path = format!("/api/v1/keys?prefix={prefix}&cursor={cursor}&limit={PAGE_KEYS}");
             let page: KeyList = self.client.call(&Call::new(Method::GET, path, JSON)).await?.json()?;
             let binary = page.binary_keys.into_iter().map(|binary| {
-                BASE64
-                    .decode(binary.key)
-                    .map_err(|error| ClientError::Protocol(format!("a key that is not base64: {error}")))
+                BASE64.decode(binary.key).map_err(|error| {
+                    ClientError::Protocol(format!("invalid base64 key in response: {error}"))
+                })
             });
             let keys = page.keys.into_iter().map(|key| Ok(key.into_bytes())).chain(binary);
             (self.ready, self.cursor) = (keys.collect::<Result<Vec<_>>>()?.into_iter(), page.cursor);

@@ -1,4 +1,5 @@
-//! Values that are computed when the cache has none: once at a time for each key and process.
+//! Cache-aside loading with request coalescing: concurrent misses for the same key on one client compute the
+//! value only once.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,11 +11,12 @@ use tokio::sync::OnceCell;
 
 use super::{Client, ClientError};
 
-/// The computations under way, by key.
+/// The values that `get_or_insert_with` is currently computing, by key.
 #[derive(Default)]
 pub(super) struct Loads(Mutex<HashMap<Box<str>, Arc<OnceCell<Bytes>>>>);
 
-/// A caller's part in a computation.
+/// One caller's handle to the computation of a key's value. Concurrent callers for the same key share one
+/// computation.
 struct Load<'a> {
     loads: &'a Loads,
     key: &'a str,
@@ -29,22 +31,25 @@ impl Loads {
 }
 
 impl Drop for Load<'_> {
-    /// Forgets the computation once it is done, or nobody waits for it any more.
+    /// Removes the computation from the in-progress map if it has finished, or if no other caller is waiting
+    /// for it.
     fn drop(&mut self) {
-        let mut under_way = self.loads.0.lock();
-        // The map has one of them, and this caller the other.
-        let is_over = self.value.initialized() || Arc::strong_count(&self.value) == 2;
-        if is_over && under_way.get(self.key).is_some_and(|value| Arc::ptr_eq(value, &self.value)) {
-            under_way.remove(self.key);
+        let mut in_progress = self.loads.0.lock();
+        // A reference count of 2 means that no other caller is waiting: the map holds one reference and
+        // `self` holds the other.
+        let is_finished = self.value.initialized() || Arc::strong_count(&self.value) == 2;
+        if is_finished && in_progress.get(self.key).is_some_and(|value| Arc::ptr_eq(value, &self.value)) {
+            in_progress.remove(self.key);
         }
     }
 }
 
 impl Client {
-    /// Reads a key, or computes its value and stores it. Callers of this client and its clones that miss the same key at the same
-    /// time wait for one computation; if that fails, the next caller computes.
+    /// Reads a key, or computes and stores its value on a miss.
     ///
-    /// If the cluster cannot be reached, the value is computed and returned all the same.
+    /// Concurrent misses for the same key on this client and its clones share a single call to `compute`. If
+    /// that call fails, the next waiting caller runs its own `compute`. If the cluster is unreachable, the
+    /// value is still computed and returned.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -52,14 +57,16 @@ impl Client {
     /// # shoal::server::example(async |address| {
     /// # let cache = Client::new([address]);
     /// # async fn render() -> Result<String, ClientError> { Ok("<h1>Hello</h1>".into()) }
-    /// let page = cache.get_or_insert_with("page:home", Duration::from_secs(60), async || render().await).await?;
+    /// let ttl = Duration::from_secs(60);
+    /// let page = cache.get_or_insert_with("page:home", ttl, async || render().await).await?;
     /// assert_eq!(page, "<h1>Hello</h1>");
     /// # Ok::<(), ClientError>(())
     /// # });
     /// ```
     ///
     /// # Errors
-    /// Those of `compute`, and those of [`ClientError`] that would come again, such as a key that is too long.
+    /// Returns any error from `compute`, and any non-transient [`ClientError`] (for example, if the key is
+    /// too long).
     pub async fn get_or_insert_with<V, E>(
         &self,
         key: &str,
@@ -75,24 +82,24 @@ impl Client {
         }
         let load = self.loads().join(key);
         let value = load.value.get_or_try_init(|| async {
-            // Another computation may have ended since.
+            // Check the cache again, because another caller may have stored the value since the first lookup.
             if let Some(value) = self.find(key).await? {
                 return Ok(value);
             }
             let value: Bytes = compute().await?.into();
             match self.put(key, value.clone()).ttl(ttl).await {
-                Err(error) if !error.is_passing() => Err(error.into()),
+                Err(error) if !error.is_transient() => Err(error.into()),
                 _ => Ok(value),
             }
         });
         value.await.cloned()
     }
 
-    /// The value of a key. A cluster that cannot be reached has none.
+    /// Reads a key, treating transient errors as a miss.
     async fn find(&self, key: &str) -> Result<Option<Bytes>, ClientError> {
         match self.get(key).await {
             Ok(hit) => Ok(hit.map(|hit| hit.value)),
-            Err(error) if error.is_passing() => Ok(None),
+            Err(error) if error.is_transient() => Ok(None),
             Err(error) => Err(error),
         }
     }

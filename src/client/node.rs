@@ -1,4 +1,4 @@
-//! The client of one node: for what is asked of that node and of no other.
+//! A client for requests that must go to one specific node.
 
 use std::time::Duration;
 
@@ -7,52 +7,53 @@ use hyper::Method;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use super::answer::Received;
 use super::call::{Call, JSON, WriteOptions};
-use super::connections::Connections;
+use super::connections::ConnectionPool;
+use super::response::RawResponse;
 use super::write::Deleted;
 use super::{Access, Cluster, Diagnosis, EventStream, Health, Hit, Result};
 
-/// How many calls of one client the node gets at a time.
+/// Maximum number of concurrent calls per client.
 const CONNECTIONS: usize = 8;
 
-/// A client of one node. It reads and writes all keys of the cluster through that node.
+/// A client for a single node. It can read and write any key in the cluster through that node.
 ///
 /// ```
 /// # use shoal_client::{Access, ClientError, NodeClient};
 /// # shoal::server::example(async |address| {
 /// let node = NodeClient::new(&address, &Access::default());
 /// assert_eq!(node.health().await?.status, "healthy");
-/// assert!(node.why_not_ready().await?.is_empty(), "another node may be stopped now");
+/// assert!(node.why_not_ready().await?.is_empty(), "safe to stop another node");
 /// # Ok::<(), ClientError>(())
 /// # });
 /// ```
 pub struct NodeClient {
-    connections: Connections,
+    connections: ConnectionPool,
     timeout: Duration,
 }
 
 impl NodeClient {
-    /// A client of the node at `address`, `host:port`. It connects on first use. Each call may take 5 s.
+    /// Creates a client for the node at `address` (`host:port`). Connects on first use. The default call
+    /// timeout is 5 s.
     #[must_use]
     pub fn new(address: impl AsRef<str>, access: &Access) -> NodeClient {
-        let connections = Connections::new(address.as_ref(), access, CONNECTIONS);
+        let connections = ConnectionPool::new(address.as_ref(), access, CONNECTIONS);
         NodeClient { connections, timeout: Duration::from_secs(5) }
     }
 
-    /// The same client, with another time for each call.
+    /// Sets the timeout for each call.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> NodeClient {
         NodeClient { timeout, ..self }
     }
 
-    /// The address of the node.
+    /// Returns the node's address.
     #[must_use]
     pub fn address(&self) -> &str {
         self.connections.address()
     }
 
-    /// Reads a key. `None` if it has no value.
+    /// Reads a key. Returns `None` if it does not exist.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -60,7 +61,7 @@ impl NodeClient {
         self.call(&Call::get(key)).await?.hit()
     }
 
-    /// Stores a value with a media type. Without a TTL, it does not expire.
+    /// Stores a value with a media type. Without a TTL, the value does not expire.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -76,8 +77,10 @@ impl NodeClient {
         Ok(())
     }
 
-    /// Removes a key, and tells whether it had a value. If the node closes a kept connection before it answers, the call is made
-    /// again, and may then return false although it removed the value.
+    /// Deletes a key and returns whether it existed.
+    ///
+    /// If the node closes a pooled connection before responding, the request is retried. The result may then
+    /// be `false` even though this call deleted the key.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -85,7 +88,7 @@ impl NodeClient {
         self.call(&Call::delete(key, None)?).await?.json::<Deleted>().map(|deleted| deleted.found)
     }
 
-    /// The cluster as the node sees it.
+    /// Returns the node's view of the cluster.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -93,7 +96,8 @@ impl NodeClient {
         self.read("/admin/cluster").await?.json()
     }
 
-    /// The node's health. A node that is stopping also gives a [`Health`], not an error.
+    /// Returns the node's health. This call succeeds even if the node is shutting down; the returned
+    /// [`Health`] shows its state.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -101,7 +105,7 @@ impl NodeClient {
         self.read("/api/v1/health").await?.probe()
     }
 
-    /// Succeeds if the node's process is alive. Needs no token.
+    /// Succeeds if the node's process is alive. Requires no API key.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -110,8 +114,8 @@ impl NodeClient {
         Ok(())
     }
 
-    /// Why the node is not ready: it has not joined, it leaves, or some entries lack a copy. Empty if it is ready. Needs no
-    /// token.
+    /// Returns the reasons the node is not ready, or an empty list if it is ready. A node is not ready while
+    /// it is joining or leaving, or while any of its slots are out of sync. Requires no API key.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -123,24 +127,26 @@ impl NodeClient {
         self.read("/readyz").await?.probe::<Readiness>().map(|readiness| readiness.reasons)
     }
 
-    /// How many slots have an owner that may lack entries that the node holds.
+    /// Returns the number of under-replicated slots. A slot is under-replicated if another owner may be
+    /// missing entries that this node holds.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
     pub async fn under_replicated_slots(&self) -> Result<u64> {
         #[derive(Deserialize)]
         struct Metrics {
-            migration_stats: Moves,
+            migration_stats: MigrationStats,
         }
         #[derive(Deserialize)]
-        struct Moves {
+        struct MigrationStats {
             under_replicated_slots: u64,
         }
         let metrics = self.read("/admin/metrics").await?.json::<Metrics>()?;
         Ok(metrics.migration_stats.under_replicated_slots)
     }
 
-    /// What may be wrong at the node, and its settings that have to be those of the others.
+    /// Returns the node's diagnostic report: the problems that it has detected, and the settings that must be
+    /// identical on all nodes.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -148,7 +154,7 @@ impl NodeClient {
         self.read("/admin/diagnosis").await?.json()
     }
 
-    /// Has the node leave the cluster. It hands over its entries, and its process ends. Returns the node's name.
+    /// Asks the node to hand off its entries, leave the cluster and exit. Returns the node's ID.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -156,10 +162,10 @@ impl NodeClient {
         self.command("/admin/cluster/leave").await
     }
 
-    /// Has the node read its settings, secrets, certificates and keys again. Returns the node's name.
+    /// Reloads the node's configuration, secrets, certificates and API keys. Returns the node's ID.
     ///
     /// # Errors
-    /// See [`ClientError`](super::ClientError). If a setting or a file is unusable, nothing changes.
+    /// See [`ClientError`](super::ClientError). If any setting or file is invalid, nothing is changed.
     pub async fn reload(&self) -> Result<String> {
         self.command("/admin/reload").await
     }
@@ -169,11 +175,11 @@ impl NodeClient {
         struct Done {
             node_id: String,
         }
-        let answer = self.call(&Call::new(Method::POST, path, JSON)).await?;
-        answer.json::<Done>().map(|done| done.node_id)
+        let response = self.call(&Call::new(Method::POST, path, JSON)).await?;
+        response.json::<Done>().map(|done| done.node_id)
     }
 
-    /// The cluster's events from now on, beginning with a snapshot. They take their own connection.
+    /// Subscribes to cluster events on a dedicated connection. The first event is a snapshot of the cluster.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -181,12 +187,12 @@ impl NodeClient {
         EventStream::open(&self.connections, Instant::now() + self.timeout).await
     }
 
-    async fn read(&self, path: &str) -> Result<Received> {
+    async fn read(&self, path: &str) -> Result<RawResponse> {
         self.call(&Call::new(Method::GET, path, JSON)).await
     }
 
-    /// Sends a request and reads the whole response, whatever its status.
-    async fn call(&self, call: &Call) -> Result<Received> {
+    /// Sends a request and reads the full response, regardless of its status code.
+    async fn call(&self, call: &Call) -> Result<RawResponse> {
         let deadline = Instant::now() + self.timeout;
         self.connections.exchange(call, deadline, deadline).await
     }

@@ -1,4 +1,4 @@
-//! The ring as the cluster tells it: which node is the primary of each slot. Parsing and lookup, no I/O.
+//! The client's view of the ring, which maps each slot to its primary. This module performs no I/O.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,19 +6,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::Deserialize;
+use shoal_types::Slot;
 
-use super::connections::Connections;
+use super::connections::ConnectionPool;
 use super::{ClientError, Result};
-use shoal_model::Slot;
 
-/// Stands for a primary that has no place among the first 255 nodes.
-const ELSEWHERE: u8 = u8::MAX;
+/// The node index that means "primary unknown". Node indexes are stored in one byte, so a slot gets this
+/// value if its primary is not among the first 255 nodes.
+const UNKNOWN_PRIMARY: u8 = u8::MAX;
 
 /// The body of `GET /api/v1/ring`.
 #[derive(Debug, Deserialize)]
-pub(super) struct RingAnswer {
+pub(super) struct RingResponse {
     pub(super) nodes: Vec<RingNode>,
-    /// A byte for each slot: the place of its primary in `nodes`. Base64.
+    /// A base64-encoded array with one byte per slot. Each byte is the index of the slot's primary in
+    /// `nodes`.
     primaries: String,
 }
 
@@ -27,25 +29,26 @@ pub(super) struct RingNode {
     pub(super) address: String,
 }
 
-/// The nodes that a client knows, and what each is the primary of.
+/// The known nodes, and the primary of each slot.
 #[derive(Default)]
 pub(super) struct Ring {
-    /// As in the `ETag` header; empty before anything was learned.
+    /// The ring's `ETag`. Empty until the first ring is fetched.
     pub(super) version: String,
-    /// The members in their order, then the nodes that the client was given and that no member's address names.
+    /// The cluster members, in the order that the server listed them, followed by any seed nodes that are not
+    /// members.
     pub(super) nodes: Vec<Arc<Node>>,
-    /// For each slot a place in `nodes`. Empty before anything was learned.
+    /// The index in `nodes` of each slot's primary. Empty until the first ring is fetched.
     primaries: Vec<u8>,
 }
 
-/// A node, and whether it has failed lately.
+/// The client's state for one node: a connection pool, and a flag that is set while the node is failing.
 pub(super) struct Node {
-    pub(super) connections: Connections,
+    pub(super) connections: ConnectionPool,
     is_failing: AtomicBool,
 }
 
 impl Node {
-    pub(super) fn new(connections: Connections) -> Node {
+    pub(super) fn new(connections: ConnectionPool) -> Node {
         Node { connections, is_failing: AtomicBool::new(false) }
     }
 
@@ -53,17 +56,19 @@ impl Node {
         self.is_failing.load(Ordering::Relaxed)
     }
 
-    /// Returns what it was before.
+    /// Sets whether the node is failing, and returns the previous value.
     pub(super) fn set_failing(&self, is_failing: bool) -> bool {
         self.is_failing.swap(is_failing, Ordering::Relaxed)
     }
 }
 
-impl RingAnswer {
+impl RingResponse {
     pub(super) fn primaries(&self) -> Result<Vec<u8>> {
         let slots =
             BASE64.decode(&self.primaries).ok().filter(|slots| slots.len() == usize::from(Slot::COUNT));
-        slots.ok_or_else(|| ClientError::Protocol("a ring without a primary for each slot".into()))
+        slots.ok_or_else(|| {
+            ClientError::Protocol("ring response does not list a primary for every slot".into())
+        })
     }
 }
 
@@ -72,13 +77,13 @@ impl Ring {
         Ring { version, nodes, primaries }
     }
 
-    /// The place in `nodes` of the slot's primary. `None` if it is not known.
-    pub(super) fn place(&self, slot: Slot) -> Option<u8> {
-        self.primaries.get(slot.index()).copied().filter(|place| *place != ELSEWHERE)
+    /// Returns the index in `nodes` of the slot's primary, if known.
+    pub(super) fn primary_index(&self, slot: Slot) -> Option<u8> {
+        self.primaries.get(slot.index()).copied().filter(|index| *index != UNKNOWN_PRIMARY)
     }
 
-    /// The best node to ask about a slot. `None` if it is not known.
+    /// Returns the slot's primary, if known.
     pub(super) fn primary(&self, slot: Slot) -> Option<&Arc<Node>> {
-        self.nodes.get(usize::from(self.place(slot)?))
+        self.nodes.get(usize::from(self.primary_index(slot)?))
     }
 }

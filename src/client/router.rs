@@ -1,7 +1,7 @@
-//! Chooses the node for each attempt, by the ring and by what has failed lately.
+//! Selects the node to send each request to, based on the ring and on recent failures.
 //!
-//! A task follows the ring, and another one looks at each node that has failed. Invariant: a node that fails gets no calls while
-//! others answer, until its health is good again.
+//! A background task keeps the ring up to date. When a node fails, a separate task probes that node.
+//! Invariant: as long as other nodes respond, a failed node receives no requests until a probe succeeds.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -9,34 +9,34 @@ use std::time::Duration;
 
 use hyper::header::{HeaderName, IF_NONE_MATCH};
 use hyper::{Method, StatusCode};
+use shoal_types::Slot;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
-use super::answer::Received;
 use super::call::{Call, JSON};
-use super::connections::Connections;
-use super::ring::{Node, Ring, RingAnswer};
+use super::connections::ConnectionPool;
+use super::response::RawResponse;
+use super::ring::{Node, Ring, RingResponse};
 use super::{Attempt, ClientConfig, ClientError, Result};
-use shoal_model::Slot;
 
-/// Pause between looks at a node that has failed, and between questions for the ring that fail. It doubles from the first value up to
-/// the second.
-const PROBE_PAUSE: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(5)];
+/// The minimum and maximum backoff delay between health probes, and between attempts to fetch the ring.
+const PROBE_BACKOFF: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(5)];
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a node is asked to wait for a new ring before it says that there is none.
+/// The long-poll duration: how long a node waits for a ring change before it responds with 304.
 const RING_WAIT: Duration = Duration::from_secs(20);
-/// RFC 7240.
+/// The `Prefer` header (RFC 7240).
 const PREFER: HeaderName = HeaderName::from_static("prefer");
-/// A value may be sent this fast at least, or an attempt takes too long.
-const BYTES_PER_SECOND_LEAST: f64 = 1e6;
+/// The slowest upload rate that the client tolerates. The client extends each attempt's timeout by the time
+/// that the request body takes to send at this rate.
+const BYTES_PER_SECOND_MIN: f64 = 1e6;
 
-/// The nodes of a cluster, as one client knows them.
+/// A client's routing state for one cluster.
 pub(super) struct Router {
     pub(super) config: ClientConfig,
     ring: watch::Sender<Arc<Ring>>,
-    /// Counts the calls that may go to any node, so that they go to each in turn.
-    turn: AtomicUsize,
-    /// Notified when a node has failed, so that the ring is asked of another one.
+    /// The round-robin counter for calls that can go to any node.
+    round_robin: AtomicUsize,
+    /// Notified when a node fails. `watch_ring` then restarts its long poll on another node.
     node_failed: Notify,
 }
 
@@ -45,53 +45,60 @@ impl Router {
         let router = Router {
             ring: watch::Sender::default(),
             config,
-            turn: AtomicUsize::new(0),
+            round_robin: AtomicUsize::new(0),
             node_failed: Notify::new(),
         };
-        router.ring.send_replace(Arc::new(router.known(&[], String::new(), Vec::new())));
+        router.ring.send_replace(Arc::new(router.build_ring(&[], String::new(), Vec::new())));
         router
     }
 
-    /// What is known of the ring.
+    /// Returns the cached ring.
     pub(super) fn ring(&self) -> Arc<Ring> {
         self.ring.borrow().clone()
     }
 
-    /// The node for the next attempt: the primary of the slot, then the others in turn, and last those that have failed lately.
-    /// `None` if all were tried.
+    /// Selects the node for the next attempt: first the slot's primary, then the other nodes in round-robin
+    /// order, and recently failed nodes last. Returns `None` if all nodes have been tried.
     pub(super) fn choose(&self, slot: Option<Slot>, tried: &[Arc<Node>]) -> Option<Arc<Node>> {
         let ring = self.ring.borrow();
-        let is_open = |node: &&Arc<Node>| !tried.iter().any(|tried| Arc::ptr_eq(tried, node));
-        let primary = slot.and_then(|slot| ring.primary(slot)).filter(is_open);
+        let is_untried = |node: &&Arc<Node>| !tried.iter().any(|tried| Arc::ptr_eq(tried, node));
+        let primary = slot.and_then(|slot| ring.primary(slot)).filter(is_untried);
         if let Some(primary) = primary.filter(|node| !node.is_failing()) {
             return Some(primary.clone());
         }
-        let start = self.turn.fetch_add(1, Ordering::Relaxed) % ring.nodes.len().max(1);
-        let in_turn = ring.nodes[start..].iter().chain(&ring.nodes[..start]).filter(is_open);
-        in_turn.min_by_key(|node| node.is_failing()).cloned()
+        let start = self.round_robin.fetch_add(1, Ordering::Relaxed) % ring.nodes.len().max(1);
+        let candidates = ring.nodes[start..].iter().chain(&ring.nodes[..start]).filter(is_untried);
+        candidates.min_by_key(|node| node.is_failing()).cloned()
     }
 
-    /// One request to one node. An answer that another node may not give, or this one a moment later, is an error.
-    pub(super) async fn attempt(&self, node: &Arc<Node>, call: &Call, deadline: Instant) -> Result<Received> {
+    /// Sends one request to one node. Retryable error responses are returned as `Err`, and all other
+    /// responses as `Ok`.
+    pub(super) async fn attempt(
+        &self,
+        node: &Arc<Node>,
+        call: &Call,
+        deadline: Instant,
+    ) -> Result<RawResponse> {
         let started = Instant::now();
-        let sending = Duration::from_secs_f64(call.body.len() as f64 / BYTES_PER_SECOND_LEAST);
-        let head_by = deadline.min(started + self.config.attempt_timeout + sending);
-        let exchanged = node.connections.exchange(call, head_by, deadline).await;
-        let result = exchanged.and_then(|answer| {
-            let status = answer.head.status;
+        let upload_time = Duration::from_secs_f64(call.body.len() as f64 / BYTES_PER_SECOND_MIN);
+        let head_deadline = deadline.min(started + self.config.attempt_timeout + upload_time);
+        let exchanged = node.connections.exchange(call, head_deadline, deadline).await;
+        let result = exchanged.and_then(|response| {
+            let status = response.head.status;
             if !status.is_server_error() && status != StatusCode::FORBIDDEN {
-                return Ok(answer);
+                return Ok(response);
             }
-            let refusal = Some(answer.refusal());
-            refusal
-                .filter(|error| error.is_passing() || self.is_elsewhere(node, error))
-                .map_or(Ok(answer), Err)
+            let error_response = Some(response.to_error());
+            error_response
+                .filter(|error| error.is_transient() || self.is_remote_rejection(node, error))
+                .map_or(Ok(response), Err)
         });
-        if result.as_ref().is_err_and(|error| self.is_elsewhere(node, error)) {
-            // It will not serve this client as long as it runs.
+        if result.as_ref().is_err_and(|error| self.is_remote_rejection(node, error)) {
+            // Mark the node as failing, but do not probe it, because it will reject this client until it is
+            // restarted with different settings.
             node.set_failing(true);
         }
-        if result.as_ref().is_err_and(ClientError::is_of_node) {
+        if result.as_ref().is_err_and(ClientError::is_node_failure) {
             self.avoid(node);
         }
         if let Some(on_attempt) = &self.config.on_attempt {
@@ -105,14 +112,17 @@ impl Router {
         result
     }
 
-    /// Whether another node may serve a client that this one refuses. A node without API keys serves only its own machine, but the ring
-    /// also names nodes on other machines. A refusal is final if it comes from a node whose address the client was given.
-    pub(super) fn is_elsewhere(&self, node: &Node, error: &ClientError) -> bool {
-        let is_given = self.config.addresses.iter().any(|given| given == node.connections.address());
-        error.is_for_its_own_machine() && !is_given
+    /// Returns `true` if `node` is not a seed and rejected this client for being remote. The caller should
+    /// then retry on another node.
+    ///
+    /// A node without API keys serves only local clients, but it still appears in the ring, so a remote
+    /// client may route requests to it.
+    pub(super) fn is_remote_rejection(&self, node: &Node, error: &ClientError) -> bool {
+        let is_seed = self.config.addresses.iter().any(|seed| seed == node.connections.address());
+        error.is_local_only() && !is_seed
     }
 
-    /// Has calls go to other nodes until this one serves again.
+    /// Marks the node as failing, and probes it until it recovers.
     fn avoid(&self, node: &Arc<Node>) {
         if !node.set_failing(true) {
             self.node_failed.notify_one();
@@ -120,94 +130,98 @@ impl Router {
         }
     }
 
-    /// Waits for a ring of another version than the one that is known. `None` if there is none yet.
-    async fn ask_ring(&self) -> Result<Option<Ring>> {
-        let known = self.ring.borrow().version.clone();
+    /// Long-polls for a ring that differs from the cached one. Returns `None` if the ring has not changed.
+    async fn poll_ring(&self) -> Result<Option<Ring>> {
+        let known_version = self.ring.borrow().version.clone();
         let node = self.choose(None, &[]).ok_or_else(no_address)?;
         let mut call = Call::new(Method::GET, "/api/v1/ring", JSON);
-        if !known.is_empty() {
-            call.add(IF_NONE_MATCH, &known)?;
-            call.add(PREFER, &format!("wait={}", RING_WAIT.as_secs()))?;
+        if !known_version.is_empty() {
+            call.add_header(IF_NONE_MATCH, &known_version)?;
+            call.add_header(PREFER, &format!("wait={}", RING_WAIT.as_secs()))?;
         }
-        let head_by = Instant::now() + RING_WAIT + self.config.attempt_timeout;
-        let deadline = head_by + self.config.attempt_timeout;
-        let answer = node.connections.exchange_apart(&call, head_by, deadline).await?;
-        if answer.head.status == StatusCode::NOT_MODIFIED {
+        let head_deadline = Instant::now() + RING_WAIT + self.config.attempt_timeout;
+        let deadline = head_deadline + self.config.attempt_timeout;
+        let response = node.connections.exchange_dedicated(&call, head_deadline, deadline).await?;
+        if response.head.status == StatusCode::NOT_MODIFIED {
             return Ok(None);
         }
-        let version = answer.version()?.to_string();
-        let told = answer.json::<RingAnswer>()?;
-        let addresses: Vec<String> = told.nodes.iter().map(|node| node.address.clone()).collect();
-        Ok(Some(self.known(&addresses, version, told.primaries()?)))
+        let version = response.version()?.to_string();
+        let body = response.json::<RingResponse>()?;
+        let addresses: Vec<String> = body.nodes.iter().map(|node| node.address.clone()).collect();
+        Ok(Some(self.build_ring(&addresses, version, body.primaries()?)))
     }
 
-    /// A ring of the nodes at `addresses`, and of those that the client was given. Nodes that are known keep their connections.
-    fn known(&self, addresses: &[String], version: String, primaries: Vec<u8>) -> Ring {
+    /// Builds a ring from `addresses` and the seed addresses. Reuses the connection pools of nodes that are
+    /// in the current ring.
+    fn build_ring(&self, addresses: &[String], version: String, primaries: Vec<u8>) -> Ring {
         let old = self.ring.borrow().clone();
-        let given = self.config.addresses.iter().filter(|given| !addresses.contains(given));
+        let configured = self.config.addresses.iter().filter(|configured| !addresses.contains(configured));
         let node = |address: &String| {
             let known = old.nodes.iter().find(|node| node.connections.address() == address);
             known.cloned().unwrap_or_else(|| {
-                let most = self.config.connections_per_node;
-                Arc::new(Node::new(Connections::new(address, &self.config.access, most)))
+                let max_connections = self.config.connections_per_node;
+                Arc::new(Node::new(ConnectionPool::new(address, &self.config.access, max_connections)))
             })
         };
-        Ring::new(version, addresses.iter().chain(given).map(node).collect(), primaries)
+        Ring::new(version, addresses.iter().chain(configured).map(node).collect(), primaries)
     }
 }
 
-/// Learns each new ring, for as long as the client is there.
-pub(super) async fn follow_ring(router: Arc<Router>) {
-    let mut pause = PROBE_PAUSE[0];
+/// Keeps the cached ring up to date until the client is dropped.
+pub(super) async fn watch_ring(router: Arc<Router>) {
+    let mut backoff = PROBE_BACKOFF[0];
     loop {
-        let asked_at = Instant::now();
-        let asked = tokio::select! {
-            asked = router.ask_ring() => asked,
-            // That node may be the one that was asked. Another one tells as soon as the ring is without it.
+        let polled_at = Instant::now();
+        let polled = tokio::select! {
+            polled = router.poll_ring() => polled,
+            // A node has failed, possibly the one that is being polled. Poll a healthy node instead, so that
+            // the new ring arrives promptly.
             () = router.node_failed.notified() => continue,
         };
-        match asked {
+        match polled {
             Ok(Some(ring)) => {
                 router.ring.send_replace(Arc::new(ring));
-                pause = PROBE_PAUSE[0];
+                backoff = PROBE_BACKOFF[0];
                 continue;
             }
             Ok(None) => {}
-            // Any node also forwards, so calls go on.
-            Err(error) => tracing::debug!(%error, "the ring is not known"),
+            // This error is not fatal. Without a ring, the client sends requests to any node, which forwards
+            // them to the owner.
+            Err(error) => tracing::debug!(%error, "failed to fetch the ring"),
         }
-        // A node that stops does not wait for another ring, and a proxy in between may drop the wish to wait.
-        if asked_at.elapsed() < RING_WAIT / 2 {
-            sleep(jittered(pause)).await;
-            pause = (pause * 2).min(PROBE_PAUSE[1]);
+        // Back off if the long poll returned early. This happens if the node is shutting down, or if a proxy
+        // strips the `Prefer` header.
+        if polled_at.elapsed() < RING_WAIT / 2 {
+            sleep(jittered(backoff)).await;
+            backoff = (backoff * 2).min(PROBE_BACKOFF[1]);
         } else {
-            pause = PROBE_PAUSE[0];
+            backoff = PROBE_BACKOFF[0];
         }
     }
 }
 
-/// Looks at a node that has failed until it serves again, or nobody needs it any more.
+/// Probes a failed node until it is healthy again, or until the `Node` is dropped.
 async fn probe(node: Weak<Node>) {
-    let mut pause = PROBE_PAUSE[0];
+    let mut backoff = PROBE_BACKOFF[0];
     loop {
-        sleep(jittered(pause)).await;
+        sleep(jittered(backoff)).await;
         let Some(node) = node.upgrade() else { return };
-        let by = Instant::now() + PROBE_TIMEOUT;
+        let deadline = Instant::now() + PROBE_TIMEOUT;
         let health = Call::new(Method::GET, "/api/v1/health", JSON);
-        let answer = node.connections.exchange_apart(&health, by, by).await;
-        if answer.is_ok_and(|answer| answer.head.status.is_success()) {
+        let response = node.connections.exchange_dedicated(&health, deadline, deadline).await;
+        if response.is_ok_and(|response| response.head.status.is_success()) {
             node.set_failing(false);
             return;
         }
-        pause = (pause * 2).min(PROBE_PAUSE[1]);
+        backoff = (backoff * 2).min(PROBE_BACKOFF[1]);
     }
 }
 
-/// Between half of the pause and all of it, so that clients that failed together do not come back together.
-pub(super) fn jittered(pause: Duration) -> Duration {
-    pause.mul_f64(rand::random_range(0.5..1.0))
+/// Returns a random duration between `backoff / 2` and `backoff`, so that clients do not retry in lockstep.
+pub(super) fn jittered(backoff: Duration) -> Duration {
+    backoff.mul_f64(rand::random_range(0.5..1.0))
 }
 
 pub(super) fn no_address() -> ClientError {
-    ClientError::Invalid("the client was given no address of a node".into())
+    ClientError::Invalid("no node addresses configured".into())
 }

@@ -1,4 +1,4 @@
-//! The client against servers that write literal bytes.
+//! Client tests against servers that send canned responses.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,23 +14,24 @@ fn client(listener: &TcpListener) -> NodeClient {
     NodeClient::new(listener.local_addr().unwrap().to_string(), &Access::default())
 }
 
-/// A server that answers one request with these bytes, and the request that it received.
-async fn canned(answer: &'static str) -> (NodeClient, tokio::task::JoinHandle<String>) {
+/// Starts a server that responds to one request with `response`. The task returns the request that it
+/// received.
+async fn canned(response: &'static str) -> (NodeClient, tokio::task::JoinHandle<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = client(&listener);
-    let got = tokio::spawn(async move {
+    let received = tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut request = vec![0; 4096];
         let bytes = stream.read(&mut request).await.unwrap();
-        stream.write_all(answer.as_bytes()).await.unwrap();
+        stream.write_all(response.as_bytes()).await.unwrap();
         String::from_utf8_lossy(&request[..bytes]).into_owned()
     });
-    (client, got)
+    (client, received)
 }
 
 #[tokio::test]
-async fn a_hit_brings_the_bytes_and_their_type() {
-    let (client, got) = canned(
+async fn hit_includes_the_value_and_its_metadata() {
+    let (client, received) = canned(
         "HTTP/1.1 200 OK\r\ncontent-type: image/png\r\netag: \"7\"\r\ncache-control: max-age=60\r\n\
          content-length: 3\r\n\r\nabc",
     )
@@ -38,11 +39,11 @@ async fn a_hit_brings_the_bytes_and_their_type() {
     let hit = client.get("a/b ü").await.unwrap().unwrap();
     assert_eq!((&hit.value[..], hit.content_type.as_deref()), (&b"abc"[..], Some("image/png")));
     assert_eq!((hit.version.to_string(), hit.ttl), ("\"7\"".into(), Some(Duration::from_secs(60))));
-    assert!(got.await.unwrap().starts_with("GET /api/v1/cache/a%2Fb%20%C3%BC HTTP/1.1\r\n"));
+    assert!(received.await.unwrap().starts_with("GET /api/v1/cache/a%2Fb%20%C3%BC HTTP/1.1\r\n"));
 }
 
 #[tokio::test]
-async fn a_missing_key_is_no_error_and_a_missing_path_is() {
+async fn missing_key_is_a_miss_but_unknown_path_is_an_error() {
     let (client, _) =
         canned("HTTP/1.1 404 Not Found\r\ncontent-length: 25\r\n\r\n{\"key\":\"a\",\"found\":false}").await;
     assert_eq!(client.get("a").await.unwrap(), None);
@@ -53,70 +54,72 @@ async fn a_missing_key_is_no_error_and_a_missing_path_is() {
     assert!(matches!(client.get("a").await, Err(ClientError::Refused { status: 404, .. })));
 }
 
-/// A server that gives these answers on successive connections, and reports which connection got which request.
+/// Starts a server with canned responses. Each element of `connections` lists the responses to send on one
+/// connection. The task returns the received request lines, each with the index of its connection.
 async fn canned_connections(
     connections: Vec<Vec<&'static str>>,
 ) -> (NodeClient, tokio::task::JoinHandle<Vec<(usize, String)>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = client(&listener);
-    let got = tokio::spawn(async move {
-        let mut got = Vec::new();
-        for (connection, answers) in connections.into_iter().enumerate() {
+    let received = tokio::spawn(async move {
+        let mut received = Vec::new();
+        for (connection, responses) in connections.into_iter().enumerate() {
             let (mut stream, _) = listener.accept().await.unwrap();
-            for answer in answers {
+            for response in responses {
                 let mut request = vec![0; 4096];
                 let bytes = stream.read(&mut request).await.unwrap();
                 let line = String::from_utf8_lossy(&request[..bytes]).lines().next().unwrap_or("").into();
-                got.push((connection, line));
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                received.push((connection, line));
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
         }
-        got
+        received
     });
-    (client, got)
+    (client, received)
 }
 
 const STORED: &str = "HTTP/1.1 204 No Content\r\n\r\n";
 
 #[tokio::test]
-async fn calls_one_after_another_use_one_connection() {
-    let (client, got) = canned_connections(vec![vec![STORED; 3]]).await;
+async fn sequential_calls_reuse_one_connection() {
+    let (client, received) = canned_connections(vec![vec![STORED; 3]]).await;
     for key in ["a", "b", "c"] {
         client.put(key, "1", "text/plain", None).await.unwrap();
     }
     let line = |key| (0, format!("PUT /api/v1/cache/{key} HTTP/1.1"));
-    assert_eq!(got.await.unwrap(), [line("a"), line("b"), line("c")]);
+    assert_eq!(received.await.unwrap(), [line("a"), line("b"), line("c")]);
 }
 
 #[tokio::test]
-async fn a_kept_connection_that_the_node_closes_is_opened_again() {
-    // The first connection receives the second request and closes without an answer.
-    let (client, got) = canned_connections(vec![vec![STORED, ""], vec![STORED]]).await;
+async fn client_reconnects_when_a_pooled_connection_closes() {
+    // The server reads the second request on the first connection, then closes that connection without
+    // responding.
+    let (client, received) = canned_connections(vec![vec![STORED, ""], vec![STORED]]).await;
     for key in ["a", "b"] {
         client.put(key, "1", "text/plain", None).await.unwrap();
     }
     let line = |connection, key| (connection, format!("PUT /api/v1/cache/{key} HTTP/1.1"));
-    assert_eq!(got.await.unwrap(), [line(0, "a"), line(0, "b"), line(1, "b")]);
+    assert_eq!(received.await.unwrap(), [line(0, "a"), line(0, "b"), line(1, "b")]);
 }
 
 #[tokio::test]
-async fn a_connection_that_the_node_may_be_closing_is_not_used_again() {
-    let (client, got) = canned_connections(vec![vec![STORED], vec![STORED]]).await;
+async fn long_idle_connection_is_not_reused() {
+    let (client, received) = canned_connections(vec![vec![STORED], vec![STORED]]).await;
     client.put("a", "1", "text/plain", None).await.unwrap();
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(61)).await;
     tokio::time::resume();
     client.put("b", "1", "text/plain", None).await.unwrap();
-    assert_eq!(got.await.unwrap().iter().map(|(connection, _)| *connection).collect::<Vec<_>>(), [0, 1]);
+    assert_eq!(received.await.unwrap().iter().map(|(connection, _)| *connection).collect::<Vec<_>>(), [0, 1]);
 }
 
 #[tokio::test]
-async fn an_address_that_swallows_everything_hides_no_other_one_of_its_name() {
+async fn blackholed_address_does_not_block_other_addresses() {
     let full = TcpSocket::new_v4().unwrap();
     full.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let silent = full.listen(1).unwrap().local_addr().unwrap();
     let mut waiting = Vec::new();
-    // Once nobody accepts so many, the system drops what else asks for a connection.
+    // Fill the listen backlog, so that the kernel drops further connection attempts.
     while let Ok(Ok(stream)) = timeout(Duration::from_millis(50), TcpStream::connect(silent)).await {
         waiting.push(stream);
     }
@@ -127,24 +130,24 @@ async fn an_address_that_swallows_everything_hides_no_other_one_of_its_name() {
 }
 
 #[tokio::test]
-async fn an_overloaded_node_is_left_alone_for_as_long_as_it_asks() {
+async fn client_honors_retry_after_from_an_overloaded_node() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = Client::new([listener.local_addr().unwrap().to_string()]);
     let writes = Arc::new(AtomicUsize::new(0));
-    let counted = writes.clone();
+    let counter = writes.clone();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let counted = counted.clone();
+            let counter = counter.clone();
             tokio::spawn(async move {
                 let mut request = vec![0; 4096];
                 while let Ok(1..) = stream.read(&mut request).await {
-                    // The client also asks for the ring, which this server does not know.
+                    // Count only PUT requests, because the client also sends ring requests in the background.
                     let is_first =
-                        request.starts_with(b"PUT") && counted.fetch_add(1, Ordering::Relaxed) == 0;
-                    let refusal = "HTTP/1.1 503 X\r\nretry-after: 1\r\ncontent-length: 39\r\n\r\n\
+                        request.starts_with(b"PUT") && counter.fetch_add(1, Ordering::Relaxed) == 0;
+                    let overloaded = "HTTP/1.1 503 X\r\nretry-after: 1\r\ncontent-length: 39\r\n\r\n\
                                    {\"error\":\"overloaded\",\"message\":\"full\"}";
-                    let answer = if is_first { refusal } else { STORED };
-                    stream.write_all(answer.as_bytes()).await.unwrap();
+                    let response = if is_first { overloaded } else { STORED };
+                    stream.write_all(response.as_bytes()).await.unwrap();
                 }
             });
         }
@@ -156,10 +159,10 @@ async fn an_overloaded_node_is_left_alone_for_as_long_as_it_asks() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_stopping_says_how_it_is() {
+async fn stopping_node_reports_its_health() {
     let body = r#"{"status":"stopping","node_id":"node1","timestamp":"now","uptime":7}"#;
-    let answer = format!("HTTP/1.1 503 X\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-    let (client, _) = canned(answer.leak()).await;
+    let response = format!("HTTP/1.1 503 X\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    let (client, _) = canned(response.leak()).await;
     let health = client.health().await.unwrap();
     assert_eq!((health.status.as_str(), health.uptime), ("stopping", 7));
 }
@@ -176,7 +179,7 @@ async fn events_arrive_until_the_node_closes_the_stream() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_not_taken_for_a_stream_of_events() {
+async fn error_response_is_not_parsed_as_an_event_stream() {
     let (client, _) =
         canned("HTTP/1.1 503 X\r\ncontent-length: 39\r\n\r\n{\"error\":\"overloaded\",\"message\":\"full\"}")
             .await;
@@ -186,8 +189,9 @@ async fn a_refusal_is_not_taken_for_a_stream_of_events() {
 }
 
 #[tokio::test]
-async fn a_node_that_never_answers_is_waited_for_once_and_not_for_ever() {
-    // This listener never accepts: the system connects, and then no answer comes.
+async fn call_to_an_unresponsive_node_times_out() {
+    // The test never calls `accept`. The kernel completes the TCP handshake, but the client never gets a
+    // response.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = client(&listener).with_timeout(Duration::from_millis(100));
     assert!(matches!(client.get("a").await, Err(ClientError::Timeout { .. })));
@@ -195,19 +199,21 @@ async fn a_node_that_never_answers_is_waited_for_once_and_not_for_ever() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_unreachable_and_says_why() {
+async fn closed_port_is_reported_as_unreachable() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = client(&listener);
     drop(listener);
     let error = client.get("a").await.unwrap_err();
-    assert!(error.to_string().contains("cannot be reached: "), "{error}");
+    assert!(error.to_string().contains("is unreachable: "), "{error}");
 }
 
-/// Nodes that know no ring, and what they do with each request for a key: answer it, or close the connection at `None`.
-async fn cluster<const N: usize>(answers: [Option<&'static str>; N]) -> (Client, Arc<AtomicUsize>) {
+/// Starts one fake node for each element of `responses`. Each node sends its canned response to every cache
+/// request, or closes the connection if its response is `None`. The fake nodes do not respond to ring
+/// requests.
+async fn cluster<const N: usize>(responses: [Option<&'static str>; N]) -> (Client, Arc<AtomicUsize>) {
     let requests = Arc::new(AtomicUsize::new(0));
     let mut addresses = Vec::new();
-    for answer in answers {
+    for response in responses {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         addresses.push(listener.local_addr().unwrap().to_string());
         let requests = requests.clone();
@@ -217,8 +223,8 @@ async fn cluster<const N: usize>(answers: [Option<&'static str>; N]) -> (Client,
                 let bytes = stream.read(&mut request).await.unwrap();
                 let is_for_key = String::from_utf8_lossy(&request[..bytes]).contains("/api/v1/cache/");
                 requests.fetch_add(is_for_key.into(), Ordering::Relaxed);
-                if let Some(answer) = answer.filter(|_| is_for_key) {
-                    stream.write_all(answer.as_bytes()).await.unwrap();
+                if let Some(response) = response.filter(|_| is_for_key) {
+                    stream.write_all(response.as_bytes()).await.unwrap();
                 }
             }
         });
@@ -230,32 +236,33 @@ const WRITTEN: &str = "HTTP/1.1 204 No Content\r\netag: \"7\"\r\nconnection: clo
 const JOINING: &str = "HTTP/1.1 503 X\r\nconnection: close\r\ncontent-length: 36\r\n\r\n{\"error\":\"joining\",\"message\":\"wait\"}";
 
 #[tokio::test]
-async fn a_write_goes_to_another_node_when_the_answer_of_the_first_is_lost() {
+async fn write_fails_over_when_the_response_is_lost() {
     let (client, requests) = cluster([None, Some(WRITTEN)]).await;
     for _ in 0..4 {
         assert_eq!(client.put("key", "value").await.unwrap().to_string(), "\"7\"");
     }
-    // The node that failed once is not asked again.
+    // Expect four successful writes and at most one failed attempt, because the client avoids a node after it
+    // fails.
     assert!(requests.load(Ordering::Relaxed) <= 5);
 }
 
 #[tokio::test]
-async fn a_conditional_write_is_made_again_only_if_it_was_surely_not_done() {
+async fn conditional_write_is_retried_only_after_an_unambiguous_failure() {
     let (client, _) = cluster([Some(JOINING), Some(WRITTEN)]).await;
     client.put("key", "value").if_absent().await.unwrap();
     let (client, requests) = cluster([None, None]).await;
     let error = client.put("key", "value").if_absent().await.unwrap_err();
-    assert!(error.may_be_done(), "{error}");
+    assert!(error.is_ambiguous(), "{error}");
     assert_eq!(requests.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]
-async fn a_call_ends_in_time_when_no_node_answers() {
+async fn call_times_out_when_no_node_responds() {
     let (client, _) = cluster([None, None]).await;
     let config = ClientConfig { call_timeout: Duration::from_millis(200), ..client.config().clone() };
     let started = Instant::now();
     let error = Client::with_config(config).put("key", "value").await.unwrap_err();
-    assert!(error.may_be_done() && started.elapsed() < Duration::from_secs(1), "{error}");
-    let nowhere = Client::new::<String>([]).get("key").await.unwrap_err();
-    assert!(matches!(nowhere, ClientError::Invalid(_)), "{nowhere}");
+    assert!(error.is_ambiguous() && started.elapsed() < Duration::from_secs(1), "{error}");
+    let no_nodes = Client::new::<String>([]).get("key").await.unwrap_err();
+    assert!(matches!(no_nodes, ClientError::Invalid(_)), "{no_nodes}");
 }

@@ -1,4 +1,4 @@
-//! Values of any type that serde knows, through a codec.
+//! A typed client that serializes and deserializes values with serde, using a pluggable codec.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use serde::de::DeserializeOwned;
 
 use super::{Client, ClientError, Delete, Put, Result};
 
-/// Turns values into bytes and back.
+/// Serializes values to bytes and deserializes them again.
 ///
 /// ```
 /// # use serde::{Serialize, de::DeserializeOwned};
 /// # use shoal_client::{Client, ClientError, Codec};
-/// /// JSON that a person can read.
+/// /// Pretty-printed JSON.
 /// struct Pretty;
 ///
 /// impl Codec for Pretty {
@@ -39,28 +39,29 @@ use super::{Client, ClientError, Delete, Put, Result};
 pub trait Codec {
     /// The media type that values are stored with.
     const CONTENT_TYPE: &'static str;
-    /// What can go wrong.
+    /// The error type for encoding and decoding.
     type Error: std::fmt::Display;
 
-    /// The bytes to store for a value.
+    /// Serializes a value.
     ///
     /// # Errors
-    /// When the value cannot be written in this format.
+    /// Fails if the value cannot be represented in this format.
     fn encode<T: Serialize + ?Sized>(value: &T) -> std::result::Result<Vec<u8>, Self::Error>;
 
-    /// The value that was stored as these bytes.
+    /// Deserializes a stored value.
     ///
     /// # Errors
-    /// When the bytes are something else.
+    /// Fails if the bytes are not a valid encoding of `T`.
     fn decode<T: DeserializeOwned>(bytes: &[u8]) -> std::result::Result<T, Self::Error>;
 }
 
-/// JSON. Values are text for clients that do not know of it.
+/// A codec that stores values as JSON text, with the media type `text/plain`.
 #[derive(Clone, Copy, Debug)]
 pub struct Json;
 
 impl Codec for Json {
-    // The interface reads a body of the type application/json itself.
+    // Do not use `application/json`. With that type, the server expects a body of the form `{"value": ...}`
+    // and does not store the body verbatim.
     const CONTENT_TYPE: &'static str = "text/plain; charset=utf-8";
     type Error = serde_json::Error;
 
@@ -73,7 +74,7 @@ impl Codec for Json {
     }
 }
 
-/// A client whose values go through a [`Codec`].
+/// A client that encodes and decodes values with a [`Codec`].
 ///
 /// ```
 /// # use shoal_client::{Client, ClientError};
@@ -93,13 +94,13 @@ pub struct Typed<C> {
 }
 
 impl Client {
-    /// This client, for values that are stored as JSON.
+    /// Returns a typed client that stores values as JSON.
     #[must_use]
     pub fn json(&self) -> Typed<Json> {
         self.typed()
     }
 
-    /// This client, for values in a format of your own.
+    /// Returns a typed client that stores values with the codec `C`.
     #[must_use]
     pub fn typed<C: Codec>(&self) -> Typed<C> {
         Typed { client: self.clone(), codec: std::marker::PhantomData }
@@ -107,25 +108,26 @@ impl Client {
 }
 
 impl<C: Codec> Typed<C> {
-    /// Reads a key. `None` if it has no value.
+    /// Reads and decodes a key. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// [`ClientError::Protocol`] if the value is not a `T` in this format, and see [`ClientError`].
+    /// Returns [`ClientError::Protocol`] if the value cannot be decoded as `T`. See [`ClientError`] for other
+    /// errors.
     pub async fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>> {
         self.client.get(key).await?.map(|hit| decode::<C, T>(key, &hit.value)).transpose()
     }
 
-    /// Stores a value, once this is awaited. [`Put`] has the options.
+    /// Returns a builder that encodes and stores `value` when awaited. See [`Put`] for options.
     pub fn put<'a, T: Serialize + ?Sized>(&'a self, key: &'a str, value: &T) -> Put<'a> {
         Put::new(&self.client, key, encode::<C, T>(key, value)).content_type(C::CONTENT_TYPE)
     }
 
-    /// Removes a key, once this is awaited, and tells whether it had a value.
+    /// Returns a builder that deletes the key when awaited. The output is `true` if the key existed.
     pub fn delete<'a>(&'a self, key: &'a str) -> Delete<'a> {
         self.client.delete(key)
     }
 
-    /// Reads a key, or computes its value and stores it; see [`Client::get_or_insert_with`].
+    /// Reads a key, or computes and stores its value on a miss; see [`Client::get_or_insert_with`].
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -138,7 +140,7 @@ impl<C: Codec> Typed<C> {
     /// ```
     ///
     /// # Errors
-    /// Those of `compute`, and those of [`Client::get_or_insert_with`] and [`Typed::get`].
+    /// Returns any error from `compute`, and the errors of [`Client::get_or_insert_with`] and [`Typed::get`].
     pub async fn get_or_insert_with<T, E>(
         &self,
         key: &str,
@@ -159,11 +161,10 @@ impl<C: Codec> Typed<C> {
 
 fn encode<C: Codec, T: Serialize + ?Sized>(key: &str, value: &T) -> Result<Bytes> {
     let encoded = C::encode(value).map(Bytes::from);
-    encoded.map_err(|error| ClientError::Invalid(format!("the value for {key:?} cannot be written: {error}")))
+    encoded.map_err(|error| ClientError::Invalid(format!("failed to encode the value for {key:?}: {error}")))
 }
 
 fn decode<C: Codec, T: DeserializeOwned>(key: &str, bytes: &[u8]) -> Result<T> {
     let decoded = C::decode(bytes);
-    decoded
-        .map_err(|error| ClientError::Protocol(format!("the value of {key:?} is of another type: {error}")))
+    decoded.map_err(|error| ClientError::Protocol(format!("failed to decode the value of {key:?}: {error}")))
 }

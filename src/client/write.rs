@@ -1,4 +1,4 @@
-//! Writes that are described step by step and done when they are awaited.
+//! Builders for put and delete requests. A request is sent when its builder is awaited.
 
 use std::future::IntoFuture;
 use std::pin::Pin;
@@ -10,13 +10,14 @@ use serde::Deserialize;
 use super::call::{Call, Condition, WriteOptions};
 use super::{Client, Result, Version};
 
-/// What awaiting a write gives.
-type Writing<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
+/// The boxed future that executes a put or delete request.
+type WriteFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
-/// A value to be stored, from [`Client::put`]. Awaiting it stores the value and gives its version.
+/// A pending write, created by [`Client::put`]. Awaiting it stores the value and returns the new version.
 ///
-/// Without a condition, a write whose answer is lost is done again; it then also replaces what others have written in between.
-#[must_use = "nothing is stored until this is awaited"]
+/// An unconditional write is retried if its response is lost. The retry can overwrite a value that another
+/// client wrote after the first attempt.
+#[must_use = "the value is not stored unless you `.await` the request"]
 #[derive(Debug)]
 pub struct Put<'a> {
     client: &'a Client,
@@ -30,20 +31,23 @@ impl<'a> Put<'a> {
         Put { client, key, value, options: WriteOptions::default() }
     }
 
-    /// Has the value expire after this time. Without it, the value stays until it is deleted or evicted.
+    /// Sets the TTL. Without one, the value is kept until it is deleted or evicted.
     pub fn ttl(mut self, ttl: impl Into<Option<Duration>>) -> Put<'a> {
         self.options.ttl = ttl.into();
         self
     }
 
-    /// Stores the value with a media type, which reads return. Otherwise it is `application/octet-stream`. `application/json` cannot
-    /// be kept: the interface reads such a body itself.
+    /// Sets the value's media type, which is returned with the value on reads. Defaults to
+    /// `application/octet-stream`.
+    ///
+    /// Do not use `application/json`. With that type, the server expects a body of the form `{"value": ...}`
+    /// and does not store your bytes verbatim. To store JSON, use [`Client::json`].
     pub fn content_type(mut self, content_type: impl Into<String>) -> Put<'a> {
         self.options.content_type = Some(content_type.into());
         self
     }
 
-    /// Stores the value only if the key has none. Otherwise awaiting gives
+    /// Stores the value only if the key does not exist. Otherwise the write fails with
     /// [`ClientError::PreconditionFailed`](super::ClientError::PreconditionFailed).
     ///
     /// ```
@@ -53,8 +57,8 @@ impl<'a> Put<'a> {
     /// # let cache = Client::new([address]);
     /// let lock = cache.put("lock:report", "worker-7").if_absent().ttl(Duration::from_secs(30));
     /// match lock.await {
-    ///     Ok(_) => println!("it is ours for 30 s"),
-    ///     Err(ClientError::PreconditionFailed(_)) => println!("another worker has it"),
+    ///     Ok(_) => println!("lock acquired for 30 s"),
+    ///     Err(ClientError::PreconditionFailed(_)) => println!("lock held by another worker"),
     ///     Err(error) => return Err(error),
     /// }
     /// # Ok::<(), ClientError>(())
@@ -86,9 +90,9 @@ impl<'a> Put<'a> {
 
 impl<'a> IntoFuture for Put<'a> {
     type Output = Result<Version>;
-    type IntoFuture = Writing<'a, Version>;
+    type IntoFuture = WriteFuture<'a, Version>;
 
-    fn into_future(self) -> Writing<'a, Version> {
+    fn into_future(self) -> WriteFuture<'a, Version> {
         Box::pin(async move {
             let call = Call::put(self.key, self.value?, &self.options)?;
             self.client.call(&call).await?.success()?.version()
@@ -96,10 +100,12 @@ impl<'a> IntoFuture for Put<'a> {
     }
 }
 
-/// A key to be removed, from [`Client::delete`]. Awaiting it tells whether the key had a value.
+/// A pending delete, created by [`Client::delete`]. Awaiting it deletes the key and returns `true` if the key
+/// existed.
 ///
-/// If the answer is lost, the key is removed again; the result may then be false although this call has removed the value.
-#[must_use = "nothing is removed until this is awaited"]
+/// An unconditional delete is retried if its response is lost. If the first attempt deleted the key, the
+/// retry returns `false`.
+#[must_use = "the key is not deleted unless you `.await` the request"]
 #[derive(Debug)]
 pub struct Delete<'a> {
     client: &'a Client,
@@ -112,7 +118,7 @@ impl<'a> Delete<'a> {
         Delete { client, key, condition: None }
     }
 
-    /// Removes the key only if it still has this version. Otherwise awaiting gives
+    /// Deletes the key only if its current version equals `version`. Otherwise the delete fails with
     /// [`ClientError::PreconditionFailed`](super::ClientError::PreconditionFailed).
     pub fn if_version(mut self, version: &Version) -> Delete<'a> {
         self.condition = Some(Condition::Version(version.clone()));
@@ -122,9 +128,9 @@ impl<'a> Delete<'a> {
 
 impl<'a> IntoFuture for Delete<'a> {
     type Output = Result<bool>;
-    type IntoFuture = Writing<'a, bool>;
+    type IntoFuture = WriteFuture<'a, bool>;
 
-    fn into_future(self) -> Writing<'a, bool> {
+    fn into_future(self) -> WriteFuture<'a, bool> {
         Box::pin(async move {
             let call = Call::delete(self.key, self.condition.as_ref())?;
             self.client.call(&call).await?.json::<Deleted>().map(|deleted| deleted.found)
@@ -132,7 +138,7 @@ impl<'a> IntoFuture for Delete<'a> {
     }
 }
 
-/// The answer to a DELETE.
+/// The response body of a DELETE.
 #[derive(Deserialize)]
 pub(super) struct Deleted {
     pub(super) found: bool,

@@ -1,14 +1,18 @@
-//! The parsers of what operators write, as functions of bytes; see [`crate::fuzzing`].
+//! Fuzz target for the configuration parsers; see [`crate::fuzzing`].
 
 use super::units::{Count, HostPort, List, Size, Span};
 use crate::security::{ApiKeys, Grant, Keyring, Right};
 
-/// Parses the bytes as values of flags, and as files of secrets and API keys.
+/// Parses the bytes as flag values, as a secret file and as an API key file.
 pub(crate) fn config(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     for line in text.lines() {
         if let Ok(size) = line.parse::<Size<0, { usize::MAX }>>() {
-            assert_eq!(size.to_string().parse(), Ok(size), "a size is read as it is written");
+            assert_eq!(
+                size.to_string().parse(),
+                Ok(size),
+                "formatting and parsing a size should return the same size"
+            );
         }
         let _ = line.parse::<List<HostPort>>();
         let _ = line.parse::<Span<0, { u64::MAX }>>();
@@ -21,17 +25,21 @@ pub(crate) fn config(bytes: &[u8]) {
     }
     if let Ok(keys) = ApiKeys::parse(&text) {
         for line in text.lines() {
-            assert!(keys.grant(line).is_none(), "a line of the file is no key");
+            assert!(
+                keys.grant(line).is_none(),
+                "the API keys file stores only hashes, so none of its lines should be accepted as an API key"
+            );
         }
     }
 }
 
-/// Valid inputs, to start from.
+/// Returns valid inputs to seed the fuzzer.
 pub(crate) fn corpus() -> Vec<Vec<u8>> {
     use rand::SeedableRng;
     let mut random = rand::rngs::StdRng::seed_from_u64(3);
     let secret = crate::security::Secret::generate(&mut random).to_text();
-    let (_, grant) = Grant::issue("web", &Right::ALL, &["page/".into()], &mut random).expect("a name");
+    let (_, grant) = Grant::issue("web", &Right::ALL, &["page/".into()], &mut random)
+        .expect("client name should be valid");
     let values = "256MiB\n18446744073709551615GiB\n500ms\n1h\n[::1]:8001\n127.0.0.1:8001\nhost:99999\n7\n";
     vec![values.into(), secret.into_bytes(), format!("# clients\n{grant}\n").into_bytes()]
 }

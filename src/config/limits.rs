@@ -1,4 +1,4 @@
-//! The flags that bound what a client can make big, slow or many.
+//! Flags that limit the size, duration and number of client requests and connections.
 
 use clap::Args;
 
@@ -6,47 +6,51 @@ use super::units::{Count, Size, Span};
 use crate::edge::Limits;
 use crate::node::BATCH_OPERATIONS_MAX;
 
-/// Below a second honest clients fail, and above an hour nothing is bounded.
+/// A client timeout, from 1 s to 1 h. A shorter timeout would disconnect legitimate clients, and a longer
+/// timeout would have no practical effect.
 type Timeout = Span<1000, 3_600_000>;
-/// The HTTP parser takes no less than 8 KiB. With more than 1 MiB each connection could hold too much.
+/// The value of `--max-header-size`. The HTTP parser requires at least 8 KiB. The 1 MiB maximum bounds the
+/// memory used per connection.
 type HeaderSize = Size<{ 8 << 10 }, { 1 << 20 }>;
 type BodyMemory = Size<{ 1 << 20 }, { 1 << 40 }>;
-type Many = Count<1, 1_000_000>;
+type LargeCount = Count<1, 1_000_000>;
 
-/// Limits of the edge, for HTTP and Redis together.
+/// Client limits, shared by HTTP and Redis.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Limits")]
 pub struct LimitArgs {
-    /// Maximum length of the request line and all headers together: 8KiB to 1MiB
+    /// Maximum total size of the request line and headers: 8KiB to 1MiB
     #[arg(long, value_name = "SIZE", default_value = "64KiB", env = "SHOAL_MAX_HEADER_SIZE")]
     pub max_header_size: HeaderSize,
-    /// Maximum number of headers of a request: 1 to 1000
+    /// Maximum number of headers per request: 1 to 1000
     #[arg(long, value_name = "N", default_value = "100", env = "SHOAL_MAX_HEADERS")]
     pub max_headers: Count<1, 1000>,
-    /// Maximum time for the headers of a request to arrive: 1s to 1h
+    /// Timeout for receiving the request headers: 1s to 1h
     #[arg(long, value_name = "DURATION", default_value = "10s", env = "SHOAL_HEADER_TIMEOUT")]
     pub header_timeout: Timeout,
-    /// Maximum time for the body of a request to arrive, and for the client to read the answer: 1s to 1h
+    /// Timeout for receiving a request body or sending a response: 1s to 1h
     #[arg(long, value_name = "DURATION", default_value = "30s", env = "SHOAL_BODY_TIMEOUT")]
     pub body_timeout: Timeout,
-    /// Maximum time that a connection stays open without a request: 1s to 1h. Choose more than 60s, after which shoal's own client closes
-    /// a connection. Redis clients that are served keep theirs
+    /// Timeout for idle connections: 1s to 1h. Keep this above 60s, the idle timeout of the shoal client.
+    /// Does not apply to authenticated Redis connections
     #[arg(long, value_name = "DURATION", default_value = "75s", env = "SHOAL_IDLE_TIMEOUT")]
     pub idle_timeout: Timeout,
-    /// Maximum memory for the long bodies of all requests, and as much again for answers: 1MiB to 1TiB. A single longer value is
-    /// still accepted [default: a twelfth of the memory for entries, from 4MiB to 256MiB]
+    /// Maximum total memory for large request bodies: 1MiB to 1TiB. Responses have a separate budget of the
+    /// same size. A single value may exceed this limit [default: 1/12 of --max-memory, between 4MiB and
+    /// 256MiB]
     #[arg(long, value_name = "SIZE", env = "SHOAL_MAX_BODY_MEMORY")]
     pub max_body_memory: Option<BodyMemory>,
-    /// Maximum number of open connections: 1 to 1000000. When all are taken, the clients with the most of them give one up [default:
-    /// one for each 256KiB of the available memory, at most 8192]
+    /// Maximum number of open connections: 1 to 1000000. At the limit, the node admits a new client by
+    /// closing a connection of the client that has the most connections [default: one per 256KiB of available
+    /// memory, up to 8192]
     #[arg(long, value_name = "N", env = "SHOAL_MAX_CONNECTIONS")]
-    pub max_connections: Option<Many>,
-    /// Maximum number of open connections from one address, or one public IPv6 /64 network: 1 to 1000000
+    pub max_connections: Option<LargeCount>,
+    /// Maximum number of open connections per IP address or public IPv6 /64 network: 1 to 1000000
     #[arg(long, value_name = "N", default_value = "2048", env = "SHOAL_MAX_CONNECTIONS_PER_ADDRESS")]
-    pub max_connections_per_address: Many,
-    /// Maximum number of requests in progress: 1 to 1000000
+    pub max_connections_per_address: LargeCount,
+    /// Maximum number of requests in flight: 1 to 1000000
     #[arg(long, value_name = "N", default_value = "4096", env = "SHOAL_MAX_REQUESTS")]
-    pub max_requests: Many,
+    pub max_requests: LargeCount,
     /// Maximum number of open event streams: 0 to 100000
     #[arg(long, value_name = "N", default_value = "64", env = "SHOAL_MAX_EVENT_STREAMS")]
     pub max_event_streams: Count<0, 100_000>,
@@ -56,7 +60,8 @@ pub struct LimitArgs {
 }
 
 impl LimitArgs {
-    /// `body_memory_bytes` is the bound if `--max-body-memory` is not given, and `connections` if `--max-connections` is not.
+    /// Converts the flags into `Limits`. `body_memory_bytes` and `connections` are the defaults for
+    /// `--max-body-memory` and `--max-connections`.
     pub(super) fn resolve(&self, body_memory_bytes: usize, connections: usize) -> Limits {
         Limits {
             head_bytes: self.max_header_size.bytes(),

@@ -1,110 +1,122 @@
-//! The memory that a node may use, and the parts for entries, for bodies and for the whole process.
+//! Computes a node's memory budgets for entries, request bodies and the whole process.
 //!
-//! Reads the limits once, at the start. Invariant: a size that an operator chose fits into the available memory, or is refused.
+//! System limits are read once, at startup. Invariant: an explicitly configured size is rejected unless it
+//! fits in the available memory.
 
 use std::fmt;
 
 use super::units::Size;
-use super::{ConfigError, bad};
+use super::{ConfigError, invalid_flag};
 use crate::runtime::AvailableMemory;
 
 const MIB: usize = 1 << 20;
-/// A store of less than 1 MiB holds too little to be of use, and most of it would be bookkeeping.
+/// The value of `--max-memory`. The minimum is 1 MiB, because a smaller store would use most of its memory
+/// for overhead.
 pub(super) type MaxMemory = Size<MIB, { usize::MAX }>;
-/// Default memory for entries where only the machine limits the process, because the machine runs other processes, too.
-const ENTRIES_ON_MACHINE: usize = 256 * MIB;
-/// Share of the available memory that entries may take by default, in percent.
+/// The default memory limit for entries when there is no container memory limit. The value is low because the
+/// node may share the host with other processes.
+const ENTRY_BYTES_WITHOUT_LIMIT: usize = 256 * MIB;
+/// Default percentage of the available memory to use for entries.
 const ENTRIES_PERCENT: usize = 67;
-/// Bodies of requests may take the memory for entries divided by this, and responses as much again. [`BODIES`] has the minimum
-/// and the maximum.
-const BODIES_PART: usize = 12;
-const BODIES: [usize; 2] = [4 * MIB, 256 * MIB];
-/// A connection takes 17 to 39 KiB, the most under TLS once it has sent a head of 16 KiB, because the parser keeps its buffer. With one
-/// connection for so much memory, all of them take an eighth of it.
+/// The memory limit for entries is divided by this value to get the default budget for request bodies. The
+/// result is clamped to [`BODY_MEMORY_RANGE`]. Responses have a separate budget of the same size.
+const BODY_MEMORY_DIVISOR: usize = 12;
+const BODY_MEMORY_RANGE: [usize; 2] = [4 * MIB, 256 * MIB];
+/// The default connection limit is the available memory divided by this value.
+///
+/// A connection uses 17 to 39 KiB, so at the limit, connections use at most about 15% of the available
+/// memory. The worst case is a TLS connection whose HTTP parser still holds a buffer for 16 KiB of headers.
 const BYTES_PER_CONNECTION: usize = 256 << 10;
-const CONNECTIONS: [usize; 2] = [64, 8192];
-/// Long values are in memory in three roles: as request bodies, as responses, and on their way from other nodes. Each role takes
-/// at most the memory for bodies and one longest value. The values that edits make take one longest value more.
-const IN_HAND: usize = 3;
-/// Memory that the process takes besides: 7 MiB at its start, the rest for connections.
-const PROCESS_BYTES: usize = 16 * MIB;
+const CONNECTIONS_RANGE: [usize; 2] = [64, 8192];
+/// The number of memory budgets for large values: one each for request bodies, responses, and transfers from
+/// other nodes. Each budget allows `--max-body-memory` plus `--max-value-size` bytes. The memory for
+/// read-modify-write results is counted separately; see [`process`].
+const BUFFER_KINDS: usize = 3;
+/// Fixed memory overhead of the process. The process uses 7 MiB at startup, and the rest of this amount is
+/// for connections.
+const PROCESS_OVERHEAD_BYTES: usize = 16 * MIB;
 
-/// The memory for entries, and where the number comes from.
+/// The memory limits for entries and for the process, and how they were derived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryMemory {
-    /// The maximum for entries.
+    /// The limit for entries, in bytes.
     pub bytes: usize,
-    /// The maximum for the whole process.
+    /// The maximum memory use of the whole process, in bytes.
     pub process_bytes: usize,
-    /// `None` if an operator chose the size.
+    /// The available memory from which the default limit was computed, or `None` if `--max-memory` was set.
     derived_from: Option<AvailableMemory>,
 }
 
-/// The memory for entries: the value of `--max-memory`, or the default for the available memory.
+/// Returns the memory limit for entries: `--max-memory` if it is set, otherwise a default derived from the
+/// available memory.
 pub(super) fn entries(available: AvailableMemory, given: Option<MaxMemory>) -> usize {
-    given.map_or_else(|| entries_by_default(available).max(MIB), MaxMemory::bytes)
+    given.map_or_else(|| default_entry_bytes(available).max(MIB), MaxMemory::bytes)
 }
 
-/// Works out what the whole process takes if entries may take `entries`.
+/// Computes the maximum memory use of the process. `entries` is the memory limit for entries, in bytes.
+/// `given` is the value of `--max-memory`, if set.
 ///
 /// # Errors
-/// When `given`, the value of `--max-memory`, does not fit into the available memory, or a value of `--max-body-memory` does
-/// not. The defaults were measured to fit, though not with all limits reached at once.
+/// Fails if the process could exceed the available memory and either `--max-memory` or `--max-body-memory` is
+/// above its default. The defaults are always accepted, because measured usage with them stayed within the
+/// available memory. However, no measurement filled all memory budgets at once.
 pub(super) fn process(
     available: AvailableMemory,
     entries: usize,
     given: Option<MaxMemory>,
     bodies: usize,
-    longest_value: usize,
+    max_value_bytes: usize,
 ) -> Result<EntryMemory, ConfigError> {
-    let in_hand = IN_HAND.saturating_mul(bodies.saturating_add(longest_value)).saturating_add(longest_value);
-    let process_bytes = entries.saturating_add(in_hand).saturating_add(PROCESS_BYTES);
+    let buffered =
+        BUFFER_KINDS.saturating_mul(bodies.saturating_add(max_value_bytes)).saturating_add(max_value_bytes);
+    let process_bytes = entries.saturating_add(buffered).saturating_add(PROCESS_OVERHEAD_BYTES);
     if available.is_limited && process_bytes > available.bytes && bodies > self::bodies(entries) {
         let reason = format!(
-            "does not fit: the whole process may take {}MiB then, and {available}; without the flag it is {}MiB",
+            "too large: the process could use up to {}MiB, but {available}; the default is {}MiB",
             process_bytes / MIB,
             self::bodies(entries) / MIB
         );
-        return Err(bad("max-body-memory", &format!("{}MiB", bodies / MIB), reason));
+        return Err(invalid_flag("max-body-memory", &format!("{}MiB", bodies / MIB), reason));
     }
     let Some(given) = given else {
         let process_bytes =
             if available.is_limited { process_bytes.min(available.bytes) } else { process_bytes };
         return Ok(EntryMemory { bytes: entries, process_bytes, derived_from: Some(available) });
     };
-    if available.is_limited && process_bytes > available.bytes && entries > entries_by_default(available) {
+    if available.is_limited && process_bytes > available.bytes && entries > default_entry_bytes(available) {
         let reason = format!(
-            "does not fit: the whole process may take {}MiB then, and {available}; without the flag entries may take {}MiB, and more \
-             with a lower --max-value-size or --max-body-memory",
+            "too large: the process could use up to {}MiB, but {available}; use the default of {}MiB, or lower \
+             --max-value-size or --max-body-memory",
             process_bytes / MIB,
-            entries_by_default(available) / MIB
+            default_entry_bytes(available) / MIB
         );
-        return Err(bad("max-memory", &given.to_string(), reason));
+        return Err(invalid_flag("max-memory", &given.to_string(), reason));
     }
     Ok(EntryMemory { bytes: entries, process_bytes, derived_from: None })
 }
 
-fn entries_by_default(available: AvailableMemory) -> usize {
-    let besides = PROCESS_BYTES + available.bytes / BODIES_PART;
-    let part = (available.bytes / 100 * ENTRIES_PERCENT).min(available.bytes.saturating_sub(besides));
-    if available.is_limited { part } else { part.min(ENTRIES_ON_MACHINE) }
+fn default_entry_bytes(available: AvailableMemory) -> usize {
+    let overhead = PROCESS_OVERHEAD_BYTES + available.bytes / BODY_MEMORY_DIVISOR;
+    let part = (available.bytes / 100 * ENTRIES_PERCENT).min(available.bytes.saturating_sub(overhead));
+    if available.is_limited { part } else { part.min(ENTRY_BYTES_WITHOUT_LIMIT) }
 }
 
-/// The maximum for long request bodies, and again for responses, with so many bytes of entries.
+/// Returns the default memory budget for large request bodies. `entries` is the memory limit for entries, in
+/// bytes. Responses have a separate budget of the same size.
 pub(super) fn bodies(entries: usize) -> usize {
-    (entries / BODIES_PART).clamp(BODIES[0], BODIES[1])
+    (entries / BODY_MEMORY_DIVISOR).clamp(BODY_MEMORY_RANGE[0], BODY_MEMORY_RANGE[1])
 }
 
-/// The number of connections that clients may have open by default.
+/// Returns the default value of `--max-connections`.
 pub(super) fn connections(available: AvailableMemory) -> usize {
-    (available.bytes / BYTES_PER_CONNECTION).clamp(CONNECTIONS[0], CONNECTIONS[1])
+    (available.bytes / BYTES_PER_CONNECTION).clamp(CONNECTIONS_RANGE[0], CONNECTIONS_RANGE[1])
 }
 
 impl fmt::Display for EntryMemory {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [entries, process] = [self.bytes, self.process_bytes].map(|bytes| bytes / MIB);
-        write!(out, "entries may take {entries}MiB of memory, the whole process {process}MiB")?;
-        self.derived_from.map_or(Ok(()), |available| write!(out, ", as {available}"))
+        write!(out, "entries {entries}MiB, whole process {process}MiB")?;
+        self.derived_from.map_or(Ok(()), |available| write!(out, " (default, because {available})"))
     }
 }
 
@@ -116,7 +128,8 @@ mod tests {
         AvailableMemory { bytes: mib * MIB, is_limited: true }
     }
 
-    /// The MiB that entries and the process take, with values of at most 8 MiB.
+    /// Returns the memory limits for entries and for the process, in MiB. Assumes a maximum value size of 8
+    /// MiB.
     fn memory(available: AvailableMemory, given: Option<&str>) -> Result<[usize; 2], String> {
         let given = given.map(|text| text.parse().unwrap());
         let bytes = entries(available, given);
@@ -127,11 +140,11 @@ mod tests {
     }
 
     #[test]
-    fn entries_take_most_of_a_container_and_a_bounded_part_of_a_machine() {
+    fn default_is_most_of_a_container_but_capped_on_a_host() {
         let machine = |mib: usize| AvailableMemory { is_limited: false, ..container(mib) };
         assert_eq!(memory(container(128), None), Ok([85, 128]));
         assert_eq!(memory(container(4096), None), Ok([2744, 3478]));
-        assert_eq!(memory(container(64), None), Ok([42, 64]), "the rest is for the process itself");
+        assert_eq!(memory(container(64), None), Ok([42, 64]), "the rest is process overhead");
         assert_eq!(memory(container(8), None), Ok([1, 8]));
         assert_eq!(memory(machine(24 << 10), None), Ok([256, 367]));
         assert_eq!(memory(machine(256), None), Ok([171, 262]));
@@ -140,20 +153,24 @@ mod tests {
     }
 
     #[test]
-    fn memory_for_bodies_that_cannot_fit_is_refused() {
+    fn oversized_body_memory_is_rejected() {
         let all = |available: AvailableMemory, bodies| process(available, 85 * MIB, None, bodies, 8 * MIB);
-        let refused = all(container(128), 100 << 30).unwrap_err().to_string();
+        let error = all(container(128), 100 << 30).unwrap_err().to_string();
         assert!(
-            refused.starts_with("--max-body-memory \"102400MiB\"") && refused.ends_with("it is 7MiB"),
-            "{refused}"
+            error.starts_with("--max-body-memory \"102400MiB\"") && error.ends_with("the default is 7MiB"),
+            "{error}"
         );
-        assert!(all(container(128), usize::MAX).is_err(), "no overflow");
+        assert!(all(container(128), usize::MAX).is_err(), "the sum should not overflow");
         assert!(all(container(4096), 100 * MIB).is_ok());
     }
 
     #[test]
-    fn what_cannot_fit_is_refused_with_what_would() {
-        assert_eq!(memory(container(128), Some("85MiB")), Ok([85, 154]), "no more than without the flag");
+    fn oversized_max_memory_error_suggests_the_default() {
+        assert_eq!(
+            memory(container(128), Some("85MiB")),
+            Ok([85, 154]),
+            "a value up to the default is always accepted"
+        );
         assert_eq!(memory(container(1024), Some("700MiB")), Ok([700, 922]));
         assert_eq!(
             memory(AvailableMemory { is_limited: false, ..container(128) }, Some("1GiB")),
@@ -161,8 +178,8 @@ mod tests {
         );
         assert_eq!(
             memory(container(128), Some("100MiB")).unwrap_err(),
-            "--max-memory \"100MiB\": does not fit: the whole process may take 172MiB then, and the container allows 128MiB; without \
-             the flag entries may take 85MiB, and more with a lower --max-value-size or --max-body-memory"
+            "--max-memory \"100MiB\": too large: the process could use up to 172MiB, but the container allows 128MiB; use the \
+             default of 85MiB, or lower --max-value-size or --max-body-memory"
         );
     }
 }

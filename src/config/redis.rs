@@ -1,4 +1,5 @@
-//! The flags of the further ports for Redis clients. Plain clients need none: they use the port of `--listen`.
+//! Flags for the Redis Sentinel and Redis Cluster ports. Standalone Redis clients use the `--listen` port and
+//! need no flags.
 
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
@@ -6,30 +7,33 @@ use std::str::FromStr;
 use clap::Args;
 
 use super::units::{ClusterName, HostName, HostPort, ValueError};
-use super::{ConfigError, Listen, bad};
+use super::{ConfigError, Listen, invalid_flag};
 use crate::node::Endpoints;
 
-/// Ports for clients of Redis Sentinel and of Redis Cluster.
+/// Ports for Redis Sentinel and Redis Cluster clients.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Redis")]
 pub struct RedisArgs {
-    /// Address for clients of Redis Sentinel, host:port or :port. The node tells them that it is the master [default: none]
+    /// Address to listen on for Redis Sentinel clients: host:port or :port. The node reports itself as the
+    /// master [default: none]
     #[arg(long, value_name = "ADDR", env = "SHOAL_REDIS_SENTINEL_LISTEN")]
     pub redis_sentinel_listen: Option<Listen>,
-    /// Name of the master that clients of Redis Sentinel ask for
+    /// Master name for Redis Sentinel clients
     #[arg(long, value_name = "NAME", default_value = "mymaster", env = "SHOAL_REDIS_SENTINEL_NAME")]
     pub redis_sentinel_name: ClusterName,
-    /// Address for clients of Redis Cluster, host:port or :port. The node tells them one range of slots for each node that has such a
-    /// port [default: none]
+    /// Address to listen on for Redis Cluster clients: host:port or :port. Clients see one slot range for
+    /// each node that sets this flag [default: none]
     #[arg(long, value_name = "ADDR", env = "SHOAL_REDIS_CLUSTER_LISTEN")]
     pub redis_cluster_listen: Option<Listen>,
-    /// Host by which those two kinds of clients reach this node. With only one of the two ports, host:port also names the port that
-    /// they send their commands to [default: the host of --advertise]
+    /// Host to advertise to Redis Sentinel and Redis Cluster clients. If you enable Sentinel or Cluster but
+    /// not both, you can pass host:port to also set the port that clients send commands to [default: the host
+    /// of --advertise]
     #[arg(long, value_name = "ADDR", env = "SHOAL_REDIS_ADVERTISE")]
     pub redis_advertise: Option<RedisAdvertise>,
 }
 
-/// A host with or without a port. Clients resolve it, so the node does not.
+/// The value of `--redis-advertise`: a host with an optional port. The node passes the host to clients
+/// without resolving it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedisAdvertise {
     host: String,
@@ -50,19 +54,19 @@ impl FromStr for RedisAdvertise {
             return Ok(RedisAdvertise { host: host.into(), port });
         }
         Err(ValueError(
-            "must be a host that clients can reach, or host:port, for example cache.example".into(),
+            "must be a host or host:port that clients can reach, for example cache.example".into(),
         ))
     }
 }
 
-/// The further ports for Redis clients.
+/// The additional ports for Redis clients.
 #[derive(Clone, Debug)]
 pub struct RedisConfig {
-    /// Where clients of Sentinel connect.
+    /// The listen address for Redis Sentinel clients.
     pub sentinel: Option<SocketAddr>,
-    /// The name of the master.
+    /// The master name reported to Sentinel clients.
     pub sentinel_name: String,
-    /// Where clients of Redis Cluster connect.
+    /// The listen address for Redis Cluster clients.
     pub cluster: Option<SocketAddr>,
     advertise: Option<RedisAdvertise>,
 }
@@ -76,13 +80,12 @@ impl RedisArgs {
         let cluster = resolve(&self.redis_cluster_listen, "redis-cluster-listen")?;
         match (&self.redis_advertise, sentinel, cluster) {
             (Some(RedisAdvertise { host, .. }), None, None) => {
-                let reason = "only --redis-sentinel-listen and --redis-cluster-listen tell an address; add one of them";
-                return Err(bad("redis-advertise", host, reason));
+                let reason = "requires --redis-sentinel-listen or --redis-cluster-listen";
+                return Err(invalid_flag("redis-advertise", host, reason));
             }
             (Some(RedisAdvertise { host, port: Some(port) }), Some(_), Some(_)) => {
-                let reason =
-                    "one port cannot serve clients of Sentinel and of Redis Cluster; name the host alone";
-                return Err(bad("redis-advertise", &format!("{host}:{port}"), reason));
+                let reason = "cannot include a port when both Sentinel and Redis Cluster are enabled; specify only the host";
+                return Err(invalid_flag("redis-advertise", &format!("{host}:{port}"), reason));
             }
             _ => {}
         }
@@ -92,7 +95,8 @@ impl RedisArgs {
 }
 
 impl RedisConfig {
-    /// The addresses that clients are told by a node with this advertised address, and with its further ports bound at these.
+    /// Returns the endpoints to advertise to Redis clients. `node` is the node's advertised address.
+    /// `sentinel` and `cluster` are the bound addresses of the Sentinel and Redis Cluster listeners.
     #[must_use]
     pub fn endpoints(
         &self,
@@ -100,16 +104,17 @@ impl RedisConfig {
         sentinel: Option<SocketAddr>,
         cluster: Option<SocketAddr>,
     ) -> Endpoints {
-        let told = |bound: SocketAddr, port: Option<u16>| {
+        let endpoint = |bound: SocketAddr, port: Option<u16>| {
             let ip = if bound.ip().is_unspecified() { node.ip() } else { bound.ip() };
-            let host = self.advertise.as_ref().map_or_else(|| ip.to_string(), |told| told.host.clone());
+            let host =
+                self.advertise.as_ref().map_or_else(|| ip.to_string(), |advertise| advertise.host.clone());
             (host, port.unwrap_or(bound.port()))
         };
-        let port = self.advertise.as_ref().and_then(|told| told.port);
+        let port = self.advertise.as_ref().and_then(|advertise| advertise.port);
         Endpoints {
-            plain: told(node, port),
-            sentinel: sentinel.map(|bound| told(bound, None)),
-            cluster: cluster.map(|bound| told(bound, port)),
+            plain: endpoint(node, port),
+            sentinel: sentinel.map(|bound| endpoint(bound, None)),
+            cluster: cluster.map(|bound| endpoint(bound, port)),
         }
     }
 }

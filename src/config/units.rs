@@ -1,6 +1,7 @@
-//! Sizes, durations, counts and addresses as operators write them.
+//! Parsers for sizes, durations, counts and addresses in the configuration.
 //!
-//! Flags, environment variables and files take the same text. Invariant: a value lies within the bounds of its type.
+//! Flags, environment variables and files use the same syntax. Invariant: a parsed value is between the
+//! minimum and maximum that its type parameters specify.
 
 use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -12,10 +13,10 @@ use rustls::pki_types::ServerName;
 use serde::Deserialize;
 use tokio_rustls::rustls;
 
-use super::{ConfigError, bad};
-use crate::model::host_port;
+use super::{ConfigError, invalid_flag};
+use crate::types::host_port;
 
-/// The text is not a value of the type. The error says what is accepted.
+/// An invalid value. The message describes the accepted values.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ValueError(pub(super) String);
@@ -30,12 +31,12 @@ pub struct Size<const MIN: usize, const MAX: usize>(usize);
 #[serde(try_from = "String")]
 pub struct Span<const MIN_MS: u64, const MAX_MS: u64>(Duration);
 
-/// A whole number from `MIN` to `MAX`.
+/// An integer from `MIN` to `MAX`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Count<const MIN: usize, const MAX: usize>(usize);
 
-/// `host:port`. The host may be a name, which is not resolved yet.
+/// A `host:port` address. The host may be an unresolved name.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct HostPort(String);
@@ -50,16 +51,16 @@ pub struct HostName(String);
 #[serde(try_from = "String")]
 pub struct ClusterName(String);
 
-/// Values separated by commas. Spaces around an item and empty items are ignored, so that a comma may end the list.
+/// A comma-separated list. Items are trimmed and empty items are skipped, so a trailing comma is allowed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct List<T>(pub(crate) Vec<T>);
 
 impl<const MIN: usize, const MAX: usize> Size<MIN, MAX> {
-    pub(super) fn of(bytes: usize) -> Self {
+    pub(super) fn from_bytes(bytes: usize) -> Self {
         Size(bytes)
     }
 
-    /// The number of bytes.
+    /// Returns the size in bytes.
     #[must_use]
     pub fn bytes(self) -> usize {
         self.0
@@ -85,15 +86,15 @@ impl<const MIN: usize, const MAX: usize> FromStr for Size<MIN, MAX> {
         };
         let bytes =
             number.parse::<usize>().ok().zip(factor).and_then(|(number, unit)| number.checked_mul(unit));
-        let accepted = "must be a number of bytes with or without KiB, MiB, GiB, TiB (or Ki, Mi, Gi, Ti), KB, MB, GB or TB";
+        let accepted = "must be a size in bytes, with an optional unit: KiB, MiB, GiB, TiB (or Ki, Mi, Gi, Ti), KB, MB, GB or TB";
         match bytes {
             Some(bytes) if (MIN..=MAX).contains(&bytes) => Ok(Size(bytes)),
             Some(_) if MAX == usize::MAX => {
                 Err(ValueError(format!("must be at least {}", Size::<0, MAX>(MIN))))
             }
             Some(_) => {
-                let [least, most] = [MIN, MAX].map(Size::<0, { usize::MAX }>);
-                Err(ValueError(format!("must be from {least} to {most}")))
+                let [min, max] = [MIN, MAX].map(Size::<0, { usize::MAX }>);
+                Err(ValueError(format!("must be from {min} to {max}")))
             }
             None => Err(ValueError(accepted.into())),
         }
@@ -112,7 +113,7 @@ impl<const MIN: usize, const MAX: usize> fmt::Display for Size<MIN, MAX> {
 }
 
 impl<const MIN_MS: u64, const MAX_MS: u64> Span<MIN_MS, MAX_MS> {
-    /// The duration.
+    /// Returns the value as a `Duration`.
     #[must_use]
     pub fn duration(self) -> Duration {
         self.0
@@ -135,16 +136,17 @@ impl<const MIN_MS: u64, const MAX_MS: u64> FromStr for Span<MIN_MS, MAX_MS> {
         match ms.filter(|ms| (MIN_MS..=MAX_MS).contains(ms)) {
             Some(ms) => Ok(Span(Duration::from_millis(ms))),
             None => {
-                let [shortest, longest] = [MIN_MS, MAX_MS].map(spelled);
-                let reason = format!("must be a whole number of ms, s, m or h, from {shortest} to {longest}");
+                let [shortest, longest] = [MIN_MS, MAX_MS].map(format_duration);
+                let reason =
+                    format!("must be an integer with a unit (ms, s, m or h), from {shortest} to {longest}");
                 Err(ValueError(reason))
             }
         }
     }
 }
 
-/// Milliseconds in the form that the flags accept.
-fn spelled(ms: u64) -> String {
+/// Formats a number of milliseconds in the duration syntax of the flags, for example `500ms`.
+fn format_duration(ms: u64) -> String {
     match ms {
         0 => "0s".into(),
         _ if ms.is_multiple_of(3_600_000) => format!("{}h", ms / 3_600_000),
@@ -153,7 +155,7 @@ fn spelled(ms: u64) -> String {
     }
 }
 
-/// Splits a text into its digits and the unit after them.
+/// Splits a string into its leading digits and the unit that follows.
 fn split_unit(text: &str) -> (&str, &str) {
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
@@ -161,7 +163,7 @@ fn split_unit(text: &str) -> (&str, &str) {
 }
 
 impl<const MIN: usize, const MAX: usize> Count<MIN, MAX> {
-    /// The number.
+    /// Returns the value as a `usize`.
     #[must_use]
     pub fn get(self) -> usize {
         self.0
@@ -173,35 +175,35 @@ impl<const MIN: usize, const MAX: usize> FromStr for Count<MIN, MAX> {
 
     fn from_str(text: &str) -> Result<Self, ValueError> {
         let number = text.parse().ok().filter(|number| (MIN..=MAX).contains(number));
-        number.map(Count).ok_or_else(|| ValueError(format!("must be a whole number from {MIN} to {MAX}")))
+        number.map(Count).ok_or_else(|| ValueError(format!("must be an integer from {MIN} to {MAX}")))
     }
 }
 
 impl HostPort {
-    pub(super) fn of(address: SocketAddr) -> HostPort {
+    pub(super) fn from_address(address: SocketAddr) -> HostPort {
         HostPort(address.to_string())
     }
 
-    /// The whole text.
+    /// Returns the address as `host:port`.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The host alone, an IPv6 address in brackets.
+    /// Returns the host part. An IPv6 address keeps its brackets.
     #[must_use]
     pub fn host(&self) -> &str {
         self.0.rsplit_once(':').map_or(&self.0, |(host, _)| host)
     }
 
-    /// All addresses of the host, at least one.
+    /// Resolves the host to one or more socket addresses.
     pub(super) fn resolve(&self, flag: &'static str) -> Result<Vec<SocketAddr>, ConfigError> {
         let resolved = self
             .0
             .to_socket_addrs()
-            .map_err(|error| bad(flag, &self.0, format!("cannot be resolved: {error}")))?;
+            .map_err(|error| invalid_flag(flag, &self.0, format!("cannot be resolved: {error}")))?;
         let all: Vec<_> = resolved.collect();
-        if all.is_empty() { Err(bad(flag, &self.0, "has no address")) } else { Ok(all) }
+        if all.is_empty() { Err(invalid_flag(flag, &self.0, "resolves to no addresses")) } else { Ok(all) }
     }
 }
 
@@ -215,7 +217,7 @@ impl FromStr for HostPort {
 }
 
 impl HostName {
-    /// The name.
+    /// Returns the host name as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -226,8 +228,11 @@ impl FromStr for HostName {
     type Err = ValueError;
 
     fn from_str(text: &str) -> Result<HostName, ValueError> {
-        let fits = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
-        if !text.is_empty() && text.strip_suffix('.').unwrap_or(text).len() <= 253 && text.chars().all(fits) {
+        let is_valid = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+        if !text.is_empty()
+            && text.strip_suffix('.').unwrap_or(text).len() <= 253
+            && text.chars().all(is_valid)
+        {
             return Ok(HostName(text.into()));
         }
         Err(ValueError("must be a host name without scheme or port, for example cache.example".into()))
@@ -235,7 +240,7 @@ impl FromStr for HostName {
 }
 
 impl ClusterName {
-    /// The name.
+    /// Returns the cluster name as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -270,7 +275,7 @@ impl<T: FromStr<Err = ValueError>> FromStr for List<T> {
     }
 }
 
-/// Parses the name that a certificate must have.
+/// Parses the value of `--tls-server-name`.
 pub(crate) fn server_name(text: &str) -> Result<ServerName<'static>, ValueError> {
     let name = ServerName::try_from(text.to_string());
     name.map_err(|_| ValueError("must be a host name or an IP address".into()))
@@ -282,13 +287,14 @@ pub(super) fn collector(text: &str) -> Result<Uri, ValueError> {
         text.parse::<Uri>().ok().filter(|uri| uri.scheme_str() == Some("http") && uri.query().is_none());
     uri.ok_or_else(|| {
         ValueError(
-            "must be a collector's address for OTLP over plain HTTP, for example http://127.0.0.1:4318"
+            "must be the URL of a collector that accepts OTLP over plain HTTP, for example http://127.0.0.1:4318"
                 .into(),
         )
     })
 }
 
-/// Values in a file have the form of the flag's value.
+/// Implements `TryFrom<String>` for each type, so that the configuration file accepts the same syntax as the
+/// flags.
 macro_rules! from_string {
     ($($type:ty: [$($bound:tt)*],)*) => {
         $(impl<$($bound)*> TryFrom<String> for $type {

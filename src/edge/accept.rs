@@ -1,6 +1,7 @@
-//! The accept loop: serves connections within the limits, and refuses the others with a reason.
+//! The accept loop. It serves connections up to the configured limits. Connections over a limit receive an
+//! error response that explains the rejection.
 //!
-//! Invariant: refused clients never hold up those that are served.
+//! Invariant: rejected clients never delay accepted clients.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,32 +12,36 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::TaskTracker;
 use tracing::{debug, warn};
 
-use super::connection::{self, Place, STOP_TIMEOUT};
+use super::connection::{self, Admission, DRAIN_TIMEOUT};
 use super::protocol::Protocol;
-use super::state::{Complaint, Edge};
+use super::state::{Edge, LogKind};
 use crate::runtime::{TcpListener, TcpStream, task};
 
-/// How many clients beyond the limits are answered at a time: probes as always, others with the reason. More are closed without a word.
-const REFUSALS_MAX: usize = 256;
-/// How long to wait for other connections to be closed when the system gives no more.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// Maximum number of extra connections that the node accepts after it reaches its connection limit. On these
+/// connections, the node answers health probes and rejects all other requests. Any further connection is
+/// closed without a response.
+const REJECTED_MAX: usize = 256;
+/// How long to wait after `accept` fails. The delay lets other connections close and release their file
+/// descriptors.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// The connections of one listener.
+/// The state shared by all connections accepted from one listener.
 struct Connections<P> {
     edge: Edge,
     protocol: Arc<P>,
     tasks: TaskTracker,
-    refusals: Arc<Semaphore>,
+    rejected_permits: Arc<Semaphore>,
 }
 
 impl Edge {
-    /// Accepts connections and has `protocol` serve them until the node stops, then lets open requests finish for a moment.
+    /// Accepts connections and serves them with `protocol` until the node shuts down, then briefly drains
+    /// in-flight requests.
     pub(crate) async fn serve<P: Protocol>(self, listener: TcpListener, protocol: P) {
         let connections = Connections {
             edge: self,
             protocol: Arc::new(protocol),
             tasks: TaskTracker::new(),
-            refusals: Arc::new(Semaphore::new(REFUSALS_MAX)),
+            rejected_permits: Arc::new(Semaphore::new(REJECTED_MAX)),
         };
         let edge = &connections.edge;
         loop {
@@ -48,33 +53,33 @@ impl Edge {
             match accepted {
                 Ok((stream, address)) => connections.add(stream, address),
                 Err(error) => {
-                    // Out of file descriptors, most likely.
-                    if edge.complaints.is_due(Complaint::Accept) {
-                        warn!(%error, "could not accept a connection; more of these are not logged for a minute");
+                    // `accept` most likely failed because the process has run out of file descriptors.
+                    if edge.log_limiter.should_log(LogKind::Accept) {
+                        warn!(%error, log_rate_limited = true, "failed to accept a connection");
                     }
-                    sleep(ACCEPT_PAUSE).await;
+                    sleep(ACCEPT_BACKOFF).await;
                 }
             }
         }
         drop(listener);
         connections.tasks.close();
-        if timeout(STOP_TIMEOUT, connections.tasks.wait()).await.is_err() {
-            debug!("closed connections with requests under way");
+        if timeout(DRAIN_TIMEOUT, connections.tasks.wait()).await.is_err() {
+            debug!("drain timed out; closing connections with requests in flight");
         }
     }
 }
 
 impl<P: Protocol> Connections<P> {
     fn add(&self, stream: TcpStream, address: SocketAddr) {
-        let (edge, metrics) = (&self.edge, self.edge.node.metrics());
+        let (edge, metrics) = (&self.edge, &self.edge.node.metrics);
         metrics.http_connections.inc();
         let is_member = edge.node.is_member(address.ip().to_canonical());
-        let place = match edge.connections.admit(address.ip(), is_member) {
-            Ok(permit) => Place::Taken(permit),
+        let admission = match edge.connections.admit(address.ip(), is_member) {
+            Ok(permit) => Admission::Admitted(permit),
             Err(rejection) => {
                 metrics.refuse(rejection.limit());
-                let Ok(permit) = self.refusals.clone().try_acquire_owned() else { return };
-                Place::Refused(rejection, permit)
+                let Ok(permit) = self.rejected_permits.clone().try_acquire_owned() else { return };
+                Admission::Rejected(rejection, permit)
             }
         };
         self.tasks.spawn(task(connection::serve(
@@ -82,7 +87,7 @@ impl<P: Protocol> Connections<P> {
             self.protocol.clone(),
             stream,
             address,
-            place,
+            admission,
         )));
     }
 }

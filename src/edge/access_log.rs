@@ -1,6 +1,6 @@
-//! The metrics of requests about keys, and the access log.
+//! Metrics and access logging for key operations.
 //!
-//! Invariant: an operation is counted and logged once, whether it succeeded or not.
+//! Invariant: each operation is counted and logged exactly once, whether or not it succeeds.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,25 +10,25 @@ use crate::node::{NodeError, Operation, Outcome};
 use crate::telemetry::{self, ACCESS_LOG, Route, traces};
 
 impl Edge {
-    /// Counts an operation and, with `--access-log`, logs it.
-    pub(super) fn note(
+    /// Records an operation in the metrics and, with `--access-log`, in the access log.
+    pub(super) fn record_operation(
         &self,
         operation: &Operation,
         result: Result<(&Outcome, Route), &NodeError>,
-        took: Duration,
+        elapsed: Duration,
     ) {
         let (kind, name) = match operation {
             Operation::Get(_) => (telemetry::Operation::Get, "GET"),
             Operation::Put(..) => (telemetry::Operation::Put, "PUT"),
             Operation::Delete(..) => (telemetry::Operation::Delete, "DELETE"),
-            Operation::Edit(..) => (telemetry::Operation::Edit, "EDIT"),
+            Operation::Rmw(..) => (telemetry::Operation::Rmw, "RMW"),
         };
         let route = result.map_or(Route::Local, |(_, route)| route);
-        self.node.metrics().request(kind, route, took);
-        self.note_key(operation, result.ok().map(|(outcome, _)| outcome));
-        traces::took(route);
+        self.node.metrics.record_request(kind, route, elapsed);
+        self.record_key_access(operation, result.ok().map(|(outcome, _)| outcome));
+        traces::record_route(route);
         if let (Operation::Get(_), Ok((outcome, route))) = (operation, result) {
-            self.node.metrics().read(route, matches!(outcome, Outcome::Hit(_)));
+            self.node.metrics.record_read(route, matches!(outcome, Outcome::Hit(_)));
         }
         if self.has_access_log.load(Ordering::Relaxed) {
             let status = match result.map(|(outcome, _)| outcome) {
@@ -36,11 +36,11 @@ impl Edge {
                 Ok(Outcome::Miss(_) | Outcome::Gone) => "miss",
                 Ok(Outcome::Stored { .. }) => "stored",
                 Ok(Outcome::Deleted { .. }) => "deleted",
-                Ok(Outcome::Edited(edited)) if edited.version.is_some() => "stored",
-                Ok(Outcome::Edited(_)) => "unchanged",
+                Ok(Outcome::Rmw(rmw_result)) if rmw_result.version.is_some() => "stored",
+                Ok(Outcome::Rmw(_)) => "unchanged",
                 Err(_) => "error",
             };
-            let duration = format!("{}ms", took.as_millis());
+            let duration = format!("{}ms", elapsed.as_millis());
             tracing::info!(target: ACCESS_LOG, operation = name, key = %operation.key(), duration, status, "request");
         }
     }

@@ -1,6 +1,7 @@
-//! The memory and the time that bodies of requests may take while they arrive.
+//! Memory and time limits for reading request bodies.
 //!
-//! Counts bytes; the protocol reads and keeps them. Invariant: nothing is counted that was only announced.
+//! This module only does the accounting. The protocol implementation reads and buffers the body. Invariant: a
+//! body is charged for the bytes received so far, never for its declared length.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,38 +10,38 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::time::timeout;
 
-use super::account::Account;
+use super::budgets::MemoryBudgets;
 use crate::node::NodeError;
-use crate::runtime::{Held, SHORT_BYTES};
+use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 use crate::telemetry::{Limit, Metrics};
 
-/// The part of a head or a body that does not count while it arrives: more than nearly every head has, with a key of the
-/// longest kind.
+/// Up to this size, a partially received request head or body is not charged to a memory budget. Almost all
+/// heads (the request line and the headers) are smaller, even with a cache key of maximum length.
 pub(crate) const UNCOUNTED_BYTES: usize = 4 << 10;
 
-/// Bounds the bodies of all requests that this node has in hand.
-pub(crate) struct Bodies {
+/// Enforces the memory and time limits for request bodies, across all connections.
+pub(crate) struct BodyLimiter {
     timeout: Duration,
-    account: Arc<Account>,
+    budgets: Arc<MemoryBudgets>,
     metrics: Arc<Metrics>,
 }
 
-/// The memory that one body has.
+/// The memory reserved for one body.
 #[derive(Debug, Default)]
 pub(crate) struct BodyPermit {
-    short: Held,
-    long: Held,
+    small: MemoryPermit,
+    large: MemoryPermit,
 }
 
-impl Bodies {
-    /// Bodies may take `timeout` to arrive.
-    pub(crate) fn new(timeout: Duration, account: Arc<Account>, metrics: Arc<Metrics>) -> Bodies {
-        Bodies { timeout, account, metrics }
+impl BodyLimiter {
+    /// Creates a limiter. Each body must arrive within `timeout`.
+    pub(crate) fn new(timeout: Duration, budgets: Arc<MemoryBudgets>, metrics: Arc<Metrics>) -> BodyLimiter {
+        BodyLimiter { timeout, budgets, metrics }
     }
 
-    /// Waits for `reading` as long as a body may take to arrive. Returns none if that was not enough.
-    pub(crate) async fn in_time<F: Future>(&self, mut reading: Pin<&mut F>) -> Option<F::Output> {
-        // Most bodies are there already: then no clock is asked.
+    /// Awaits `reading`. Returns `None` if it does not finish within the timeout for request bodies.
+    pub(crate) async fn with_timeout<F: Future>(&self, mut reading: Pin<&mut F>) -> Option<F::Output> {
+        // Fast path: most bodies are already fully received, so poll once before starting a timer.
         if let Some(read) = reading.as_mut().now_or_never() {
             return Some(read);
         }
@@ -51,42 +52,49 @@ impl Bodies {
         read
     }
 
-    /// Counts in `permit` that `bytes` of one body are here by now. A short body that is whole does not count: the bound on the number of
-    /// requests limits the memory of those. Many unfinished ones need not be an attack, because TCP sends about 14 KB at first, and the
-    /// rest a round trip later (RFC 6928). So they may also use what is free of the memory for long ones.
+    /// Grows `permit` to cover `bytes`, the number of body bytes received so far.
+    ///
+    /// A small body that has fully arrived is not charged to any budget, because `--max-requests` already
+    /// limits how many such bodies are in memory.
+    ///
+    /// An incomplete small body is charged to the small-body budget once it exceeds `UNCOUNTED_BYTES`. If
+    /// that budget is exhausted, the body is charged to the large-body budget instead. Legitimate traffic
+    /// needs this fallback: a new TCP connection sends only about 14 KB in its first round trip (RFC 6928),
+    /// so many bodies can be incomplete at the same time.
     ///
     /// # Errors
-    /// [`NodeError::Overloaded`] if all bodies together are too long for longer than a moment.
+    /// Returns [`NodeError::Overloaded`] if the large-body budget is still exhausted after a short wait.
     pub(crate) async fn count(
         &self,
         permit: &mut BodyPermit,
         bytes: usize,
-        is_whole: bool,
+        is_complete: bool,
     ) -> Result<(), NodeError> {
-        let Account { short, bodies, .. } = &*self.account;
-        if bytes > SHORT_BYTES {
-            bodies.count(&mut permit.long, bytes).await?;
-            permit.short = Held::default();
-        } else if !is_whole && bytes > UNCOUNTED_BYTES && !short.try_count(&mut permit.short, bytes) {
-            bodies.count(&mut permit.long, bytes).await?;
+        let MemoryBudgets { small_bodies: small, bodies, .. } = &*self.budgets;
+        if bytes > SMALL_VALUE_BYTES {
+            bodies.charge(&mut permit.large, bytes).await?;
+            permit.small = MemoryPermit::default();
+        } else if !is_complete && bytes > UNCOUNTED_BYTES && !small.try_charge(&mut permit.small, bytes) {
+            bodies.charge(&mut permit.large, bytes).await?;
         }
         Ok(())
     }
 
-    /// Counts `bytes` as a long body if there is room now.
+    /// Tries to reserve `bytes` from the budget for large bodies, without waiting.
     pub(crate) fn try_count(&self, permit: &mut BodyPermit, bytes: usize) -> bool {
-        self.account.bodies.try_count(&mut permit.long, bytes)
+        self.budgets.bodies.try_charge(&mut permit.large, bytes)
     }
 
-    /// Counts a body that is longer than accepted.
-    pub(crate) fn count_too_long(&self) {
+    /// Records in the metrics that a body exceeded the size limit.
+    pub(crate) fn count_too_large(&self) {
         self.metrics.refuse(Limit::BodySize);
     }
 }
 
 impl BodyPermit {
-    /// The memory of the body now that it is whole, and `bytes` long.
-    pub(crate) fn whole(self, bytes: usize) -> Held {
-        if bytes > SHORT_BYTES { self.long } else { Held::default() }
+    /// Returns the memory reservation to keep once the body is fully received. `bytes` is the body's final
+    /// size. The reservation is empty for a small body.
+    pub(crate) fn complete(self, bytes: usize) -> MemoryPermit {
+        if bytes > SMALL_VALUE_BYTES { self.large } else { MemoryPermit::default() }
     }
 }

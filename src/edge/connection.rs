@@ -1,7 +1,7 @@
-//! One connection from its first byte to its end: under TLS if that is spoken, with timeouts, served by its protocol.
+//! The lifecycle of one client connection: optional TLS, timeouts, and dispatch to its protocol.
 //!
-//! Invariant: when the node stops, or no longer accepts the client's certificate, the request under way is finished and no
-//! other is taken.
+//! Invariant: when the node shuts down or the client certificate's CA is no longer trusted, the connection
+//! finishes its in-flight request and accepts no new requests.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,89 +18,102 @@ use tracing::{debug, warn};
 
 use super::connections::ConnectionPermit;
 use super::protocol::{Protocol, Rejection};
-use super::state::{Complaint, Edge};
+use super::state::{Edge, LogKind};
 use super::stream::TimeoutStream;
 use super::timeouts::ConnectionState;
-use crate::runtime::{TcpStream, first_byte, notice_loss};
+use crate::runtime::{TcpStream, peek_first_byte, set_dead_peer_timeout};
 use crate::security::{self, Session, Stream, TlsFailure};
 
-/// How long open connections may finish what they began when the node stops, or no longer accepts their certificate.
-pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How soon the connection of a client is closed whose machine is gone. A stream of events may hold a place until then.
+/// How long a connection may take to finish its in-flight request before the node closes the connection. This
+/// timeout applies when the node shuts down, when the connection is evicted to make room for another, and
+/// when the client certificate's CA is no longer trusted.
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a client machine may be unreachable before the kernel closes its connection. Without this
+/// timeout, a dead client's event streams would keep counting toward this node's limits.
 const LOSS_TIMEOUT: Duration = Duration::from_secs(45);
-/// How long a client beyond the limits may take to ask and to read the answer.
-const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a rejected client has to send its request and read the response.
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The other end of a connection.
+/// Information about the client at the other end of a connection.
 #[derive(Clone)]
 pub(crate) struct Caller {
     pub(crate) address: SocketAddr,
-    /// The session of TLS, if that is spoken.
+    /// The TLS session, if any.
     pub(crate) session: Option<Arc<Session>>,
-    /// Why this client is served nothing but probes, if it is not.
-    pub(crate) refused: Option<Rejection>,
-    /// Counts the connection for as long as anything has it.
-    place: Arc<Place>,
+    /// The reason for rejecting this client, or `None` if it was admitted. A rejected client may only send
+    /// health probes.
+    pub(crate) rejection: Option<Rejection>,
+    /// Holds the connection's permit. The connection counts toward the limits until all clones of this
+    /// `Caller` are dropped.
+    admission: Arc<Admission>,
 }
 
-/// What a connection counts as.
-pub(super) enum Place {
-    Taken(ConnectionPermit),
-    /// The client is beyond a limit, and soon gone.
-    Refused(Rejection, #[expect(dead_code, reason = "counts the connection")] OwnedSemaphorePermit),
+/// Whether a new connection was admitted or rejected. Both variants hold a permit, so the connection counts
+/// toward a limit until it closes.
+pub(super) enum Admission {
+    Admitted(ConnectionPermit),
+    /// The client exceeded a limit and will be disconnected shortly.
+    Rejected(Rejection, #[expect(dead_code, reason = "held to count the connection")] OwnedSemaphorePermit),
 }
 
 impl Caller {
-    /// Waits until the connection has to end: soon if the client is refused, else when the node stops or others need its place more.
-    async fn until_given_up(&self) {
-        match &*self.place {
-            Place::Taken(permit) if self.refused.is_none() => permit.given_up().await,
-            _ => sleep(REFUSAL_TIMEOUT).await,
+    /// Waits until the connection must be closed. For a rejected client, returns after a short timeout. For
+    /// an admitted client, returns when the connection is evicted or the node shuts down.
+    async fn until_evicted(&self) {
+        match &*self.admission {
+            Admission::Admitted(permit) if self.rejection.is_none() => permit.evicted().await,
+            _ => sleep(REJECTION_TIMEOUT).await,
         }
     }
 
-    /// The connection becomes a link of a member, which keeps its place.
-    pub(crate) fn keep_place(&self) {
-        if let Place::Taken(permit) = &*self.place {
-            permit.keep();
+    /// Exempts the connection from eviction. Called when the connection is upgraded to a link between
+    /// members.
+    pub(crate) fn exempt_from_eviction(&self) {
+        if let Admission::Admitted(permit) = &*self.admission {
+            permit.exempt_from_eviction();
         }
     }
 }
 
-/// Serves a connection until it ends.
+/// Serves a connection until it closes.
 pub(super) async fn serve<P: Protocol>(
     edge: Edge,
     protocol: Arc<P>,
     stream: TcpStream,
     address: SocketAddr,
-    place: Place,
+    admission: Admission,
 ) {
-    // Both fail on a connection that is already gone, which the first read then says.
+    // Ignore errors from setting the socket options. They occur only if the connection is already closed,
+    // which the first read will detect.
     let _ = stream.set_nodelay(true);
-    let _ = notice_loss(&stream, LOSS_TIMEOUT);
-    let Some((stream, session)) = secured::<P>(&edge, stream, address).await else { return };
-    let refused = match &place {
-        Place::Refused(rejection, _) => Some(*rejection),
-        Place::Taken(_) => edge.lacks_certificate(session.as_ref()).then_some(Rejection::NoCertificate),
+    let _ = set_dead_peer_timeout(&stream, LOSS_TIMEOUT);
+    let Some((stream, session)) = accept_tls::<P>(&edge, stream, address).await else { return };
+    let rejection = match &admission {
+        Admission::Rejected(rejection, _) => Some(*rejection),
+        Admission::Admitted(_) => {
+            edge.is_missing_certificate(session.as_ref()).then_some(Rejection::NoCertificate)
+        }
     };
-    let caller = Caller { address, session: session.map(Arc::new), refused, place: Arc::new(place) };
-    let state = ConnectionState::new(edge.node.metrics().clone());
-    let stream = TimeoutStream::new(stream, state.clone(), edge.account.clone(), P::rejection);
+    let caller =
+        Caller { address, session: session.map(Arc::new), rejection, admission: Arc::new(admission) };
+    let state = ConnectionState::new(edge.node.metrics.clone());
+    let stream = TimeoutStream::new(stream, state.clone(), edge.budgets.clone(), P::rejection);
     let limits = &edge.limits;
-    // Looked at four times in the shortest time that there is for anything.
-    let pause = limits.head_timeout.min(limits.body_timeout).min(limits.idle_timeout) / 4;
-    let mut seen = state.see();
+    // Timeouts are checked periodically. The interval is a quarter of the shortest timeout.
+    let check_interval = limits.head_timeout.min(limits.body_timeout).min(limits.idle_timeout) / 4;
+    let mut snapshot = state.snapshot();
     let mut serving = pin!(protocol.serve(stream, &caller, &state));
-    let ended = pin!(async {
+    let must_close = pin!(async {
         tokio::select! {
             biased;
-            () = caller.until_given_up() => Some("the node stops, or others need its place"),
-            () = edge.until_disowned(&caller) => Some("the authority of its certificate was removed"),
+            () = caller.until_evicted() => Some("node is shutting down or the connection was evicted"),
+            () = edge.until_untrusted(&caller) => Some("client certificate's CA is no longer trusted"),
         }
     });
-    let next_look = || sleep(pause).map(|()| None).right_future();
-    // This set polls only the future that was woken. A `select!` would poll the timer and both signals for each request.
-    let mut watched = FuturesUnordered::from_iter([ended.left_future(), next_look()]);
+    let next_check = || sleep(check_interval).map(|()| None).right_future();
+    // Use `FuturesUnordered` because it polls only the future that was woken. A plain `select!` would poll
+    // both the timer and `must_close` on every request.
+    let mut watched = FuturesUnordered::from_iter([must_close.left_future(), next_check()]);
     let served = loop {
         let reason = tokio::select! {
             biased;
@@ -108,64 +121,65 @@ pub(super) async fn serve<P: Protocol>(
             Some(reason) = watched.next() => reason,
         };
         if let Some(reason) = reason {
-            // It may finish what it has begun, but a stream of events would never be finished.
+            // Let the current request finish. The wait needs a timeout, because an event stream never
+            // finishes.
             state.close();
-            match timeout(STOP_TIMEOUT, serving.as_mut()).await {
+            match timeout(DRAIN_TIMEOUT, serving.as_mut()).await {
                 Ok(served) => break served,
-                Err(_) => return debug!(peer = %address, reason, "closed a connection"),
+                Err(_) => return debug!(peer = %address, reason, "connection closed after the drain timeout"),
             }
         }
-        state.check(&mut seen, limits);
-        watched.push(next_look());
+        state.check(&mut snapshot, limits);
+        watched.push(next_check());
     };
     if let Err(error) = served {
-        debug!(%error, "a connection ended early");
+        debug!(%error, "connection closed with an error");
     }
 }
 
-/// The connection under TLS, if that is spoken here. None if there was no handshake.
-async fn secured<P: Protocol>(
+/// Performs the TLS handshake, if TLS is enabled. Returns `None` if the handshake fails.
+async fn accept_tls<P: Protocol>(
     edge: &Edge,
     mut stream: TcpStream,
     address: SocketAddr,
 ) -> Option<(Stream, Option<Session>)> {
     let Some(tls) = &edge.tls else { return Some((Stream::Plain(stream), None)) };
-    let (metrics, patience) = (edge.node.metrics(), edge.limits.head_timeout);
-    match timeout(patience, first_byte(&mut stream)).await {
+    let (metrics, handshake_timeout) = (&edge.node.metrics, edge.limits.head_timeout);
+    match timeout(handshake_timeout, peek_first_byte(&mut stream)).await {
         Ok(Ok(Some(security::FIRST_BYTE))) => {}
         Ok(Ok(Some(first))) => {
             metrics.refuse(Rejection::NotTls.limit());
-            part(&mut stream, &P::rejection(Rejection::NotTls, first)).await;
+            send_and_close(&mut stream, &P::rejection(Rejection::NotTls, first)).await;
             return None;
         }
         _ => return None,
     }
-    match timeout(patience, tls.accept(stream)).await {
+    match timeout(handshake_timeout, tls.accept(stream)).await {
         Ok(Ok((stream, session))) => Some((stream, Some(session))),
         Ok(Err(error)) => {
             metrics.refuse(Rejection::NotTls.limit());
-            if edge.complaints.is_due(Complaint::Tls(TlsFailure::of(&error))) {
-                warn!(peer = %address, %error, "a TLS handshake failed; more like it are counted, not logged, for a minute");
+            if edge.log_limiter.should_log(LogKind::Tls(TlsFailure::of(&error))) {
+                warn!(peer = %address, %error, log_rate_limited = true, "TLS handshake failed");
             }
             None
         }
         Err(_) => {
-            metrics.refuse(Rejection::HeadTime.limit());
+            metrics.refuse(Rejection::HeadTimeout.limit());
             None
         }
     }
 }
 
-/// Sends a client the last bytes, and returns once the client has read them: closing the connection earlier would take them away
-/// with it.
-pub(crate) async fn part(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), last: &[u8]) {
-    let tell = async {
+/// Sends `last`, then waits for the client to close the connection. If the server closed first, a TCP reset
+/// could discard the data before the client reads it.
+pub(crate) async fn send_and_close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), last: &[u8]) {
+    let send = async {
         stream.write_all(last).await?;
         stream.shutdown().await?;
         let mut unread = vec![0; 4096];
         while stream.read(&mut unread).await? > 0 {}
         io::Result::Ok(())
     };
-    // A client that does not read it is closed all the same.
-    let _ = timeout(REFUSAL_TIMEOUT, tell).await;
+    // The timeout ensures that the connection is closed even if the client never reads the data.
+    let _ = timeout(REJECTION_TIMEOUT, send).await;
 }

@@ -1,7 +1,9 @@
-//! The limit on open connections, in all and for each address.
+//! Limits on open connections, in total and per address.
 //!
-//! Connections are shared fairly: when all are taken, the clients with the most of them give one up. Invariant: a connection counts
-//! until everything that holds its permit is gone, a link that was upgraded from it too.
+//! When the total limit is reached, the node makes room for a new client by evicting one connection from the
+//! client with the most connections. Invariant: a connection counts toward the limits until the last
+//! reference to its permit is dropped. A connection that is upgraded to a link still counts, because the link
+//! holds the permit.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,24 +14,27 @@ use tokio_util::sync::CancellationToken;
 
 use super::limits::Limits;
 use super::protocol::Rejection;
-use crate::runtime::{counted_as, prefix};
+use crate::runtime::{limit_key, prefix};
 use crate::telemetry::Metrics;
 
-/// Connections beyond the limit that members get, so that clients cannot keep members from each other by opening many.
+/// The number of connections that cluster members may open beyond the limits. This ensures that members can
+/// open links even when clients have reached a limit.
 const RESERVED_FOR_MEMBERS: usize = 256;
-/// How many connections that were given up may still be open: a request under way is finished.
+/// Maximum number of evicted connections that may stay open while they finish an in-flight request.
 const CLOSING_MAX: usize = 256;
-/// Providers give one customer up to a /48, which has 65 536 of the networks that count as one address.
+/// The length of an IPv6 site prefix (/48), in 16-bit segments. When the node picks a connection to evict, it
+/// treats each site as one client, because an ISP may assign a whole /48 to one customer. Grouping by /64
+/// would count that customer as up to 65,536 clients.
 const SITE_SEGMENTS: usize = 3;
 
-/// Counts the open connections. Clones share the count.
+/// Tracks and limits open connections. Clones share the state.
 #[derive(Clone)]
 pub(super) struct ConnectionLimiter(Arc<Inner>);
 
 struct Inner {
     total_max: usize,
     per_address_max: usize,
-    /// Cancelled when the node stops, and with it the token of every connection.
+    /// Canceled when the node shuts down. Every connection's token is a child of this token.
     stopping: CancellationToken,
     metrics: Arc<Metrics>,
     open: Mutex<Open>,
@@ -38,19 +43,21 @@ struct Inner {
 #[derive(Default)]
 struct Open {
     total: usize,
-    /// Those of the total that were given up.
+    /// The number of connections in `total` that were evicted but are still open.
     closing: usize,
     last_number: u64,
-    /// The others, by address and number. Links have no token, and are never given up.
+    /// The cancellation token that evicts each connection, keyed by address and then by connection number.
+    /// Eviction removes the connection from the map. A link's connections have no token, because they are
+    /// never evicted.
     by_address: BTreeMap<IpAddr, BTreeMap<u64, Option<CancellationToken>>>,
 }
 
-/// One open connection.
+/// The permit for one open connection.
 pub(super) struct ConnectionPermit {
     limiter: ConnectionLimiter,
     address: IpAddr,
     number: u64,
-    given_up: CancellationToken,
+    evicted: CancellationToken,
 }
 
 impl ConnectionLimiter {
@@ -68,32 +75,37 @@ impl ConnectionLimiter {
         }))
     }
 
-    /// Permits one more connection from `address`.
+    /// Admits one more connection from `address`.
     ///
     /// # Errors
-    /// [`Rejection::Connections`] or [`Rejection::ConnectionsPerAddress`].
+    /// Returns [`Rejection::Connections`] or [`Rejection::ConnectionsPerAddress`] if a limit is reached.
     pub(super) fn admit(&self, address: IpAddr, is_member: bool) -> Result<ConnectionPermit, Rejection> {
-        let address = counted_as(address);
+        let address = limit_key(address);
         let reserve = if is_member { RESERVED_FOR_MEMBERS } else { 0 };
         let mut open = self.0.open.lock();
         if open.by_address.get(&address).map_or(0, BTreeMap::len) >= self.0.per_address_max + reserve {
             return Err(Rejection::ConnectionsPerAddress);
         }
-        if open.total - open.closing >= self.0.total_max + reserve && !open.make_room(address) {
+        if open.total - open.closing >= self.0.total_max + reserve && !open.evict_for(address) {
             return Err(Rejection::Connections);
         }
         open.total += 1;
         open.last_number += 1;
-        let (number, given_up) = (open.last_number, self.0.stopping.child_token());
-        open.by_address.entry(address).or_default().insert(number, Some(given_up.clone()));
+        let (number, evicted) = (open.last_number, self.0.stopping.child_token());
+        open.by_address.entry(address).or_default().insert(number, Some(evicted.clone()));
         self.0.metrics.set_connections(open.total);
-        Ok(ConnectionPermit { limiter: self.clone(), address, number, given_up })
+        Ok(ConnectionPermit { limiter: self.clone(), address, number, evicted })
     }
 }
 
 impl Open {
-    /// Has the site with the most connections give up its latest one, unless `address` belongs to it or would have as many then.
-    fn make_room(&mut self, address: IpAddr) -> bool {
+    /// Tries to evict a connection to make room for a new connection from `address`. Returns `true` if a
+    /// connection was evicted.
+    ///
+    /// Finds the site (an IPv4 address or an IPv6 /48) with the most connections, and evicts the newest
+    /// connection from the busiest address in that site. Evicts nothing unless that site has at least two
+    /// more connections than the new client's site.
+    fn evict_for(&mut self, address: IpAddr) -> bool {
         if self.closing >= CLOSING_MAX {
             return false;
         }
@@ -101,39 +113,40 @@ impl Open {
         for (address, connections) in &self.by_address {
             *sites.entry(prefix(*address, SITE_SEGMENTS)).or_default() += connections.len();
         }
-        let own = sites.get(&prefix(address, SITE_SEGMENTS)).copied().unwrap_or_default();
+        let own_count = sites.get(&prefix(address, SITE_SEGMENTS)).copied().unwrap_or_default();
         let Some((site, _)) =
-            sites.into_iter().max_by_key(|(_, count)| *count).filter(|(_, count)| *count > own + 1)
+            sites.into_iter().max_by_key(|(_, count)| *count).filter(|(_, count)| *count > own_count + 1)
         else {
             return false;
         };
         let addresses =
             self.by_address.iter_mut().filter(|(address, _)| prefix(**address, SITE_SEGMENTS) == site);
-        let most = addresses.map(|(_, connections)| connections).max_by_key(|connections| connections.len());
-        let Some(most) = most else { return false };
-        let latest = most.iter().rev().find_map(|(number, given_up)| Some((*number, given_up.clone()?)));
-        let Some((number, given_up)) = latest else { return false };
-        most.remove(&number);
-        given_up.cancel();
+        let busiest =
+            addresses.map(|(_, connections)| connections).max_by_key(|connections| connections.len());
+        let Some(busiest) = busiest else { return false };
+        let latest = busiest.iter().rev().find_map(|(number, evicted)| Some((*number, evicted.clone()?)));
+        let Some((number, evicted)) = latest else { return false };
+        busiest.remove(&number);
+        evicted.cancel();
         self.closing += 1;
         true
     }
 }
 
 impl ConnectionPermit {
-    /// Never gives the place up from now on, unless that has happened.
-    pub(super) fn keep(&self) {
+    /// Exempts the connection from eviction, unless it has already been evicted.
+    pub(super) fn exempt_from_eviction(&self) {
         let mut open = self.limiter.0.open.lock();
-        if let Some(given_up) =
-            open.by_address.get_mut(&self.address).and_then(|here| here.get_mut(&self.number))
+        if let Some(evicted) =
+            open.by_address.get_mut(&self.address).and_then(|connections| connections.get_mut(&self.number))
         {
-            *given_up = None;
+            *evicted = None;
         }
     }
 
-    /// Waits until others need the place more, or the node stops.
-    pub(super) async fn given_up(&self) {
-        self.given_up.cancelled().await;
+    /// Waits until the connection is evicted or the node shuts down.
+    pub(super) async fn evicted(&self) {
+        self.evicted.cancelled().await;
     }
 }
 
@@ -142,9 +155,10 @@ impl Drop for ConnectionPermit {
         let mut open = self.limiter.0.open.lock();
         open.total -= 1;
         self.limiter.0.metrics.set_connections(open.total);
-        let here = open.by_address.get_mut(&self.address);
-        let (was_counted, is_empty) =
-            here.map_or((false, false), |here| (here.remove(&self.number).is_some(), here.is_empty()));
+        let connections = open.by_address.get_mut(&self.address);
+        let (was_counted, is_empty) = connections.map_or((false, false), |connections| {
+            (connections.remove(&self.number).is_some(), connections.is_empty())
+        });
         if !was_counted {
             open.closing -= 1;
         }
@@ -157,7 +171,7 @@ impl Drop for ConnectionPermit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::NodeId;
+    use crate::types::NodeId;
 
     fn limiter(total_max: usize, per_address_max: usize) -> ConnectionLimiter {
         let metrics = Metrics::new(&NodeId::parse("test").unwrap());
@@ -176,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_are_counted_in_all_and_by_address_until_they_close() {
+    fn connections_count_toward_the_limits_until_they_close() {
         let limiter = limiter(3, 2);
         let first = limiter.admit(ip("10.0.0.1"), false).ok().unwrap();
         let _second = limiter.admit(ip("::ffff:10.0.0.1"), false).ok().unwrap();
@@ -186,34 +200,39 @@ mod tests {
     }
 
     #[test]
-    fn when_all_connections_are_taken_those_with_the_most_give_one_up() {
+    fn busiest_site_is_evicted_at_the_connection_limit() {
         let limiter = limiter(4, 4);
         let admit = |address: &str| limiter.admit(ip(address), false);
-        // Two networks of one customer, and somebody else.
-        let greedy =
-            ["2001:db8:1:1::1", "2001:db8:1:2::1", "2001:db8:1:2::2"].map(|one| admit(one).ok().unwrap());
+        // One customer opens connections from two /64 networks in the same /48.
+        let greedy = ["2001:db8:1:1::1", "2001:db8:1:2::1", "2001:db8:1:2::2"]
+            .map(|address| admit(address).ok().unwrap());
         let _modest = admit("10.0.0.1").ok().unwrap();
         let _newcomer = admit("10.0.0.2").ok().unwrap();
-        assert_eq!(greedy.each_ref().map(|permit| permit.given_up.is_cancelled()), [false, false, true]);
+        assert_eq!(greedy.each_ref().map(|permit| permit.evicted.is_cancelled()), [false, false, true]);
         assert_eq!(
             admit("2001:db8:1:3::1").err(),
             Some(Rejection::Connections),
-            "the greedy one gets none back"
+            "the greedy site should not regain a connection"
         );
-        assert_eq!(admit("10.0.0.1").err(), Some(Rejection::Connections), "it would have as many then");
-        assert!(limiter.admit(ip("10.0.0.1"), true).is_ok(), "a member gets in");
+        assert_eq!(
+            admit("10.0.0.1").err(),
+            Some(Rejection::Connections),
+            "evicting would only swap the two sites' counts"
+        );
+        assert!(limiter.admit(ip("10.0.0.1"), true).is_ok(), "a member should be admitted");
         drop(greedy);
         assert_eq!(limiter.0.open.lock().closing, 0);
         assert!(admit("10.0.0.1").is_ok());
     }
 
     #[test]
-    fn all_addresses_of_an_ipv6_customer_are_one() {
+    fn public_ipv6_network_counts_as_one_address() {
         let limiter = limiter(10, 1);
         let _first = limiter.admit(ip("2001:db8:1:2::1"), false).ok().unwrap();
         assert!(limiter.admit(ip("2001:db8:1:2:ffff::2"), false).is_err());
         assert!(limiter.admit(ip("2001:db8:1:3::1"), false).is_ok());
-        // Pods of one machine have private addresses in one /64.
+        // Each private address has its own limit. Otherwise, all pods on one machine would share a limit,
+        // because they are in the same /64.
         let _private = limiter.admit(ip("fd00::1"), false).ok().unwrap();
         assert!(limiter.admit(ip("fd00::2"), false).is_ok());
     }

@@ -1,13 +1,16 @@
-//! Finds the keys that are asked for most, in bounded memory.
+//! Finds the most requested keys in bounded memory.
 //!
-//! The algorithm is Space-Saving (Metwally, Agrawal and El Abbadi 2005, "Efficient Computation of Frequent and Top-k Elements in
-//! Data Streams"): a key that has no counter takes over the smallest one. Older requests count less, by forward decay (Cormode,
-//! Shkapenyuk, Srivastava and Xu 2009). Invariant: no key is reported with more requests than it had, and the counters take at
-//! most 64 KiB.
+//! The algorithm is Space-Saving (Metwally, Agrawal and El Abbadi 2005, "Efficient Computation of Frequent
+//! and Top-k Elements in Data Streams"): when all counters are in use, a new key takes over the counter with
+//! the smallest count. Counts decay exponentially over time, using forward decay (Cormode, Shkapenyuk,
+//! Srivastava and Xu 2009).
+//!
+//! Invariant: a key's request count is never overestimated, and the counters use at most 64 KiB.
 
-use crate::model::{Key, UptimeMs, splitmix};
+use crate::types::{Key, UptimeMs, splitmix};
 
-/// How many counters there are at most, and how many bytes their keys have together.
+/// The maximum number of counters, and thus of tracked keys. `KEY_BYTES_MAX` limits the total size of those
+/// keys.
 const COUNTERS_MAX: usize = 256;
 const KEY_BYTES_MAX: usize = 48 << 10;
 const _: () = assert!(COUNTERS_MAX * size_of::<Counter>() + KEY_BYTES_MAX <= 64 << 10);
@@ -17,8 +20,9 @@ const _: () = assert!(COUNTERS_MAX * size_of::<Counter>() + KEY_BYTES_MAX <= 64 
 pub(crate) struct HotKeys {
     counters: Vec<Counter>,
     key_bytes: usize,
-    /// The moment at which a request has the weight 1. Later ones weigh more.
-    weighs_one: UptimeMs,
+    /// The reference time for forward decay. A request at this time has weight 1, and later requests have
+    /// exponentially larger weights.
+    landmark: UptimeMs,
 }
 
 #[derive(Debug)]
@@ -26,31 +30,34 @@ struct Counter {
     hash: u64,
     key: Box<[u8]>,
     weight: f64,
-    /// The part of the weight that may be of the keys that had the counter before.
+    /// The part of `weight` that this counter inherited when it replaced another key's counter. The reported
+    /// rate excludes this part.
     inherited: f64,
     value_bytes: u32,
 }
 
-/// A key that is asked for often.
+/// A frequently requested key.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct HotKey {
     /// The key.
     pub(crate) key: Box<[u8]>,
-    /// Requests for each second, as a lower bound.
+    /// A lower bound on the requests per second.
     pub(crate) rate: f64,
-    /// The length of its value when it was last read or written.
+    /// The size of the value when it was last read or written.
     pub(crate) value_bytes: u32,
 }
 
 impl HotKeys {
-    /// The mean age of the requests that count.
+    /// The time constant of the exponential decay. A request's contribution to the rate falls by a factor of
+    /// e in this time.
     pub(crate) const WINDOW_MS: u64 = 15_000;
 
-    /// Counts `requests` for a key, now.
-    pub(crate) fn note(&mut self, key: &Key, value_bytes: usize, requests: f64, now: UptimeMs) {
+    /// Adds `requests` to the request count of a key at time `now`.
+    pub(crate) fn record(&mut self, key: &Key, value_bytes: usize, requests: f64, now: UptimeMs) {
         let weight = requests * self.weight(now);
         let (hash, value_bytes) = (splitmix::hash(0, key.as_bytes()), value_bytes as u32);
-        let known = self.counters.iter_mut().find(|one| one.hash == hash && *one.key == *key.as_bytes());
+        let known =
+            self.counters.iter_mut().find(|counter| counter.hash == hash && *counter.key == *key.as_bytes());
         if let Some(counter) = known {
             counter.weight += weight;
             counter.value_bytes = value_bytes;
@@ -65,25 +72,30 @@ impl HotKeys {
         self.counters.push(Counter { hash, key, weight: inherited + weight, inherited, value_bytes });
     }
 
-    /// The keys with the most requests, at most `count` of them.
+    /// Returns up to `count` of the most requested keys.
     pub(crate) fn top(&self, count: usize, now: UptimeMs) -> Vec<HotKey> {
         let window = HotKeys::WINDOW_MS as f64 / 1000.0;
-        // Shortly after the start of the process, there are fewer requests than a window has.
+        // Shortly after startup, the counters cover less than a full window. Scale the rates up to
+        // compensate.
         let full = 1.0 - (-(now.0 as f64) / HotKeys::WINDOW_MS as f64).exp();
         let scale = 1.0 / (self.weight_at(now) * window * full.max(f64::EPSILON));
         let rate = |counter: &Counter| (counter.weight - counter.inherited) * scale;
         let mut top: Vec<&Counter> = self.counters.iter().filter(|counter| rate(counter) > 0.01).collect();
-        top.sort_by(|one, other| rate(other).total_cmp(&rate(one)));
-        let report =
-            |one: &Counter| HotKey { key: one.key.clone(), rate: rate(one), value_bytes: one.value_bytes };
+        top.sort_by(|a, b| rate(b).total_cmp(&rate(a)));
+        let report = |counter: &Counter| HotKey {
+            key: counter.key.clone(),
+            rate: rate(counter),
+            value_bytes: counter.value_bytes,
+        };
         top.into_iter().take(count).map(report).collect()
     }
 
     fn weight_at(&self, now: UptimeMs) -> f64 {
-        (now.since(self.weighs_one) as f64 / HotKeys::WINDOW_MS as f64).exp()
+        (now.since(self.landmark) as f64 / HotKeys::WINDOW_MS as f64).exp()
     }
 
-    /// The weight of a request now. Before weights get too large to be added exactly, all are made small again.
+    /// Returns the weight of a request made at `now`. Weights grow exponentially over time. When they get too
+    /// large, this method scales down all counters to preserve floating-point precision.
     fn weight(&mut self, now: UptimeMs) -> f64 {
         let weight = self.weight_at(now);
         if weight < 1e9 {
@@ -93,14 +105,14 @@ impl HotKeys {
             counter.weight /= weight;
             counter.inherited /= weight;
         }
-        self.weighs_one = now;
+        self.landmark = now;
         1.0
     }
 
-    /// Frees the counter with the smallest weight, and returns that.
+    /// Removes the counter with the smallest weight, and returns that weight.
     fn drop_smallest(&mut self) -> f64 {
         let weights = self.counters.iter().map(|counter| counter.weight).enumerate();
-        let smallest = weights.min_by(|(_, one), (_, other)| one.total_cmp(other));
+        let smallest = weights.min_by(|(_, a), (_, b)| a.total_cmp(b));
         let Some((index, weight)) = smallest else { return 0.0 };
         self.key_bytes -= self.counters.swap_remove(index).key.len();
         weight
@@ -116,24 +128,25 @@ mod tests {
     }
 
     #[test]
-    fn the_hottest_keys_are_found_among_many_that_are_asked_for_once() {
+    fn hottest_keys_are_found_among_one_off_keys() {
         let mut hot = HotKeys::default();
-        // 100 s with 40 requests for a key and 20 for another in each, among 300 others.
-        for turn in 0..100_000_u64 {
-            let now = UptimeMs(turn);
-            if turn % 25 == 0 {
-                hot.note(&key("hot"), 7, 1.0, now);
+        // Simulate 100 s of traffic: 40 requests/s for one key, 20 requests/s for another, and about 300
+        // requests/s for keys that are each requested once.
+        for tick in 0..100_000_u64 {
+            let now = UptimeMs(tick);
+            if tick % 25 == 0 {
+                hot.record(&key("hot"), 7, 1.0, now);
             }
-            if turn % 50 == 0 {
-                hot.note(&key("warm"), 8, 1.0, now);
+            if tick % 50 == 0 {
+                hot.record(&key("warm"), 8, 1.0, now);
             }
-            if turn % 3 == 0 {
-                hot.note(&key(&format!("cold-{turn}")), 9, 1.0, now);
+            if tick % 3 == 0 {
+                hot.record(&key(&format!("cold-{tick}")), 9, 1.0, now);
             }
         }
         let top = hot.top(2, UptimeMs(100_000));
         assert_eq!(
-            top.iter().map(|one| (&*one.key, one.value_bytes)).collect::<Vec<_>>(),
+            top.iter().map(|hot_key| (&*hot_key.key, hot_key.value_bytes)).collect::<Vec<_>>(),
             [(&b"hot"[..], 7), (&b"warm"[..], 8)]
         );
         for (found, real) in top.iter().zip([40.0, 20.0]) {
@@ -142,27 +155,27 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_is_right_from_the_start_and_fades() {
+    fn rate_is_accurate_from_startup_and_decays() {
         let mut hot = HotKeys::default();
-        for turn in 0..2000 {
-            hot.note(&key("hot"), 0, 1.0, UptimeMs(turn));
+        for tick in 0..2000 {
+            hot.record(&key("hot"), 0, 1.0, UptimeMs(tick));
         }
-        let rate = |now| hot.top(1, UptimeMs(now)).first().map_or(0.0, |one| one.rate);
+        let rate = |now| hot.top(1, UptimeMs(now)).first().map_or(0.0, |hot_key| hot_key.rate);
         assert!((990.0..1010.0).contains(&rate(2000)), "{}", rate(2000));
         assert!(rate(62_000) < 5.0, "{}", rate(62_000));
         assert_eq!(rate(1_000_000), 0.0);
     }
 
     #[test]
-    fn counters_stay_exact_for_weeks_and_long_keys_within_their_memory() {
+    fn counters_stay_accurate_for_weeks_and_within_their_memory_limit() {
         let mut hot = HotKeys::default();
         let week = 7 * 24 * 3_600_000;
-        for turn in 0..1000 {
-            hot.note(&key("hot"), 0, 1.0, UptimeMs(week / 1000 * turn));
+        for tick in 0..1000 {
+            hot.record(&key("hot"), 0, 1.0, UptimeMs(week / 1000 * tick));
         }
-        for turn in 0..1000 {
-            hot.note(&key("hot"), 0, 1.0, UptimeMs(week + turn * 100));
-            hot.note(&key(&format!("{turn:01024}")), 0, 1.0, UptimeMs(week + turn * 100));
+        for tick in 0..1000 {
+            hot.record(&key("hot"), 0, 1.0, UptimeMs(week + tick * 100));
+            hot.record(&key(&format!("{tick:01024}")), 0, 1.0, UptimeMs(week + tick * 100));
             assert!(hot.key_bytes <= KEY_BYTES_MAX && hot.counters.len() <= COUNTERS_MAX);
         }
         let top = hot.top(1, UptimeMs(week + 100_000));

@@ -1,51 +1,57 @@
-//! The bounds on what a client can make big, many or slow.
+//! Limits on the size, number and duration of client requests and connections.
 //!
-//! Only the figures: what they bound is counted in `account` and `connections`, and timed in `timeouts`.
+//! This module only defines the values. They are enforced in `budgets`, `connections` and `timeouts`.
 
 use std::time::Duration;
 
-/// Unfinished heads may take the memory for bodies divided by this, and unfinished short bodies as much again.
-const ARRIVALS_PART: usize = 16;
+/// The memory budget for incomplete request heads is `--max-body-memory` divided by this value. Incomplete
+/// small bodies have a separate budget of the same size.
+const PARTIAL_BUDGET_DIVISOR: usize = 16;
 
-/// Open files besides clients' connections: links, listening sockets, standard output.
+/// The number of file descriptors reserved for links, listening sockets and stdout, in addition to those for
+/// client connections.
 const OTHER_FILES: usize = 512;
 
-/// The bounds. Each has a flag of `shoal node`.
+/// The limits that apply to clients. Each field corresponds to a `shoal node` flag.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Bytes of a request's line and headers. At least 8 KiB, or the parser refuses it.
+    /// Maximum size of the request line and headers, in bytes. The parser requires at least 8 KiB.
     pub head_bytes: usize,
-    /// Headers of a request.
+    /// Maximum number of headers in a request.
     pub headers: usize,
-    /// From the first byte of a request to the end of its headers.
+    /// Maximum time from the first byte of a request to the end of its headers.
     pub head_timeout: Duration,
-    /// From there to the end of its body; and for a client to take an answer, once it does not take it at once.
+    /// Maximum time from the end of the headers to the end of the body. This is also the timeout for a
+    /// blocked write of the response.
     pub body_timeout: Duration,
-    /// Without a request.
+    /// Maximum time that a connection may stay open without a request.
     pub idle_timeout: Duration,
-    /// Bytes of all bodies of requests that this node has in hand, together, and as many of answers. One alone may be longer.
+    /// Maximum total size of buffered request bodies, in bytes. One body at a time may exceed this limit.
+    /// Responses have a separate budget of the same size.
     pub body_memory_bytes: usize,
-    /// Open at a time.
+    /// Maximum number of open connections.
     pub connections: usize,
-    /// Open at a time from one address.
+    /// Maximum number of open connections from one address.
     pub connections_per_address: usize,
-    /// Requests under way.
+    /// Maximum number of in-flight requests.
     pub requests: usize,
-    /// Streams of events.
+    /// Maximum number of open event streams.
     pub event_streams: usize,
-    /// Operations of a batch.
+    /// Maximum number of operations in a batch.
     pub batch_operations: usize,
 }
 
 impl Limits {
-    /// The number of files that the node may have open: connections, and what is open besides.
+    /// Returns the total number of file descriptors that the node may need: the connection limit plus a fixed
+    /// reserve.
     #[must_use]
     pub fn open_files(&self) -> usize {
         self.connections + OTHER_FILES
     }
 
-    /// The bytes that all unfinished heads may take together, and all unfinished short bodies.
-    pub(super) fn arrival_bytes_max(&self) -> usize {
-        self.body_memory_bytes / ARRIVALS_PART
+    /// Returns the memory budget for partially received request heads, in bytes. Partially received small
+    /// bodies have a separate budget of the same size.
+    pub(super) fn partial_bytes_max(&self) -> usize {
+        self.body_memory_bytes / PARTIAL_BUDGET_DIVISOR
     }
 }

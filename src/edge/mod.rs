@@ -1,31 +1,33 @@
-//! What every protocol for clients needs: connections and their limits, TLS, timeouts, memory, principals, the access log.
+//! Infrastructure shared by all client protocols: connection limits, TLS, timeouts, memory budgets,
+//! authorization and the access log.
 //!
-//! A protocol is a codec that implements `Protocol` and has its operations performed by `Edge`. This module knows none of
-//! them. Invariant: every connection, request and long value of a client is counted, whatever protocol it comes by.
+//! Each protocol implements the `Protocol` trait and executes its operations through `Edge`. This module does
+//! not depend on any specific protocol. Invariant: every client connection, request and large value counts
+//! toward the limits, regardless of protocol.
 
 mod accept;
 mod access_log;
-mod account;
 mod bodies;
+mod budgets;
 mod connection;
 mod connections;
 mod hot_keys;
 mod limits;
 mod operation;
-mod popular;
 mod principal;
 mod protocol;
+mod sampler;
 mod state;
 mod stream;
 mod timeouts;
 
+pub(crate) use self::bodies::{BodyLimiter, BodyPermit, UNCOUNTED_BYTES};
 #[cfg(test)]
-pub(crate) use self::account::Account;
-pub(crate) use self::bodies::{Bodies, BodyPermit, UNCOUNTED_BYTES};
-pub(crate) use self::connection::{Caller, part};
+pub(crate) use self::budgets::MemoryBudgets;
+pub(crate) use self::connection::{Caller, send_and_close};
 pub(crate) use self::hot_keys::HotKeys;
 pub use self::limits::Limits;
-pub(crate) use self::operation::Reach;
+pub(crate) use self::operation::Routing;
 pub(crate) use self::principal::{Denial, Principal};
 pub(crate) use self::protocol::{Protocol, Rejection};
 pub(crate) use self::state::Edge;

@@ -1,7 +1,9 @@
-//! Operations on keys for a client: admitted, performed, noted, and their answers given memory.
+//! Executes key operations for clients. Also limits the number of requests in flight, records metrics, and
+//! reserves memory for responses.
 //!
-//! The protocol checks the principal's right first: it can refuse a request before it has read the body. Invariant: a value
-//! longer than [`SHORT_BYTES`] that is to be sent has memory until the last of its bytes is gone.
+//! This module does not check permissions. The protocol handler checks them first, so that it can reject a
+//! request without reading the body. Invariant: a response value larger than [`SMALL_VALUE_BYTES`] counts
+//! against the memory budget until the value is freed.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,126 +11,140 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use tracing::info;
 
-use super::state::{Complaint, Edge, UnderWay};
+use super::state::{Edge, InFlight, LogKind};
 use super::{Caller, Principal};
-use crate::model::{Entry, Key, Scope};
 use crate::node::{Done, NodeError, Operation, Outcome, ReadBudget};
-use crate::runtime::Now;
-use crate::runtime::{Held, SHORT_BYTES};
+use crate::runtime::{MemoryPermit, Now, SMALL_VALUE_BYTES};
 use crate::telemetry::Route;
+use crate::types::{Entry, Key, Scope};
 
-/// How far an operation may go.
+/// Where an operation is executed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reach {
-    /// To the node that owns the key.
+pub(crate) enum Routing {
+    /// Routed to the node that owns the key.
     Cluster,
-    /// This node's own store.
-    Here,
+    /// Applied only to this node's store.
+    Local,
 }
 
-/// What came of an operation. Its request counts as under way until this is dropped.
-pub(crate) struct Performed<'a> {
+/// The result of an operation. The request counts as in flight until this struct is dropped.
+pub(crate) struct Completed<'a> {
     pub(crate) done: Done,
-    /// When it was done.
+    /// When the operation completed.
     pub(crate) at: Now,
-    #[expect(dead_code, reason = "counts the request until the answer is ready")]
-    under_way: UnderWay<'a>,
+    #[expect(dead_code, reason = "held to count the request until the response is ready")]
+    in_flight: InFlight<'a>,
 }
 
 impl Edge {
-    /// Performs an operation of a request that arrived at `started`. A value for which `is_wanted` is false is not
-    /// going to be sent and needs no memory.
+    /// Executes an operation for a request that arrived at `started`. Reserves response memory for a large
+    /// value only if `will_send` returns `true`, which means that the response will include the value.
     ///
     /// # Errors
-    /// Those of [`crate::node::Node::perform`], and [`NodeError::Overloaded`] if too many requests are under way or too many
-    /// long values are being sent.
+    /// Returns the errors of [`crate::node::Node::perform`], and [`NodeError::Overloaded`] if too many
+    /// requests are in flight or the response memory budget is exhausted.
     pub(crate) async fn perform(
         &self,
         operation: &Operation,
-        reach: Reach,
+        routing: Routing,
         started: Now,
-        is_wanted: impl Fn(&Entry) -> bool,
-    ) -> Result<Performed<'_>, NodeError> {
-        let under_way = self.begin()?;
-        let result = self.run(operation, reach, started).await;
-        let mut at = self.node.now();
-        self.note(operation, result.as_ref().map(|(done, route)| (&done.outcome, *route)), at.since(started));
+        will_send: impl Fn(&Entry) -> bool,
+    ) -> Result<Completed<'_>, NodeError> {
+        let in_flight = self.begin()?;
+        let result = self.run(operation, routing, started).await;
+        let mut at = self.node.clock.now();
+        self.record_operation(
+            operation,
+            result.as_ref().map(|(done, route)| (&done.outcome, *route)),
+            at.since(started),
+        );
         let (mut done, _) = result?;
-        // What a write brought was counted when it came.
-        if let Some(bytes) = long_hit(&done, is_wanted) {
-            if let Some(held) = self.account.answers.try_hold(bytes) {
-                done = counted(done, held);
+        // If the operation read a large value, reserve response memory for it. A value that the client wrote
+        // needs no reservation, because it was already counted as part of the request body.
+        if let Some(bytes) = large_hit_bytes(&done, will_send) {
+            if let Some(held) = self.budgets.responses.try_reserve(bytes) {
+                done = attach_reservation(done, held);
             } else {
-                // In a box, so that those for which there is room do not carry it.
-                done = Box::pin(self.read_again(operation, reach, done)).await?;
-                at = self.node.now();
+                // Boxed to keep the fast path's future small.
+                done = Box::pin(self.read_again(operation, routing, done)).await?;
+                at = self.node.clock.now();
             }
         }
-        if let Outcome::Edited(edited) = &mut done.outcome
-            && let Some(entry) = &mut edited.entry
+        if let Outcome::Rmw(rmw_result) = &mut done.outcome
+            && let Some(entry) = &mut rmw_result.entry
         {
-            // The edit is done and cannot be read again, so its value is sent even if no room comes free.
-            let held = self.account.answers.hold(entry.value.len()).await.unwrap_or_default();
-            entry.value = held.counting(std::mem::take(&mut entry.value));
+            // Send the result even if no memory can be reserved. The read-modify-write has already been
+            // applied and cannot be repeated.
+            let held = self.budgets.responses.reserve(entry.value.len()).await.unwrap_or_default();
+            entry.value = held.attach_to(std::mem::take(&mut entry.value));
         }
-        Ok(Performed { done, at, under_way })
+        Ok(Completed { done, at, in_flight })
     }
 
-    /// Reads a key without waiting, so `--max-requests` does not apply. This node must hold the read leases.
+    /// Fast path that reads a key synchronously from the local store. It succeeds only if this node holds the
+    /// read leases. The read never waits, so it does not count toward `--max-requests`.
     ///
-    /// Returns a short string, or `Some(None)` for a key that was deleted or has expired. In all other cases it returns `None` and
-    /// counts nothing; the caller then uses [`Edge::perform`].
-    pub(crate) fn get_at_once(&self, key: Key) -> Option<Option<Bytes>> {
-        let (operation, started) = (Operation::Get(key), self.node.now());
+    /// Returns `Some(Some(value))` for a small string value, and `Some(None)` for a deleted or expired key.
+    /// Otherwise returns `None` without updating the metrics or the access log, and the caller falls back to
+    /// [`Edge::perform`].
+    pub(crate) fn try_get_local(&self, key: Key) -> Option<Option<Bytes>> {
+        let (operation, started) = (Operation::Get(key), self.node.clock.now());
         let is_final = |found: &Outcome| match found {
-            Outcome::Hit(entry) => entry.value.len() <= SHORT_BYTES && !entry.is_hash(),
+            Outcome::Hit(entry) => entry.value.len() <= SMALL_VALUE_BYTES && !entry.is_hash(),
             other => *other == Outcome::Gone,
         };
-        let found = self.node.read_by_leases(&operation, started, is_final)?;
-        self.note(&operation, Ok((&found, Route::Local)), self.node.now().since(started));
+        let found = self.node.read_locally(&operation, started, is_final)?;
+        self.record_operation(&operation, Ok((&found, Route::Local)), self.node.clock.now().since(started));
         Some(if let Outcome::Hit(entry) = found { Some(entry.value) } else { None })
     }
 
-    /// Performs operations that arrived together at `started`, as one request. Each is noted by itself. The values that they read
-    /// count in `read`.
+    /// Executes a batch of operations. `started` is the batch's arrival time, and `read` is the memory budget
+    /// for the returned values. The batch counts as one request toward `--max-requests`, but metrics are
+    /// recorded per operation.
     ///
     /// # Errors
-    /// Those of [`crate::node::Node::perform_all`], and [`NodeError::Overloaded`] if too many requests are under way. Nothing was
-    /// done then.
+    /// Returns the errors of [`crate::node::Node::perform_all`]. Returns [`NodeError::Overloaded`], without
+    /// executing any operation, if too many requests are in flight.
     pub(crate) async fn perform_all(
         &self,
         operations: &Arc<Vec<Operation>>,
         read: &Arc<ReadBudget>,
         started: Now,
     ) -> Result<Vec<Result<Done, NodeError>>, NodeError> {
-        let _under_way = self.begin()?;
+        let _in_flight = self.begin()?;
         let results = self.node.perform_all(operations, read).await?;
-        let took = self.node.now().since(started);
+        let elapsed = self.node.clock.now().since(started);
         let route =
             |done: &Done| if done.node_id == *self.node.id() { Route::Local } else { Route::Forwarded };
         for (operation, result) in operations.iter().zip(&results) {
-            self.note(operation, result.as_ref().map(|done| (&done.outcome, route(done))), took);
+            self.record_operation(
+                operation,
+                result.as_ref().map(|done| (&done.outcome, route(done))),
+                elapsed,
+            );
         }
         Ok(results)
     }
 
-    /// Flushes for a client that has the right to write all of these scopes, and logs who it was.
+    /// Flushes `scopes` and logs which client requested the flush. The client's write permission for every
+    /// scope must already have been checked.
     ///
     /// # Errors
-    /// Those of [`crate::node::Node::flush`], and [`NodeError::Overloaded`].
+    /// Returns the errors of [`crate::node::Node::flush`], and [`NodeError::Overloaded`].
     pub(crate) async fn flush(
         &self,
         scopes: Vec<Scope>,
         principal: &Principal,
         caller: &Caller,
     ) -> Result<(), NodeError> {
-        let _under_way = self.begin()?;
+        let _in_flight = self.begin()?;
         let prefix = scopes.first().map(|scope| scope.prefix().escape_ascii().to_string());
         self.node.flush(scopes).await?;
-        if self.has_access_log.load(Ordering::Relaxed) || self.complaints.is_due(Complaint::Flush) {
+        let log_rate_limited = !self.has_access_log.load(Ordering::Relaxed);
+        if !log_rate_limited || self.log_limiter.should_log(LogKind::Flush) {
             info!(
-                peer = %caller.address, key = principal.key_name(), prefix,
-                "a client has flushed keys; without --access-log, more flushes are not logged for a minute"
+                peer = %caller.address, key = principal.key_name(), prefix, log_rate_limited,
+                "keys flushed by client"
             );
         }
         Ok(())
@@ -137,41 +153,52 @@ impl Edge {
     async fn run(
         &self,
         operation: &Operation,
-        reach: Reach,
+        routing: Routing,
         started: Now,
     ) -> Result<(Done, Route), NodeError> {
-        match reach {
-            Reach::Cluster => self.node.perform(operation, started).await,
-            Reach::Here => self
+        match routing {
+            Routing::Cluster => self.node.perform(operation, started).await,
+            Routing::Local => self
                 .node
-                .apply_here(operation)
+                .apply_locally(operation)
                 .map(|outcome| (Done { outcome, node_id: self.node.id().clone() }, Route::Local)),
         }
     }
 
-    /// Lets go of a value for which there is no room, and reads it once there is: values that wait take no memory.
-    async fn read_again(&self, operation: &Operation, reach: Reach, done: Done) -> Result<Done, NodeError> {
-        let bytes = long_hit(&done, |_| true).unwrap_or_default();
+    /// Retries a read whose value did not fit in the response memory budget. Drops the value first, so that
+    /// the request does not hold a large value while it waits for memory. Then reserves the memory and reads
+    /// the key again.
+    async fn read_again(
+        &self,
+        operation: &Operation,
+        routing: Routing,
+        done: Done,
+    ) -> Result<Done, NodeError> {
+        let bytes = large_hit_bytes(&done, |_| true).unwrap_or_default();
         drop(done);
-        let mut held = self.account.answers.hold(bytes).await?;
-        let (done, _) = self.run(operation, reach, self.node.now()).await?;
-        self.account.answers.grow(&mut held, long_hit(&done, |_| true).unwrap_or_default()).await?;
-        Ok(counted(done, held))
+        let mut held = self.budgets.responses.reserve(bytes).await?;
+        let (done, _) = self.run(operation, routing, self.node.clock.now()).await?;
+        self.budgets.responses.grow(&mut held, large_hit_bytes(&done, |_| true).unwrap_or_default()).await?;
+        Ok(attach_reservation(done, held))
     }
 }
 
-/// The length of the value that was read, if it is long and wanted.
-fn long_hit(done: &Done, is_wanted: impl Fn(&Entry) -> bool) -> Option<usize> {
+/// Returns the size of the value that was read. Returns `None` if there is no value, or if the value is small
+/// or will not be sent.
+fn large_hit_bytes(done: &Done, will_send: impl Fn(&Entry) -> bool) -> Option<usize> {
     match &done.outcome {
-        Outcome::Hit(entry) if entry.value.len() > SHORT_BYTES && is_wanted(entry) => Some(entry.value.len()),
+        Outcome::Hit(entry) if entry.value.len() > SMALL_VALUE_BYTES && will_send(entry) => {
+            Some(entry.value.len())
+        }
         _ => None,
     }
 }
 
-/// Has the value keep its memory for as long as anything has the value.
-fn counted(mut done: Done, held: Held) -> Done {
+/// Ties the memory reservation to the value, so that the reservation is released when the last reference to
+/// the value is dropped.
+fn attach_reservation(mut done: Done, held: MemoryPermit) -> Done {
     if let Outcome::Hit(entry) = &mut done.outcome {
-        entry.value = held.counting(std::mem::take(&mut entry.value));
+        entry.value = held.attach_to(std::mem::take(&mut entry.value));
     }
     done
 }

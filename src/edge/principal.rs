@@ -1,52 +1,52 @@
-//! Who a client is by its API key, and what it may do with which keys of the cache.
+//! Authenticates clients by API key, and authorizes their operations on cache keys.
 //!
-//! Finding the credential in a request is for the protocol. Invariant: a client on another machine without a right API key is a
-//! principal only where the operator has said so.
+//! Each protocol implementation extracts the API key from the request. Invariant: a remote client without a
+//! valid API key is accepted only if the operator has explicitly enabled anonymous access.
 
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
-use crate::model::Key;
 use crate::security::{ApiKeys, Grant, Hash, OpenTo, Right, Security};
+use crate::types::Key;
 
-/// Knows clients by their API keys.
+/// Authenticates clients by their API keys.
 pub(crate) struct Authorizer {
     api_keys: Option<Arc<ArcSwap<ApiKeys>>>,
     open_to: OpenTo,
 }
 
-/// Who asks for something.
+/// The authenticated identity of the sender of a request.
 #[derive(Clone, Debug)]
 pub(crate) enum Principal {
-    /// A client that needs no API key.
+    /// A client that was accepted without an API key.
     Anonymous,
     /// A client with an API key.
     Client(Arc<Grant>),
-    /// A member of the cluster, which may do everything.
+    /// A cluster member, which has all permissions.
     Trusted,
 }
 
-/// Why a client may not do something. Nothing has changed then.
+/// The reason why a request was denied. A denied request has no effect.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Denial {
-    /// The client showed no API key.
-    #[error("this takes an API key")]
+    /// The client sent no API key.
+    #[error("API key required")]
     NoKey,
-    /// The API key is not in the file.
-    #[error("the API key is not known")]
+    /// The client's API key is not in the API key file.
+    #[error("unknown API key")]
     UnknownKey,
-    /// There are no API keys, and the client is on another machine.
+    /// The node has no API keys, and the client is remote.
     #[error(
-        "this node has no API keys, so it serves only callers on its own machine. Make a key with `shoal key NAME --file api-keys`, and \
-         give that file to every node with --api-keys-file; or start the nodes with --anonymous-clients"
+        "this node has no API keys and serves only local clients. Create a key with `shoal key NAME --file api-keys` and pass that file \
+         to every node with --api-keys-file, or start the nodes with --anonymous-clients"
     )]
     NoKeys,
-    /// The API key does not grant the right for any key of the cache.
-    #[error("{:?} may not {right}", .grant.name)]
+    /// The API key does not grant the required permission (`right`) for any cache key.
+    #[error("API key {:?} is not allowed to {right}", .grant.name)]
     Right { grant: Arc<Grant>, right: Right },
-    /// The API key grants the right for other keys of the cache.
-    #[error("{:?} may {right} only keys that begin with {}", .grant.name, .grant.reach())]
+    /// The API key grants `right`, but none of its allowed prefixes matches the requested cache key.
+    #[error("API key {:?} has no {right} access to the requested cache key; allowed prefixes: {}", .grant.name, .grant.describe_prefixes())]
     Prefix { grant: Arc<Grant>, right: Right },
 }
 
@@ -55,105 +55,110 @@ impl Authorizer {
         Authorizer { api_keys: security.api_keys(), open_to: security.open_to() }
     }
 
-    /// The client that shows this API key. `is_local` tells whether it is on the node's own machine.
+    /// Authenticates a client by its API key. `is_local` returns whether the client is on the node's machine.
     ///
     /// # Errors
-    /// [`Denial::NoKey`], [`Denial::UnknownKey`] and [`Denial::NoKeys`].
+    /// Returns [`Denial::NoKey`], [`Denial::UnknownKey`] or [`Denial::NoKeys`].
     pub(crate) fn client(
         &self,
-        shown: Option<&str>,
+        api_key: Option<&str>,
         is_local: impl FnOnce() -> bool,
     ) -> Result<Principal, Denial> {
-        self.identify(shown, is_local, OpenTo::Clients)
+        self.identify(api_key, is_local, OpenTo::Clients)
     }
 
-    /// The same for a call that only those with `right` may make, whatever keys of the cache it is about.
+    /// Authenticates the sender of an admin request, and checks that the sender has the permission `right`.
+    /// Ignores any prefix restrictions on the API key.
     ///
     /// # Errors
-    /// Those of [`Authorizer::client`], and [`Denial::Right`].
+    /// Returns the same errors as [`Authorizer::client`], or [`Denial::Right`] if the sender lacks the
+    /// permission.
     pub(crate) fn operator(
         &self,
-        shown: Option<&str>,
+        api_key: Option<&str>,
         is_local: impl FnOnce() -> bool,
         right: Right,
     ) -> Result<Principal, Denial> {
-        let principal = self.identify(shown, is_local, OpenTo::Everyone)?;
+        let principal = self.identify(api_key, is_local, OpenTo::Everyone)?;
         principal.check_any(right).map(|()| principal)
     }
 
-    /// `group` is the smallest one that the caller belongs to, if it comes from another machine.
+    /// Authenticates a client. A client without an API key is accepted as anonymous if `self.open_to` is at
+    /// least as permissive as `required`, or if the client is local and no API keys are configured.
     fn identify(
         &self,
-        shown: Option<&str>,
+        api_key: Option<&str>,
         is_local: impl FnOnce() -> bool,
-        group: OpenTo,
+        required: OpenTo,
     ) -> Result<Principal, Denial> {
-        match (&self.api_keys, shown) {
-            (Some(keys), Some(shown)) => {
-                keys.load().grant(shown).map(Principal::Client).ok_or(Denial::UnknownKey)
+        match (&self.api_keys, api_key) {
+            (Some(keys), Some(api_key)) => {
+                keys.load().grant(api_key).map(Principal::Client).ok_or(Denial::UnknownKey)
             }
-            _ if self.open_to >= group => Ok(Principal::Anonymous),
+            _ if self.open_to >= required => Ok(Principal::Anonymous),
             (Some(_), None) => Err(Denial::NoKey),
             (None, _) if is_local() => Ok(Principal::Anonymous),
             (None, _) => Err(Denial::NoKeys),
         }
     }
 
-    /// Whether there are API keys.
+    /// Returns whether API keys are configured.
     pub(crate) fn has_keys(&self) -> bool {
         self.api_keys.is_some()
     }
 
-    /// The hash of an API key that begins with these bytes, to decrypt one that was sent encrypted.
-    pub(crate) fn hash_from(&self, first: &[u8]) -> Option<Hash> {
-        self.api_keys.as_ref()?.load().hash_from(first)
+    /// Returns the full API key hash that starts with `hash_prefix`. The node needs the full hash to decrypt
+    /// an API key that a client has sent in encrypted form.
+    pub(crate) fn hash_by_prefix(&self, hash_prefix: &[u8]) -> Option<Hash> {
+        self.api_keys.as_ref()?.load().find_hash_by_prefix(hash_prefix)
     }
 
-    /// For an answer that goes on after its request was admitted, such as a stream of events: whether the principal would still be
-    /// admitted.
-    pub(crate) fn admits_still(&self, principal: &Principal) -> bool {
+    /// Returns `true` if the principal's API key is still valid. Event streams and Redis sessions call this
+    /// to detect revoked keys.
+    pub(crate) fn is_still_valid(&self, principal: &Principal) -> bool {
         match (principal, &self.api_keys) {
-            (Principal::Client(grant), Some(keys)) => keys.load().hold(grant),
+            (Principal::Client(grant), Some(keys)) => keys.load().is_current(grant),
             _ => true,
         }
     }
 
-    /// Whom this node serves, in words. The same for equal API keys.
+    /// Returns a description of the clients that this node accepts. `shoal doctor` compares the descriptions
+    /// across nodes to detect differences in API keys or access settings.
     pub(super) fn describe(&self) -> String {
         let keys = self.api_keys.as_ref().map(|keys| format!("API keys {}", keys.load().fingerprint()));
         match (self.open_to, keys) {
             (OpenTo::Everyone, _) => "everyone".into(),
             (OpenTo::Clients, None) => "all clients".into(),
-            (OpenTo::Clients, Some(keys)) => format!("all clients, and operators with {keys}"),
-            (OpenTo::OwnMachine, None) => "callers on its own machine".into(),
+            (OpenTo::Clients, Some(keys)) => format!("all clients (admin access requires {keys})"),
+            (OpenTo::OwnMachine, None) => "local clients only".into(),
             (OpenTo::OwnMachine, Some(keys)) => format!("clients with {keys}"),
         }
     }
 }
 
 impl Principal {
-    /// The name of the API key, if there is one.
+    /// Returns the name of the API key, if there is one.
     pub(crate) fn key_name(&self) -> Option<&str> {
         if let Principal::Client(grant) = self { Some(&grant.name) } else { None }
     }
 
-    /// The prefixes of the keys that it may read or write. Without any, all keys are in its reach.
+    /// Returns the key prefixes that the principal may read or write. An empty list means all keys.
     pub(crate) fn prefixes(&self) -> &[String] {
         if let Principal::Client(grant) = self { grant.prefixes() } else { &[] }
     }
 
-    /// Checks the right for one key of the cache.
+    /// Checks that the principal has the permission `right` for the cache key `key`.
     ///
     /// # Errors
-    /// [`Denial::Right`] and [`Denial::Prefix`], which name what was granted instead.
+    /// Returns [`Denial::Right`] or [`Denial::Prefix`].
     pub(crate) fn check(&self, right: Right, key: &Key) -> Result<(), Denial> {
         self.check_prefix(right, key.as_bytes())
     }
 
-    /// Checks the right for all keys of the cache that begin with `prefix`.
+    /// Checks that the principal has the permission `right` for all cache keys that start with `prefix`.
     ///
     /// # Errors
-    /// [`Denial::Right`] and [`Denial::Prefix`].
+    /// Returns [`Denial::Right`] or [`Denial::Prefix`].
     pub(crate) fn check_prefix(&self, right: Right, prefix: &[u8]) -> Result<(), Denial> {
         match self {
             Principal::Client(grant) if !grant.allows(right, prefix) => Err(denied(grant, right)),
@@ -161,10 +166,10 @@ impl Principal {
         }
     }
 
-    /// Checks that there is some key of the cache for which it has the right.
+    /// Checks that the principal has the permission `right` for at least one cache key.
     ///
     /// # Errors
-    /// [`Denial::Right`].
+    /// Returns [`Denial::Right`].
     pub(crate) fn check_any(&self, right: Right) -> Result<(), Denial> {
         match self {
             Principal::Client(grant) if !grant.has(right) => Err(denied(grant, right)),
@@ -185,7 +190,8 @@ mod tests {
 
     use super::*;
 
-    /// What a caller without a key gets: `.` if it is served.
+    /// Authenticates a client request and an admin request, both without an API key, and returns the two
+    /// outcomes. The outcome `"."` means that the request was accepted.
     fn without_key(api_keys: bool, open_to: OpenTo, is_local: bool) -> [&'static str; 2] {
         let api_keys = api_keys.then(Arc::<ArcSwap<ApiKeys>>::default);
         let authorizer = Authorizer { api_keys, open_to };
@@ -199,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_key_a_node_serves_its_own_machine_and_whom_its_operator_said() {
+    fn access_without_a_key_is_local_unless_configured() {
         let (local, remote) = (true, false);
         assert_eq!(without_key(false, OpenTo::OwnMachine, local), [".", "."]);
         assert_eq!(without_key(false, OpenTo::OwnMachine, remote), ["no keys", "no keys"]);
@@ -210,21 +216,21 @@ mod tests {
     }
 
     #[test]
-    fn operators_have_the_right_for_what_they_call_as_long_as_their_key_is_in_the_file() {
+    fn admin_access_requires_the_permission_and_a_current_key() {
         let issue = |name, rights: &[Right], seed| {
             Grant::issue(name, rights, &[], &mut StdRng::seed_from_u64(seed)).unwrap()
         };
-        let (metrics, figures) = issue("prometheus", &[Right::Metrics], 1);
+        let (metrics, metrics_grant) = issue("prometheus", &[Right::Metrics], 1);
         let (admin, operator) = issue("admin", &[Right::Operate], 2);
         let keys = |text: &str| ApiKeys::parse(text).unwrap();
-        let file = Arc::new(ArcSwap::from_pointee(keys(&format!("{figures}\n{operator}"))));
+        let file = Arc::new(ArcSwap::from_pointee(keys(&format!("{metrics_grant}\n{operator}"))));
         let authorizer = Authorizer { api_keys: Some(file.clone()), open_to: OpenTo::OwnMachine };
         let call = |key: &str, right| authorizer.operator(Some(key), || true, right);
         assert!(call(&metrics, Right::Metrics).is_ok() && call(&admin, Right::Metrics).is_ok());
         assert!(matches!(call(&metrics, Right::Operate), Err(Denial::Right { .. })));
         let admitted = call(&admin, Right::Operate).unwrap();
-        assert!(admitted.check_any(Right::Read).is_err() && authorizer.admits_still(&admitted));
-        file.store(Arc::new(keys(&figures.to_string())));
-        assert!(!authorizer.admits_still(&admitted));
+        assert!(admitted.check_any(Right::Read).is_err() && authorizer.is_still_valid(&admitted));
+        file.store(Arc::new(keys(&metrics_grant.to_string())));
+        assert!(!authorizer.is_still_valid(&admitted));
     }
 }

@@ -1,4 +1,4 @@
-//! What the edge asks of a protocol: to serve a connection, and to say why one is refused.
+//! The trait that each client protocol implements to serve and reject connections.
 
 use std::io;
 
@@ -7,10 +7,13 @@ use super::stream::TimeoutStream;
 use super::timeouts::ConnectionState;
 use crate::telemetry::Limit;
 
-/// A protocol that clients speak.
+/// A client-facing protocol.
 pub(crate) trait Protocol: Send + Sync + 'static {
-    /// Serves one connection until it ends. If [`Caller::refused`] has a reason, that is the answer to everything but probes. Calls [`ConnectionState::begin`] for each request, so that the edge can tell a
-    /// request that is being served from an idle connection.
+    /// Serves one connection until it closes.
+    ///
+    /// If [`Caller::rejection`] is set, every request except health probes must fail with that rejection.
+    /// Implementations must call [`ConnectionState::begin`] for each request, so that the timeout checks can
+    /// distinguish a busy connection from an idle one.
     fn serve(
         &self,
         stream: TimeoutStream,
@@ -18,42 +21,43 @@ pub(crate) trait Protocol: Send + Sync + 'static {
         state: &ConnectionState,
     ) -> impl Future<Output = io::Result<()>> + Send;
 
-    /// The bytes that tell a client why its connection is closed. `first` is the first byte that it has sent.
+    /// Encodes the error message for a rejected connection. `first` is the first byte received from the
+    /// client.
     fn rejection(rejection: Rejection, first: u8) -> Vec<u8>;
 }
 
-/// Why a connection is closed. Each protocol may have words of its own for it.
+/// The reason a connection is rejected. A protocol may replace the default error message with its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Rejection {
-    /// `--max-connections` are open.
-    #[error("too many connections are open")]
+    /// The `--max-connections` limit has been reached.
+    #[error("too many open connections (--max-connections)")]
     Connections,
-    /// `--max-connections-per-address` are open from the client's address.
-    #[error("too many connections are open from this address")]
+    /// The client's address has reached the `--max-connections-per-address` limit.
+    #[error("too many open connections from this address (--max-connections-per-address)")]
     ConnectionsPerAddress,
-    /// Clients need a certificate, and this one has shown none.
-    #[error("this takes a client certificate (--tls-client-ca)")]
+    /// A client certificate is required, but none was presented.
+    #[error("client certificate required (--tls-client-ca)")]
     NoCertificate,
-    /// The client sent something else than a TLS handshake.
-    #[error("this port speaks TLS")]
+    /// The client sent something other than a TLS handshake.
+    #[error("this port requires TLS")]
     NotTls,
-    /// The head of a request took longer than `--header-timeout`.
-    #[error("the request did not arrive in time")]
-    HeadTime,
-    /// Too many long heads have begun to arrive.
-    #[error("too many long requests are arriving")]
+    /// The request head took longer than `--header-timeout` to arrive.
+    #[error("timed out reading the request")]
+    HeadTimeout,
+    /// The memory budget for partially received request heads is exhausted.
+    #[error("too many large requests in progress (--max-body-memory)")]
     HeadMemory,
 }
 
 impl Rejection {
-    /// The label under which it is counted.
+    /// Returns the metric label for this rejection.
     pub(super) fn limit(self) -> Limit {
         match self {
             Rejection::Connections => Limit::Connections,
             Rejection::ConnectionsPerAddress => Limit::ConnectionsPerAddress,
             Rejection::NoCertificate => Limit::Forbidden,
             Rejection::NotTls => Limit::NotTls,
-            Rejection::HeadTime => Limit::HeadTime,
+            Rejection::HeadTimeout => Limit::HeadTime,
             Rejection::HeadMemory => Limit::HeadMemory,
         }
     }

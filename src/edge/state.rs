@@ -1,6 +1,6 @@
-//! What all protocols of a node share.
+//! State shared by all client protocols of a node.
 //!
-//! Invariant: there is one [`Edge`] for all listeners of a node, so that a limit holds for all of them together.
+//! Invariant: all listeners of a node share one [`Edge`], so each limit applies to their combined load.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -9,20 +9,20 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::account::Account;
-use super::bodies::Bodies;
+use super::bodies::BodyLimiter;
+use super::budgets::MemoryBudgets;
 use super::connection::Caller;
 use super::connections::ConnectionLimiter;
 use super::hot_keys::HotKey;
 use super::limits::Limits;
-use super::popular::Popular;
 use super::principal::Authorizer;
-use crate::model::UnixMs;
+use super::sampler::HotKeySampler;
 use crate::node::{Node, NodeError, Operation, Outcome, Readiness};
 use crate::security::{Security, Session, Tls, TlsFailure};
-use crate::telemetry::{Limit, LogLimiter, Readings};
+use crate::telemetry::{Limit, LogLimiter, NodeSnapshot};
+use crate::types::UnixMs;
 
-/// The node, and what clients may take of it. Clones share it.
+/// A handle to the node and its client-facing limits. Clones share the state.
 #[derive(Clone)]
 pub(crate) struct Edge(Arc<Inner>);
 
@@ -33,40 +33,42 @@ pub(crate) struct Inner {
     pub(crate) authorizer: Authorizer,
     pub(super) tls: Option<Arc<Tls>>,
     pub(super) connections: ConnectionLimiter,
-    /// Those under way. A semaphore would take a lock for each.
+    /// The number of in-flight requests. This is an atomic counter because a semaphore would take a lock for
+    /// each request.
     requests: AtomicUsize,
-    pub(crate) account: Arc<Account>,
-    pub(crate) bodies: Bodies,
-    pub(super) complaints: LogLimiter<Complaint>,
-    popular: Popular,
+    pub(crate) budgets: Arc<MemoryBudgets>,
+    pub(crate) bodies: BodyLimiter,
+    pub(super) log_limiter: LogLimiter<LogKind>,
+    hot_key_sampler: HotKeySampler,
     reloads: Reloads,
     pub(crate) stopping: CancellationToken,
 }
 
-/// Takes the result of a reload to the client that has asked for it. The text says why nothing was changed.
+/// Sends the result of a configuration reload to the client that requested the reload. An `Err` holds the
+/// reason for the failure and means that the configuration is unchanged.
 pub type ReloadResult = oneshot::Sender<Result<(), String>>;
 
-/// The clients that have asked for a reload.
+/// The queue of reload requests from clients.
 struct Reloads {
-    asked: mpsc::Sender<ReloadResult>,
-    wanted: Mutex<mpsc::Receiver<ReloadResult>>,
+    sender: mpsc::Sender<ReloadResult>,
+    receiver: Mutex<mpsc::Receiver<ReloadResult>>,
 }
 
-/// What clients can bring about often, and is logged seldom.
+/// The kinds of log message that are rate-limited because a client could use them to flood the log.
 #[derive(PartialEq, Eq, Hash)]
-pub(super) enum Complaint {
-    /// A handshake of TLS failed, for a reason of this kind.
+pub(super) enum LogKind {
+    /// A TLS handshake failed. Each kind of failure is rate-limited separately.
     Tls(TlsFailure),
-    /// The system gave no connection.
+    /// Accepting a connection failed.
     Accept,
-    /// A client has flushed keys.
+    /// A client flushed keys.
     Flush,
 }
 
-/// A request that is under way until this is dropped.
-pub(crate) struct UnderWay<'a>(&'a AtomicUsize);
+/// A guard that counts a request as in flight until the guard is dropped.
+pub(crate) struct InFlight<'a>(&'a AtomicUsize);
 
-impl Drop for UnderWay<'_> {
+impl Drop for InFlight<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -81,7 +83,7 @@ impl Deref for Edge {
 }
 
 impl Edge {
-    /// An edge that serves clients until `stopping`.
+    /// Creates the state shared by the client listeners. Clients are served until `stopping` is canceled.
     pub(crate) fn new(
         node: Node,
         limits: Limits,
@@ -89,60 +91,65 @@ impl Edge {
         security: &Security,
         stopping: CancellationToken,
     ) -> Edge {
-        let metrics = node.metrics().clone();
-        let account = Arc::new(Account::new(limits.body_memory_bytes, limits.arrival_bytes_max(), &metrics));
-        let (asked, wanted) = mpsc::channel(1);
+        let metrics = node.metrics.clone();
+        let budgets =
+            Arc::new(MemoryBudgets::new(limits.body_memory_bytes, limits.partial_bytes_max(), &metrics));
+        let (sender, receiver) = mpsc::channel(1);
         Edge(Arc::new(Inner {
             authorizer: Authorizer::new(security),
             tls: security.tls(),
             connections: ConnectionLimiter::new(&limits, metrics.clone(), stopping.clone()),
             requests: AtomicUsize::new(0),
-            bodies: Bodies::new(limits.body_timeout, account.clone(), metrics),
-            account,
-            complaints: LogLimiter::default(),
+            bodies: BodyLimiter::new(limits.body_timeout, budgets.clone(), metrics),
+            budgets,
+            log_limiter: LogLimiter::default(),
             node,
             limits,
             has_access_log: has_access_log.into(),
-            popular: Popular::default(),
-            reloads: Reloads { asked, wanted: Mutex::new(wanted) },
+            hot_key_sampler: HotKeySampler::default(),
+            reloads: Reloads { sender, receiver: Mutex::new(receiver) },
             stopping,
         }))
     }
 
-    /// Counts one more request as under way until the permit is dropped. To be called once the body is here, so that a slow
-    /// client takes no place. A request that is answered at once needs no permit: members get in and operators get answers
-    /// also when there is too much to do.
+    /// Counts a request as in flight until the returned guard is dropped.
+    ///
+    /// Call this after the request body has arrived, so that slow uploads do not count toward
+    /// `--max-requests`. Do not call it for requests that complete immediately. Those requests are exempt
+    /// from the limit, so that members and operators can still reach an overloaded node.
     ///
     /// # Errors
-    /// [`NodeError::Overloaded`] if there are `--max-requests` already.
-    pub(crate) fn begin(&self) -> Result<UnderWay<'_>, NodeError> {
-        let under_way = UnderWay(&self.requests);
-        let is_free = self.requests.fetch_add(1, Ordering::Relaxed) < self.limits.requests;
-        is_free.then_some(under_way).ok_or_else(|| {
-            self.node.metrics().refuse(Limit::Requests);
-            NodeError::Overloaded("too many requests are under way".into())
+    /// Returns [`NodeError::Overloaded`] if `--max-requests` is reached.
+    pub(crate) fn begin(&self) -> Result<InFlight<'_>, NodeError> {
+        let in_flight = InFlight(&self.requests);
+        let has_capacity = self.requests.fetch_add(1, Ordering::Relaxed) < self.limits.requests;
+        has_capacity.then_some(in_flight).ok_or_else(|| {
+            self.node.metrics.refuse(Limit::Requests);
+            NodeError::Overloaded("too many requests in flight (--max-requests)".into())
         })
     }
 
-    /// Whom this node serves, in words. The same at nodes that serve the same callers.
+    /// Describes which clients this node accepts. Nodes with the same access settings return the same text.
     pub(crate) fn open_to(&self) -> String {
         let callers = self.authorizer.describe();
         match &self.tls {
             None => callers,
-            Some(tls) if tls.takes_certificates() => format!("{callers} over TLS with a certificate"),
+            Some(tls) if tls.requires_client_certificate() => {
+                format!("{callers} over TLS with a certificate")
+            }
             Some(_) => format!("{callers} over TLS"),
         }
     }
 
-    /// Counts a request that was refused because the node cannot serve it now. A node that joins or stops refuses requests as
-    /// well, and is not overloaded.
+    /// Counts a request that was rejected because of overload. Rejections while the node is joining or
+    /// shutting down are not counted.
     pub(crate) fn count_unavailable(&self) {
-        if self.node.readiness() == Readiness::Serving {
-            self.node.metrics().overloaded.inc();
+        if self.node.lifecycle.readiness() == Readiness::Serving {
+            self.node.metrics.overloaded.inc();
         }
     }
 
-    /// Counts an error that is the cluster's fault and not the client's, under the name that HTTP has for it.
+    /// Counts a server-side error, labeled with its HTTP API error code. Client errors are ignored.
     pub(crate) fn count_failure(&self, error: &NodeError) {
         let name = match error {
             NodeError::ForwardFailed(_) => "forward_failed",
@@ -150,75 +157,80 @@ impl Edge {
             NodeError::NodeNotFound(_) => "node_not_found",
             NodeError::Joining(_) => "joining",
             NodeError::Undecided(_) => "undecided",
+            NodeError::OutOfMemory => "out_of_memory",
             NodeError::Overloaded(_) => {
                 self.count_unavailable();
                 "overloaded"
             }
             NodeError::TooLarge(_)
             | NodeError::PreconditionFailed(_)
-            | NodeError::Unfit(_)
+            | NodeError::InvalidValue(_)
             | NodeError::TooManyFlushes => return,
         };
-        self.node.metrics().fail(name);
+        self.node.metrics.record_error(name);
     }
 
-    /// The keys that this node's clients ask for most, at most `count` of them.
+    /// Returns the `count` keys that this node's clients request most often, or fewer if not enough keys are
+    /// tracked.
     pub(crate) fn hot_keys(&self, count: usize) -> Vec<HotKey> {
-        self.popular.top(count, self.node.uptime_ms())
+        self.hot_key_sampler.top(count, self.node.clock.uptime_ms())
     }
 
-    /// Counts a request for a key.
-    pub(crate) fn note_key(&self, operation: &Operation, outcome: Option<&Outcome>) {
-        self.popular.note(operation, outcome, || self.node.uptime_ms());
+    /// Records a request for hot key tracking.
+    pub(crate) fn record_key_access(&self, operation: &Operation, outcome: Option<&Outcome>) {
+        self.hot_key_sampler.record(operation, outcome, || self.node.clock.uptime_ms());
     }
 
-    /// Reads the state of the node and of this edge, for the metrics.
-    pub(crate) fn readings(&self) -> Readings {
-        Readings {
-            request_bytes: self.account.bodies.held_bytes(),
-            response_bytes: self.account.answers.held_bytes(),
+    /// Returns the current values of the node's gauges, including buffer usage and certificate expiry.
+    pub(crate) fn readings(&self) -> NodeSnapshot {
+        NodeSnapshot {
+            request_bytes: self.budgets.bodies.reserved_bytes(),
+            response_bytes: self.budgets.responses.reserved_bytes(),
             certificate_expiry: self.certificate_expiry().map_or(0, |at| (at.0 / 1000) as usize),
             ..self.node.readings()
         }
     }
 
-    /// Logs each request for a key from now on, or does not.
+    /// Enables or disables the access log.
     pub(crate) fn set_access_log(&self, is_on: bool) {
         self.has_access_log.store(is_on, Ordering::Relaxed);
     }
 
-    /// Has the process read its settings and files again.
+    /// Reloads the process's configuration and files.
     ///
     /// # Errors
-    /// When a setting or a file is unusable. Then nothing has changed.
+    /// Fails if a setting or file is invalid. Nothing is changed in that case.
     pub(crate) async fn reload(&self) -> Result<(), String> {
         let (result, reloaded) = oneshot::channel();
-        // If this fails, so does the next line.
-        let _ = self.reloads.asked.send(result).await;
-        reloaded.await.unwrap_or_else(|_| Err("this process reads its settings only once".into()))
+        // Ignore the error. If sending fails, `result` is dropped, so `reloaded` returns an error below.
+        let _ = self.reloads.sender.send(result).await;
+        reloaded
+            .await
+            .unwrap_or_else(|_| Err("this process does not support reloading its configuration".into()))
     }
 
-    /// Waits until a client asks for a reload.
-    pub(crate) async fn reload_wanted(&self) -> ReloadResult {
-        let asked = self.reloads.wanted.lock().await.recv().await;
-        asked.expect("this edge has the other end of the channel")
+    /// Waits until a client requests a reload.
+    pub(crate) async fn reload_requested(&self) -> ReloadResult {
+        let request = self.reloads.receiver.lock().await.recv().await;
+        request.expect("reload channel should stay open while the edge holds its sender")
     }
 
-    /// When the node's certificate or its authority expires.
+    /// Returns the time at which the node's certificate chain or its CA certificate expires, whichever is
+    /// earlier.
     pub(crate) fn certificate_expiry(&self) -> Option<UnixMs> {
         self.tls.as_ref()?.expiry()
     }
 
-    /// Whether clients need a certificate here, and this one has shown none.
-    pub(super) fn lacks_certificate(&self, session: Option<&Session>) -> bool {
-        let is_wanted = self.tls.as_ref().is_some_and(|tls| tls.takes_certificates());
-        is_wanted && !session.is_some_and(Session::has_certificate)
+    /// Returns whether a client certificate is required but was not presented.
+    pub(super) fn is_missing_certificate(&self, session: Option<&Session>) -> bool {
+        let is_required = self.tls.as_ref().is_some_and(|tls| tls.requires_client_certificate());
+        is_required && !session.is_some_and(Session::has_certificate)
     }
 
-    /// Returns once the authority of the certificate that the caller showed is no longer accepted.
-    pub(crate) async fn until_disowned(&self, caller: &Caller) {
+    /// Waits until the CA that issued the client's certificate is removed from the set of trusted CAs.
+    pub(crate) async fn until_untrusted(&self, caller: &Caller) {
         match self.tls.as_ref().zip(caller.session.as_ref()) {
-            Some((tls, session)) => tls.until_disowned(session).await,
+            Some((tls, session)) => tls.until_untrusted(session).await,
             None => std::future::pending().await,
         }
     }

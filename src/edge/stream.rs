@@ -1,7 +1,8 @@
-//! The stream of a connection, which ends when the client has taken too long.
+//! A stream wrapper that enforces a connection's timeouts.
 //!
-//! Tells the [`ConnectionState`] what passes, and counts heads. Invariant: bytes pass unchanged, and the
-//! last ones say why if a limit was hit while a head arrived.
+//! The wrapper reports I/O activity to the [`ConnectionState`] and tracks the memory used by request heads.
+//! If a request head exceeds a time or memory limit, the wrapper sends the client an error and closes the
+//! stream. Invariant: the wrapper never modifies the bytes that it forwards.
 
 use std::io;
 use std::pin::Pin;
@@ -11,87 +12,90 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::account::Account;
 use super::bodies::UNCOUNTED_BYTES;
+use super::budgets::MemoryBudgets;
 use super::protocol::Rejection;
 use super::timeouts::{ConnectionState, Phase};
-use crate::runtime::{Held, SHORT_BYTES};
+use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 use crate::security::Stream;
 
 /// A stream with timeouts.
 pub(crate) struct TimeoutStream {
     stream: Stream,
     state: Arc<ConnectionState>,
-    /// What the client is told when it hits a limit.
+    /// The function that encodes the error response for a client that exceeds a limit.
     rejection: fn(Rejection, u8) -> Vec<u8>,
-    /// The first byte that the client has sent.
+    /// The first byte received from the client.
     first: Option<u8>,
-    /// Bytes that were read and put back.
+    /// Bytes that were read for protocol detection and then pushed back to be read again.
     unread: Bytes,
-    account: Arc<Account>,
-    /// The part of a head that is here.
+    budgets: Arc<MemoryBudgets>,
+    /// The number of bytes received so far for the current request head.
     head_bytes: usize,
-    head: Held,
+    head: MemoryPermit,
 }
 
 impl TimeoutStream {
     pub(super) fn new(
         stream: Stream,
         state: Arc<ConnectionState>,
-        account: Arc<Account>,
+        budgets: Arc<MemoryBudgets>,
         rejection: fn(Rejection, u8) -> Vec<u8>,
     ) -> TimeoutStream {
-        let (unread, head) = (Bytes::new(), Held::default());
-        TimeoutStream { stream, state, rejection, first: None, unread, account, head_bytes: 0, head }
+        let (unread, head) = (Bytes::new(), MemoryPermit::default());
+        TimeoutStream { stream, state, rejection, first: None, unread, budgets, head_bytes: 0, head }
     }
 
-    /// Has the next reads return these bytes, which were read before to tell the protocol.
+    /// Pushes back bytes that were read for protocol detection, so that the next reads return them.
     pub(crate) fn unread(&mut self, bytes: Bytes) {
         self.unread = bytes;
     }
 
-    /// The stream without timeouts, for a connection that goes on as something else.
+    /// Unwraps the underlying stream, which has no timeouts. Used when a connection is upgraded.
     pub(crate) fn into_inner(self) -> Stream {
         self.stream
     }
 
-    /// Counts bytes that have arrived, if they are of a head. Returns false if all heads together are too long.
-    fn note_head(&mut self, bytes: usize) -> bool {
+    /// Counts newly received bytes toward the size of the current request head. Returns `false` if the memory
+    /// budget for request heads is exhausted.
+    fn record_head_bytes(&mut self, bytes: usize) -> bool {
         match self.state.phase() {
             Phase::Idle => {
                 self.state.enter(Phase::Head);
                 self.head_bytes = bytes;
             }
             Phase::Head => self.head_bytes += bytes,
-            Phase::Busy | Phase::Late | Phase::Over => {
+            Phase::Busy | Phase::HeadTimedOut | Phase::Closed => {
                 self.release_head();
                 return true;
             }
         }
-        if self.head_bytes > SHORT_BYTES {
-            self.state.note_long_head();
+        if self.head_bytes > SMALL_VALUE_BYTES {
+            self.state.record_large_head();
         }
-        self.head_bytes <= UNCOUNTED_BYTES || self.account.heads.try_count(&mut self.head, self.head_bytes)
+        self.head_bytes <= UNCOUNTED_BYTES || self.budgets.heads.try_charge(&mut self.head, self.head_bytes)
     }
 
-    /// Sends the last bytes, as far as the client takes them at once: a slow client may not take anything.
-    fn end_with(&mut self, cx: &mut Context<'_>, rejection: Rejection) {
+    /// Sends the error message for `rejection` and closes the stream. The write does not block, so a slow
+    /// client may not receive the message.
+    fn reject(&mut self, cx: &mut Context<'_>, rejection: Rejection) {
         let last = (self.rejection)(rejection, self.first.unwrap_or_default());
         let _ = Pin::new(&mut self.stream).poll_write(cx, &last);
         let _ = Pin::new(&mut self.stream).poll_flush(cx);
-        self.state.enter(Phase::Over);
+        self.state.enter(Phase::Closed);
     }
 
-    /// Stops counting a head that is whole, unless the protocol has called [`ConnectionState::keep_head`].
+    /// Releases the memory reserved for a fully received request head, unless the protocol has called
+    /// [`ConnectionState::keep_head`].
     fn release_head(&mut self) {
         if self.state.phase() != Phase::Head && !self.state.keeps_head() {
-            self.head = Held::default();
+            self.head = MemoryPermit::default();
         }
     }
 
-    fn note_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn record_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         self.release_head();
-        self.state.note_write(written)
+        self.state.record_write(written)
     }
 }
 
@@ -104,16 +108,16 @@ impl AsyncRead for TimeoutStream {
         match self.state.phase() {
             Phase::Idle if self.state.is_closing() => return Poll::Ready(Ok(())),
             Phase::Idle | Phase::Head | Phase::Busy => {}
-            Phase::Late => {
-                self.end_with(cx, Rejection::HeadTime);
+            Phase::HeadTimedOut => {
+                self.reject(cx, Rejection::HeadTimeout);
                 return Poll::Ready(Ok(()));
             }
-            Phase::Over => return Poll::Ready(Ok(())),
+            Phase::Closed => return Poll::Ready(Ok(())),
         }
         if !self.unread.is_empty() {
             let bytes = self.unread.len().min(buf.remaining());
             buf.put_slice(&self.unread[..bytes]);
-            // An empty slice lets go of the buffer.
+            // Once all bytes are consumed, the slice is empty and the underlying buffer is freed.
             self.unread = self.unread.slice(bytes..);
             return Poll::Ready(Ok(()));
         }
@@ -121,11 +125,11 @@ impl AsyncRead for TimeoutStream {
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
         let bytes = buf.filled().len() - before;
         self.first = self.first.or_else(|| buf.filled().get(before).copied());
-        if bytes > 0 && !self.note_head(bytes) {
-            // As if nothing more had come: the protocol ends, and gives back what it has.
+        if bytes > 0 && !self.record_head_bytes(bytes) {
+            // Discard the bytes just read. The protocol handler then sees EOF, exits and frees its buffers.
             buf.set_filled(before);
             self.state.metrics.refuse(Rejection::HeadMemory.limit());
-            self.end_with(cx, Rejection::HeadMemory);
+            self.reject(cx, Rejection::HeadMemory);
         }
         read
     }
@@ -134,7 +138,7 @@ impl AsyncRead for TimeoutStream {
 impl AsyncWrite for TimeoutStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.note_write(written)
+        self.record_write(written)
     }
 
     fn poll_write_vectored(
@@ -143,7 +147,7 @@ impl AsyncWrite for TimeoutStream {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
-        self.note_write(written)
+        self.record_write(written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -151,14 +155,15 @@ impl AsyncWrite for TimeoutStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Protocols flush after they have begun to serve a request, and write only once it is served, which may take its time.
+        // Release the request head's memory without waiting for the first write. A protocol handler flushes
+        // the stream as soon as it starts serving a request, but may write the response much later.
         self.release_head();
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
-        self.state.note_flush(flushed)
+        self.state.record_flush(flushed)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let shut = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.state.note_flush(shut)
+        let result = Pin::new(&mut self.stream).poll_shutdown(cx);
+        self.state.record_flush(result)
     }
 }

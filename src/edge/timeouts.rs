@@ -1,7 +1,10 @@
-//! How long a connection may be idle, send the head of a request, or take an answer.
+//! Timeouts for idle connections, slow request heads and blocked response writes.
 //!
-//! The connection's task looks at its state now and then; nothing here asks for the time when a request comes. Invariant: only
-//! that task changes the state, so that nothing is lost between reading and writing it.
+//! Each connection's task checks for timeouts periodically, so request handling never needs to read the
+//! clock.
+//!
+//! Invariant: only the connection's task modifies its [`ConnectionState`], so a load followed by a store
+//! cannot lose an update.
 
 use std::io;
 use std::sync::Arc;
@@ -13,45 +16,46 @@ use tokio::time::Instant;
 use super::limits::Limits;
 use crate::telemetry::{Limit, Metrics};
 
-/// What a connection is doing.
+/// The current activity of a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Nothing of the next request has arrived.
+    /// No bytes of the next request have arrived.
     Idle,
     /// The head of a request is arriving.
     Head,
     /// A request is being served.
     Busy,
-    /// The head took too long, and the client has not been told yet.
-    Late,
-    /// Nothing more is read or written.
-    Over,
+    /// The request head did not arrive in time, and the error has not been sent to the client yet.
+    HeadTimedOut,
+    /// The connection is closed. No more bytes are read or written.
+    Closed,
 }
 
-const PHASES: [Phase; 5] = [Phase::Idle, Phase::Head, Phase::Busy, Phase::Late, Phase::Over];
+const PHASES: [Phase; 5] = [Phase::Idle, Phase::Head, Phase::Busy, Phase::HeadTimedOut, Phase::Closed];
 
-/// What the task of a connection, its stream and its protocol know of each other.
+/// Connection state that is shared by the connection's task, its stream and its protocol handler.
 pub(crate) struct ConnectionState {
     phase: AtomicU8,
-    /// Grows with everything that happens.
+    /// An activity counter, incremented whenever the connection makes progress.
     events: AtomicU32,
-    /// Grows when the client does not take at once what is sent, and again when it has taken all of it: odd in between.
+    /// A counter that is odd while writes are blocked. It is incremented when a write blocks, and again when
+    /// the output has been flushed.
     blocked: AtomicU32,
-    /// Whether the connection is to end after the request under way.
+    /// Whether to close the connection after the in-flight request.
     is_closing: AtomicBool,
-    /// Whether the head of the request counts on while the request is served.
+    /// Whether the memory for the request head stays reserved while the request is served.
     keeps_head: AtomicBool,
-    may_have_long_head: AtomicBool,
-    /// Whether the connection stays open however long it is idle.
+    may_have_large_head: AtomicBool,
+    /// Whether the connection is exempt from the idle timeout.
     may_idle: AtomicBool,
     pub(super) metrics: Arc<Metrics>,
 }
 
-/// A request that is being served until this is dropped.
+/// A guard that marks the connection as busy until the guard is dropped.
 pub(crate) struct Serving<'a>(&'a ConnectionState);
 
-/// What the task saw when it last looked, and since when.
-pub(super) struct Seen {
+/// The connection state at the last timeout check, and when that state was first observed.
+pub(super) struct Snapshot {
     phase: Phase,
     events: u32,
     since: Instant,
@@ -67,35 +71,41 @@ impl ConnectionState {
             blocked: AtomicU32::new(0),
             is_closing: AtomicBool::new(false),
             keeps_head: AtomicBool::new(false),
-            may_have_long_head: AtomicBool::new(false),
+            may_have_large_head: AtomicBool::new(false),
             may_idle: AtomicBool::new(false),
             metrics,
         })
     }
 
-    /// The head of a request is here, and its answer is ready once the guard is dropped.
+    /// Marks the connection as busy. Call this when a request head is complete, and drop the guard when the
+    /// response is ready.
     pub(crate) fn begin(&self) -> Serving<'_> {
         self.enter(Phase::Busy);
         Serving(self)
     }
 
-    /// So much has arrived at once that the head of the request may be long.
-    pub(super) fn note_long_head(&self) {
-        self.may_have_long_head.store(true, Ordering::Relaxed);
+    /// Records that the request head may be large. Called when more than `SMALL_VALUE_BYTES` bytes arrive
+    /// while the node is reading the head. The head may still be small, because some of those bytes may
+    /// belong to the body.
+    pub(super) fn record_large_head(&self) {
+        self.may_have_large_head.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the head of the request may be long. It is not looked at otherwise.
-    pub(crate) fn may_have_long_head(&self) -> bool {
-        self.may_have_long_head.load(Ordering::Relaxed)
+    /// Returns `true` if the request head may be large. The caller needs to check the head's size only in
+    /// that case.
+    pub(crate) fn may_have_large_head(&self) -> bool {
+        self.may_have_large_head.load(Ordering::Relaxed)
     }
 
-    /// The head of the request is long, and the parser keeps its buffer for as long as the connection is open. To be called right after
-    /// [`ConnectionState::begin`], by a protocol that then makes this request the last one.
+    /// Keeps the memory reservation for a large request head, because the parser frees its buffer only when
+    /// the connection closes. Call this right after [`ConnectionState::begin`], and close the connection
+    /// after the request.
     pub(crate) fn keep_head(&self) {
         self.keeps_head.store(true, Ordering::Relaxed);
     }
 
-    /// Sets whether the connection stays open however long it is idle. It still gives up its place when others need that more.
+    /// Sets whether the connection is exempt from the idle timeout. An exempt connection can still be
+    /// evicted.
     pub(crate) fn set_may_idle(&self, may_idle: bool) {
         self.may_idle.store(may_idle, Ordering::Relaxed);
     }
@@ -104,8 +114,8 @@ impl ConnectionState {
         self.keeps_head.load(Ordering::Relaxed)
     }
 
-    /// Whether the connection was told to close since the last call. For a protocol that tells its client so; otherwise the
-    /// client's requests end after the one under way.
+    /// Returns the `is_closing` flag and clears it. If this returns `true`, the caller becomes responsible
+    /// for closing the connection.
     pub(crate) fn take_closing(&self) -> bool {
         let is_closing = self.is_closing();
         if is_closing {
@@ -118,14 +128,15 @@ impl ConnectionState {
         self.is_closing.load(Ordering::Relaxed)
     }
 
-    /// Has the connection end after the request under way. Takes effect when its protocol is next polled.
+    /// Marks the connection to be closed after the in-flight request. This takes effect the next time the
+    /// protocol handler is polled.
     pub(super) fn close(&self) {
         self.is_closing.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn see(&self) -> Seen {
+    pub(super) fn snapshot(&self) -> Snapshot {
         let now = Instant::now();
-        Seen {
+        Snapshot {
             phase: self.phase(),
             events: self.events.load(Ordering::Relaxed),
             since: now,
@@ -134,55 +145,61 @@ impl ConnectionState {
         }
     }
 
-    /// Ends the connection if nothing has happened for too long since `seen`. The stream notices when it is next read.
-    pub(super) fn check(&self, seen: &mut Seen, limits: &Limits) {
-        let now = self.see();
-        // Bytes of a head do not count as something that happens, or it could be sent for ever; nor do bytes of an answer.
-        if (now.phase, now.events) != (seen.phase, seen.events) {
-            (seen.phase, seen.events, seen.since) = (now.phase, now.events, now.since);
+    /// Marks the connection as timed out if it has made no progress within the timeout for its current phase.
+    /// The stream sees the mark on its next read. `previous` holds the state from the last check.
+    pub(super) fn check(&self, previous: &mut Snapshot, limits: &Limits) {
+        let now = self.snapshot();
+        // Transferring only part of a request head or response does not count as progress. Otherwise a client
+        // could keep the connection open forever by trickling bytes.
+        if (now.phase, now.events) != (previous.phase, previous.events) {
+            (previous.phase, previous.events, previous.since) = (now.phase, now.events, now.since);
         }
-        if now.blocked != seen.blocked {
-            (seen.blocked, seen.blocked_since) = (now.blocked, now.blocked_since);
+        if now.blocked != previous.blocked {
+            (previous.blocked, previous.blocked_since) = (now.blocked, now.blocked_since);
         }
-        let waited = now.since.duration_since(seen.since);
-        let (limit, next) = match seen.phase {
-            Phase::Late | Phase::Over => return,
-            _ if is_odd(seen.blocked) => {
-                if now.blocked_since.duration_since(seen.blocked_since) < limits.body_timeout {
+        let waited = now.since.duration_since(previous.since);
+        let (limit, next) = match previous.phase {
+            Phase::HeadTimedOut | Phase::Closed => return,
+            _ if is_odd(previous.blocked) => {
+                if now.blocked_since.duration_since(previous.blocked_since) < limits.body_timeout {
                     return;
                 }
-                (Limit::AnswerTime, Phase::Over)
+                (Limit::ResponseTime, Phase::Closed)
             }
             Phase::Idle if self.may_idle.load(Ordering::Relaxed) => return,
-            Phase::Idle if waited >= limits.idle_timeout => (Limit::Idle, Phase::Over),
-            Phase::Head if waited >= limits.head_timeout => (Limit::HeadTime, Phase::Late),
+            Phase::Idle if waited >= limits.idle_timeout => (Limit::Idle, Phase::Closed),
+            Phase::Head if waited >= limits.head_timeout => (Limit::HeadTime, Phase::HeadTimedOut),
             Phase::Idle | Phase::Head | Phase::Busy => return,
         };
         self.metrics.refuse(limit);
         self.enter(next);
     }
 
-    /// Notes what became of a write. A stream of events is written to now and then, so it is not idle.
-    pub(super) fn note_write(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    /// Records the result of a write. A successful write resets the idle timer, so an active event stream
+    /// does not time out.
+    pub(super) fn record_write(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         match self.phase() {
-            Phase::Late | Phase::Over => return Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
+            Phase::HeadTimedOut | Phase::Closed => return Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
             Phase::Idle if matches!(written, Poll::Ready(Ok(_))) => self.enter(Phase::Idle),
             Phase::Idle | Phase::Head | Phase::Busy => {}
         }
-        self.note_blocked(written.is_pending(), false);
+        self.record_blocked(written.is_pending(), false);
         written
     }
 
-    /// Notes what became of a flush, which comes when there is nothing more to write. Under TLS, written bytes may still wait.
-    pub(super) fn note_flush(&self, done: Poll<io::Result<()>>) -> Poll<io::Result<()>> {
-        self.note_blocked(done.is_pending(), done.is_ready());
+    /// Records the result of a flush. Flushes are tracked as well as writes because TLS may buffer written
+    /// bytes until the stream is flushed.
+    pub(super) fn record_flush(&self, done: Poll<io::Result<()>>) -> Poll<io::Result<()>> {
+        self.record_blocked(done.is_pending(), done.is_ready());
         match (done, self.phase()) {
-            (Poll::Pending, Phase::Late | Phase::Over) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
+            (Poll::Pending, Phase::HeadTimedOut | Phase::Closed) => {
+                Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+            }
             (done, _) => done,
         }
     }
 
-    fn note_blocked(&self, begins: bool, ends: bool) {
+    fn record_blocked(&self, begins: bool, ends: bool) {
         let blocked = self.blocked.load(Ordering::Relaxed);
         if (begins && !is_odd(blocked)) || (ends && is_odd(blocked)) {
             self.blocked.store(blocked.wrapping_add(1), Ordering::Relaxed);
@@ -216,7 +233,7 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
-    use crate::model::NodeId;
+    use crate::types::NodeId;
 
     const HEAD_TIMEOUT: Duration = Duration::from_secs(1);
     const BODY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -235,42 +252,45 @@ mod tests {
         batch_operations: 0,
     };
 
-    /// Checks that the connection is left alone until `timeout` is over, and is in the phase `next` then.
-    async fn assert_ends(state: &ConnectionState, timeout: Duration, next: Phase) {
-        let (mut seen, phase) = (state.see(), state.phase());
+    /// Asserts that the phase is unchanged just before `timeout`, and becomes `next` at `timeout`.
+    async fn assert_times_out(state: &ConnectionState, timeout: Duration, next: Phase) {
+        let (mut previous, phase) = (state.snapshot(), state.phase());
         advance(timeout - Duration::from_millis(1)).await;
-        state.check(&mut seen, &LIMITS);
-        assert!(state.phase() == phase, "it has time left");
+        state.check(&mut previous, &LIMITS);
+        assert!(state.phase() == phase, "should not time out early");
         advance(Duration::from_millis(1)).await;
-        state.check(&mut seen, &LIMITS);
-        assert!(state.phase() == next, "its time is up");
+        state.check(&mut previous, &LIMITS);
+        assert!(state.phase() == next, "should have timed out");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn idling_sending_a_head_and_taking_an_answer_each_have_a_timeout() {
+    async fn idle_head_and_write_timeouts_are_enforced() {
         let new = || ConnectionState::new(Metrics::new(&NodeId::parse("test").unwrap()));
-        assert_ends(&new(), IDLE_TIMEOUT, Phase::Over).await;
+        assert_times_out(&new(), IDLE_TIMEOUT, Phase::Closed).await;
 
         let slow = new();
         slow.enter(Phase::Head);
-        assert_ends(&slow, HEAD_TIMEOUT, Phase::Late).await;
+        assert_times_out(&slow, HEAD_TIMEOUT, Phase::HeadTimedOut).await;
 
         let blocked = new();
         let _serving = blocked.begin();
-        assert!(blocked.note_write(Poll::Pending).is_pending());
-        assert_ends(&blocked, BODY_TIMEOUT, Phase::Over).await;
-        assert!(matches!(blocked.note_write(Poll::Pending), Poll::Ready(Err(_))), "nothing more is sent");
+        assert!(blocked.record_write(Poll::Pending).is_pending());
+        assert_times_out(&blocked, BODY_TIMEOUT, Phase::Closed).await;
+        assert!(
+            matches!(blocked.record_write(Poll::Pending), Poll::Ready(Err(_))),
+            "writes should fail after the timeout"
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_that_is_being_served_has_no_timeout_here() {
+    async fn busy_connection_does_not_time_out() {
         let state = ConnectionState::new(Metrics::new(&NodeId::parse("test").unwrap()));
         let serving = state.begin();
-        let mut seen = state.see();
+        let mut previous = state.snapshot();
         advance(10 * IDLE_TIMEOUT).await;
-        state.check(&mut seen, &LIMITS);
+        state.check(&mut previous, &LIMITS);
         assert!(state.phase() == Phase::Busy);
         drop(serving);
-        assert_ends(&state, IDLE_TIMEOUT, Phase::Over).await;
+        assert_times_out(&state, IDLE_TIMEOUT, Phase::Closed).await;
     }
 }

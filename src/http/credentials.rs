@@ -1,7 +1,9 @@
-//! Decides by a request's path which credential it takes, and finds that credential in the headers.
+//! Determines which credential a path requires, and extracts that credential from the request headers.
+//! [`crate::edge`] then validates it.
 //!
-//! Whether the credential is right is for [`crate::edge`] to say. Where none is asked for, requests that a browser makes for pages
-//! of other sites are refused here. Invariant: a path is open to everyone only if it is named here.
+//! If a request needs no credential, this module checks that it is not a cross-site browser request.
+//!
+//! Invariant: a path is public only if this module explicitly lists it as public.
 
 use std::collections::BTreeMap;
 
@@ -10,42 +12,49 @@ use hyper::header::HeaderName;
 use parking_lot::Mutex;
 
 use super::console;
-use super::error::ApiError;
-use super::fields::Fields;
-use super::host::Hosts;
-use super::request::shown;
-use super::routes::{FIGURES, METRICS, OPENAPI, PREFIX, PROBES};
-use crate::client::sealed_key;
+use super::headers::Fields;
+use super::host::AllowedHosts;
+use super::shared::error::{ApiError, excerpt};
+use super::shared::paths::{ADMIN_METRICS, METRICS, OPENAPI, PREFIX, PROBES};
+use crate::client::encrypted_key;
 use crate::edge::{Caller, Edge, Principal};
-use crate::model::{NodeId, UnixMs};
-use crate::security::{Call, Hash, Keyring, PROOF_HEADER, Replays, Right, Security, SharedKeyring, hash};
+use crate::security::{
+    Hash, Keyring, PROOF_HEADER, ReplayGuard, Right, Security, SharedKeyring, SignedRequest, hash,
+};
+use crate::types::{NodeId, UnixMs};
 
-/// Where a client's key may stand besides `Authorization: Bearer`.
+/// The header that can carry an API key as an alternative to `Authorization: Bearer`.
 pub(super) const KEY_HEADER: HeaderName = HeaderName::from_static("x-api-key");
 
-/// The credentials that paths take.
+/// The authentication rules for each path.
 pub(super) struct AccessRules {
     cluster: String,
     node_id: NodeId,
-    hosts: Hosts,
+    hosts: AllowedHosts,
     keyring: SharedKeyring,
-    replays: Mutex<Replays>,
-    /// By the hashes of API keys, so that no client can fill up the memory for another one's.
-    key_replays: Mutex<BTreeMap<Hash, Replays>>,
+    replays: Mutex<ReplayGuard>,
+    /// Replay guards, indexed by the hash of the API key. Each API key has a separate guard, so that one
+    /// client cannot fill another client's nonce history.
+    key_replays: Mutex<BTreeMap<Hash, ReplayGuard>>,
 }
 
-/// How a request was let in.
+/// How a request was authenticated.
 #[derive(Debug)]
 pub(super) enum Admitted {
-    /// As a request of this principal.
+    /// The request runs with the permissions of this principal.
     As(Principal),
-    /// As a call of a member, if its body has this hash.
-    Proved(Hash),
+    /// A signed request from a member. The caller must still verify that the body has this hash.
+    Signed(Hash),
 }
 
 impl AccessRules {
-    /// `hosts` are the names that the node goes by where no credential is asked for.
-    pub(super) fn new(security: &Security, cluster: &str, node_id: &NodeId, hosts: Hosts) -> AccessRules {
+    /// Creates the access rules. `hosts` lists the host names allowed for requests that need no credential.
+    pub(super) fn new(
+        security: &Security,
+        cluster: &str,
+        node_id: &NodeId,
+        hosts: AllowedHosts,
+    ) -> AccessRules {
         AccessRules {
             cluster: cluster.into(),
             node_id: node_id.clone(),
@@ -56,10 +65,10 @@ impl AccessRules {
         }
     }
 
-    /// Decides whether the caller may send this. `fields` are those of the request.
+    /// Authenticates and authorizes a request. `fields` are its validated headers.
     ///
     /// # Errors
-    /// 401 without credentials or with wrong ones, 403 where others would do.
+    /// 401 if the credential is missing or invalid, 403 if it has insufficient permissions.
     pub(super) fn admit<B>(
         &self,
         request: &Request<B>,
@@ -68,36 +77,36 @@ impl AccessRules {
         edge: &Edge,
     ) -> Result<Admitted, ApiError> {
         let path = request.uri().path();
-        let is_local = || caller.address.ip().to_canonical().is_loopback() && !fields.is_passed_on;
+        let is_local = || caller.address.ip().to_canonical().is_loopback() && !fields.is_proxied;
         let is_probe = PROBES.contains(&path);
-        if let Some(refusal) = caller.refused.filter(|_| !is_probe) {
-            return Err(refusal.into());
+        if let Some(rejection) = caller.rejection.filter(|_| !is_probe) {
+            return Err(rejection.into());
         }
         if is_probe || path == OPENAPI {
             return Ok(Admitted::As(Principal::Anonymous));
         }
-        let opened = self.sealed_key(request, fields, edge)?;
-        let shown = opened.as_deref().or_else(|| credential(fields, "bearer"));
-        let shown = shown.or_else(|| fields.api_key?.to_str().ok());
+        let decrypted = self.decrypt_api_key(request, fields, edge)?;
+        let token = decrypted.as_deref().or_else(|| credential(fields, "bearer"));
+        let token = token.or_else(|| fields.api_key?.to_str().ok());
         let principal = if path.starts_with(PREFIX) {
-            edge.authorizer.client(shown, is_local)?
+            edge.authorizer.client(token, is_local)?
         } else if path == crate::link::PATH && self.keyring.is_some() {
-            // A link proves itself in its own handshake.
+            // The link handshake authenticates the peer, so the upgrade request needs no credential.
             return Ok(Admitted::As(Principal::Anonymous));
         } else if path.starts_with("/internal/") {
             match &self.keyring {
                 Some(keyring) => {
                     let keyring = keyring.borrow().clone();
-                    return self.admit_member(request, &keyring, edge.node.wall());
+                    return self.admit_member(request, &keyring, edge.node.clock.wall());
                 }
                 None => edge.authorizer.operator(None, is_local, Right::Operate)?,
             }
-        } else if [METRICS, FIGURES].contains(&path) {
-            edge.authorizer.operator(shown, is_local, Right::Metrics)?
+        } else if [METRICS, ADMIN_METRICS].contains(&path) {
+            edge.authorizer.operator(token, is_local, Right::Metrics)?
         } else if path.starts_with("/admin/") {
-            edge.authorizer.operator(shown, is_local, Right::Operate)?
+            edge.authorizer.operator(token, is_local, Right::Operate)?
         } else {
-            edge.authorizer.client(shown, is_local)?
+            edge.authorizer.client(token, is_local)?
         };
         if let Principal::Anonymous = principal {
             self.check_site(fields, edge)?;
@@ -105,28 +114,31 @@ impl AccessRules {
         Ok(Admitted::As(principal))
     }
 
-    /// The API key, if it was sent encrypted with its hash.
-    fn sealed_key<B>(
+    /// Decrypts the API key if the client sent it in encrypted form. The encryption key is derived from the
+    /// API key's hash.
+    fn decrypt_api_key<B>(
         &self,
         request: &Request<B>,
         fields: &Fields<'_>,
         edge: &Edge,
     ) -> Result<Option<String>, ApiError> {
-        let Some(sealed) = credential(fields, sealed_key::SCHEME) else { return Ok(None) };
+        let Some(encrypted) = credential(fields, encrypted_key::SCHEME) else { return Ok(None) };
         let target = request.uri().path_and_query().map_or("/", |target| target.as_str());
-        let opened =
-            sealed_key::open(sealed, (self.node_id.as_str(), request.method().as_str(), target), |first| {
-                edge.authorizer.hash_from(&first)
-            });
-        // Without API keys, the caller may be served all the same. An unknown key is refused like any other.
-        let Some((api_key, at_ms, nonce)) = opened else { return Ok(Some(String::new())) };
+        let decrypted = encrypted_key::decrypt(
+            encrypted,
+            (self.node_id.as_str(), request.method().as_str(), target),
+            |first| edge.authorizer.hash_by_prefix(&first),
+        );
+        // If decryption fails, return an empty string, which is handled like any other unknown API key. The
+        // request may still succeed if no API keys are configured.
+        let Some((api_key, at_ms, nonce)) = decrypted else { return Ok(Some(String::new())) };
         let mut replays = self.key_replays.lock();
         let admitted = replays.entry(hash(api_key.as_bytes())).or_default().admit(
             UnixMs(at_ms),
             nonce,
-            edge.node.wall(),
+            edge.node.clock.wall(),
         );
-        admitted.map_err(|stale| ApiError::unauthorized(format!("the API key was not taken: {stale}")))?;
+        admitted.map_err(|stale| ApiError::unauthorized(format!("API key rejected: {stale}")))?;
         Ok(Some(api_key))
     }
 
@@ -137,46 +149,48 @@ impl AccessRules {
         now: UnixMs,
     ) -> Result<Admitted, ApiError> {
         let header = request.headers().get(PROOF_HEADER).and_then(|value| value.to_str().ok());
-        let call = Call {
+        let call = SignedRequest {
             cluster: &self.cluster,
             node: &self.node_id,
             method: request.method().as_str(),
             target: request.uri().path_and_query().map_or("/", |target| target.as_str()),
         };
-        let checked = call.check(keyring, header, &mut self.replays.lock(), now);
-        checked.map(Admitted::Proved).map_err(|error| ApiError::unauthorized(error.to_string()))
+        let checked = call.verify(keyring, header, &mut self.replays.lock(), now);
+        checked.map(Admitted::Signed).map_err(|error| ApiError::unauthorized(error.to_string()))
     }
 
-    /// Refuses requests of other sites' pages in a browser, where no credential is asked for. Such a page reaches whatever the
-    /// browser's machine can reach, without the user's knowledge. Its request names another host than the node, or another
-    /// origin. The console of another member may ask: it does so when the node that served it is gone.
+    /// Rejects cross-site browser requests. Called only for requests that need no credential.
+    ///
+    /// A malicious web page can make a browser send requests to any host that the browser can reach. Such
+    /// requests have an unexpected `Host` (DNS rebinding) or `Origin` (CSRF). An `Origin` that names another
+    /// member is allowed, because the web console switches to a different member if the node that served the
+    /// page goes down.
     fn check_site(&self, fields: &Fields<'_>, edge: &Edge) -> Result<(), ApiError> {
-        if let Some(host) = fields.host.filter(|host| !self.hosts.admit(*host)) {
+        if let Some(host) = fields.host.filter(|host| !self.hosts.allows(*host)) {
             return Err(ApiError::forbidden(format!(
-                "this node asks for no credential, so Host must be one of: {}; it is {}. Start the node with --allow-host to \
-                 add another name",
-                self.hosts.accepted(),
-                shown(host.text)
+                "host {} is not allowed without authentication: expected {}; use --allow-host to add a name",
+                excerpt(host.text),
+                self.hosts.accepted()
             )));
         }
-        if is_of_another_site(fields) && console::member_origin(&edge.node, fields.origin).is_none() {
+        if is_cross_site(fields) && console::member_origin(&edge.node, fields.origin).is_none() {
             return Err(ApiError::forbidden(
-                "a page of another site asks for this, and this node asks for no credential; only its own pages are answered then",
+                "cross-site browser requests are not allowed when authentication is disabled",
             ));
         }
         Ok(())
     }
 }
 
-/// What `Authorization` has for this scheme.
+/// Returns the credential in the `Authorization` header, if the header uses `scheme`.
 fn credential<'a>(fields: &Fields<'a>, scheme: &str) -> Option<&'a str> {
-    let (given, shown) = fields.authorization?.to_str().ok()?.split_once(' ')?;
-    given.eq_ignore_ascii_case(scheme).then_some(shown.trim())
+    let (actual_scheme, token) = fields.authorization?.to_str().ok()?.split_once(' ')?;
+    actual_scheme.eq_ignore_ascii_case(scheme).then_some(token.trim())
 }
 
-/// Whether a browser says that the request comes from a page that this node did not serve: by the header of the Fetch
-/// Metadata specification (W3C) where it sends that, else by the page's origin (RFC 6454). Only browsers send these.
-fn is_of_another_site(fields: &Fields<'_>) -> bool {
+/// Whether a browser marked the request as cross-site. Uses `Sec-Fetch-Site` (W3C Fetch Metadata) if present,
+/// and `Origin` (RFC 6454) otherwise. Only browsers send these headers.
+fn is_cross_site(fields: &Fields<'_>) -> bool {
     if let Some(site) = fields.fetch_site {
         return site != "same-origin" && site != "none";
     }

@@ -1,4 +1,4 @@
-//! Requests as functions of bytes; see [`crate::fuzzing`].
+//! Fuzz targets for HTTP request parsing; see [`crate::fuzzing`].
 
 use std::sync::LazyLock;
 
@@ -8,11 +8,13 @@ use hyper::header::{
 };
 use hyper::{HeaderMap, Request};
 
-use super::condition::ReadConditions;
-use super::{batch, condition, fields, negotiation, request, ttl};
+use super::client::condition::ReadConditions;
+use super::client::{batch, condition, ttl};
+use super::headers;
+use super::shared::{negotiation, request};
 use crate::edge::Principal;
-use crate::model::{NodeId, UnixMs, Version};
-use crate::security::{Call, Keyring, Replays, Secret};
+use crate::security::{Keyring, ReplayGuard, Secret, SignedRequest};
+use crate::types::{NodeId, UnixMs, Version};
 
 const VALUE_BYTES_MAX: usize = 1 << 16;
 const HEADERS: [HeaderName; 9] = [
@@ -26,13 +28,17 @@ const HEADERS: [HeaderName; 9] = [
     CONTENT_ENCODING,
     ACCEPT_ENCODING,
 ];
-static NODE: LazyLock<NodeId> = LazyLock::new(|| NodeId::parse("fuzz").expect("a name"));
-static CALL: LazyLock<Call<'static>> =
-    LazyLock::new(|| Call { cluster: "fuzz", node: &NODE, method: "GET", target: "/internal/cache/a" });
+static NODE: LazyLock<NodeId> = LazyLock::new(|| NodeId::parse("fuzz").expect("node ID should be valid"));
+static CALL: LazyLock<SignedRequest<'static>> = LazyLock::new(|| SignedRequest {
+    cluster: "fuzz",
+    node: &NODE,
+    method: "GET",
+    target: "/internal/cache/a",
+});
 
-/// The body of a batch.
+/// Fuzzes the batch body parser.
 pub(crate) fn batch(bytes: &[u8]) {
-    // Whatever is in it: an operation or an error that can be shown.
+    // Check that every operation in the batch either parses or produces a 4xx error with a message.
     let Ok((operations, count)) = batch::parse_body(bytes, VALUE_BYTES_MAX, &Principal::Trusted) else {
         return;
     };
@@ -45,7 +51,8 @@ pub(crate) fn batch(bytes: &[u8]) {
     }
 }
 
-/// The key in a path, and each header that means something: the first line is the path, each further one a header.
+/// Fuzzes key and header parsing. The first input line is the path, and each following line is a header
+/// value.
 pub(crate) fn request(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let mut lines = text.split('\n');
@@ -55,30 +62,30 @@ pub(crate) fn request(bytes: &[u8]) {
     }
     let mut headers = HeaderMap::new();
     for (name, line) in HEADERS.into_iter().cycle().zip(lines) {
-        // What the parser of HTTP lets through.
+        // Skip lines that are not valid header values, since the HTTP parser would reject them.
         if let Ok(value) = HeaderValue::from_str(line) {
             headers.insert(name, value);
         }
         negotiation::choose(line, Some("image/png"));
-        negotiation::refuses_identity(line);
+        negotiation::excludes_identity(line);
         let _ = NodeId::parse(line);
         let _ = ttl::in_query(Some(line));
-        let keyring = Keyring::parse(&secret()).expect("a secret");
-        CALL.check(&keyring, Some(line), &mut Replays::default(), UnixMs(1_000_000))
-            .expect_err("nobody guesses a proof");
+        let keyring = Keyring::parse(&secret()).expect("secret should be valid");
+        CALL.verify(&keyring, Some(line), &mut ReplayGuard::default(), UnixMs(1_000_000))
+            .expect_err("fuzz input should not be a valid signature");
     }
     let _ = request::format(&headers);
     let _ = request::check_is_json(&headers);
-    let mut whole = Request::new(());
-    *whole.headers_mut() = headers.clone();
-    // Whatever is refused can be shown.
-    if let Err(error) = fields::check(&whole) {
+    let mut http_request = Request::new(());
+    *http_request.headers_mut() = headers.clone();
+    // Every rejection must have a message.
+    if let Err(error) = headers::check(&http_request) {
         assert!(!error.message.is_empty());
     }
-    let _ = condition::of_put(&headers);
-    let _ = condition::of_delete(&headers);
-    if let Ok(Some(conditions)) = ReadConditions::of(&headers) {
-        conditions.judge(Version::new(1, 1));
+    let _ = condition::for_put(&headers);
+    let _ = condition::for_delete(&headers);
+    if let Ok(Some(conditions)) = ReadConditions::from_headers(&headers) {
+        conditions.evaluate(Version::new(1, 1));
     }
 }
 
@@ -87,11 +94,11 @@ fn secret() -> String {
     Secret::generate(&mut rand::rngs::StdRng::seed_from_u64(2)).to_text()
 }
 
-/// What is worth changing a little, for either.
+/// Returns the seed corpus for the `batch` and `request` fuzz targets.
 pub(crate) fn corpus() -> Vec<Vec<u8>> {
-    let keyring = Keyring::parse(&secret()).expect("a secret");
-    // At another time, or it would be right.
-    let proof = CALL.prove(&keyring, b"", UnixMs(1), 1);
+    let keyring = Keyring::parse(&secret()).expect("secret should be valid");
+    // Sign with an expired timestamp, so that the signature is well-formed but fails verification.
+    let signature = CALL.sign(&keyring, b"", UnixMs(1), 1);
     [
         r#"{"operations":[{"op":"put","key":"a","value":"v","ttl":60},{"op":"get","key":"a"}]}"#.to_string(),
         r#"{"operations":[{"op":"delete","key":"a","if_match":"\"1-2\""},{"op":"put","key":"b","value":"dg==","encoding":"base64","if_none_match":"*"}]}"#.into(),
@@ -99,7 +106,7 @@ pub(crate) fn corpus() -> Vec<Vec<u8>> {
         r#"{"operations":[{"op":"get","key":"\u0000\ud83d\ude00"}]}"#.into(),
         "photos%2F1%202.png\ntext/html;q=0.8, image/png\napplication/json; charset=utf-8\n\"1-2\", W/\"3\"\n*".into(),
         "a\n*/*;q=0.0\nApplication/JSON; Charset=\"UTF-8\"\n*\n*\n[::1]:8001\ngzip, chunked\n100-continue\ngzip\nidentity;q=0".into(),
-        format!("%00%ff%\n*/*\n\n\"\n{proof}\nttl=60\nttl=NaN\nttl=1e400"),
+        format!("%00%ff%\n*/*\n\n\"\n{signature}\nttl=60\nttl=NaN\nttl=1e400"),
     ]
     .map(String::into_bytes)
     .to_vec()

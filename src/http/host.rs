@@ -1,33 +1,39 @@
-//! The `Host` of a request (RFC 9110 section 7.2, RFC 9112 section 3.2), and the names that a node goes by.
+//! Parses the `Host` of a request (RFC 9110 section 7.2, RFC 9112 section 3.2) and checks it against the
+//! node's allowed host names.
 //!
-//! A page whose own name was made to resolve to the node's address (DNS rebinding) is of the node's origin for a browser; the
-//! name in `Host` is what gives it away. Invariant: an address is nobody's name, so it needs no entry.
+//! The check defends against DNS rebinding. In this attack, the attacker's domain resolves to the node's
+//! address, so a browser treats the node as having the same origin as the attacker's page. The node can
+//! detect the attack only from the `Host` header, which contains the attacker's domain.
+//!
+//! Invariant: IP addresses are always allowed, because DNS rebinding requires a host name.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use hyper::Uri;
 use hyper::header::HeaderValue;
 
-/// Accepted everywhere: browsers resolve it to their own machine without asking anybody (RFC 6761 section 6.3).
+/// `localhost` is always allowed, because browsers resolve it to loopback without a DNS query (RFC 6761,
+/// section 6.3).
 const LOCALHOST: &str = "localhost";
 
-/// Whom a request was sent to, as it says itself.
+/// The host that a request is addressed to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Host<'a> {
-    /// With the port, as it was sent.
+    /// The host as the client sent it, including any port.
     pub(super) text: &'a str,
     name: &'a str,
     is_address: bool,
 }
 
 impl<'a> Host<'a> {
-    /// None if the field's value is malformed.
-    pub(super) fn of_header(value: &'a HeaderValue) -> Option<Host<'a>> {
+    /// Parses a `Host` header. Returns `None` if it is malformed.
+    pub(super) fn from_header(value: &'a HeaderValue) -> Option<Host<'a>> {
         Host::parse(value.to_str().ok()?)
     }
 
-    /// The one in a target of the absolute form, which goes before the header's. None if it is malformed, or names a user.
-    pub(super) fn of_target(target: &'a Uri) -> Option<Host<'a>> {
+    /// Parses the host from an absolute request URI. This host takes precedence over the `Host` header.
+    /// Returns `None` if the authority is malformed or contains userinfo.
+    pub(super) fn from_target(target: &'a Uri) -> Option<Host<'a>> {
         Host::parse(target.authority()?.as_str())
     }
 
@@ -35,7 +41,7 @@ impl<'a> Host<'a> {
         let (name, rest, is_address) = match text.strip_prefix('[') {
             Some(bracketed) => {
                 let (address, rest) = bracketed.split_once(']')?;
-                // A link-local address has its interface after a percent sign.
+                // Strip the zone ID of a link-local address.
                 address.split('%').next()?.parse::<Ipv6Addr>().ok()?;
                 (address, rest, true)
             }
@@ -43,7 +49,7 @@ impl<'a> Host<'a> {
                 let end = text.bytes().position(|byte| byte == b':').unwrap_or(text.len());
                 let (name, rest) = text.split_at(end);
                 let is_address = name.parse::<Ipv4Addr>().is_ok();
-                if !is_address && !name.bytes().all(is_of_a_name) {
+                if !is_address && !name.bytes().all(is_reg_name_char) {
                     return None;
                 }
                 (name, rest, is_address)
@@ -55,32 +61,33 @@ impl<'a> Host<'a> {
     }
 }
 
-/// The characters of a registered name in RFC 3986.
-fn is_of_a_name(byte: u8) -> bool {
+/// Whether `byte` is valid in a registered name (`reg-name` in RFC 3986).
+fn is_reg_name_char(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"-._~%!$&'()*+,;=".contains(&byte)
 }
 
-/// The names of a node where it asks for no credential, besides every address and `localhost`.
+/// The host names that a request without credentials may send in its `Host` header or URI. IP addresses and
+/// `localhost` are always allowed.
 #[derive(Clone, Debug)]
-pub(super) struct Hosts(Vec<String>);
+pub(super) struct AllowedHosts(Vec<String>);
 
-impl Hosts {
-    pub(super) fn new(names: Vec<String>) -> Hosts {
-        Hosts(names)
+impl AllowedHosts {
+    pub(super) fn new(names: Vec<String>) -> AllowedHosts {
+        AllowedHosts(names)
     }
 
-    /// Whether a request to `host` is meant for this node.
-    pub(super) fn admit(&self, host: Host<'_>) -> bool {
-        // A fully qualified name may end with a dot.
+    /// Whether `host` is allowed.
+    pub(super) fn allows(&self, host: Host<'_>) -> bool {
+        // Ignore the trailing dot of a fully qualified name.
         let is_same =
             |name: &String| name.trim_end_matches('.').eq_ignore_ascii_case(host.name.trim_end_matches('.'));
         host.is_address || host.name.eq_ignore_ascii_case(LOCALHOST) || self.0.iter().any(is_same)
     }
 
-    /// What is accepted, for an error.
+    /// Lists the allowed hosts, for error messages.
     pub(super) fn accepted(&self) -> String {
         let names = self.0.iter().map(|name| format!(", {name}"));
-        format!("an IP address, {LOCALHOST}{}", names.collect::<String>())
+        format!("an IP address or an allowed name ({LOCALHOST}{})", names.collect::<String>())
     }
 }
 
@@ -89,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_a_name_or_an_address_with_or_without_a_port() {
+    fn host_is_a_name_or_address_with_optional_port() {
         for (text, name) in [
             ("localhost", "localhost"),
             ("10.0.0.1:8001", "10.0.0.1"),
@@ -119,8 +126,8 @@ mod tests {
     }
 
     #[test]
-    fn addresses_and_the_nodes_own_names_are_admitted() {
-        let hosts = Hosts::new(vec!["node1".into(), "cache.example.".into()]);
+    fn ip_addresses_and_configured_names_are_allowed() {
+        let hosts = AllowedHosts::new(vec!["node1".into(), "cache.example.".into()]);
         for text in [
             "127.0.0.1",
             "192.0.2.7:80",
@@ -132,7 +139,7 @@ mod tests {
             "cache.example",
             "[fe80::1%3]:1",
         ] {
-            assert!(Host::parse(text).is_some_and(|host| hosts.admit(host)), "{text}");
+            assert!(Host::parse(text).is_some_and(|host| hosts.allows(host)), "{text}");
         }
         for text in [
             "",
@@ -143,7 +150,7 @@ mod tests {
             "0x7f.1",
             "1.2.3",
         ] {
-            assert!(Host::parse(text).is_some_and(|host| !hosts.admit(host)), "{text}");
+            assert!(Host::parse(text).is_some_and(|host| !hosts.allows(host)), "{text}");
         }
     }
 }

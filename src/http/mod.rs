@@ -1,41 +1,31 @@
-//! HTTP: turns requests into calls on [`crate::node::Node`], and answers into bytes.
+//! The HTTP server: translates requests into calls on [`crate::node::Node`].
 //!
-//! Connections, limits and credentials are those of [`crate::edge`]. `service` dispatches each request to its handler, and
-//! `credentials` decides by the path which credential it takes. Requests about keys go to `keys` before axum's router, which boxes a future
-//! and a body for each: the plainest handler behind it cost 8.2 us of CPU where hyper alone cost 6.9 (measured for the design).
+//! | directory | paths | callers |
+//! | --- | --- | --- |
+//! | `client` | `/api/v1/*`, `/livez`, `/readyz` | applications and load balancers |
+//! | `internal` | `/internal/*` | other nodes, and operators who debug one node |
+//! | `admin` | `/admin/*`, `/metrics` | operators and monitoring |
+//! | `console` | `/console` | browsers |
+//! | `shared` | | errors, request parsing and state for all handlers |
+//!
+//! `service` validates a request's headers (`headers`, `host`), authenticates it (`credentials`) and
+//! dispatches it (`routes`). Connections and limits are handled by [`crate::edge`].
+//!
+//! Single-key requests bypass axum's router, because it boxes a future and a body for every request. With a
+//! trivial handler, a request cost 8.2 us of CPU with the router and 6.9 us without it.
 
 mod admin;
-mod batch;
-mod bodies;
-mod condition;
+mod client;
 mod console;
 mod credentials;
-mod diagnosis;
-mod edit;
-mod error;
-mod events;
-mod fields;
-mod flush;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
+mod headers;
 mod host;
 mod internal;
-mod json;
-mod keys;
-mod metrics;
-mod negotiation;
-mod pages;
-mod profiles;
-mod ranking;
-mod reply;
-mod request;
-mod ring;
 mod routes;
-mod scan;
 mod service;
-mod state;
-mod stream;
-mod ttl;
+mod shared;
 
 pub(crate) use self::service::Http;
-pub use self::state::HttpConfig;
+pub use self::shared::state::HttpConfig;

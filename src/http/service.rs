@@ -1,7 +1,7 @@
-//! Serves a connection with hyper: authorizes each request and dispatches it to its handler.
+//! Serves an HTTP connection with hyper: authorizes each request and dispatches it to its handler.
 //!
-//! Limits and timeouts of the connection are those of the edge. Invariant: every answer passes [`Http::answer`], which keeps
-//! browsers from taking it for a page of the node's.
+//! Connection limits and timeouts come from the `edge` module. Invariant: every response passes through
+//! [`Http::handle`], which adds the browser security headers.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -26,46 +26,52 @@ use tokio::time::timeout;
 use tower_service::Service as _;
 use tracing::{info, warn};
 
-use super::console;
-use super::credentials::Admitted;
-use super::error::{ApiError, ErrorCode};
-use super::routes::{self, INTERNAL_PREFIX, PREFIX, RING};
-use super::state::{Complaint, HttpConfig, HttpEdge};
-use super::stream::{Gathered, HttpStream};
-use super::{batch, bodies, fields, keys, pages, reply, request};
+use super::admin::proxy;
+use super::client::{batch, keys};
+use super::credentials::{AccessRules, Admitted};
+use super::host::AllowedHosts;
+use super::shared::error::{ApiError, ErrorCode, excerpt};
+use super::shared::paths::{INTERNAL_PREFIX, PREFIX, RING};
+use super::shared::response::HttpResponse;
+use super::shared::state::{HttpConfig, HttpEdge, LogKind};
+use super::shared::stream::{HttpStream, WriteBuffer};
+use super::shared::{bodies, request, response};
+use super::{console, headers, internal, routes};
 use crate::edge::{
-    Caller, ConnectionState, Edge, Limits, Principal, Protocol, Reach, Rejection, TimeoutStream,
+    Caller, ConnectionState, Edge, Limits, Principal, Protocol, Rejection, Routing, TimeoutStream,
 };
 use crate::link::LinkConfig;
-use crate::node::{Readiness, WantedPage};
-use crate::runtime::SHORT_BYTES;
+use crate::node::{PeerAdminRequest, Readiness};
+use crate::runtime::SMALL_VALUE_BYTES;
 use crate::security::{self, Security};
 use crate::telemetry::{Limit, traces};
 
-/// As many headers as hyper keeps on the stack; asking for just these would cost an allocation each.
+/// hyper's default limit on the number of headers. With the default limit, hyper parses headers into a stack
+/// buffer. Setting any limit explicitly, even this one, makes hyper allocate a buffer for every request.
 const HEADERS_ON_STACK: usize = 100;
 
-/// The most that is read of a body after its request was refused, and the time for it. The parser would keep the buffer of a longer one.
-const UNWANTED_BYTES_MAX: u64 = SHORT_BYTES as u64;
-const UNWANTED_TIMEOUT: Duration = Duration::from_secs(1);
+/// Size and time limits for draining the body of a rejected request. The size limit is low because a large
+/// body makes hyper grow its read buffer, and the buffer stays large until the connection closes.
+const DRAIN_BYTES_MAX: u64 = SMALL_VALUE_BYTES as u64;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The HTTP interface of a node.
+/// The HTTP server of a node.
 pub(crate) struct Http {
     edge: HttpEdge,
+    access: AccessRules,
     router: Router,
 }
 
-pub(super) type HttpResponse = Response<Either<Full<Bytes>, Body>>;
-
 impl Protocol for Http {
     async fn serve(&self, stream: TimeoutStream, caller: &Caller, state: &ConnectionState) -> io::Result<()> {
-        let io = HttpStream::new(stream, self.edge.node.metrics().clone());
-        if traces::are_on() {
-            // In a box, so that the connections of a node without traces do not carry it.
-            let answer = service_fn(|request| self.answer_traced(caller, state, request));
-            return Box::pin(self.serve_by(answer, io, state)).await;
+        let io = HttpStream::new(stream, self.edge.node.metrics.clone());
+        if traces::is_enabled() {
+            // Box the traced variant, so that it does not increase the size of the connection future when
+            // tracing is disabled.
+            let service = service_fn(|request| self.handle_traced(caller, state, request));
+            return Box::pin(self.serve_with(service, io, state)).await;
         }
-        self.serve_by(service_fn(|request| self.answer(caller, state, request)), io, state).await
+        self.serve_with(service_fn(|request| self.handle(caller, state, request)), io, state).await
     }
 
     fn rejection(rejection: Rejection, _: u8) -> Vec<u8> {
@@ -77,7 +83,7 @@ fn parser(limits: &Limits) -> http1::Builder {
     let mut parser = http1::Builder::new();
     parser
         .max_buf_size(limits.head_bytes)
-        // A client may close its side as soon as it has asked, as `nc -N` does; it is answered all the same.
+        // Keep responding to clients that half-close the connection after sending a request, as `nc -N` does.
         .half_close(true);
     if limits.headers != HEADERS_ON_STACK {
         parser.max_headers(limits.headers);
@@ -86,157 +92,167 @@ fn parser(limits: &Limits) -> http1::Builder {
 }
 
 impl Http {
-    /// `link` is for connections that become links.
+    /// Creates the server. `link` is the configuration for connections that are upgraded to links.
     pub(crate) fn new(edge: Edge, config: HttpConfig, link: LinkConfig, security: &Security) -> Http {
-        let edge = HttpEdge::new(edge, config, link, security);
-        Http { router: routes::router(edge.clone()), edge }
+        let batch_operations = batch::max_concurrent_operations(edge.limits.body_memory_bytes);
+        let edge = HttpEdge::new(edge, &config, link, batch_operations);
+        let access =
+            AccessRules::new(security, &edge.link.cluster, edge.node.id(), AllowedHosts::new(config.hosts));
+        Http { router: routes::router(edge.clone()), access, edge }
     }
 
-    /// Answers the pages that other members want of this node.
-    pub(crate) fn answer_pages(
+    /// Serves the admin requests that other members forward to this node.
+    pub(crate) fn serve_admin_requests(
         &self,
-        wanted: mpsc::Receiver<WantedPage>,
+        requests: mpsc::Receiver<PeerAdminRequest>,
     ) -> impl Future<Output = ()> + use<> {
-        pages::answer_all(self.edge.clone(), wanted)
+        proxy::serve_forwarded(self.router.clone(), requests)
     }
 
-    async fn serve_by<S>(
+    async fn serve_with<S>(
         &self,
-        answer: S,
-        (stream, gathered): (HttpStream, Gathered),
+        service: S,
+        (stream, write_buffer): (HttpStream, WriteBuffer),
         state: &ConnectionState,
     ) -> io::Result<()>
     where
         S: HttpService<Incoming, ResBody = Either<Full<Bytes>, Body>, Error = Infallible>,
     {
         let mut connection =
-            pin!(parser(&self.edge.limits).serve_connection(TokioIo::new(stream), answer).with_upgrades());
+            pin!(parser(&self.edge.limits).serve_connection(TokioIo::new(stream), service).with_upgrades());
         let served = poll_fn(|cx| {
             if state.take_closing() {
-                // The client is told by `connection: close`.
+                // Start a graceful shutdown. hyper adds `connection: close` to the final response.
                 connection.as_mut().graceful_shutdown();
             }
             let served = connection.as_mut().poll(cx);
-            // Pending means that the client does not take it. hyper need not wait for that before it reads on.
-            if let Poll::Ready(Err(error)) = gathered.poll_send(cx) {
+            // Flush the buffered responses. If the client is not reading them, the flush returns `Pending`.
+            // Ignore that result, so that hyper can keep reading requests.
+            if let Poll::Ready(Err(error)) = write_buffer.poll_send(cx) {
                 return Poll::Ready(Err(error));
             }
             served.map_err(io::Error::other)
         });
         served.await?;
-        poll_fn(|cx| gathered.poll_send(cx)).await
+        poll_fn(|cx| write_buffer.poll_send(cx)).await
     }
 
-    /// [`Http::answer`], in a span if the request is traced.
-    async fn answer_traced(
+    /// Calls [`Http::handle`], inside a span if the request is traced.
+    async fn handle_traced(
         &self,
         caller: &Caller,
         state: &ConnectionState,
         request: Request<Incoming>,
     ) -> Result<HttpResponse, Infallible> {
         let route = routes::traced(request.uri().path());
-        let span = route.and_then(|route| traces::of_client(request.method(), route, request.headers()));
-        let answer = self.answer(caller, state, request);
-        let Some(span) = span else { return answer.await };
-        let answer = span.around(answer).await?;
-        span.answered(answer.status());
-        Ok(answer)
+        let span =
+            route.and_then(|route| traces::client_request_span(request.method(), route, request.headers()));
+        let handling = self.handle(caller, state, request);
+        let Some(span) = span else { return handling.await };
+        let response = span.instrument(handling).await?;
+        span.record_status(response.status());
+        Ok(response)
     }
 
-    /// Authorizes one request and has it answered. Rare paths are in boxes of their own: hyper moves this future several times
-    /// for each request, so it had better be short.
-    async fn answer(
+    /// Authorizes and dispatches one request. The futures of rarely used handlers are boxed to keep this
+    /// future small, because hyper moves it several times per request.
+    async fn handle(
         &self,
         caller: &Caller,
         state: &ConnectionState,
         request: Request<Incoming>,
     ) -> Result<HttpResponse, Infallible> {
         let _serving = state.begin();
-        let fields = fields::check(&request);
-        // A client that sends both lengths hopes that a proxy in between reads the other one: nothing may follow.
-        let (mut is_last, origin) = match &fields {
+        let fields = headers::check(&request);
+        // To prevent request smuggling, close the connection after any request that has `Transfer-Encoding`.
+        // A proxy may use `Content-Length` instead, and so disagree with this node about where the next
+        // request starts.
+        let (mut should_close, origin) = match &fields {
             Ok(fields) => (fields.has_transfer_coding, fields.origin),
             Err(_) => (request.headers().contains_key(TRANSFER_ENCODING), request.headers().get(ORIGIN)),
         };
-        let page = console::member_origin(&self.edge.node, origin);
-        if state.may_have_long_head() && head_bytes(&request) > SHORT_BYTES {
+        let console_origin = console::member_origin(&self.edge.node, origin);
+        if state.may_have_large_head() && head_bytes(&request) > SMALL_VALUE_BYTES {
             state.keep_head();
-            is_last = true;
+            should_close = true;
         }
-        is_last |= caller.refused.is_some() || self.edge.node.readiness() == Readiness::Stopping;
-        if caller.refused.is_none()
-            && let Some(mut response) = self.answer_browser(caller, &request, page.as_ref())
+        should_close |=
+            caller.rejection.is_some() || self.edge.node.lifecycle.readiness() == Readiness::Stopping;
+        if caller.rejection.is_none()
+            && let Some(mut response) = self.handle_console(caller, &request, console_origin.as_ref())
         {
-            reply::confine(response.headers_mut());
-            if is_last {
+            response::add_security_headers(response.headers_mut());
+            if should_close {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             return Ok(response.map(Either::Right));
         }
-        let admitted =
-            fields.and_then(|fields| self.edge.access.admit(&request, &fields, caller, &self.edge));
+        let admitted = fields.and_then(|fields| self.access.admit(&request, &fields, caller, &self.edge));
         let has_body = !request.body().is_end_stream();
         let (mut response, unread) = match admitted {
             Ok(Admitted::As(principal)) if request.uri().path().starts_with(PREFIX) => {
                 let (head, mut body) = request.into_parts();
-                (keys::serve(&self.edge, Reach::Cluster, &principal, head, &mut body).await, Some(body))
+                (keys::serve(&self.edge, Routing::Cluster, &principal, head, &mut body).await, Some(body))
             }
             Ok(Admitted::As(principal)) => (Box::pin(self.route(caller, principal, request)).await?, None),
-            Ok(Admitted::Proved(expected)) => {
-                (Box::pin(self.take_proved(caller, request, expected)).await?, None)
+            Ok(Admitted::Signed(expected)) => {
+                (Box::pin(self.handle_signed(caller, request, expected)).await?, None)
             }
             Err(error) => {
-                self.note_refusal(caller, &request, &error);
+                self.log_auth_failure(caller, &request, &error);
                 (error.to_response().map(Either::Left), Some(request.into_body()))
             }
         };
-        is_last |= match unread {
-            Some(body) => !body.is_end_stream() && !Box::pin(read_rest(body)).await,
-            // The handler took the body, and may have left a part of it unread.
+        should_close |= match unread {
+            Some(body) => !body.is_end_stream() && !Box::pin(drain_body(body)).await,
+            // The handler took ownership of the body, so it cannot be drained here. Close the connection if
+            // the request failed, because part of the body may be unread.
             None => has_body && !response.status().is_success(),
         };
         count_failure(&self.edge, &response);
-        if let Some(page) = page {
-            console::let_read(response.headers_mut(), page);
+        if let Some(console_origin) = console_origin {
+            console::add_cors_headers(response.headers_mut(), console_origin);
         }
-        reply::confine(response.headers_mut());
-        if is_last {
+        response::add_security_headers(response.headers_mut());
+        if should_close {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         Ok(response)
     }
 
-    /// Logs a request that was refused because of its credential.
-    fn note_refusal(&self, caller: &Caller, request: &Request<Incoming>, error: &ApiError) {
-        if error.status == StatusCode::UNAUTHORIZED && self.edge.complaints.is_due(Complaint::Credential) {
+    /// Logs an authentication failure, with rate limiting.
+    fn log_auth_failure(&self, caller: &Caller, request: &Request<Incoming>, error: &ApiError) {
+        if error.status == StatusCode::UNAUTHORIZED && self.edge.log_limiter.should_log(LogKind::Credential) {
             warn!(
                 peer = %caller.address,
-                path = request::shown(request.uri().path()),
+                path = excerpt(request.uri().path()),
                 reason = error.message,
-                "refused a request without a right credential; more of these are counted, not logged, for a minute"
+                log_rate_limited = true, "request rejected: missing or invalid credentials"
             );
         }
     }
 
-    /// The console's files, and what a browser asks before the console of another member may send its request.
-    fn answer_browser(
+    /// Serves the console's static files, and responds to CORS preflight requests from a console that was
+    /// loaded from another member.
+    fn handle_console(
         &self,
         caller: &Caller,
         request: &Request<Incoming>,
-        page: Option<&HeaderValue>,
+        console_origin: Option<&HeaderValue>,
     ) -> Option<Response<Body>> {
-        match page {
+        match console_origin {
             Some(origin) if console::is_preflight(request) => {
                 let mut response = console::preflight();
-                console::let_read(response.headers_mut(), origin.clone());
+                console::add_cors_headers(response.headers_mut(), origin.clone());
                 Some(response)
             }
             _ => console::serve(&self.edge.node, request, caller.session.is_some()),
         }
     }
 
-    /// Reads the body of a member's call as a whole before anything is done: the proof is for that body.
-    async fn take_proved(
+    /// Handles a signed request from a member. The signature covers the body, so the body is read in full and
+    /// verified first.
+    async fn handle_signed(
         &self,
         caller: &Caller,
         request: Request<Incoming>,
@@ -244,7 +260,8 @@ impl Http {
     ) -> Result<HttpResponse, Infallible> {
         let (head, body) = request.into_parts();
         let bytes_max = request::json_bytes_max(self.edge.value_bytes_max).max(batch::BODY_BYTES_MAX);
-        // Its memory goes with the guard, as the handler reads it again.
+        // Discard the memory permit that `read` returns, because the handler reads the body again and
+        // acquires its own permit.
         let read = bodies::read(&self.edge.bodies, &head.headers, body, bytes_max).await;
         match read.map(|(body, _)| body) {
             Ok(body) if security::hash(&body) == expected => {
@@ -252,7 +269,7 @@ impl Http {
                 self.route(caller, Principal::Trusted, request).await
             }
             Ok(_) => {
-                let error = ApiError::unauthorized("the proof is not for this body");
+                let error = ApiError::unauthorized("request body does not match the signature");
                 Ok(error.to_response().map(Either::Left))
             }
             Err(error) => Ok(error.to_response().map(Either::Left)),
@@ -272,24 +289,25 @@ impl Http {
             + 'static,
     {
         if request.uri().path().starts_with(INTERNAL_PREFIX) {
-            let (head, body) = request.into_parts();
-            return Ok(keys::serve(&self.edge, Reach::Here, &principal, head, body).await);
+            return Ok(internal::cache::serve(&self.edge, &principal, request).await);
         }
-        // Of what has no key, the ring alone has a version.
+        // Only the ring endpoint and single-key requests support precondition headers. Single-key requests
+        // never reach this check.
         if request.uri().path() != RING
-            && let Err(error) = fields::check_unconditional(request.headers())
+            && let Err(error) = headers::check_unconditional(request.headers())
         {
             return Ok(error.to_response().map(Either::Left));
         }
-        match pages::member(&self.edge, &request) {
+        match proxy::target_member(&self.edge, &request) {
             Ok(None) => {}
             Ok(Some(member)) => {
-                let fetched = pages::fetch(&self.edge, &member, request.uri()).await;
+                let fetched = proxy::fetch(&self.edge, &member, request.uri()).await;
                 return Ok(fetched.unwrap_or_else(IntoResponse::into_response).map(Either::Right));
             }
             Err(error) => return Ok(error.to_response().map(Either::Left)),
         }
-        // What changes the cluster leaves a trace. Such requests are rare, and only operators and members may make them.
+        // Write an audit log line for requests that change the cluster. Such requests are rare, and only
+        // operators and members can send them.
         let path = request.uri().path();
         let is_action = ["/admin/", "/internal/cluster/"].iter().any(|start| path.starts_with(start));
         let action = (*request.method() == Method::POST && is_action).then(|| request.uri().to_string());
@@ -298,22 +316,23 @@ impl Http {
         request.extensions_mut().insert(caller.clone());
         let response = self.router.clone().call(request).await?.map(Either::Right);
         if let Some(target) = action {
-            info!(peer = %caller.address, key, target, status = response.status().as_u16(), "an operator's request was answered");
+            info!(peer = %caller.address, key, target, status = response.status().as_u16(), "admin request completed");
         }
         Ok(response)
     }
 }
 
-/// About how long the head of a request is.
+/// The approximate size of the request head in bytes.
 fn head_bytes<B>(request: &Request<B>) -> usize {
     let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
     target + request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum::<usize>()
 }
 
-/// Reads the rest of a body that nobody wants, so that the connection can serve the next request. Returns false if the body is too long
-/// or too slow. hyper then closes the connection, which the answer has to announce.
-async fn read_rest(mut body: Incoming) -> bool {
-    if body.size_hint().upper().is_some_and(|bytes| bytes > UNWANTED_BYTES_MAX) {
+/// Drains an unused request body so that the connection can be reused. Returns `false` if the body is too
+/// large or arrives too slowly. In that case, hyper closes the connection, so the response must include
+/// `connection: close`.
+async fn drain_body(mut body: Incoming) -> bool {
+    if body.size_hint().upper().is_some_and(|bytes| bytes > DRAIN_BYTES_MAX) {
         return false;
     }
     let reading = async {
@@ -321,21 +340,21 @@ async fn read_rest(mut body: Incoming) -> bool {
         while let Some(frame) = body.frame().await {
             let Ok(frame) = frame else { return false };
             bytes += frame.data_ref().map_or(0, Bytes::len) as u64;
-            if bytes > UNWANTED_BYTES_MAX {
+            if bytes > DRAIN_BYTES_MAX {
                 return false;
             }
         }
         true
     };
-    timeout(UNWANTED_TIMEOUT, reading).await.unwrap_or(false)
+    timeout(DRAIN_TIMEOUT, reading).await.unwrap_or(false)
 }
 
 fn count_failure(edge: &Edge, response: &HttpResponse) {
-    let (metrics, status) = (edge.node.metrics(), response.status());
-    // With 501, the client has asked for what no node can do.
-    let is_ours = status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED;
-    if let Some(ErrorCode(error)) = response.extensions().get().filter(|_| is_ours) {
-        metrics.fail(error);
+    let (metrics, status) = (&edge.node.metrics, response.status());
+    // Do not count a 501 as a server error. It means that the client requested an unsupported feature.
+    let is_server_fault = status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED;
+    if let Some(ErrorCode(error)) = response.extensions().get().filter(|_| is_server_fault) {
+        metrics.record_error(error);
     }
     match status {
         StatusCode::SERVICE_UNAVAILABLE => edge.count_unavailable(),

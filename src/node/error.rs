@@ -1,57 +1,68 @@
-//! Why an operation was not done: what a client learns of it, and what a coordinator does about it.
+//! Error types for cache operations:
 //!
-//! Invariant: an error says whether a write may have been done.
+//! - [`NodeError`] is returned to clients.
+//! - [`Refusal`] is a node's reply when it rejects a request.
+//! - `Failure` tells the coordinator whether to retry.
+//!
+//! Invariant: every error indicates whether the write may have been applied.
 
 use serde::{Deserialize, Serialize};
 
 use super::message::Reply;
 use crate::link::LinkError;
-use crate::model::edit::EditError;
-use crate::model::{Flushes, NodeId, Version};
-use crate::runtime::NoRoom;
+use crate::runtime::BudgetExhausted;
+use crate::store::StoreError;
+use crate::types::rmw::RmwError;
+use crate::types::{Flushes, NodeId, Version};
 
-/// Why an operation could not be done.
+const OUT_OF_MEMORY: &str = "out of memory: keys without a TTL fill this key's shard of --max-memory, \
+    and --eviction-policy volatile-lru does not evict them; delete keys, set TTLs or add memory";
+
+/// The reason an operation failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum NodeError {
-    /// The value can never be stored. Nothing changed.
+    /// The value exceeds a size limit, so retrying cannot help. Nothing changed.
     #[error("{0}")]
     TooLarge(String),
     /// The condition of the write does not hold. Nothing changed.
     #[error("{0}")]
     PreconditionFailed(String),
-    /// The edit does not fit the value. Nothing changed.
+    /// The read-modify-write cannot be applied to the stored value. Nothing changed.
     #[error("{0}")]
-    Unfit(EditError),
-    /// The cluster remembers as many flushes as it can. Nothing changed.
+    InvalidValue(RmwError),
+    /// The cluster is already tracking the maximum number of flushes. Nothing changed.
     #[error(
-        "the cluster remembers {} flushes of the last day, and can take no other: flush a shorter prefix that contains some of them",
+        "too many flushes: the limit is {} prefixes per day; flush a shorter prefix that covers several of the prefixes already flushed",
         Flushes::COUNT_MAX
     )]
     TooManyFlushes,
+    /// An owner of the key is full of entries that its eviction policy protects. Nothing changed.
+    #[error("{OUT_OF_MEMORY}")]
+    OutOfMemory,
     /// This node has not been admitted to the cluster. Nothing changed.
     #[error("{0}")]
     Joining(String),
     /// A bounded queue is full. Nothing changed.
     #[error("{0}")]
     Overloaded(String),
-    /// The node cannot tell now whether the condition of the write holds. Nothing changed.
+    /// The condition of the write cannot be evaluated safely right now. Nothing changed.
     #[error("{0}")]
     Undecided(String),
-    /// No member owns the key, or the named node is not a member. Nothing changed.
+    /// The key has no owner, or the requested node is not a member. Nothing changed.
     #[error("{0}")]
     NodeNotFound(String),
-    /// The owner could not be reached in time. A write may have been done.
+    /// The owner could not be reached in time. If the operation was a write, it may have been applied.
     #[error("{0}")]
     ForwardFailed(String),
-    /// The owner's answer was invalid. A write may have been done.
+    /// The owner's response was invalid. If the operation was a write, it may have been applied.
     #[error("{0}")]
     DecodeFailed(String),
 }
 
 impl NodeError {
-    /// Whether a write that failed with this error may have been done.
+    /// Returns `true` if the write may have been applied despite this error.
     #[must_use]
-    pub fn may_be_done(&self) -> bool {
+    pub fn may_be_applied(&self) -> bool {
         matches!(self, NodeError::ForwardFailed(_) | NodeError::DecodeFailed(_))
     }
 }
@@ -61,14 +72,14 @@ impl From<LinkError> for NodeError {
         match error {
             LinkError::NotAMember(_) => NodeError::NodeNotFound(error.to_string()),
             LinkError::Overloaded(_) => NodeError::Overloaded(error.to_string()),
-            LinkError::TooLong => NodeError::TooLarge(error.to_string()),
+            LinkError::TooLarge => NodeError::TooLarge(error.to_string()),
             _ => NodeError::ForwardFailed(error.to_string()),
         }
     }
 }
 
-impl From<NoRoom> for NodeError {
-    fn from(error: NoRoom) -> NodeError {
+impl From<BudgetExhausted> for NodeError {
+    fn from(error: BudgetExhausted) -> NodeError {
         NodeError::Overloaded(error.to_string())
     }
 }
@@ -78,74 +89,97 @@ impl From<Refusal> for NodeError {
         match refusal {
             Refusal::TooLarge(reason) => NodeError::TooLarge(reason),
             Refusal::PreconditionFailed(reason) => NodeError::PreconditionFailed(reason),
-            Refusal::Unfit(error) => NodeError::Unfit(error),
+            Refusal::InvalidValue(error) => NodeError::InvalidValue(error),
+            Refusal::OutOfMemory => NodeError::OutOfMemory,
             Refusal::Overloaded => NodeError::Overloaded(refusal.to_string()),
             Refusal::NotOwner | Refusal::NotSynced => {
-                NodeError::ForwardFailed("the members do not agree yet about who has the key".into())
+                NodeError::ForwardFailed("the members do not yet agree on who owns the key".into())
             }
-            Refusal::Unconfirmed | Refusal::Overtaken(_) => NodeError::ForwardFailed(refusal.to_string()),
-            Refusal::Unsure => ambiguous(&refusal.to_string()),
+            Refusal::Unconfirmed | Refusal::Superseded(_) => NodeError::ForwardFailed(refusal.to_string()),
+            Refusal::Indeterminate => ambiguous(&refusal.to_string()),
             Refusal::Invalid(reason) => NodeError::DecodeFailed(reason),
         }
     }
 }
 
-/// Why an operation was not done. Nothing was changed, unless the variant says so.
+/// The reason a node refused an operation. A refused operation has no effect, unless the variant's
+/// documentation says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// The key, value or request is not acceptable.
+    /// The key, value or request is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// The value is too large for its owner, or the answer for a frame.
+    /// The value is too large for its owner, or the response is too large for a frame.
     #[error("{0}")]
     TooLarge(String),
     /// The condition of a write does not hold.
     #[error("{0}")]
     PreconditionFailed(String),
-    /// By this node's ring other members own the key: its ring or the asking node's is about to change.
+    /// This node does not own the key. The coordinator's ring differs from this node's ring, which is a
+    /// temporary condition during a ring change.
     #[error("the node does not own the key")]
     NotOwner,
-    /// The node owns the key, but other owners may have newer writes of it: ask all of them first.
-    #[error("the node may lack the newest write of the key")]
+    /// This node owns the key, but other owners may have newer writes. The coordinator must query all owners
+    /// before it retries.
+    #[error("the node may be missing the latest write to the key")]
     NotSynced,
-    /// The write was done here, but other owners may have written meanwhile and not know of it.
-    #[error("the write was done at one owner of the key, but the others did not confirm it; it may be lost")]
+    /// This node applied the write, but the other owners did not confirm it. Those owners may have accepted
+    /// concurrent writes to the same key.
+    #[error("write not confirmed: only one owner is known to have applied it, so it may be lost")]
     Unconfirmed,
-    /// Too many requests are under way.
-    #[error("the node has too much to do")]
+    /// Too many requests are in flight.
+    #[error("node overloaded: too many requests in flight")]
     Overloaded,
-    /// The condition held at one owner, which did the write. Another owner lacks it or had another record, or an earlier try decided
-    /// the condition: nobody can tell whether it held for the cluster.
-    #[error("its condition held at one owner of the key, and others may have acted, too")]
-    Unsure,
-    /// The node holds this version of the key, which is not older than that of the write: the write needs a newer one.
-    #[error("another write of the key came first")]
-    Overtaken(Version),
-    /// The edit does not fit the value.
+    /// The outcome of a conditional write is unknown. One owner applied the write, but the condition may not
+    /// have held on the other owners. The possible causes are:
+    /// - Another owner did not apply the write.
+    /// - Another owner had a different record for the key.
+    /// - An earlier attempt of the same write already evaluated the condition.
+    #[error("conditional write outcome unknown: another replica may have accepted a conflicting write")]
+    Indeterminate,
+    /// The stored version of the key is greater than or equal to the write's version. The variant holds the
+    /// stored version, and the write must be retried with a greater one.
+    #[error("superseded by a concurrent write to the key")]
+    Superseded(Version),
+    /// The read-modify-write cannot be applied to the stored value.
     #[error("{0}")]
-    Unfit(EditError),
+    InvalidValue(RmwError),
+    /// An owner of the key is full of entries that its eviction policy protects.
+    #[error("{OUT_OF_MEMORY}")]
+    OutOfMemory,
 }
 
-/// Why an owner did not do an operation.
+impl From<StoreError> for Refusal {
+    fn from(error: StoreError) -> Refusal {
+        match error {
+            StoreError::TooLarge { .. } => Refusal::TooLarge(error.to_string()),
+            StoreError::OutOfMemory => Refusal::OutOfMemory,
+        }
+    }
+}
+
+/// The error from one attempt to run an operation on an owner. The variant determines whether the coordinator
+/// retries.
 #[derive(Clone)]
 pub(crate) enum Failure {
-    /// Another owner may do it, or this one later.
+    /// The operation can be retried, either on another owner or later on the same owner.
     Retry(NodeError),
-    /// As [`Failure::Retry`], but this owner may have done the operation, or may still do it.
+    /// Like [`Failure::Retry`], but the owner may have applied the operation, or may still apply it.
     Ambiguous(NodeError),
-    /// This owner holds that version, and the write needs a greater one.
-    Overtaken(Version),
-    /// The error is the answer to the client.
+    /// The owner already has the same or a newer version of the key. The variant holds that version, and the
+    /// write must be retried with a greater one.
+    Superseded(Version),
+    /// The error is returned to the client without a retry.
     Permanent(NodeError),
 }
 
 impl From<LinkError> for Failure {
     fn from(error: LinkError) -> Failure {
         match error {
-            LinkError::Overloaded(_) | LinkError::TooLong | LinkError::Older(_) => {
+            LinkError::Overloaded(_) | LinkError::TooLarge | LinkError::Unsupported(_) => {
                 Failure::Permanent(error.into())
             }
-            _ if error.may_be_done() => Failure::Ambiguous(error.into()),
+            _ if error.is_ambiguous() => Failure::Ambiguous(error.into()),
             _ => Failure::Retry(error.into()),
         }
     }
@@ -156,7 +190,7 @@ impl From<Refusal> for Failure {
         match refusal {
             Refusal::NotOwner | Refusal::NotSynced => Failure::Retry(refusal.into()),
             Refusal::Unconfirmed => Failure::Ambiguous(refusal.into()),
-            Refusal::Overtaken(held) => Failure::Overtaken(held),
+            Refusal::Superseded(held) => Failure::Superseded(held),
             other => Failure::Permanent(other.into()),
         }
     }
@@ -166,18 +200,19 @@ impl From<Failure> for NodeError {
     fn from(failure: Failure) -> NodeError {
         match failure {
             Failure::Retry(error) | Failure::Ambiguous(error) | Failure::Permanent(error) => error,
-            Failure::Overtaken(held) => Refusal::Overtaken(held).into(),
+            Failure::Superseded(held) => Refusal::Superseded(held).into(),
         }
     }
 }
 
-/// The error for a write that an owner may have done before it fell silent.
+/// Builds the error for a write that an owner may have applied without confirming it.
 pub(crate) fn ambiguous(reason: &str) -> NodeError {
-    NodeError::ForwardFailed(format!("the write may have been done before its owner fell silent; {reason}"))
+    NodeError::ForwardFailed(format!("the write may have been applied, but it was not confirmed: {reason}"))
 }
 
-/// The error for a reply of the wrong kind. It shows only the beginning, since a reply may be long.
+/// Builds the error for a response of the wrong type. The response may be large, so it is truncated in the
+/// error message.
 pub(crate) fn unexpected(node_id: &NodeId, reply: &Reply) -> NodeError {
-    let shown: String = format!("{reply:?}").chars().take(200).collect();
-    NodeError::DecodeFailed(format!("{node_id} gave an answer that does not fit the question: {shown}"))
+    let truncated: String = format!("{reply:?}").chars().take(200).collect();
+    NodeError::DecodeFailed(format!("unexpected response from {node_id}: {truncated}"))
 }

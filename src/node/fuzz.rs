@@ -1,26 +1,29 @@
-//! What peers send a node over links, as functions of bytes; see [`crate::fuzzing`].
+//! Fuzz targets for the messages that a node receives from its peers; see [`crate::fuzzing`].
 
-use super::message::{Greeting, Reply, Request, RequestContext};
+use super::message::{JoinResult, Reply, Request, RequestContext};
 use super::{NewValue, Operation};
 use crate::gossip::live_identities;
 use crate::link::fuzz::{frame, frames};
-use crate::model::{Condition, ContentType, Key, UptimeMs, Version};
+use crate::types::{Condition, ContentType, Key, UptimeMs, Version};
 
-/// Requests, replies, and the lists that travel as values.
+/// Decodes the input as requests, as replies, and as a member list.
 pub(crate) fn messages(bytes: &[u8]) {
     frames::<Request>(bytes).for_each(drop);
     frames::<Reply>(bytes).for_each(drop);
-    // Whether it can be read does not matter here.
+    // Decoding errors are expected; the fuzzer only looks for panics.
     let _ = live_identities(bytes);
 }
 
-/// Inputs that are worth changing a little.
+/// Valid inputs that seed the fuzzer.
 pub(crate) fn corpus() -> Vec<Vec<u8>> {
     let context = RequestContext {
         failover: Some(UptimeMs(7)),
-        ..RequestContext::new("00000000000000ff".parse().expect("a fingerprint"), Version::new(9, 11))
+        ..RequestContext::new(
+            "00000000000000ff".parse().expect("fingerprint should be valid"),
+            Version::new(9, 11),
+        )
     };
-    let key = |text: &str| Key::parse(text).expect("a key");
+    let key = |text: &str| Key::parse(text).expect("key should be valid");
     let new = NewValue {
         value: "value".into(),
         content_type: Some(ContentType::octets()),
@@ -29,15 +32,18 @@ pub(crate) fn corpus() -> Vec<Vec<u8>> {
     let get = Operation::Get(key("key"));
     let put = Operation::Put(key("{tag}key"), new, Condition::Always);
     let requests = [
-        Request::Do { first: get.clone(), more: Vec::new(), context },
-        Request::Do { first: get, more: vec![put], context },
+        Request::Execute { first: get.clone(), more: Vec::new(), context },
+        Request::Execute { first: get, more: vec![put], context },
         Request::Members,
         Request::Ping,
     ];
     let mut corpus: Vec<Vec<u8>> = requests.iter().map(frame).collect();
     corpus.push(corpus.concat());
-    let replies =
-        [Reply::Members("list".into()), Reply::Greeted(Greeting::Apart("why".into())), Reply::Leaving];
+    let replies = [
+        Reply::Members("list".into()),
+        Reply::JoinChecked(JoinResult::Isolated("why".into())),
+        Reply::Leaving,
+    ];
     corpus.extend(replies.iter().map(frame));
     corpus
 }

@@ -1,85 +1,127 @@
-//! The data of this node: its store, the clock of its versions, and what it knows of recent writes.
+//! The node's local data: its store, its version clock, and its history of recent writes.
 //!
-//! `Local` does not know which nodes own a key, and copies nothing. A digest of eight bytes tells whether two nodes hold the same
-//! records in a slot. Invariant: a record enters the store under the version that its coordinator stamped.
+//! `Local` is independent of ownership and replication. Nodes compare an 8-byte digest per slot to check
+//! whether they hold the same records.
+//!
+//! Invariant: a record is stored under the version that its coordinator assigned.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::message::Refusal;
-use super::request::flush::Holds;
+use tokio::sync::Notify;
+
+use super::message::{Item, Origin, Refusal};
+use super::replicas::full::FullReplicas;
+use super::replicas::replicate::IN_FLIGHT_MS;
+use super::request::barrier::FlushBarriers;
 use super::{Operation, Outcome};
-use crate::model::edit::{Change, Edit};
-use crate::model::{
-    Basis, Clock, Condition, Current, Decision, Entry, Evicted, Expiry, Key, Lookup, NodeId, Put, Recent,
-    Record, Slot, SlotSet, Store, StoreConfig, StoreError, Tombstone, UnixMs, UptimeMs, Version, is_planted,
-    splitmix,
-};
-use crate::runtime::{Held, Memory, SHORT_BYTES, busy};
+use crate::node::recent::{BaseVersion, Decision, Recent};
+use crate::runtime::{MemoryBudget, MemoryPermit, SMALL_VALUE_BYTES, block_in_place};
+use crate::store::{Current, Evicted, Lookup, Put, Source, Store, StoreConfig, Summary};
 use crate::telemetry::Metrics;
+use crate::types::rmw::{Change, Rmw};
+use crate::types::{
+    Cause, Clock, Condition, Entry, Expiry, Key, Moment, NodeId, Record, Slot, SlotSet, Tombstone, UnixMs,
+    UptimeMs, Version, is_injected,
+};
 
-/// How many records have their keys and versions listed at a time.
-const RECORDS_AT_ONCE: usize = 50_000;
+/// The number of records per chunk when listing keys and versions.
+pub(crate) const RECORDS_PER_CHUNK: usize = 16_384;
 
-/// How often an edit is applied anew because another write came between. Then its coordinator asks again.
-const EDIT_TRIES: usize = 8;
-/// The memory for the values of edits under way, unless one value may be longer.
-const EDITED_BYTES_LEAST: usize = 4 << 20;
+/// The maximum number of local attempts for a read-modify-write that races with other writes. If all attempts
+/// fail, the coordinator retries the operation.
+const RMW_ATTEMPTS_MAX: usize = 8;
+/// The minimum memory budget for the results of in-flight read-modify-writes. The budget is raised if
+/// necessary to fit a value of the maximum size.
+const RMW_BYTES_MIN: usize = 4 << 20;
 
-/// Keys, each with the version that is held.
-pub(crate) type Heads = Vec<(Key, Version)>;
-
-/// What an operation did to the store.
+/// The effect of an operation on the store.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Applied {
     pub(crate) outcome: Outcome,
-    /// The record that it stored.
+    /// The record that was stored, if any.
     pub(crate) record: Option<Record>,
-    /// The version that the key had before.
-    pub(crate) on: Option<Version>,
+    /// The version that the key had before the operation.
+    pub(crate) base_version: Option<Version>,
+    /// Whether the key had no record here that shows whether it had a value on the other owners.
+    pub(crate) was_unknown: bool,
 }
 
-/// The part of a node that owns its store.
+/// The effect of a record from another node on the store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Received {
+    /// A conflicting version. The candidates are checked in this order:
+    /// - For a conditional write, a version on this node that the primary did not see when it evaluated the
+    ///   condition.
+    /// - The stored version, if it is newer than the record.
+    pub(crate) conflict: Option<Version>,
+    /// Whether the record was stored for a key of which this node knew nothing.
+    pub(crate) is_new_key: bool,
+    /// Whether the record replaced a value.
+    pub(crate) replaced_value: bool,
+    /// Whether the record was rejected because this node may have forgotten a newer one.
+    pub(crate) is_doubtful: bool,
+    /// Whether the store had no memory for the entry.
+    pub(crate) is_dropped: bool,
+}
+
+/// The node's store and the state needed to write to it.
 pub(crate) struct Local {
     pub(crate) store: Store,
-    /// Stamps the versions of the writes that this node coordinates.
+    /// Assigns versions to the writes that this node coordinates.
     pub(crate) versions: Clock,
-    /// The writes that this node did or copied lately.
+    /// The writes that this node recently applied, including replicated writes.
     pub(crate) recent: Recent,
-    /// The flushes that are about to come.
-    pub(crate) holds: Holds,
-    /// Bounds the long values that edits have made and not yet copied: a few bytes of a request can make megabytes.
-    edited: Memory,
+    /// Barriers that block conditional writes to a prefix while a flush of that prefix is in progress.
+    pub(crate) flush_barriers: FlushBarriers,
+    /// The slots in which another owner is out of memory.
+    pub(crate) full_replicas: FullReplicas,
+    /// Notified when the store has reads to report to the other owners.
+    pub(crate) reads_queued: Notify,
+    /// Limits the memory used by large read-modify-write results that have not been replicated yet. The limit
+    /// is needed because a request of a few bytes can produce a value of several megabytes.
+    rmw_memory: MemoryBudget,
     metrics: Arc<Metrics>,
 }
 
-// Times are this node's uptime in milliseconds, unless their names say otherwise.
+// All times are this node's uptime in milliseconds, unless a name has another unit suffix, such as `_us`.
 impl Local {
     pub(crate) fn new(node_id: &NodeId, config: StoreConfig, metrics: Arc<Metrics>) -> Local {
         let (store, versions) = (Store::new(config), Clock::new(node_id));
-        let edited =
-            Memory::new(store.value_bytes_max().max(EDITED_BYTES_LEAST) + SHORT_BYTES, metrics.clone());
-        Local { store, versions, recent: Recent::default(), holds: Holds::default(), edited, metrics }
+        let rmw_memory = MemoryBudget::new(
+            store.value_bytes_max().max(RMW_BYTES_MIN) + SMALL_VALUE_BYTES,
+            metrics.clone(),
+        );
+        Local {
+            store,
+            versions,
+            recent: Recent::default(),
+            flush_barriers: FlushBarriers::default(),
+            full_replicas: FullReplicas::default(),
+            reads_queued: Notify::new(),
+            rmw_memory,
+            metrics,
+        }
     }
 
-    /// The time of the latest version that this node knows.
+    /// The timestamp of the latest version that this node has seen.
     pub(crate) fn latest(&self) -> u64 {
         self.versions.latest()
     }
 
-    /// Learns the time of another node's versions, so that this node's next ones are later.
+    /// Advances the version clock past a timestamp from another node, so that future local versions are
+    /// greater.
     pub(crate) fn observe(&self, time: u64, wall: UnixMs) {
         if !self.versions.observe(time, wall) {
             self.metrics.clamped_versions.inc();
         }
     }
 
-    /// Reads a key for a client.
+    /// Reads a key for a client and counts the hit or miss.
     pub(crate) fn lookup(&self, key: &Key, now: UptimeMs) -> Outcome {
         self.count(self.find(key, now))
     }
 
-    /// Reads a key, and counts neither a hit nor a miss.
+    /// Reads a key without counting a hit or miss.
     pub(crate) fn find(&self, key: &Key, now: UptimeMs) -> Outcome {
         match self.store.get(key, now) {
             Lookup::Hit(entry) => Outcome::Hit(entry),
@@ -87,29 +129,29 @@ impl Local {
                 self.metrics.expirations.inc();
                 Outcome::Gone
             }
-            Lookup::Deleted(_) => Outcome::Gone,
-            Lookup::Evicted(version) => Outcome::Miss(Some(version)),
-            Lookup::Miss => Outcome::Miss(None),
+            Lookup::Absent => Outcome::Gone,
+            Lookup::Miss(evicted) => Outcome::Miss(evicted),
         }
     }
 
-    /// Counts what a read found as a hit or a miss.
+    /// Counts the outcome of a read as a hit or a miss.
     pub(crate) fn count(&self, found: Outcome) -> Outcome {
         let counter = if found.entry().is_some() { &self.metrics.hits } else { &self.metrics.misses };
         counter.inc();
         found
     }
 
-    /// Whether this node holds this version of the key, or a newer one.
-    pub(crate) fn holds_since(&self, key: &Key, version: Version, now: UptimeMs) -> bool {
+    /// Returns `true` if the stored version of `key` is at least `version`.
+    pub(crate) fn has_version_or_newer(&self, key: &Key, version: Version, now: UptimeMs) -> bool {
         self.store.peek(key, now).is_some_and(|held| held.version() >= version)
     }
 
-    /// Does an operation. The condition of a write is judged and its record stored under one lock.
+    /// Applies an operation to the store. For a conditional write, the check and the update are atomic.
     ///
     /// # Errors
-    /// [`Refusal::PreconditionFailed`], [`Refusal::TooLarge`], [`Refusal::Unfit`], [`Refusal::Overtaken`], and [`Refusal::NotSynced`]
-    /// while a flush holds the key. Nothing has changed then.
+    /// Returns [`Refusal::NotSynced`] if a flush in progress blocks the key. Can also return
+    /// [`Refusal::PreconditionFailed`], [`Refusal::TooLarge`], [`Refusal::OutOfMemory`],
+    /// [`Refusal::InvalidValue`] or [`Refusal::Superseded`]. The store is unchanged in all cases.
     pub(crate) fn apply(
         &self,
         operation: &Operation,
@@ -119,64 +161,81 @@ impl Local {
         let (key, condition) = (operation.key(), operation.condition());
         let record = match operation {
             Operation::Get(key) => {
-                return Ok(Applied { outcome: self.lookup(key, now), record: None, on: None });
+                let outcome = self.lookup(key, now);
+                return Ok(Applied { outcome, record: None, base_version: None, was_unknown: false });
             }
-            Operation::Edit(key, edit) => return self.edit(key, edit, version, now),
+            Operation::Rmw(key, rmw) => return self.rmw(key, rmw, version, now),
             Operation::Put(_, new, _) => Record::Entry(Entry {
                 value: new.value.clone(),
                 content_type: new.content_type.clone(),
                 version,
-                expiry: new.ttl.map(|ttl| Expiry::of_write(ttl, now)),
+                expiry: new.ttl.map(|ttl| Expiry::from_ttl(ttl, now)),
             }),
-            Operation::Delete(..) => Record::Tombstone(Tombstone::of_delete(version, now)),
+            Operation::Delete(..) => Record::Tombstone(Tombstone::for_delete(version)),
         };
-        let judge = |current: Option<Current>| {
-            check(condition, current.filter(|current| current.live).map(|current| current.version))
+        let evaluate = |current: Option<Current>| {
+            check_condition(
+                condition,
+                current.filter(|current| current.is_live()).map(|current| current.version),
+            )
         };
-        let before = self.write(key, record.clone(), operation.is_conditional(), now, judge)?;
+        let before = self.write(key, &record, operation.is_conditional(), now, evaluate)?;
         let outcome = match operation {
             Operation::Delete(..) => {
-                Outcome::Deleted { found: before.is_some_and(|one| one.live), degraded: false }
+                Outcome::Deleted { found: before.is_some_and(Current::is_live), degraded: false }
             }
             _ => Outcome::Stored { version, degraded: false },
         };
-        Ok(Applied { outcome, record: Some(record), on: before.map(|before| before.version) })
+        let was_unknown = is_unknown(before);
+        Ok(Applied {
+            outcome,
+            record: Some(record),
+            base_version: before.map(|before| before.version),
+            was_unknown,
+        })
     }
 
-    /// The memory for the value that an operation may make. None if other edits have taken it.
+    /// Reserves memory for the value that a read-modify-write may produce. Returns `None` if the budget is
+    /// exhausted.
     #[inline]
-    pub(crate) fn hold_for(&self, operation: &Operation, now: impl FnOnce() -> UptimeMs) -> Option<Held> {
-        let Operation::Edit(key, edit) = operation else { return Some(Held::default()) };
+    pub(crate) fn reserve_rmw_memory(
+        &self,
+        operation: &Operation,
+        now: impl FnOnce() -> UptimeMs,
+    ) -> Option<MemoryPermit> {
+        let Operation::Rmw(key, rmw) = operation else { return Some(MemoryPermit::default()) };
         let old =
             if let Some(Record::Entry(entry)) = self.store.peek(key, now()) { entry.value.len() } else { 0 };
-        let offset = if let Change::SetRange(offset, _) = edit.change { offset } else { 0 };
-        // The bytes that the edit brings count as a part of its request.
-        self.edited.try_hold(offset.max(old as u64).min(self.store.value_bytes_max() as u64) as usize)
+        let offset = if let Change::SetRange(offset, _) = rmw.change { offset } else { 0 };
+        // Do not reserve memory for the operation's payload, which is already counted as part of the request.
+        self.rmw_memory.try_reserve(offset.max(old as u64).min(self.store.value_bytes_max() as u64) as usize)
     }
 
-    /// Applies an edit outside the store's lock, because its value may be long, and once more if another write has come between.
+    /// Applies a read-modify-write with optimistic concurrency control. The new value may be large, so it is
+    /// computed outside the store's lock, and recomputed if the key changed in the meantime.
     ///
-    /// The record gets a version above the one that is held, so no edit is ever overtaken: on a counter that changes within every
-    /// round trip, the coordinator could never stamp one that is new enough.
-    fn edit(&self, key: &Key, edit: &Edit, id: Version, now: UptimeMs) -> Result<Applied, Refusal> {
-        for _ in 0..EDIT_TRIES {
+    /// The new record always gets a higher version than the stored record. Otherwise, an update to a hot
+    /// counter could be superseded on every attempt.
+    fn rmw(&self, key: &Key, rmw: &Rmw, id: Version, now: UptimeMs) -> Result<Applied, Refusal> {
+        for _ in 0..RMW_ATTEMPTS_MAX {
             let held = self.store.peek(key, now);
-            let on = held.as_ref().map(Record::version);
+            let base_version = held.as_ref().map(Record::version);
             let entry = if let Some(Record::Entry(entry)) = held { Some(entry) } else { None };
-            check(&edit.condition, entry.as_ref().map(|entry| entry.version))?;
-            let applied = edit.apply(entry, id.above(on), self.store.value_bytes_max(), now);
-            let (edited, record) = applied.map_err(Refusal::Unfit)?;
-            let judge = |current: Option<Current>| match current.map(|current| current.version) {
-                current if current == on => Ok(()),
-                current => Err(Refusal::Overtaken(current.unwrap_or(id))),
+            check_condition(&rmw.condition, entry.as_ref().map(|entry| entry.version))?;
+            let applied = rmw.apply(entry, id.above(base_version), self.store.value_bytes_max(), now);
+            let (result, record) = applied.map_err(Refusal::InvalidValue)?;
+            let evaluate = |current: Option<Current>| match current.map(|current| current.version) {
+                current if current == base_version => Ok(()),
+                current => Err(Refusal::Superseded(current.unwrap_or(id))),
             };
-            match record.clone().map(|record| self.write(key, record, true, now, judge)).transpose() {
-                Err(Refusal::Overtaken(_)) => {}
+            match record.as_ref().map(|record| self.write(key, record, true, now, evaluate)).transpose() {
+                Err(Refusal::Superseded(_)) => {}
                 written => {
                     return written.map(|_| Applied {
-                        outcome: Outcome::Edited(Box::new(edited)),
+                        outcome: Outcome::Rmw(Box::new(result)),
                         record,
-                        on,
+                        base_version,
+                        was_unknown: false,
                     });
                 }
             }
@@ -184,129 +243,125 @@ impl Local {
         Err(Refusal::NotSynced)
     }
 
-    /// Stores the record of a new write if `judge` agrees with what is there. Returns what was there.
+    /// Stores `record` if `evaluate` returns `Ok` for the key's current state. Returns the key's state before
+    /// the write.
     fn write(
         &self,
         key: &Key,
-        record: Record,
+        record: &Record,
         is_conditional: bool,
         now: UptimeMs,
-        judge: impl FnOnce(Option<Current>) -> Result<(), Refusal>,
+        evaluate: impl FnOnce(Option<Current>) -> Result<(), Refusal>,
     ) -> Result<Option<Current>, Refusal> {
         let version = record.version();
-        let decide = |current: Option<Current>| {
-            if is_conditional && self.holds.cover(key, now) && !is_planted("flush-without-hold") {
+        let validate = |current: Option<Current>| {
+            if is_conditional && self.flush_barriers.blocks(key, now) && !is_injected("flush-without-hold") {
                 return Err(Refusal::NotSynced);
             }
-            judge(current)?;
-            // A write that is stored is noted under the store's lock: a task that finds it there finds the note, too.
-            let on = current.map(|current| current.version);
-            if on < Some(version) {
-                self.recent.note(
+            evaluate(current)?;
+            // Add the write to `recent` while holding the store's lock, so that any task that reads the new
+            // record also finds it in `recent`.
+            let base_version = current.map(|current| current.version);
+            if base_version < Some(version) {
+                self.recent.record_write(
                     version,
-                    if is_conditional { Basis::decided_on(on) } else { Basis::Anything },
+                    if is_conditional {
+                        BaseVersion::evaluated_against(base_version)
+                    } else {
+                        BaseVersion::Unconditional
+                    },
                     now,
                 );
             }
             Ok(())
         };
-        match self
-            .store
-            .put_if(key, record, now, decide)
-            .map_err(|error| Refusal::TooLarge(error.to_string()))??
-        {
-            Put::Stale { held } => Err(Refusal::Overtaken(held)),
-            Put::Stored { evicted, replaced, older } => {
+        let source = Source::Client { is_replica_full: self.full_replicas.contains(key.slot()) };
+        match self.store.put_if(key, record, source, now, validate).map_err(Refusal::from)?? {
+            Put::Stale { held } => Err(Refusal::Superseded(held)),
+            Put::Stored { evicted, replaced } => {
                 self.count_evicted(evicted);
-                Ok(older.map(|version| Current { version, live: replaced }))
+                Ok(replaced)
             }
+            Put::Doubtful | Put::TooOld | Put::Dropped => Err(Refusal::OutOfMemory),
         }
     }
 
-    /// Keeps a record that another node sent, with the basis of its write if that is a new one. Returns a version that speaks against
-    /// the write: one that its condition was decided without, or else a newer one, which stays.
-    pub(crate) fn keep(
-        &self,
-        key: &Key,
-        record: Record,
-        basis: Option<Basis>,
-        now: UptimeMs,
-    ) -> Option<Version> {
-        let version = record.version();
-        if let Some(basis) = basis {
-            self.recent.note(version, basis, now);
+    /// Stores a record received from another node, unless the store has a newer one.
+    pub(crate) fn receive(&self, item: &Item, now: UptimeMs) -> Received {
+        let Item { key, record, base, origin } = item;
+        let (version, base) = (record.version(), *base);
+        if let Some(base) = base {
+            self.recent.record_write(version, base, now);
         }
-        let is_missed = |other: &Version| {
-            basis.is_some_and(|basis| basis != Basis::Anything && Some(*other) > basis.version())
+        let is_unseen = |other: &Version| {
+            base.is_some_and(|base| base != BaseVersion::Unconditional && Some(*other) > base.version())
         };
-        let note_missed = |missed: &Version| {
-            self.recent.note_unseen(key, *missed);
-            self.recent.note_decision(version, Decision::Unsure);
+        let record_unseen = |unseen: &Version| {
+            self.recent.record_unseen(key, *unseen);
+            self.recent.record_decision(version, Decision::Indeterminate);
         };
-        match self.store.put_if_newer(key, record, now) {
-            Ok(Put::Stored { evicted, replaced, older }) => {
+        let source = source_of(*origin, record, now);
+        let mut received = Received::default();
+        match self.store.put_if_newer(key, record, source, now) {
+            Ok(Put::Stored { evicted, replaced }) => {
                 self.count_evicted(evicted);
-                // A tombstone agrees with a primary that had no record but a flush: each owner forgets tombstones by its own budget.
-                let was_empty = || basis.and_then(Basis::version) <= self.store.flushed_at(key);
-                older.filter(is_missed).filter(|_| replaced || !was_empty()).inspect(note_missed)
+                received.is_new_key = is_unknown(replaced);
+                received.replaced_value = replaced.is_some_and(Current::is_live);
+                // Each owner discards tombstones on its own schedule, so this node may still have a tombstone
+                // that the primary has discarded. Such a tombstone is not a conflict if the key was absent or
+                // flushed when the primary evaluated the condition.
+                let was_empty = || base.and_then(BaseVersion::version) <= self.store.flushed_at(key);
+                let older = replaced.map(|replaced| replaced.version).filter(is_unseen);
+                received.conflict =
+                    older.filter(|_| received.replaced_value || !was_empty()).inspect(record_unseen);
             }
-            // The store no longer shows what came before the write: it holds a newer one, or this one from a try whose reply was lost.
+            // The store holds a newer write, or this same write if this is a retry. The previous version has
+            // been overwritten, so check `recent` for a conflict.
             Ok(Put::Stale { held }) => {
-                let missed = self.recent.unseen(key).filter(is_missed).map(|missed| missed.min(version));
-                missed.or((held > version).then_some(held))
+                let unseen = self.recent.unseen(key).filter(is_unseen).map(|unseen| unseen.min(version));
+                received.conflict = unseen.or((held > version).then_some(held));
             }
-            Err(StoreError::TooLarge { .. }) => {
-                // This node's store is smaller than the sender's. Nothing older counts any more.
-                self.store.note_evicted(key, version, now);
-                None
+            Ok(Put::Doubtful) => received.is_doubtful = true,
+            Ok(Put::TooOld) => {}
+            Ok(Put::Dropped) => {
+                received.is_dropped = true;
+                // A replica that reads try to restore was already counted when it was first dropped.
+                self.metrics.dropped_entries.inc_by((!matches!(origin, Origin::Read { .. })).into());
             }
+            // The record fit in the sender's store but is too large for this node's store. Treat the record
+            // as evicted, so that this node does not serve an older version of the key.
+            Err(_) => self.store.remember(key, version, now),
         }
+        received
     }
 
-    /// Frees expired records, at most `records_max` of them, and forgets the flushes whose time is over.
-    pub(crate) fn sweep(&self, now: UptimeMs, records_max: usize) {
-        self.store.flush(&[], now);
-        let swept = self.store.sweep(now, records_max);
-        self.metrics.expirations.inc_by(swept.entries as u64);
+    /// Splits `slots` into chunks, so that the keys and versions of each chunk fit in memory.
+    pub(crate) fn chunks(&self, slots: &SlotSet) -> Vec<SlotSet> {
+        self.store.parts(slots, RECORDS_PER_CHUNK)
     }
 
-    /// Divides slots into parts whose keys and versions take little memory.
-    pub(crate) fn parts(&self, slots: &SlotSet) -> Vec<SlotSet> {
-        self.store.parts(slots, RECORDS_AT_ONCE)
+    /// Lists the records that this node holds in `slots`, most recently used first.
+    pub(crate) fn summaries(&self, slots: &SlotSet, now: UptimeMs) -> Vec<Summary> {
+        block_in_place(|| self.store.summaries(slots, now))
     }
 
-    /// The keys and versions that this node holds in these slots.
-    pub(crate) fn heads(&self, slots: &SlotSet, now: UptimeMs) -> Heads {
-        busy(|| self.store.versions(slots, now))
-    }
-
-    /// The keys with the longest values, with the length of each value.
+    /// Returns the keys with the largest values, each with its value size in bytes.
     pub(crate) fn largest(&self, count: usize, now: UptimeMs) -> Vec<(Key, usize)> {
-        busy(|| self.store.largest(count, now))
+        block_in_place(|| self.store.largest(count, now))
     }
 
-    /// The digest of each of these slots, except empty slots. It takes no list of the records: there may be millions.
-    pub(crate) fn digests(&self, slots: &SlotSet, now: UptimeMs) -> Vec<(Slot, u64)> {
-        // Each node of a new cluster compares with each other one after each join, and `busy` hands a thread over each time.
-        if self.store.len() + self.store.tombstones() == 0 {
-            return Vec::new();
-        }
-        let (mut held, mut sums) = (SlotSet::empty(), vec![0_u64; Slot::COUNT.into()]);
-        let mut add = |slot: Slot, key: &[u8], version: Version| {
-            held.insert(slot);
-            // A sum does not depend on the order of the records.
-            sums[slot.index()] = sums[slot.index()].wrapping_add(splitmix::hash(version.hash64(), key));
-        };
-        busy(|| self.store.visit(slots, now, &mut add));
-        held.iter().map(|slot| (slot, sums[slot.index()])).collect()
+    /// Returns the digest of each non-empty slot in `slots`.
+    pub(crate) fn digests(&self, slots: &SlotSet) -> Vec<(Slot, u64)> {
+        let held = self.store.slot_states(slots).into_iter().filter(|(_, state)| state.records > 0);
+        held.map(|(slot, state)| (slot, state.digest)).collect()
     }
 
-    /// The slots whose digests at this node differ from `theirs`.
-    pub(crate) fn differing(&self, theirs: &[(Slot, u64)], now: UptimeMs) -> Vec<Slot> {
-        let asked: SlotSet = theirs.iter().map(|(slot, _)| *slot).collect();
-        let ours: BTreeMap<Slot, u64> = self.digests(&asked, now).into_iter().collect();
-        let differs = |(slot, digest): &&(Slot, u64)| ours.get(slot).copied().unwrap_or_default() != *digest;
-        theirs.iter().filter(differs).map(|(slot, _)| *slot).collect()
+    /// Returns the slots whose local digest differs from the one in `theirs`.
+    pub(crate) fn differing(&self, theirs: &[(Slot, u64)]) -> Vec<Slot> {
+        let ours = self.store.slot_states(&theirs.iter().map(|(slot, _)| *slot).collect());
+        let digest =
+            |slot| ours.binary_search_by_key(slot, |(slot, _)| *slot).map(|index| ours[index].1.digest);
+        theirs.iter().filter(|(slot, theirs)| digest(slot) != Ok(*theirs)).map(|(slot, _)| *slot).collect()
     }
 
     fn count_evicted(&self, evicted: Evicted) {
@@ -315,18 +370,40 @@ impl Local {
     }
 }
 
-fn check(condition: &Condition, live: Option<Version>) -> Result<(), Refusal> {
+/// Tells the store how to treat a record from another node.
+fn source_of(origin: Origin, record: &Record, now: UptimeMs) -> Source {
+    // A time after `now` can only come from this node's previous process.
+    let clamped = |current_at: Moment| current_at.min(now.into());
+    match origin {
+        // A write can be late because its sender was paused. Other nodes may have deleted the key since.
+        Origin::Write(at) if now > at + IN_FLIGHT_MS && matches!(record, Record::Entry(_)) => {
+            Source::InUse { current_at: at.into() }
+        }
+        Origin::Write(_) => Source::Replica,
+        Origin::Read { current_at } => Source::InUse { current_at: clamped(current_at) },
+        Origin::Sync { current_at, idle_ms } => {
+            Source::Transfer { used_at: Moment::from(now) - idle_ms, current_at: clamped(current_at) }
+        }
+    }
+}
+
+/// Returns whether a key's record, if any, says nothing about the key's value on other nodes.
+fn is_unknown(current: Option<Current>) -> bool {
+    current.is_none_or(|current| current.cause == Some(Cause::Evicted))
+}
+
+fn check_condition(condition: &Condition, live: Option<Version>) -> Result<(), Refusal> {
     if condition.holds(live) {
         return Ok(());
     }
-    let wanted = match condition {
+    let expected = match condition {
         Condition::Absent => "the key must not exist".to_string(),
         Condition::Present => "the key must exist".to_string(),
         Condition::Always | Condition::Versions(_) => "the key must have the given version".to_string(),
     };
     let found =
         live.map_or("it does not exist".to_string(), |version| format!("its version is \"{version}\""));
-    Err(Refusal::PreconditionFailed(format!("{wanted}; {found}")))
+    Err(Refusal::PreconditionFailed(format!("{expected}; {found}")))
 }
 
 #[cfg(test)]

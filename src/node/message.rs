@@ -1,8 +1,9 @@
-//! The messages that nodes send each other over links, and how a link is to carry each of them.
+//! The messages that nodes exchange over links. This module also defines which lane each request uses and
+//! whether the request is idempotent.
 //!
-//! This is only their list: the folder of each subject defines the contents of its messages, and handles them.
-//! Values and sets of slots travel raw behind a message; see `model::wire`. Invariant: the order of variants and fields is the wire
-//! format, so a change to it needs another [`PROTOCOL`](crate::link::PROTOCOL).
+//! Each feature's module defines its own payload types and handlers. Values and slot sets are sent as raw
+//! bytes after the message; see [`wire`]. Invariant: the order of variants and fields defines the wire
+//! format, so any change to the order requires a new protocol version in `link/protocols.rs`.
 
 use std::net::SocketAddr;
 
@@ -10,208 +11,246 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use super::error::Refusal;
-pub use super::leases::lease::{LeaseAnswer, LeaseQuestion, Sender};
-use super::local::Heads;
-pub use super::members::admission::{Admission, Greeting};
-pub use super::members::reach::Unreached;
-pub use super::replicas::read_repair::{Peeked, ReplicaState};
-pub use super::request::flush::FlushRound;
+pub use super::leases::message::{LeaseRequest, LeaseResponse, SenderState};
+pub use super::members::message::{Admission, JoinResult};
+pub use super::members::reachability::Unreachable;
+pub use super::repair::low_water::LowWaterMarks;
+pub use super::repair::transfer::Offered;
+pub use super::replicas::message::{Item, Knowledge, Origin, PeekResponse, ReplicaAck, ReplicaState};
+pub use super::request::message::{FlushRound, RequestContext};
 use super::request::operation::{Operation, Outcome};
-pub use super::request::owner::RequestContext;
 use crate::link::{Lane, LinkReply, Message, Pool};
-use crate::model::{
-    Basis, Filter, Fingerprint, Key, NodeId, Position, Record, Slot, SlotSet, UnixMs, Version, wire,
-};
+use crate::ring::Fingerprint;
+use crate::types::{Filter, Key, NodeId, Position, Scope, Slot, SlotSet, UnixMs, UptimeMs, Version, wire};
 
-/// The links of a node to its peers.
+/// A node's connection pool for its peers.
 pub type Links = Pool<Request>;
 
-/// A record that a node is to keep, and what its write was done on, if that is known.
-pub type Item = (Key, Record, Option<Basis>);
-
-/// What one node asks of another.
+/// A request from one node to another.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Request {
-    /// Do these operations, as an owner of all their keys.
-    Do {
+    /// Executes operations on the receiver, which must own all of their keys.
+    Execute {
         /// The first operation.
         first: Operation,
-        /// The others. Mostly there are none.
+        /// The remaining operations of a batch. Usually empty.
         more: Vec<Operation>,
-        /// Why the node is to act as an owner.
+        /// Metadata from the coordinator: the ring fingerprint, the version assigned to the write, and the
+        /// failover and retry state.
         context: RequestContext,
     },
-    /// Keep these records, unless newer ones are there. If a write waits for the reply, the fingerprint is that of the sender's
-    /// ring.
-    Copy(Option<Fingerprint>, Vec<Item>),
-    /// What does your own store have under this key, whichever node owns it?
+    /// Asks the receiver to store these records, unless it has newer ones. The fingerprint identifies the
+    /// sender's ring, and is set only if a client write is waiting for the reply.
+    Replicate(Option<Fingerprint>, Vec<Item>),
+    /// Reads a key from the receiver's local store, whether or not the receiver owns it.
     Peek {
         /// The key.
         key: Key,
-        /// The ring of the asking node.
+        /// The fingerprint of the sender's ring.
         ring: Fingerprint,
+        /// Whether the request is made for a client, and therefore counts as a use of the key.
+        is_use: bool,
     },
-    /// In which slots may the sender lack writes? Nodes ask this again and again; see `model::SyncState`.
+    /// Requests a lease and a sync report from the receiver. The report lists the slots in which the sender
+    /// may be missing writes. This request is sent on every heartbeat; see `SyncState`.
     Lease {
-        /// The asking node.
-        sender: Sender,
-        /// The question.
-        question: LeaseQuestion,
-        /// The answer to the receiver's last question.
-        answer: Option<LeaseAnswer>,
-        /// Whether the receiver answers at once. If not, it answers with its next question.
-        at_once: bool,
+        /// The sender's state.
+        sender: SenderState,
+        /// The sender's lease request.
+        lease_request: LeaseRequest,
+        /// The sender's response to the last lease request that it got from the receiver.
+        lease_response: Option<LeaseResponse>,
+        /// If `true`, the receiver responds immediately. Otherwise, the receiver piggybacks the response on
+        /// its own next lease request.
+        respond_now: bool,
     },
-    /// Which of these slots have another digest at your store?
+    /// Sends slot digests for comparison. The receiver replies with the slots whose digests differ from its
+    /// own.
     Digests(Vec<(Slot, u64)>),
-    /// Which of these records do you lack, in this or a newer version?
+    /// Offers records to the receiver. The receiver replies with the indexes of the records that are missing
+    /// or outdated in its store. For the records that it has, it adopts the later time of use.
     Versions {
-        /// The records.
-        heads: Heads,
-        /// Only those count that the receiver has in an older version.
+        /// The offered records.
+        offered: Vec<Offered>,
+        /// If `true`, the receiver requests a record only if it already holds an older version of that
+        /// record.
         only_older: bool,
     },
-    /// Who are you?
+    /// Requests the receiver's node ID and boot ID.
     Ping,
-    /// Which members do you know?
+    /// Requests the receiver's member list.
     Members,
-    /// Can you reach me, the node of this name, at this address?
+    /// Asks the receiver to check that the sender is reachable at the sender's advertised address.
     CallBack {
-        /// The sender.
+        /// The sender's node ID.
         node_id: NodeId,
         /// The address that the sender advertises.
         address: SocketAddr,
     },
-    /// Leave the cluster gracefully.
+    /// Asks the receiver to leave the cluster gracefully.
     Leave,
-    /// Send this request on to a member that the sender cannot call.
+    /// Relays a request to a member that the sender cannot reach.
     Relay {
-        /// The member, and how links carry the request.
-        how: Relayed,
-        /// The encoded head of the request. It is not decoded with this one, so that requests cannot be nested without end.
+        /// The destination of the inner request, and the options for sending it.
+        route: RelayRoute,
+        /// The encoded inner request, without its values. This field holds bytes rather than a `Request`, so
+        /// that a deeply nested message cannot cause unbounded recursion in the decoder.
         request: Vec<u8>,
-        /// What travels behind the request.
+        /// The raw values that follow the inner request.
         #[serde(with = "wire::value")]
         values: Bytes,
     },
-    /// Bring these members up to date, too, each in the slots in which it may lack writes: the sender has just handed over its
-    /// records, and cannot do it.
+    /// Asks the receiver to take over syncing members that the sender cannot sync itself. Each pair is a
+    /// member and its out-of-sync slots. The sender transfers its records to the receiver before it sends
+    /// this request.
     Delegate(Vec<(NodeId, SlotSet)>),
-    /// How long were the datagrams that lately arrived from the sender, which tries the path with them?
-    Heard {
+    /// Asks the receiver for the size of the largest UDP probe that it recently received from the sender.
+    UdpReceived {
         /// The address that the sender advertises.
         address: SocketAddr,
     },
-    /// Which keys do you have that pass this filter, if you answer for its slots alone?
+    /// Lists one page of the keys that match a filter.
     Keys {
         /// The filter.
         filter: Filter,
-        /// Where the page begins.
+        /// The position at which the page starts.
         first: Position,
-        /// The most keys of the page. Without it they are only counted.
-        keys_max: Option<u32>,
+        /// The maximum number of keys in the page.
+        keys_max: u32,
+        /// If `true`, the receiver lists only its share of the page, and refuses unless it can serve the
+        /// slots locally.
+        is_primary: bool,
     },
-    /// Answer this GET as you would answer an operator. A node's HTTP interface does that.
-    Page {
-        /// Path and query.
+    /// Runs a GET request against the receiver's admin API, as if an operator had sent it.
+    Admin {
+        /// The path and query.
         target: Box<str>,
     },
-    /// Do this round of a flush. The fingerprint is that of the sender's ring.
+    /// Executes one round of a flush. The fingerprint identifies the sender's ring.
     Flush(Fingerprint, FlushRound),
+    /// Counts the keys of a database in each slot.
+    Count {
+        /// The scope of a whole database.
+        scope: Scope,
+        /// The slots.
+        slots: SlotSet,
+        /// If `true`, the receiver refuses unless it can serve the slots locally.
+        is_primary: bool,
+    },
+    /// Asks which keys have a value on the receiver.
+    Holds {
+        /// The keys.
+        keys: Vec<Key>,
+        /// If set, the receiver omits the slots in which it has missed writes. It refuses if it cannot tell,
+        /// because it holds no leases under this ring.
+        current_in: Option<Fingerprint>,
+    },
+    /// Ends the sync of some slots. The receiver replies once it has removed its stale entries.
+    LowWaterMarks(LowWaterMarks),
+    /// Asks whether the receiver has memory for a value of this many bytes under the key. It replies with
+    /// `Reply::Ack` or refuses.
+    HasSpace(Key, usize),
 }
 
-/// A reply. Large and rare contents are boxed, because each reply moves through several futures.
+/// The reply to a request. Large, rarely used variants are boxed to keep the enum cheap to move.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
-    /// To `Request::Do`, in the order of the operations.
-    Done(Result<Outcome, Refusal>, Vec<Result<Outcome, Refusal>>),
-    /// To `Request::Copy`: this node has all the records, in this or a newer version.
-    Copied {
-        /// The answering node goes by another ring than the asking one, or a lease that it granted under another one still runs.
-        is_elsewhere: bool,
-        /// Versions that speak against a record, by its index: a newer one, which stays, or one that a conditional write was decided
-        /// without. That one lies above the basis of the write, and not above its own version.
-        met: Vec<(u32, Version)>,
+    /// Reply to `Request::Execute`: the result of the first operation, followed by the results of the
+    /// remaining operations in request order.
+    Executed(Result<Outcome, Refusal>, Vec<Result<Outcome, Refusal>>),
+    /// Reply to `Request::Replicate`.
+    Replicated(ReplicaAck),
+    /// Reply to `Request::Peek`.
+    Peeked(Box<PeekResponse>),
+    /// Reply to `Request::Digests`: the slots that differ.
+    Differing(Vec<Slot>),
+    /// Reply to `Request::Versions`.
+    Wanted {
+        /// The indexes of the records that the responder needs.
+        indexes: Vec<u32>,
+        /// The responder's uptime. The sender reads the records after this time.
+        at: UptimeMs,
     },
-    /// To `Request::Peek`.
-    Peeked(Box<Peeked>),
-    /// To `Request::Digests`: the slots that differ.
-    Differ(Vec<Slot>),
-    /// To `Request::Versions`: the indices of these records.
-    Wanted(Vec<u32>),
-    /// To `Request::Ping`.
+    /// Reply to `Request::Ping`.
     Pong {
-        /// The answering node.
+        /// The responder's node ID.
         node_id: NodeId,
-        /// Its process.
-        boot: u64,
+        /// The responder's boot ID.
+        boot_id: u64,
     },
-    /// To `Request::Members`: the list, as gossip writes it.
+    /// Reply to `Request::Members`: the member list in gossip's encoding.
     Members(#[serde(with = "wire::value")] Bytes),
-    /// To `Request::CallBack`.
-    Greeted(Greeting),
-    /// To `Request::Lease` and `Request::Delegate`.
-    Noted,
-    /// To `Request::Relay`, if the member did not answer it.
+    /// Reply to `Request::CallBack`.
+    JoinChecked(JoinResult),
+    /// Reply to `Request::Lease`, `Request::Delegate` and `Request::LowWaterMarks`.
+    Ack,
+    /// Reply to `Request::Relay` if the destination did not respond.
     NotRelayed {
-        /// The request may have arrived all the same.
-        may_be_done: bool,
+        /// Whether the request may have reached the destination anyway.
+        may_be_applied: bool,
     },
-    /// To `Request::Leave`: the node will leave. To others: it is leaving, and does not do that any more.
+    /// Acknowledges `Request::Leave`. Also sent to reject other requests while the responder is leaving the
+    /// cluster.
     Leaving,
-    /// The answer is too long for this connection; ask again on the bulk connection.
-    AskBulk,
+    /// The reply is too large for this connection. The sender should retry on the bulk lane.
+    RetryOnBulk,
     /// The request was refused.
     Refused(Refusal),
-    /// To `Request::Heard`.
-    Heard {
-        /// The length of the longest payload that arrived; zero if none did.
+    /// Reply to `Request::UdpReceived`.
+    UdpReceived {
+        /// The size of the largest payload received, or zero if none arrived.
         bytes: u32,
-        /// The answering node's clock, in unix milliseconds.
+        /// The responder's wall clock, in Unix milliseconds.
         now: UnixMs,
     },
-    /// To `Request::Keys`.
+    /// Reply to `Request::Keys`.
     Keys {
-        /// The keys, one after the other.
+        /// The keys, concatenated.
         #[serde(with = "wire::value")]
         text: Bytes,
         /// The length of each key.
         lengths: Vec<u16>,
-        /// Where the next page begins, unless this is the last one.
+        /// The position at which the next page starts, or `None` if this is the last page.
         end: Option<Position>,
+        /// The slots of this page in which the responder has evicted entries.
+        evicted: SlotSet,
     },
-    /// To `Request::Page`.
-    Page {
-        /// The body.
+    /// Reply to `Request::Admin`.
+    Admin {
+        /// The HTTP response body.
         #[serde(with = "wire::value")]
         body: Bytes,
         /// The HTTP status.
         status: u16,
     },
-    /// To `Request::Keys` without a number of keys.
+    /// Reply to `Request::Count`.
     Counted {
-        /// The number of keys on the page.
-        keys: u64,
-        /// Where the next page begins, unless this is the last one.
-        end: Option<Position>,
+        /// The number of keys in each requested slot, or `None` while the counters include flushed keys.
+        keys: Option<Vec<u32>>,
+        /// The requested slots in which the responder has evicted entries.
+        evicted: SlotSet,
     },
-    /// To `Request::Flush`.
+    /// Reply to `Request::Flush`.
     Flushed {
-        /// The greatest version that the answering node has had.
+        /// The greatest version that the responder has ever stored.
         newest: Option<Version>,
-        /// As in [`Reply::Copied`].
-        is_elsewhere: bool,
+        /// Same meaning as in [`ReplicaAck`].
+        ring_mismatch: bool,
     },
+    /// Reply to `Request::Holds`: the index and version of each key that has a value, in ascending order.
+    Held(Vec<(u32, Version)>),
 }
 
 impl From<LinkReply> for Reply {
     fn from(reply: LinkReply) -> Reply {
         match reply {
-            LinkReply::AskBulk => Reply::AskBulk,
+            LinkReply::RetryOnBulk => Reply::RetryOnBulk,
             LinkReply::Overloaded => Reply::Refused(Refusal::Overloaded),
             LinkReply::TooLarge(reason) => Reply::Refused(Refusal::TooLarge(reason)),
-            LinkReply::NotRelayable => Reply::Refused(Refusal::Invalid("it cannot be relayed".into())),
-            LinkReply::NotRelayed { may_be_done } => Reply::NotRelayed { may_be_done },
+            LinkReply::NotRelayable => {
+                Reply::Refused(Refusal::Invalid("the request cannot be relayed".into()))
+            }
+            LinkReply::NotRelayed { is_ambiguous: may_be_applied } => Reply::NotRelayed { may_be_applied },
         }
     }
 }
@@ -221,35 +260,39 @@ impl Message for Request {
 
     fn lane(&self) -> Lane {
         let is_bulk = match self {
-            Request::Relay { how, .. } => how.is_bulk,
-            Request::Copy(None, _)
+            Request::Relay { route, .. } => route.is_bulk,
+            Request::Replicate(None, _)
             | Request::Digests(_)
             | Request::Versions { .. }
+            | Request::LowWaterMarks(_)
             | Request::Delegate(_) => true,
             _ => false,
         };
         if is_bulk { Lane::Bulk } else { Lane::Requests }
     }
 
-    fn is_patient(&self) -> bool {
+    fn waits_for_deadline(&self) -> bool {
         match self {
-            Request::Relay { how, .. } => how.is_patient,
-            // They ask for news of the peer itself, which an earlier silence must not answer.
+            Request::Relay { route, .. } => route.waits_for_deadline,
+            // These requests test whether the peer is reachable, so they must not fail fast even if the peer
+            // has been unresponsive.
             Request::Lease { .. }
             | Request::Ping
             | Request::Members
             | Request::CallBack { .. }
-            | Request::Heard { .. }
+            | Request::UdpReceived { .. }
             | Request::Leave => true,
-            // No client waits for what goes in bulk.
+            // Bulk requests run in the background, so they can wait for a silent peer until the deadline.
             _ => self.lane() == Lane::Bulk,
         }
     }
 
-    fn is_repeatable(&self) -> bool {
+    fn is_idempotent(&self) -> bool {
         match self {
-            Request::Do { first, more, .. } => !first.is_write() && !more.iter().any(Operation::is_write),
-            Request::Relay { how, .. } => how.is_repeatable,
+            Request::Execute { first, more, .. } => {
+                !first.is_write() && !more.iter().any(Operation::is_write)
+            }
+            Request::Relay { route, .. } => route.is_repeatable,
             _ => true,
         }
     }
@@ -260,9 +303,11 @@ impl Message for Request {
 
     fn span(&self) -> Option<&'static str> {
         match self {
-            Request::Do { first, more, .. } => Some(if more.is_empty() { first.name() } else { "batch" }),
-            Request::Copy(Some(_), _) => Some("copy"),
-            Request::Peek { .. } => Some("peek"),
+            Request::Execute { first, more, .. } => {
+                Some(if more.is_empty() { first.name() } else { "batch" })
+            }
+            Request::Replicate(Some(_), _) => Some("replicate"),
+            Request::Peek { .. } | Request::Holds { .. } => Some("peek"),
             Request::Relay { .. } => Some("relay"),
             _ => None,
         }
@@ -273,31 +318,34 @@ impl Message for Request {
     }
 
     fn relay(&self, to: &NodeId, head: Vec<u8>, values: Bytes) -> Request {
-        let how = Relayed {
+        let route = RelayRoute {
             to: to.clone(),
             is_bulk: self.lane() == Lane::Bulk,
-            is_patient: self.is_patient(),
-            is_repeatable: self.is_repeatable(),
+            waits_for_deadline: self.waits_for_deadline(),
+            is_repeatable: self.is_idempotent(),
         };
-        Request::Relay { how, request: head, values }
+        Request::Relay { route, request: head, values }
     }
 
     fn link_reply(reply: &Reply) -> Option<LinkReply> {
         match reply {
-            Reply::AskBulk => Some(LinkReply::AskBulk),
-            Reply::NotRelayed { may_be_done } => Some(LinkReply::NotRelayed { may_be_done: *may_be_done }),
+            Reply::RetryOnBulk => Some(LinkReply::RetryOnBulk),
+            Reply::NotRelayed { may_be_applied } => {
+                Some(LinkReply::NotRelayed { is_ambiguous: *may_be_applied })
+            }
             _ => None,
         }
     }
 }
 
-/// The member to which a request is sent on, and how links carry it; see [`Message`].
+/// The destination of a relayed request, and the flags that tell the relay how to send it: which lane to use,
+/// whether to wait for a silent peer, and whether the request is idempotent. See [`Message`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Relayed {
-    /// The member.
+pub struct RelayRoute {
+    /// The destination member.
     pub to: NodeId,
     is_bulk: bool,
-    is_patient: bool,
+    waits_for_deadline: bool,
     is_repeatable: bool,
 }
 
@@ -305,14 +353,14 @@ pub struct Relayed {
 mod tests {
     use super::*;
     use crate::link::fuzz::frame;
-    use crate::model::Condition;
+    use crate::types::Condition;
 
-    /// A frame's header, ahead of the message.
+    /// The size of the frame header that precedes the message.
     const HEADER_BYTES: usize = 20;
 
     fn request(first: &Operation, more: &[Operation]) -> Request {
         let context = RequestContext::new("0000000000000000".parse().unwrap(), Version::new(0, 0));
-        Request::Do { first: first.clone(), more: more.to_vec(), context }
+        Request::Execute { first: first.clone(), more: more.to_vec(), context }
     }
 
     fn get_and_delete() -> [Operation; 2] {
@@ -320,9 +368,9 @@ mod tests {
         [Operation::Get(key.clone()), Operation::Delete(key, Condition::Always)]
     }
 
-    /// Other bytes need another number in `link::PROTOCOL`.
+    /// If the expected bytes in this test change, add a protocol version in `link/protocols.rs`.
     #[test]
-    fn messages_are_written_as_the_protocol_has_them() {
+    fn message_encoding_matches_the_protocol() {
         let n1 = NodeId::parse("n1").unwrap();
         let relayed = Request::Members.relay(&n1, vec![9], Bytes::new());
         for (frame, message) in [
@@ -335,22 +383,25 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_may_be_asked_twice_if_it_only_reads() {
+    fn only_read_only_batches_are_repeatable() {
         let [get, delete] = get_and_delete();
-        assert!(request(&get, std::slice::from_ref(&get)).is_repeatable());
-        assert!(!request(&get, &[delete]).is_repeatable());
+        assert!(request(&get, std::slice::from_ref(&get)).is_idempotent());
+        assert!(!request(&get, &[delete]).is_idempotent());
     }
 
     #[test]
-    fn a_relayed_request_is_carried_like_itself_and_never_relayed_again() {
+    fn relayed_request_keeps_its_properties_and_is_not_relayed_again() {
         let [get, delete] = get_and_delete();
-        for request in
-            [request(&delete, &[]), request(&get, &[]), Request::Copy(None, Vec::new()), Request::Members]
-        {
+        for request in [
+            request(&delete, &[]),
+            request(&get, &[]),
+            Request::Replicate(None, Vec::new()),
+            Request::Members,
+        ] {
             let relayed = request.relay(&NodeId::parse("n1").unwrap(), Vec::new(), Bytes::new());
-            let carriage =
-                |request: &Request| (request.lane(), request.is_patient(), request.is_repeatable());
-            assert_eq!(carriage(&relayed), carriage(&request), "{request:?}");
+            let properties =
+                |request: &Request| (request.lane(), request.waits_for_deadline(), request.is_idempotent());
+            assert_eq!(properties(&relayed), properties(&request), "{request:?}");
             assert!(request.is_relayable() && !relayed.is_relayable());
         }
     }

@@ -1,20 +1,20 @@
-//! Routes requests to the owners of their keys, replicates writes, and repairs copies. The edges reach the cluster only
-//! through [`Node`].
+//! Routes requests to the owners of their keys, replicates writes and repairs replicas. Client protocols
+//! reach the cluster only through [`Node`].
 //!
-//! Owns the store, the ring and the links to peers, and follows the membership view that gossip publishes. Speaks no protocol
-//! towards clients. Invariant: a record keeps the version that its coordinator stamped,
-//! and never replaces a newer one.
+//! A node holds the store, the ring and the links to its peers, and follows the membership view that gossip
+//! publishes. Invariant: a record keeps the version that its coordinator assigned, and never replaces a newer
+//! one.
 //!
-//! | folder | what it owns |
+//! | directory | responsibility |
 //! | --- | --- |
-//! | `request` | one request: `route` finds an owner and fails over, `owner` does the operation there; `batch` does many, `scan` lists keys, `flush` removes all of a prefix |
-//! | `replicas` | the copies of a write: `replicate` brings them to the owners and decides what is acknowledged, `read_repair` finds the newest |
-//! | `leases` | which slots this node owns, and when it may answer for them alone |
-//! | `repair` | records that move: `sync` brings a member up to date that may lack some, `handoff` drops what others own now |
-//! | `members` | who belongs to the cluster: `join` and `leave`, `ring_change` makes a new ring after each change, `reach` judges who is cut off |
+//! | `request` | routing and failover at the coordinator, execution at the owner; batches, scans, flushes |
+//! | `replicas` | replicating and acknowledging writes; read repair |
+//! | `leases` | which slots this node owns, and when it may serve them locally |
+//! | `repair` | sync, handoff, scrubbing, read reports and expiry in the background |
+//! | `members` | join, leave, quorum, reachability and ring changes |
 //!
-//! Beside them, `state` has the parts of a node and its tasks, `local` its own data, `message` what travels over links, and `service`
-//! answers it.
+//! `state` defines the node's components and tasks, `local` wraps its store, `message` defines the requests
+//! between nodes, and `service` dispatches them.
 
 mod admin;
 mod error;
@@ -22,15 +22,18 @@ mod error;
 pub(crate) mod fuzz;
 mod local;
 pub mod message;
+mod recent;
 mod service;
 mod state;
 #[cfg(test)]
 mod tests;
 
 mod request {
+    pub(crate) mod barrier;
     pub(crate) mod batch;
     pub(crate) mod flush;
     pub(crate) mod memory;
+    pub(crate) mod message;
     pub(crate) mod operation;
     pub(crate) mod owner;
     pub(crate) mod route;
@@ -38,19 +41,28 @@ mod request {
 }
 
 mod replicas {
+    pub(crate) mod full;
+    pub(crate) mod message;
     pub(crate) mod read_repair;
     pub(crate) mod replicate;
 }
 
 mod leases {
+    pub(crate) mod granted;
     pub(crate) mod lease;
+    pub(crate) mod message;
+    pub(crate) mod out_of_sync;
     pub(crate) mod ownership;
     pub(crate) mod placement;
+    pub(crate) mod sync_state;
+    pub(crate) mod synced_at;
 }
 
 mod repair {
     pub(crate) mod expiry;
     pub(crate) mod handoff;
+    pub(crate) mod low_water;
+    pub(crate) mod recency;
     pub(crate) mod scrub;
     pub(crate) mod sync;
     pub(crate) mod transfer;
@@ -64,9 +76,11 @@ mod members {
     pub(crate) mod join;
     pub(crate) mod leave;
     pub(crate) mod lifecycle;
+    pub(crate) mod message;
     pub(crate) mod mtu_check;
+    pub(crate) mod probe;
     pub(crate) mod quorum;
-    pub(crate) mod reach;
+    pub(crate) mod reachability;
     pub(crate) mod readiness;
     pub(crate) mod ring_change;
     pub(crate) mod udp_check;
@@ -75,12 +89,12 @@ mod members {
 pub use self::admin::{Location, PathFault, Routes};
 pub use self::error::NodeError;
 pub use self::members::events::{Event, rfc3339};
-pub use self::members::health::Endpoints;
-pub use self::members::lifecycle::Stop;
-pub use self::members::readiness::Readiness;
+pub use self::members::lifecycle::{Lifecycle, Stop};
+pub use self::members::message::{Endpoints, Readiness};
+pub use self::members::quorum::Quorum;
 pub use self::members::ring_change::MemberView;
 pub use self::repair::sync::SyncReport;
 pub use self::request::batch::BATCH_OPERATIONS_MAX;
 pub use self::request::memory::ReadBudget;
 pub use self::request::operation::{Done, NewValue, Operation, Outcome};
-pub use self::state::{Node, NodeConfig, WantedPage};
+pub use self::state::{Components, Node, NodeConfig, PeerAdminRequest};

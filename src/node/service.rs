@@ -1,90 +1,101 @@
-//! Answers the requests of peers.
+//! Dispatches requests from peers.
 //!
-//! Does not choose an owner: this node serves a request or refuses it. Invariant: only [`Request::Relay`] is sent on to
-//! another node, and only once.
+//! This module does not route requests to owners: the node either serves a request itself or refuses it.
+//! Invariant: only a [`Request::Relay`] is forwarded to another node, and it is forwarded at most once.
 
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Node;
 use super::members::join;
-use super::message::{Reply, Request};
-use super::repair::transfer;
-use super::request::owner;
-use crate::link::{Answer, Service};
+use super::message::{Refusal, Reply, Request};
+use super::repair::{low_water, transfer};
+use super::request::{owner, scan};
+use crate::link::{Service, ServiceReply};
 
 impl Service for Node {
     type Request = Request;
 
-    fn call(&self, request: Request, deadline: Instant) -> Answer<Reply> {
-        let now = || self.uptime_ms();
-        Answer::Now(match request {
-            Request::Do { first, more, context } => {
+    fn call(&self, request: Request, deadline: Instant) -> ServiceReply<Reply> {
+        ServiceReply::Ready(match request {
+            Request::Execute { first, more, context } => {
                 return owner::handle(self, (first, more), context, deadline);
             }
-            Request::Copy(theirs, items) => self.keep_copies(theirs, items),
-            Request::Peek { key, ring } => Reply::Peeked(Box::new(self.peek_here(&key, ring))),
-            Request::Lease { sender, question, answer, at_once } => {
-                self.see_sender(&sender);
-                if let Some(answer) = answer {
-                    self.hear_answer(&sender, answer);
+            Request::Replicate(theirs, items) => self.handle_replicate(theirs, &items),
+            Request::Peek { key, ring, is_use } => {
+                Reply::Peeked(Box::new(self.peek_locally(&key, ring, is_use)))
+            }
+            Request::HasSpace(key, value_bytes) => match self.local.store.has_space_for(&key, value_bytes) {
+                true => Reply::Ack,
+                false => Reply::Refused(Refusal::OutOfMemory),
+            },
+            Request::Holds { keys, current_in } => low_water::held(self, &keys, current_in),
+            Request::LowWaterMarks(marks) => {
+                return defer(self, async move |node| low_water::receive(&node, marks, deadline).await);
+            }
+            Request::Lease { sender, lease_request, lease_response, respond_now } => {
+                self.observe_sender(&sender);
+                if let Some(lease_response) = lease_response {
+                    self.handle_lease_response(&sender, lease_response);
                 }
-                self.hear_question(&sender, question, at_once);
-                Reply::Noted
+                self.handle_lease_request(&sender, lease_request, respond_now);
+                Reply::Ack
             }
-            Request::Digests(theirs) => Reply::Differ(self.0.local.differing(&theirs, now())),
-            Request::Versions { heads, only_older } => {
-                Reply::Wanted(transfer::wanted(self, &heads, only_older))
-            }
+            Request::Digests(theirs) => Reply::Differing(self.local.differing(&theirs)),
+            Request::Versions { offered, only_older } => transfer::wanted(self, offered, only_older),
             Request::Delegate(delegated) => {
-                return later(self, async move |node| node.accept_delegated(delegated).await);
+                return defer(self, async move |node| node.accept_delegated(delegated).await);
             }
-            Request::Relay { how, request, values } => {
-                let Some(address) = self.0.ownership.placement().addresses.get(&how.to).copied() else {
-                    return Answer::Now(Reply::NotRelayed { may_be_done: false });
+            Request::Relay { route, request, values } => {
+                let Some(address) = self.ownership.placement().addresses.get(&route.to).copied() else {
+                    return ServiceReply::Ready(Reply::NotRelayed { may_be_applied: false });
                 };
-                return later(self, async move |node| {
-                    node.0.links.relay((&how.to, address), &request, values, deadline).await
+                return defer(self, async move |node| {
+                    node.links.relay((&route.to, address), &request, values, deadline).await
                 });
             }
-            Request::Keys { filter, first, keys_max } => {
-                return later(self, async move |node| node.list(&filter, first, keys_max).await);
-            }
-            Request::Flush(theirs, round) => self.take_flush(theirs, round),
-            Request::Page { target } => {
-                return later(self, async |node| {
-                    let (answer, page) = oneshot::channel();
-                    // The task that answers ends with the node.
-                    let _ = node.0.wanted_pages.send((target, answer)).await;
-                    page.await.unwrap_or(Reply::Leaving)
+            Request::Keys { filter, first, keys_max, is_primary } => {
+                return defer(self, async move |node| {
+                    scan::list(&node, &filter, first, keys_max, is_primary).await
                 });
             }
-            Request::Ping => Reply::Pong { node_id: self.0.id.clone(), boot: self.0.boot },
+            Request::Count { scope, slots, is_primary } => scan::count(self, &scope, &slots, is_primary),
+            Request::Flush(theirs, round) => self.handle_flush_round(theirs, round),
+            Request::Admin { target } => {
+                return defer(self, async |node| {
+                    let (respond_to, response) = oneshot::channel();
+                    // Ignore the error. Sending fails only if the admin task has exited during shutdown. In
+                    // that case, the next line replies with `Leaving`.
+                    let _ = node.admin_requests.send((target, respond_to)).await;
+                    response.await.unwrap_or(Reply::Leaving)
+                });
+            }
+            Request::Ping => Reply::Pong { node_id: self.id.clone(), boot_id: self.boot_id },
             Request::Members => {
-                return later(self, async |node| Reply::Members(node.0.lifecycle.gossip.list().await.into()));
+                return defer(self, async |node| Reply::Members(node.lifecycle.gossip.list().await.into()));
             }
             Request::CallBack { node_id, address } => {
-                return later(self, async move |node| join::call_back(&node, &node_id, address).await);
+                return defer(self, async move |node| join::call_back(&node, &node_id, address).await);
             }
-            Request::Heard { address } => {
-                return later(self, async move |node| {
-                    let bytes = node.0.lifecycle.gossip.heard(address).await;
-                    Reply::Heard { bytes: bytes.try_into().unwrap_or(u32::MAX), now: node.wall() }
+            Request::UdpReceived { address } => {
+                return defer(self, async move |node| {
+                    let bytes = node.lifecycle.gossip.largest_challenge_from(address).await;
+                    Reply::UdpReceived { bytes: bytes.try_into().unwrap_or(u32::MAX), now: node.clock.wall() }
                 });
             }
             Request::Leave => {
-                self.ask_to_leave();
+                self.lifecycle.request_leave();
                 Reply::Leaving
             }
         })
     }
 }
 
-/// Answers when the task is done.
-pub(crate) fn later<T, F>(node: &Node, task: T) -> Answer<Reply>
+/// Returns a deferred reply that resolves when the task completes.
+pub(crate) fn defer<T, F>(node: &Node, task: T) -> ServiceReply<Reply>
 where
     T: FnOnce(Node) -> F,
     F: Future<Output = Reply> + Send + 'static,
 {
-    Answer::Later(Box::pin(task(node.clone())))
+    ServiceReply::Deferred(Box::pin(task(node.clone())))
 }

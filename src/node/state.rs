@@ -1,12 +1,13 @@
-//! The state of a node: its parts, and the tasks that keep them going.
+//! The node's components and its background tasks.
 //!
-//! Each part owns its state. Code that needs several parts is a method of [`Node`], in the file named after its subject.
+//! Each component owns its state. Operations that span several components are methods of [`Node`], grouped
+//! into one file per feature.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU8;
+use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -18,187 +19,154 @@ use super::leases::lease;
 use super::leases::ownership::Ownership;
 use super::leases::placement::Placement;
 use super::local::Local;
-use super::members::health::{Endpoints, Health};
+use super::members::health::Health;
 use super::members::lifecycle::Lifecycle;
+use super::members::message::Endpoints;
+use super::members::reachability::Reachability;
 use super::members::{join, ring_change};
 use super::message::{Links, Reply, Request};
-use super::repair::{expiry, handoff, scrub, sync};
-use crate::gossip::Gossip;
+use super::repair::{expiry, handoff, recency, scrub, sync};
+use crate::gossip::{Gossip, Members};
 use crate::link::LinkError;
-use crate::model::{Members, NodeId, Ring, StoreConfig, UnixMs, UptimeMs};
-use crate::runtime::{NodeClock, Now, critical, endless, task};
+use crate::ring::Ring;
+use crate::runtime::{NodeClock, critical, critical_forever, task};
+use crate::store::StoreConfig;
 use crate::telemetry::{LogLimiter, Metrics};
+use crate::types::{NodeId, UptimeMs};
 
-/// The settings of a node.
+/// The configuration of a node.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// How many nodes own each slot, and so hold a copy of each entry.
+    /// The replication factor: the number of nodes that own each slot.
     pub copies: NonZeroU8,
-    /// Bounds of the store.
+    /// The store's limits.
     pub store: StoreConfig,
-    /// How long one request may take in all.
+    /// The total time allowed for one request.
     pub request_timeout: Duration,
-    /// Seed for choices that only have to differ between nodes.
+    /// The seed for the random number generator. It must be different on each node, but does not have to be
+    /// secret.
     pub random_seed: u64,
-    /// Addresses of members to join, as `host:port`. The node resolves them again and again until it has joined.
+    /// The addresses of the seed nodes, as `host:port`. They are resolved again on every join attempt.
     pub join: Vec<String>,
-    /// How long the join addresses must have been unreachable before the node starts a new cluster.
+    /// How long the node tries to reach a seed before it starts a new cluster.
     pub join_timeout: Duration,
-    /// The initial [`Node::quorum`].
+    /// The initial [`Quorum::size`](super::Quorum::size).
     pub quorum: usize,
-    /// The further ports for clients, if there are any.
+    /// The node's Redis endpoints, if any.
     pub endpoints: Option<Arc<Endpoints>>,
 }
 
-/// A handle to the node; clones share it.
+/// A handle to the node. Clones refer to the same node.
 #[derive(Clone)]
-pub struct Node(pub(crate) Arc<Inner>);
+pub struct Node(Arc<Components>);
 
-pub(crate) struct Inner {
-    pub(crate) config: NodeConfig,
-    pub(crate) id: NodeId,
-    pub(crate) boot: u64,
-    pub(crate) address: SocketAddr,
-    pub(crate) clock: NodeClock,
-    pub(crate) local: Local,
-    pub(crate) ownership: Ownership,
-    /// The connections to other nodes, members or not, by address.
-    pub(crate) links: Arc<Links>,
-    pub(crate) health: Health,
-    pub(crate) lifecycle: Lifecycle,
-    pub(crate) metrics: Arc<Metrics>,
-    /// When records last stopped moving between nodes, and how long that took.
-    pub(crate) last_move: Mutex<Option<(UptimeMs, Duration)>>,
-    /// Held while a rebalance runs, so that its report does not count the records of another one.
-    pub(crate) rebalancing: tokio::sync::Mutex<()>,
-    /// The pages that other members want of this node's HTTP interface.
-    pub(crate) wanted_pages: mpsc::Sender<WantedPage>,
-    /// Held by the list that reads the store.
-    pub(crate) scanning: tokio::sync::Mutex<()>,
-    /// Limits log lines that peers can cause again and again, by kind.
-    pub(crate) complaints: LogLimiter<&'static str>,
+impl Deref for Node {
+    type Target = Components;
+
+    fn deref(&self) -> &Components {
+        &self.0
+    }
 }
 
-/// Path and query of a page, and where its answer goes.
-pub type WantedPage = (Box<str>, oneshot::Sender<Reply>);
+/// The components of a [`Node`]. Each one owns its state.
+pub struct Components {
+    pub(crate) config: NodeConfig,
+    pub(crate) id: NodeId,
+    pub(crate) boot_id: u64,
+    pub(crate) address: SocketAddr,
+    /// The wall clock and the monotonic uptime.
+    pub clock: NodeClock,
+    pub(crate) local: Local,
+    pub(crate) ownership: Ownership,
+    /// The connections to other nodes, keyed by address. Includes nodes that are not members.
+    pub links: Arc<Links>,
+    pub(crate) health: Health,
+    pub(crate) reachability: Mutex<Reachability>,
+    /// The node's lifecycle state: admission to the cluster, readiness, quorum and shutdown.
+    pub lifecycle: Lifecycle,
+    /// The metrics for the node and its client APIs.
+    pub metrics: Arc<Metrics>,
+    /// When the last sync finished, and how long it took.
+    pub(crate) last_move: Mutex<Option<(UptimeMs, Duration)>>,
+    /// Ensures that only one rebalance runs at a time. Otherwise, the statistics of one rebalance would
+    /// include records sent by another.
+    pub(crate) rebalancing: tokio::sync::Mutex<()>,
+    /// Delivers admin requests received from other members to the local HTTP API.
+    pub(crate) admin_requests: mpsc::Sender<PeerAdminRequest>,
+    /// Held while a scan reads the store, so that only one scan runs at a time. Holds the CPU time that
+    /// scans have used since one of them last slept.
+    pub(crate) scanning: tokio::sync::Mutex<Duration>,
+    /// Rate-limits log messages that peers can trigger repeatedly. Each kind of message is limited
+    /// separately.
+    pub(crate) log_limiter: LogLimiter<&'static str>,
+}
+
+/// An admin request from another member: the path and query, and the channel for the response.
+pub type PeerAdminRequest = (Box<str>, oneshot::Sender<Reply>);
 
 impl Node {
-    /// Starts a node's tasks on the current runtime; they end when `tasks` is dropped. The caller answers the `wanted_pages`.
+    /// Starts the node and spawns its background tasks on the current runtime. The tasks stop when `tasks` is
+    /// dropped. The caller must receive and respond to the requests on the `admin_requests` channel.
     pub fn start(
         config: NodeConfig,
         gossip: Gossip,
         links: Arc<Links>,
         clock: NodeClock,
         metrics: Arc<Metrics>,
-        wanted_pages: mpsc::Sender<WantedPage>,
+        admin_requests: mpsc::Sender<PeerAdminRequest>,
         tasks: &mut JoinSet<()>,
     ) -> Node {
         let identity = gossip.identity().clone();
         let alone = [(identity.node_id.clone(), identity.address)].into();
         let placement =
             Placement::new(&identity.node_id, &alone, &BTreeMap::new(), config.copies, UptimeMs(0));
-        placement.reconsider(true, |_| false);
-        let node = Node(Arc::new(Inner {
+        placement.refresh(true, |_| false);
+        let node = Node(Arc::new(Components {
             local: Local::new(&identity.node_id, config.store, metrics.clone()),
             ownership: Ownership::new(&identity.node_id, placement),
             links,
             health: Health::default(),
+            reachability: Mutex::new(Reachability::new(identity.node_id.clone())),
             lifecycle: Lifecycle::new(gossip, config.quorum),
             last_move: Mutex::default(),
             rebalancing: tokio::sync::Mutex::default(),
-            wanted_pages,
+            admin_requests,
             scanning: tokio::sync::Mutex::default(),
-            complaints: LogLimiter::default(),
+            log_limiter: LogLimiter::default(),
             id: identity.node_id,
-            boot: identity.boot,
+            boot_id: identity.boot_id,
             address: identity.address,
             config,
             clock,
             metrics,
         }));
-        let (view, events) = (node.clone(), node.0.lifecycle.gossip.events());
-        tasks.spawn(task(endless("membership", ring_change::follow_view(view))));
-        tasks.spawn(task(endless("membership", ring_change::follow_events(node.clone(), events))));
-        // This task ends when the owner of the keyring is dropped first.
-        let links = node.clone();
-        tasks.spawn(task(critical("links", async move { links.0.links.follow_security().await })));
-        tasks.spawn(task(endless("leases", lease::run(node.clone()))));
-        tasks.spawn(task(endless("joining", join::run(node.clone()))));
-        tasks.spawn(task(endless("sync", sync::run(node.clone()))));
-        tasks.spawn(task(endless("scrubbing", scrub::run(node.clone()))));
-        tasks.spawn(task(endless("handoff", handoff::run(node.clone()))));
-        tasks.spawn(task(endless("expiry", expiry::run(node.clone()))));
+        let (view, events) = (node.clone(), node.lifecycle.gossip.events());
+        tasks.spawn(task(critical_forever("membership", ring_change::watch_view(view))));
+        tasks.spawn(task(critical_forever("membership", ring_change::watch_events(node.clone(), events))));
+        // Unlike the other tasks, the credentials watcher is allowed to exit. It exits only after the
+        // channels for keyring and certificate updates have both closed.
+        let links = node.links.clone();
+        tasks.spawn(task(critical("links", async move { links.watch_credentials().await })));
+        tasks.spawn(task(critical_forever("leases", lease::run(node.clone()))));
+        tasks.spawn(task(critical_forever("joining", join::run(node.clone()))));
+        tasks.spawn(task(critical_forever("sync", sync::run(node.clone()))));
+        tasks.spawn(task(critical_forever("scrubbing", scrub::run(node.clone()))));
+        tasks.spawn(task(critical_forever("handoff", handoff::run(node.clone()))));
+        tasks.spawn(task(critical_forever("expiry", expiry::run(node.clone()))));
+        tasks.spawn(task(critical_forever("recency", recency::run(node.clone()))));
         node
     }
 
-    /// The name of the node.
+    /// The node's ID.
     #[must_use]
     pub fn id(&self) -> &NodeId {
-        &self.0.id
+        &self.id
     }
 
-    /// One look at the clock that cannot be set.
-    #[must_use]
-    pub fn now(&self) -> Now {
-        self.0.clock.now()
-    }
-
-    /// Milliseconds since the process started. Leases and times to live go by this clock, which cannot be set.
-    #[must_use]
-    pub fn uptime_ms(&self) -> UptimeMs {
-        self.now().ms()
-    }
-
-    /// Microseconds since the process started.
-    pub(crate) fn uptime_us(&self) -> u64 {
-        self.uptime().as_micros() as u64
-    }
-
-    /// The moment at which [`Node::uptime_ms`] is `uptime`; now if that has passed.
-    pub(crate) fn instant_at(&self, uptime: UptimeMs) -> Instant {
-        Instant::now() + Duration::from_millis(uptime.0).saturating_sub(self.uptime())
-    }
-
-    /// How long the process has been running.
-    #[must_use]
-    pub fn uptime(&self) -> Duration {
-        self.now().uptime()
-    }
-
-    /// Unix milliseconds by the machine's clock, which can be set. Versions and displayed times go by it.
-    #[must_use]
-    pub fn wall(&self) -> UnixMs {
-        self.0.clock.wall()
-    }
-
-    /// The wall clock time, in Unix milliseconds, at the given uptime, by the clock as it is set now.
-    #[must_use]
-    pub fn wall_at(&self, uptime: UptimeMs) -> UnixMs {
-        self.wall() - self.uptime_ms().since(uptime)
-    }
-
-    /// The metrics of the node, in which the edges count, too.
-    #[must_use]
-    pub fn metrics(&self) -> &Arc<Metrics> {
-        &self.0.metrics
-    }
-
-    /// Whether the node is leaving the cluster.
-    #[must_use]
-    pub fn is_leaving(&self) -> bool {
-        self.0.lifecycle.leaving.load(Ordering::Acquire)
-    }
-
-    /// The connections to other nodes.
-    #[must_use]
-    pub fn links(&self) -> &Links {
-        &self.0.links
-    }
-
-    /// The membership view.
+    /// Returns this node's current view of the cluster membership.
     #[must_use]
     pub fn members(&self) -> Arc<Members> {
-        self.0.lifecycle.view.borrow().clone()
+        self.lifecycle.view.borrow().clone()
     }
 
     /// Whether another member has this IP address.
@@ -207,50 +175,52 @@ impl Node {
         self.members().peers().any(|peer| peer.address.ip() == address)
     }
 
-    /// How many milliseconds the clock of a member is ahead of this node's; none if it has not answered yet.
+    /// Returns how far the member's clock is ahead of this node's clock, in milliseconds, or `None` if the
+    /// member has not responded yet.
     #[must_use]
     pub fn clock_offset_ms(&self, node_id: &NodeId) -> Option<i64> {
         if node_id == self.id() {
             return Some(0);
         }
-        self.0.health.contact(node_id).offset.map(|offset| offset.ahead_ms)
+        self.health.contact(node_id).offset.map(|offset| offset.ahead_ms)
     }
 
-    /// The ring in force.
+    /// The current ring.
     #[must_use]
     pub fn ring(&self) -> Arc<Ring> {
-        self.0.ownership.placement().ring.clone()
+        self.ownership.placement().ring.clone()
     }
 
-    /// When entries last stopped moving between nodes, and how long that took.
+    /// When the last sync finished, and how long it took.
     #[must_use]
     pub fn last_move(&self) -> Option<(UptimeMs, Duration)> {
-        *self.0.last_move.lock()
+        *self.last_move.lock()
     }
 
-    /// Calls a member by its name, at the address that the placement in force has for it, so that no other process answers in its place.
-    /// Waits for the reply until `deadline`.
+    /// Sends a request to a member and waits for the reply until `deadline`. Looks up the member's address in
+    /// the current placement. The link verifies the peer's node ID, in case a different node now uses that
+    /// address.
     ///
     /// # Errors
-    /// See [`LinkError`], which says whether the request may have been done.
+    /// See [`LinkError`], which indicates whether the request may have been executed.
     pub(crate) async fn call(
         &self,
         member: &NodeId,
         request: &Request,
         deadline: Instant,
     ) -> Result<Reply, LinkError> {
-        let address = self.0.ownership.placement().addresses.get(member).copied();
+        let address = self.ownership.placement().addresses.get(member).copied();
         let address = address.ok_or_else(|| LinkError::NotAMember(member.clone()))?;
-        self.0.links.call((member, address), request, deadline).await
+        self.links.call((member, address), request, deadline).await
     }
 
     pub(crate) fn deadline(&self) -> Instant {
-        Instant::now() + self.0.config.request_timeout
+        Instant::now() + self.config.request_timeout
     }
 
-    /// How many milliseconds ago a request with this deadline began.
-    pub(crate) fn asked_for_ms(&self, deadline: Instant) -> u32 {
-        let left = deadline.saturating_duration_since(Instant::now());
-        self.0.config.request_timeout.saturating_sub(left).as_millis() as u32
+    /// Returns the age of a request in milliseconds, computed from its deadline.
+    pub(crate) fn request_age_ms(&self, deadline: Instant) -> u32 {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        self.config.request_timeout.saturating_sub(remaining).as_millis() as u32
     }
 }

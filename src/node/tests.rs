@@ -1,35 +1,45 @@
-//! Whatever the edge admits gets from node to node: the receiver accepts each frame that the sender builds.
+//! Checks that every key and value that the client APIs accept can also be sent between nodes without
+//! exceeding the receiver's frame limit.
 //!
-//! The tests build frames with the functions that the node uses. They encode and decode them with the bounds that the two ends
-//! of a link go by.
+//! The tests build frames with the production code, and encode and decode them with the same limits as a real
+//! link.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::message::{Item, Refusal, Reply, Request, RequestContext};
-use super::repair::transfer::{self, ask, questions};
+use super::message::{Item, Origin, Refusal, ReplicaAck, Reply, Request, RequestContext};
+use super::repair::transfer::{self, Purpose, chunk_summaries, versions_request};
 use super::replicas::replicate;
 use super::request::batch::frames;
-use super::request::owner::done;
+use super::request::owner::batch_reply;
 use super::{BATCH_OPERATIONS_MAX, NewValue, Operation, Outcome};
-use crate::link::{BATCH_BYTES_MAX, FRAME_BYTES_LEAST, LinkConfig, Party, Protocols, Weight, carried, cut};
-use crate::model::{
-    Basis, Condition, ContentType, Entry, Expiry, Fingerprint, Key, NodeId, Record, Slot, Tombstone, UnixMs,
-    UptimeMs, Version,
+use crate::link::{
+    BATCH_BYTES_MAX, FRAME_BYTES_MIN, ItemSize, LinkConfig, PeerIdentity, Protocols, into_batches, round_trip,
+};
+use crate::node::recent::BaseVersion;
+use crate::ring::Fingerprint;
+use crate::store::Summary;
+use crate::types::{
+    Condition, ContentType, Entry, Expiry, Key, Moment, NodeId, Record, Slot, Tombstone, UnixMs, UptimeMs,
+    Version,
 };
 
 fn frame_bytes_max(value_bytes_max: usize) -> usize {
-    let me = Party { address: ([127, 0, 0, 1], 1).into(), node_id: NodeId::parse("n1").unwrap(), boot: 1 };
+    let me = PeerIdentity {
+        address: ([127, 0, 0, 1], 1).into(),
+        node_id: NodeId::parse("n1").unwrap(),
+        boot_id: 1,
+    };
     let config = LinkConfig {
         cluster: "test".into(),
-        ring: crate::model::RingSettings::default(),
+        ring: crate::ring::RingSettings::default(),
         me,
         keyring: None,
         nonces: Arc::default(),
         tls: None,
-        protocols: Protocols::OURS,
+        protocols: Protocols::SUPPORTED,
         value_bytes_max,
         clock: crate::runtime::NodeClock::system(),
         seed: 1,
@@ -42,7 +52,7 @@ fn context() -> RequestContext {
     RequestContext { failover: Some(UptimeMs::NEVER), ..RequestContext::new(ring, version) }
 }
 
-/// A value of that many bytes. It is not copied until it is encoded.
+/// Returns a value of the given size.
 fn value(bytes: usize) -> Bytes {
     Bytes::from(vec![7; bytes])
 }
@@ -54,22 +64,22 @@ fn key(number: usize, bytes: usize) -> Key {
 
 fn entry(version: Version, type_bytes: Option<usize>, value: Bytes) -> Record {
     let content_type = type_bytes.map(|bytes| ContentType::parse("t".repeat(bytes)).unwrap());
-    let expiry = Some(Expiry { at: UptimeMs::NEVER, remembered_ms: u32::MAX, given: Some(UnixMs::NEVER) });
+    let expiry = Some(Expiry { at: UptimeMs::NEVER, unix_time: Some(UnixMs::NEVER) });
     Record::Entry(Entry { value, content_type, version, expiry })
 }
 
-/// Short lengths, long ones, and the longest.
-fn lengths(most: usize) -> impl Strategy<Value = usize> {
-    prop_oneof![4 => 0..=most.min(40), 1 => 0..=most, 2 => Just(most)]
+/// Generates small, large and maximum lengths.
+fn lengths(max: usize) -> impl Strategy<Value = usize> {
+    prop_oneof![4 => 0..=max.min(40), 1 => 0..=max, 2 => Just(max)]
 }
 
-/// The length of the longest value, and records whose values are at most that long.
+/// Generates a value size limit and a list of records whose values are within that limit.
 fn records() -> impl Strategy<Value = (usize, Vec<(Key, Record)>)> {
     let longest = prop_oneof![Just(1), Just(1000), Just(70_000), Just(3 << 20)];
     longest.prop_flat_map(|value_bytes_max| {
         let version = prop_oneof![Just(Version::new(u64::MAX, u32::MAX)), Just(Version::new(0, 0))];
-        let most = if value_bytes_max > 100_000 { 40 } else { 1500 };
-        let one = (
+        let max = if value_bytes_max > 100_000 { 40 } else { 1500 };
+        let record_spec = (
             lengths(Key::BYTES_MAX),
             prop::option::weighted(0.8, lengths(ContentType::BYTES_MAX)),
             prop_oneof![3 => Just(0), 3 => lengths(value_bytes_max)],
@@ -77,9 +87,9 @@ fn records() -> impl Strategy<Value = (usize, Vec<(Key, Record)>)> {
             prop::bool::weighted(0.1),
         );
         let source = value(value_bytes_max);
-        prop::collection::vec(one, 1..most).prop_map(move |all| {
+        prop::collection::vec(record_spec, 1..max).prop_map(move |all| {
             let record = |(type_bytes, value_bytes, version, is_deleted)| match is_deleted {
-                true => Record::Tombstone(Tombstone::of_delete(version, UptimeMs(0))),
+                true => Record::Tombstone(Tombstone::for_delete(version)),
                 false => entry(version, type_bytes, source.slice(..value_bytes)),
             };
             let all = all.into_iter().enumerate();
@@ -91,55 +101,67 @@ fn records() -> impl Strategy<Value = (usize, Vec<(Key, Record)>)> {
     })
 }
 
-/// Sends records to a peer and returns those that arrive.
-fn arrive(
+/// Encodes and decodes each batch as a replication request, and returns the decoded records.
+fn transfer_batches(
     ring: Option<Fingerprint>,
     batches: impl IntoIterator<Item = Vec<Item>>,
-    taken: usize,
+    frame_limit: usize,
 ) -> Vec<(Key, Record)> {
     let mut arrived = Vec::new();
     for batch in batches {
-        let request = carried(&Request::Copy(ring, batch), taken).expect("it is sent");
-        let Request::Copy(_, items) = request else { panic!("{request:?}") };
-        arrived.extend(items.into_iter().map(|(key, record, _)| (key, record)));
+        let request = round_trip(&Request::Replicate(ring, batch), frame_limit)
+            .expect("replication request should fit in a frame");
+        let Request::Replicate(_, items) = request else { panic!("{request:?}") };
+        arrived.extend(items.into_iter().map(|item| (item.key, item.record)));
     }
     arrived
 }
 
 fn items(records: &[(Key, Record)]) -> impl Iterator<Item = Item> {
-    let basis = Some(Basis::Version(Version::new(u64::MAX, u32::MAX)));
-    records.iter().map(move |(key, record)| (key.clone(), record.clone(), basis))
+    let base = Some(BaseVersion::Version(Version::new(u64::MAX, u32::MAX)));
+    let origin = Origin::Sync { idle_ms: u64::MAX, current_at: Moment::EARLIEST };
+    records.iter().map(move |(key, record)| Item { key: key.clone(), record: record.clone(), base, origin })
 }
 
-fn synced(records: &[(Key, Record)], taken: usize) -> Vec<(Key, Record)> {
-    let heads: Vec<_> = records.iter().map(|(key, record)| (key.clone(), record.version())).collect();
-    let mut asked = 0;
-    for some in questions(&heads) {
-        let request = carried(&ask(false, &some), taken).expect("it is asked");
-        let Request::Versions { heads: versions, .. } = request else { panic!("{request:?}") };
-        let all = Reply::Wanted((0..versions.len() as u32).collect());
-        assert!(carried(&all, taken).is_some(), "it is answered");
-        asked += versions.len();
+fn synced(records: &[(Key, Record)], frame_limit: usize) -> Vec<(Key, Record)> {
+    let summary = |(key, record): &(Key, Record)| Summary {
+        key: key.clone(),
+        version: record.version(),
+        used_at: Moment::EARLIEST,
+        is_live: true,
+    };
+    let (summaries, mut offered): (Vec<_>, _) = (records.iter().map(summary).collect(), 0);
+    for chunk in chunk_summaries(&summaries) {
+        let request = round_trip(&versions_request(&chunk, Purpose::Sync, UptimeMs::NEVER), frame_limit)
+            .expect("versions request should fit in a frame");
+        let Request::Versions { offered: versions, .. } = request else { panic!("{request:?}") };
+        let all = Reply::Wanted { indexes: (0..versions.len() as u32).collect(), at: UptimeMs::NEVER };
+        assert!(round_trip(&all, frame_limit).is_some(), "reply should fit in a frame");
+        offered += versions.len();
     }
-    assert_eq!(asked, records.len());
-    arrive(None, cut(items(records), transfer::ROOM, Weight::of), taken)
+    assert_eq!(offered, records.len());
+    transfer_batches(None, into_batches(items(records), transfer::BATCH_LIMITS, ItemSize::of), frame_limit)
 }
 
-fn copied(records: &[(Key, Record)], taken: usize) -> Vec<(Key, Record)> {
-    arrive(Some(context().ring), cut(items(records), replicate::ROOM, Weight::of), taken)
+fn replicated(records: &[(Key, Record)], frame_limit: usize) -> Vec<(Key, Record)> {
+    transfer_batches(
+        Some(context().ring),
+        into_batches(items(records), replicate::BATCH_LIMITS, ItemSize::of),
+        frame_limit,
+    )
 }
 
-/// Sends operations to an owner in batches, and returns those that arrive.
-fn sent_in_batches(operations: &[Operation], taken: usize) -> Vec<Vec<Operation>> {
+/// Splits the operations into batches, encodes and decodes each batch, and returns the decoded batches.
+fn sent_in_batches(operations: &[Operation], frame_limit: usize) -> Vec<Vec<Operation>> {
     let mut sent = Vec::new();
     for operations in operations.chunks(BATCH_OPERATIONS_MAX) {
         let indexes: Vec<usize> = (0..operations.len()).collect();
         for frame in frames(operations, &indexes) {
             let mut operations = frame.into_iter().map(|(_, operation)| operation.clone());
-            let first = operations.next().expect("no frame is empty");
-            let request = Request::Do { first, more: operations.collect(), context: context() };
-            let request = carried(&request, taken).expect("it is asked");
-            let Request::Do { first, more, .. } = request else { panic!("{request:?}") };
+            let first = operations.next().expect("frame should not be empty");
+            let request = Request::Execute { first, more: operations.collect(), context: context() };
+            let request = round_trip(&request, frame_limit).expect("batch request should fit in a frame");
+            let Request::Execute { first, more, .. } = request else { panic!("{request:?}") };
             sent.push([vec![first], more].concat());
         }
     }
@@ -147,24 +169,26 @@ fn sent_in_batches(operations: &[Operation], taken: usize) -> Vec<Vec<Operation>
 }
 
 /// Reads the records in batches and returns the outcome of each read.
-fn read_in_batches(records: &[(Key, Record)], taken: usize) -> Vec<Result<Outcome, Refusal>> {
+fn read_in_batches(records: &[(Key, Record)], frame_limit: usize) -> Vec<Result<Outcome, Refusal>> {
     let gets: Vec<_> = records.iter().map(|(key, _)| Operation::Get(key.clone())).collect();
     let (mut read, mut records) = (Vec::new(), records.iter());
-    for gets in sent_in_batches(&gets, taken) {
+    for gets in sent_in_batches(&gets, frame_limit) {
         let outcomes: Vec<_> = records.by_ref().take(gets.len()).collect();
         let outcomes = outcomes.into_iter().map(|(_, record)| match record {
             Record::Entry(entry) => Ok(Outcome::Hit(entry.clone())),
             Record::Tombstone(_) => Ok(Outcome::Gone),
         });
-        let reply = carried(&done(outcomes, BATCH_BYTES_MAX), taken).expect("it is answered");
-        let Reply::Done(first, more) = reply else { panic!("{reply:?}") };
+        let reply = round_trip(&batch_reply(outcomes, BATCH_BYTES_MAX), frame_limit)
+            .expect("batch reply should fit in a frame");
+        let Reply::Executed(first, more) = reply else { panic!("{reply:?}") };
         read.extend([vec![first], more].concat());
     }
     read
 }
 
-/// Writes the records in batches and returns the operations that arrive at the owner.
-fn written_in_batches(records: &[(Key, Record)], taken: usize) -> Vec<Operation> {
+/// Turns the records into write operations, and round-trips them through the batch encoding. Returns the
+/// decoded operations.
+fn written_in_batches(records: &[(Key, Record)], frame_limit: usize) -> Vec<Operation> {
     let operation = |(key, record): &(Key, Record)| match record.clone() {
         Record::Entry(Entry { value, content_type, .. }) => Operation::Put(
             key.clone(),
@@ -174,7 +198,7 @@ fn written_in_batches(records: &[(Key, Record)], taken: usize) -> Vec<Operation>
         Record::Tombstone(_) => Operation::Delete(key.clone(), Condition::Always),
     };
     let operations: Vec<_> = records.iter().map(operation).collect();
-    let written = sent_in_batches(&operations, taken).concat();
+    let written = sent_in_batches(&operations, frame_limit).concat();
     assert!(written == operations);
     written
 }
@@ -183,17 +207,17 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn whatever_the_edge_admits_is_synced_copied_and_read_in_batches((value_bytes_max, records) in records()) {
-        let taken = frame_bytes_max(value_bytes_max);
-        prop_assert!(synced(&records, taken) == records, "sync");
-        prop_assert!(copied(&records, taken) == records, "copies");
-        let read = read_in_batches(&records, taken);
+    fn accepted_records_can_be_synced_replicated_and_batched((value_bytes_max, records) in records()) {
+        let frame_limit = frame_bytes_max(value_bytes_max);
+        prop_assert!(synced(&records, frame_limit) == records, "sync");
+        prop_assert!(replicated(&records, frame_limit) == records, "replication");
+        let read = read_in_batches(&records, frame_limit);
         prop_assert_eq!(read.len(), records.len());
         for ((_, record), outcome) in records.iter().zip(read) {
             match (record, outcome) {
                 (Record::Entry(entry), Ok(Outcome::Hit(read))) => prop_assert_eq!(entry, &read),
                 (Record::Tombstone(_), Ok(Outcome::Gone)) => {}
-                // The values are longer than one batch may return.
+                // A read may be refused only if the total size of the values exceeds the batch limit.
                 (Record::Entry(_), Err(Refusal::TooLarge(_))) => {
                     let all: usize = records.iter().map(|(_, record)| match record {
                         Record::Entry(entry) => entry.value.len(),
@@ -204,53 +228,63 @@ proptest! {
                 (_, outcome) => prop_assert!(false, "{:?}", outcome),
             }
         }
-        prop_assert_eq!(written_in_batches(&records, taken).len(), records.len());
+        prop_assert_eq!(written_in_batches(&records, frame_limit).len(), records.len());
     }
 
     #[test]
-    fn a_peer_with_shorter_values_takes_all_batches_of_those_that_it_can_keep((_, records) in records()) {
-        // The sender's own bound does not matter: a batch of several records fits the frames of every node.
+    fn peer_with_smaller_value_limit_accepts_batches_of_small_records((_, records) in records()) {
+        // A peer may have a lower frame limit than the sender. Batches of small records must fit within the
+        // lowest possible limit, so that every peer accepts them.
         let small = |record: &Record| matches!(record, Record::Entry(entry) if entry.value.len() <= 1 << 20);
         let records: Vec<_> = records.into_iter().filter(|(_, record)| small(record)).collect();
-        prop_assert!(synced(&records, FRAME_BYTES_LEAST) == records, "sync");
+        prop_assert!(synced(&records, FRAME_BYTES_MIN) == records, "sync");
     }
 }
 
 #[test]
-fn the_most_of_the_longest_of_everything_fits() {
-    let taken = frame_bytes_max(1);
+fn largest_possible_messages_fit_in_frames() {
+    let frame_limit = frame_bytes_max(1);
     let longest = |number| {
         let version = Version::new(u64::MAX, u32::MAX);
         (key(number, Key::BYTES_MAX), entry(version, Some(ContentType::BYTES_MAX), value(1)))
     };
     let records: Vec<_> = (0..10_000).map(longest).collect();
-    assert!(synced(&records, taken) == records);
-    assert!(copied(&records, taken) == records);
-    assert!(read_in_batches(&records, taken).iter().all(Result::is_ok));
-    assert_eq!(written_in_batches(&records, taken).len(), records.len());
+    assert!(synced(&records, frame_limit) == records);
+    assert!(replicated(&records, frame_limit) == records);
+    assert!(read_in_batches(&records, frame_limit).iter().all(Result::is_ok));
+    assert_eq!(written_in_batches(&records, frame_limit).len(), records.len());
     let slots: Vec<Slot> = Slot::all().collect();
     let digests = slots.iter().map(|slot| (*slot, u64::MAX)).collect();
-    assert!(carried(&Request::Digests(digests), taken).is_some());
-    assert!(carried(&Reply::Differ(slots), taken).is_some());
+    assert!(round_trip(&Request::Digests(digests), frame_limit).is_some());
+    assert!(round_trip(&Reply::Differing(slots), frame_limit).is_some());
     let held = Version::new(u64::MAX, u32::MAX);
-    let met = (0..10_000).map(|index| (index, held)).collect();
-    assert!(carried(&Reply::Copied { is_elsewhere: true, met }, taken).is_some());
-    // As many tags as fit the longest headers that a node can be configured to accept.
+    let conflicts = (0..10_000).map(|index| (index, held)).collect();
+    assert!(
+        round_trip(&Reply::Replicated(ReplicaAck { conflicts, ..ReplicaAck::default() }), frame_limit)
+            .is_some()
+    );
+    // Build the longest ETag list that fits within the largest configurable header size limit.
     let tags = vec![Version::new(u64::MAX, u32::MAX); (1 << 20) / 28];
     let value = NewValue { value: value(1), content_type: None, ttl: None };
     let put = Operation::Put(key(1, Key::BYTES_MAX), value, Condition::Versions(tags));
-    assert!(carried(&Request::Do { first: put, more: Vec::new(), context: context() }, taken).is_some());
-    // All operations are refused, with the longest reasons.
+    assert!(
+        round_trip(&Request::Execute { first: put, more: Vec::new(), context: context() }, frame_limit)
+            .is_some()
+    );
+    // Build a batch reply in which every operation is refused with a maximum-length reason.
     let refused = Refusal::PreconditionFailed("x".repeat(200));
     let refused = std::iter::repeat_n(Err(refused), BATCH_OPERATIONS_MAX).collect::<Vec<_>>();
-    assert!(carried(&done(refused.into_iter(), BATCH_BYTES_MAX), taken).is_some());
+    assert!(round_trip(&batch_reply(refused.into_iter(), BATCH_BYTES_MAX), frame_limit).is_some());
 }
 
 #[test]
-fn what_the_receiver_would_not_take_is_not_sent() {
-    let taken = frame_bytes_max(1);
-    let long = entry(Version::new(1, 1), None, value(taken));
-    assert!(carried(&Request::Copy(None, vec![(key(1, 1), long, None)]), taken).is_none());
-    // The receiver counts more bytes for small numbers than they take.
-    assert!(carried(&Reply::Wanted(vec![0; 1 << 20]), taken).is_none());
+fn oversized_messages_are_not_sent() {
+    let frame_limit = frame_bytes_max(1);
+    let large = entry(Version::new(1, 1), None, value(frame_limit));
+    assert!(
+        round_trip(&Request::Replicate(None, items(&[(key(1, 1), large)]).collect()), frame_limit).is_none()
+    );
+    // This message fits in a frame but exceeds the decoder's size limit, which counts each integer at its
+    // in-memory size.
+    assert!(round_trip(&Reply::Wanted { indexes: vec![0; 1 << 20], at: UptimeMs(0) }, frame_limit).is_none());
 }

@@ -1,7 +1,7 @@
-//! The table of all commands, and what their functions share.
+//! The command table and the helpers shared by command handlers.
 //!
-//! A function gets a [`Call`] and returns a [`Plan`]. It changes the session at once, and does no I/O. Invariant: a plan with
-//! operations is handed out only if the client has the rights for all of them.
+//! A handler takes a [`Call`] and returns a [`Plan`]. The handler may update the session directly, but does
+//! no I/O. Invariant: a plan is returned only if the client is authorized for every operation in it.
 
 pub(super) mod cluster;
 mod expiry;
@@ -19,57 +19,65 @@ use smallvec::{SmallVec, smallvec};
 
 use self::transaction::Watched;
 use super::Port;
-use super::actor::{Actor, Effect};
-use super::error::{Answer, Error, shown};
+use super::error::{CommandResult, Error, excerpt};
 use super::parser::Command;
 use super::reply::Reply;
+use super::requester::{Effect, Requester};
 use super::session::Session;
-use crate::model::Key;
-use crate::model::edit::{self, Edit, EditError};
 use crate::node::{Operation, Readiness};
 use crate::security::Right;
+use crate::types::Key;
+use crate::types::rmw::{self, Rmw, RmwError};
 
-/// What is to be done for a command.
+/// How to execute a command.
 pub(super) enum Plan {
-    /// Nothing: this is the reply.
+    /// Send this reply; there is nothing to execute.
     Reply(Reply),
-    /// Operations on keys, which may be done together with those of other commands.
+    /// Execute these key operations, possibly in a batch with the operations of other commands.
     Keys(Operations, Finish),
-    /// Several steps, which begin when all earlier commands are done.
-    Alone(BoxFuture<'static, Answer>),
-    /// The versions of these keys are to be kept.
+    /// Run this multi-step job after all earlier commands have completed.
+    Sequential(BoxFuture<'static, CommandResult>),
+    /// Record the current versions of these keys (`WATCH`).
     Watch(Vec<Key>),
-    /// The commands of a transaction.
+    /// Execute the queued commands of a transaction.
     Exec(Vec<Command>, Watched),
 }
 
 pub(super) type Operations = SmallVec<[Operation; 1]>;
-/// Makes the reply of what came of the operations.
-pub(super) type Finish = Box<dyn FnOnce(&mut dyn Iterator<Item = Effect>) -> Answer + Send + Sync>;
+/// A callback that builds a command's reply from the results of its operations.
+pub(super) type Finish = Box<dyn FnOnce(&mut dyn Iterator<Item = Effect>) -> CommandResult + Send + Sync>;
 type Planned = Result<Plan, Error>;
 
 impl Plan {
-    fn one(operation: Operation, finish: impl FnOnce(Effect) -> Answer + Send + Sync + 'static) -> Planned {
+    fn single(
+        operation: Operation,
+        finish: impl FnOnce(Effect) -> CommandResult + Send + Sync + 'static,
+    ) -> Planned {
         Ok(Plan::Keys(smallvec![operation], Box::new(|effects| finish(effects.next().unwrap_or_default()))))
     }
 
-    fn edit(key: Key, edit: Edit, finish: impl FnOnce(Effect) -> Answer + Send + Sync + 'static) -> Planned {
-        Plan::one(Operation::Edit(key, Box::new(edit)), finish)
+    fn rmw(
+        key: Key,
+        rmw: Rmw,
+        finish: impl FnOnce(Effect) -> CommandResult + Send + Sync + 'static,
+    ) -> Planned {
+        Plan::single(Operation::Rmw(key, Box::new(rmw)), finish)
     }
 
-    /// Replies with the number of operations for whose effects `counts` is true.
+    /// Plans a command that executes `operations` and replies with the number of results that satisfy the
+    /// predicate `counts`.
     fn count(operations: Operations, counts: impl Fn(&Effect) -> bool + Send + Sync + 'static) -> Planned {
         Ok(Plan::Keys(operations, Box::new(|effects| Ok(Reply::count(effects.filter(counts).count())))))
     }
 
-    fn alone(job: impl Future<Output = Answer> + Send + 'static) -> Planned {
-        Ok(Plan::Alone(Box::pin(job)))
+    fn sequential(job: impl Future<Output = CommandResult> + Send + 'static) -> Planned {
+        Ok(Plan::Sequential(Box::pin(job)))
     }
 
     pub(super) fn may_write(&self) -> bool {
         match self {
             Plan::Keys(operations, _) => operations.iter().any(Operation::is_write),
-            Plan::Alone(_) | Plan::Exec(..) => true,
+            Plan::Sequential(_) | Plan::Exec(..) => true,
             Plan::Reply(_) | Plan::Watch(_) => false,
         }
     }
@@ -79,24 +87,24 @@ fn reply(reply: Reply) -> Planned {
     Ok(Plan::Reply(reply))
 }
 
-/// The replies that many writes have.
-fn ok(_: Effect) -> Answer {
+/// Builds an `OK` reply, regardless of the operation's result.
+fn ok(_: Effect) -> CommandResult {
     Ok(Reply::OK)
 }
 
-fn written(Effect { is_written, .. }: Effect) -> Answer {
+fn written(Effect { is_written, .. }: Effect) -> CommandResult {
     Ok(is_written.into())
 }
 
-fn number(Effect { number, .. }: Effect) -> Answer {
+fn number(Effect { number, .. }: Effect) -> CommandResult {
     Ok(Reply::Integer(number))
 }
 
-fn string(effect: Effect) -> Answer {
+fn string(effect: Effect) -> CommandResult {
     effect.string().map(Reply::from)
 }
 
-/// A command with the session that it came in.
+/// A command and the session that received it.
 struct Call<'a, 'b> {
     name: &'static str,
     command: &'a Command,
@@ -105,11 +113,12 @@ struct Call<'a, 'b> {
 
 impl<'a> Call<'a, '_> {
     fn readiness(&self) -> Readiness {
-        self.session.shared.edge.node.readiness()
+        self.session.shared.edge.node.lifecycle.readiness()
     }
 
-    /// The replication role. Health checks and Sentinel clients look for `master`. A node that does not serve is no `slave` either:
-    /// some clients would remember that, and refuse to send it writes.
+    /// Returns the replication role to report to clients. Health checks and Sentinel clients expect `master`.
+    /// A node that is not serving reports `joining` or `stopping` rather than `slave`, because some clients
+    /// would cache `slave` and never send writes to the node.
     fn role(&self) -> &'static str {
         match self.readiness() {
             Readiness::Joining => "joining",
@@ -122,39 +131,39 @@ impl<'a> Call<'a, '_> {
         self.command.len()
     }
 
-    fn get(&self, number: usize) -> &'a [u8] {
-        self.command.get(number)
+    fn get(&self, index: usize) -> &'a [u8] {
+        self.command.get(index)
     }
 
-    fn value(&self, number: usize) -> Bytes {
-        self.command.value(number)
+    fn value(&self, index: usize) -> Bytes {
+        self.command.value(index)
     }
 
-    /// An argument that is one of a few words, in small letters.
-    fn word(&self, number: usize) -> String {
-        shown(self.get(number)).to_ascii_lowercase()
+    /// Returns the argument at `index` in lowercase, for matching against keywords.
+    fn keyword(&self, index: usize) -> String {
+        excerpt(self.get(index)).to_ascii_lowercase()
     }
 
-    fn integer(&self, number: usize) -> Result<i64, Error> {
-        Ok(edit::integer(self.get(number)).ok_or(EditError::NotInteger)?)
+    fn integer(&self, index: usize) -> Result<i64, Error> {
+        Ok(rmw::integer(self.get(index)).ok_or(RmwError::NotInteger)?)
     }
 
-    fn key(&self, number: usize) -> Result<Key, Error> {
-        Ok(self.session.database.key(self.get(number))?)
+    fn key(&self, index: usize) -> Result<Key, Error> {
+        Ok(self.session.database.key(self.get(index))?)
     }
 
-    /// An operation for each of the keys that all arguments are.
+    /// Treats every argument as a key and builds an operation for each.
     fn each(&self, operation: impl Fn(Key) -> Operation) -> Result<Operations, Error> {
-        (1..self.len()).map(|number| self.key(number).map(&operation)).collect()
+        (1..self.len()).map(|index| self.key(index).map(&operation)).collect()
     }
 
-    /// Reads the key that the first argument is.
-    fn read(&self, finish: impl FnOnce(Effect) -> Answer + Send + Sync + 'static) -> Planned {
-        Plan::one(Operation::Get(self.key(1)?), finish)
+    /// Plans a command that reads the key given as its first argument.
+    fn read(&self, finish: impl FnOnce(Effect) -> CommandResult + Send + Sync + 'static) -> Planned {
+        Plan::single(Operation::Get(self.key(1)?), finish)
     }
 
-    fn actor(&self) -> Result<Actor, Error> {
-        self.session.actor().cloned()
+    fn requester(&self) -> Result<Requester, Error> {
+        self.session.requester().cloned()
     }
 
     fn wrong_arity(&self) -> Error {
@@ -162,17 +171,17 @@ impl<'a> Call<'a, '_> {
     }
 
     fn unknown_subcommand(&self) -> Error {
-        let (name, given) = (self.name.to_ascii_uppercase(), shown(self.get(1)));
+        let (name, given) = (self.name.to_ascii_uppercase(), excerpt(self.get(1)));
         Error::new(format!(
-            "unknown subcommand '{given}' or wrong number of arguments. docs/redis.md has what shoal knows of {name}."
+            "unknown subcommand '{given}' or wrong number of arguments. See docs/redis.md for the supported {name} subcommands."
         ))
     }
 }
 
-/// One row of the table.
+/// An entry in the command table.
 struct Spec {
     name: &'static str,
-    /// The number of arguments with the name. A negative one is the least.
+    /// The number of arguments, including the command name. As in Redis, `-n` means at least `n`.
     arity: i64,
     class: Class,
     keys: Keys,
@@ -183,21 +192,21 @@ struct Spec {
 enum Class {
     Read,
     Write,
-    /// It is about the connection or the server, so the port for Sentinel has it, too.
+    /// A connection or server command. Also available on the Sentinel port.
     Server,
-    /// The same, and it needs no API key.
-    Open,
+    /// Like `Server`, but allowed before authentication.
+    NoAuth,
 }
 
-/// Which arguments are keys: the first, the last (-1 for the last of all), and the step between them.
+/// The key positions, as in `COMMAND INFO`: first key, last key (-1 for the last argument), and step.
 type Keys = [i64; 3];
 const NONE: Keys = [0, 0, 0];
 const FIRST: Keys = [1, 1, 1];
 const ALL: Keys = [1, -1, 1];
 const PAIRS: Keys = [1, -1, 2];
 
-/// The numbers of the keys in a command with so many arguments.
-fn numbers([first, last, step]: Keys, length: usize) -> impl Iterator<Item = usize> {
+/// Returns the indexes of the key arguments in a command that has `length` arguments.
+fn key_indexes([first, last, step]: Keys, length: usize) -> impl Iterator<Item = usize> {
     (first as usize..=usize::try_from(last).unwrap_or(length).min(length - 1)).step_by(step as usize)
 }
 
@@ -222,7 +231,7 @@ const TABLE: &[Spec] = table! {
     "getset"       3 Write  FIRST strings::getset;
     "getdel"       2 Write  FIRST strings::getdel;
     "getex"       -2 Write  FIRST strings::getex;
-    "delifeq"      3 Write  FIRST |call| Plan::edit(call.key(1)?, strings::delete_if(call.value(2)), written);
+    "delifeq"      3 Write  FIRST |call| Plan::rmw(call.key(1)?, strings::delete_if(call.value(2)), written);
     "append"       3 Write  FIRST strings::append;
     "setrange"     4 Write  FIRST strings::setrange;
     "incr"         2 Write  FIRST |call| strings::add(call, 1);
@@ -246,8 +255,8 @@ const TABLE: &[Spec] = table! {
     "hexists"      3 Read   FIRST hashes::hexists;
     "hlen"         2 Read   FIRST hashes::hlen;
     "hgetall"      2 Read   FIRST hashes::hgetall;
-    "hkeys"        2 Read   FIRST |call| hashes::half(call, 0);
-    "hvals"        2 Read   FIRST |call| hashes::half(call, 1);
+    "hkeys"        2 Read   FIRST |call| hashes::fields_or_values(call, 0);
+    "hvals"        2 Read   FIRST |call| hashes::fields_or_values(call, 1);
     "hset"        -4 Write  FIRST |call| hashes::hset(call, number);
     "hmset"       -4 Write  FIRST |call| hashes::hset(call, ok);
     "hdel"        -3 Write  FIRST hashes::hdel;
@@ -277,10 +286,10 @@ const TABLE: &[Spec] = table! {
     "script"      -2 Write  NONE  scripts::script;
     "function"    -2 Write  NONE  scripts::function;
 
-    "hello"       -1 Open   NONE  server::hello;
-    "auth"        -2 Open   NONE  server::auth;
-    "quit"        -1 Open   NONE  server::quit;
-    "reset"        1 Open   NONE  server::reset;
+    "hello"       -1 NoAuth   NONE  server::hello;
+    "auth"        -2 NoAuth   NONE  server::auth;
+    "quit"        -1 NoAuth   NONE  server::quit;
+    "reset"        1 NoAuth   NONE  server::reset;
     "ping"        -1 Server NONE  server::ping;
     "echo"         2 Server NONE  |call| reply(Reply::Bulk(call.value(1)));
     "select"       2 Server NONE  server::select;
@@ -297,8 +306,8 @@ const TABLE: &[Spec] = table! {
     "asking"       1 Server NONE  |_| reply(Reply::OK);
 };
 
-/// What Redis has and shoal has not, with the commands that clients try first.
-const MISSING: [(&str, &str); 5] = [
+/// Redis features that shoal does not support. Each entry lists the feature's most common commands.
+const UNSUPPORTED: [(&str, &str); 5] = [
     (
         "lists",
         "lpush rpush lpushx rpushx lpop rpop blpop brpop llen lrange lindex lset lrem ltrim linsert lpos lmove blmove rpoplpush brpoplpush",
@@ -323,71 +332,78 @@ const MISSING: [(&str, &str); 5] = [
 
 /// Plans a command, or queues it if a transaction is open.
 pub(super) fn plan(session: &mut Session<'_>, command: Command) -> Planned {
-    let spec = admit(session, &command).inspect_err(|_| session.transaction.fail())?;
+    let spec = validate(session, &command).inspect_err(|_| session.transaction.fail())?;
     if session.transaction.is_open()
         && !["exec", "discard", "multi", "watch", "quit", "reset"].contains(&spec.name)
     {
-        let bytes_max = session.bounds().command_bytes;
+        let bytes_max = session.command_limits().command_bytes;
         return session.transaction.queue(command, bytes_max).map(Plan::Reply);
     }
     let plan = (spec.plan)(&mut Call { name: spec.name, command: &command, session })?;
     if let Plan::Keys(operations, _) = &plan {
-        let actor = session.actor()?;
-        operations.iter().try_for_each(|operation| actor.check(operation))?;
+        let requester = session.requester()?;
+        operations.iter().try_for_each(|operation| requester.check(operation))?;
     }
     Ok(plan)
 }
 
-/// The row of a command that this client may send at this port, with this number of arguments.
-fn admit(session: &mut Session<'_>, command: &Command) -> Result<&'static Spec, Error> {
-    let Some(spec) = Spec::find(command.get(0)).filter(|spec| spec.is_at(session.port)) else {
-        // A web page can have a browser send these lines to a port that has no HTTP, and commands after them.
-        session.is_over |=
+/// Looks up a command and checks that it is available on this port, that it has the right number of
+/// arguments, and that the client is authorized to run it.
+fn validate(session: &mut Session<'_>, command: &Command) -> Result<&'static Spec, Error> {
+    let Some(spec) = Spec::find(command.get(0)).filter(|spec| spec.is_available_on(session.port)) else {
+        // Close the connection if the input looks like an HTTP request. This prevents cross-protocol
+        // scripting, in which a web page makes a browser send a request whose body contains Redis commands.
+        session.is_closing |=
             ["post", "host:"].iter().any(|word| command.get(0).eq_ignore_ascii_case(word.as_bytes()));
         return Err(unknown(command));
     };
-    if !spec.takes(command.len()) {
+    if !spec.accepts_arity(command.len()) {
         return Err(Call { name: spec.name, command, session }.wrong_arity());
     }
-    if spec.class != Class::Open {
-        let actor = session.actor()?;
-        // Otherwise the rest of the transaction would be done without this command.
+    if spec.class != Class::NoAuth {
+        let requester = session.requester()?;
+        // Inside a transaction, check permissions before queuing the command, so that a denial aborts the
+        // whole transaction. If the check ran only at `EXEC`, the other commands would still execute.
         if session.transaction.is_open() && spec.keys != NONE {
             let right = if spec.class == Class::Write { Right::Write } else { Right::Read };
-            let mut names = numbers(spec.keys, command.len()).map(|number| command.get(number));
+            let mut names = key_indexes(spec.keys, command.len()).map(|index| command.get(index));
             names
-                .try_for_each(|name| actor.principal.check_prefix(right, name))
-                .map_err(|denial| actor.deny(&denial))?;
+                .try_for_each(|name| requester.principal.check_prefix(right, name))
+                .map_err(|denial| requester.deny(&denial))?;
         }
     }
     Ok(spec)
 }
 
 fn unknown(command: &Command) -> Error {
-    let name = shown(command.get(0));
+    let name = excerpt(command.get(0));
     let arguments: String =
-        command.from(1).take(3).map(|argument| format!("'{:.40}' ", shown(argument))).collect();
-    let missing =
-        MISSING.iter().find(|(_, names)| names.split(' ').any(|one| name.eq_ignore_ascii_case(one)));
-    let why = missing.map_or(String::new(), |(what, _)| format!("(shoal is a cache, and has no {what})"));
-    Error::new(format!("unknown command '{name}', with args beginning with: {arguments}{why}"))
+        command.from(1).take(3).map(|argument| format!("'{:.40}' ", excerpt(argument))).collect();
+    let unsupported = UNSUPPORTED
+        .iter()
+        .find(|(_, names)| names.split(' ').any(|candidate| name.eq_ignore_ascii_case(candidate)));
+    let hint = unsupported
+        .map_or(String::new(), |(feature, _)| format!("(shoal is a cache and does not support {feature})"));
+    Error::new(format!("unknown command '{name}', with args beginning with: {arguments}{hint}"))
 }
 
 impl Spec {
-    /// The row of a name in any case. The most frequent commands are first in the table, and few names have the same length.
+    /// Looks up a command by name, ignoring case. A linear scan is fast enough, because frequent commands
+    /// come first in the table and most comparisons fail on the length check.
     fn find(name: &[u8]) -> Option<&'static Spec> {
         TABLE.iter().find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
     }
 
-    /// Whether a port has the command. Some clients try `SENTINEL` everywhere, and take any answer as a yes.
-    fn is_at(&self, port: Port) -> bool {
+    /// Returns whether the command is available on `port`. `SENTINEL` is restricted to the Sentinel port,
+    /// because some clients send it to every server and treat any server that accepts it as a sentinel.
+    fn is_available_on(&self, port: Port) -> bool {
         match port {
-            Port::Sentinel => matches!(self.class, Class::Server | Class::Open),
+            Port::Sentinel => matches!(self.class, Class::Server | Class::NoAuth),
             Port::Plain | Port::Cluster => self.name != "sentinel",
         }
     }
 
-    fn takes(&self, arguments: usize) -> bool {
+    fn accepts_arity(&self, arguments: usize) -> bool {
         if self.arity < 0 { arguments as i64 >= -self.arity } else { arguments as i64 == self.arity }
     }
 }

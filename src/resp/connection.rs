@@ -1,6 +1,8 @@
-//! Serves one connection: reads, takes all commands that are whole, sends their replies together, and reads again.
+//! The per-connection loop: read input, execute all complete commands, send their replies together, and
+//! repeat.
 //!
-//! Invariant: a command that has begun to arrive has a deadline and counts as memory; a connection between two commands has neither.
+//! Invariant: a partially received command has a deadline and counts against the memory limit. An idle
+//! connection has no deadline and reserves no memory.
 
 use std::io;
 use std::mem::take;
@@ -9,295 +11,317 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
 use super::Resp;
-use super::actor::{Effects, check_results};
 use super::commands::transaction::{Watched, guard};
 use super::commands::{self, Plan, cluster};
-use super::error::{Answer, Error};
+use super::error::{CommandResult, Error};
 use super::parser::{Command, Parser};
-use super::pipeline::{Pipeline, Style};
+use super::pipeline::{Pipeline, ReplyMode};
 use super::reply::Reply;
+use super::requester::{Effects, check_results};
 use super::session::Session;
 use super::wire::Wire;
 use crate::edge::{Caller, ConnectionState, Rejection, TimeoutStream};
 use crate::node::Operation;
-use crate::runtime::SHORT_BYTES;
+use crate::runtime::SMALL_VALUE_BYTES;
 use crate::security::Right;
 use crate::telemetry::Limit;
 
-/// After so many commands in a row, other connections have their turn.
-const TURN_COMMANDS: usize = 512;
-/// The most replies that a transaction keeps back while it can still be aborted.
-const KEPT_BACK_MAX: usize = 16;
+/// The number of commands that a connection processes before it yields to other tasks.
+const YIELD_AFTER_COMMANDS: usize = 512;
+/// Maximum number of replies that `EXEC` buffers. `EXEC` can abort a transaction only while it has sent no
+/// replies. If this limit is exceeded, `EXEC` sends the buffered replies and can no longer abort.
+const BUFFERED_REPLIES_MAX: usize = 16;
 
 pub(super) struct Connection<'a> {
     session: Session<'a>,
     wire: Wire<'a>,
     parser: Parser,
     pipeline: Pipeline,
-    /// The commands that were taken so far.
-    taken: usize,
+    /// The number of commands processed so far.
+    processed: usize,
 }
 
 impl<'a> Connection<'a> {
     pub(super) fn new(resp: &'a Resp, stream: TimeoutStream, caller: &'a Caller) -> Connection<'a> {
         let (session, wire) = (Session::new(resp, caller), Wire::new(&resp.shared.edge, stream));
-        Connection { session, wire, parser: Parser::default(), pipeline: Pipeline::default(), taken: 0 }
+        Connection { session, wire, parser: Parser::default(), pipeline: Pipeline::default(), processed: 0 }
     }
 
     pub(super) async fn serve(mut self, state: &ConnectionState) -> io::Result<()> {
         while self.wire.read().await? {
             let _serving = state.begin();
             self.serve_input(state).await?;
-            if self.session.is_over {
+            if self.session.is_closing {
                 return self.wire.close().await;
             }
-            // Pools of Redis clients keep connections for hours, and many fail a command on one that was closed.
-            state.set_may_idle(self.session.actor.is_ok());
+            // Exempt authenticated connections from the idle timeout. Redis clients keep pooled connections
+            // for hours, and many of them return an error instead of reconnecting when a pooled connection
+            // has been closed.
+            state.set_may_idle(self.session.requester.is_ok());
         }
         Ok(())
     }
 
-    /// Serves commands until nothing of another one or of a long transaction has arrived, or the connection is over.
+    /// Executes the commands in the input buffer and sends their replies. Keeps reading while a command is
+    /// only partly received or a large transaction is open. Stops early if the connection is closing.
     async fn serve_input(&mut self, state: &ConnectionState) -> io::Result<()> {
-        let (mut deadline, mut answered) = (None, self.taken);
+        let (mut deadline, mut last_processed) = (None, self.processed);
         loop {
-            self.session.follow_keys();
-            self.wire.may_read_ahead = self.session.actor.is_ok();
+            self.session.refresh_auth();
+            self.wire.may_read_ahead = self.session.requester.is_ok();
             self.wire.read_rest()?;
-            self.take_all().await?;
+            self.process_all().await?;
             let left = self.wire.input.len();
-            self.settle().await?;
+            self.flush_pipeline().await?;
             self.wire.flush().await?;
             self.wire.shrink(self.session.transaction.bytes());
-            self.session.is_over |= state.take_closing();
-            if self.wire.input.is_empty() && !self.session.transaction.is_long() || self.session.is_over {
+            self.session.is_closing |= state.take_closing();
+            if self.wire.input.is_empty() && !self.session.transaction.is_large() || self.session.is_closing {
                 return Ok(());
             }
-            if std::mem::replace(&mut answered, self.taken) != self.taken {
+            if std::mem::replace(&mut last_processed, self.processed) != self.processed {
                 deadline = None;
             }
-            // More may have been read while the replies were sent.
+            // `flush` reads input while it waits to write, so more input may already be buffered. Wait for
+            // input only if the buffer has not grown.
             if self.wire.input.len() == left {
-                Box::pin(self.read_on(&mut deadline)).await?;
+                Box::pin(self.read_more(&mut deadline)).await?;
             }
         }
     }
 
-    /// Waits for more of a command that has begun to arrive, or of a long transaction.
-    async fn read_on(&mut self, deadline: &mut Option<Instant>) -> io::Result<()> {
+    /// Waits for more input while a command or a large transaction is incomplete. Closes the connection if
+    /// the deadline passes.
+    async fn read_more(&mut self, deadline: &mut Option<Instant>) -> io::Result<()> {
         let edge = &self.session.shared.edge;
-        let (patience, limit) = match self.session.actor {
+        let (timeout, limit) = match self.session.requester {
             Ok(_) => (edge.limits.body_timeout, Limit::BodyTime),
             Err(_) => (edge.limits.head_timeout, Limit::HeadTime),
         };
         let transaction = &mut self.session.transaction;
-        let deadline = if transaction.is_long() { &mut transaction.deadline } else { deadline };
-        let deadline = *deadline.get_or_insert_with(|| Instant::now() + patience);
+        let deadline = if transaction.is_large() { &mut transaction.deadline } else { deadline };
+        let deadline = *deadline.get_or_insert_with(|| Instant::now() + timeout);
         if let Err(error) = self.wire.count(self.session.transaction.bytes()).await {
-            return self.end_with(error.into()).await;
+            return self.close_with_error(error.into()).await;
         }
         let Some(read) =
             timeout_at(deadline, self.wire.read()).await.ok().filter(|_| Instant::now() < deadline)
         else {
-            edge.node.metrics().refuse(limit);
-            return self.end_with(Rejection::HeadTime.into()).await;
+            edge.node.metrics.refuse(limit);
+            return self.close_with_error(Rejection::HeadTimeout.into()).await;
         };
-        self.session.is_over |= !read?;
+        self.session.is_closing |= !read?;
         Ok(())
     }
 
-    async fn take_all(&mut self) -> io::Result<()> {
-        while !self.session.is_over {
-            match self.parser.next(&mut self.wire.input, self.session.bounds()) {
-                Ok(Some(command)) => match self.get_at_once(&command) {
-                    Some(reply) => self.wire.send(&reply, self.session.dialect).await?,
-                    None => self.take(command).await?,
+    async fn process_all(&mut self) -> io::Result<()> {
+        while !self.session.is_closing {
+            match self.parser.next(&mut self.wire.input, self.session.command_limits()) {
+                Ok(Some(command)) => match self.try_fast_get(&command) {
+                    Some(reply) => self.wire.send(&reply, self.session.resp_version).await?,
+                    None => self.process(command).await?,
                 },
                 Ok(None) => break,
                 Err(error) => {
-                    self.session.shared.edge.node.metrics().refuse(Limit::Malformed);
-                    return Box::pin(self.end_with(error.into())).await;
+                    self.session.shared.edge.node.metrics.refuse(Limit::Malformed);
+                    return Box::pin(self.close_with_error(error.into())).await;
                 }
             }
-            self.taken += 1;
-            if self.taken.is_multiple_of(TURN_COMMANDS) {
+            self.processed += 1;
+            if self.processed.is_multiple_of(YIELD_AFTER_COMMANDS) {
                 tokio::task::yield_now().await;
             }
         }
         Ok(())
     }
 
-    /// Answers a `GET` without a plan, because a plan costs more than the read. Returns None for another command, for an error, and
-    /// for a read that has to wait for an earlier command, another node or memory. Nothing was counted then.
-    fn get_at_once(&self, command: &Command) -> Option<Reply> {
+    /// The fast path for `GET`. It avoids building a plan, which would cost more than the read itself.
+    ///
+    /// Returns `None` and records no metrics if the command must take the normal path. This happens in these
+    /// cases:
+    /// - The command is not a `GET`.
+    /// - The command would fail.
+    /// - The command would have to wait for an earlier command, for another node, or for memory.
+    fn try_fast_get(&self, command: &Command) -> Option<Reply> {
         let is_get = command.len() == 2 && command.get(0).eq_ignore_ascii_case(b"get");
         if !(is_get && self.pipeline.is_empty() && self.session.is_plain()) {
             return None;
         }
-        let (actor, name) = (self.session.actor.as_ref().ok()?, command.get(1));
-        actor.principal.check_prefix(Right::Read, name).ok()?;
-        actor.edge.get_at_once(self.session.database.key(name).ok()?).map(Reply::from)
+        let (requester, name) = (self.session.requester.as_ref().ok()?, command.get(1));
+        requester.principal.check_prefix(Right::Read, name).ok()?;
+        requester.edge.try_get_local(self.session.database.key(name).ok()?).map(Reply::from)
     }
 
-    async fn take(&mut self, command: Command) -> io::Result<()> {
-        let bytes = command.weight() + self.session.transaction.bytes();
-        if bytes > SHORT_BYTES
+    async fn process(&mut self, command: Command) -> io::Result<()> {
+        let bytes = command.memory_bytes() + self.session.transaction.bytes();
+        if bytes > SMALL_VALUE_BYTES
             && let Err(error) = Box::pin(self.wire.count(bytes)).await
         {
-            return Box::pin(self.end_with(error.into())).await;
+            return Box::pin(self.close_with_error(error.into())).await;
         }
-        // A client repeats a command after `MOVED`, which would change the order within a pipeline.
-        let is_alone = self.pipeline.is_empty() && self.wire.input.is_empty();
-        let moved = is_alone.then(|| cluster::moved(&mut self.session, &command)).flatten();
+        // Do not redirect a pipelined command. The client would resend it after receiving `MOVED`, so it
+        // would run out of order.
+        let is_unpipelined = self.pipeline.is_empty() && self.wire.input.is_empty();
+        let moved = is_unpipelined.then(|| cluster::moved(&mut self.session, &command)).flatten();
         let plan = moved.map_or_else(|| commands::plan(&mut self.session, command), Err);
-        let style = self.session.next_style();
+        let mode = self.session.next_reply_mode();
         match plan {
-            Ok(Plan::Exec(commands, watched)) => Box::pin(self.exec(commands, watched, style)).await,
-            plan => self.follow(plan, style).await,
+            Ok(Plan::Exec(commands, watched)) => Box::pin(self.exec(commands, watched, mode)).await,
+            plan => self.dispatch(plan, mode).await,
         }
     }
 
-    /// Has a plan carried out with the pipeline, or after it.
-    async fn follow(&mut self, plan: Result<Plan, Error>, style: Style) -> io::Result<()> {
+    /// Adds a plan to the current batch. If the plan cannot be batched, executes the batch first.
+    async fn dispatch(&mut self, plan: Result<Plan, Error>, mode: ReplyMode) -> io::Result<()> {
         match plan {
             Ok(Plan::Keys(operations, finish)) => {
-                if !self.pipeline.takes(&operations) {
-                    self.settle().await?;
+                if !self.pipeline.can_batch(&operations) {
+                    self.flush_pipeline().await?;
                 }
-                self.pipeline.push(operations, finish, style);
+                self.pipeline.push(operations, finish, mode);
                 Ok(())
             }
-            Ok(Plan::Reply(reply)) => self.answer(Ok(reply), style).await,
-            Err(error) => self.answer(Err(error), style).await,
+            Ok(Plan::Reply(reply)) => self.reply(Ok(reply), mode).await,
+            Err(error) => self.reply(Err(error), mode).await,
             Ok(plan) => {
                 Box::pin(async {
-                    self.settle().await?;
-                    let answer = self.do_alone(plan).await;
-                    self.answer(answer, style).await
+                    self.flush_pipeline().await?;
+                    let reply = self.execute_sequential(plan).await;
+                    self.reply(reply, mode).await
                 })
                 .await
             }
         }
     }
 
-    /// Sends an answer in its turn. Only a short one waits for that.
-    async fn answer(&mut self, answer: Answer, style: Style) -> io::Result<()> {
-        let is_short = !matches!(answer, Ok(Reply::Array(_) | Reply::Map(_) | Reply::Text(_)));
-        if is_short && !self.pipeline.is_empty() && self.pipeline.takes(&[]) {
-            self.pipeline.push_answer(answer, style);
+    /// Sends a reply, preserving the order of the commands. A small reply may be queued behind pending
+    /// commands. For any other reply, the pending commands are executed first.
+    async fn reply(&mut self, reply: CommandResult, mode: ReplyMode) -> io::Result<()> {
+        let is_small = !matches!(reply, Ok(Reply::Array(_) | Reply::Map(_) | Reply::Text(_)));
+        if is_small && !self.pipeline.is_empty() && self.pipeline.can_batch(&[]) {
+            self.pipeline.push_reply(reply, mode);
             return Ok(());
         }
         if !self.pipeline.is_empty() {
-            Box::pin(self.settle()).await?;
+            Box::pin(self.flush_pipeline()).await?;
         }
-        style.send(answer, &mut self.wire).await
+        mode.send(reply, &mut self.wire).await
     }
 
-    async fn settle(&mut self) -> io::Result<()> {
+    async fn flush_pipeline(&mut self) -> io::Result<()> {
         if self.pipeline.is_empty() {
             return Ok(());
         }
-        self.pipeline.settle(&self.session.shared.edge, &mut self.wire).await
+        self.pipeline.flush(&self.session.shared.edge, &mut self.wire).await
     }
 
-    async fn end_with(&mut self, error: Error) -> io::Result<()> {
-        self.session.is_over = true;
-        self.answer(Err(error), Style::default()).await
+    async fn close_with_error(&mut self, error: Error) -> io::Result<()> {
+        self.session.is_closing = true;
+        self.reply(Err(error), ReplyMode::default()).await
     }
 
-    /// Carries out a plan while nothing else is under way.
-    async fn do_alone(&mut self, plan: Plan) -> Answer {
+    /// Executes a plan without batching. All earlier commands on the connection must have completed.
+    async fn execute_sequential(&mut self, plan: Plan) -> CommandResult {
         match plan {
             Plan::Reply(reply) => Ok(reply),
-            Plan::Alone(job) => job.await,
+            Plan::Sequential(job) => job.await,
             Plan::Keys(operations, finish) => {
-                finish(&mut self.session.actor()?.step(operations.into_vec()).await?.into_iter())
+                finish(&mut self.session.requester()?.execute(operations.into_vec()).await?.into_iter())
             }
             Plan::Watch(keys) => {
-                let watched = Watched::read(self.session.actor()?, keys).await?;
+                let watched = Watched::read(self.session.requester()?, keys).await?;
                 self.session.transaction.watch(watched);
                 Ok(Reply::OK)
             }
-            Plan::Exec(..) => Err(Error::new("EXEC inside MULTI is not allowed")),
+            Plan::Exec(..) => Err(Error::new("internal error: nested EXEC in a transaction")),
         }
     }
 
-    /// Does the commands of a transaction in their order, unless a watched key has changed. The first write of a watched key takes
-    /// place only if that is still so; if it is the first write of all, its failure aborts the transaction.
-    async fn exec(&mut self, commands: Vec<Command>, mut watched: Watched, style: Style) -> io::Result<()> {
+    /// Executes a transaction's commands in order, or aborts if a watched key has changed.
+    ///
+    /// A watched key can still change during execution, so the first write to each watched key includes a
+    /// version check. If a check fails before the transaction has written anything, the transaction aborts.
+    /// If a check fails after that, only the affected command returns an error.
+    async fn exec(
+        &mut self,
+        commands: Vec<Command>,
+        mut watched: Watched,
+        mode: ReplyMode,
+    ) -> io::Result<()> {
         if !watched.is_empty() {
-            self.settle().await?;
-            match async { watched.is_unchanged(self.session.actor()?).await }.await {
+            self.flush_pipeline().await?;
+            match async { watched.is_unchanged(self.session.requester()?).await }.await {
                 Ok(true) => {}
-                other => return self.answer(other.map(|_| Reply::NullArray), style).await,
+                other => return self.reply(other.map(|_| Reply::NullArray), mode).await,
             }
         }
-        let within = Style { is_in_transaction: true, ..style };
-        let (mut kept_back, mut may_abort) = (vec![Ok(Reply::ArrayOf(commands.len()))], true);
+        let transaction_mode = ReplyMode { is_in_transaction: true, ..mode };
+        let (mut buffered, mut may_abort) = (vec![Ok(Reply::ArrayHeader(commands.len()))], true);
         let mut commands = commands.into_iter();
         while !watched.is_empty()
             && let Some(command) = commands.next()
         {
             let plan = commands::plan(&mut self.session, command);
             let writes = plan.as_ref().is_ok_and(Plan::may_write);
-            match self.do_watched(plan, &mut watched).await {
-                Err(Conflict { is_first: true }) if may_abort => {
-                    return self.answer(Ok(Reply::NullArray), style).await;
+            match self.execute_watched(plan, &mut watched).await {
+                Err(Conflict { nothing_written: true }) if may_abort => {
+                    return self.reply(Ok(Reply::NullArray), mode).await;
                 }
-                Err(_) => kept_back
-                    .push(Err(Error::new("a watched key has changed while the transaction was under way"))),
-                Ok(answer) => kept_back.push(answer),
+                Err(_) => buffered.push(Err(Error::new("a watched key was modified during the transaction"))),
+                Ok(reply) => buffered.push(reply),
             }
-            may_abort &= !writes && kept_back.len() <= KEPT_BACK_MAX;
+            may_abort &= !writes && buffered.len() <= BUFFERED_REPLIES_MAX;
             if !may_abort {
-                self.answer_all(take(&mut kept_back), within).await?;
+                self.reply_all(take(&mut buffered), transaction_mode).await?;
             }
         }
-        self.answer_all(kept_back, within).await?;
+        self.reply_all(buffered, transaction_mode).await?;
         for command in commands {
             let plan = commands::plan(&mut self.session, command);
-            self.follow(plan, within).await?;
+            self.dispatch(plan, transaction_mode).await?;
         }
         Ok(())
     }
 
-    async fn answer_all(&mut self, answers: Vec<Answer>, style: Style) -> io::Result<()> {
-        for answer in answers {
-            self.answer(answer, style).await?;
+    async fn reply_all(&mut self, replies: Vec<CommandResult>, mode: ReplyMode) -> io::Result<()> {
+        for reply in replies {
+            self.reply(reply, mode).await?;
         }
         Ok(())
     }
 
-    /// Carries out one command of a transaction. The watched keys that it writes are watched no more.
-    async fn do_watched(
+    /// Executes one command of a transaction. A write to a watched key succeeds only if the key has not
+    /// changed since `WATCH`. The key is then removed from `watched`, so that the transaction does not
+    /// conflict with its own write.
+    async fn execute_watched(
         &mut self,
         plan: Result<Plan, Error>,
         watched: &mut Watched,
-    ) -> Result<Answer, Conflict> {
+    ) -> Result<CommandResult, Conflict> {
         let (operations, finish) = match plan {
             Ok(Plan::Keys(operations, finish)) => (operations, finish),
-            Ok(plan) => return Ok(self.do_alone(plan).await),
+            Ok(plan) => return Ok(self.execute_sequential(plan).await),
             Err(error) => return Ok(Err(error)),
         };
         let (operations, are_watched): (Vec<Operation>, Vec<bool>) =
             operations.into_iter().map(|operation| guard(operation, watched)).unzip();
         let (edge, operations) = (&self.session.shared.edge, Arc::new(operations));
-        let Effects { results, .. } = Effects::of(edge, &operations).await;
+        let Effects { results, .. } = Effects::execute(edge, &operations).await;
         let mut effects = results.iter().zip(are_watched);
-        if effects
-            .any(|(result, is_watched)| is_watched && result.as_ref().is_ok_and(|effect| effect.is_refused))
-        {
-            let is_first =
+        if effects.any(|(result, is_watched)| {
+            is_watched && result.as_ref().is_ok_and(|effect| effect.condition_failed)
+        }) {
+            let nothing_written =
                 results.iter().all(|result| result.as_ref().is_ok_and(|effect| !effect.is_written));
-            return Err(Conflict { is_first });
+            return Err(Conflict { nothing_written });
         }
         Ok(check_results(edge, &operations, &results)
             .and_then(|()| finish(&mut results.into_iter().flatten())))
     }
 }
 
-/// A watched key has changed before its write.
+/// The error returned if another client modified a watched key before the transaction wrote it.
 struct Conflict {
-    /// Whether the command has written no other key either.
-    is_first: bool,
+    /// `true` if the command that detected the conflict did not write any keys.
+    nothing_written: bool,
 }

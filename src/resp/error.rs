@@ -1,7 +1,8 @@
-//! Every error of the Redis interface. Its first word is its code, and clients match many of the texts.
+//! Redis error replies. The first word of a reply is the error code. Many clients also match on the message
+//! text.
 //!
-//! Invariant: a write that may have been done is answered with `ERR`. Clients repeat a command by themselves after `TRYAGAIN`, and an
-//! increment would count twice.
+//! Invariant: a write that may have been applied fails with `ERR`, never `TRYAGAIN`. Clients retry
+//! automatically after `TRYAGAIN`, which could apply an increment twice.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -9,14 +10,14 @@ use std::fmt;
 use super::parser::ParseError;
 use super::reply::Reply;
 use crate::edge::{Denial, Rejection};
-use crate::model::KeyError;
-use crate::model::edit::EditError;
 use crate::node::NodeError;
+use crate::types::KeyError;
+use crate::types::rmw::RmwError;
 
-/// The reply to a command, or why there is none.
-pub(super) type Answer = Result<Reply, Error>;
+/// The result of a command: a reply or an error.
+pub(super) type CommandResult = Result<Reply, Error>;
 
-/// An error as clients see it.
+/// An error reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Error {
     code: &'static str,
@@ -26,11 +27,11 @@ pub(super) struct Error {
 const TRY_AGAIN: &str = "TRYAGAIN";
 
 impl Error {
-    pub(super) const SYNTAX: Error = Error::fixed("ERR", "syntax error");
+    pub(super) const SYNTAX: Error = Error::from_static("ERR", "syntax error");
     pub(super) const WRONG_TYPE: Error =
-        Error::fixed("WRONGTYPE", "Operation against a key holding the wrong kind of value");
+        Error::from_static("WRONGTYPE", "Operation against a key holding the wrong kind of value");
 
-    pub(super) const fn fixed(code: &'static str, message: &'static str) -> Error {
+    pub(super) const fn from_static(code: &'static str, message: &'static str) -> Error {
         Error { code, message: Cow::Borrowed(message) }
     }
 
@@ -38,25 +39,27 @@ impl Error {
         Error { code, message: message.into() }
     }
 
-    /// An error with the general code `ERR`.
+    /// Creates an error with the generic code `ERR`.
     pub(super) fn new(message: impl Into<Cow<'static, str>>) -> Error {
         Error::with_code("ERR", message)
     }
 
-    /// The error of a command that has only read, so that it may be repeated whatever became of it.
-    pub(super) fn of_read(error: NodeError) -> Error {
-        if error.may_be_done() { Error::with_code(TRY_AGAIN, error.to_string()) } else { error.into() }
+    /// Converts a node error for a read-only command. Reads are always safe to retry, so the error becomes
+    /// `TRYAGAIN` if the outcome is unknown.
+    pub(super) fn for_read(error: NodeError) -> Error {
+        if error.may_be_applied() { Error::with_code(TRY_AGAIN, error.to_string()) } else { error.into() }
     }
 
-    /// The error of one part of a command or a transaction, of which other parts may be done.
-    pub(super) fn not_to_repeat(self) -> Error {
+    /// Makes the error non-retryable. Used when part of the command or transaction may already have been
+    /// applied.
+    pub(super) fn non_retryable(self) -> Error {
         if self.code == TRY_AGAIN { Error::new(self.message) } else { self }
     }
 }
 
-/// The beginning of what a client sent, for an error.
-pub(super) fn shown(sent: &[u8]) -> Cow<'_, str> {
-    String::from_utf8_lossy(&sent[..sent.len().min(128)])
+/// Truncates client input so that it can be quoted in an error message.
+pub(super) fn excerpt(input: &[u8]) -> Cow<'_, str> {
+    String::from_utf8_lossy(&input[..input.len().min(128)])
 }
 
 impl fmt::Display for Error {
@@ -68,7 +71,8 @@ impl fmt::Display for Error {
 impl From<NodeError> for Error {
     fn from(error: NodeError) -> Error {
         match error {
-            NodeError::Unfit(error) => error.into(),
+            NodeError::InvalidValue(error) => error.into(),
+            NodeError::OutOfMemory => Error::with_code("OOM", error.to_string()),
             NodeError::Joining(reason)
             | NodeError::Overloaded(reason)
             | NodeError::Undecided(reason)
@@ -82,9 +86,9 @@ impl From<NodeError> for Error {
     }
 }
 
-impl From<EditError> for Error {
-    fn from(error: EditError) -> Error {
-        if error == EditError::WrongType { Error::WRONG_TYPE } else { Error::new(error.to_string()) }
+impl From<RmwError> for Error {
+    fn from(error: RmwError) -> Error {
+        if error == RmwError::WrongType { Error::WRONG_TYPE } else { Error::new(error.to_string()) }
     }
 }
 
@@ -103,7 +107,7 @@ impl From<ParseError> for Error {
 impl From<&Denial> for Error {
     fn from(denial: &Denial) -> Error {
         match denial {
-            Denial::NoKey | Denial::UnknownKey => Error::fixed("NOAUTH", "Authentication required."),
+            Denial::NoKey | Denial::UnknownKey => Error::from_static("NOAUTH", "Authentication required."),
             Denial::NoKeys => Error::with_code("NOAUTH", denial.to_string()),
             Denial::Right { .. } | Denial::Prefix { .. } => Error::with_code("NOPERM", denial.to_string()),
         }
@@ -117,7 +121,7 @@ impl From<Rejection> for Error {
                 Error::new("max number of clients reached")
             }
             Rejection::NotTls => Error::new(format!("{rejection}: use rediss://, or redis-cli --tls")),
-            Rejection::NoCertificate | Rejection::HeadTime | Rejection::HeadMemory => {
+            Rejection::NoCertificate | Rejection::HeadTimeout | Rejection::HeadMemory => {
                 Error::new(rejection.to_string())
             }
         }

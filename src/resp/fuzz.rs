@@ -1,34 +1,35 @@
-//! What Redis clients send, as a function of bytes; see [`crate::fuzzing`].
+//! The fuzz target for the Redis protocol parser; see [`crate::fuzzing`].
 
 use bytes::BytesMut;
 
-use super::glob;
-use super::parser::{Bounds, Command, ParseError, Parser};
+use super::parser::{Command, CommandLimits, ParseError, Parser};
+use crate::types::glob;
 
-/// An input gives the same commands and the same error whether it arrives whole, byte by byte, or in longer pieces.
+/// Checks that the parser returns the same commands and the same error whether the input arrives all at once,
+/// byte by byte, or in larger chunks.
 pub(crate) fn resp(bytes: &[u8]) {
-    for bounds in [Bounds::UNAUTHENTICATED, Bounds::new(1)] {
-        let whole = parse([bytes], bounds);
-        for piece in [1, 2 + bytes.len() % 29] {
-            assert_eq!(parse(bytes.chunks(piece), bounds), whole);
+    for limits in [CommandLimits::UNAUTHENTICATED, CommandLimits::new(1)] {
+        let expected = parse([bytes], limits);
+        for chunk_size in [1, 2 + bytes.len() % 29] {
+            assert_eq!(parse(bytes.chunks(chunk_size), limits), expected);
         }
-        for command in whole.0.iter().filter(|command| command.get(1).len() <= glob::BYTES_MAX) {
+        for command in expected.0.iter().filter(|command| command.get(1).len() <= glob::BYTES_MAX) {
             let (pattern, key) = (command.get(1), command.get(2));
             assert!(!glob::matches(pattern, key) || key.starts_with(glob::prefix(pattern)));
         }
     }
 }
 
-/// The commands in an input that arrives in these pieces, up to the first error.
+/// Feeds the chunks to the parser one at a time, stopping at the first error.
 pub(super) fn parse<'a>(
-    pieces: impl IntoIterator<Item = &'a [u8]>,
-    bounds: Bounds,
+    chunks: impl IntoIterator<Item = &'a [u8]>,
+    limits: CommandLimits,
 ) -> (Vec<Command>, Option<ParseError>) {
     let (mut parser, mut input, mut commands) = (Parser::default(), BytesMut::new(), Vec::new());
-    for piece in pieces {
-        input.extend_from_slice(piece);
+    for chunk in chunks {
+        input.extend_from_slice(chunk);
         loop {
-            match parser.next(&mut input, bounds) {
+            match parser.next(&mut input, limits) {
                 Ok(Some(command)) => commands.push(command),
                 Ok(None) => break,
                 Err(error) => return (commands, Some(error)),
@@ -38,7 +39,7 @@ pub(super) fn parse<'a>(
     (commands, None)
 }
 
-/// Inputs that are worth changing a little.
+/// The seed corpus.
 pub(crate) fn corpus() -> Vec<Vec<u8>> {
     let inputs = [
         "*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$5\r\nva\r\nl\r\n*2\r\n$3\r\nGET\r\n$1\r\nk\r\n",

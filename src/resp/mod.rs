@@ -1,20 +1,22 @@
-//! The Redis protocol, RESP2 and RESP3: turns commands into operations on keys, and their outcomes into replies.
+//! The Redis protocol (RESP2 and RESP3): translates commands into key operations, and their outcomes into
+//! replies.
 //!
-//! Connections, limits and credentials are those of [`crate::edge`]. `parser` and `reply` are the codec, and `wire` moves their bytes.
-//! `connection` takes one command after the other. A function in `commands` makes a *plan* of it, and does no I/O. `pipeline` gathers
-//! the plans that have arrived together, and `actor` has their operations done at once. Invariant: replies leave in the order of their
-//! commands, and commands on one key are done in that order.
+//! [`crate::edge`] handles connections, limits and credentials. `parser` and `reply` are the codec, and
+//! `wire` does the socket I/O. `connection` processes commands in order. A handler in `commands` turns each
+//! command into a *plan*, without doing I/O. `pipeline` batches the plans of pipelined commands, and
+//! `requester` executes their operations concurrently.
+//!
+//! Invariant: replies are sent in command order, and commands on the same key execute in that order.
 
-mod actor;
 mod commands;
 mod connection;
 mod error;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
-mod glob;
 mod parser;
 mod pipeline;
 mod reply;
+mod requester;
 mod session;
 mod wire;
 
@@ -25,12 +27,14 @@ use self::commands::{cluster::Tables, scripts::Scripts};
 use self::connection::Connection;
 use self::error::Error;
 use self::session::Clients;
-use crate::edge::{Caller, ConnectionState, Edge, Protocol, Rejection, TimeoutStream, part};
+use crate::edge::{Caller, ConnectionState, Edge, Protocol, Rejection, TimeoutStream, send_and_close};
 use crate::node::Endpoints;
 use crate::telemetry::LogLimiter;
 
-/// The kind of client that a port is for. Nothing in a connection tells it, and the kinds need different answers to the same
-/// commands: a client of Redis Cluster adds up what all nodes say to `DBSIZE`, and a plain one asks one node for the whole.
+/// The kind of Redis client that a port serves: standalone, Sentinel or Cluster. Each kind needs its own
+/// port, because different kinds of client expect different replies to the same command. For example, a Redis
+/// Cluster client sums `DBSIZE` over all nodes, while a standalone client expects a single node to return the
+/// total.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Port {
     Plain,
@@ -38,13 +42,13 @@ pub(crate) enum Port {
     Cluster,
 }
 
-/// The Redis interface of a node, at one of its ports.
+/// The Redis protocol server for one of a node's ports.
 pub(crate) struct Resp {
     shared: Arc<Shared>,
     port: Port,
 }
 
-/// What all connections share.
+/// State shared by all connections.
 struct Shared {
     edge: Edge,
     endpoints: Endpoints,
@@ -53,26 +57,26 @@ struct Shared {
     clients: Clients,
     scripts: Scripts,
     tables: Tables,
-    /// Limits the lines about wrong API keys.
-    complaints: LogLimiter<()>,
+    /// Rate-limits the warning about invalid API keys.
+    log_limiter: LogLimiter<()>,
 }
 
 impl Resp {
-    /// The interface for plain clients.
+    /// Creates the server for standalone clients.
     pub(crate) fn new(
         edge: Edge,
         endpoints: Endpoints,
         sentinel_name: String,
         value_bytes_max: usize,
     ) -> Resp {
-        let (clients, scripts, tables, complaints) = Default::default();
+        let (clients, scripts, tables, log_limiter) = Default::default();
         let shared =
-            Shared { edge, endpoints, sentinel_name, value_bytes_max, clients, scripts, tables, complaints };
+            Shared { edge, endpoints, sentinel_name, value_bytes_max, clients, scripts, tables, log_limiter };
         Resp { shared: Arc::new(shared), port: Port::Plain }
     }
 
-    /// The same node at another port.
-    pub(crate) fn at(&self, port: Port) -> Resp {
+    /// Creates a server for another port. The new server shares its state with `self`.
+    pub(crate) fn for_port(&self, port: Port) -> Resp {
         Resp { shared: self.shared.clone(), port }
     }
 }
@@ -84,9 +88,9 @@ impl Protocol for Resp {
         caller: &Caller,
         state: &ConnectionState,
     ) -> io::Result<()> {
-        if let Some(rejection) = caller.refused {
+        if let Some(rejection) = caller.rejection {
             let _serving = state.begin();
-            part(&mut stream, &Resp::rejection(rejection, 0)).await;
+            send_and_close(&mut stream, &Resp::rejection(rejection, 0)).await;
             return Ok(());
         }
         Connection::new(self, stream, caller).serve(state).await
@@ -98,7 +102,7 @@ impl Protocol for Resp {
 }
 
 impl Port {
-    /// The word for it in `HELLO` and `INFO`.
+    /// The mode reported by `HELLO` and `INFO`.
     pub(crate) fn mode(self) -> &'static str {
         match self {
             Port::Plain => "standalone",

@@ -1,9 +1,11 @@
-//! Reads commands from bytes as they arrive: an array of bulk strings, or one line of words (an *inline* command).
+//! An incremental command parser. A command is an array of bulk strings, or a single line of words (an
+//! *inline* command).
 //!
-//! A request is never nested, so neither is the parser. It reserves nothing for a length that is only announced, and looks at each
-//! byte a bounded number of times. Invariant: the commands and the error do not depend on where the input was cut.
+//! Commands are never nested, so the parser is not recursive. It never preallocates memory based on a length
+//! sent by the client, and it runs in linear time. Invariant: the parser returns the same commands and errors
+//! regardless of how the input is split into chunks.
 //!
-//! Source: the specification of the Redis serialization protocol. The errors have the texts that clients know from Redis 7.
+//! The parser follows the RESP specification, and its error messages match those of Redis 7.
 
 use std::ops::Range;
 
@@ -11,64 +13,67 @@ use bytes::{Buf, Bytes, BytesMut};
 use smallvec::SmallVec;
 
 use crate::link::BATCH_BYTES_MAX;
-use crate::model::edit::integer;
-use crate::runtime::SHORT_BYTES;
+use crate::runtime::SMALL_VALUE_BYTES;
+use crate::types::rmw::integer;
 
-/// The longest inline command, as in Redis.
+/// Maximum size of an inline command, as in Redis.
 const INLINE_BYTES_MAX: usize = 64 << 10;
-/// The longest line with a length: a type, a sign, 19 digits and the end of the line.
+/// Maximum size of a length prefix such as `$12`: a type byte, a sign, 19 digits and CRLF.
 const LENGTH_BYTES_MAX: usize = 23;
-/// About what an argument takes besides its bytes while its command is done: it may become an operation and an outcome.
-const ARGUMENT_BYTES: usize = 256;
+/// The approximate memory overhead per argument while a command executes. Each argument may need its own
+/// operation and result.
+const ARGUMENT_OVERHEAD_BYTES: usize = 256;
 
-/// How long a command may be.
+/// The size limits for a command.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Bounds {
+pub(super) struct CommandLimits {
     arguments: usize,
     argument_bytes: usize,
     pub(super) command_bytes: usize,
     is_authenticated: bool,
 }
 
-impl Bounds {
-    /// For a client that has yet to show its API key.
-    pub(super) const UNAUTHENTICATED: Bounds = Bounds {
+impl CommandLimits {
+    /// The limits for a client that has not authenticated yet.
+    pub(super) const UNAUTHENTICATED: CommandLimits = CommandLimits {
         arguments: 10,
-        argument_bytes: SHORT_BYTES,
-        command_bytes: SHORT_BYTES,
+        argument_bytes: SMALL_VALUE_BYTES,
+        command_bytes: SMALL_VALUE_BYTES,
         is_authenticated: false,
     };
 
-    /// For a client that is served. Where values have to be shorter than scripts and patterns may be, the store refuses them.
-    pub(super) fn new(value_bytes_max: usize) -> Bounds {
+    /// Returns the limits for an authenticated client. The maximum argument size is at least 64 KiB, so that
+    /// scripts and patterns fit even if `value_bytes_max` is small. The store enforces the value size limit
+    /// separately.
+    pub(super) fn new(value_bytes_max: usize) -> CommandLimits {
         let argument_bytes = value_bytes_max.max(INLINE_BYTES_MAX);
         let command_bytes = (2 * argument_bytes + INLINE_BYTES_MAX).max(BATCH_BYTES_MAX);
-        Bounds { arguments: 1 << 16, argument_bytes, command_bytes, is_authenticated: true }
+        CommandLimits { arguments: 1 << 16, argument_bytes, command_bytes, is_authenticated: true }
     }
 }
 
-/// Why the bytes are no command. The connection cannot go on.
+/// A protocol error. The connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ParseError {
-    #[error("invalid multibulk length: a command has at most {0} arguments")]
+    #[error("invalid multibulk length: limit is {0} arguments")]
     Arguments(usize),
-    #[error("invalid bulk length: an argument has at most {0} bytes (--max-value-size)")]
+    #[error("invalid bulk length: limit is {0} bytes per argument (--max-value-size)")]
     ArgumentLength(usize),
-    #[error("too big request: a command has at most {0} bytes")]
+    #[error("request too large: limit is {0} bytes per command")]
     CommandLength(usize),
     #[error("unauthenticated {0} length")]
     Unauthenticated(&'static str),
     #[error("expected '$', got '{}'", .0.escape_ascii())]
-    NoBulk(u8),
-    #[error("a bulk string does not end after its length")]
-    NoEnd,
+    ExpectedBulk(u8),
+    #[error("expected CRLF after bulk string")]
+    MissingCrlf,
     #[error("unbalanced quotes in request")]
-    Quotes,
+    UnbalancedQuotes,
     #[error("too big inline request")]
     InlineLength,
 }
 
-/// The name of a command and its arguments. There is at least the name.
+/// A command name and its arguments. Never empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Command {
     bytes: Bytes,
@@ -78,94 +83,97 @@ pub(super) struct Command {
 type Ranges = SmallVec<[Range<u32>; 6]>;
 
 impl Command {
-    /// The number of arguments, the name included.
+    /// The number of arguments, including the command name.
     pub(super) fn len(&self) -> usize {
         self.arguments.len()
     }
 
-    /// An argument; the name is number 0. One that is not there is empty.
-    pub(super) fn get(&self, number: usize) -> &[u8] {
-        self.arguments.get(number).map_or(&[], |range| &self.bytes[range.start as usize..range.end as usize])
+    /// The argument at `index`, where 0 is the command name. Returns an empty slice if out of range.
+    pub(super) fn get(&self, index: usize) -> &[u8] {
+        self.arguments.get(index).map_or(&[], |range| &self.bytes[range.start as usize..range.end as usize])
     }
 
-    /// The arguments from this one on.
+    /// The arguments starting at index `first`.
     pub(super) fn from(&self, first: usize) -> impl ExactSizeIterator<Item = &[u8]> {
-        (first.min(self.len())..self.len()).map(|number| self.get(number))
+        (first.min(self.len())..self.len()).map(|index| self.get(index))
     }
 
-    /// An argument that shares the buffer in which it arrived.
-    pub(super) fn value(&self, number: usize) -> Bytes {
-        self.bytes.slice_ref(self.get(number))
+    /// The argument at `index`, as a zero-copy slice of the input buffer.
+    pub(super) fn value(&self, index: usize) -> Bytes {
+        self.bytes.slice_ref(self.get(index))
     }
 
-    /// The memory that it takes until it is answered.
-    pub(super) fn weight(&self) -> usize {
-        self.bytes.len() + self.len() * ARGUMENT_BYTES
+    /// Returns the approximate number of bytes that the command occupies until its reply is sent.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.bytes.len() + self.len() * ARGUMENT_OVERHEAD_BYTES
     }
 
-    /// The command in a buffer of its own, so that it keeps no other one alive while it waits in a transaction.
+    /// Copies the command into its own buffer, so that it does not pin the input buffer while queued in a
+    /// transaction.
     pub(super) fn detached(self) -> Command {
         Command { bytes: Bytes::copy_from_slice(&self.bytes), ..self }
     }
 }
 
-/// What is known of the command at the beginning of the input.
+/// The parser's state for the command that is currently being received.
 #[derive(Debug, Default)]
 pub(super) struct Parser {
-    /// How many bytes of it were read.
+    /// The number of bytes parsed so far.
     read: usize,
-    /// How many arguments are still to come. Zero before the length of the array is read.
-    missing: usize,
+    /// The number of arguments still expected. Zero until the array length has been parsed.
+    remaining: usize,
     arguments: Ranges,
 }
 
 impl Parser {
-    /// Takes the next command off `input`. None if it is not whole yet: the next call has to bring the same bytes, and more.
+    /// Parses the next command and removes it from `input`. Returns `None` if the command is incomplete; call
+    /// again after appending more bytes to `input`.
     pub(super) fn next(
         &mut self,
         input: &mut BytesMut,
-        bounds: Bounds,
+        limits: CommandLimits,
     ) -> Result<Option<Command>, ParseError> {
-        while self.missing == 0 {
+        while self.remaining == 0 {
             match input.first() {
                 None => return Ok(None),
                 Some(b'*') => {
-                    let wrong = ParseError::Arguments(bounds.arguments);
-                    let Some((count, end)) = length(input, wrong)? else { return Ok(None) };
+                    let error = ParseError::Arguments(limits.arguments);
+                    let Some((count, end)) = length(input, error)? else { return Ok(None) };
                     match usize::try_from(count) {
-                        // Redis ignores an empty array, and one with a negative length.
+                        // Redis ignores empty arrays and arrays with a negative length.
                         Ok(0) | Err(_) => input.advance(end),
-                        Ok(count) if count <= bounds.arguments => (self.read, self.missing) = (end, count),
-                        Ok(_) if bounds.is_authenticated => return Err(wrong),
+                        Ok(count) if count <= limits.arguments => (self.read, self.remaining) = (end, count),
+                        Ok(_) if limits.is_authenticated => return Err(error),
                         Ok(_) => return Err(ParseError::Unauthenticated("multibulk")),
                     }
                 }
-                Some(_) => match self.line(input, bounds)? {
+                Some(_) => match self.line(input, limits)? {
                     Some(command) if command.len() == 0 => {}
                     command => return Ok(command),
                 },
             }
         }
-        while self.missing > 0 {
-            let Some(range) = bulk(input, self.read, bounds)? else { return Ok(None) };
-            (self.read, self.missing) = (range.end + 2, self.missing - 1);
+        while self.remaining > 0 {
+            let Some(range) = bulk(input, self.read, limits)? else { return Ok(None) };
+            (self.read, self.remaining) = (range.end + 2, self.remaining - 1);
             self.arguments.push(range.start as u32..range.end as u32);
         }
         let Parser { read, arguments, .. } = std::mem::take(self);
         Ok(Some(Command { bytes: input.split_to(read).freeze(), arguments }))
     }
 
-    /// Takes an inline command, which may be empty.
-    fn line(&mut self, input: &mut BytesMut, bounds: Bounds) -> Result<Option<Command>, ParseError> {
-        let bytes_max = INLINE_BYTES_MAX.min(bounds.command_bytes);
+    /// Parses an inline command, which may be empty.
+    fn line(&mut self, input: &mut BytesMut, limits: CommandLimits) -> Result<Option<Command>, ParseError> {
+        let bytes_max = INLINE_BYTES_MAX.min(limits.command_bytes);
         let allowed = &input[..input.len().min(bytes_max)];
         let Some(end) = allowed[self.read..].iter().position(|byte| *byte == b'\n') else {
             self.read = allowed.len();
             return if self.read < bytes_max { Ok(None) } else { Err(ParseError::InlineLength) };
         };
         let command = words(&input.split_to(std::mem::take(&mut self.read) + end + 1))?;
-        // No line that is allowed has too many for a client that is served.
-        if command.len() > bounds.arguments {
+        // Only an unauthenticated client can exceed `limits.arguments` here. The limit for authenticated
+        // clients is higher than the number of arguments that fit on a line.
+        if command.len() > limits.arguments {
             Err(ParseError::Unauthenticated("inline"))
         } else {
             Ok(Some(command))
@@ -173,41 +181,44 @@ impl Parser {
     }
 }
 
-/// The number in a line such as `$12`, and the length of that line. None if the line is not whole yet.
-fn length(input: &[u8], wrong: ParseError) -> Result<Option<(i64, usize)>, ParseError> {
+/// Parses a length prefix such as `$12`. Returns its value and the number of bytes consumed, or `None` if the
+/// prefix is incomplete.
+fn length(input: &[u8], error: ParseError) -> Result<Option<(i64, usize)>, ParseError> {
     let Some(end) = input.iter().take(LENGTH_BYTES_MAX).position(|byte| *byte == b'\n') else {
-        return if input.len() < LENGTH_BYTES_MAX { Ok(None) } else { Err(wrong) };
+        return if input.len() < LENGTH_BYTES_MAX { Ok(None) } else { Err(error) };
     };
     let number = input[1..end].strip_suffix(b"\r").and_then(integer);
-    Ok(Some((number.ok_or(wrong)?, end + 1)))
+    Ok(Some((number.ok_or(error)?, end + 1)))
 }
 
-/// Where the bytes of the bulk string are that begins at `at`. None if it is not whole yet.
-fn bulk(input: &[u8], at: usize, bounds: Bounds) -> Result<Option<Range<usize>>, ParseError> {
+/// Parses the bulk string at offset `at`. Returns the byte range of its payload, or `None` if the string is
+/// incomplete.
+fn bulk(input: &[u8], at: usize, limits: CommandLimits) -> Result<Option<Range<usize>>, ParseError> {
     match input.get(at) {
         None => return Ok(None),
         Some(b'$') => {}
-        Some(other) => return Err(ParseError::NoBulk(*other)),
+        Some(other) => return Err(ParseError::ExpectedBulk(*other)),
     }
-    let wrong = ParseError::ArgumentLength(bounds.argument_bytes);
-    let Some((bytes, line)) = length(&input[at..], wrong)? else { return Ok(None) };
-    let bytes = usize::try_from(bytes).map_err(|_| wrong)?;
+    let error = ParseError::ArgumentLength(limits.argument_bytes);
+    let Some((bytes, line)) = length(&input[at..], error)? else { return Ok(None) };
+    let bytes = usize::try_from(bytes).map_err(|_| error)?;
     let range = at + line..(at + line).saturating_add(bytes);
     match range.end {
-        end if end > bounds.command_bytes && !bounds.is_authenticated => {
+        end if end > limits.command_bytes && !limits.is_authenticated => {
             Err(ParseError::Unauthenticated("bulk"))
         }
-        _ if bytes > bounds.argument_bytes => Err(wrong),
-        end if end > bounds.command_bytes => Err(ParseError::CommandLength(bounds.command_bytes)),
+        _ if bytes > limits.argument_bytes => Err(error),
+        end if end > limits.command_bytes => Err(ParseError::CommandLength(limits.command_bytes)),
         end => match input.get(end..end + 2) {
             None => Ok(None),
             Some(b"\r\n") => Ok(Some(range)),
-            Some(_) => Err(ParseError::NoEnd),
+            Some(_) => Err(ParseError::MissingCrlf),
         },
     }
 }
 
-/// Splits a line at white space. Quotes keep a word together; within double ones a backslash begins an escape, such as `\n` or `\x1f`.
+/// Splits an inline command into arguments at whitespace. A quoted argument may contain whitespace, and a
+/// double-quoted argument may also contain escapes such as `\n` and `\x1f`.
 fn words(mut line: &[u8]) -> Result<Command, ParseError> {
     let (mut bytes, mut arguments) = (Vec::new(), Ranges::new());
     loop {
@@ -221,7 +232,7 @@ fn words(mut line: &[u8]) -> Result<Command, ParseError> {
         {
             line = rest;
             if let b'"' | b'\'' = first {
-                line = quoted(line, *first, &mut bytes).ok_or(ParseError::Quotes)?;
+                line = quoted(line, *first, &mut bytes).ok_or(ParseError::UnbalancedQuotes)?;
             } else {
                 bytes.push(*first);
             }
@@ -230,7 +241,8 @@ fn words(mut line: &[u8]) -> Result<Command, ParseError> {
     }
 }
 
-/// Appends what stands before the closing quote, and returns what follows it. None unless that quote ends a word.
+/// Parses a quoted string, appends its unescaped contents to `bytes`, and returns the rest of the line.
+/// Returns `None` if the closing quote is missing or is followed by a non-whitespace character.
 fn quoted<'a>(mut line: &'a [u8], quote: u8, bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
     let digit = |digit: &u8| char::from(*digit).to_digit(16).map(|digit| digit as u8);
     loop {
@@ -260,13 +272,13 @@ mod tests {
     use crate::resp::fuzz::parse;
 
     fn commands(input: &str) -> Result<Vec<Vec<String>>, ParseError> {
-        let (commands, error) = parse(input.as_bytes().chunks(1), Bounds::new(1 << 20));
+        let (commands, error) = parse(input.as_bytes().chunks(1), CommandLimits::new(1 << 20));
         let words = |command: &Command| command.from(0).map(|word| word.escape_ascii().to_string()).collect();
         error.map_or_else(|| Ok(commands.iter().map(words).collect()), Err)
     }
 
     #[test]
-    fn arrays_and_lines_are_commands_and_empty_ones_are_skipped() {
+    fn parses_array_and_inline_commands_and_skips_empty_ones() {
         let input = "\r\n*0\r\n*-10\r\n*2\r\n$3\r\nGET\r\n$2\r\n\r\n\r\n  PING\n*1\r\n$4\r\nPI";
         assert_eq!(commands(input).unwrap(), [&["GET", "\\r\\n"][..], &["PING"]]);
     }
@@ -276,25 +288,25 @@ mod tests {
         let words = commands("SET \"a b\\xff\\n\\q\" 'it\\'s \\n' \"\"\r\n").unwrap();
         assert_eq!(words, [["SET", "a b\\xff\\nq", "it\\'s \\\\n", ""]]);
         for line in ["GET \"a\n", "GET \"a\"b\n", "GET 'a\n"] {
-            assert_eq!(commands(line), Err(ParseError::Quotes), "{line}");
+            assert_eq!(commands(line), Err(ParseError::UnbalancedQuotes), "{line}");
         }
     }
 
     #[test]
-    fn a_length_is_refused_before_its_bytes_arrive() {
+    fn oversized_length_is_rejected_before_the_payload_arrives() {
         for (input, error) in [
             ("*1000000000\r\n", ParseError::Arguments(1 << 16)),
             ("*1\r\n$9999999999\r\n", ParseError::ArgumentLength(1 << 20)),
             ("*1\r\n$-1\r\n", ParseError::ArgumentLength(1 << 20)),
             ("*1\r\n$111111111111111111111111", ParseError::ArgumentLength(1 << 20)),
-            ("*1\r\n*1\r\n", ParseError::NoBulk(b'*')),
-            ("*1\r\n$1\r\nab\r\n", ParseError::NoEnd),
+            ("*1\r\n*1\r\n", ParseError::ExpectedBulk(b'*')),
+            ("*1\r\n$1\r\nab\r\n", ParseError::MissingCrlf),
             (&"a".repeat(INLINE_BYTES_MAX), ParseError::InlineLength),
         ] {
             assert_eq!(commands(input), Err(error), "{input:.40}");
         }
         for (input, what) in [("*11\r\n", "multibulk"), ("*1\r\n$16385\r\n", "bulk")] {
-            let (_, error) = parse([input.as_bytes()], Bounds::UNAUTHENTICATED);
+            let (_, error) = parse([input.as_bytes()], CommandLimits::UNAUTHENTICATED);
             assert_eq!(error, Some(ParseError::Unauthenticated(what)));
         }
     }

@@ -1,116 +1,126 @@
-//! Gathers the commands that have arrived together, has their operations done at once, and sends the replies in order.
+//! Batches pipelined commands, executes their operations concurrently, and sends the replies in order.
 //!
-//! Reads whose values find no memory are done again one by one, as the client takes the replies. Invariant: no write is gathered after
-//! a read of the same key, so a read that is done again sees nothing of a later command.
+//! If the values read by a batch exceed the memory limit, the values are discarded. The reads are then
+//! retried one command at a time, as the client consumes the replies. Invariant: a write is never added to a
+//! batch that already reads the same key, so a retried read cannot see the effect of a later command.
 
 use std::io;
 use std::mem::take;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::actor::{Effect, Effects, OPERATIONS_MAX, check_results};
 use super::commands::{Finish, Operations};
-use super::error::Answer;
-use super::reply::{Dialect, Reply};
+use super::error::CommandResult;
+use super::reply::{Reply, RespVersion};
+use super::requester::{Effect, Effects, OPERATIONS_MAX, check_results};
 use super::wire::Wire;
 use crate::edge::Edge;
 use crate::node::{NodeError, Operation};
-use crate::runtime::SHORT_BYTES;
+use crate::runtime::SMALL_VALUE_BYTES;
 
-/// A connection keeps the room for so many commands. Freed pages go back to the system at once, so new room is expensive.
-const KEPT_MAX: usize = 16;
+/// Between batches, a connection keeps buffer capacity for at most this many commands. Allocating new buffers
+/// for each batch would be expensive, because the allocator returns freed pages to the OS immediately.
+const RETAINED_CAPACITY: usize = 16;
 
-/// How the reply to a command is sent, by the state of the connection when the command arrived.
+/// The settings for sending a command's reply, captured from the connection's state when the command arrived.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Style {
-    pub(super) dialect: Dialect,
-    /// The client wants no reply.
+pub(super) struct ReplyMode {
+    pub(super) resp_version: RespVersion,
+    /// Whether the client has disabled replies with `CLIENT REPLY`.
     pub(super) is_muted: bool,
-    /// The command is a part of a transaction, which the client must not repeat.
+    /// Whether the command is part of a transaction. If so, its errors are reported as non-retryable.
     pub(super) is_in_transaction: bool,
 }
 
-impl Style {
-    pub(super) async fn send(self, answer: Answer, wire: &mut Wire<'_>) -> io::Result<()> {
-        let reply = answer.unwrap_or_else(|error| {
-            Reply::Error(if self.is_in_transaction { error.not_to_repeat() } else { error })
+impl ReplyMode {
+    pub(super) async fn send(self, result: CommandResult, wire: &mut Wire<'_>) -> io::Result<()> {
+        let reply = result.unwrap_or_else(|error| {
+            Reply::Error(if self.is_in_transaction { error.non_retryable() } else { error })
         });
-        if self.is_muted { Ok(()) } else { wire.send(&reply, self.dialect).await }
+        if self.is_muted { Ok(()) } else { wire.send(&reply, self.resp_version).await }
     }
 }
 
-/// The commands that wait for their replies.
+/// A batch of commands that are waiting to be executed and replied to.
 #[derive(Default)]
 pub(super) struct Pipeline {
-    waiting: Vec<(Waiting, Style)>,
-    /// Tasks share them while they are done.
+    pending: Vec<(Pending, ReplyMode)>,
+    /// The operations of all queued commands. The `Arc` lets concurrent tasks execute the operations without
+    /// copying them.
     operations: Arc<Vec<Operation>>,
 }
 
-enum Waiting {
-    /// Its reply is known, and waits for those before it.
-    Turn(Answer),
-    /// For these operations.
+enum Pending {
+    /// The reply is ready, but must wait until the replies to earlier commands are sent.
+    Ready(CommandResult),
+    /// The reply will be built from the results of the operations in this range.
     Effects(Range<usize>, Finish),
 }
 
 impl Pipeline {
     pub(super) fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
+        self.pending.is_empty()
     }
 
-    /// Whether a command with these operations can be done together with those that wait.
-    pub(super) fn takes(&self, new: &[Operation]) -> bool {
+    /// Whether a command with these operations can join the current batch.
+    pub(super) fn can_batch(&self, new: &[Operation]) -> bool {
         let was_read = |write: &Operation| {
             self.operations.iter().any(|read| {
                 read.key().slot() == write.key().slot() && !read.is_write() && read.key() == write.key()
             })
         };
-        // An edit that brings a value cannot be done again, so no other command may use up the memory for values.
-        let is_alone = |operations: &[Operation]| operations.first().is_some_and(Operation::shows_entry);
-        (self.operations.is_empty() || !is_alone(new) && !is_alone(&self.operations))
-            && self.waiting.len() < OPERATIONS_MAX
+        // A read-modify-write that returns a value must run in its own batch. Otherwise, other commands could
+        // use up the memory needed to return the value. Unlike a read, a read-modify-write cannot be retried
+        // when that happens.
+        let needs_own_batch =
+            |operations: &[Operation]| operations.first().is_some_and(Operation::returns_entry);
+        (self.operations.is_empty() || !needs_own_batch(new) && !needs_own_batch(&self.operations))
+            && self.pending.len() < OPERATIONS_MAX
             && self.operations.len() + new.len() <= OPERATIONS_MAX
-            && !new.iter().filter(|one| one.is_write()).any(was_read)
+            && !new.iter().filter(|operation| operation.is_write()).any(was_read)
     }
 
-    pub(super) fn push_answer(&mut self, answer: Answer, style: Style) {
-        self.waiting.push((Waiting::Turn(answer), style));
+    pub(super) fn push_reply(&mut self, result: CommandResult, mode: ReplyMode) {
+        self.pending.push((Pending::Ready(result), mode));
     }
 
-    pub(super) fn push(&mut self, operations: Operations, finish: Finish, style: Style) {
+    pub(super) fn push(&mut self, operations: Operations, finish: Finish, mode: ReplyMode) {
         let first = self.operations.len();
         Arc::make_mut(&mut self.operations).extend(operations);
-        self.waiting.push((Waiting::Effects(first..self.operations.len(), finish), style));
+        self.pending.push((Pending::Effects(first..self.operations.len(), finish), mode));
     }
 
-    /// Does all operations, and adds the replies to the wire.
-    pub(super) async fn settle(&mut self, edge: &Edge, wire: &mut Wire<'_>) -> io::Result<()> {
+    /// Executes all pending operations and writes the replies to `wire`.
+    pub(super) async fn flush(&mut self, edge: &Edge, wire: &mut Wire<'_>) -> io::Result<()> {
         let operations = &self.operations;
-        let mut effects = Effects::of(edge, operations).await;
-        let reads_again = self.waiting.len() > 1 && operations.len() > 1 && !effects.fit();
-        if reads_again {
+        let mut effects = Effects::execute(edge, operations).await;
+        let retry_reads = self.pending.len() > 1 && operations.len() > 1 && !effects.fits_in_memory();
+        if retry_reads {
             effects.drop_reads(operations);
         }
-        for (waiting, style) in self.waiting.drain(..) {
-            let mut again = None;
-            let answer = match waiting {
-                Waiting::Turn(answer) => answer,
-                Waiting::Effects(range, finish) => {
-                    let own = &operations[range.clone()];
-                    let results = if reads_again && !own.iter().any(Operation::is_write) {
-                        &mut again.insert(Box::pin(Effects::of(edge, &Arc::new(own.to_vec()))).await).results
-                            [..]
+        for (pending, mode) in self.pending.drain(..) {
+            let mut retried = None;
+            let result = match pending {
+                Pending::Ready(result) => result,
+                Pending::Effects(range, finish) => {
+                    let command_operations = &operations[range.clone()];
+                    let results = if retry_reads && !command_operations.iter().any(Operation::is_write) {
+                        &mut retried
+                            .insert(
+                                Box::pin(Effects::execute(edge, &Arc::new(command_operations.to_vec())))
+                                    .await,
+                            )
+                            .results[..]
                     } else {
                         &mut effects.results[range]
                     };
-                    let checked = check_results(edge, own, results);
+                    let checked = check_results(edge, command_operations, results);
                     checked.and_then(|()| finish(&mut results.iter_mut().flatten().map(take)))
                 }
             };
-            style.send(answer, wire).await?;
+            mode.send(result, wire).await?;
         }
-        if self.waiting.capacity().max(self.operations.capacity()) > KEPT_MAX {
+        if self.pending.capacity().max(self.operations.capacity()) > RETAINED_CAPACITY {
             *self = Pipeline::default();
         }
         Arc::make_mut(&mut self.operations).clear();
@@ -119,17 +129,18 @@ impl Pipeline {
 }
 
 impl Effects {
-    /// Whether all values were read, and there is memory to keep them until the client has taken them. Long ones have theirs already.
-    fn fit(&self) -> bool {
+    /// Tries to reserve memory for the small values that the batch read. Large values already have
+    /// reservations. Returns `true` if all values fit.
+    fn fits_in_memory(&self) -> bool {
         let is_too_large = |result: &Result<Effect, _>| matches!(result, Err(NodeError::TooLarge(_)));
         let lengths =
             self.results.iter().flatten().flat_map(|effect| &effect.entry).map(|entry| entry.value.len());
-        let short = lengths.filter(|bytes| *bytes <= SHORT_BYTES).sum();
+        let small_bytes = lengths.filter(|bytes| *bytes <= SMALL_VALUE_BYTES).sum();
         !self.results.iter().any(is_too_large)
-            && self.memory.as_ref().is_none_or(|memory| memory.try_hold(short))
+            && self.memory.as_ref().is_none_or(|memory| memory.try_hold(small_bytes))
     }
 
-    /// Lets go of what was read, and of its memory.
+    /// Drops the values that were read and releases their memory.
     fn drop_reads(&mut self, operations: &[Operation]) {
         self.memory = None;
         let reads = self.results.iter_mut().zip(operations).filter(|(_, operation)| !operation.is_write());

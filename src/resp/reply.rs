@@ -1,6 +1,6 @@
-//! Replies as values, and their bytes in RESP2 and RESP3.
+//! The reply type and its RESP2 and RESP3 encodings.
 //!
-//! Invariant: a long value is not copied; it is sent from the buffer in which the store or a link holds it.
+//! Invariant: large values are sent zero-copy, directly from the store's or the link's buffer.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -8,39 +8,39 @@ use std::io::IoSlice;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::error::Error;
-use crate::runtime::SHORT_BYTES;
+use crate::runtime::SMALL_VALUE_BYTES;
 
-/// The version of the protocol that a connection speaks.
+/// The protocol version of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Dialect {
+pub(super) enum RespVersion {
     #[default]
     Resp2 = 2,
     Resp3 = 3,
 }
 
-/// The answer to a command.
+/// The reply to a command.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Reply {
     Status(&'static str),
     Error(Error),
     Integer(i64),
     Bulk(Bytes),
-    /// Lines for people: a verbatim string in RESP3.
+    /// Human-readable text: a verbatim string in RESP3.
     Text(String),
     Null,
-    /// What RESP2 has in place of an array that is not there.
+    /// The null array of RESP2.
     NullArray,
     Array(Vec<Reply>),
-    /// The head of an array whose elements are the next replies.
-    ArrayOf(usize),
-    /// Keys and values in turn, which RESP2 sends as an array.
+    /// An array header. The array's elements are sent as separate replies after it.
+    ArrayHeader(usize),
+    /// Interleaved keys and values. Sent as a flat array in RESP2.
     Map(Vec<Reply>),
 }
 
 impl Reply {
     pub(super) const OK: Reply = Reply::Status("OK");
 
-    /// A bulk string with a copy of these bytes.
+    /// Copies `bytes` into a bulk string.
     pub(super) fn bulk(bytes: impl AsRef<[u8]>) -> Reply {
         Reply::Bulk(Bytes::copy_from_slice(bytes.as_ref()))
     }
@@ -55,8 +55,8 @@ impl Reply {
 }
 
 impl From<bool> for Reply {
-    fn from(is_so: bool) -> Reply {
-        Reply::Integer(is_so.into())
+    fn from(value: bool) -> Reply {
+        Reply::Integer(value.into())
     }
 }
 
@@ -66,42 +66,45 @@ impl From<Option<Bytes>> for Reply {
     }
 }
 
-/// The bytes that are still to be sent.
+/// Encoded replies waiting to be sent.
 #[derive(Debug, Default)]
 pub(super) struct Output {
-    /// Long values, each after the bytes before it.
+    /// A queue of output chunks: runs of encoded bytes, alternating with large values that are sent without
+    /// copying.
     parts: VecDeque<Bytes>,
-    /// What follows them.
+    /// The most recently encoded bytes, which are sent after `parts`.
     tail: BytesMut,
 }
 
 impl Output {
-    pub(super) fn push(&mut self, reply: &Reply, dialect: Dialect) {
-        self.begin(reply, dialect).iter().for_each(|element| self.push(element, dialect));
+    pub(super) fn push(&mut self, reply: &Reply, resp_version: RespVersion) {
+        self.begin(reply, resp_version).iter().for_each(|element| self.push(element, resp_version));
     }
 
-    /// Adds a reply without its elements, and returns those.
-    pub(super) fn begin<'a>(&mut self, reply: &'a Reply, dialect: Dialect) -> &'a [Reply] {
-        match (reply, dialect) {
+    /// Encodes a reply. For an array or map, encodes only the header and returns the elements for the caller
+    /// to encode.
+    pub(super) fn begin<'a>(&mut self, reply: &'a Reply, resp_version: RespVersion) -> &'a [Reply] {
+        match (reply, resp_version) {
             (Reply::Status(status), _) => self.line(b'+', status.as_bytes()),
-            // An error may quote what the client sent.
+            // Replace line breaks with spaces. An error may quote client input, and a line break would end
+            // the reply early.
             (Reply::Error(error), _) => {
                 self.line(b'-', error.to_string().replace(['\r', '\n'], " ").as_bytes());
             }
             (Reply::Integer(number), _) => self.number(b':', *number),
-            (Reply::Bulk(value), _) if value.len() > SHORT_BYTES => {
+            (Reply::Bulk(value), _) if value.len() > SMALL_VALUE_BYTES => {
                 self.number(b'$', value.len());
                 self.parts.extend([self.tail.split().freeze(), value.clone()]);
                 self.tail.put_slice(b"\r\n");
             }
             (Reply::Bulk(value), _) => self.string(b'$', value),
-            (Reply::Text(text), Dialect::Resp2) => self.string(b'$', text.as_bytes()),
-            (Reply::Text(text), Dialect::Resp3) => self.string(b'=', format!("txt:{text}").as_bytes()),
-            (Reply::Null | Reply::NullArray, Dialect::Resp3) => self.line(b'_', b""),
-            (Reply::Null, Dialect::Resp2) => self.number(b'$', -1),
-            (Reply::NullArray, Dialect::Resp2) => self.number(b'*', -1),
-            (Reply::ArrayOf(length), _) => self.number(b'*', *length),
-            (Reply::Map(elements), Dialect::Resp3) => self.number(b'%', elements.len() / 2),
+            (Reply::Text(text), RespVersion::Resp2) => self.string(b'$', text.as_bytes()),
+            (Reply::Text(text), RespVersion::Resp3) => self.string(b'=', format!("txt:{text}").as_bytes()),
+            (Reply::Null | Reply::NullArray, RespVersion::Resp3) => self.line(b'_', b""),
+            (Reply::Null, RespVersion::Resp2) => self.number(b'$', -1),
+            (Reply::NullArray, RespVersion::Resp2) => self.number(b'*', -1),
+            (Reply::ArrayHeader(length), _) => self.number(b'*', *length),
+            (Reply::Map(elements), RespVersion::Resp3) => self.number(b'%', elements.len() / 2),
             (Reply::Array(elements) | Reply::Map(elements), _) => self.number(b'*', elements.len()),
         }
         if let Reply::Array(elements) | Reply::Map(elements) = reply { elements } else { &[] }
@@ -123,9 +126,9 @@ impl Output {
         self.tail.extend_from_slice(b"\r\n");
     }
 
-    /// Whether so much has gathered that it should be sent before more is added.
+    /// Whether the buffer should be flushed before more replies are added.
     pub(super) fn is_full(&self) -> bool {
-        !self.parts.is_empty() || self.tail.len() > 2 * SHORT_BYTES
+        !self.parts.is_empty() || self.tail.len() > 2 * SMALL_VALUE_BYTES
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -137,7 +140,7 @@ impl Output {
         self.parts.iter().map(|part| &part[..]).chain([&self.tail[..]]).map(IoSlice::new)
     }
 
-    /// Drops bytes that were sent. After the last ones it keeps a short buffer at most.
+    /// Discards bytes that have been sent. If the buffer becomes empty, frees any large allocation.
     pub(super) fn advance(&mut self, mut bytes: usize) {
         while let Some(part) = self.parts.front_mut() {
             if bytes < part.len() {
@@ -147,7 +150,7 @@ impl Output {
             self.parts.pop_front();
         }
         self.tail.advance(bytes);
-        if self.tail.is_empty() && self.tail.try_reclaim(SHORT_BYTES) {
+        if self.tail.is_empty() && self.tail.try_reclaim(SMALL_VALUE_BYTES) {
             *self = Output::default();
         }
     }

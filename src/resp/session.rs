@@ -1,6 +1,6 @@
-//! The state of one connection: who the client is, its database, its dialect and its transaction.
+//! Per-connection state: the client's identity, selected database, protocol version and transaction.
 //!
-//! Invariant: a client is served by its API key as the file has it now, not as it was at `AUTH`.
+//! Invariant: changes to the API key file also apply to clients that have already authenticated.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,53 +10,53 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tracing::warn;
 
-use super::actor::Actor;
 use super::commands::transaction::Transaction;
 use super::error::Error;
-use super::parser::Bounds;
-use super::pipeline::Style;
-use super::reply::Dialect;
+use super::parser::CommandLimits;
+use super::pipeline::ReplyMode;
+use super::reply::RespVersion;
+use super::requester::Requester;
 use super::{Port, Resp, Shared};
 use crate::edge::{Caller, Denial, Principal};
-use crate::model::{Database, UptimeMs};
 use crate::security::Right;
 use crate::telemetry::Limit;
+use crate::types::{Database, UptimeMs};
 
 pub(super) struct Session<'a> {
     pub(super) shared: &'a Arc<Shared>,
     pub(super) port: Port,
     pub(super) caller: &'a Caller,
     pub(super) id: u64,
-    /// Who the client is, or why it is not served.
-    pub(super) actor: Result<Actor, Denial>,
+    /// The authenticated client, or the reason why access is denied.
+    pub(super) requester: Result<Requester, Denial>,
     api_key: Option<String>,
     pub(super) database: Database,
-    pub(super) dialect: Dialect,
+    pub(super) resp_version: RespVersion,
     pub(super) replies: Replies,
     pub(super) transaction: Transaction,
-    /// The table of slots that the client is believed to have; see `commands::cluster`.
-    pub(super) table: u64,
-    /// Whether the connection ends after this command.
-    pub(super) is_over: bool,
+    /// The version of the slot table that the client is assumed to have; see `commands::cluster`.
+    pub(super) table_version: u64,
+    /// Whether to close the connection after this command.
+    pub(super) is_closing: bool,
 }
 
 /// Which commands get a reply (`CLIENT REPLY`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Replies {
     All,
-    /// So many get none, then all get one.
-    After(u8),
+    /// Skip this many replies, then return to `All`.
+    Skip(u8),
     None,
 }
 
-/// The connections that are open, for `CLIENT LIST`.
+/// The open connections, for `CLIENT LIST`.
 #[derive(Default)]
 pub(super) struct Clients {
     last_id: AtomicU64,
     pub(super) open: Mutex<BTreeMap<u64, Client>>,
 }
 
-/// What a client has said of itself.
+/// The details of one connection, as shown by `CLIENT LIST`.
 #[derive(Clone)]
 pub(super) struct Client {
     pub(super) address: SocketAddr,
@@ -65,112 +65,125 @@ pub(super) struct Client {
     pub(super) library: String,
     pub(super) library_version: String,
     pub(super) database: Database,
-    pub(super) dialect: Dialect,
+    pub(super) resp_version: RespVersion,
 }
 
 impl<'a> Session<'a> {
     pub(super) fn new(Resp { shared, port }: &'a Resp, caller: &'a Caller) -> Session<'a> {
         let id = shared.clients.last_id.fetch_add(1, Ordering::Relaxed) + 1;
-        let (name, library, library_version, database, dialect) = Default::default();
-        let (address, since) = (caller.address, shared.edge.node.uptime_ms());
-        let client = Client { address, since, name, library, library_version, database, dialect };
+        let (name, library, library_version, database, resp_version) = Default::default();
+        let (address, since) = (caller.address, shared.edge.node.clock.uptime_ms());
+        let client = Client { address, since, name, library, library_version, database, resp_version };
         shared.clients.open.lock().insert(id, client);
         Session {
             shared,
             port: *port,
             caller,
             id,
-            actor: identify(shared, caller, None),
+            requester: identify(shared, caller, None),
             api_key: None,
             database,
-            dialect,
+            resp_version,
             replies: Replies::All,
             transaction: Transaction::default(),
-            table: if *port == Port::Cluster { shared.table().version } else { 0 },
-            is_over: false,
+            table_version: if *port == Port::Cluster { shared.table().version } else { 0 },
+            is_closing: false,
         }
     }
 
-    /// The client, unless it is not served.
-    pub(super) fn actor(&self) -> Result<&Actor, Error> {
-        self.actor.as_ref().map_err(|denial| {
+    /// The authenticated client, or an error if access is denied.
+    pub(super) fn requester(&self) -> Result<&Requester, Error> {
+        self.requester.as_ref().map_err(|denial| {
             let limit = if matches!(denial, Denial::NoKeys) { Limit::Forbidden } else { Limit::Unauthorized };
-            self.shared.edge.node.metrics().refuse(limit);
+            self.shared.edge.node.metrics.refuse(limit);
             denial.into()
         })
     }
 
-    /// Serves the client by this API key from now on. `name` has to be that of the key, or `default`.
+    /// Authenticates the connection with an API key. `name` must be the key's name or `default`.
     pub(super) fn authenticate(&mut self, name: &[u8], api_key: &[u8]) -> Result<(), Error> {
         let api_key = String::from_utf8_lossy(api_key);
-        let is_named =
-            |actor: &Actor| name == b"default" || actor.principal.key_name().map(str::as_bytes) == Some(name);
+        let name_matches = |requester: &Requester| {
+            name == b"default" || requester.principal.key_name().map(str::as_bytes) == Some(name)
+        };
         match identify(self.shared, self.caller, Some(&api_key)) {
-            Ok(actor) if is_named(&actor) => {
-                // Without API keys any text would do, however long it is.
-                self.api_key = matches!(actor.principal, Principal::Client(_)).then(|| api_key.into());
-                self.actor = Ok(actor);
+            Ok(requester) if name_matches(&requester) => {
+                // Store the API key only if it matched a configured one. If no API keys are configured,
+                // authentication accepts any string. Storing that string would let a client waste memory by
+                // sending a very large one.
+                self.api_key = matches!(requester.principal, Principal::Client(_)).then(|| api_key.into());
+                self.requester = Ok(requester);
                 Ok(())
             }
             Err(denial @ Denial::NoKeys) => Err((&denial).into()),
             _ => {
-                self.shared.edge.node.metrics().refuse(Limit::Unauthorized);
-                if self.shared.complaints.is_due(()) {
+                self.shared.edge.node.metrics.refuse(Limit::Unauthorized);
+                if self.shared.log_limiter.should_log(()) {
                     let peer = self.caller.address;
-                    warn!(%peer, "refused AUTH without a right API key; more of these are counted, not logged, for a minute");
+                    warn!(%peer, log_rate_limited = true, "AUTH rejected: invalid API key");
                 }
-                Err(Error::fixed("WRONGPASS", "invalid username-password pair or user is disabled."))
+                Err(Error::from_static("WRONGPASS", "invalid username-password pair or user is disabled."))
             }
         }
     }
 
-    /// Looks the API key up again if the file has changed what it grants.
-    pub(super) fn follow_keys(&mut self) {
-        if self.actor.as_ref().is_ok_and(|actor| !self.shared.edge.authorizer.admits_still(&actor.principal))
+    /// Re-authenticates the client if a reload of the API key file changed its permissions.
+    pub(super) fn refresh_auth(&mut self) {
+        if self
+            .requester
+            .as_ref()
+            .is_ok_and(|requester| !self.shared.edge.authorizer.is_still_valid(&requester.principal))
         {
-            self.actor = identify(self.shared, self.caller, self.api_key.as_deref());
+            self.requester = identify(self.shared, self.caller, self.api_key.as_deref());
         }
     }
 
-    /// Whether the client may call `/admin`, too.
+    /// Returns whether the client has operator permission, which is the permission that the `/admin` HTTP API
+    /// requires.
     pub(super) fn is_operator(&self) -> bool {
         let is_local = || is_local(self.caller);
         self.shared.edge.authorizer.operator(self.api_key.as_deref(), is_local, Right::Operate).is_ok()
     }
 
-    /// Goes back to the state of a new connection.
+    /// Resets the session to the state of a new connection.
     pub(super) fn reset(&mut self) {
-        (self.actor, self.api_key) = (identify(self.shared, self.caller, None), None);
-        (self.database, self.dialect, self.transaction) = Default::default();
+        (self.requester, self.api_key) = (identify(self.shared, self.caller, None), None);
+        (self.database, self.resp_version, self.transaction) = Default::default();
         self.replies = Replies::All;
-        self.describe(|client| client.name.clear());
+        self.with_client_info(|client| client.name.clear());
     }
 
-    /// Reads or changes what `CLIENT LIST` says of this connection, and brings the rest of it up to date.
-    pub(super) fn describe<T: Default>(&self, change: impl FnOnce(&mut Client) -> T) -> T {
+    /// Updates this connection's `CLIENT LIST` entry with the current database and protocol version, then
+    /// calls `change` on the entry.
+    pub(super) fn with_client_info<T: Default>(&self, change: impl FnOnce(&mut Client) -> T) -> T {
         let mut open = self.shared.clients.open.lock();
         let Some(client) = open.get_mut(&self.id) else { return T::default() };
-        (client.database, client.dialect) = (self.database, self.dialect);
+        (client.database, client.resp_version) = (self.database, self.resp_version);
         change(client)
     }
 
-    /// How long the next command may be.
-    pub(super) fn bounds(&self) -> Bounds {
-        if self.actor.is_ok() { Bounds::new(self.shared.value_bytes_max) } else { Bounds::UNAUTHENTICATED }
+    /// The size limits for the next command.
+    pub(super) fn command_limits(&self) -> CommandLimits {
+        if self.requester.is_ok() {
+            CommandLimits::new(self.shared.value_bytes_max)
+        } else {
+            CommandLimits::UNAUTHENTICATED
+        }
     }
 
-    /// Whether the next command cannot be redirected, queued or muted.
+    /// Returns `true` if the next command needs no special handling. This means that `MOVED` redirects do not
+    /// apply, no transaction is open, and replies are not suppressed.
     pub(super) fn is_plain(&self) -> bool {
         self.port == Port::Plain && !self.transaction.is_open() && self.replies == Replies::All
     }
 
-    /// The style of the reply to the command that was just planned.
-    pub(super) fn next_style(&mut self) -> Style {
-        let is_muted = !matches!(self.replies, Replies::All | Replies::After(0));
-        if let Replies::After(left) = self.replies {
-            self.replies = left.checked_sub(1).map_or(Replies::All, Replies::After);
+    /// Returns the reply mode for the current command, and advances the `CLIENT REPLY SKIP` counter.
+    pub(super) fn next_reply_mode(&mut self) -> ReplyMode {
+        let is_muted = !matches!(self.replies, Replies::All | Replies::Skip(0));
+        if let Replies::Skip(left) = self.replies {
+            self.replies = left.checked_sub(1).map_or(Replies::All, Replies::Skip);
         }
-        Style { dialect: self.dialect, is_muted, is_in_transaction: false }
+        ReplyMode { resp_version: self.resp_version, is_muted, is_in_transaction: false }
     }
 }
 
@@ -180,8 +193,8 @@ impl Drop for Session<'_> {
     }
 }
 
-fn identify(shared: &Shared, caller: &Caller, api_key: Option<&str>) -> Result<Actor, Denial> {
-    Ok(Actor {
+fn identify(shared: &Shared, caller: &Caller, api_key: Option<&str>) -> Result<Requester, Denial> {
+    Ok(Requester {
         principal: shared.edge.authorizer.client(api_key, || is_local(caller))?,
         edge: shared.edge.clone(),
     })

@@ -1,6 +1,7 @@
-//! The bytes of one connection: what has arrived, what is to be sent, and the memory that they take.
+//! Buffered I/O for one connection, with memory accounting.
 //!
-//! Invariant: no reply is added while the client has not taken a full buffer, so a client that reads nothing is held back.
+//! Invariant: no reply is added while the output buffer is full. This applies backpressure to clients that do
+//! not read their replies.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -12,15 +13,15 @@ use futures_util::FutureExt;
 use smallvec::SmallVec;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::reply::{Dialect, Output, Reply};
-use crate::edge::{BodyPermit, Edge, TimeoutStream, UNCOUNTED_BYTES, part};
+use super::reply::{Output, Reply, RespVersion};
+use crate::edge::{BodyPermit, Edge, TimeoutStream, UNCOUNTED_BYTES, send_and_close};
 use crate::link::BATCH_BYTES_MAX;
 use crate::node::NodeError;
-use crate::runtime::SHORT_BYTES;
+use crate::runtime::SMALL_VALUE_BYTES;
 
-/// How much of a pipeline is read before its first command is done.
+/// Maximum number of bytes of pipelined input to read before executing the first command.
 const PIPELINE_BYTES: usize = 64 << 10;
-/// The most that one read takes.
+/// Maximum size of a single read.
 const READ_BYTES_MAX: usize = 256 << 10;
 
 pub(super) struct Wire<'a> {
@@ -28,11 +29,11 @@ pub(super) struct Wire<'a> {
     stream: TimeoutStream,
     pub(super) input: BytesMut,
     output: Output,
-    /// The memory of the input, once there is more than a little.
+    /// The memory reservation for `input`. A small input buffer does not need a reservation.
     permit: Option<BodyPermit>,
-    /// Whether the last read took all that it had room for, so that more may have arrived.
+    /// Whether the last read filled its buffer, in which case more data may be available.
     is_filled: bool,
-    /// Whether more than a little may be read before it is needed. That is not so until the client has shown its API key.
+    /// Whether the connection may reserve memory for read-ahead. `false` until the client has authenticated.
     pub(super) may_read_ahead: bool,
 }
 
@@ -42,7 +43,7 @@ impl<'a> Wire<'a> {
         Wire { edge, stream, input, output, permit: None, is_filled: false, may_read_ahead: false }
     }
 
-    /// Waits for more bytes. False at the end of the input.
+    /// Waits for more input. Returns false at EOF.
     pub(super) async fn read(&mut self) -> io::Result<bool> {
         let bytes_max = self.input.len().clamp(UNCOUNTED_BYTES, READ_BYTES_MAX);
         self.read_at_most(bytes_max).await
@@ -55,22 +56,24 @@ impl<'a> Wire<'a> {
         Ok(bytes > 0)
     }
 
-    /// Reads what else of a pipeline has arrived, if there is memory for it.
+    /// Reads any pipelined input that has already arrived, without blocking. Does nothing if no memory can be
+    /// reserved for the input.
     pub(super) fn read_rest(&mut self) -> io::Result<()> {
-        if self.is_filled && self.input.len() < PIPELINE_BYTES && self.has_room(PIPELINE_BYTES) {
+        if self.is_filled && self.input.len() < PIPELINE_BYTES && self.try_reserve(PIPELINE_BYTES) {
             self.read_at_most(PIPELINE_BYTES - self.input.len()).now_or_never().transpose()?;
         }
         Ok(())
     }
 
-    fn has_room(&mut self, bytes: usize) -> bool {
+    fn try_reserve(&mut self, bytes: usize) -> bool {
         self.may_read_ahead && self.edge.bodies.try_count(self.permit.get_or_insert_default(), bytes)
     }
 
-    /// Counts the input, and so many bytes of commands that were taken from it.
+    /// Reserves memory for the input buffer and for the commands that have already been parsed. `taken` is
+    /// the size of those commands in bytes.
     ///
     /// # Errors
-    /// If the long requests of all clients leave no room.
+    /// Fails if the shared memory budget for large requests is exhausted.
     pub(super) async fn count(&mut self, taken: usize) -> Result<(), NodeError> {
         let bytes = self.input.len() + taken;
         if bytes > UNCOUNTED_BYTES {
@@ -79,27 +82,29 @@ impl<'a> Wire<'a> {
         Ok(())
     }
 
-    /// Gives back the memory of long commands, unless the input and the `taken` bytes still need it.
+    /// Releases the memory reservation if the buffered input and the parsed commands are small enough not to
+    /// need one. `taken` is the size of the parsed commands, in bytes.
     pub(super) fn shrink(&mut self, taken: usize) {
-        if self.input.len() + taken <= SHORT_BYTES && self.permit.take().is_some() {
+        if self.input.len() + taken <= SMALL_VALUE_BYTES && self.permit.take().is_some() {
             self.input = BytesMut::from(&self.input[..]);
         }
     }
 
-    /// Adds a reply, and sends what has gathered if that is much.
-    pub(super) async fn send(&mut self, reply: &Reply, dialect: Dialect) -> io::Result<()> {
-        // The elements may be one value many times.
-        for element in self.output.begin(reply, dialect) {
+    /// Buffers a reply, and flushes if the buffer is full.
+    pub(super) async fn send(&mut self, reply: &Reply, resp_version: RespVersion) -> io::Result<()> {
+        // Flush between array elements, so that a large reply is never buffered in full. A reply can be very
+        // large if it repeats the same value many times.
+        for element in self.output.begin(reply, resp_version) {
             if self.output.is_full() {
                 self.flush().await?;
             }
-            self.output.push(element, dialect);
+            self.output.push(element, resp_version);
         }
         if self.output.is_full() { self.flush().await } else { Ok(()) }
     }
 
-    /// Sends all replies. While the client takes nothing, this reads ahead: many clients write a whole pipeline before they read, and
-    /// both sides would wait for each other.
+    /// Sends all buffered replies. Keeps reading input while the socket is not writable, to avoid a deadlock:
+    /// many clients write a whole pipeline before they read any replies.
     pub(super) async fn flush(&mut self) -> io::Result<()> {
         while !self.output.is_empty() {
             poll_fn(|cx| {
@@ -126,23 +131,25 @@ impl<'a> Wire<'a> {
         Poll::Ready(if written == 0 { Err(io::ErrorKind::WriteZero.into()) } else { Ok(()) })
     }
 
-    /// Reads what has arrived, up to a quarter of the memory for all long requests.
+    /// Reads available input into the buffer without waiting. Stops once the buffer holds `BATCH_BYTES_MAX`
+    /// bytes or a quarter of `--max-body-memory`, whichever is less.
     fn read_ahead(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let bytes_max = (self.edge.limits.body_memory_bytes / 4).min(BATCH_BYTES_MAX);
-        while self.input.len() < bytes_max && self.has_room(self.input.len() + SHORT_BYTES) {
-            if pin!(self.read_at_most(SHORT_BYTES)).poll(cx)? != Poll::Ready(true) {
+        while self.input.len() < bytes_max && self.try_reserve(self.input.len() + SMALL_VALUE_BYTES) {
+            if pin!(self.read_at_most(SMALL_VALUE_BYTES)).poll(cx)? != Poll::Ready(true) {
                 break;
             }
         }
         Ok(())
     }
 
-    /// Sends all replies, and waits a moment until the client has read them.
+    /// Sends all buffered replies and closes the connection, lingering briefly so that the client can read
+    /// them.
     pub(super) async fn close(&mut self) -> io::Result<()> {
         self.may_read_ahead = false;
         self.flush().await?;
         (self.input, self.permit) = (BytesMut::new(), None);
-        part(&mut self.stream, b"").await;
+        send_and_close(&mut self.stream, b"").await;
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! A node for the examples of the documentation.
+//! Runs a node for doctests.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -16,19 +16,22 @@ struct Command {
     node: NodeArgs,
 }
 
-/// Runs an example with a node of its own, whose address it gets.
+/// Starts a node and runs `example` with its address.
 ///
 /// # Panics
-/// If the example fails, or the node does not start.
+/// Panics if the node fails to start or the example returns an error.
 pub fn example<E: Debug>(example: impl AsyncFnOnce(String) -> Result<(), E>) {
     let args = Command::parse_from(["node", "--listen", "127.0.0.1:0", "--max-memory", "16MiB"]).node;
-    let config = Config::try_from(&args).expect("settings that fit together");
-    let security = Arc::new(Security::load(SecurityConfig::default()).expect("no files to read"));
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("threads");
+    let config = Config::try_from(&args).expect("example configuration should be valid");
+    let security = Arc::new(
+        Security::load(SecurityConfig::default()).expect("default security configuration should load"),
+    );
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("runtime should start");
     runtime.block_on(async {
-        let bound = bind(&config).await.expect("a free port");
+        let bound = bind(&config).await.expect("a port should be free");
         let server = start(config, security, bound, NodeClock::system(), &mut rand::rng());
-        server.node().joined().await;
-        example(server.address().to_string()).await.expect("the example works");
+        server.node().lifecycle.joined().await;
+        example(server.address().to_string()).await.expect("example should succeed");
     });
 }

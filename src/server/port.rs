@@ -1,7 +1,7 @@
-//! The one port of a node: the first line of a connection tells whether it speaks HTTP or Redis.
+//! Serves HTTP and Redis on one port, by detecting the protocol from a connection's first line.
 //!
-//! No client of either protocol waits for the server to speak. Invariant: whatever a browser can be made to send is HTTP, so no web
-//! page can have its request read as commands.
+//! In both protocols, the client sends data before the server does. Invariant: anything that a browser can
+//! send is classified as HTTP, so a malicious web page cannot run Redis commands.
 
 use std::io;
 
@@ -11,13 +11,14 @@ use tokio::io::AsyncReadExt;
 use crate::edge::{Caller, ConnectionState, Protocol, Rejection, TimeoutStream};
 use crate::http::Http;
 use crate::resp::Resp;
-use crate::runtime::SHORT_BYTES;
+use crate::runtime::SMALL_VALUE_BYTES;
 use crate::security;
 
-/// As much as hyper reads at first. It takes a second buffer for the rest of a request that it gets in smaller parts.
+/// The size of the first read, which matches hyper's initial read size. With a smaller read, hyper would
+/// allocate a second buffer for the rest of the request.
 const READ_BYTES: usize = 8 << 10;
 
-/// Both protocols.
+/// Dispatches each connection to the HTTP or the Redis handler.
 pub(super) struct SharedPort {
     pub(super) http: Http,
     pub(super) resp: Resp,
@@ -37,7 +38,7 @@ impl Protocol for SharedPort {
             if stream.read_buf(&mut (&mut first).limit(READ_BYTES)).await? == 0 {
                 break true;
             }
-            // Both protocols ignore empty lines before a request.
+            // Skip leading empty lines, which both protocols ignore.
             first.advance(first.iter().take_while(|byte| b"\r\n".contains(byte)).count());
             if let Some(is_http) = is_http(&first, searched) {
                 break is_http;
@@ -47,7 +48,7 @@ impl Protocol for SharedPort {
         if is_http {
             return self.http.serve(stream, caller, state).await;
         }
-        // In a box, so that HTTP connections do not carry it.
+        // Box the Redis handler's future so that HTTP connections do not have to allocate space for it.
         Box::pin(self.resp.serve(stream, caller, state)).await
     }
 
@@ -56,18 +57,21 @@ impl Protocol for SharedPort {
     }
 }
 
-/// Whether a connection that begins so speaks HTTP. None if that takes more bytes. The `searched` ones have no end of a line.
+/// Returns whether a connection is HTTP, based on the bytes received so far (`first`). Returns `None` if more
+/// bytes are needed. `searched` is the number of leading bytes that are already known to contain no newline.
 fn is_http(first: &[u8], searched: usize) -> Option<bool> {
     match *first.first()? {
         b'*' => return Some(false),
-        // A handshake of TLS at a port without it has no line, and is refused at once.
+        // The client is starting a TLS handshake on a plaintext port, so do not wait for a newline. Pass the
+        // connection to the HTTP handler, which rejects it immediately.
         security::FIRST_BYTE => return Some(true),
         _ => {}
     }
     match first[searched..].iter().position(|byte| *byte == b'\n') {
         Some(end) => Some(first[..searched + end].windows(6).any(|part| part == b" HTTP/")),
-        // A line of this length is too long for any key. If a path follows its first word, HTTP has the better error.
-        None if first.len() > SHORT_BYTES => {
+        // The first line is too long to be valid, so stop waiting for a newline. If the second word looks
+        // like a URL path, treat the connection as HTTP so that the client gets a more useful error.
+        None if first.len() > SMALL_VALUE_BYTES => {
             Some(first.split(|byte| *byte == b' ').nth(1).is_some_and(|target| target.starts_with(b"/")))
         }
         None => None,
@@ -79,9 +83,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_line_tells_the_protocol() {
-        let long = "x".repeat(SHORT_BYTES);
-        for (first, wanted) in [
+    fn first_line_determines_the_protocol() {
+        let long = "x".repeat(SMALL_VALUE_BYTES);
+        for (first, expected) in [
             ("*", Some(false)),
             ("PING\r\n", Some(false)),
             ("GET /a\r\nGET /a HTTP/1.1\r\n", Some(false)),
@@ -91,7 +95,7 @@ mod tests {
             (&format!("POST /{long}"), Some(true)),
             (&format!("SET a {long}"), Some(false)),
         ] {
-            assert_eq!(is_http(first.as_bytes(), 0), wanted, "{first:.40}");
+            assert_eq!(is_http(first.as_bytes(), 0), expected, "{first:.40}");
         }
     }
 }

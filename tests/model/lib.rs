@@ -1,14 +1,20 @@
-//! A small exhaustive model of leases, pauses, ring changes and conditional writes: three nodes, one slot, one key. A write may be
-//! tried again, and an owner may still do an earlier try.
+//! A model checker for leases, pauses, ring changes and conditional writes, with three nodes, one slot and
+//! one key. Writes may be retried, and an owner may still apply an earlier attempt.
 //!
-//! `rules.rs` has the rules, `world.rs` the state and what a node may conclude from it, `events.rs` the possible events,
-//! `protocol.rs` the actions of a node, `tick.rs` the effects of time, `search.rs` the search. Invariant: no schedule grants two
-//! creates, and no read that claims to be current hides an acknowledged write. The ignored tests visit millions of states: `make
-//! model`. It is a crate of its own, because it has to be optimised much more than the others.
+//! `rules.rs` defines the protocol rules, `world.rs` the state and its predicates, `events.rs` the enabled
+//! events, `protocol.rs` the node actions, `tick.rs` the passage of time, and `search.rs` the state search.
+//! `forgetting.rs` is a separate, smaller model of eviction and dropped tombstones.
+//!
+//! The checker verifies this invariant for every schedule: at most one put-if-absent of the key succeeds, and
+//! a read that claims to be up to date never misses an acknowledged write.
+//!
+//! The ignored tests visit millions of states; run them with `make model`. The model is a separate crate
+//! because it needs a much higher optimization level than the other crates.
 
 #![cfg(test)]
 
 mod events;
+mod forgetting;
 mod protocol;
 mod rules;
 mod search;
@@ -16,29 +22,29 @@ mod tick;
 mod world;
 
 use crate::rules::{Event, Fault, Model, Rule};
-use crate::search::{Found, search};
+use crate::search::{SearchResult, search};
 use crate::world::Kind;
 
 const TWO_CREATES: &[Kind] = &[Kind::Create, Kind::Create];
-/// Limit for an exhaustive search; no such search needs as many states.
-const ALL: usize = 30_000_000;
-/// Limit for a long search that is not exhaustive.
-const MOST: usize = 8_000_000;
-/// Limit for a search that should take only some seconds.
-const SOME: usize = 300_000;
+/// The state limit for an exhaustive search. It is high enough that no exhaustive search reaches it.
+const EXHAUSTIVE_LIMIT: usize = 30_000_000;
+/// The state limit for a long, non-exhaustive search.
+const LONG_LIMIT: usize = 8_000_000;
+/// The state limit for a search that should finish in a few seconds.
+const SHORT_LIMIT: usize = 300_000;
 
-fn model(copies: usize, ops: &[Kind], menu: &[Fault], changes: u8) -> Model {
+fn model(copies: usize, ops: &[Kind], fault_kinds: &[Fault], changes: u8) -> Model {
     Model {
         nodes: 3,
         copies,
         quorum: 0,
         ops: ops.to_vec(),
-        menu: menu.to_vec(),
+        fault_kinds: fault_kinds.to_vec(),
         faults: 1,
         changes,
-        skips_bystanders: false,
-        without: Vec::new(),
-        after: Vec::new(),
+        skips_drained: false,
+        disabled_rules: Vec::new(),
+        initial_events: Vec::new(),
     }
 }
 
@@ -54,195 +60,206 @@ fn a_write_and_a_refusing_port() -> Model {
     model(2, &[Kind::Put], &[Fault::Refuse], 0)
 }
 
-fn one_copy_a_pause_and_a_death() -> Model {
-    model(1, &[Kind::Put], &[Fault::Sleep], 1)
+fn one_replica_a_pause_and_a_death() -> Model {
+    model(1, &[Kind::Put], &[Fault::Pause], 1)
 }
 
 fn a_write_a_pause_a_death_and_a_return() -> Model {
-    model(2, &[Kind::Put], &[Fault::Sleep], 2)
+    model(2, &[Kind::Put], &[Fault::Pause], 2)
 }
 
-fn a_write_a_cut_pair_and_a_leave() -> Model {
-    model(2, &[Kind::Put], &[Fault::CutPair, Fault::Leave], 1)
+fn a_write_a_broken_link_and_a_leave() -> Model {
+    model(2, &[Kind::Put], &[Fault::BreakLink, Fault::Leave], 1)
 }
 
 fn four_nodes_two_pauses_and_a_death() -> Model {
-    Model { nodes: 4, faults: 2, ..model(2, &[Kind::Put], &[Fault::Sleep], 1) }
+    Model { nodes: 4, faults: 2, ..model(2, &[Kind::Put], &[Fault::Pause], 1) }
 }
 
 fn two_creates_and_a_partition(quorum: u32) -> Model {
     Model { quorum, ..model(2, TWO_CREATES, &[Fault::Partition], 1) }
 }
 
-fn shown(found: &Found) -> String {
+fn describe(found: &SearchResult) -> String {
     let Some((what, path)) = &found.violation else { return format!("{} states", found.states) };
     let events: Vec<String> = path.iter().map(|event| format!("  {event:?}")).collect();
     format!("{what}, after\n{}", events.join("\n"))
 }
 
-/// Demands that an exhaustive search finds no violation.
-fn demand_safe(models: impl IntoIterator<Item = Model>) {
+/// Asserts that an exhaustive search finds no violation.
+fn assert_safe(models: impl IntoIterator<Item = Model>) {
     for model in models {
-        let found = search(&model, ALL);
-        assert!(found.violation.is_none() && found.is_exhaustive, "{model:?}: {}", shown(&found));
-        println!("{:?} after {:?}: {}", model.ops, model.menu, shown(&found));
+        let found = search(&model, EXHAUSTIVE_LIMIT);
+        assert!(found.violation.is_none() && found.is_exhaustive, "{model:?}: {}", describe(&found));
+        println!("{:?} after {:?}: {}", model.ops, model.fault_kinds, describe(&found));
     }
 }
 
-/// Demands that the shortest schedules have no violation.
-fn demand_safe_so_far(models: impl IntoIterator<Item = Model>, states: usize) {
+/// Asserts that a search limited to `states` states finds no violation. The search explores the shortest
+/// schedules first.
+fn assert_safe_up_to(models: impl IntoIterator<Item = Model>, states: usize) {
     for model in models {
         let found = search(&model, states);
-        assert!(found.violation.is_none(), "{model:?}: {}", shown(&found));
-        println!("{:?} after {:?}: {} (not all)", model.ops, model.menu, shown(&found));
+        assert!(found.violation.is_none(), "{model:?}: {}", describe(&found));
+        println!("{:?} after {:?}: {} (not exhaustive)", model.ops, model.fault_kinds, describe(&found));
     }
 }
 
-/// Demands that the rule is needed: without it, a schedule breaks the invariant.
-fn demand_violation(mut model: Model, rule: Rule) {
-    model.without.push(rule);
-    let found = search(&model, ALL);
-    assert!(found.violation.is_some(), "without {rule:?}: nothing in {}", shown(&found));
-    println!("without {rule:?}, {} states: {}", found.states, shown(&found));
+/// Asserts that `rule` is necessary: without it, some schedule violates the invariant.
+fn assert_rule_is_needed(mut model: Model, rule: Rule) {
+    model.disabled_rules.push(rule);
+    let found = search(&model, EXHAUSTIVE_LIMIT);
+    assert!(found.violation.is_some(), "without {rule:?}: no violation found in {}", describe(&found));
+    println!("without {rule:?}, {} states: {}", found.states, describe(&found));
 }
 
 #[test]
-fn with_all_rules_no_schedule_grants_a_lock_twice_or_hides_a_write() {
-    let faults = [Fault::Sleep, Fault::CutPair, Fault::Isolate, Fault::CutPort, Fault::Refuse, Fault::Kill];
-    demand_safe(faults.map(|fault| model(2, &[Kind::Put], &[fault], 0)));
-    demand_safe([one_copy_a_pause_and_a_death(), model(2, &[Kind::Put], &[Fault::Kill], 1)]);
-    demand_safe(faults.map(locks));
-    // The ignored tests search these models further.
-    let parting = [Fault::Isolate, Fault::CutPort, Fault::Sleep, Fault::FalseDeath];
-    demand_safe_so_far(parting.map(|fault| model(2, TWO_CREATES, &[fault], 1)), SOME);
-    demand_safe_so_far(
+fn no_schedule_grants_lock_twice_or_hides_write() {
+    let faults =
+        [Fault::Pause, Fault::BreakLink, Fault::Isolate, Fault::BlockPort, Fault::Refuse, Fault::Kill];
+    assert_safe(faults.map(|fault| model(2, &[Kind::Put], &[fault], 0)));
+    assert_safe([one_replica_a_pause_and_a_death(), model(2, &[Kind::Put], &[Fault::Kill], 1)]);
+    assert_safe(faults.map(locks));
+    // Run only a short search on the following models. The `#[ignore]` tests search them more deeply.
+    let isolating = [Fault::Isolate, Fault::BlockPort, Fault::Pause, Fault::FalseDeath];
+    assert_safe_up_to(isolating.map(|fault| model(2, TWO_CREATES, &[fault], 1)), SHORT_LIMIT);
+    assert_safe_up_to(
         [
             a_write_and_a_false_death(1),
             a_write_a_pause_a_death_and_a_return(),
-            a_write_a_cut_pair_and_a_leave(),
+            a_write_a_broken_link_and_a_leave(),
         ],
-        SOME,
+        SHORT_LIMIT,
     );
 }
 
 #[test]
-#[ignore = "visits 40 million states, which are not all"]
-fn with_all_rules_no_ring_change_grants_a_lock_twice() {
-    let faults = [Fault::Isolate, Fault::CutPort, Fault::Sleep, Fault::FalseDeath];
-    demand_safe([Fault::CutPair, Fault::Refuse, Fault::Kill].map(|fault| model(2, TWO_CREATES, &[fault], 1)));
-    demand_safe_so_far(faults.map(|fault| model(2, TWO_CREATES, &[fault], 1)), MOST);
+#[ignore = "visits 40 million states (not exhaustive)"]
+fn ring_change_never_grants_lock_twice() {
+    let faults = [Fault::Isolate, Fault::BlockPort, Fault::Pause, Fault::FalseDeath];
+    assert_safe(
+        [Fault::BreakLink, Fault::Refuse, Fault::Kill].map(|fault| model(2, TWO_CREATES, &[fault], 1)),
+    );
+    assert_safe_up_to(faults.map(|fault| model(2, TWO_CREATES, &[fault], 1)), LONG_LIMIT);
 }
 
 #[test]
-#[ignore = "visits 40 million states, which are not all"]
-fn with_all_rules_two_ring_changes_hide_no_write() {
-    let more = [four_nodes_two_pauses_and_a_death(), model(2, TWO_CREATES, &[Fault::Sleep], 2)];
-    demand_safe([a_write_and_a_false_death(1)]);
+#[ignore = "visits 40 million states (not exhaustive)"]
+fn two_ring_changes_never_hide_write() {
+    let more = [four_nodes_two_pauses_and_a_death(), model(2, TWO_CREATES, &[Fault::Pause], 2)];
+    assert_safe([a_write_and_a_false_death(1)]);
     let models = [
         a_write_and_a_false_death(2),
         a_write_a_pause_a_death_and_a_return(),
-        a_write_a_cut_pair_and_a_leave(),
+        a_write_a_broken_link_and_a_leave(),
     ];
-    demand_safe_so_far(models.into_iter().chain(more), MOST);
+    assert_safe_up_to(models.into_iter().chain(more), LONG_LIMIT);
 }
 
 #[test]
-#[ignore = "visits 14 million states, which are not all"]
-fn a_failover_that_leaves_out_bystanders_hides_no_write() {
-    // If a node that is cut off is declared dead, that is a split, in which both sides serve.
-    let cut = [Fault::Isolate, Fault::CutPort].map(|fault| model(2, &[Kind::Put], &[fault], 0));
-    let faults = [Fault::Sleep, Fault::CutPair, Fault::Kill, Fault::FalseDeath];
+#[ignore = "visits 14 million states (not exhaustive)"]
+fn skipping_drained_nodes_in_failover_never_hides_write() {
+    // Do not allow ring changes in these models. If an isolated node were declared dead, the cluster would be
+    // partitioned and both sides would serve requests.
+    let unreachable = [Fault::Isolate, Fault::BlockPort].map(|fault| model(2, &[Kind::Put], &[fault], 0));
+    let faults = [Fault::Pause, Fault::BreakLink, Fault::Kill, Fault::FalseDeath];
     let more = [
-        one_copy_a_pause_and_a_death(),
-        a_write_a_cut_pair_and_a_leave(),
+        one_replica_a_pause_and_a_death(),
+        a_write_a_broken_link_and_a_leave(),
         four_nodes_two_pauses_and_a_death(),
     ];
-    let models = faults.map(|fault| model(2, &[Kind::Put], &[fault], 1)).into_iter().chain(cut).chain(more);
-    demand_safe_so_far(models.map(|model| Model { skips_bystanders: true, ..model }), MOST / 4);
+    let models =
+        faults.map(|fault| model(2, &[Kind::Put], &[fault], 1)).into_iter().chain(unreachable).chain(more);
+    assert_safe_up_to(models.map(|model| Model { skips_drained: true, ..model }), LONG_LIMIT / 4);
 }
 
 #[test]
-#[ignore = "visits 12 million states, which are not all"]
-fn a_write_that_is_acknowledged_by_the_leases_of_a_former_ring_stays_visible() {
+#[ignore = "visits 12 million states (not exhaustive)"]
+fn write_acknowledged_under_old_ring_leases_stays_visible() {
     let stored = [Event::Send { op: 0, coordinator: 0 }, Event::Serve { op: 0 }];
-    // The node that leaves never exits here. If it did, and the other owner were declared dead, no former owner would be left to hold
-    // the new ones back: `docs/consistency.md` names that exception.
+    // In these models, the leaving node never exits. This avoids a known limitation (see
+    // `docs/consistency.md`): if the node exited and the other owner were declared dead, no former owner
+    // would remain. The new owners would then serve reads without waiting for a handoff, and could miss the
+    // write.
     for node in 0..3 {
         let after = [stored, [Event::Leave { node }, Event::Learn { node: 0, of: node }]].concat();
         let models = [Kind::Create, Kind::Put].map(|kind| model(2, &[kind], &[Fault::FalseDeath], 2));
-        demand_safe_so_far(models.map(|model| Model { after: after.clone(), ..model }), MOST / 4);
+        assert_safe_up_to(
+            models.map(|model| Model { initial_events: after.clone(), ..model }),
+            LONG_LIMIT / 4,
+        );
     }
 }
 
 #[test]
-fn relying_on_what_was_heard_before_a_sleep_hides_a_write() {
-    demand_violation(four_nodes_two_pauses_and_a_death(), Rule::Wake);
+fn keeping_leases_after_pause_hides_write() {
+    assert_rule_is_needed(four_nodes_two_pauses_and_a_death(), Rule::DiscardLeasesOnResume);
 }
 
 #[test]
-fn acting_in_a_failover_on_old_answers_hides_a_write() {
-    demand_violation(one_copy_a_pause_and_a_death(), Rule::HearFirst);
+fn failover_with_stale_reports_hides_write() {
+    assert_rule_is_needed(one_replica_a_pause_and_a_death(), Rule::ReportsBeforeFailover);
 }
 
 #[test]
-fn acting_in_a_failover_beside_a_lease_under_a_former_ring_hides_a_write() {
-    demand_violation(a_write_and_a_false_death(1), Rule::OldLeases);
+fn failover_during_old_ring_lease_hides_write() {
+    assert_rule_is_needed(a_write_and_a_false_death(1), Rule::NoOldLeasesInFailover);
 }
 
 #[test]
 fn leases_under_two_rings_hide_a_write() {
-    demand_violation(a_write_and_a_false_death(1), Rule::OneTable);
+    assert_rule_is_needed(a_write_and_a_false_death(1), Rule::SingleRingLeases);
 }
 
 #[test]
-fn a_copy_from_another_ring_not_passed_on_hides_a_write() {
-    demand_violation(a_write_and_a_false_death(1), Rule::ForeignCopies);
+fn not_marking_write_from_other_ring_hides_it() {
+    assert_rule_is_needed(a_write_and_a_false_death(1), Rule::MarkForeignWrites);
 }
 
 #[test]
-fn a_copy_taken_while_bound_elsewhere_hides_a_write() {
-    demand_violation(a_write_a_pause_a_death_and_a_return(), Rule::BoundCopies);
+fn not_reporting_conflicting_lease_hides_write() {
+    assert_rule_is_needed(a_write_a_pause_a_death_and_a_return(), Rule::ReportConflictingLease);
 }
 
 #[test]
-fn a_refusing_node_taken_for_gone_hides_a_write() {
-    demand_violation(a_write_and_a_refusing_port(), Rule::RefusedIsNotGone);
+fn treating_refused_connection_as_death_hides_write() {
+    assert_rule_is_needed(a_write_and_a_refusing_port(), Rule::RefusedIsNotGone);
 }
 
 #[test]
 fn not_waiting_for_a_lease_hides_a_write() {
-    demand_violation(a_write_and_a_refusing_port(), Rule::WaitForLease);
+    assert_rule_is_needed(a_write_and_a_refusing_port(), Rule::WaitForLease);
 }
 
 #[test]
 #[ignore = "visits 5 million states"]
-fn marks_that_stay_with_one_that_leaves_hide_a_write() {
-    demand_violation(a_write_a_cut_pair_and_a_leave(), Rule::MarksTravel);
+fn dropping_sync_marks_on_leave_hides_write() {
+    assert_rule_is_needed(a_write_a_broken_link_and_a_leave(), Rule::HandOffMarks);
 }
 
 #[test]
-fn granting_a_create_that_an_owner_lacks_hides_it() {
-    demand_violation(model(2, TWO_CREATES, &[Fault::Isolate], 1), Rule::AllHold);
+fn granting_partially_replicated_create_hides_it() {
+    assert_rule_is_needed(model(2, TWO_CREATES, &[Fault::Isolate], 1), Rule::AllOwnersApply);
 }
 
 #[test]
 fn without_a_quorum_both_sides_of_a_partition_grant_a_lock() {
-    let found = search(&two_creates_and_a_partition(0), ALL);
+    let found = search(&two_creates_and_a_partition(0), EXHAUSTIVE_LIMIT);
     assert!(
         found.violation.as_ref().is_some_and(|(what, _)| what == "two creates granted"),
         "{}",
-        shown(&found)
+        describe(&found)
     );
 }
 
 #[test]
-#[ignore = "visits 8 million states, which are not all"]
+#[ignore = "visits 8 million states (not exhaustive)"]
 fn with_a_quorum_no_lock_changes_hands_in_a_partition() {
-    demand_safe_so_far([two_creates_and_a_partition(2)], MOST);
+    assert_safe_up_to([two_creates_and_a_partition(2)], LONG_LIMIT);
 }
 
 #[test]
 #[ignore = "visits 2 million states"]
-fn a_create_that_goes_to_a_second_primary_is_superseded_after_a_partition() {
-    demand_violation(two_creates_and_a_partition(2), Rule::OnePrimary);
+fn create_retried_on_second_primary_is_superseded_after_partition() {
+    assert_rule_is_needed(two_creates_and_a_partition(2), Rule::OnePrimary);
 }

@@ -1,48 +1,56 @@
-//! The rules of the protocol, each of which a model can leave out, and the events and faults of a cluster.
+//! The protocol rules, events and faults of the model. Each rule can be disabled individually.
 
 use crate::world::{Kind, Op, World};
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Rule {
-    /// A node grants a lease only while no lease runs that it granted under another ring.
-    OneTable,
-    /// A write waits until the lease of each owner that lacks it has ended.
+    /// A node grants no lease until the leases that it granted under other rings have expired.
+    SingleRingLeases,
+    /// If a write does not reach an owner, the acknowledgment is delayed until that owner's lease has
+    /// expired.
     WaitForLease,
-    /// After a pause, or after it was declared dead, a node discards all reports and leases and asks again.
-    Wake,
-    /// An owner acts in a failover only if all members that it can reach have reported since it resumed or changed its ring.
-    HearFirst,
-    /// An owner acts in a failover only if no lease runs that it granted under a former ring.
-    OldLeases,
-    /// A member that refuses a connection may be alive.
+    /// After a node is paused or declared dead, it discards all its sync reports and leases, and requests new
+    /// ones.
+    DiscardLeasesOnResume,
+    /// During a failover, an owner applies a write only if it has a sync report from every reachable member.
+    /// If the owner pauses or switches rings, its earlier reports no longer count.
+    ReportsBeforeFailover,
+    /// During a failover, an owner applies no write until the leases that it granted under previous rings
+    /// have expired.
+    NoOldLeasesInFailover,
+    /// A member that refuses connections is not treated as dead, because it may still be running.
     RefusedIsNotGone,
-    /// A node that takes a copy sent under another ring marks the slot as out of sync for the owners of its own ring. The sender
-    /// does not know them.
-    ForeignCopies,
-    /// An owner that takes a copy reports a lease that it granted under another ring and that still runs. A writer without read
-    /// leases then does not acknowledge the write, because the holder of that lease may still answer.
-    BoundCopies,
-    /// A member that receives a sync also takes over the sender's other members that are out of sync.
-    MarksTravel,
-    /// A create is granted only if every owner took it. Otherwise the deciding owner copies it again, under the next ring.
-    AllHold,
-    /// With a quorum, a create that a primary may have applied goes to no other primary. A term of [`Rule::AllHold`].
+    /// If the sender of a replicated write uses a different ring, the write may not have reached the slot's
+    /// owners in the receiver's ring. The receiver therefore marks the slot as out of sync for those owners.
+    MarkForeignWrites,
+    /// When an owner responds to a replicated write, it reports whether a lease that it granted under another
+    /// ring is still active. The holder of that lease may be serving reads that miss the write. If there is
+    /// such a lease, the sender must hold the read leases before it acknowledges the write.
+    ReportConflictingLease,
+    /// If the sender of a sync has marked the slot as out of sync for other members, the receiver also marks
+    /// the slot as out of sync for those members.
+    HandOffMarks,
+    /// A put-if-absent is acknowledged only after every owner has applied it. Until then, it stays pending,
+    /// and the owner that executed it resends the write after the next ring change.
+    AllOwnersApply,
+    /// If a quorum is configured, a put-if-absent is never retried on another primary once it may have been
+    /// applied. This rule is part of [`Rule::AllOwnersApply`].
     OnePrimary,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Fault {
-    Sleep,
-    CutPair,
+    Pause,
+    BreakLink,
     Isolate,
-    /// As `Isolate`, and the isolated node declares the others dead in turn.
+    /// Like `Isolate`, but the isolated node also declares the others dead.
     Partition,
-    CutPort,
+    BlockPort,
     Refuse,
     /// Gossip declares a running node dead.
     FalseDeath,
     Kill,
-    /// A node leaves. This is not a fault, but is chosen like one.
+    /// A node leaves gracefully. This is not a failure, but models enable it like any other fault.
     Leave,
 }
 
@@ -54,7 +62,7 @@ pub(crate) enum Event {
         op: usize,
         coordinator: usize,
     },
-    /// The coordinator has asked all nodes, and sends the operation to an owner that answered.
+    /// After querying all nodes, the coordinator sends the operation to an owner that responded.
     FailOver {
         op: usize,
         coordinator: usize,
@@ -63,20 +71,20 @@ pub(crate) enum Event {
     Serve {
         op: usize,
     },
-    /// The coordinator stops waiting for an owner, which may do the write later.
-    GiveUp {
+    /// The coordinator times out waiting for an owner, which may still apply the write later.
+    TimeOut {
         op: usize,
     },
-    /// An owner does a write for which nobody waits any more.
+    /// An owner applies a write after the coordinator has timed out.
     Late {
         op: usize,
     },
-    Copy {
+    Replicate {
         op: usize,
         to: usize,
     },
-    /// One node asks another for a lease.
-    Ask {
+    /// One node requests a lease from another.
+    RequestLease {
         from: usize,
         to: usize,
     },
@@ -84,20 +92,20 @@ pub(crate) enum Event {
         from: usize,
         to: usize,
     },
-    Sleep {
+    Pause {
         node: usize,
     },
-    Wake {
+    Resume {
         node: usize,
     },
-    CutPair {
+    BreakLink {
         a: usize,
         b: usize,
     },
     Isolate {
         node: usize,
     },
-    CutPort {
+    BlockPort {
         node: usize,
     },
     Refuse {
@@ -110,7 +118,7 @@ pub(crate) enum Event {
     DeclareDead {
         node: usize,
     },
-    TakeBack {
+    Rejoin {
         node: usize,
     },
     Leave {
@@ -119,58 +127,59 @@ pub(crate) enum Event {
     Exit {
         node: usize,
     },
-    /// A node learns that `of` has joined or left the members.
+    /// A node learns that `of` has joined or left the cluster.
     Learn {
         node: usize,
         of: usize,
     },
 }
 
-/// A protocol, a cluster, and the faults that may happen to it.
+/// The parameters of a model: the protocol rules, the cluster, and the faults that may occur.
 #[derive(Clone, Debug)]
 pub(crate) struct Model {
     pub(crate) nodes: usize,
     pub(crate) copies: usize,
-    /// A primary decides a create only if its ring has this many members. 0: no quorum.
+    /// The minimum ring size required to commit a put-if-absent. Set to 0 to disable the quorum check.
     pub(crate) quorum: u32,
     pub(crate) ops: Vec<Kind>,
-    pub(crate) menu: Vec<Fault>,
+    pub(crate) fault_kinds: Vec<Fault>,
     pub(crate) faults: u8,
     pub(crate) changes: u8,
-    /// Whether failovers leave out the members that were bystanders earlier in the same tick. That takes more states.
-    pub(crate) skips_bystanders: bool,
-    pub(crate) without: Vec<Rule>,
-    /// The search begins after these events, and so reaches longer schedules.
-    pub(crate) after: Vec<Event>,
+    /// Whether a failover skips non-owners that have handed off all their records. Modeling this optimization
+    /// enlarges the state space.
+    pub(crate) skips_drained: bool,
+    pub(crate) disabled_rules: Vec<Rule>,
+    /// Events to apply before the search starts, so that the search can reach deeper states.
+    pub(crate) initial_events: Vec<Event>,
 }
 
 impl Model {
-    pub(crate) fn first(&self) -> World {
+    pub(crate) fn initial_state(&self) -> World {
         let mut world = World::new(self.nodes, self.copies, &self.ops, self.faults, self.changes);
-        for event in &self.after {
-            self.happen(&mut world, *event).expect("the first events are possible");
-            self.rest(&mut world);
+        for event in &self.initial_events {
+            self.apply(&mut world, *event).expect("initial events should be enabled");
+            self.settle(&mut world);
         }
         world
     }
 
     pub(crate) fn has(&self, rule: Rule) -> bool {
-        !self.without.contains(&rule)
+        !self.disabled_rules.contains(&rule)
     }
 
-    /// Whether the node may decide an operation of this kind, as far as the quorum goes.
+    /// Returns whether the quorum allows `node` to commit an operation of this kind.
     pub(crate) fn has_quorum(&self, world: &World, node: usize, kind: Kind) -> bool {
         kind == Kind::Put || world.nodes[node].ring.count_ones() >= self.quorum
     }
 
-    /// Whether the operation may only be sent to the primary that it was sent to before.
+    /// Returns `true` if the operation must not be retried on a different primary.
     pub(crate) fn is_bound_to_primary(&self, op: &Op) -> bool {
         self.quorum > 0 && self.has(Rule::OnePrimary) && op.kind == Kind::Create && op.is_tried
     }
 
     pub(crate) fn violation(&self, world: &World) -> Option<String> {
-        // Plain reads are not promised across a partition, so only the locks are checked there.
-        if self.menu.contains(&Fault::Partition) {
+        // Reads have no guarantees during a partition, so check only the invariants for put-if-absent writes.
+        if self.fault_kinds.contains(&Fault::Partition) {
             let is_superseded = self.quorum > 0 && world.has_superseded_create();
             let superseded = is_superseded.then(|| "a granted create is superseded by another".into());
             return world.double_grant().or(superseded);

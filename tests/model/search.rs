@@ -1,7 +1,8 @@
-//! A breadth-first search through all states that a schedule can reach.
+//! A breadth-first search over all reachable states. It finds the shortest schedule that violates an
+//! invariant.
 //!
-//! Keeps only a 64-bit hash of each state that it has seen. If two states have one hash, the second is skipped; among forty
-//! million states the chance of that is below one in ten thousand. The search finds the shortest schedule to a violation first.
+//! Only a 64-bit hash of each visited state is stored, so a hash collision causes a state to be skipped. With
+//! 40 million states, the probability of a collision is below 1 in 10,000.
 
 use std::collections::HashSet;
 use std::collections::VecDeque;
@@ -11,19 +12,19 @@ use crate::rules::{Event, Model};
 use crate::world::World;
 
 /// The result of a search.
-pub(crate) struct Found {
+pub(crate) struct SearchResult {
     pub(crate) states: usize,
     /// Whether the search visited every state.
     pub(crate) is_exhaustive: bool,
-    /// The broken promise, and the events that lead to it.
+    /// A description of the violation and the events that lead to it.
     pub(crate) violation: Option<(String, Vec<Event>)>,
 }
 
-/// Visits all states, or stops after `limit` states. Short schedules come first.
-pub(crate) fn search(model: &Model, limit: usize) -> Found {
-    let first = model.first();
-    let mut seen: HashSet<u64, BuildHasherDefault<Same>> = HashSet::default();
-    let mut came: Vec<(u32, Event)> = vec![(0, Event::Tick)];
+/// Visits all states, shortest schedules first, stopping after `limit` states.
+pub(crate) fn search(model: &Model, limit: usize) -> SearchResult {
+    let first = model.initial_state();
+    let mut seen: HashSet<u64, BuildHasherDefault<IdentityHasher>> = HashSet::default();
+    let mut parents: Vec<(u32, Event)> = vec![(0, Event::Tick)];
     let mut queue = VecDeque::from([(0u32, first.clone())]);
     seen.insert(hash(&first));
     while let Some((at, world)) = queue.pop_front() {
@@ -31,38 +32,38 @@ pub(crate) fn search(model: &Model, limit: usize) -> Found {
             if !seen.insert(hash(&next)) {
                 continue;
             }
-            came.push((at, event));
-            let here = came.len() as u32 - 1;
-            if let Some(what) = model.violation(&next) {
-                return Found {
+            parents.push((at, event));
+            let current = parents.len() as u32 - 1;
+            if let Some(description) = model.violation(&next) {
+                return SearchResult {
                     states: seen.len(),
                     is_exhaustive: false,
-                    violation: Some((what, path(&came, here))),
+                    violation: Some((description, path(&parents, current))),
                 };
             }
-            queue.push_back((here, next));
+            queue.push_back((current, next));
         }
         if seen.len() > limit {
-            return Found { states: seen.len(), is_exhaustive: false, violation: None };
+            return SearchResult { states: seen.len(), is_exhaustive: false, violation: None };
         }
     }
-    Found { states: seen.len(), is_exhaustive: true, violation: None }
+    SearchResult { states: seen.len(), is_exhaustive: true, violation: None }
 }
 
-fn path(came: &[(u32, Event)], mut here: u32) -> Vec<Event> {
+fn path(parents: &[(u32, Event)], mut current: u32) -> Vec<Event> {
     let mut path = Vec::new();
-    while here != 0 {
-        let (from, event) = came[here as usize];
+    while current != 0 {
+        let (from, event) = parents[current as usize];
         path.push(event);
-        here = from;
+        current = from;
     }
     path.reverse();
     path
 }
 
-/// Hashes a state. Two operations of one kind are interchangeable, so their order does not change the hash.
+/// Hashes a state. Two operations of the same kind are interchangeable, so the hash ignores their order.
 fn hash(world: &World) -> u64 {
-    let mut hasher = Mix(0);
+    let mut hasher = MixHasher(0);
     if let [a, b] = &world.ops[..]
         && a.kind == b.kind
         && a > b
@@ -76,10 +77,10 @@ fn hash(world: &World) -> u64 {
     hasher.finish()
 }
 
-/// A fast hash function that is good enough for small numbers.
-struct Mix(u64);
+/// A fast, non-cryptographic hasher for states, which consist of small integers.
+struct MixHasher(u64);
 
-impl Hasher for Mix {
+impl Hasher for MixHasher {
     fn finish(&self) -> u64 {
         let hash = (self.0 ^ self.0 >> 32).wrapping_mul(0x9E37_79B9_7F4A_7C15);
         hash ^ hash >> 29
@@ -111,11 +112,11 @@ impl Hasher for Mix {
     }
 }
 
-/// Uses a hash as its own hash.
+/// An identity hasher for keys that are already hashes.
 #[derive(Default)]
-struct Same(u64);
+struct IdentityHasher(u64);
 
-impl Hasher for Same {
+impl Hasher for IdentityHasher {
     fn finish(&self) -> u64 {
         self.0
     }

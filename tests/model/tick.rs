@@ -1,37 +1,40 @@
-//! What happens without a message: time passes, and nodes draw their conclusions.
+//! State changes that need no message: the passage of time, and the local steps that follow each event.
 
 use std::collections::BTreeSet;
 
-use crate::protocol::left_of;
+use crate::protocol::replication_targets;
 use crate::rules::{Model, Rule};
-use crate::world::{EXCUSED, Given, Kind, NODES, Node, Op, Phase, Presence, SLEEP, World, each, has};
+use crate::world::{
+    Grant, Kind, NODES, Node, Op, PAUSE_MAX, Phase, Presence, REPORT_TIMEOUT, World, each, has,
+};
 
 pub(crate) fn tick(world: &mut World) -> Option<()> {
     let is_up = |node: &Node| node.presence != Presence::Gone;
-    let must_wake = world.nodes.iter().any(|node| is_up(node) && node.silent == Some(SLEEP));
-    (!must_wake).then_some(())?;
+    let must_resume = world.nodes.iter().any(|node| is_up(node) && node.silent == Some(PAUSE_MAX));
+    (!must_resume).then_some(())?;
     for node in &mut world.nodes {
-        node.bystanders = 0;
+        node.drained = 0;
         node.lease.iter_mut().for_each(|left| *left = left.saturating_sub(1));
-        for given in &mut node.granted {
-            given.left = given.left.saturating_sub(1);
-            if given.left == 0 {
-                *given = Given::default();
+        for grant in &mut node.granted {
+            grant.left = grant.left.saturating_sub(1);
+            if grant.left == 0 {
+                *grant = Grant::default();
             }
         }
-        node.silent = node
-            .silent
-            .map(|ticks| (ticks + 1).min(if node.presence == Presence::Gone { EXCUSED } else { SLEEP }));
+        node.silent = node.silent.map(|ticks| {
+            (ticks + 1).min(if node.presence == Presence::Gone { REPORT_TIMEOUT } else { PAUSE_MAX })
+        });
     }
-    if world.cut != [0; NODES] || world.refusing != 0 {
-        world.cut_for = (world.cut_for + 1).min(EXCUSED);
+    if world.blocked != [0; NODES] || world.refusing != 0 {
+        world.blocked_for = (world.blocked_for + 1).min(REPORT_TIMEOUT);
     }
     for op in &mut world.ops {
         op.former_leases = op.former_leases.saturating_sub(1);
         match &mut op.phase {
-            // The answers of a failover may be at most a sixth of a lease old, so they expire with a tick.
+            // Failover responses expire on the next tick, because in the real protocol they are valid for
+            // only 100 ms.
             Phase::FailingOver => op.phase = Phase::Idle,
-            Phase::Copying { wait, .. } => *wait = wait.saturating_sub(1),
+            Phase::Replicating { wait, .. } => *wait = wait.saturating_sub(1),
             _ => {}
         }
     }
@@ -39,47 +42,50 @@ pub(crate) fn tick(world: &mut World) -> Option<()> {
 }
 
 impl Model {
-    /// Everything that nodes do as soon as they can.
-    pub(crate) fn rest(&self, world: &mut World) {
-        for me in each(world.all()).filter(|me| world.is_awake(*me)).collect::<Vec<_>>() {
+    /// Applies the state changes that need no messages between nodes. They take effect immediately after each
+    /// event.
+    pub(crate) fn settle(&self, world: &mut World) {
+        for me in each(world.all()).filter(|me| world.is_running(*me)).collect::<Vec<_>>() {
             let mut missing = each(world.others(me) & !world.nodes[me].reported);
-            let all_reported = missing.all(|member| world.is_excused(me, member));
-            if all_reported && !world.is_bound_elsewhere(me, None) {
+            let all_reported = missing.all(|member| world.has_timed_out(me, member));
+            if all_reported && !world.has_conflicting_lease(me, None) {
                 world.nodes[me].complete = true;
             }
-            if self.skips_bystanders && world.nodes[me].bystanders == 0 {
-                world.nodes[me].bystanders = world.bystanders(me);
+            if self.skips_drained && world.nodes[me].drained == 0 {
+                world.nodes[me].drained = world.drained(me);
             }
         }
         for op in 0..world.ops.len() {
-            self.copy_again(world, op);
+            self.replicate_again(world, op);
             let Op { owner, phase, kind, version, former_leases, .. } = world.ops[op];
-            let Phase::Copying { left: 0, wait: 0, degraded } = phase else { continue };
-            if !world.is_awake(owner) {
+            let Phase::Replicating { left: 0, wait: 0, degraded } = phase else { continue };
+            if !world.is_running(owner) {
                 continue;
             }
             let is_create = kind == Kind::Create;
-            let has_leases = world.rules_alone(owner) || former_leases > 0;
+            let has_leases = world.holds_all_leases(owner) || former_leases > 0;
             if is_create && world.nodes[owner].store != version {
                 world.ops[op].phase = Phase::Failed;
-            } else if is_create && self.has(Rule::AllHold) && (degraded || !has_leases) {
-                // It waits for the next ring.
+            } else if is_create && self.has(Rule::AllOwnersApply) && (degraded || !has_leases) {
+                // Leave the put-if-absent pending until the ring changes.
             } else {
                 world.ops[op].phase = Phase::Acknowledged;
-                world.ops[op].in_the_open = world.cut == [0; NODES] && world.refusing == 0;
+                world.ops[op].acked_while_connected = world.blocked == [0; NODES] && world.refusing == 0;
                 let others = each(world.all()).map(|node| &world.nodes[node]);
-                let has_moved_on =
-                    |node: &Node| node.presence == Presence::Here && node.complete && !has(node.ring, owner);
-                world.ops[op].by_outsider = others.filter(|node| has_moved_on(node)).count() > 0;
+                let has_moved_on = |node: &Node| {
+                    node.presence == Presence::Member && node.complete && !has(node.ring, owner)
+                };
+                world.ops[op].acked_by_dead_node = others.filter(|node| has_moved_on(node)).count() > 0;
             }
         }
-        // Facts that no longer matter are reset, so that they do not make two states differ.
-        if self.changes == 0 && !self.skips_bystanders {
-            // There is only one ring: only the leases matter that nodes need to act alone.
+        // Reset state that is no longer relevant, so that equivalent states compare equal.
+        if self.changes == 0 && !self.skips_drained {
+            // The ring never changes in this model, so keep only the leases that nodes need to serve reads
+            // locally.
             let needed = if world.copies == 1 { world.all() } else { world.owners(world.view) };
             for (me, node) in world.nodes.iter_mut().enumerate() {
                 for other in (0..NODES).filter(|other| !has(needed, me) || !has(needed, *other)) {
-                    (node.lease[other], node.granted[other]) = (0, Given::default());
+                    (node.lease[other], node.granted[other]) = (0, Grant::default());
                 }
             }
         }
@@ -94,25 +100,32 @@ impl Model {
         renumber(world);
     }
 
-    /// A create that cannot be granted any more under the ring of its copies is copied again, under the ring that its owner has now.
-    fn copy_again(&self, world: &mut World, op: usize) {
+    /// Restarts the replication of a put-if-absent operation if the node that runs it has switched rings.
+    /// Does nothing while the operation can still succeed under the old ring.
+    fn replicate_again(&self, world: &mut World, op: usize) {
         let Op { owner, phase, kind, ring, former_leases, .. } = world.ops[op];
-        if matches!(phase, Phase::Copying { degraded: false, .. }) && former_leases > 0 {
+        if matches!(phase, Phase::Replicating { degraded: false, .. }) && former_leases > 0 {
             return;
         }
         world.ops[op].former_leases = 0;
-        if kind == Kind::Create && matches!(phase, Phase::Copying { .. }) && ring != world.nodes[owner].ring {
-            // Below its quorum the owner refuses to go on, so the create stays unconfirmed.
+        if kind == Kind::Create
+            && matches!(phase, Phase::Replicating { .. })
+            && ring != world.nodes[owner].ring
+        {
+            // If the new ring has no quorum, the owner stops replicating and the put-if-absent stays
+            // unacknowledged.
             let phase = match self.has_quorum(world, owner, kind) {
-                true => Phase::Copying { left: left_of(world, owner), wait: 0, degraded: false },
-                false => Phase::Copying { left: 0, wait: 0, degraded: true },
+                true => {
+                    Phase::Replicating { left: replication_targets(world, owner), wait: 0, degraded: false }
+                }
+                false => Phase::Replicating { left: 0, wait: 0, degraded: true },
             };
             world.ops[op] = Op { phase, ring: world.nodes[owner].ring, ..world.ops[op] };
         }
     }
 }
 
-/// Numbers the versions from 1 on, as only their order matters.
+/// Renumbers the versions starting from 1, because only their order matters.
 fn renumber(world: &mut World) {
     let held = world.nodes.iter().map(|node| node.store).chain(world.ops.iter().map(|op| op.version));
     let versions: BTreeSet<u8> = held.filter(|version| *version != 0).collect();

@@ -1,19 +1,19 @@
-//! The state of a small cluster with one slot and one key, and what a node may conclude from it.
+//! The state of a small cluster with one slot and one key, and read-only predicates on that state.
 //!
-//! Does not change the state: the other files do. Times are remaining ticks, so that states that differ only in the time of day
-//! are equal. All nodes' clocks run at the same speed. A set of nodes is the bits of a byte. A `ring` is the ring of a node: the
-//! members that it counts.
+//! Times are stored as remaining ticks, so states that differ only in absolute time are equal. All clocks run
+//! at the same rate. Sets of nodes are bitmasks, and a `ring` is the set of members in one node's ring.
 
 /// Maximum number of nodes.
 pub(crate) const NODES: usize = 4;
 /// Length of a lease, in ticks.
 pub(crate) const LEASE: u8 = 2;
-/// Ticks of silence after which a member counts as unheard; a little less than a lease.
-const UNHEARD: u8 = 1;
-/// Ticks of silence after which a placement no longer waits for a member's report.
-pub(crate) const EXCUSED: u8 = 3;
-/// The longest pause of a node, in ticks.
-pub(crate) const SLEEP: u8 = EXCUSED;
+/// The number of ticks without contact after which a member is considered silent. Slightly shorter than a
+/// lease.
+const SILENT_AFTER: u8 = 1;
+/// The number of ticks without contact after which a node stops waiting for a member's sync report.
+pub(crate) const REPORT_TIMEOUT: u8 = 3;
+/// The maximum length of a pause, in ticks.
+pub(crate) const PAUSE_MAX: u8 = REPORT_TIMEOUT;
 
 pub(crate) type Set = u8;
 
@@ -32,18 +32,18 @@ pub(crate) fn each(set: Set) -> impl Iterator<Item = usize> {
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
 pub(crate) enum Presence {
     #[default]
-    Here,
-    /// The node has announced that it leaves, and hands over its records.
+    Member,
+    /// The node has announced that it is leaving and is handing off its records.
     Leaving,
     Gone,
 }
 
-/// A lease that a node gave to another.
+/// A lease that one node granted to another.
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
-pub(crate) struct Given {
+pub(crate) struct Grant {
     pub(crate) ring: Set,
-    /// The ring under which its holder has asked last.
-    pub(crate) asked: Set,
+    /// The ring that the holder used in its latest lease request.
+    pub(crate) requested: Set,
     pub(crate) left: u8,
 }
 
@@ -52,57 +52,63 @@ pub(crate) struct Node {
     pub(crate) presence: Presence,
     /// Ticks since the node was paused or killed.
     pub(crate) silent: Option<u8>,
-    /// The version that the node holds. 0: none.
+    /// The version that the node holds, or 0 if it has no record.
     pub(crate) store: u8,
     pub(crate) ring: Set,
-    /// Members that have left the ring and still hand over.
+    /// The members that have left the ring but are still handing off their records.
     pub(crate) departed: Set,
-    /// The members for which the slot is out of sync: they may lack what this node holds.
+    /// The members that may be missing this node's record. This node has marked the slot as out of sync for
+    /// them.
     pub(crate) lagging: Set,
-    /// The members that its failovers leave out until the next tick.
-    pub(crate) bystanders: Set,
+    /// The non-owners known to have handed off all their records. This node's failovers skip them until the
+    /// next tick.
+    pub(crate) drained: Set,
     pub(crate) complete: bool,
-    /// The members that have reported, and those whose report says that this node lacks something.
+    /// The members that have sent this node a sync report. `out_of_sync` is the subset whose report listed
+    /// the slot.
     pub(crate) reported: Set,
     pub(crate) out_of_sync: Set,
-    /// Remaining ticks of the lease from each member.
+    /// The number of ticks left on the lease that this node holds from each member.
     pub(crate) lease: [u8; NODES],
-    /// The lease that this node gave to each member.
-    pub(crate) granted: [Given; NODES],
+    /// The lease that this node granted to each member.
+    pub(crate) granted: [Grant; NODES],
 }
 
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     Put,
-    /// A PUT on condition that the key is absent.
+    /// A PUT that succeeds only if the key is absent.
     Create,
 }
 
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq, PartialOrd, Ord)]
 pub(crate) enum Phase {
-    /// At the coordinator, which has not sent the operation yet or got it back.
+    /// The operation is waiting at the coordinator. Either it has not been sent yet, or an owner could not
+    /// serve it.
     Idle,
-    /// On its way to the primary, or waiting in the primary's socket.
+    /// The operation is in flight to the primary, or is waiting in the primary's socket buffer.
     Sent,
-    /// Sent in a failover, together with the newest record that the coordinator found.
+    /// The coordinator has queried the owners, and has sent the operation and the newest record to one of
+    /// them.
     FailingOver,
-    /// In the owner's store. `left` are the nodes that still need a copy, `wait` the ticks until a lease that is in the way ends.
-    Copying {
+    /// The owner has stored the write and is replicating it. `left` is the set of remaining replication
+    /// targets. `wait` is the number of ticks until the leases held by unreachable nodes expire.
+    Replicating {
         left: Set,
         wait: u8,
         degraded: bool,
     },
     Acknowledged,
-    /// Refused: the condition does not hold.
+    /// Rejected because the condition failed.
     Failed,
 }
 
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq, PartialOrd, Ord)]
 pub(crate) struct Late {
     pub(crate) owner: usize,
-    /// The coordinator's ring, if the owner has not done the write yet.
-    pub(crate) asked_by: Option<Set>,
-    /// The nodes that still need a copy, if it has.
+    /// The coordinator's ring, or `None` if the owner has already applied the write.
+    pub(crate) coordinator_ring: Option<Set>,
+    /// The remaining replication targets. Used only if the owner has already applied the write.
     pub(crate) left: Set,
 }
 
@@ -111,41 +117,44 @@ pub(crate) struct Op {
     pub(crate) kind: Kind,
     pub(crate) phase: Phase,
     pub(crate) owner: usize,
-    /// The coordinator's ring; once the operation is decided, the ring that it was decided under.
+    /// The ring under which the operation was committed. Before the commit, this is the coordinator's ring.
     pub(crate) ring: Set,
-    /// The version that the coordinator gave the write. It stays for as long as an owner may have done the write.
+    /// The version assigned by the coordinator. A retry reuses it if an owner may have applied the write.
     pub(crate) version: u8,
-    /// Remaining ticks of the leases under which the write is being copied, if its owner has changed its ring since.
+    /// The number of ticks until the owner's old leases expire. Applies only if the owner switches rings
+    /// during this operation.
     pub(crate) former_leases: u8,
-    /// Whether an owner may have done the write.
+    /// Whether an owner may have applied the write.
     pub(crate) is_tried: bool,
-    /// What an owner does for a coordinator that has given up on it, at any time.
+    /// Set if the coordinator has timed out but an owner may still apply or replicate the write. The owner
+    /// can do so at any later time.
     pub(crate) late: Option<Late>,
-    /// Acknowledged while all nodes could call each other.
-    pub(crate) in_the_open: bool,
-    /// Acknowledged by a node that the others had declared dead.
-    pub(crate) by_outsider: bool,
+    /// Whether the write was acknowledged while all nodes could reach each other.
+    pub(crate) acked_while_connected: bool,
+    /// Whether the write was acknowledged by a node that the others had declared dead.
+    pub(crate) acked_by_dead_node: bool,
 }
 
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(crate) struct World {
     pub(crate) nodes: [Node; NODES],
     pub(crate) copies: usize,
-    /// The members, as gossip will tell all nodes.
+    /// The membership that gossip will eventually deliver to all nodes.
     pub(crate) view: Set,
-    /// The nodes that each node cannot call, and for how many ticks.
-    pub(crate) cut: [Set; NODES],
-    pub(crate) cut_for: u8,
-    /// The nodes whose port answers with a reset although they run.
+    /// For each node, the set of nodes that it cannot reach. `blocked_for` counts the ticks since the network
+    /// fault started.
+    pub(crate) blocked: [Set; NODES],
+    pub(crate) blocked_for: u8,
+    /// The running nodes whose port rejects connections with a TCP reset.
     pub(crate) refusing: Set,
     pub(crate) ops: Vec<Op>,
     pub(crate) faults_left: u8,
     pub(crate) changes_left: u8,
 }
 
-/// The answers of all nodes in a failover.
-pub(crate) struct Answers {
-    pub(crate) answered: Set,
+/// The combined responses to a failover query.
+pub(crate) struct Responses {
+    pub(crate) responded: Set,
     pub(crate) newest: u8,
     pub(crate) conclusive: bool,
 }
@@ -157,8 +166,8 @@ impl World {
             nodes: Default::default(),
             copies,
             view: all,
-            cut: [0; NODES],
-            cut_for: 0,
+            blocked: [0; NODES],
+            blocked_for: 0,
             refusing: 0,
             ops: ops.iter().map(|kind| Op::new(*kind)).collect(),
             faults_left: faults,
@@ -172,7 +181,7 @@ impl World {
             (node.ring, node.complete, node.reported) = (all, true, all & !only(me));
             for other in each(all & !only(me)) {
                 node.lease[other] = LEASE;
-                node.granted[other] = Given { ring: all, asked: all, left: LEASE };
+                node.granted[other] = Grant { ring: all, requested: all, left: LEASE };
             }
         }
         world
@@ -186,151 +195,169 @@ impl World {
         each(ring).take(self.copies).map(only).sum()
     }
 
-    pub(crate) fn is_awake(&self, node: usize) -> bool {
+    pub(crate) fn is_running(&self, node: usize) -> bool {
         self.nodes[node].presence != Presence::Gone && self.nodes[node].silent.is_none()
     }
 
-    /// Whether `from` gets an answer from `to`.
+    /// Returns whether a request from `from` to `to` gets a response.
     pub(crate) fn reaches(&self, from: usize, to: usize) -> bool {
-        self.is_awake(to) && (from == to || !has(self.cut[from] | self.refusing, to))
+        self.is_running(to) && (from == to || !has(self.blocked[from] | self.refusing, to))
     }
 
-    /// For how many ticks `from` has heard nothing from `to`.
-    fn unheard_for(&self, from: usize, to: usize) -> u8 {
+    /// Returns the number of ticks since `from` last received anything from `to`.
+    fn silent_for(&self, from: usize, to: usize) -> u8 {
         let silent = self.nodes[to].silent.unwrap_or(0);
-        if has(self.cut[from] | self.refusing, to) { silent.max(self.cut_for) } else { silent }
+        if has(self.blocked[from] | self.refusing, to) { silent.max(self.blocked_for) } else { silent }
     }
 
-    pub(crate) fn is_excused(&self, from: usize, to: usize) -> bool {
-        !self.reaches(from, to) && self.unheard_for(from, to) >= EXCUSED
+    pub(crate) fn has_timed_out(&self, from: usize, to: usize) -> bool {
+        !self.reaches(from, to) && self.silent_for(from, to) >= REPORT_TIMEOUT
             || self.nodes[to].presence == Presence::Gone && !has(self.nodes[from].ring, to)
     }
 
-    /// The members that a node asks for reports.
+    /// Returns the members from which a node requests sync reports.
     pub(crate) fn others(&self, me: usize) -> Set {
         (self.nodes[me].ring | self.nodes[me].departed) & !only(me)
     }
 
     pub(crate) fn is_owner(&self, me: usize) -> bool {
-        self.nodes[me].presence == Presence::Here && has(self.owners(self.nodes[me].ring), me)
+        self.nodes[me].presence == Presence::Member && has(self.owners(self.nodes[me].ring), me)
     }
 
-    /// Whether a lease still runs that this node granted under another ring to any node but `coordinator`.
-    pub(crate) fn is_bound_elsewhere(&self, me: usize, coordinator: Option<usize>) -> bool {
+    /// Returns whether node `me` has granted an unexpired lease under a ring other than its current one.
+    /// Ignores the lease granted to `coordinator`.
+    pub(crate) fn has_conflicting_lease(&self, me: usize, coordinator: Option<usize>) -> bool {
         let node = &self.nodes[me];
-        let binds = |given: &Given| given.left > 0 && ![given.ring, given.asked].contains(&node.ring);
-        (0..NODES).any(|other| Some(other) != coordinator && binds(&node.granted[other]))
+        let conflicts = |grant: &Grant| grant.left > 0 && ![grant.ring, grant.requested].contains(&node.ring);
+        (0..NODES).any(|other| Some(other) != coordinator && conflicts(&node.granted[other]))
     }
 
-    /// Whether the node is an owner and in sync: all reports are there, and none says that it lacks something.
+    /// Returns whether the node is an in-sync owner: it has received all sync reports, and none of them lists
+    /// the slot.
     pub(crate) fn is_synced(&self, me: usize) -> bool {
         let node = &self.nodes[me];
         self.is_owner(me) && node.complete && node.out_of_sync == 0
     }
 
     pub(crate) fn has_read_leases(&self, me: usize) -> bool {
-        self.is_synced(me) && self.rules_alone(me)
+        self.is_synced(me) && self.holds_all_leases(me)
     }
 
-    /// Whether no other node can decide a create, though this one may still lack a record.
-    pub(crate) fn rules_alone(&self, me: usize) -> bool {
-        self.rules_alone_for(me) > 0
+    /// Returns `true` if node `me` holds all the leases that it needs to commit a put-if-absent. Unlike
+    /// `has_read_leases`, this does not require the node to be in sync.
+    pub(crate) fn holds_all_leases(&self, me: usize) -> bool {
+        self.all_leases_held_for(me) > 0
     }
 
-    /// For how many ticks that holds.
-    pub(crate) fn rules_alone_for(&self, me: usize) -> u8 {
+    /// Returns the number of ticks for which `holds_all_leases` remains true.
+    pub(crate) fn all_leases_held_for(&self, me: usize) -> u8 {
         let node = &self.nodes[me];
         let grantors = if self.copies == 1 { node.ring } else { self.owners(node.ring) } & !only(me);
         let shortest = each(grantors).map(|grantor| node.lease[grantor]).min().unwrap_or(LEASE);
         if self.is_owner(me) && node.complete { shortest } else { 0 }
     }
 
-    /// Asks all members for what they hold. With `refused_is_gone`, a member that refuses the connection counts as dead.
-    pub(crate) fn ask_all(&self, me: usize, refused_is_gone: bool) -> Answers {
+    /// Queries all members for their record. If `refused_is_gone` is set, a member that refuses the
+    /// connection is treated as dead.
+    pub(crate) fn query_all(&self, me: usize, refused_is_gone: bool) -> Responses {
         let ring = self.nodes[me].ring;
-        // Without a running lease, a bystander may have acted under another ring since.
-        let is_bound = |one: &usize| self.nodes[me].lease[*one] > 0 && has(ring, me);
-        let left_out: Set = each(self.nodes[me].bystanders).filter(is_bound).map(only).sum();
-        let mut asked = self.others(me) & !left_out | only(me);
-        // A member with another ring names its members.
-        for other in each(asked).filter(|to| self.reaches(me, *to) && self.nodes[*to].ring != ring) {
-            asked |= self.nodes[other].ring & self.others(me);
+        // A non-owner that has handed off its records can be skipped, but only while `me` holds a lease from
+        // it. Once the lease expires, the non-owner may apply writes under another ring.
+        let is_bound = |node: &usize| self.nodes[me].lease[*node] > 0 && has(ring, me);
+        let skipped: Set = each(self.nodes[me].drained).filter(is_bound).map(only).sum();
+        let mut queried = self.others(me) & !skipped | only(me);
+        // A member that uses a different ring responds with its member list. Query those members too.
+        for other in each(queried).filter(|to| self.reaches(me, *to) && self.nodes[*to].ring != ring) {
+            queried |= self.nodes[other].ring & self.others(me);
         }
-        let answered: Set = each(asked).filter(|to| self.reaches(me, *to)).map(only).sum();
+        let responded: Set = each(queried).filter(|to| self.reaches(me, *to)).map(only).sum();
         let is_settled = |member: usize| {
             let is_gone = self.nodes[member].presence == Presence::Gone
                 || refused_is_gone && has(self.refusing, member);
-            let unheard = || each(answered).all(|one| self.unheard_for(one, member) >= UNHEARD);
-            has(answered, member) || is_gone || unheard()
+            let is_silent = || each(responded).all(|node| self.silent_for(node, member) >= SILENT_AFTER);
+            has(responded, member) || is_gone || is_silent()
         };
-        let knows = |member: usize| self.nodes[member].ring == ring && has(answered, member);
+        let knows = |member: usize| self.nodes[member].ring == ring && has(responded, member);
         let owners = self.owners(ring);
         let conclusive = each(owners).any(|owner| knows(owner) && self.has_read_leases(owner))
             || each(owners).any(|owner| knows(owner) && self.is_synced(owner))
                 && each(owners).all(is_settled)
-            || each(asked).all(is_settled);
-        let newest = each(answered).map(|one| self.nodes[one].store).max().unwrap_or(0);
-        Answers { answered, newest, conclusive }
+            || each(queried).all(is_settled);
+        let newest = each(responded).map(|node| self.nodes[node].store).max().unwrap_or(0);
+        Responses { responded, newest, conclusive }
     }
 
-    /// The members that a failover of this node would find to be bystanders: they own nothing, and have handed over everything.
-    pub(crate) fn bystanders(&self, me: usize) -> Set {
-        let (ring, found) = (self.nodes[me].ring, self.ask_all(me, false));
-        let is_settled = found.conclusive && each(found.answered).all(|one| self.nodes[one].ring == ring);
-        let others = each(found.answered & !self.owners(ring) & !only(me));
-        others.filter(|one| is_settled && self.nodes[*one].lagging == 0).map(only).sum()
+    /// Runs a failover query from node `me`, and returns the non-owners that have handed off all their
+    /// records. The result is empty unless the responses are conclusive and all responders use the same ring
+    /// as `me`.
+    pub(crate) fn drained(&self, me: usize) -> Set {
+        let (ring, found) = (self.nodes[me].ring, self.query_all(me, false));
+        let is_settled = found.conclusive && each(found.responded).all(|node| self.nodes[node].ring == ring);
+        let others = each(found.responded & !self.owners(ring) & !only(me));
+        others.filter(|node| is_settled && self.nodes[*node].lagging == 0).map(only).sum()
     }
 
-    /// Whether the node has been cut off from all others for long enough to declare them dead.
-    pub(crate) fn is_alone(&self, node: usize) -> bool {
-        self.cut_for >= EXCUSED && self.cut[node] == self.all() & !only(node)
+    /// Returns whether the node has been isolated long enough to declare all the others dead.
+    pub(crate) fn is_isolated(&self, node: usize) -> bool {
+        self.blocked_for >= REPORT_TIMEOUT && self.blocked[node] == self.all() & !only(node)
     }
 
-    /// Whether a node holds a newer version than a granted create, where all operations are creates. The lock then changes hands
-    /// when that version spreads.
+    /// Returns `true` if a node holds a version newer than that of an acknowledged put-if-absent. Once the
+    /// newer version is replicated, the lock will pass to a different client. Always returns `false` if the
+    /// model includes other kinds of operation.
     pub(crate) fn has_superseded_create(&self) -> bool {
         let mut granted = self.ops.iter().filter(|op| op.phase == Phase::Acknowledged);
         self.ops.iter().all(|op| op.kind == Kind::Create)
             && granted.any(|op| self.nodes.iter().any(|node| node.store > op.version))
     }
 
-    /// The violation, if two creates were granted.
+    /// Returns a description of the violation if more than one put-if-absent succeeded.
     pub(crate) fn double_grant(&self) -> Option<String> {
         let granted = self.ops.iter().filter(|op| op.phase == Phase::Acknowledged && op.kind == Kind::Create);
         (granted.count() > 1).then(|| "two creates granted".into())
     }
 
-    /// The broken promise in this state, if there is one.
+    /// Returns a description of the invariant violated in this state, if any.
     pub(crate) fn violation(&self, refused_is_gone: bool) -> Option<String> {
         let acknowledged = || self.ops.iter().filter(|op| op.phase == Phase::Acknowledged);
         if let Some(violation) = self.double_grant() {
             return Some(violation);
         }
         acknowledged().next()?;
-        for reader in each(self.all()).filter(|reader| self.is_awake(*reader)) {
+        for reader in each(self.all()).filter(|reader| self.is_running(*reader)) {
             let here = self.nodes[reader].store;
-            let by_read_leases = self.has_read_leases(reader).then_some((here, "by read leases"));
-            let answers = self.ask_all(reader, refused_is_gone);
-            let in_failover = answers.conclusive.then_some((answers.newest, "in_failover"));
-            for (answer, how) in by_read_leases.into_iter().chain(in_failover) {
-                if let Some(op) = acknowledged().find(|op| op.version > answer && self.binds(op, reader)) {
-                    return Some(format!("{reader} reads {answer} {how}, {} is acknowledged", op.version));
+            let by_read_leases = self.has_read_leases(reader).then_some((here, "using read leases"));
+            let responses = self.query_all(reader, refused_is_gone);
+            let in_failover = responses.conclusive.then_some((responses.newest, "in a failover"));
+            for (version, how) in by_read_leases.into_iter().chain(in_failover) {
+                if let Some(op) = acknowledged().find(|op| op.version > version && self.must_see(op, reader))
+                {
+                    return Some(format!(
+                        "node {reader} reads version {version} {how}, but version {} was acknowledged",
+                        op.version
+                    ));
                 }
             }
         }
         None
     }
 
-    /// Whether a reader must see a write: the reader can call a node that holds it, and counts that node as a member. If a node
-    /// was falsely declared dead and had the only copy, the write is lost; but the node must not acknowledge writes after that.
-    /// In a split, both sides serve.
-    fn binds(&self, op: &Op, reader: usize) -> bool {
+    /// Returns `true` if a read on node `reader` must see the write `op`. In general, this is the case if
+    /// `reader` can reach a member that holds the write.
+    ///
+    /// There are two special cases:
+    ///
+    /// - If the only node that holds the write is falsely declared dead, the write may be lost. This applies
+    ///   only to writes that the node acknowledged before it was declared dead.
+    /// - During a network partition both sides serve requests, so a reader need not see the other side's
+    ///   writes.
+    fn must_see(&self, op: &Op, reader: usize) -> bool {
         each(self.all()).any(|holder| {
             let is_member = has(self.nodes[reader].ring, holder)
-                && (op.in_the_open || has(self.nodes[holder].ring, reader));
+                && (op.acked_while_connected || has(self.nodes[holder].ring, reader));
             self.nodes[holder].store >= op.version
                 && self.reaches(reader, holder)
-                && (is_member || op.in_the_open && op.by_outsider)
+                && (is_member || op.acked_while_connected && op.acked_by_dead_node)
         })
     }
 }
@@ -346,8 +373,8 @@ impl Op {
             former_leases: 0,
             is_tried: false,
             late: None,
-            in_the_open: false,
-            by_outsider: false,
+            acked_while_connected: false,
+            acked_by_dead_node: false,
         }
     }
 }

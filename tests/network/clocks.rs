@@ -1,137 +1,145 @@
-//! Clocks that are wrong, or are set while nodes run. Times to live do not notice, and the members do.
+//! Tests for clock skew and clock jumps. TTLs must be unaffected, and the members must detect the skew.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use shoal_kit::http::Answer;
-use shoal_kit::net::{Extras, Net, is_apart};
-use shoal_kit::process::{PATIENCE, run};
+use shoal_kit::http::Response;
+use shoal_kit::net::{Net, NetOptions, is_in_private_network};
+use shoal_kit::process::{WAIT_TIMEOUT, run};
 
-/// The node whose clock can be set.
-const ODD: usize = 3;
-/// Keys of each kind.
+/// The node whose wall clock can be changed.
+const SKEWED_NODE: usize = 3;
+/// Number of keys in each batch.
 const KEYS: usize = 30;
-/// The clock is asked for once a second.
-const SET_WITHIN: Duration = Duration::from_millis(1500);
+/// How long to wait for a clock change to take effect. The fake clock reloads its setting only once per
+/// second.
+const CLOCK_CHANGE_DELAY: Duration = Duration::from_millis(1500);
 
-/// A key that was put with a time to live.
-struct Lent {
+/// A key that was written with a TTL.
+struct ExpiringKey {
     key: String,
     ttl: Duration,
-    /// When it was asked for, and when it was acknowledged.
+    /// When the write was sent, and when it was acknowledged.
     written: (Instant, Instant),
 }
 
-impl Lent {
-    /// Asks a node for it, and says what is wrong with the answer.
-    fn judge(&self, net: &Net, node: usize) -> Option<String> {
-        let begun = Instant::now();
-        let answer = net.cluster[node].read(&self.key);
+impl ExpiringKey {
+    /// Reads the key from a node. Returns a description of the problem if the response is inconsistent with
+    /// the TTL.
+    fn check(&self, net: &Net, node: usize) -> Option<String> {
+        let started = Instant::now();
+        let response = net.cluster[node].read(&self.key);
         let ended = Instant::now();
-        let (least, most) = (begun - self.written.1, ended - self.written.0);
-        let is_there = answer.status == 200;
-        let wrong = match is_there {
-            false => (most < self.ttl).then(|| "a miss".to_string()),
-            true if least > self.ttl => Some("a hit".to_string()),
-            true => self.judge_ttl(&answer, least, most),
+        let (min_elapsed, max_elapsed) = (started - self.written.1, ended - self.written.0);
+        let is_hit = response.status == 200;
+        let problem = match is_hit {
+            false => (max_elapsed < self.ttl).then(|| "unexpected miss".to_string()),
+            true if min_elapsed > self.ttl => Some("unexpected hit".to_string()),
+            true => self.check_ttl(&response, min_elapsed, max_elapsed),
         };
-        wrong.map(|wrong| {
-            format!("{wrong} at n{node}, {most:?} after {} was lent for {:?}", self.key, self.ttl)
+        problem.map(|problem| {
+            format!(
+                "{problem} at n{node}, {max_elapsed:?} after {} was written with TTL {:?}",
+                self.key, self.ttl
+            )
         })
     }
 
-    fn judge_ttl(&self, answer: &Answer, least: Duration, most: Duration) -> Option<String> {
-        let whole = |left: Duration| left.as_millis().div_ceil(1000) as u64;
-        let right = whole(self.ttl.saturating_sub(most))..=whole(self.ttl.saturating_sub(least));
-        let shown = answer.json()["ttl"].as_u64();
-        let max_age = answer.header("cache-control").map(str::to_owned);
-        let is_right = shown.is_some_and(|shown| right.contains(&shown))
-            && max_age == shown.map(|shown| format!("private, no-cache, max-age={shown}"));
-        (!is_right).then(|| format!("a ttl of {shown:?} and {max_age:?}, not {right:?}"))
+    fn check_ttl(&self, response: &Response, min_elapsed: Duration, max_elapsed: Duration) -> Option<String> {
+        let ceil_secs = |remaining: Duration| remaining.as_millis().div_ceil(1000) as u64;
+        let expected =
+            ceil_secs(self.ttl.saturating_sub(max_elapsed))..=ceil_secs(self.ttl.saturating_sub(min_elapsed));
+        let reported = response.json()["ttl"].as_u64();
+        let max_age = response.header("cache-control").map(str::to_owned);
+        let is_correct = reported.is_some_and(|reported| expected.contains(&reported))
+            && max_age == reported.map(|reported| format!("private, no-cache, max-age={reported}"));
+        (!is_correct)
+            .then(|| format!("TTL {reported:?} and Cache-Control {max_age:?} (expected TTL {expected:?})"))
     }
 }
 
-fn lend(net: &Net, name: &str, ttl: u64) -> Vec<Lent> {
-    let lend = |number: usize| {
-        let (key, begun) = (format!("{name}-{number}"), Instant::now());
-        let answer = net.cluster[1 + number % 3].put_json(&key, &json!({"value": "v", "ttl": ttl}));
-        answer.expect(200);
-        Lent { key, ttl: Duration::from_secs(ttl), written: (begun, Instant::now()) }
+fn put_with_ttl(net: &Net, name: &str, ttl: u64) -> Vec<ExpiringKey> {
+    let put = |number: usize| {
+        let (key, started) = (format!("{name}-{number}"), Instant::now());
+        let response = net.cluster[1 + number % 3].put_json(&key, &json!({"value": "v", "ttl": ttl}));
+        response.expect(200);
+        ExpiringKey { key, ttl: Duration::from_secs(ttl), written: (started, Instant::now()) }
     };
-    (0..KEYS).map(lend).collect()
+    (0..KEYS).map(put).collect()
 }
 
-/// Reads all of them at all nodes.
+/// Reads every key from every node, and asserts that all responses are consistent with the TTLs.
 #[track_caller]
-fn assert_right(net: &Net, when: &str, lent: &[Lent]) {
-    let reads = lent.iter().flat_map(|one| net.numbers().map(move |node| (one, node)));
-    let wrong: Vec<String> = reads.filter_map(|(one, node)| one.judge(net, node)).collect();
-    println!("{when}: {} of {} reads were wrong", wrong.len(), 3 * lent.len());
-    assert!(wrong.is_empty(), "{when}: {wrong:#?}");
+fn assert_ttls(net: &Net, when: &str, keys: &[ExpiringKey]) {
+    let reads = keys.iter().flat_map(|key| net.numbers().map(move |node| (key, node)));
+    let problems: Vec<String> = reads.filter_map(|(key, node)| key.check(net, node)).collect();
+    println!("{when}: {} of {} reads were wrong", problems.len(), 3 * keys.len());
+    assert!(problems.is_empty(), "{when}: {problems:#?}");
 }
 
-fn offset_ms(net: &Net, at: usize, of: usize) -> Option<i64> {
-    let nodes = net.cluster[at].get("/admin/nodes").expect(200);
-    nodes["nodes"][format!("n{of}")]["clock_offset_ms"].as_i64()
+fn offset_ms(net: &Net, observer: usize, member: usize) -> Option<i64> {
+    let nodes = net.cluster[observer].get("/admin/nodes").expect(200);
+    nodes["nodes"][format!("n{member}")]["clock_offset_ms"].as_i64()
 }
 
 #[test]
-fn a_clock_that_is_off_is_shown_and_no_time_to_live_follows_it() {
-    if !is_apart("clocks::a_clock_that_is_off_is_shown_and_no_time_to_live_follows_it") {
+fn clock_skew_is_reported_and_does_not_affect_ttls() {
+    if !is_in_private_network("clocks::clock_skew_is_reported_and_does_not_affect_ttls") {
         return;
     }
-    let net = Net::start(3, Extras { clock: Some(ODD), ..Extras::default() });
+    let net = Net::start(3, NetOptions { clock: Some(SKEWED_NODE), ..NetOptions::default() });
     for ahead in [20, -20] {
         net.set_clock(ahead);
-        let is_near =
-            |offset: Option<i64>, wanted: i64| offset.is_some_and(|off| (off - wanted * 1000).abs() < 500);
-        net.cluster.wait_until("the offset is shown on both sides", PATIENCE, || {
-            is_near(offset_ms(&net, 1, ODD), ahead.into())
-                && is_near(offset_ms(&net, ODD, 1), (-ahead).into())
+        let is_near = |offset: Option<i64>, expected: i64| {
+            offset.is_some_and(|off| (off - expected * 1000).abs() < 500)
+        };
+        net.cluster.wait_until("both nodes report the clock offset", WAIT_TIMEOUT, || {
+            is_near(offset_ms(&net, 1, SKEWED_NODE), ahead.into())
+                && is_near(offset_ms(&net, SKEWED_NODE, 1), (-ahead).into())
         });
-        assert_eq!(offset_ms(&net, ODD, ODD), Some(0));
-        let doctor = run(&["doctor", "--node", &net.address(ODD).to_string()]);
-        assert!(
-            doctor.output.contains("s ahead of that of") && doctor.output.contains("NTP"),
-            "{}",
-            doctor.output
-        );
-        // Shorter than what the clock is off by.
-        let lent = lend(&net, &format!("off-by-{ahead}"), 6);
-        assert_right(&net, "at once", &lent);
+        assert_eq!(offset_ms(&net, SKEWED_NODE, SKEWED_NODE), Some(0));
+        let doctor = run(&["doctor", "--node", &net.address(SKEWED_NODE).to_string()]);
+        assert!(doctor.stdout.contains("s ahead of n") && doctor.stdout.contains("NTP"), "{}", doctor.stdout);
+        // Use a TTL shorter than the clock skew, so that uncorrected skew would fail the test.
+        let keys = put_with_ttl(&net, &format!("off-by-{ahead}"), 6);
+        assert_ttls(&net, "immediately", &keys);
         sleep(Duration::from_secs(4));
-        assert_right(&net, "after four seconds", &lent);
+        assert_ttls(&net, "after four seconds", &keys);
         sleep(Duration::from_secs(4));
-        assert_right(&net, "when all are over", &lent);
+        assert_ttls(&net, "after all keys expired", &keys);
         net.set_clock(0);
-        net.cluster.wait_until("they agree again", PATIENCE, || is_near(offset_ms(&net, 1, ODD), 0));
+        net.cluster.wait_until("the clocks agree again", WAIT_TIMEOUT, || {
+            is_near(offset_ms(&net, 1, SKEWED_NODE), 0)
+        });
     }
     let log = net.cluster[1].log();
-    for way in ["s ahead of this node's", "s behind this node's"] {
-        let is_it = |line: &&str| line.contains("the clock of n3 is ") && line.contains(way);
-        assert_eq!(log.text().lines().filter(is_it).count(), 1, "{}", log.text());
+    for direction in [r#""direction":"ahead""#, r#""direction":"behind""#] {
+        let is_match = |line: &&str| line.contains(r#""member":"n3""#) && line.contains(direction);
+        assert_eq!(log.text().lines().filter(is_match).count(), 1, "{}", log.text());
     }
     let metrics = net.cluster[1].get("/metrics").text();
     assert!(metrics.contains(r#"shoal_clock_offset_seconds{member="n3",node="n1"}"#), "{metrics}");
 }
 
 #[test]
-fn a_clock_that_is_set_moves_no_time_to_live() {
-    if !is_apart("clocks::a_clock_that_is_set_moves_no_time_to_live") {
+fn clock_jump_does_not_affect_ttls() {
+    if !is_in_private_network("clocks::clock_jump_does_not_affect_ttls") {
         return;
     }
-    // What is sealed two minutes ahead is refused.
-    let net = Net::start(3, Extras { clock: Some(ODD), is_open: true, ..Extras::default() });
+    // Run without a cluster secret. With one, nodes would reject messages whose timestamp is two minutes in
+    // the future.
+    let net =
+        Net::start(3, NetOptions { clock: Some(SKEWED_NODE), without_secret: true, ..NetOptions::default() });
     for (name, ahead) in [("forward", 120), ("back", -3600)] {
         net.set_clock(0);
-        sleep(SET_WITHIN);
-        let mut lent = lend(&net, &format!("long-{name}"), 60);
-        lent.extend(lend(&net, &format!("short-{name}"), 6));
+        sleep(CLOCK_CHANGE_DELAY);
+        let mut keys = put_with_ttl(&net, &format!("long-{name}"), 60);
+        keys.extend(put_with_ttl(&net, &format!("short-{name}"), 6));
         net.set_clock(ahead);
-        sleep(SET_WITHIN);
-        assert_right(&net, &format!("set {name}"), &lent);
+        sleep(CLOCK_CHANGE_DELAY);
+        assert_ttls(&net, &format!("after the clock jumped {name}"), &keys);
         sleep(Duration::from_secs(6));
-        assert_right(&net, &format!("six seconds after it was set {name}"), &lent);
+        assert_ttls(&net, &format!("six seconds after the clock jumped {name}"), &keys);
     }
 }

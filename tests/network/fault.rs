@@ -1,4 +1,5 @@
-//! Faults as data: what is lost, where, and what is demanded of the nodes meanwhile.
+//! Defines the faults to inject. Each fault specifies which packets are dropped, which nodes are affected,
+//! and whether those nodes can still reach a majority.
 
 use std::net::TcpStream;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -7,193 +8,208 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 use shoal_kit::http;
-use shoal_kit::net::Way::{self, Both, In, Out};
-use shoal_kit::net::{CALLS, Extras, Net, PORT};
+use shoal_kit::net::Direction::{self, Both, In, Out};
+use shoal_kit::net::{INBOUND_TCP, Net, NetOptions, PORT};
 
-/// A fault that lasts.
+/// A fault that stays active until it is healed.
 pub(crate) struct Fault {
-    /// As it is asked for on the command line.
+    /// The fault's name. Put it in the `ONLY` environment variable to select this fault.
     pub(crate) name: &'static str,
     pub(crate) nodes: usize,
-    /// The nodes whose own links are touched.
-    pub(crate) sick: &'static [usize],
-    /// Whether each of those still calls, and exchanges datagrams with, members that with itself are more than half.
-    pub(crate) reach_a_majority: bool,
+    /// The nodes that the fault affects directly.
+    pub(crate) affected: &'static [usize],
+    /// Whether each affected node can still communicate with a majority of the cluster, counting itself.
+    pub(crate) reaches_majority: bool,
     pub(crate) steps: &'static [Step],
 }
 
-/// A part of a fault at one node. Peers are by number, and clients are never touched.
+/// One part of a fault, applied at one node. In each variant, the first field is that node's number, and the
+/// slice, if any, lists the affected peers. Client traffic is never affected.
 #[derive(Clone, Copy)]
 pub(crate) enum Step {
-    /// These packets are lost.
-    Lose(usize, Way, Packets, &'static [usize]),
-    /// Calls of these peers are answered by RST, on connections that there are as well.
+    /// Drops the matching packets.
+    DropPackets(usize, Direction, Packets, &'static [usize]),
+    /// Rejects inbound connections from these peers with a TCP RST, including connections that are already
+    /// established.
     Refuse(usize, &'static [usize]),
-    /// Connections with these peers are reset, once.
+    /// Resets the connections with these peers once.
     Reset(usize, &'static [usize]),
-    /// The wall clock goes so many seconds ahead.
+    /// Moves the wall clock forward by this many seconds.
     Clock(usize, i32),
-    /// The process stands still for so many milliseconds of each second.
+    /// Pauses the process once per second, for this many milliseconds.
     Stall(usize, u64),
-    /// No file, nor socket, can be opened any more.
-    NoFiles(usize),
-    /// The queue of connections that wait to be accepted, so long, is full.
-    FullQueue(usize, usize),
+    /// Exhausts file descriptors, so that no file or socket can be opened.
+    ExhaustFds(usize),
+    /// Fills the node's listen backlog. The second field is the backlog length.
+    FullBacklog(usize, usize),
 }
 
 #[derive(Clone, Copy)]
 pub(crate) enum Packets {
     All,
     Tcp,
-    /// Those that begin a connection.
+    /// SYN packets, which open a connection.
     Syn,
-    /// Those of connections to the node where they arrive.
-    Calls,
-    /// Those of connections to the node where they leave.
-    Replies,
+    /// TCP packets sent to a node's listening port.
+    ToListener,
+    /// TCP packets sent from a node's listening port.
+    FromListener,
     Udp,
-    /// Datagrams of more than 1200 bytes.
-    LongUdp,
+    /// Datagrams larger than 1200 bytes.
+    LargeUdp,
 }
 
-use Packets::{All, Calls, LongUdp, Replies, Syn, Tcp, Udp};
-use Step::{Clock, FullQueue, Lose, NoFiles, Refuse, Reset, Stall};
+use Packets::{All, FromListener, LargeUdp, Syn, Tcp, ToListener, Udp};
+use Step::{Clock, DropPackets, ExhaustFds, FullBacklog, Refuse, Reset, Stall};
 
 const OTHERS: &[usize] = &[2, 3, 4];
 
-/// One node of four.
-const fn of_one(name: &'static str, reach_a_majority: bool, steps: &'static [Step]) -> Fault {
-    Fault { name, nodes: 4, sick: &[1], reach_a_majority, steps }
+/// A fault that affects one node out of four.
+const fn node_fault(name: &'static str, reaches_majority: bool, steps: &'static [Step]) -> Fault {
+    Fault { name, nodes: 4, affected: &[1], reaches_majority, steps }
 }
 
-/// Two nodes of three.
-const fn of_a_pair(name: &'static str, steps: &'static [Step]) -> Fault {
-    Fault { name, nodes: 3, sick: &[1, 2], reach_a_majority: true, steps }
+/// A fault that affects two nodes out of three.
+const fn link_fault(name: &'static str, steps: &'static [Step]) -> Fault {
+    Fault { name, nodes: 3, affected: &[1, 2], reaches_majority: true, steps }
 }
 
-/// Two nodes of five, and the three others.
-const fn of_halves(name: &'static str, reach_a_majority: bool, steps: &'static [Step]) -> Fault {
-    Fault { name, nodes: 5, sick: &[1, 2], reach_a_majority, steps }
+/// A fault that separates two nodes out of five from the other three.
+const fn partition_fault(name: &'static str, reaches_majority: bool, steps: &'static [Step]) -> Fault {
+    Fault { name, nodes: 5, affected: &[1, 2], reaches_majority, steps }
 }
 
 /// All faults.
 pub(crate) const FAULTS: &[Fault] = &[
-    of_one("tcp", false, &[Lose(1, Both, Tcp, OTHERS)]),
-    of_one("tcp-in", false, &[Lose(1, In, Tcp, OTHERS)]),
-    of_one("tcp-out", false, &[Lose(1, Out, Tcp, OTHERS)]),
-    of_one("new-connections", true, &[Lose(1, Both, Syn, OTHERS)]),
-    of_one("calls-to-it", true, &[Lose(1, In, Calls, OTHERS)]),
-    of_one("calls-from-it", true, &[Lose(1, Out, Calls, OTHERS)]),
-    of_one("rst", true, &[Refuse(1, OTHERS)]),
-    of_one("udp", true, &[Lose(1, Both, Udp, OTHERS)]),
-    of_one("udp-in", true, &[Lose(1, In, Udp, OTHERS)]),
-    of_one("udp-out", true, &[Lose(1, Out, Udp, OTHERS)]),
-    of_one("mtu-1200", true, &[Lose(1, Both, LongUdp, OTHERS)]),
-    of_one("clock-40s", true, &[Clock(1, 40)]),
-    of_one("stalls", false, &[Stall(1, 200)]),
-    of_one("no-files", false, &[NoFiles(1), Reset(1, OTHERS)]),
-    of_one("full-queue", false, &[NoFiles(1), FullQueue(1, 8), Reset(1, OTHERS)]),
-    of_a_pair("pair", &[Lose(1, Both, All, &[2])]),
-    of_a_pair("pair-tcp", &[Lose(1, Both, Tcp, &[2])]),
-    of_halves("halves-tcp", false, &[Lose(1, Both, Tcp, &[3, 4, 5]), Lose(2, Both, Tcp, &[3, 4, 5])]),
-    of_halves("halves-udp", true, &[Lose(1, Both, Udp, &[3, 4, 5]), Lose(2, Both, Udp, &[3, 4, 5])]),
+    node_fault("tcp", false, &[DropPackets(1, Both, Tcp, OTHERS)]),
+    node_fault("tcp-in", false, &[DropPackets(1, In, Tcp, OTHERS)]),
+    node_fault("tcp-out", false, &[DropPackets(1, Out, Tcp, OTHERS)]),
+    node_fault("new-connections", true, &[DropPackets(1, Both, Syn, OTHERS)]),
+    node_fault("calls-to-it", true, &[DropPackets(1, In, ToListener, OTHERS)]),
+    node_fault("calls-from-it", true, &[DropPackets(1, Out, ToListener, OTHERS)]),
+    node_fault("rst", true, &[Refuse(1, OTHERS)]),
+    node_fault("udp", true, &[DropPackets(1, Both, Udp, OTHERS)]),
+    node_fault("udp-in", true, &[DropPackets(1, In, Udp, OTHERS)]),
+    node_fault("udp-out", true, &[DropPackets(1, Out, Udp, OTHERS)]),
+    node_fault("mtu-1200", true, &[DropPackets(1, Both, LargeUdp, OTHERS)]),
+    node_fault("clock-40s", true, &[Clock(1, 40)]),
+    node_fault("stalls", false, &[Stall(1, 200)]),
+    node_fault("no-files", false, &[ExhaustFds(1), Reset(1, OTHERS)]),
+    node_fault("full-queue", false, &[ExhaustFds(1), FullBacklog(1, 8), Reset(1, OTHERS)]),
+    link_fault("pair", &[DropPackets(1, Both, All, &[2])]),
+    link_fault("pair-tcp", &[DropPackets(1, Both, Tcp, &[2])]),
+    partition_fault(
+        "halves-tcp",
+        false,
+        &[DropPackets(1, Both, Tcp, &[3, 4, 5]), DropPackets(2, Both, Tcp, &[3, 4, 5])],
+    ),
+    partition_fault(
+        "halves-udp",
+        true,
+        &[DropPackets(1, Both, Udp, &[3, 4, 5]), DropPackets(2, Both, Udp, &[3, 4, 5])],
+    ),
     Fault {
         name: "one-of-five",
         nodes: 5,
-        sick: &[1],
-        reach_a_majority: false,
-        steps: &[Lose(1, Both, All, &[3, 4, 5])],
+        affected: &[1],
+        reaches_majority: false,
+        steps: &[DropPackets(1, Both, All, &[3, 4, 5])],
     },
 ];
 
 impl Fault {
-    /// What its nodes have to be started with.
-    pub(crate) fn extras(&self) -> Extras {
-        let mut extras = Extras::default();
-        if !self.reach_a_majority && self.sick.len() > 1 {
-            // Otherwise both owners of some keys are among the sick nodes, and the well ones miss.
-            extras.flags = &["--copies", "3"];
+    /// Returns the node startup options that this fault requires.
+    pub(crate) fn options(&self) -> NetOptions {
+        let mut options = NetOptions::default();
+        if !self.reaches_majority && self.affected.len() > 1 {
+            // Use three replicas. With two, the fault would affect both owners of some keys, and the healthy
+            // nodes could not read those keys.
+            options.flags = &["--copies", "3"];
         }
         for step in self.steps {
             match *step {
-                Clock(node, _) => extras.clock = Some(node),
-                FullQueue(node, length) => extras.queue = Some((node, length)),
+                Clock(node, _) => options.clock = Some(node),
+                FullBacklog(node, length) => options.backlog = Some((node, length)),
                 _ => {}
             }
         }
-        extras
+        options
     }
 
-    /// It begins, and lasts until what is given is ended.
-    pub(crate) fn begin(&self, net: &mut Net) -> Lasting {
-        let mut lasting = Lasting::default();
+    /// Injects the fault. It stays active until `heal` is called on the returned handle.
+    pub(crate) fn inject(&self, net: &mut Net) -> ActiveFault {
+        let mut active = ActiveFault::default();
         for step in self.steps {
-            step.begin(net, &mut lasting);
+            step.inject(net, &mut active);
         }
-        lasting
+        active
     }
 }
 
-/// What has to be undone besides the rules.
+/// A handle to an injected fault. Holds the state that `heal` needs to revert the fault.
 #[derive(Default)]
-pub(crate) struct Lasting {
+pub(crate) struct ActiveFault {
     files: Option<(Pid, Rlimit)>,
     queued: Vec<TcpStream>,
-    /// The stalls end when this is dropped.
+    /// Dropping this sender stops the thread that periodically pauses the node.
     stalls: Option<mpsc::Sender<()>>,
 }
 
-impl Lasting {
-    pub(crate) fn end(self, net: &Net) {
-        net.drop_rules();
+impl ActiveFault {
+    pub(crate) fn heal(self, net: &Net) {
+        net.clear_rules();
         net.set_clock(0);
         if let Some((pid, limit)) = self.files {
-            prlimit(Some(pid), Resource::Nofile, limit).expect("a limit can be lifted");
+            prlimit(Some(pid), Resource::Nofile, limit).expect("file limit should be restored");
         }
     }
 }
 
 impl Step {
-    /// It begins, and lasts until what `lasting` has of it is ended.
-    pub(crate) fn begin(self, net: &mut Net, lasting: &mut Lasting) {
+    /// Injects this step, and records in `active` how to undo it.
+    pub(crate) fn inject(self, net: &mut Net, active: &mut ActiveFault) {
         match self {
-            Lose(at, way, packets, peers) => {
-                peers.iter().for_each(|peer| net.lose(at, way, packets.matching(), *peer));
+            DropPackets(node, direction, packets, peers) => {
+                peers
+                    .iter()
+                    .for_each(|peer| net.drop_packets(node, direction, packets.iptables_args(), *peer));
             }
-            Refuse(at, peers) => peers.iter().for_each(|peer| net.refuse(at, *peer)),
-            Reset(at, peers) => {
-                peers.iter().for_each(|peer| net.reset(at, *peer));
-                // Several beats of a link.
+            Refuse(node, peers) => peers.iter().for_each(|peer| net.refuse(node, *peer)),
+            Reset(node, peers) => {
+                peers.iter().for_each(|peer| net.reset(node, *peer));
+                // Keep the reset rules in place for several heartbeats, so that every connection sends a
+                // packet and is reset.
                 sleep(Duration::from_millis(500));
-                net.drop_rules();
+                net.clear_rules();
             }
             Clock(_, ahead) => net.set_clock(ahead),
-            Stall(at, stalled_ms) => {
-                let pid = pid(net, at);
-                let (stalls, ends) = mpsc::channel::<()>();
-                lasting.stalls = Some(stalls);
+            Stall(node, stalled_ms) => {
+                let pid = pid(net, node);
+                let (stalls, stop) = mpsc::channel::<()>();
+                active.stalls = Some(stalls);
                 spawn(move || {
-                    let lasts =
-                        |ms| ends.recv_timeout(Duration::from_millis(ms)) == Err(RecvTimeoutError::Timeout);
-                    while lasts(1000 - stalled_ms) {
-                        kill_process(pid, Signal::STOP).expect("the node runs");
+                    let keeps_running =
+                        |ms| stop.recv_timeout(Duration::from_millis(ms)) == Err(RecvTimeoutError::Timeout);
+                    while keeps_running(1000 - stalled_ms) {
+                        kill_process(pid, Signal::STOP).expect("node should be running");
                         sleep(Duration::from_millis(stalled_ms));
-                        kill_process(pid, Signal::CONT).expect("the node runs");
+                        kill_process(pid, Signal::CONT).expect("node should be running");
                     }
                 });
             }
-            NoFiles(at) => {
-                let pid = pid(net, at);
-                // A node has the highest limit of whoever starts it, and that stays.
-                let none = Rlimit { current: Some(0), maximum: getrlimit(Resource::Nofile).maximum };
-                let former = prlimit(Some(pid), Resource::Nofile, none).expect("a limit can be set");
-                lasting.files = Some((pid, former));
+            ExhaustFds(node) => {
+                let pid = pid(net, node);
+                // Lower only the soft limit. The node inherited its hard limit from this process.
+                let zero = Rlimit { current: Some(0), maximum: getrlimit(Resource::Nofile).maximum };
+                let previous =
+                    prlimit(Some(pid), Resource::Nofile, zero).expect("file limit should be lowered");
+                active.files = Some((pid, previous));
             }
-            FullQueue(at, length) => {
-                // One more than the length fits, and the last ones are not even answered.
-                let to = net.address(at);
+            FullBacklog(node, length) => {
+                // Open `length + 1` connections. The kernel queues that many before it starts to drop SYNs.
+                let to = net.address(node);
                 for _ in 0..=length {
-                    lasting.queued.push(http::connect(to).expect("the queue takes it"));
+                    active.queued.push(http::connect(to).expect("backlog should accept the connection"));
                 }
             }
         }
@@ -201,21 +217,23 @@ impl Step {
 }
 
 fn pid(net: &Net, node: usize) -> Pid {
-    Pid::from_raw(net.cluster[node].pid() as i32).expect("a process has an id")
+    Pid::from_raw(net.cluster[node].pid() as i32).expect("PID should be nonzero")
 }
 
 impl Packets {
-    /// The same for both chains: in either, the packet's destination is where a call goes to, and its source where a reply comes from.
-    fn matching(self) -> &'static [&'static str] {
+    /// Returns the iptables arguments that match these packets. The same arguments work in the input and
+    /// output chains, because `--dport` always matches packets to the listener and `--sport` matches packets
+    /// from it.
+    fn iptables_args(self) -> &'static [&'static str] {
         match self {
             All => &[],
             Tcp => &["-p", "tcp"],
             Syn => &["-p", "tcp", "--syn"],
-            Calls => CALLS,
-            Replies => &["-p", "tcp", "--sport", PORT],
+            ToListener => INBOUND_TCP,
+            FromListener => &["-p", "tcp", "--sport", PORT],
             Udp => &["-p", "udp"],
-            // With 20 bytes of IP and 8 of UDP in front.
-            LongUdp => &["-p", "udp", "-m", "length", "--length", "1229:65535"],
+            // The length includes the 20-byte IP header and the 8-byte UDP header.
+            LargeUdp => &["-p", "udp", "-m", "length", "--length", "1229:65535"],
         }
     }
 }

@@ -1,8 +1,9 @@
-//! Partial failures of a real network: each node in a namespace of its own, all on one bridge, and faults that single nodes,
-//! directions or protocols have.
+//! Tests for partial failures on a real network. Each node runs in its own network namespace, attached to a
+//! shared bridge. A fault can be limited to one node, one direction or one protocol.
 //!
-//! [`fault`] has the faults as data, and [`table`] puts them together with a load. [`schedules`] are the schedules by which the
-//! protocol was seen to break a promise. Needs root: `make test-net`.
+//! [`fault`] defines the faults, and [`table`] runs a workload under each of them. [`schedules`] has
+//! regression tests for fault schedules that violated a guarantee in the past. The tests require root; run
+//! them with `make test-net`.
 
 mod clocks;
 mod fault;

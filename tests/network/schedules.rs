@@ -1,36 +1,38 @@
-//! Schedules of one fault by which real nodes were seen to break a promise.
+//! Regression tests that run on real nodes. Each test injects a single fault that once caused the nodes to
+//! violate a guarantee.
 //!
-//! Each goes through many keys, as what one slot went through may hide the next time, and says of how many it was broken.
+//! The first attempt to trigger a bug in a slot can mask the bug for later attempts in that slot. Each test
+//! therefore uses many keys, spread over many slots. A failing test reports how many keys had a violation.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use shoal_kit::cluster::Cluster;
-use shoal_kit::http::Answer;
-use shoal_kit::net::Way::{Both, In, Out};
-use shoal_kit::net::{Extras, Net, is_apart};
+use shoal_kit::http::Response;
+use shoal_kit::net::Direction::{Both, In, Out};
+use shoal_kit::net::{Net, NetOptions, is_in_private_network};
 use shoal_kit::node::{Node, key_path};
-use shoal_kit::process::{PATIENCE, Signal, poll, run};
+use shoal_kit::process::{Signal, WAIT_TIMEOUT, poll, run};
 
-use crate::fault::Packets::{All, Calls, Replies, Tcp};
-use crate::fault::Step::{Lose, Refuse};
-use crate::fault::{Lasting, Step};
+use crate::fault::Packets::{All, FromListener, Tcp, ToListener};
+use crate::fault::Step::{DropPackets, Refuse};
+use crate::fault::{ActiveFault, Step};
 
 const OCTETS: (&str, &str) = ("accept", "application/octet-stream");
 
-/// Keys whose owners are n1 and n2, in this order.
-fn keys_of_the_first_two(cluster: &Cluster, count: usize) -> Vec<String> {
+/// Returns keys whose primary is n1 and whose second owner is n2.
+fn keys_owned_by_n1_n2(cluster: &Cluster, count: usize) -> Vec<String> {
     let keys = (0..).map(|number| format!("scheduled-{number}"));
     keys.filter(|key| cluster.owners_of(key) == ["n1", "n2"]).take(count).collect()
 }
 
 fn put(node: &Node, key: &str, value: &str) {
-    let answer = node.request("PUT", &key_path(key), &[], value.as_bytes());
-    assert_eq!(answer.status, 204, "PUT {key} at {}: {}", node.id, answer.text());
+    let response = node.request("PUT", &key_path(key), &[], value.as_bytes());
+    assert_eq!(response.status, 204, "PUT {key} at {}: {}", node.id, response.text());
 }
 
-/// A PUT of a key that must not be there yet.
-fn create(node: &Node, key: &str, value: &str) -> Answer {
+/// Sends a PUT that succeeds only if the key does not exist.
+fn create(node: &Node, key: &str, value: &str) -> Response {
     node.request("PUT", &key_path(key), &[("if-none-match", "*")], value.as_bytes())
 }
 
@@ -38,145 +40,157 @@ fn value(node: &Node, key: &str) -> String {
     node.request("GET", &key_path(key), &[OCTETS], b"").text()
 }
 
-/// Until the test ends.
-fn begin(net: &mut Net, step: Step) {
-    step.begin(net, &mut Lasting::default());
+/// Injects a fault without keeping a handle to heal it.
+fn inject(net: &mut Net, step: Step) {
+    step.inject(net, &mut ActiveFault::default());
 }
 
 #[track_caller]
-fn assert_none(broken: &[&String], keys: &[String], what: &str) {
-    println!("{what}: {} of {} keys", broken.len(), keys.len());
-    assert!(broken.is_empty(), "{what}: {} of {} keys, {broken:?}", broken.len(), keys.len());
+fn assert_no_violations(violations: &[&String], keys: &[String], anomaly: &str) {
+    println!("{anomaly}: {} of {} keys", violations.len(), keys.len());
+    assert!(violations.is_empty(), "{anomaly}: {} of {} keys, {violations:?}", violations.len(), keys.len());
 }
 
 #[test]
-fn others_bring_an_owner_what_a_leaver_could_not_bring_it() {
-    if !is_apart("schedules::others_bring_an_owner_what_a_leaver_could_not_bring_it") {
+fn peers_sync_an_owner_that_a_leaving_node_could_not_reach() {
+    if !is_in_private_network("schedules::peers_sync_an_owner_that_a_leaving_node_could_not_reach") {
         return;
     }
-    // It ends before it would give n2 up, and hand over to n4 as well.
-    let mut net = Net::start(4, Extras { flags: &["--drain-timeout", "1s"], ..Extras::default() });
-    let keys = keys_of_the_first_two(&net.cluster, 10);
+    // Use a short drain timeout, so that n1 exits while it is still trying to reach n2. With a longer
+    // timeout, n1 would give up on n2 and send the records meant for n2 to n4.
+    let mut net = Net::start(4, NetOptions { flags: &["--drain-timeout", "1s"], ..NetOptions::default() });
+    let keys = keys_owned_by_n1_n2(&net.cluster, 10);
     keys.iter().for_each(|key| put(&net.cluster[3], key, "former"));
-    begin(&mut net, Lose(1, Both, Tcp, &[2]));
+    inject(&mut net, DropPackets(1, Both, Tcp, &[2]));
     keys.iter().for_each(|key| put(&net.cluster[3], key, "latter"));
     net.cluster.terminate(1);
-    // Longer than a table waits for somebody who has left.
+    // Sleep until the remaining nodes have stopped waiting for a sync report from n1.
     sleep(Duration::from_secs(8));
     let is_hidden = |key: &&String| (2..=4).any(|node| value(&net.cluster[node], key) != "latter");
-    assert_none(&keys.iter().filter(is_hidden).collect::<Vec<_>>(), &keys, "an older value was read");
+    assert_no_violations(&keys.iter().filter(is_hidden).collect::<Vec<_>>(), &keys, "stale read");
 }
 
 #[test]
-fn a_key_is_created_once_while_its_owners_are_cut_off_from_each_other() {
-    if !is_apart("schedules::a_key_is_created_once_while_its_owners_are_cut_off_from_each_other") {
+fn key_is_created_once_while_its_owners_are_partitioned() {
+    if !is_in_private_network("schedules::key_is_created_once_while_its_owners_are_partitioned") {
         return;
     }
-    let mut net = Net::start(3, Extras::default());
-    let keys = keys_of_the_first_two(&net.cluster, 10);
-    begin(&mut net, Lose(1, Both, All, &[2]));
+    let mut net = Net::start(3, NetOptions::default());
+    let keys = keys_owned_by_n1_n2(&net.cluster, 10);
+    inject(&mut net, DropPackets(1, Both, All, &[2]));
     let first: Vec<_> = keys.iter().map(|key| create(&net.cluster[3], key, "first").status).collect();
     sleep(Duration::from_secs(2));
     let second: Vec<_> = keys.iter().map(|key| create(&net.cluster[2], key, "second").status).collect();
-    let twice: Vec<_> = (0..keys.len()).filter(|at| (first[*at], second[*at]) == (204, 204)).collect();
-    assert_none(&twice.iter().map(|at| &keys[*at]).collect::<Vec<_>>(), &keys, "created twice");
-    assert!(first.contains(&204), "nothing was created: {first:?}");
+    let twice: Vec<_> =
+        (0..keys.len()).filter(|index| (first[*index], second[*index]) == (204, 204)).collect();
+    assert_no_violations(
+        &twice.iter().map(|index| &keys[*index]).collect::<Vec<_>>(),
+        &keys,
+        "created twice",
+    );
+    assert!(first.contains(&204), "no create succeeded: {first:?}");
 }
 
 #[test]
-fn a_key_is_created_once_while_its_primary_calls_and_cannot_be_called() {
-    if !is_apart("schedules::a_key_is_created_once_while_its_primary_calls_and_cannot_be_called") {
+fn key_is_created_once_while_its_primary_drops_inbound_connections() {
+    if !is_in_private_network("schedules::key_is_created_once_while_its_primary_drops_inbound_connections") {
         return;
     }
-    let mut net = Net::start(3, Extras::default());
-    let keys = keys_of_the_first_two(&net.cluster, 24);
-    begin(&mut net, Lose(1, In, Calls, &[2, 3]));
-    // So that n3 has found it silent, and asks n2 at once.
+    let mut net = Net::start(3, NetOptions::default());
+    let keys = keys_owned_by_n1_n2(&net.cluster, 24);
+    inject(&mut net, DropPackets(1, In, ToListener, &[2, 3]));
+    // This request makes n3 mark n1 as silent, so that n3 sends later requests directly to n2.
     create(&net.cluster[3], "scheduled", "before");
     let cluster = &net.cluster;
-    let mut tries = 0;
+    let mut attempts = 0;
     let is_created_twice = |key: &&String| {
-        // The first answer comes when a lease is over, in step with the questions that n1 asks every 200 ms.
-        tries += 1;
-        sleep(Duration::from_millis(37 * tries % 200));
+        // The first put-if-absent completes when a lease expires, and the expiry time depends on n1's last
+        // heartbeat. Vary the delay, so that the attempts start at different points in the 200 ms heartbeat
+        // interval.
+        attempts += 1;
+        sleep(Duration::from_millis(37 * attempts % 200));
         std::thread::scope(|scope| {
             let first = scope.spawn(|| create(&cluster[3], key, "first").status);
             sleep(Duration::from_millis(12));
             let second = create(&cluster[1], key, "second").status;
-            (first.join().expect("it is answered"), second) == (204, 204)
+            (first.join().expect("client thread should not panic"), second) == (204, 204)
         })
     };
-    assert_none(&keys.iter().filter(is_created_twice).collect::<Vec<_>>(), &keys, "created twice");
+    assert_no_violations(&keys.iter().filter(is_created_twice).collect::<Vec<_>>(), &keys, "created twice");
 }
 
 #[test]
-fn a_key_is_created_once_while_its_primary_stops_for_a_moment() {
-    if !is_apart("schedules::a_key_is_created_once_while_its_primary_stops_for_a_moment") {
+fn key_is_created_once_while_its_primary_pauses_briefly() {
+    if !is_in_private_network("schedules::key_is_created_once_while_its_primary_pauses_briefly") {
         return;
     }
-    let net = Net::start(3, Extras::default());
+    let net = Net::start(3, NetOptions::default());
     let cluster = &net.cluster;
-    let keys = keys_of_the_first_two(cluster, 24);
+    let keys = keys_owned_by_n1_n2(cluster, 24);
     let (keys, others) = keys.split_at(12);
-    let mut tries = 0;
+    let mut attempts = 0;
     let is_created_twice = |(key, other): &(&String, &String)| {
-        tries += 1;
-        assert!(poll(PATIENCE, || cluster.is_whole()), "{}", cluster[1].log().tail(5));
+        attempts += 1;
+        assert!(poll(WAIT_TIMEOUT, || cluster.is_converged()), "{}", cluster[1].log().tail(5));
         cluster[1].signal(Signal::STOP);
         std::thread::scope(|scope| {
-            // By this n3 and n2 find it silent, and send it nothing of what comes next.
+            // Make n3 and n2 mark n1 as silent, so that they do not send the next write to n1.
             scope.spawn(|| create(&cluster[3], other, "before"));
             sleep(Duration::from_millis(230));
             let first = scope.spawn(|| create(&cluster[3], key, "first").status);
-            sleep(Duration::from_millis(10 * tries));
-            // It goes on before its lease is over.
+            sleep(Duration::from_millis(10 * attempts));
+            // Resume n1 before its lease expires.
             cluster[1].signal(Signal::CONT);
             let second = create(&cluster[1], key, "second").status;
-            (first.join().expect("it is answered"), second) == (204, 204)
+            (first.join().expect("client thread should not panic"), second) == (204, 204)
         })
     };
     let twice: Vec<_> = keys.iter().zip(others).filter(is_created_twice).map(|(key, _)| key).collect();
-    assert_none(&twice, keys, "created twice");
+    assert_no_violations(&twice, keys, "created twice");
 }
 
 #[test]
-fn a_conditional_write_whose_owner_falls_silent_with_the_answer_is_granted() {
-    if !is_apart("schedules::a_conditional_write_whose_owner_falls_silent_with_the_answer_is_granted") {
+fn conditional_write_succeeds_when_the_primary_response_is_lost() {
+    if !is_in_private_network("schedules::conditional_write_succeeds_when_the_primary_response_is_lost") {
         return;
     }
-    let mut net = Net::start(3, Extras::default());
-    let keys = keys_of_the_first_two(&net.cluster, 6);
+    let mut net = Net::start(3, NetOptions::default());
+    let keys = keys_owned_by_n1_n2(&net.cluster, 6);
     let is_refused = |key: &&String| {
         let mut etag = None;
         (0..3).any(|number| {
-            assert!(poll(PATIENCE, || net.cluster.is_whole()), "{}", net.cluster[1].log().tail(5));
-            // n1 does the write and copies it to n2.
-            begin(&mut net, Lose(1, Out, Replies, &[3]));
+            assert!(poll(WAIT_TIMEOUT, || net.cluster.is_converged()), "{}", net.cluster[1].log().tail(5));
+            // n1 applies the write and replicates it to n2, but its response to n3 is dropped.
+            inject(&mut net, DropPackets(1, Out, FromListener, &[3]));
             let condition = match &etag {
                 None => ("if-none-match", "*"),
                 Some(etag) => ("if-match", String::as_str(etag)),
             };
             let value = number.to_string();
-            let answer = net.cluster[3].request("PUT", &key_path(key), &[condition], value.as_bytes());
-            net.drop_rules();
-            etag = answer.header("etag").map(str::to_owned);
-            println!("{} {}", answer.status, answer.text());
-            answer.status != 204
+            let response = net.cluster[3].request("PUT", &key_path(key), &[condition], value.as_bytes());
+            net.clear_rules();
+            etag = response.header("etag").map(str::to_owned);
+            println!("{} {}", response.status, response.text());
+            response.status != 204
         })
     };
-    assert_none(&keys.iter().filter(is_refused).collect::<Vec<_>>(), &keys, "not granted");
+    assert_no_violations(
+        &keys.iter().filter(is_refused).collect::<Vec<_>>(),
+        &keys,
+        "conditional write failed",
+    );
 }
 
 #[test]
-fn an_owner_whose_port_refuses_is_not_taken_for_dead() {
-    if !is_apart("schedules::an_owner_whose_port_refuses_is_not_taken_for_dead") {
+fn owner_that_refuses_connections_is_not_considered_dead() {
+    if !is_in_private_network("schedules::owner_that_refuses_connections_is_not_considered_dead") {
         return;
     }
-    let mut net = Net::start(3, Extras::default());
-    let keys = keys_of_the_first_two(&net.cluster, 24);
+    let mut net = Net::start(3, NetOptions::default());
+    let keys = keys_owned_by_n1_n2(&net.cluster, 24);
     keys.iter().for_each(|key| put(&net.cluster[1], key, "former"));
-    begin(&mut net, Refuse(2, &[1, 3]));
-    let is_read_when_old = |key: &&String| {
+    inject(&mut net, Refuse(2, &[1, 3]));
+    let has_stale_read = |key: &&String| {
         put(&net.cluster[1], key, "latter");
         let acknowledged = Instant::now();
         while acknowledged.elapsed() < Duration::from_millis(200) {
@@ -186,36 +200,40 @@ fn an_owner_whose_port_refuses_is_not_taken_for_dead() {
         }
         false
     };
-    assert_none(
-        &keys.iter().filter(is_read_when_old).collect::<Vec<_>>(),
+    assert_no_violations(
+        &keys.iter().filter(has_stale_read).collect::<Vec<_>>(),
         &keys,
-        "read after it was replaced",
+        "stale read after an overwrite",
     );
 }
 
 #[test]
-fn with_a_quorum_no_counter_goes_back_and_no_lock_changes_hands_in_a_partition() {
-    if !is_apart("schedules::with_a_quorum_no_counter_goes_back_and_no_lock_changes_hands_in_a_partition") {
+fn quorum_protects_counters_and_locks_during_a_partition() {
+    if !is_in_private_network("schedules::quorum_protects_counters_and_locks_during_a_partition") {
         return;
     }
-    let mut net = Net::start(3, Extras { flags: &["--quorum", "2"], ..Extras::default() });
+    let mut net = Net::start(3, NetOptions { flags: &["--quorum", "2"], ..NetOptions::default() });
     let [counters, locks] =
         ["counter", "lock"].map(|kind| (0..90).map(|number| format!("{kind}-{number}")).collect::<Vec<_>>());
     for (counter, lock) in counters.iter().zip(&locks) {
         put(&net.cluster[2], counter, "1000");
         assert_eq!(create(&net.cluster[2], lock, "holder").status, 204);
     }
-    begin(&mut net, Lose(1, Both, All, &[2, 3]));
+    inject(&mut net, DropPackets(1, Both, All, &[2, 3]));
     let (cluster, until) = (&net.cluster, Instant::now() + Duration::from_secs(4));
-    // A client of one counter and one lock. Returns the greatest count that was acknowledged, and whether the lock was granted.
+    // Runs a client that increments `counter` and tries to acquire `lock`. Returns the highest acknowledged
+    // count, and whether the client acquired the lock.
     let contend = |node: &Node, counter: &str, lock: &str| {
         let (mut count, mut is_granted) = (1000, false);
         while Instant::now() < until {
             let json = [("content-type", "application/json")];
-            let answer = node.request("PATCH", &key_path(counter), &json, br#"{"op":"increment"}"#);
-            if answer.status == 200 {
+            let response = node.request("PATCH", &key_path(counter), &json, br#"{"op":"increment"}"#);
+            if response.status == 200 {
                 count = count.max(
-                    answer.json()["value"].as_str().and_then(|count| count.parse().ok()).expect("a count"),
+                    response.json()["value"]
+                        .as_str()
+                        .and_then(|count| count.parse().ok())
+                        .expect("counter should be an integer"),
                 );
             }
             is_granted |= create(node, lock, &node.id).status == 204;
@@ -229,65 +247,69 @@ fn with_a_quorum_no_counter_goes_back_and_no_lock_changes_hands_in_a_partition()
             [1, 2].map(|node| scope.spawn(move || contend(&cluster[node], counter, lock)))
         };
         let clients: Vec<_> = (0..counters.len()).map(start).collect();
-        clients.into_iter().map(|pair| pair.map(|client| client.join().expect("it ends"))).collect()
+        clients
+            .into_iter()
+            .map(|pair| pair.map(|client| client.join().expect("client thread should not panic")))
+            .collect()
     });
-    assert!(cluster[1].log().says("quorum lost"), "{}", cluster[1].log().tail(10));
-    net.drop_rules();
-    cluster.wait_until("the partition has healed", PATIENCE, || cluster.is_replicated());
+    assert!(cluster[1].log().wait_for("quorum lost"), "{}", cluster[1].log().tail(10));
+    net.clear_rules();
+    cluster.wait_until("the partition has healed", WAIT_TIMEOUT, || cluster.is_replicated());
 
-    let (mut gone_back, mut changed_hands) = (Vec::new(), Vec::new());
+    let (mut decreased, mut stolen) = (Vec::new(), Vec::new());
     for ((counter, lock), [isolated, majority]) in counters.iter().zip(&locks).zip(results) {
-        assert!(majority.0 > 1000, "the majority goes on counting {counter}");
-        let has_gone_back =
+        assert!(majority.0 > 1000, "the majority should keep incrementing {counter}");
+        let has_decreased =
             |node: &Node| value(node, counter).parse::<u64>().ok() < Some(isolated.0.max(majority.0));
-        gone_back.extend(cluster.running().any(has_gone_back).then_some(counter));
+        decreased.extend(cluster.running().any(has_decreased).then_some(counter));
         let is_held = cluster.running().all(|node| value(node, lock) == "holder");
-        changed_hands.extend((isolated.1 || majority.1 || !is_held).then_some(lock));
+        stolen.extend((isolated.1 || majority.1 || !is_held).then_some(lock));
     }
-    assert_none(&gone_back, &counters, "the counter went back");
-    assert_none(&changed_hands, &locks, "the lock changed hands");
+    assert_no_violations(&decreased, &counters, "counter decreased");
+    assert_no_violations(&stolen, &locks, "lock holder changed");
 }
 
 #[test]
-fn a_path_that_drops_full_size_packets_is_named_by_the_log_and_by_doctor() {
-    if !is_apart("schedules::a_path_that_drops_full_size_packets_is_named_by_the_log_and_by_doctor") {
+fn mtu_black_hole_is_reported_by_the_log_and_by_doctor() {
+    if !is_in_private_network("schedules::mtu_black_hole_is_reported_by_the_log_and_by_doctor") {
         return;
     }
-    let net = Net::start(3, Extras::default());
+    let net = Net::start(3, NetOptions::default());
     let key = net.cluster.key_owned_by(3);
     for peer in [1, 2] {
-        net.lose(3, In, &["-m", "length", "--length", "1451:"], peer);
+        net.drop_packets(3, In, &["-m", "length", "--length", "1451:"], peer);
     }
-    let assert_found = |when: &str| {
-        let found = run(&["doctor", "--node", &net.address(1).to_string()]).output;
-        let named =
+    let assert_diagnosed = |when: &str| {
+        let output = run(&["doctor", "--node", &net.address(1).to_string()]).stdout;
+        let expected =
             format!("full-size TCP packets from {} to {} are dropped", net.address(1), net.address(3));
-        assert!(found.contains(&named) && found.contains("lower the MTU"), "{when}: {found}");
+        assert!(output.contains(&expected) && output.contains("lower the MTU"), "{when}: {output}");
     };
-    assert_found("before a long value is sent");
+    assert_diagnosed("before a large value is sent");
 
     let node = &net.cluster[1];
-    let is_logged = poll(PATIENCE, || {
+    let is_logged = poll(WAIT_TIMEOUT, || {
         node.request("PUT", &key_path(&key), &[], &[b'x'; 3000]);
         !node.log().with_message("full-size TCP packets are dropped").is_empty()
     });
     assert!(is_logged, "{}", node.log().tail(20));
-    assert_found("while the link is blocked");
+    assert_diagnosed("while the link is blocked");
 }
 
 #[test]
-fn a_member_is_back_soon_after_a_long_cut() {
-    if !is_apart("schedules::a_member_is_back_soon_after_a_long_cut") {
+fn member_recovers_quickly_after_a_long_partition() {
+    if !is_in_private_network("schedules::member_recovers_quickly_after_a_long_partition") {
         return;
     }
-    let mut net = Net::start(3, Extras::default());
-    begin(&mut net, Lose(1, Both, Tcp, &[2, 3]));
-    // TCP doubles its pauses from 0.2 s on: what was sent at the beginning is tried again after 25 s, and then after 51 s.
+    let mut net = Net::start(3, NetOptions::default());
+    inject(&mut net, DropPackets(1, Both, Tcp, &[2, 3]));
+    // End the fault while the next TCP retransmission is still far off. With exponential backoff, a segment
+    // sent at the start of the fault is resent at 25 s and then not until 51 s.
     sleep(Duration::from_secs(28));
-    net.drop_rules();
+    net.clear_rules();
     let healed = Instant::now();
-    // A member has to be reached for 5 s before it owns anything again.
-    let is_whole = poll(Duration::from_secs(12), || net.cluster.is_whole());
-    println!("whole after {:?}", healed.elapsed());
-    assert!(is_whole, "{}", net.cluster[1].log().tail(10));
+    // A member must stay reachable for 5 s before it owns slots again. The timeout allows for that delay.
+    let has_recovered = poll(Duration::from_secs(12), || net.cluster.is_converged());
+    println!("recovered after {:?}", healed.elapsed());
+    assert!(has_recovered, "{}", net.cluster[1].log().tail(10));
 }

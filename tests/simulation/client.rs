@@ -1,4 +1,7 @@
-//! Clients on the simulated network. That of HTTP has one connection per node, opened on first use and again when it is lost.
+//! HTTP and Redis clients for the simulated network.
+//!
+//! The HTTP client keeps one connection per node. It connects on first use and reconnects if the connection
+//! is lost.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,8 +13,8 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::{ACCEPT, CONTENT_TYPE, ETAG, HOST, HeaderName, IF_MATCH, IF_NONE_MATCH};
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
-use shoal::model::{NodeId, UnixMs};
-use shoal::security::{Call, PROOF_HEADER};
+use shoal::security::{PROOF_HEADER, SignedRequest};
+use shoal::types::{NodeId, UnixMs};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::{Duration, timeout};
 use turmoil::net::TcpStream;
@@ -19,54 +22,58 @@ use turmoil::net::TcpStream;
 use crate::operation::{Action, Outcome};
 use crate::world::{Access, CLUSTER, clock_ms};
 
-/// How long a client waits for an answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a client waits for a response.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An HTTP response: status, `ETag` without its quotes, and body.
-pub(crate) struct Answer {
+/// The Redis reply for a missing key.
+pub(crate) const NIL: &str = "$-1";
+
+/// An HTTP response: the status, the `ETag` without its quotes, and the body.
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     pub(crate) etag: String,
     pub(crate) body: Bytes,
 }
 
-/// Why a request has no answer.
+/// The reason a request got no response.
 #[derive(Debug)]
 pub(crate) enum Failure {
     NotSent,
     Unknown(String),
 }
 
-/// One client with its connections.
+/// An HTTP client and its open connections.
 pub(crate) struct Client {
     access: Access,
-    proofs: u128,
+    nonce: u128,
     connections: BTreeMap<SocketAddr, SendRequest<Full<Bytes>>>,
 }
 
 impl Client {
-    /// A client without connections.
+    /// Creates a client with no open connections.
     pub(crate) fn new(access: Access) -> Client {
-        // The clients' nonces must differ from each other, and be the same in every run of a seed.
+        // Give each client its own range of nonces, so that no request is rejected as a replay of another
+        // client's request.
         static CLIENTS: AtomicU64 = AtomicU64::new(0);
-        let proofs = u128::from(CLIENTS.fetch_add(1, Ordering::Relaxed)) << 64;
-        Client { access, proofs, connections: BTreeMap::new() }
+        let nonce = u128::from(CLIENTS.fetch_add(1, Ordering::Relaxed)) << 64;
+        Client { access, nonce, connections: BTreeMap::new() }
     }
 
-    /// Does one operation on a key at one node.
+    /// Performs one operation on a key through the given node.
     pub(crate) async fn perform(&mut self, node: SocketAddr, key: usize, action: &Action) -> Outcome {
         let path = format!("/api/v1/cache/k{key}");
         let octets = (CONTENT_TYPE, "application/octet-stream".to_string());
-        let asked = match action {
+        let result = match action {
             Action::Get => self.get(node, &path).await,
             Action::Put(value) => {
-                self.ask(node, Method::PUT, &path, &[octets], &self.access.pad(value)).await
+                self.send(node, Method::PUT, &path, &[octets], &self.access.pad(value)).await
             }
-            Action::Lend(value, ttl) => {
-                self.ask(node, Method::PUT, &format!("{path}?ttl={ttl}"), &[octets], &self.access.pad(value))
+            Action::PutWithTtl(value, ttl) => {
+                self.send(node, Method::PUT, &format!("{path}?ttl={ttl}"), &[octets], &self.access.pad(value))
                     .await
             }
             Action::Create(value) => {
-                self.ask(
+                self.send(
                     node,
                     Method::PUT,
                     &path,
@@ -77,41 +84,41 @@ impl Client {
             }
             Action::Replace(value, version) => {
                 let condition = (IF_MATCH, format!("\"{version}\""));
-                self.ask(node, Method::PUT, &path, &[octets, condition], &self.access.pad(value)).await
+                self.send(node, Method::PUT, &path, &[octets, condition], &self.access.pad(value)).await
             }
-            Action::Delete => self.ask(node, Method::DELETE, &path, &[], "").await,
+            Action::Delete => self.send(node, Method::DELETE, &path, &[], "").await,
         };
-        self.outcome(action, asked)
+        self.outcome(action, result)
     }
 
-    /// Flushes a prefix. The outcome is that of a delete.
+    /// Flushes all keys with the given prefix. Returns the same outcomes as a delete.
     pub(crate) async fn flush(&mut self, node: SocketAddr, prefix: &str) -> Outcome {
-        let asked = self.ask(node, Method::POST, &format!("/api/v1/flush?prefix={prefix}"), &[], "").await;
-        self.outcome(&Action::Delete, asked)
+        let result = self.send(node, Method::POST, &format!("/api/v1/flush?prefix={prefix}"), &[], "").await;
+        self.outcome(&Action::Delete, result)
     }
 
-    fn outcome(&self, action: &Action, asked: Result<Answer, Failure>) -> Outcome {
-        match asked {
-            Ok(answer) => to_outcome(action, answer, &self.access),
+    fn outcome(&self, action: &Action, result: Result<HttpResponse, Failure>) -> Outcome {
+        match result {
+            Ok(response) => to_outcome(action, response, &self.access),
             Err(Failure::NotSent) => Outcome::NotSent,
             Err(Failure::Unknown(reason)) => Outcome::Unknown(reason),
         }
     }
 
-    /// Sends a GET. Values arrive as plain bytes.
-    pub(crate) async fn get(&mut self, node: SocketAddr, path: &str) -> Result<Answer, Failure> {
-        self.ask(node, Method::GET, path, &[(ACCEPT, "application/octet-stream".into())], "").await
+    /// Sends a GET that requests the value as raw bytes.
+    pub(crate) async fn get(&mut self, node: SocketAddr, path: &str) -> Result<HttpResponse, Failure> {
+        self.send(node, Method::GET, path, &[(ACCEPT, "application/octet-stream".into())], "").await
     }
 
-    async fn ask(
+    async fn send(
         &mut self,
         node: SocketAddr,
         method: Method,
         path: &str,
         headers: &[(HeaderName, String)],
         body: &str,
-    ) -> Result<Answer, Failure> {
-        // The connection is removed first, so that it is not used again if its answer never comes.
+    ) -> Result<HttpResponse, Failure> {
+        // Take the connection out of the map so that it is not reused if the response never arrives.
         let connection = self.connections.remove(&node).filter(|connection| !connection.is_closed());
         let exchange = async {
             let mut connection = match connection {
@@ -120,14 +127,15 @@ impl Client {
             };
             let mut request = Request::builder().method(&method).uri(path).header(HOST, node.to_string());
             if let Some(keyring) = self.access.keyring.as_ref().filter(|_| path.starts_with("/internal")) {
-                self.proofs += 1;
-                // The node's name is its host's name up to the first dot.
+                self.nonce += 1;
+                // The node ID is the host name up to the first dot.
                 let name = turmoil::reverse_lookup(node.ip()).unwrap_or_default();
                 let id = NodeId::parse(name.split('.').next().unwrap_or_default()).map_err(unknown)?;
-                let call = Call { cluster: CLUSTER, node: &id, method: method.as_str(), target: path };
+                let call =
+                    SignedRequest { cluster: CLUSTER, node: &id, method: method.as_str(), target: path };
                 request = request.header(
                     PROOF_HEADER,
-                    call.prove(keyring, body.as_bytes(), UnixMs(clock_ms()), self.proofs),
+                    call.sign(keyring, body.as_bytes(), UnixMs(clock_ms()), self.nonce),
                 );
             }
             for (name, value) in headers {
@@ -139,34 +147,62 @@ impl Client {
             let etag = response.headers().get(ETAG).and_then(|etag| etag.to_str().ok()).unwrap_or_default();
             let etag = etag.trim_matches('"').to_string();
             let body = response.into_body().collect().await.map_err(unknown)?.to_bytes();
-            Ok((connection, Answer { status, etag, body }))
+            Ok((connection, HttpResponse { status, etag, body }))
         };
-        let late = |_| Failure::Unknown(format!("no answer within {} s", PATIENCE.as_secs()));
-        let (connection, answer) = timeout(PATIENCE, exchange).await.map_err(late)??;
+        let timed_out = |_| Failure::Unknown(format!("no answer within {} s", TIMEOUT.as_secs()));
+        let (connection, response) = timeout(TIMEOUT, exchange).await.map_err(timed_out)??;
         self.connections.insert(node, connection);
-        Ok(answer)
+        Ok(response)
     }
 }
 
-/// Sends an inline command of Redis over a connection of its own. Returns a bulk string, or the line of any other reply.
+/// Sends a Redis command on a new connection. Returns the content of a bulk string reply, or the first line
+/// of any other reply.
 pub(crate) async fn redis(node: SocketAddr, command: &str) -> Result<String, Failure> {
+    Ok(redis_pipeline(node, &[command.into()]).await?.concat().concat())
+}
+
+/// Sends Redis commands, whose arguments are separated by spaces, in one pipeline on a new connection.
+/// Returns the elements of each reply, in the format of [`redis`]. Nested arrays are flattened.
+pub(crate) async fn redis_pipeline(
+    node: SocketAddr,
+    commands: &[String],
+) -> Result<Vec<Vec<String>>, Failure> {
+    let mut request = String::new();
+    for command in commands {
+        let arguments: Vec<_> =
+            command.split(' ').map(|text| format!("${}\r\n{text}\r\n", text.len())).collect();
+        request += &format!("*{}\r\n{}", arguments.len(), arguments.concat());
+    }
     let exchange = async {
         let mut stream = BufReader::new(TcpStream::connect(node).await.map_err(|_| Failure::NotSent)?);
-        stream.write_all(format!("{command}\r\n").as_bytes()).await.map_err(unknown)?;
+        stream.write_all(request.as_bytes()).await.map_err(unknown)?;
         let mut lines = stream.lines();
-        match lines.next_line().await.map_err(unknown)? {
-            Some(line) if line.starts_with('$') && line != "$-1" => lines.next_line().await.map_err(unknown),
-            line => Ok(line),
+        let mut next_line =
+            async || lines.next_line().await.map_err(unknown)?.ok_or_else(|| unknown("connection closed"));
+        let mut replies = vec![Vec::new(); commands.len()];
+        for reply in &mut replies {
+            let mut pending = 1;
+            while pending > 0 {
+                pending -= 1;
+                let line = next_line().await?;
+                match line.strip_prefix('*').map(str::parse::<usize>) {
+                    Some(Ok(elements)) => pending += elements,
+                    _ if line.starts_with('$') && line != NIL => reply.push(next_line().await?),
+                    _ => reply.push(line),
+                }
+            }
         }
+        Ok(replies)
     };
-    timeout(PATIENCE, exchange).await.map_err(unknown)??.ok_or_else(|| unknown("the connection ended"))
+    timeout(TIMEOUT, exchange).await.map_err(unknown)?
 }
 
 async fn connect(node: SocketAddr) -> Result<SendRequest<Full<Bytes>>, Failure> {
     let stream = TcpStream::connect(node).await.map_err(|_| Failure::NotSent)?;
     let (connection, task) = handshake(TokioIo::new(stream)).await.map_err(unknown)?;
     tokio::spawn(async move {
-        // The pending request reports how the connection ended.
+        // Ignore connection errors here, because the pending request also receives them.
         let _ = task.await;
     });
     Ok(connection)
@@ -176,21 +212,22 @@ fn unknown(error: impl std::fmt::Display) -> Failure {
     Failure::Unknown(error.to_string())
 }
 
-fn to_outcome(action: &Action, answer: Answer, access: &Access) -> Outcome {
-    let text = || access.unpad(&answer.body);
-    match (action, answer.status) {
-        (Action::Get, 200) => Outcome::Found { value: text(), version: answer.etag },
+fn to_outcome(action: &Action, response: HttpResponse, access: &Access) -> Outcome {
+    let text = || access.unpad(&response.body);
+    match (action, response.status) {
+        (Action::Get, 200) => Outcome::Found { value: text(), version: response.etag },
         (Action::Get, 404) => Outcome::Missing,
-        (Action::Put(_) | Action::Lend(..) | Action::Create(_) | Action::Replace(..), 200 | 204) => {
-            Outcome::Stored { version: answer.etag }
+        (Action::Put(_) | Action::PutWithTtl(..) | Action::Create(_) | Action::Replace(..), 200 | 204) => {
+            Outcome::Stored { version: response.etag }
         }
         (Action::Delete, 200) => Outcome::Deleted,
-        (_, 412) => Outcome::Refused,
+        (_, 412) => Outcome::ConditionFailed,
         (_, status) => {
-            // The timestamp is left out, because it is from the machine's clock.
-            let error: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+            // Keep only the error code and message. The timestamp in the body comes from the real clock, so
+            // it is not deterministic.
+            let error: serde_json::Value = serde_json::from_slice(&response.body).unwrap_or_default();
             if error["error"] == "joining" {
-                return Outcome::NotAdmitted;
+                return Outcome::Joining;
             }
             Outcome::Unknown(format!("{status} {} {}", error["error"], error["message"]))
         }

@@ -1,14 +1,15 @@
-//! Runs whole clusters on a simulated network and clock, each from a seed: a seed that fails once fails again. A few need
-//! several tries, probably because tokio's `watch` wakes its waiters in a random order.
+//! Deterministic simulation tests. Each run simulates a whole cluster, including its network and clocks. A
+//! run is generated from a single seed, so failures can be reproduced. A few failures take several attempts
+//! to reproduce, probably because tokio's `watch` wakes its waiters in random order.
 //!
-//! `SEEDS=5000 make simulate` runs 5000 new seeds, `SEED=17 make simulate` runs one with its logs. `seeds.rs` has the seeds that
-//! failed once.
+//! `SEEDS=5000 make simulate` runs 5000 new seeds. `SEED=17 make simulate` replays one seed with logging.
+//! `FIRST=3 STEP=4 make simulate` runs only full caches; [`schedule::Schedule::generate`] lists all kinds.
 
 mod client;
-mod floors;
+mod coverage;
+mod history;
 mod logs;
 mod operation;
-mod record;
 mod run;
 mod scenarios;
 mod schedule;
@@ -23,141 +24,162 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::floors::{Counts, Kind};
-use crate::record::Count;
-use crate::run::Verdict;
+use crate::coverage::{Coverage, ScheduleKind};
+use crate::history::OpCounts;
+use crate::run::{RunResult, WORKLOAD_MS};
+use crate::schedule::{AnomalyCounts, Schedule};
 
-/// How many failures of a seed are printed.
+/// Maximum number of failures printed per seed.
 const FAILURES_SHOWN: usize = 3;
 const SEEDS_SHOWN: usize = 12;
 
 thread_local! {
-    /// Panics of this thread. The simulation catches panics of tasks and would go on.
+    /// Panics recorded on this thread. The simulation catches task panics and continues, so they would
+    /// otherwise go unnoticed.
     static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-fn from_environment(name: &str) -> Option<u64> {
+fn env_u64(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
 
-/// Runs one seed. Returns what was counted, and how the seed failed, if it did.
-fn try_seed(seed: u64) -> (Option<(Kind, Count)>, Option<Failed>) {
+/// Runs one seed. Returns its operation counts, the allowed anomalies that occurred, and its failures, if
+/// any.
+fn run_seed(seed: u64) -> (Option<(ScheduleKind, OpCounts)>, AnomalyCounts, Option<FailedSeed>) {
     PANICS.take();
     let caught = std::panic::catch_unwind(|| run::run(seed));
     let panics = PANICS.take();
-    let Ok(Verdict { schedule, history, mut failures }) = caught else {
-        return (None, Some(Failed { seed, schedule: String::new(), failures: panics }));
+    let Ok(RunResult { schedule, history, mut failures, anomalies }) = caught else {
+        let failed = FailedSeed { seed, schedule: String::new(), failures: panics };
+        return (None, AnomalyCounts::default(), Some(failed));
     };
     failures.extend(panics);
-    let count = (Kind::of(&schedule), history.count(&schedule));
-    (Some(count), (!failures.is_empty()).then(|| Failed { seed, schedule: schedule.to_string(), failures }))
+    let count = (ScheduleKind::of(&schedule), history.count(&schedule));
+    (
+        Some(count),
+        anomalies,
+        (!failures.is_empty()).then(|| FailedSeed { seed, schedule: schedule.to_string(), failures }),
+    )
 }
 
-struct Failed {
+struct FailedSeed {
     seed: u64,
     schedule: String,
     failures: Vec<String>,
 }
 
-impl Failed {
-    /// The kinds of its failures: their first words.
+impl FailedSeed {
+    /// Returns the distinct failure categories. A category is the part of a failure message before the first
+    /// colon or newline.
     fn kinds(&self) -> BTreeSet<&str> {
         self.failures.iter().filter_map(|failure| failure.split([':', '\n']).next()).collect()
     }
 }
 
-impl fmt::Display for Failed {
+impl fmt::Display for FailedSeed {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Failed { seed, schedule, failures } = self;
+        let FailedSeed { seed, schedule, failures } = self;
         let count = failures.len();
-        writeln!(out, "seed {seed} fails in {count} ways; again: SEED={seed} make simulate\n{schedule}")?;
+        writeln!(
+            out,
+            "seed {seed} fails with {count} violations; to reproduce: SEED={seed} make simulate\n{schedule}"
+        )?;
         failures.iter().take(FAILURES_SHOWN).try_for_each(|failure| writeln!(out, "{failure}"))
     }
 }
 
-/// The results of many seeds.
+/// The aggregated results of many seeds.
 #[derive(Default)]
-struct Tried {
+struct Results {
     seeds: u64,
-    counts: Counts,
-    failed: Vec<Failed>,
+    counts: Coverage,
+    anomalies: AnomalyCounts,
+    failed: Vec<FailedSeed>,
 }
 
-fn note_panics() {
-    let shown = std::panic::take_hook();
+fn record_panics() {
+    let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         PANICS.with_borrow_mut(|panics| panics.push(panic.to_string()));
-        shown(panic);
+        previous_hook(panic);
     }));
 }
 
 #[test]
-fn promises_hold_whatever_breaks() {
-    note_panics();
-    if let Some(seed) = from_environment("SEED") {
-        logs::show();
-        let (count, failed) = try_seed(seed);
-        eprintln!("{count:?}");
+fn promises_hold_under_random_faults() {
+    record_panics();
+    if let Some(seed) = env_u64("SEED") {
+        logs::init();
+        let (count, anomalies, failed) = run_seed(seed);
+        eprintln!("{count:?}\n{anomalies}");
         if let Some(failed) = &failed {
             eprintln!("{failed}");
         }
         return assert!(failed.is_none(), "seed {seed} fails");
     }
     let until_failure = std::env::var_os("UNTIL_FAILURE").is_some();
-    let step = from_environment("STEP").map_or(1, |step| step.max(1) as usize);
-    let seeds = seeds::choose(from_environment("FIRST"), from_environment("SEEDS"), step, !until_failure);
-    let (next, tried, started) = (AtomicUsize::new(0), Mutex::new(Tried::default()), Instant::now());
+    let step = env_u64("STEP").map_or(1, |step| step.max(1) as usize);
+    let seeds = seeds::choose(env_u64("FIRST"), env_u64("SEEDS"), step);
+    let (next, results, started) = (AtomicUsize::new(0), Mutex::new(Results::default()), Instant::now());
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
                 loop {
                     let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) else { return };
-                    if until_failure && !tried.lock().failed.is_empty() {
+                    if until_failure && !results.lock().failed.is_empty() {
                         return;
                     }
-                    let (count, failure) = try_seed(*seed);
-                    let mut tried = tried.lock();
-                    tried.seeds += 1;
+                    let (count, anomalies, failure) = run_seed(*seed);
+                    let mut results = results.lock();
+                    results.seeds += 1;
+                    results.anomalies += anomalies;
                     if let Some((kind, count)) = count {
-                        tried.counts.add(kind, count);
+                        results.counts.add(kind, count);
                     }
                     if let Some(failure) = failure {
                         eprintln!("{failure}");
-                        tried.failed.push(failure);
+                        results.failed.push(failure);
                     }
                 }
             });
         }
     });
-    summarize(&tried.into_inner(), started.elapsed());
+    summarize(&results.into_inner(), started.elapsed());
 }
 
-fn summarize(tried: &Tried, took: Duration) {
-    let Tried { seeds, counts, failed } = tried;
-    let mut seeds_of = BTreeMap::<&str, Vec<u64>>::new();
-    for one in failed {
-        one.kinds().into_iter().for_each(|kind| seeds_of.entry(kind).or_default().push(one.seed));
+fn summarize(results: &Results, elapsed: Duration) {
+    let Results { seeds, counts, anomalies, failed } = results;
+    let mut seeds_by_kind = BTreeMap::<&str, Vec<u64>>::new();
+    for failure in failed {
+        failure
+            .kinds()
+            .into_iter()
+            .for_each(|kind| seeds_by_kind.entry(kind).or_default().push(failure.seed));
     }
-    eprintln!("{seeds} seeds in {:.0} s, {} failed", took.as_secs_f64(), failed.len());
-    for (kind, mut seeds) in seeds_of {
+    eprintln!("{seeds} seeds in {:.0} s, {} failed", elapsed.as_secs_f64(), failed.len());
+    for (kind, mut seeds) in seeds_by_kind {
         seeds.sort_unstable();
         eprintln!("{:5} {kind}: {:?}", seeds.len(), &seeds[..seeds.len().min(SEEDS_SHOWN)]);
     }
-    eprintln!("{counts}");
-    assert!(failed.is_empty(), "{} of {seeds} seeds fail", failed.len());
-    assert_eq!(counts.below_floor(), [], "too little is checked strictly");
+    eprintln!("{counts}\n{anomalies}");
+    assert!(failed.is_empty(), "{} of {seeds} seeds failed", failed.len());
+    assert_eq!(counts.below_minimum(), [], "strict read coverage is below the minimum");
 }
 
 #[test]
-fn the_same_seed_gives_the_same_history() {
-    // In this seed a node resumes again and again, so that many things are ready at once.
-    let seed = from_environment("SEED").unwrap_or(29_969_490_025);
+fn same_seed_produces_same_history() {
+    // The default seed is a hard case for determinism: it repeatedly pauses and resumes a node, so many tasks
+    // become ready at the same time.
+    let is_hard = |schedule: Schedule| schedule.targets_writes() && schedule.events.len() > 10;
+    let seed = env_u64("SEED").or_else(|| (0..).find(|seed| is_hard(Schedule::generate(*seed, WORKLOAD_MS))));
+    let seed = seed.expect("some seed should pause a node repeatedly");
     let runs = [(); 2].map(|()| std::thread::spawn(move || run::run(seed).history));
     let [first, second] = runs.map(|run| run.join().unwrap());
-    // Operations that end in the same millisecond may do so in another order: tokio's `watch` wakes its waiters in a random one.
+    // tokio's `watch` wakes its waiters in random order, so events in the same millisecond may be ordered
+    // differently in each run. Compare the operations as strings, which omit the event order.
     let [first, second] =
         [first, second].map(|history| history.operations.iter().map(ToString::to_string).collect::<Vec<_>>());
-    let differ = first.iter().zip(&second).find(|(a, b)| a != b);
-    assert!(differ.is_none() && first.len() == second.len(), "{differ:?}");
+    let mismatch = first.iter().zip(&second).find(|(a, b)| a != b);
+    assert!(mismatch.is_none() && first.len() == second.len(), "{mismatch:?}");
 }

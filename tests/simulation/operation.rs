@@ -1,26 +1,25 @@
-//! One operation of a client: the request, its times, and its outcome.
+//! A single operation in a history: the request, its start and end times, and its outcome.
 
 use std::fmt;
 
-use crate::schedule::At;
-
-/// A moment: its time since the load began, and its place in the order of all events.
+/// The time of an event: its position in the total order of events, and the milliseconds since the workload
+/// started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Moment {
+pub(crate) struct EventTime {
     pub(crate) order: u64,
     pub(crate) ms: u64,
 }
 
-/// The request of a client.
+/// A client request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Action {
     Get,
     Put(String),
-    /// A PUT with a time to live, in seconds.
-    Lend(String, u64),
-    /// A PUT on condition that the key is absent.
+    /// A PUT with a TTL in seconds.
+    PutWithTtl(String, u64),
+    /// A PUT that succeeds only if the key does not exist.
     Create(String),
-    /// A PUT on condition that the key has this version.
+    /// A PUT that succeeds only if the key has the given version. The fields are the value and that version.
     Replace(String, String),
     Delete,
 }
@@ -29,7 +28,7 @@ impl Action {
     pub(crate) fn value(&self) -> Option<&str> {
         match self {
             Action::Put(value)
-            | Action::Lend(value, _)
+            | Action::PutWithTtl(value, _)
             | Action::Create(value)
             | Action::Replace(value, _) => Some(value),
             Action::Get | Action::Delete => None,
@@ -53,14 +52,24 @@ pub(crate) enum Outcome {
         version: String,
     },
     Deleted,
-    /// Status 412: certainly not done.
-    Refused,
-    /// No connection: certainly not done.
+    /// Status 412. The write was not applied.
+    ConditionFailed,
+    /// The client could not connect. The write was not applied.
     NotSent,
-    /// The node has not joined yet: certainly not done.
-    NotAdmitted,
-    /// An error or no answer: may be done, now or later, once or not at all.
+    /// The node has not joined the cluster yet. The write was not applied.
+    Joining,
+    /// An error or a timeout. The write may have been applied or may be applied later, but at most once.
     Unknown(String),
+}
+
+/// The node that received an operation, and when the operation ran.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OpContext {
+    pub(crate) node: usize,
+    pub(crate) start_ms: u64,
+    pub(crate) end_ms: u64,
+    /// Whether the operation is a conditional write. Conditional writes require a quorum.
+    pub(crate) is_conditional: bool,
 }
 
 #[derive(Clone, Debug, Hash)]
@@ -69,9 +78,9 @@ pub(crate) struct Operation {
     pub(crate) node: usize,
     pub(crate) key: usize,
     pub(crate) action: Action,
-    pub(crate) start: Moment,
-    /// `None` while the operation is under way.
-    pub(crate) end: Option<(Moment, Outcome)>,
+    pub(crate) start: EventTime,
+    /// The end time and the outcome, or `None` while the operation is in flight.
+    pub(crate) end: Option<(EventTime, Outcome)>,
 }
 
 impl Operation {
@@ -79,7 +88,7 @@ impl Operation {
         self.end.as_ref().map(|(_, outcome)| outcome)
     }
 
-    /// The version that the operation made or found, and the value of that version.
+    /// Returns the version and the value that the operation wrote or read.
     pub(crate) fn version(&self) -> Option<(&str, &str)> {
         match (self.outcome()?, self.action.value()) {
             (Outcome::Found { value, version }, _) => Some((version, value)),
@@ -88,71 +97,72 @@ impl Operation {
         }
     }
 
-    /// The version that the operation made, if the answer told it.
-    pub(crate) fn made(&self) -> Option<&str> {
+    /// Returns the version that the operation wrote, if the response included it.
+    pub(crate) fn written_version(&self) -> Option<&str> {
         match self.outcome() {
             Some(Outcome::Stored { version }) => Some(version),
             _ => None,
         }
     }
 
-    /// When the write was acknowledged. `None` for reads, and for writes without an acknowledgement.
-    pub(crate) fn acknowledged(&self) -> Option<Moment> {
+    /// Returns the time at which the write was acknowledged. `None` for reads and unacknowledged writes.
+    pub(crate) fn acknowledged(&self) -> Option<EventTime> {
         match &self.end {
             Some((at, Outcome::Stored { .. } | Outcome::Deleted)) => Some(*at),
             _ => None,
         }
     }
 
-    /// Whether the operation may have changed something.
-    pub(crate) fn may_be_done(&self) -> bool {
+    /// Whether the operation is a write that may have been applied.
+    pub(crate) fn may_be_applied(&self) -> bool {
         self.action != Action::Get
-            && !matches!(self.outcome(), Some(Outcome::Refused | Outcome::NotSent | Outcome::NotAdmitted))
+            && !matches!(self.outcome(), Some(Outcome::ConditionFailed | Outcome::NotSent | Outcome::Joining))
     }
 
-    /// Whether the answer to a conditional write is ambiguous: the condition may fail only because the write itself was done
-    /// before.
-    pub(crate) fn is_in_doubt(&self) -> bool {
-        let says_so = |text: &str| text.contains("the write may have been done before");
+    /// Returns `true` if this is a conditional write that failed with "the write may have been applied". This
+    /// happens, for example, if a retry fails its condition because the first attempt succeeded.
+    pub(crate) fn is_ambiguous(&self) -> bool {
+        let has_marker = |text: &str| text.contains("the write may have been applied, but");
         self.action.is_conditional()
-            && matches!(self.outcome(), Some(Outcome::Unknown(text)) if says_so(text))
+            && matches!(self.outcome(), Some(Outcome::Unknown(text)) if has_marker(text))
     }
 
-    /// Whether the node has refused the operation because its ring is below the quorum.
-    pub(crate) fn lacks_quorum(&self) -> bool {
+    /// Whether the node rejected the operation because its ring has fewer members than the quorum.
+    pub(crate) fn is_quorum_error(&self) -> bool {
         matches!(self.outcome(), Some(Outcome::Unknown(text)) if text.contains("no quorum"))
     }
 
-    /// Whether every node must order this write before `other`: it was acknowledged before `other` began, or its version is
-    /// smaller.
+    /// Whether every node must order this write before `other`. This is the case if this write has a lower
+    /// version or was acknowledged before `other` started.
     pub(crate) fn is_before(&self, other: &Operation) -> bool {
-        let by_version = || Some(self.made()? < other.made()?);
-        self.is_older_than(other) || by_version().unwrap_or(false)
+        let by_version = || Some(self.written_version()? < other.written_version()?);
+        self.precedes(other) || by_version().unwrap_or(false)
     }
 
-    /// Whether the write was acknowledged before `other` began. A write with an unknown outcome may still be done later.
-    pub(crate) fn is_older_than(&self, other: &Operation) -> bool {
+    /// Whether this write was acknowledged before `other` started. A write with an unknown outcome never
+    /// qualifies, because it may still be applied later.
+    pub(crate) fn precedes(&self, other: &Operation) -> bool {
         self.acknowledged().is_some_and(|at| at < other.start)
     }
 
-    /// Whether the value may have expired at `ms`, by a correct clock.
-    pub(crate) fn may_be_over_at(&self, ms: u64) -> bool {
-        matches!(self.action, Action::Lend(_, ttl) if ms >= self.start.ms + ttl * 1000)
+    /// Returns `true` if the written value may have expired by time `ms`, assuming no clock skew.
+    pub(crate) fn may_be_expired_at(&self, ms: u64) -> bool {
+        matches!(self.action, Action::PutWithTtl(_, ttl) if ms >= self.start.ms + ttl * 1000)
     }
 
-    /// Whether the value must have expired at `ms`, by a correct clock.
-    pub(crate) fn must_be_over_at(&self, ms: u64) -> bool {
-        let over = |ttl| self.acknowledged().is_some_and(|at| ms > at.ms + ttl * 1000);
-        matches!(self.action, Action::Lend(_, ttl) if over(ttl))
+    /// Returns `true` if the written value must have expired by time `ms`, assuming no clock skew.
+    pub(crate) fn must_be_expired_at(&self, ms: u64) -> bool {
+        let expired = |ttl| self.acknowledged().is_some_and(|at| ms > at.ms + ttl * 1000);
+        matches!(self.action, Action::PutWithTtl(_, ttl) if expired(ttl))
     }
 
     pub(crate) fn is_write_of(&self, key: usize) -> bool {
         self.key == key && self.action != Action::Get
     }
 
-    pub(crate) fn at(&self) -> At {
+    pub(crate) fn context(&self) -> OpContext {
         let (start_ms, end_ms) = self.span();
-        At { node: self.node, start_ms, end_ms, is_conditional: self.action.is_conditional() }
+        OpContext { node: self.node, start_ms, end_ms, is_conditional: self.action.is_conditional() }
     }
 
     pub(crate) fn span(&self) -> (u64, u64) {
@@ -172,7 +182,7 @@ impl fmt::Display for Operation {
         )?;
         match self.outcome() {
             Some(outcome) => write!(out, " -> {outcome:?}"),
-            None => write!(out, " -> (under way)"),
+            None => write!(out, " -> (in flight)"),
         }
     }
 }

@@ -1,8 +1,10 @@
-//! One simulation: it forms a cluster, loads it while faults happen, lets it recover, and checks the result.
+//! A single simulation run: forms a cluster, runs the workload while injecting faults, waits for recovery,
+//! and checks the result.
 
-mod aftermath;
-mod edits;
+mod convergence;
+mod full_cache;
 mod locks;
+mod rmw;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,105 +18,113 @@ use shoal::runtime::DatagramFaults;
 use tokio::time::{Duration, sleep};
 
 use crate::client::Client;
+use crate::history::{History, Violation};
 use crate::operation::{Action, Outcome};
-use crate::record::{History, Violation};
-use crate::schedule::{Event, Fault, Schedule, Traffic};
-use crate::world::{Access, Cuts, World};
+use crate::schedule::{AnomalyCounts, Event, Fault, Schedule, Traffic};
+use crate::world::{Access, NetworkFaults, World};
 
-/// How long each phase lasts, in simulated milliseconds.
+/// The duration of each phase, in simulated milliseconds.
 pub(crate) const FORM_MS: u64 = 4_000;
-pub(crate) const LOAD_MS: u64 = 22_000;
+pub(crate) const WORKLOAD_MS: u64 = 22_000;
 const QUIET_MS: u64 = 20_000;
-/// Maximum CPU time of one simulation, which takes about a second. Other work on the machine does not count.
+/// CPU time limit for one run. A run normally takes about a second. CPU time is used because, unlike wall
+/// time, it is unaffected by other load on the machine.
 const CPU_SECONDS_MAX: i64 = 60;
 const CLIENTS: usize = 6;
-/// Number of keys. Half of all operations use the first [`HOT_KEYS`], so that they conflict. The other keys are left alone for
-/// seconds, so that the effect of a fault is read before it is overwritten.
+/// A full cache has fewer of the regular clients, because its own workload takes the remaining CPU time.
+const CLIENTS_FULL_CACHE: usize = 3;
+/// Number of keys. Half of all operations use the first [`HOT_KEYS`] keys, to create contention. The other
+/// keys are written only every few seconds, so that reads can detect a lost or stale value before it is
+/// overwritten.
 const KEYS: usize = 40;
-/// Number of keys where the nodes have memory for only a few of them.
-const KEYS_SMALL: usize = 120;
-/// Number of keys where the effect of a short moment shows only seconds later.
-const KEYS_HASTY: usize = 400;
+/// Number of keys in schedules with a short drain timeout. A missed write can take seconds to show up in a
+/// read, and another write to the same key would hide it. Using many keys makes such overwrites rare.
+const KEYS_SHORT_DRAIN: usize = 400;
 const HOT_KEYS: usize = 4;
-/// The pause of a client between two operations.
+/// A client's think time between two operations.
 const THINK_MS: std::ops::Range<u64> = 5..60;
-/// The pause between two operations where faults aim at the moment of a write.
-const HASTY_MS: std::ops::Range<u64> = 3..25;
-/// Share of the PUTs that have a condition.
+/// A client's think time in schedules that inject a fault while a write is in flight.
+const SHORT_THINK_MS: std::ops::Range<u64> = 3..25;
+/// Fraction of PUTs that are conditional.
 const CONDITIONAL: f64 = 0.3;
-/// Where a schedule aims at a key: share of the operations on that key, and share of its PUTs that have a condition.
-const AIMED: f64 = 0.6;
-const CONDITIONAL_AIMED: f64 = 0.8;
-/// Share of the PUTs without a condition that have a time to live.
-const LENT: f64 = 0.2;
+/// The fraction of operations that use the schedule's target key, if it has one. `CONDITIONAL_TARGETED` is
+/// the fraction of PUTs to that key that are conditional.
+const TARGETED: f64 = 0.6;
+const CONDITIONAL_TARGETED: f64 = 0.8;
+/// Fraction of unconditional PUTs that have a TTL.
+const WITH_TTL: f64 = 0.2;
 
-/// The result of one simulation.
-pub(crate) struct Verdict {
+/// The result of one simulation run.
+pub(crate) struct RunResult {
     pub(crate) schedule: Schedule,
     pub(crate) history: History,
-    /// All failures, the most important first. Empty if the simulation passed.
+    /// All failures, most important first. Empty if the run passed.
     pub(crate) failures: Vec<String>,
+    pub(crate) anomalies: AnomalyCounts,
 }
 
-pub(crate) fn run(seed: u64) -> Verdict {
-    run_schedule(seed, Schedule::generate(seed, LOAD_MS))
+pub(crate) fn run(seed: u64) -> RunResult {
+    run_schedule(seed, Schedule::generate(seed, WORKLOAD_MS))
 }
 
-pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> Verdict {
-    let mut world = World::new(seed, schedule.nodes_ever(), schedule.copies);
+pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> RunResult {
+    let mut world = World::new(seed, schedule.total_nodes(), schedule.copies);
     world.set_quorum(schedule.quorum);
-    if schedule.is_hasty {
-        world.hurry();
+    if schedule.has_short_drain {
+        world.shorten_drain();
     }
-    if schedule.is_small {
-        world.shrink();
+    if schedule.is_full_cache() {
+        world.shrink_memory();
     }
-    // Every other seed has a cluster secret. A node refuses messages sealed at another time, so these seeds have no wrong clocks.
-    let mut access = Access::new(seed, seed % 2 == 1 && !schedule.has_skew());
-    access.pads = schedule.is_small;
-    world.close(&access);
-    let load = Rc::new(Load {
+    // Half of the runs of each kind use a cluster secret, unless the schedule has clock skew. A node rejects
+    // encrypted messages whose timestamp is too far from its own clock.
+    let access = Access::new(seed, seed / 16 % 2 == 1 && !schedule.has_skew());
+    world.set_secret(&access);
+    let workload = Rc::new(Workload {
         nodes: RefCell::new(world.addresses()),
         access,
         schedule: schedule.clone(),
         history: RefCell::default(),
         failures: RefCell::default(),
+        anomalies: RefCell::default(),
     });
-    world.run_clients(load.clone().everything(seed));
+    world.run_clients(workload.clone().run(seed));
     let mut schedule = schedule;
-    let ended = drive(&mut world, &load, &mut schedule);
+    let result = drive(&mut world, &workload, &mut schedule);
     drop(world);
-    let history = load.history.take();
-    let mut failures: Vec<String> = ended.err().into_iter().collect();
-    for Violation { key, what } in history.check(&schedule) {
-        failures.push(format!("{what}\nAll of k{key}:\n{}", history.of_key(key)));
+    let (history, mut anomalies) = (workload.history.take(), workload.anomalies.take());
+    let mut failures: Vec<String> = result.err().into_iter().collect();
+    for Violation { key, message } in history.check(&schedule, &mut anomalies) {
+        failures.push(format!("{message}\nHistory of k{key}:\n{}", history.format_key(key)));
     }
-    failures.extend(load.failures.take());
-    Verdict { schedule, history, failures }
+    failures.extend(workload.failures.take());
+    RunResult { schedule, history, failures, anomalies }
 }
 
-/// Runs the simulation and its faults until the clients have ended.
-fn drive(world: &mut World, load: &Load, schedule: &mut Schedule) -> Result<(), String> {
+/// Steps the simulation, injecting and healing faults on schedule, until the clients finish.
+fn drive(world: &mut World, workload: &Workload, schedule: &mut Schedule) -> Result<(), String> {
     for node in 0..schedule.nodes {
         world.start(node, schedule.nodes);
     }
     let cpu_seconds = || clock_gettime(ClockId::ThreadCPUTime).tv_sec;
-    let (mut felt, started) = (vec![false; schedule.events.len()], cpu_seconds());
+    let (mut applied, started) = (vec![false; schedule.events.len()], cpu_seconds());
     loop {
         if world.now_ms().is_multiple_of(100) && cpu_seconds() - started > CPU_SECONDS_MAX {
-            return Err(format!("busy without end: {} s were simulated so far", world.now_ms() / 1000));
+            return Err(format!("CPU time limit exceeded: simulated {} s so far", world.now_ms() / 1000));
         }
         let now_ms = world.now_ms().checked_sub(FORM_MS);
-        if let (Some(now_ms), Some(key)) = (now_ms, schedule.aim) {
-            schedule.wait_for_aim(now_ms, |nodes| load.history.borrow().is_forwarded(key, nodes, now_ms));
+        if let (Some(now_ms), Some(key)) = (now_ms, schedule.target_key) {
+            schedule.delay_pauses_until_write(now_ms, |nodes| {
+                workload.history.borrow().is_forwarded(key, nodes, now_ms)
+            });
         }
         for (number, event) in schedule.events.iter().enumerate() {
-            let is_felt = now_ms.is_some_and(|now| (event.start_ms..event.end_ms).contains(&now));
-            if is_felt != felt[number] {
-                felt[number] = is_felt;
-                strike(world, schedule, event, is_felt);
-                load.nodes.replace(world.addresses());
-                let active = schedule.events.iter().zip(&felt).filter(|(_, felt)| **felt);
+            let is_active = now_ms.is_some_and(|now| (event.start_ms..event.end_ms).contains(&now));
+            if is_active != applied[number] {
+                applied[number] = is_active;
+                apply_fault(world, schedule, event, is_active);
+                workload.nodes.replace(world.addresses());
+                let active = schedule.events.iter().zip(&applied).filter(|(_, applied)| **applied);
                 set_network(world, schedule, active.map(|(event, _)| &event.fault));
             }
         }
@@ -124,22 +134,22 @@ fn drive(world: &mut World, load: &Load, schedule: &mut Schedule) -> Result<(), 
     }
 }
 
-/// Starts or ends the effect of a fault on one node.
-fn strike(world: &mut World, schedule: &Schedule, event: &Event, begins: bool) {
+/// Injects or heals a fault that affects a single node.
+fn apply_fault(world: &mut World, schedule: &Schedule, event: &Event, inject: bool) {
     match &event.fault {
-        Fault::Crash { node } | Fault::Move { node } | Fault::PowerCut { node } if begins => {
+        Fault::Crash { node } | Fault::Move { node } | Fault::PowerLoss { node } if inject => {
             world.kill(*node);
         }
-        Fault::Crash { node } | Fault::PowerCut { node } => world.start(*node, schedule.nodes),
+        Fault::Crash { node } | Fault::PowerLoss { node } => world.start(*node, schedule.nodes),
         Fault::Move { node } => {
             world.relocate(*node);
             world.start(*node, schedule.nodes);
         }
-        Fault::Pause { node } => world.pause(*node, begins),
-        Fault::Slow { node, ms } => world.set_latency(*node, if begins { *ms } else { 1 }),
-        Fault::Skew { node, ms } => world.set_skew(*node, if begins { *ms } else { 0 }),
-        Fault::Join { node } if begins => world.start(*node, schedule.nodes),
-        Fault::Leave { node } if begins => world.leave(*node),
+        Fault::Pause { node } => world.pause(*node, inject),
+        Fault::Slow { node, ms } => world.set_latency(*node, if inject { *ms } else { 1 }),
+        Fault::Skew { node, ms } => world.set_skew(*node, if inject { *ms } else { 0 }),
+        Fault::Join { node } if inject => world.start(*node, schedule.nodes),
+        Fault::Leave { node } if inject => world.leave(*node),
         Fault::Leave { node } => {
             world.kill(*node);
             world.start(*node, schedule.nodes);
@@ -148,17 +158,17 @@ fn strike(world: &mut World, schedule: &Schedule, event: &Event, begins: bool) {
     }
 }
 
-/// Sets the network to the sum of all active faults.
+/// Applies the combined effect of all active faults to the network.
 fn set_network<'a>(world: &mut World, schedule: &Schedule, active: impl Iterator<Item = &'a Fault>) {
-    let (mut cuts, mut datagrams) = (Cuts::default(), DatagramFaults::default());
+    let (mut faults, mut datagrams) = (NetworkFaults::default(), DatagramFaults::default());
     for fault in active {
-        cuts.pairs.extend(fault.cuts(schedule.nodes_ever()));
-        match (fault, fault.filters(schedule.nodes_ever())) {
-            (Fault::PowerCut { node }, _) => drop(cuts.silent.insert(*node)),
-            (Fault::Unreachable { node }, _) => drop(cuts.unreachable.insert(*node)),
-            (Fault::Refuse { node }, _) => drop(cuts.refusing.insert(*node)),
-            (_, Some((Traffic::Tcp, ways))) => cuts.tcp.extend(ways),
-            (_, Some((Traffic::Udp, ways))) => cuts.udp.extend(ways),
+        faults.pairs.extend(fault.blocked_links(schedule.total_nodes()));
+        match (fault, fault.filtered_links(schedule.total_nodes())) {
+            (Fault::PowerLoss { node }, _) => drop(faults.silent.insert(*node)),
+            (Fault::Unreachable { node }, _) => drop(faults.unreachable.insert(*node)),
+            (Fault::Refuse { node }, _) => drop(faults.refusing.insert(*node)),
+            (_, Some((Traffic::Tcp, links))) => faults.tcp.extend(links),
+            (_, Some((Traffic::Udp, links))) => faults.udp.extend(links),
             (Fault::Datagrams { loss, duplication, corruption }, _) => {
                 datagrams.loss = datagrams.loss.max(*loss);
                 datagrams.duplication = datagrams.duplication.max(*duplication);
@@ -167,43 +177,45 @@ fn set_network<'a>(world: &mut World, schedule: &Schedule, active: impl Iterator
             _ => {}
         }
     }
-    world.set_cuts(cuts);
+    world.set_network_faults(faults);
     world.set_datagram_faults(datagrams);
 }
 
-/// The clients, and what they have found.
-struct Load {
+/// The state shared by the simulated clients, including the history and failures that they record.
+struct Workload {
     /// The current addresses of the nodes.
     nodes: RefCell<Vec<SocketAddr>>,
     access: Access,
     schedule: Schedule,
     history: RefCell<History>,
     failures: RefCell<Vec<String>>,
+    anomalies: RefCell<AnomalyCounts>,
 }
 
-/// Milliseconds since the load began, on the clients' host.
+/// Returns the milliseconds since the workload started, measured on the clients' host.
 fn now_ms() -> u64 {
     let elapsed = turmoil::sim_elapsed().unwrap_or_default().as_millis() as u64;
     elapsed.saturating_sub(FORM_MS)
 }
 
-impl Load {
-    async fn everything(self: Rc<Load>, seed: u64) -> turmoil::Result {
+impl Workload {
+    async fn run(self: Rc<Workload>, seed: u64) -> turmoil::Result {
         sleep(Duration::from_millis(FORM_MS)).await;
         if let Err(reason) = self.check_agreement(self.schedule.nodes).await {
-            self.fail(format!("the cluster did not form: {reason}"));
+            self.fail(format!("cluster failed to form: {reason}"));
             return Ok(());
         }
-        let clients = (0..CLIENTS).map(|client| {
+        let clients = if self.schedule.is_full_cache() { CLIENTS_FULL_CACHE } else { CLIENTS };
+        let clients = (0..clients).map(|client| {
             let random = StdRng::seed_from_u64(seed ^ ((client as u64 + 1) << 40));
-            tokio::task::spawn_local(self.clone().client(client, random))
+            tokio::task::spawn_local(self.clone().run_client(client, random))
         });
         let mut clients: Vec<_> = clients.collect();
-        let mut appending = Vec::new();
-        if edits::are_in(seed, &self.schedule) {
+        let mut appenders = Vec::new();
+        if rmw::is_enabled(seed, &self.schedule) {
             let random = |number: usize| StdRng::seed_from_u64(seed ^ ((number as u64 + 1) << 50));
-            clients.push(tokio::task::spawn_local(self.clone().flush_now_and_then(random(0))));
-            appending.extend(
+            clients.push(tokio::task::spawn_local(self.clone().flush_periodically(random(0))));
+            appenders.extend(
                 (1..4).map(|number| tokio::task::spawn_local(self.clone().append(number, random(number)))),
             );
         }
@@ -211,81 +223,79 @@ impl Load {
             true => self.contend_for_locks(StdRng::seed_from_u64(!seed)).await,
             false => Vec::new(),
         };
+        let mut keys: Vec<usize> = (0..self.keys()).collect();
+        if self.schedule.is_full_cache() {
+            keys.extend(self.use_full_cache(StdRng::seed_from_u64(seed ^ (1 << 60))).await);
+        }
         for client in clients {
             client.await?;
         }
-        sleep(Duration::from_millis((LOAD_MS + QUIET_MS).saturating_sub(now_ms()))).await;
-        if let Err(reason) = self.check_agreement(self.schedule.nodes_ever()).await {
-            self.fail(format!("no agreement after the quiet: {reason}"));
+        sleep(Duration::from_millis((WORKLOAD_MS + QUIET_MS).saturating_sub(now_ms()))).await;
+        if let Err(reason) = self.check_agreement(self.schedule.total_nodes()).await {
+            self.fail(format!("membership did not converge: {reason}"));
         }
-        for client in appending {
-            self.check_appended(&client.await?).await;
+        let mut appends = Vec::new();
+        for client in appenders {
+            appends.extend(client.await?);
         }
+        self.check_appends(&appends).await;
         self.check_locks(&locks).await;
         let mut client = Client::new(self.access.clone());
-        for key in 0..self.keys() {
-            if let Err(reason) = self.check_copies(&mut client, key).await {
-                let history = self.history.borrow().of_key(key);
-                self.fail(format!("{reason}\nAll of k{key}:\n{history}"));
+        for key in keys {
+            let verdict = self.check_replicas(&mut client, key).await;
+            if let Err(reason) = self.anomalies.borrow_mut().record(verdict) {
+                let history = self.history.borrow().format_key(key);
+                self.fail(format!("{reason}\nHistory of k{key}:\n{history}"));
             }
         }
         Ok(())
     }
 
     fn keys(&self) -> usize {
-        match &self.schedule {
-            Schedule { is_small: true, .. } => KEYS_SMALL,
-            Schedule { is_hasty: true, .. } => KEYS_HASTY,
-            _ => KEYS,
-        }
+        if self.schedule.has_short_drain { KEYS_SHORT_DRAIN } else { KEYS }
     }
 
-    fn fail(&self, what: String) {
-        self.failures.borrow_mut().push(what);
+    fn fail(&self, message: String) {
+        self.failures.borrow_mut().push(message);
     }
 
-    /// Reads and writes until the load ends.
-    async fn client(self: Rc<Load>, number: usize, mut random: StdRng) {
+    /// Issues random reads and writes until the workload ends.
+    async fn run_client(self: Rc<Workload>, number: usize, mut random: StdRng) {
         let mut client = Client::new(self.access.clone());
         let mut versions = BTreeMap::new();
         for sequence in 0.. {
-            if now_ms() >= LOAD_MS {
+            if now_ms() >= WORKLOAD_MS {
                 return;
             }
-            let node = random.random_range(0..self.schedule.nodes_ever());
-            let only_reads = self.schedule.only_reads(now_ms());
-            let keys = if random.random() && !only_reads { HOT_KEYS } else { self.keys() };
+            let node = random.random_range(0..self.schedule.total_nodes());
+            let keys = if random.random() { HOT_KEYS } else { self.keys() };
             let key = random.random_range(0..keys);
-            let key = match self.schedule.aim {
-                Some(aim) if random.random_bool(AIMED) => aim,
+            let key = match self.schedule.target_key {
+                Some(target) if random.random_bool(TARGETED) => target,
                 _ => key,
             };
-            let conditional = if self.schedule.aim == Some(key) { CONDITIONAL_AIMED } else { CONDITIONAL };
+            let conditional =
+                if self.schedule.target_key == Some(key) { CONDITIONAL_TARGETED } else { CONDITIONAL };
             let value = format!("{number}-{sequence}");
             let action = match random.random_range(0..100) {
-                _ if only_reads => Action::Get,
                 0..55 => Action::Get,
                 55..82 if random.random_bool(conditional) => match versions.get(&key) {
                     Some(version) if random.random() => Action::Replace(value, String::clone(version)),
                     _ => Action::Create(value),
                 },
-                55..82 if random.random_bool(LENT) => Action::Lend(value, random.random_range(1..4)),
+                55..82 if random.random_bool(WITH_TTL) => {
+                    Action::PutWithTtl(value, random.random_range(1..4))
+                }
                 55..82 => Action::Put(value),
                 _ => Action::Delete,
             };
-            // Clients do not ask a node before its first start. Nodes with little memory evict only while clients write, so no client
-            // waits for a paused node then.
-            let may_ask = match self.schedule.is_small {
-                true => self.schedule.was_up(node, now_ms(), now_ms()),
-                false => self.is_started(node),
-            };
-            if may_ask {
+            if self.is_started(node) {
                 let outcome = self.perform(&mut client, number, node, key, action).await;
                 if let Outcome::Found { version, .. } | Outcome::Stored { version } = outcome {
                     versions.insert(key, version);
                 }
             }
-            let think_ms = if self.schedule.aims_at_writes() { HASTY_MS } else { THINK_MS };
+            let think_ms = if self.schedule.targets_writes() { SHORT_THINK_MS } else { THINK_MS };
             sleep(Duration::from_millis(random.random_range(think_ms))).await;
         }
     }
@@ -295,8 +305,8 @@ impl Load {
     }
 
     fn is_started(&self, node: usize) -> bool {
-        let later = |event: &Event| event.fault == Fault::Join { node } && now_ms() < event.start_ms;
-        !self.schedule.events.iter().any(later)
+        let joins_later = |event: &Event| event.fault == Fault::Join { node } && now_ms() < event.start_ms;
+        !self.schedule.events.iter().any(joins_later)
     }
 
     async fn perform(

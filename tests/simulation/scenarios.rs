@@ -1,6 +1,9 @@
-//! Schedules that are written by hand, each for a fault that once broke a promise.
+//! Handwritten regression scenarios. Each reproduces a fault that once violated a guarantee.
 //!
-//! Each runs with one seed. `ROUNDS=20 make simulate` runs it with twenty.
+//! Each scenario runs with one seed by default. `ROUNDS=20 make simulate` runs it with twenty.
+
+mod full_cache;
+mod workload;
 
 use std::collections::BTreeSet;
 use std::iter::repeat_n;
@@ -14,17 +17,17 @@ use tokio::time::Instant;
 
 use crate::client::{Client, redis};
 use crate::operation::{Action, Operation, Outcome};
-use crate::run::{FORM_MS, LOAD_MS, Verdict, run_schedule};
-use crate::schedule::{Event, Fault, LEAVE_MS, Schedule, Traffic, Way};
-use crate::world::{Access, Cuts, World};
+use crate::run::{FORM_MS, RunResult, WORKLOAD_MS, run_schedule};
+use crate::schedule::{Direction, Event, Fault, LEAVE_MS, Schedule, Traffic};
+use crate::world::{Access, NetworkFaults, World};
 
 const HOUR_MS: i64 = 3_600_000;
 const KEYS: Range<usize> = 0..24;
-/// The values of these keys take more memory than a small node has.
+/// Keys used to force eviction. Together, their values exceed the capacity of a small-memory node.
 const FILLERS: Range<usize> = 100..220;
 
 #[test]
-fn a_write_counts_after_all_clocks_were_set_back_and_nodes_restarted_and_evicted() {
+fn write_is_visible_after_clock_rollback_restart_and_eviction() {
     for seed in seeds() {
         let mut cluster = Cluster::new(seed, 2);
         cluster.set_clocks(HOUR_MS);
@@ -32,63 +35,63 @@ fn a_write_counts_after_all_clocks_were_set_back_and_nodes_restarted_and_evicted
         cluster.put(1, KEYS, "old");
         cluster.set_clocks(0);
         cluster.restart(0);
-        cluster.world.shrink();
+        cluster.world.shrink_memory();
         cluster.restart(1);
-        // Evictions leave tombstones for a minute after a ring change.
+        // For one minute after a ring change, evictions leave tombstones. Wait for that period to end.
         cluster.wait(65_000);
         cluster.put(1, FILLERS, "filler");
         cluster.put(1, KEYS, "new");
-        cluster.expect(0..2, Some("new"));
+        cluster.assert_value(0..2, Some("new"));
     }
 }
 
 #[test]
-fn halves_that_lose_tcp_serve_apart() {
-    serve_in_halves(Traffic::Tcp);
+fn both_sides_of_a_tcp_partition_keep_serving() {
+    serve_during_partition(Traffic::Tcp);
 }
 
 #[test]
-fn halves_that_lose_udp_stay_one() {
-    // The checker excuses nothing if only datagrams are lost.
-    serve_in_halves(Traffic::Udp);
+fn udp_partition_does_not_divide_the_cluster() {
+    // UDP loss alone must not cause any anomalies.
+    serve_during_partition(Traffic::Udp);
 }
 
-fn serve_in_halves(drops: Traffic) {
+fn serve_during_partition(drops: Traffic) {
     for (seed, nodes) in seeds().flat_map(|seed| [(seed, 4), (seed, 5)]) {
-        let halves = Fault::Halves { left: BTreeSet::from([0, 1]), drops };
-        let Verdict { history, failures, .. } = under_load(seed, nodes, [(halves, 1_000..16_000)]);
+        let halves = Fault::Partition { left: BTreeSet::from([0, 1]), drops };
+        let RunResult { history, failures, .. } = run_workload(seed, nodes, [(halves, 1_000..16_000)]);
         assert!(failures.is_empty(), "seed {seed}, {nodes} nodes: {}", failures[0]);
-        let meanwhile = history.operations.iter().filter(|one| (6_000..14_000).contains(&one.start.ms));
-        let failed = meanwhile.clone().filter(|one| matches!(one.outcome(), Some(Outcome::Unknown(_))));
+        let during_fault = history.operations.iter().filter(|op| (6_000..14_000).contains(&op.start.ms));
+        let failed = during_fault.clone().filter(|op| matches!(op.outcome(), Some(Outcome::Unknown(_))));
         let failed: Vec<String> = failed.map(ToString::to_string).collect();
-        assert!(meanwhile.count() > 500 && failed.is_empty(), "seed {seed}, {nodes} nodes: {failed:#?}");
+        assert!(during_fault.count() > 500 && failed.is_empty(), "seed {seed}, {nodes} nodes: {failed:#?}");
     }
 }
 
 #[test]
-fn with_a_quorum_an_isolated_node_breaks_no_lock_and_no_counter() {
+fn quorum_protects_locks_and_counters_from_an_isolated_node() {
     for seed in seeds() {
-        let isolation = Event { fault: Fault::OneAgainstAll { node: 0 }, start_ms: 2_000, end_ms: 6_000 };
+        let isolation = Event { fault: Fault::Isolate { node: 0 }, start_ms: 2_000, end_ms: 6_000 };
         let schedule =
             Schedule { nodes: 3, copies: 2, quorum: 2, events: vec![isolation], ..Schedule::default() };
-        let Verdict { history, failures, .. } = run_schedule(seed, schedule);
+        let RunResult { history, failures, .. } = run_schedule(seed, schedule);
         assert!(failures.is_empty(), "seed {seed}: {}", failures[0]);
-        let isolated = |one: &&Operation| one.node == 0 && (4_500..5_900).contains(&one.start.ms);
+        let isolated = |op: &&Operation| op.node == 0 && (4_500..5_900).contains(&op.start.ms);
         let isolated: Vec<_> =
-            history.operations.iter().filter(isolated).filter(|one| one.action != Action::Delete).collect();
+            history.operations.iter().filter(isolated).filter(|op| op.action != Action::Delete).collect();
         assert!(isolated.len() > 10, "seed {seed}: {} operations", isolated.len());
-        for one in isolated {
-            let is_error = matches!(one.outcome(), Some(Outcome::Unknown(_)));
+        for op in isolated {
+            let is_error = matches!(op.outcome(), Some(Outcome::Unknown(_)));
             assert!(
-                if one.action.is_conditional() { one.lacks_quorum() } else { !is_error },
-                "seed {seed}: {one}"
+                if op.action.is_conditional() { op.is_quorum_error() } else { !is_error },
+                "seed {seed}: {op}"
             );
         }
     }
 }
 
 #[test]
-fn a_key_that_was_deleted_while_a_node_slept_for_eleven_minutes_stays_deleted() {
+fn key_deleted_during_an_eleven_minute_pause_stays_deleted() {
     let mut cluster = Cluster::new(1, 3);
     cluster.start(0..3);
     cluster.put(0, KEYS, "old");
@@ -100,27 +103,27 @@ fn a_key_that_was_deleted_while_a_node_slept_for_eleven_minutes_stays_deleted() 
     cluster.wait(660_000);
     cluster.world.pause(2, false);
     cluster.wait(14_000);
-    cluster.expect(0..3, None);
+    cluster.assert_value(0..3, None);
 }
 
 #[test]
-fn a_slow_node_costs_the_clients_of_the_others_nothing_after_five_seconds() {
+fn slow_node_stops_delaying_other_nodes_after_five_seconds() {
     const SLOW: usize = 3;
-    // A call is given up after 100 ms without an answer.
-    let late = vec![(Fault::Slow { node: SLOW, ms: 60 }, 1_000..LOAD_MS)];
+    // A latency of 60 ms each way makes the round trip exceed the 100 ms failover timeout.
+    let late = vec![(Fault::Slow { node: SLOW, ms: 60 }, 1_000..WORKLOAD_MS)];
     let stall = |start_ms| (Fault::Pause { node: SLOW }, start_ms..start_ms + 200);
-    let stalling = (1_000..LOAD_MS).step_by(1_000).map(stall).collect();
+    let stalling = (1_000..WORKLOAD_MS).step_by(1_000).map(stall).collect();
     for (seed, faults) in seeds().flat_map(|seed| [(seed, &late), (seed, &stalling)]) {
-        let Verdict { history, .. } = under_load(seed, 4, faults.clone());
-        let others = history.operations.iter().filter(|one| one.node != SLOW && one.start.ms > 6_000);
-        let took: Vec<u64> = others.map(Operation::span).map(|(start, end)| end - start).collect();
-        let (late, all) = (took.iter().filter(|ms| **ms > 50).count(), took.len());
+        let RunResult { history, .. } = run_workload(seed, 4, faults.clone());
+        let others = history.operations.iter().filter(|op| op.node != SLOW && op.start.ms > 6_000);
+        let latencies: Vec<u64> = others.map(Operation::span).map(|(start, end)| end - start).collect();
+        let (late, all) = (latencies.iter().filter(|ms| **ms > 50).count(), latencies.len());
         assert!(all > 500 && late * 100 <= all, "seed {seed}, {:?}: {late} of {all} over 50 ms", faults[0]);
     }
 }
 
 #[test]
-fn the_member_that_recovers_last_from_a_general_overload_is_not_accused() {
+fn last_member_to_recover_from_overload_is_not_reported_unreachable() {
     const NODES: usize = 5;
     for seed in seeds() {
         let mut cluster = Cluster::new(seed, NODES);
@@ -131,14 +134,15 @@ fn the_member_that_recovers_last_from_a_general_overload_is_not_accused() {
         cluster.world.set_latency(NODES - 1, 60);
         cluster.wait(1_000);
         cluster.world.set_latency(NODES - 1, 1);
-        // An accusation would come within this time, and would not have ended.
+        // Wait long enough for a false unreachability report to appear, but not long enough for it to be
+        // withdrawn.
         cluster.wait(3_000);
-        cluster.expect_no_accusation();
+        cluster.assert_none_reported_unreachable();
     }
 }
 
 #[test]
-fn a_member_that_answers_late_after_each_change_of_the_ring_is_not_accused() {
+fn member_that_is_slow_after_ring_changes_is_not_reported_unreachable() {
     const BUSY: usize = 3;
     const RESTARTING: usize = 4;
     for seed in seeds() {
@@ -158,12 +162,12 @@ fn a_member_that_answers_late_after_each_change_of_the_ring_is_not_accused() {
             sync(&mut cluster);
             cluster.world.kill(RESTARTING);
         }
-        cluster.expect_no_accusation();
+        cluster.assert_none_reported_unreachable();
     }
 }
 
 #[test]
-fn while_all_members_answer_late_a_short_silence_adds_no_load() {
+fn short_pause_causes_no_relaying_while_all_members_are_slow() {
     const NODES: usize = 10;
     for seed in seeds() {
         let mut cluster = Cluster::new(seed, NODES);
@@ -180,7 +184,7 @@ fn while_all_members_answer_late_a_short_silence_adds_no_load() {
 }
 
 #[test]
-fn a_node_that_restarted_after_its_clock_was_set_back_counts_as_dead_when_it_is_killed() {
+fn crash_is_detected_after_restart_with_clock_rollback() {
     for seed in seeds() {
         let mut cluster = Cluster::new(seed, 3);
         cluster.set_clocks(HOUR_MS);
@@ -195,52 +199,58 @@ fn a_node_that_restarted_after_its_clock_was_set_back_counts_as_dead_when_it_is_
 }
 
 #[test]
-fn a_node_that_was_set_apart_serves_at_once_when_it_starts_at_another_address() {
+fn excluded_node_serves_immediately_after_restart_at_new_address() {
     const MOVING: usize = 3;
     for seed in seeds() {
         let mut cluster = Cluster::new(seed, 4);
         cluster.start(0..4);
-        cluster.cut_tcp(MOVING, Way::Both);
+        cluster.block_tcp(MOVING, Direction::Both);
         cluster.wait(1_500);
         cluster.world.kill(MOVING);
-        cluster.world.set_cuts(Cuts::default());
+        cluster.world.set_network_faults(NetworkFaults::default());
         cluster.world.relocate(MOVING);
         cluster.world.start(MOVING, 2);
-        // The former process is declared dead within this time. From 5 s after the cut on, a stale address would go unnoticed.
+        // Wait just long enough for the old process to be declared dead. The write below must run within 5 s
+        // of the fault to catch a node that still uses the old address.
         cluster.wait(2_700);
         cluster.put(MOVING, KEYS, "moved");
     }
 }
 
 #[test]
-fn all_nodes_find_what_a_small_owner_evicts_after_a_ring_change() {
+fn keys_evicted_by_a_small_new_owner_stay_readable() {
     for seed in seeds() {
         let mut cluster = Cluster::new(seed, 3);
         cluster.start(0..2);
         cluster.put(0, KEYS, "kept");
-        cluster.world.shrink();
+        cluster.world.shrink_memory();
         cluster.start(2..3);
-        // The small node evicts more keys than it has room for tombstones.
+        // Write enough keys that the small-memory node cannot keep a tombstone for every key it evicts.
         cluster.put(0, 100..400, "x");
-        cluster.expect(0..3, Some("kept"));
+        cluster.assert_value(0..3, Some("kept"));
     }
 }
 
 #[test]
-fn a_condition_is_decided_long_before_its_deadline_when_an_owner_loses_tcp() {
-    // The fault begins at several moments between two beats.
-    for (way, after_ms) in [Way::In, Way::Out, Way::Both].into_iter().flat_map(|way| [(way, 10), (way, 150)])
+fn conditional_write_commits_before_deadline_when_an_owner_loses_tcp() {
+    // Start the fault at different points in the heartbeat interval.
+    for (direction, after_ms) in [Direction::In, Direction::Out, Direction::Both]
+        .into_iter()
+        .flat_map(|direction| [(direction, 10), (direction, 150)])
     {
         let mut cluster = Cluster::new(1, 4);
         cluster.start(0..4);
         cluster.wait(after_ms);
         let owners = Schedule { nodes: 4, copies: 2, ..Schedule::default() }.owners(0);
-        cluster.cut_tcp(owners[1], way);
-        let began_ms = cluster.world.now_ms();
+        cluster.block_tcp(owners[1], direction);
+        let started_ms = cluster.world.now_ms();
         let outcome = cluster.perform(owners[0], 0, Action::Create("lock".into()));
-        let took_ms = cluster.world.now_ms() - began_ms;
-        let is_in_time = matches!(outcome, Outcome::Stored { .. }) && took_ms <= 1_700;
-        assert!(is_in_time, "{way:?}, {after_ms} ms after a beat: {outcome:?} after {took_ms} ms");
+        let elapsed_ms = cluster.world.now_ms() - started_ms;
+        let is_in_time = matches!(outcome, Outcome::Stored { .. }) && elapsed_ms <= 1_700;
+        assert!(
+            is_in_time,
+            "{direction:?}, {after_ms} ms after a heartbeat: {outcome:?} after {elapsed_ms} ms"
+        );
     }
 }
 
@@ -250,28 +260,28 @@ fn no_create_fails_while_a_node_joins_or_leaves() {
         let mut cluster = Cluster::new(seed, 4);
         cluster.start(0..3);
         cluster.world.start(3, 2);
-        cluster.create_at_once(0, 0..1_600);
+        cluster.create_concurrently(0, 0..1_600);
         cluster.wait(FORM_MS);
         cluster.world.leave(2);
-        cluster.create_at_once(0, 1_600..3_200);
+        cluster.create_concurrently(0, 1_600..3_200);
     }
 }
 
 #[test]
-fn a_distant_node_writes_a_key_that_the_clients_of_its_primary_write_all_the_time() {
+fn distant_writer_is_not_starved_on_a_hot_key() {
     for seed in seeds() {
-        let (mut cluster, [primary, _, distant]) = (Cluster::new(seed, 3), of_three());
+        let (mut cluster, [primary, _, distant]) = (Cluster::new(seed, 3), nodes_by_role());
         cluster.start(0..3);
         cluster.world.set_latency(distant, 5);
         let addresses = cluster.world.addresses();
         let put = async move |address, times| {
             let mut client = Client::new(Access::new(seed, false));
             for _ in 0..times {
-                let began = Instant::now();
+                let started = Instant::now();
                 let outcome = client.perform(address, 0, &Action::Put("hot".into())).await;
-                let took_ms = began.elapsed().as_millis();
-                let is_in_time = matches!(outcome, Outcome::Stored { .. }) && took_ms <= 100;
-                assert!(is_in_time, "seed {seed}, {address}: {outcome:?} after {took_ms} ms");
+                let elapsed_ms = started.elapsed().as_millis();
+                let is_in_time = matches!(outcome, Outcome::Stored { .. }) && elapsed_ms <= 100;
+                assert!(is_in_time, "seed {seed}, {address}: {outcome:?} after {elapsed_ms} ms");
             }
         };
         let clients = repeat_n((addresses[primary], 100), 8).chain([(addresses[distant], 10)]);
@@ -282,22 +292,25 @@ fn a_distant_node_writes_a_key_that_the_clients_of_its_primary_write_all_the_tim
 #[test]
 fn a_degraded_write_is_visible_after_its_only_holder_has_left() {
     for seed in seeds() {
-        let (mut cluster, [leaving, lagging, heir]) = (Cluster::new(seed, 3), of_three());
+        let (mut cluster, [leaving, lagging, successor]) = (Cluster::new(seed, 3), nodes_by_role());
         cluster.start(0..3);
-        cluster.put(heir, 0..1, "old");
-        // The heir is cut off, too, or it would relay. Its cut ends before the lagging owner is set apart.
-        let cut = |nodes: &[usize]| Cuts {
+        cluster.put(successor, 0..1, "old");
+        // Block the lagging owner's link to the leaving node. Also block its link to the successor, which
+        // could otherwise act as a relay. The test restores the second link before the lagging owner can be
+        // excluded from the ring.
+        let blocked = |nodes: &[usize]| NetworkFaults {
             tcp: nodes.iter().flat_map(|node| [(*node, lagging), (lagging, *node)]).collect(),
-            ..Cuts::default()
+            ..NetworkFaults::default()
         };
-        cluster.world.set_cuts(cut(&[leaving, heir]));
+        cluster.world.set_network_faults(blocked(&[leaving, successor]));
         cluster.put(leaving, 0..1, "new");
         cluster.world.leave(leaving);
-        // The handoff to the heir ends within this time.
+        // Give the leaving node time to hand off to the successor.
         cluster.wait(200);
         cluster.world.kill(leaving);
-        cluster.world.set_cuts(cut(&[leaving]));
-        // An earlier read would fail over, and repair the key.
+        cluster.world.set_network_faults(blocked(&[leaving]));
+        // Wait before reading. An immediate read would fail over and repair the key, which would hide a stale
+        // replica on the lagging owner.
         cluster.wait(3_000);
         let outcome = cluster.perform(lagging, 0, Action::Get);
         let is_new = matches!(&outcome, Outcome::Found { value, .. } if value == "new");
@@ -306,71 +319,80 @@ fn a_degraded_write_is_visible_after_its_only_holder_has_left() {
 }
 
 #[test]
-fn flushed_keys_stay_gone_through_a_split_a_join_a_death_and_a_restart() {
+fn flush_survives_partition_join_crash_and_restart() {
     for seed in seeds() {
         let mut cluster = Cluster::new(seed, 5);
         cluster.start(0..4);
         cluster.put(0, KEYS, "old");
         let pairs = [0, 1].into_iter().flat_map(|left| [(left, 2), (2, left), (left, 3), (3, left)]);
-        cluster.world.set_cuts(Cuts { pairs: pairs.collect(), ..Cuts::default() });
+        cluster
+            .world
+            .set_network_faults(NetworkFaults { pairs: pairs.collect(), ..NetworkFaults::default() });
         cluster.wait(5_000);
         cluster.flush(0);
-        cluster.expect(0..2, None);
-        cluster.world.set_cuts(Cuts::default());
+        cluster.assert_value(0..2, None);
+        cluster.world.set_network_faults(NetworkFaults::default());
         cluster.wait(14_000);
-        cluster.expect(0..4, None);
+        cluster.assert_value(0..4, None);
         cluster.start(4..5);
         cluster.world.kill(0);
-        cluster.expect(1..5, None);
+        cluster.assert_value(1..5, None);
         cluster.start(0..1);
-        cluster.expect(0..5, None);
+        cluster.assert_value(0..5, None);
     }
 }
 
 #[test]
-fn a_node_that_misses_a_flush_answers_with_no_old_value_once_it_is_acknowledged() {
+fn node_that_misses_an_acknowledged_flush_returns_no_stale_value() {
     const LATE: usize = 2;
     for seed in seeds() {
         let mut cluster = Cluster::new(seed, 3);
         cluster.start(0..3);
         cluster.put(0, KEYS, "old");
-        // Only the coordinator is cut off from it, so its other leases go on.
-        cluster.world.set_cuts(Cuts { tcp: [(0, LATE), (LATE, 0)].into(), ..Cuts::default() });
+        // Break only the link between `LATE` and the coordinator, so that `LATE` keeps its leases from the
+        // other node.
+        cluster.world.set_network_faults(NetworkFaults {
+            tcp: [(0, LATE), (LATE, 0)].into(),
+            ..NetworkFaults::default()
+        });
         cluster.flush(0);
-        cluster.expect(LATE..LATE + 1, None);
+        cluster.assert_value(LATE..LATE + 1, None);
     }
 }
 
 #[test]
-fn no_edit_carries_an_old_value_past_a_flush() {
+fn read_modify_write_carries_no_old_value_past_a_flush() {
     for seed in seeds() {
-        let (mut cluster, [primary, other, third]) = (Cluster::new(seed, 3), of_three());
+        let (mut cluster, [primary, other, third]) = (Cluster::new(seed, 3), nodes_by_role());
         cluster.start(0..3);
         cluster.world.set_latency(third, 5);
         let addresses = cluster.world.addresses();
-        // The flush reaches the primary last, while its own clients go on. In the last round it does not reach it at first.
+        // Clients keep appending on the primary while the flush is in flight. The primary is the last node to
+        // receive the flush. In the final round, the coordinator initially cannot reach the primary at all.
         for (round, coordinator) in [other, third].repeat(3).into_iter().enumerate() {
-            let ask = async move |address, command| redis(address, command).await.expect("the node answers");
+            let call =
+                async move |address, command| redis(address, command).await.expect("node should respond");
             let (near, far) = (addresses[primary], addresses[coordinator]);
-            assert_eq!(cluster.run(async move |_| ask(near, "SET k0 old").await), "+OK");
+            assert_eq!(cluster.run(async move |_| call(near, "SET k0 old").await), "+OK");
             if round == 5 {
-                cluster
-                    .world
-                    .set_cuts(Cuts { tcp: [(third, primary), (primary, third)].into(), ..Cuts::default() });
+                cluster.world.set_network_faults(NetworkFaults {
+                    tcp: [(third, primary), (primary, third)].into(),
+                    ..NetworkFaults::default()
+                });
             }
             let value = cluster.run(async move |_| {
                 let flushed = OnceLock::new();
                 let append = async |_| {
                     while flushed.get().is_none() {
-                        ask(near, "APPEND k0 .").await;
+                        call(near, "APPEND k0 .").await;
                     }
                 };
                 tokio::join!(
-                    async { flushed.set(ask(far, "FLUSHALL").await).ok() },
+                    async { flushed.set(call(far, "FLUSHALL").await).ok() },
                     join_all((0..8).map(append))
                 );
                 assert_eq!(flushed.get().map(String::as_str), Some("+OK"));
-                ask(near, "GET k0").await
+                call(near, "GET k0").await
             });
             assert!(!value.contains("old"), "seed {seed}, round {round}: {value:.20}");
         }
@@ -378,18 +400,18 @@ fn no_edit_carries_an_old_value_past_a_flush() {
 }
 
 #[test]
-fn a_distant_node_increments_a_counter_that_the_clients_of_its_primary_increment_all_the_time() {
+fn distant_increment_is_not_starved_on_a_hot_counter() {
     for seed in seeds() {
-        let (mut cluster, [primary, _, distant]) = (Cluster::new(seed, 3), of_three());
+        let (mut cluster, [primary, _, distant]) = (Cluster::new(seed, 3), nodes_by_role());
         cluster.start(0..3);
         cluster.world.set_latency(distant, 5);
         let addresses = cluster.world.addresses();
         let count = async move |address, times| {
             for _ in 0..times {
-                let began = Instant::now();
-                let (reply, took_ms) = (redis(address, "INCR k0").await, began.elapsed().as_millis());
-                let is_in_time = reply.as_ref().is_ok_and(|reply| reply.starts_with(':')) && took_ms <= 60;
-                assert!(is_in_time, "seed {seed}, {address}: {reply:?} after {took_ms} ms");
+                let started = Instant::now();
+                let (reply, elapsed_ms) = (redis(address, "INCR k0").await, started.elapsed().as_millis());
+                let is_in_time = reply.as_ref().is_ok_and(|reply| reply.starts_with(':')) && elapsed_ms <= 60;
+                assert!(is_in_time, "seed {seed}, {address}: {reply:?} after {elapsed_ms} ms");
             }
         };
         let clients = repeat_n((addresses[primary], 100), 8).chain([(addresses[distant], 10)]);
@@ -401,23 +423,24 @@ fn a_distant_node_increments_a_counter_that_the_clients_of_its_primary_increment
     }
 }
 
-/// Three nodes by their roles for the first key: its primary, its other owner, and the third one.
-fn of_three() -> [usize; 3] {
+/// Returns the first key's primary, second owner and non-owner in a three-node cluster.
+fn nodes_by_role() -> [usize; 3] {
     let ranked = Schedule { nodes: 3, copies: 3, ..Schedule::default() }.owners(0);
-    ranked.try_into().expect("all nodes are owners")
+    ranked.try_into().expect("all three nodes should be owners")
 }
 
 fn seeds() -> Range<u64> {
-    1..1 + crate::from_environment("ROUNDS").unwrap_or(1)
+    1..1 + crate::env_u64("ROUNDS").unwrap_or(1)
 }
 
-/// Runs the usual clients through these faults, each with its time in milliseconds.
-fn under_load(seed: u64, nodes: usize, faults: impl IntoIterator<Item = (Fault, Range<u64>)>) -> Verdict {
+/// Runs the standard workload with the given faults. Each fault is paired with the time range, in
+/// milliseconds, during which it is injected.
+fn run_workload(seed: u64, nodes: usize, faults: impl IntoIterator<Item = (Fault, Range<u64>)>) -> RunResult {
     let events = faults.into_iter().map(|(fault, ms)| Event { fault, start_ms: ms.start, end_ms: ms.end });
     run_schedule(seed, Schedule { nodes, copies: 2, events: events.collect(), ..Schedule::default() })
 }
 
-/// A cluster with one client. Time passes only within a call.
+/// A simulated cluster with one client. Simulated time advances only during method calls.
 struct Cluster {
     world: World,
     seed: u64,
@@ -429,7 +452,7 @@ type Job = Box<dyn FnOnce(&mut Client) -> LocalBoxFuture<'_, ()>>;
 impl Cluster {
     fn new(seed: u64, hosts: usize) -> Cluster {
         let (mut world, mut access) = (World::new(seed, hosts, 2), Access::new(seed, false));
-        access.pads = true;
+        access.pads_values = true;
         let (jobs, mut waiting) = mpsc::unbounded_channel::<Job>();
         world.run_clients(async move {
             let mut client = Client::new(access);
@@ -453,10 +476,14 @@ impl Cluster {
         self.start(node..node + 1);
     }
 
-    fn cut_tcp(&mut self, node: usize, way: Way) {
-        let filter = Fault::Filter { node, drops: Traffic::Tcp, way };
-        let (_, ways) = filter.filters(self.world.addresses().len()).expect("it is a filter");
-        self.world.set_cuts(Cuts { tcp: ways.into_iter().collect(), ..Cuts::default() });
+    fn block_tcp(&mut self, node: usize, direction: Direction) {
+        let filter = Fault::Filter { node, drops: Traffic::Tcp, direction };
+        let (_, links) =
+            filter.filtered_links(self.world.addresses().len()).expect("fault should be a filter");
+        self.world.set_network_faults(NetworkFaults {
+            tcp: links.into_iter().collect(),
+            ..NetworkFaults::default()
+        });
     }
 
     fn set_clocks(&mut self, ahead_ms: i64) {
@@ -475,8 +502,9 @@ impl Cluster {
         assert_eq!(self.run(async move |client| client.flush(address, "k").await), Outcome::Deleted);
     }
 
-    /// Has eight clients create these keys without a pause, so that some creates are under way at any moment.
-    fn create_at_once(&mut self, node: usize, keys: Range<usize>) {
+    /// Creates the keys from eight concurrent clients with no think time, so that some creates are always in
+    /// flight.
+    fn create_concurrently(&mut self, node: usize, keys: Range<usize>) {
         const CLIENTS: usize = 8;
         let (address, seed) = (self.world.addresses()[node], self.seed);
         let create = async move |keys: Range<usize>| {
@@ -491,19 +519,19 @@ impl Cluster {
         });
     }
 
-    /// Each of these nodes answers with this value for all [`KEYS`].
-    fn expect(&mut self, nodes: Range<usize>, wanted: Option<&str>) {
+    /// Asserts that each of `nodes` returns `expected` for all [`KEYS`].
+    fn assert_value(&mut self, nodes: Range<usize>, expected: Option<&str>) {
         for (node, key) in nodes.flat_map(|node| KEYS.map(move |key| (node, key))) {
-            match (self.perform(node, key, Action::Get), wanted) {
-                (Outcome::Found { value, .. }, Some(wanted)) if value == wanted => {}
+            match (self.perform(node, key, Action::Get), expected) {
+                (Outcome::Found { value, .. }, Some(expected)) if value == expected => {}
                 (Outcome::Missing, None) => {}
                 (other, _) => panic!("seed {}, k{key} at node{}: {other:?}", self.seed, node + 1),
             }
         }
     }
 
-    fn expect_no_accusation(&mut self) {
-        for member in self.status()["nodes"].as_array().expect("a list") {
+    fn assert_none_reported_unreachable(&mut self) {
+        for member in self.status()["nodes"].as_array().expect("nodes should be an array") {
             assert_eq!(member["unreachable_from"], json!([]), "seed {}: {member}", self.seed);
         }
     }
@@ -513,26 +541,28 @@ impl Cluster {
         self.run(async move |client| client.perform(address, key, &action).await)
     }
 
-    /// The numbers of members, as the first node sees them.
+    /// Returns the cluster status as seen by the first node.
     fn status(&mut self) -> Value {
         let address = self.world.addresses()[0];
-        let page = self.run(async move |client| client.get(address, "/admin/cluster").await);
-        let page: Value = serde_json::from_slice(&page.expect("the node answers").body).expect("JSON");
-        page["cluster_status"].clone()
+        let response = self.run(async move |client| client.get(address, "/admin/cluster").await);
+        let body: Value = serde_json::from_slice(&response.expect("node should respond").body)
+            .expect("body should be JSON");
+        body["cluster_status"].clone()
     }
 
-    /// The line of a metric at the first node.
+    /// Fetches `/metrics` from the first node and returns the line for the metric `name`.
     fn metric(&mut self, name: &str) -> String {
         let address = self.world.addresses()[0];
-        let page = self.run(async move |client| client.get(address, "/metrics").await);
-        let text = String::from_utf8(page.expect("the node answers").body.to_vec()).expect("text");
-        text.lines().find(|line| line.starts_with(name)).expect("the metric exists").into()
+        let response = self.run(async move |client| client.get(address, "/metrics").await);
+        let text = String::from_utf8(response.expect("node should respond").body.to_vec())
+            .expect("body should be UTF-8");
+        text.lines().find(|line| line.starts_with(name)).expect("metric should exist").into()
     }
 
     fn run<T: 'static>(&mut self, job: impl AsyncFnOnce(&mut Client) -> T + 'static) -> T {
         let (done, mut result) = oneshot::channel();
         let job: Job = Box::new(|client| Box::pin(async { drop(done.send(job(client).await)) }));
-        self.jobs.send(job).expect("the client runs");
+        self.jobs.send(job).expect("client task should be running");
         loop {
             self.wait(1);
             if let Ok(result) = result.try_recv() {
@@ -543,7 +573,7 @@ impl Cluster {
 
     fn wait(&mut self, ms: u64) {
         for _ in 0..ms {
-            self.world.step().expect("no task fails");
+            self.world.step().expect("simulation step should succeed");
         }
     }
 }

@@ -1,70 +1,81 @@
-//! The faults of a cluster as data, each with a start and an end, made from a seed or written by hand.
+//! Fault schedules. A schedule lists faults with their start and end times, and is either generated from a
+//! seed or written by hand.
 //!
-//! `schedule/excuses.rs` says what a schedule excuses. Invariant: the checker works from the schedule alone, never from the state
-//! of the cluster.
+//! The `anomalies` module defines which anomalies a schedule allows.
+//!
+//! Invariant: the checker depends only on the schedule, never on the state of the cluster.
 
-mod draw;
-mod excuses;
+mod anomalies;
+mod full_cache;
 mod nemesis;
+mod owners;
+mod random;
 
 use std::collections::BTreeSet;
 use std::fmt;
 
-pub(crate) use self::excuses::{At, Excuses};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 
-/// Maximum time for repair: this long after a fault has ended, nothing of it may be left.
-pub(crate) const SETTLE_MS: u64 = 10_000;
-/// Maximum time in which a starting node may refuse to serve, if there is no other fault. The other nodes first take up a ring
-/// with it, and may have to wait for a lease under the former ring to run out.
+pub(crate) use self::anomalies::{AllowedAnomalies, Anomaly, AnomalyCounts, Verdict, allow_all};
+use crate::world::SMALL_NODE_BYTES;
+
+/// Maximum recovery time. A fault must have no visible effect once this much time has passed since it ended.
+pub(crate) const RECOVERY_MS: u64 = 10_000;
+/// Maximum time from the end of an outage until the node holds all of its replicas again.
+const SYNC_MS: u64 = 5_000;
+/// Maximum time for the two ends of a broken link to switch to a relay.
+const RELAY_MS: u64 = 1_000;
+/// How long a starting node may reject requests if there is no other fault. During this time, the other nodes
+/// switch to a ring that includes the new node, and leases granted under the previous ring expire.
 pub(crate) const ADMISSION_MS: u64 = 1_500;
-/// The same limit for a node that was moved. The cluster refuses its name until all members have declared its former process
-/// dead.
-const MOVED_MS: u64 = 4_000;
-/// Maximum time for a node to leave.
+/// Like [`ADMISSION_MS`], but for a node that restarts at a new address. This takes longer, because the
+/// cluster rejects the node ID until all members have declared the old process dead.
+const MOVE_ADMISSION_MS: u64 = 4_000;
+/// Maximum time for a node to leave gracefully.
 pub(crate) const LEAVE_MS: u64 = 5_000;
-/// Share of the crashes after which the node comes back at another address.
-const MOVED: f64 = 0.25;
-/// How long clients only read after a fault, if the nodes have little memory.
-const READING_MS: u64 = 1_000;
+/// Fraction of crashes after which the node restarts at a different address.
+const MOVE_FRACTION: f64 = 0.25;
 
-/// A fault. Nodes are named by their index.
+/// A fault that the simulation can inject. Nodes are identified by index.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Fault {
-    /// The process is killed, and started again with an empty memory when the fault ends.
+    /// The process is killed. It restarts with no data when the fault ends.
     Crash { node: usize },
-    /// The process is killed, and started again under its name at another address when the fault ends.
+    /// The process is killed. It restarts with the same node ID at a different address when the fault ends.
     Move { node: usize },
-    /// The machine and its connections fall silent, and it is started again when the fault ends.
-    PowerCut { node: usize },
-    /// The process is stopped, and resumes when the fault ends.
+    /// The machine loses power without closing its connections. It restarts when the fault ends.
+    PowerLoss { node: usize },
+    /// The process is paused. It resumes when the fault ends.
     Pause { node: usize },
-    /// Traffic of one kind between these nodes and all others is lost.
-    Halves { left: BTreeSet<usize>, drops: Traffic },
-    /// The network between this node and all others is cut.
-    OneAgainstAll { node: usize },
-    /// Messages from one node to another are lost. The way back is open.
-    OneWayCut { from: usize, to: usize },
-    /// Traffic of one kind from one node to another is lost; with `both_ways` also the traffic back.
-    Pair { from: usize, to: usize, drops: Traffic, both_ways: bool },
-    /// Traffic of one kind between this node and all others is lost, in the given direction.
-    Filter { node: usize, drops: Traffic, way: Way },
-    /// Connections to this node's port are answered with a reset. Its own connections to others work.
+    /// Drops one kind of traffic between the nodes in `left` and all other nodes.
+    Partition { left: BTreeSet<usize>, drops: Traffic },
+    /// Partitions this node from all other nodes.
+    Isolate { node: usize },
+    /// Drops messages from one node to another. The reverse direction still works.
+    OneWayPartition { from: usize, to: usize },
+    /// Drops one kind of traffic from one node to another, and also in the reverse direction if
+    /// `bidirectional` is set.
+    Pair { from: usize, to: usize, drops: Traffic, bidirectional: bool },
+    /// Drops one kind of traffic between this node and all other nodes, in the given direction.
+    Filter { node: usize, drops: Traffic, direction: Direction },
+    /// Inbound connections to this node are reset. Its outbound connections work.
     Refuse { node: usize },
-    /// Connections to this node's port carry nothing. Datagrams, and its own connections to others, work.
+    /// Inbound connections to this node are silently dropped. Outbound connections and UDP still work.
     Unreachable { node: usize },
-    /// Each message from or to this node is under way for so long.
+    /// Every message to or from this node has a latency of `ms` milliseconds.
     Slow { node: usize, ms: u64 },
-    /// Datagrams of all nodes have these faults, each with its probability.
+    /// Every node's datagrams are dropped, duplicated and corrupted with these probabilities.
     Datagrams { loss: f64, duplication: f64, corruption: f64 },
-    /// The clock of a node is wrong by `ms`.
+    /// The node's wall clock is off by `ms` milliseconds.
     Skew { node: usize, ms: i64 },
-    /// A new node starts, and stays.
+    /// A new node joins and stays in the cluster.
     Join { node: usize },
-    /// A node leaves, and is started again with an empty memory when the fault ends.
+    /// A node leaves gracefully. It restarts with no data when the fault ends.
     Leave { node: usize },
 }
 
-/// The kinds of traffic that a network can lose.
+/// The kind of traffic that a fault drops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Traffic {
     All,
@@ -72,15 +83,15 @@ pub(crate) enum Traffic {
     Udp,
 }
 
-/// A direction of traffic, as seen from the node.
+/// The direction of traffic, relative to the affected node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum Direction {
     In,
     Out,
     Both,
 }
 
-/// A fault with its time, in milliseconds since the load began.
+/// A fault with its start and end times, in milliseconds since the workload started.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Event {
     pub(crate) fault: Fault,
@@ -88,60 +99,76 @@ pub(crate) struct Event {
     pub(crate) end_ms: u64,
 }
 
-/// All faults of one simulation, and the cluster that they hit.
+/// How much of the nodes' memory the workload uses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Memory {
+    /// The nodes never evict.
+    #[default]
+    Ample,
+    /// The workload fills the memory at the start, and writes little afterwards.
+    Full,
+    /// The workload fills the memory, and replaces its contents every few seconds.
+    TurningOver,
+}
+
+/// The faults of one simulation run, and the configuration of the cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Schedule {
-    /// The number of nodes at the start.
+    /// The initial number of nodes.
     pub(crate) nodes: usize,
-    /// Copies of each entry.
+    /// The replication factor (`--copies`).
     pub(crate) copies: u8,
-    /// The `--quorum` of all nodes: a majority, or 0.
+    /// The `--quorum` setting of every node: either a majority of the nodes, or 0 for no quorum.
     pub(crate) quorum: usize,
     pub(crate) events: Vec<Event>,
-    /// The key that most operations use. A pause waits for a write of this key that is on its way to the node to be paused.
-    pub(crate) aim: Option<usize>,
-    /// The nodes have memory for fewer values than are written, so that they evict.
-    pub(crate) is_small: bool,
-    /// A leaving node exits before its calls to an unreachable member have timed out.
-    pub(crate) is_hasty: bool,
+    /// The key that most operations use, if any. If it is set, each pause fault starts only when a write to
+    /// this key is in transit to the affected node.
+    pub(crate) target_key: Option<usize>,
+    pub(crate) memory: Memory,
+    /// In a full cache, the node through which the hot set is read. `None` spreads the reads over all nodes.
+    pub(crate) hot_reader: Option<usize>,
+    /// Whether the nodes use a short drain timeout. If so, a leaving node may exit while it is still trying
+    /// to contact an unreachable member.
+    pub(crate) has_short_drain: bool,
 }
 
 impl Fault {
-    /// The ordered pairs of nodes, out of `nodes`, that the fault cuts.
-    pub(crate) fn cuts(&self, nodes: usize) -> Vec<(usize, usize)> {
+    /// Returns the directed links on which the fault drops all traffic, in a cluster of `nodes` nodes.
+    pub(crate) fn blocked_links(&self, nodes: usize) -> Vec<(usize, usize)> {
         match self {
-            Fault::OneWayCut { from, to } => vec![(*from, *to)],
-            Fault::OneAgainstAll { .. }
-            | Fault::Halves { drops: Traffic::All, .. }
-            | Fault::Pair { drops: Traffic::All, .. } => self.lost_ways(nodes),
+            Fault::OneWayPartition { from, to } => vec![(*from, *to)],
+            Fault::Isolate { .. }
+            | Fault::Partition { drops: Traffic::All, .. }
+            | Fault::Pair { drops: Traffic::All, .. } => self.affected_links(nodes),
             _ => Vec::new(),
         }
     }
 
-    /// The kind of traffic that the fault loses, and the ordered pairs of nodes that are affected.
-    pub(crate) fn filters(&self, nodes: usize) -> Option<(Traffic, Vec<(usize, usize)>)> {
+    /// Returns the kind of traffic that the fault drops, and the directed links that it affects.
+    pub(crate) fn filtered_links(&self, nodes: usize) -> Option<(Traffic, Vec<(usize, usize)>)> {
         match self {
-            Fault::Halves { drops, .. } | Fault::Pair { drops, .. } | Fault::Filter { drops, .. } => {
-                Some((*drops, self.lost_ways(nodes)))
+            Fault::Partition { drops, .. } | Fault::Pair { drops, .. } | Fault::Filter { drops, .. } => {
+                Some((*drops, self.affected_links(nodes)))
             }
             _ => None,
         }
     }
 
-    fn lost_ways(&self, nodes: usize) -> Vec<(usize, usize)> {
+    fn affected_links(&self, nodes: usize) -> Vec<(usize, usize)> {
         let across = |left: &dyn Fn(usize) -> bool| {
             let pairs = (0..nodes).flat_map(|a| (0..nodes).map(move |b| (a, b)));
             pairs.filter(|(a, b)| left(*a) != left(*b)).collect()
         };
         match self {
-            Fault::Halves { left, .. } => across(&|node| left.contains(&node)),
-            Fault::OneAgainstAll { node } => across(&|other| other == *node),
-            Fault::Pair { from, to, both_ways: false, .. } => vec![(*from, *to)],
+            Fault::Partition { left, .. } => across(&|node| left.contains(&node)),
+            Fault::Isolate { node } => across(&|other| other == *node),
+            Fault::Pair { from, to, bidirectional: false, .. } => vec![(*from, *to)],
             Fault::Pair { from, to, .. } => vec![(*from, *to), (*to, *from)],
-            Fault::Filter { node, way, .. } => {
+            Fault::Filter { node, direction, .. } => {
                 let others = (0..nodes).filter(|other| other != node);
-                let ways = others.flat_map(|other| [(other, *node, Way::Out), (*node, other, Way::In)]);
-                ways.filter(|(.., but)| way != but).map(|(from, to, _)| (from, to)).collect()
+                let links =
+                    others.flat_map(|other| [(other, *node, Direction::Out), (*node, other, Direction::In)]);
+                links.filter(|(.., skip_for)| direction != skip_for).map(|(from, to, _)| (from, to)).collect()
             }
             _ => Vec::new(),
         }
@@ -149,21 +176,85 @@ impl Fault {
 }
 
 impl Schedule {
-    /// A schedule of faults within `0..end_ms`, from a seed.
+    /// Generates a schedule from `seed`, with faults in the time range `0..end_ms`.
+    ///
+    /// The seed's remainder determines the kind of schedule, so `FIRST` and `STEP` can select one:
+    ///
+    /// | `STEP` | `FIRST` | schedules |
+    /// | --- | --- | --- |
+    /// | 4 | 0 | random faults, concurrent leaves and rolling restarts |
+    /// | 4 | 2 | faults aimed at the owners of a hot key |
+    /// | 4 | 3 | all full caches |
+    /// | 16 | 1, 5, 9, 13 | a short drain timeout, a TCP or UDP partition, a flapping primary, a quorum |
+    /// | 16 | 3, 7, 11, 15 | a full cache with pauses, a crash, a join or a leave, a rolling restart |
     pub(crate) fn generate(seed: u64, end_ms: u64) -> Schedule {
-        nemesis::draw(seed, end_ms).unwrap_or_else(|| draw::draw(seed, end_ms))
+        let generator = match seed % 16 {
+            0 | 4 | 8 | 12 => random::generate,
+            1 => nemesis::leave_with_short_drain,
+            5 => nemesis::protocol_partition,
+            9 => nemesis::flapping_primary,
+            13 => nemesis::partition_with_quorum,
+            3 => full_cache::pauses,
+            7 => full_cache::crash,
+            11 => full_cache::join_or_leave,
+            15 => full_cache::rolling_restart,
+            _ => nemesis::fault_on_owners,
+        };
+        generator(&mut StdRng::seed_from_u64(seed), end_ms)
     }
 
-    /// The number of nodes that ever run, including those that join.
-    pub(crate) fn nodes_ever(&self) -> usize {
+    /// Returns the total number of nodes, including nodes that join later.
+    pub(crate) fn total_nodes(&self) -> usize {
         self.nodes + self.joined()
     }
 
-    /// Whether clients only read at that time. After a fault, writes would soon evict the old values that a node with little memory still
-    /// holds, and nobody would see whether it answers with them.
-    pub(crate) fn only_reads(&self, ms: u64) -> bool {
-        self.is_small
-            && self.events.iter().any(|event| (event.end_ms..event.end_ms + READING_MS).contains(&ms))
+    pub(crate) fn is_full_cache(&self) -> bool {
+        self.memory != Memory::Ample
+    }
+
+    /// Returns how many bytes of distinct entries fit in a full cache with this many members.
+    pub(crate) fn capacity_bytes(&self, members: usize) -> usize {
+        SMALL_NODE_BYTES * members / members.min(self.copies.into())
+    }
+
+    /// Returns the capacity of a full cache while the most nodes are down, or `None` if the nodes never
+    /// evict.
+    pub(crate) fn smallest_capacity_bytes(&self) -> Option<usize> {
+        let down_at = |ms| (0..self.nodes).filter(|node| !self.was_up(*node, ms, ms)).count();
+        let down = self.events.iter().map(|event| down_at(event.start_ms)).max().unwrap_or(0);
+        self.is_full_cache().then(|| self.capacity_bytes((self.nodes - down).max(1)))
+    }
+
+    /// Returns `true` if no fault starts or ends in the interval, and the cluster has had time to adapt to
+    /// those that started or ended before it.
+    pub(crate) fn is_steady(&self, start_ms: u64, end_ms: u64) -> bool {
+        let mut changes = self.events.iter().flat_map(|event| [event.start_ms, event.end_ms]);
+        changes.all(|at_ms| end_ms < at_ms || at_ms + SYNC_MS < start_ms)
+    }
+
+    fn add(&mut self, fault: Fault, start_ms: u64, duration_ms: u64) {
+        self.events.push(Event { fault, start_ms, end_ms: start_ms + duration_ms });
+    }
+
+    /// Adds consecutive faults. `next_fault` returns a fault, its duration, and the delay before the next
+    /// fault.
+    fn repeat(&mut self, start_ms: u64, until_ms: u64, mut next_fault: impl FnMut() -> (Fault, u64, u64)) {
+        let mut at_ms = start_ms;
+        while at_ms < until_ms {
+            let (fault, duration_ms, pause_ms) = next_fault();
+            self.add(fault, at_ms, duration_ms);
+            at_ms += duration_ms + pause_ms;
+        }
+    }
+
+    /// Restarts one node after another until `end_ms`. Each node leaves as soon as the previous one serves
+    /// again, which may be before that one has all of its replicas.
+    fn add_rolling_restart(&mut self, random: &mut StdRng, start_ms: u64, end_ms: u64) {
+        let (nodes, mut node) = (self.nodes, random.random_range(0..self.nodes));
+        self.repeat(start_ms, end_ms - LEAVE_MS, || {
+            node = (node + 1) % nodes;
+            (Fault::Leave { node }, LEAVE_MS, ADMISSION_MS + random.random_range(1..500))
+        });
     }
 
     fn joined(&self) -> usize {
@@ -173,11 +264,13 @@ impl Schedule {
 
 impl fmt::Display for Schedule {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Schedule { nodes, copies, quorum, aim, is_small, is_hasty, .. } = self;
-        let aim = aim.map(|key| format!(", aimed at k{key}")).unwrap_or_default();
-        let [small, hasty] =
-            [(is_small, ", small"), (is_hasty, ", hasty")].map(|(is, word)| if *is { word } else { "" });
-        writeln!(out, "{nodes} nodes, {copies} copies, quorum {quorum}{small}{hasty}{aim}")?;
+        let Schedule { nodes, copies, quorum, target_key, memory, hot_reader, has_short_drain, .. } = self;
+        let target_key = target_key.map(|key| format!(", target key k{key}")).unwrap_or_default();
+        let hot_reader =
+            hot_reader.map(|node| format!(", hot set read at node{}", node + 1)).unwrap_or_default();
+        let short_drain = if *has_short_drain { ", short drain" } else { "" };
+        write!(out, "{nodes} nodes, {copies} copies, quorum {quorum}, memory {memory:?}")?;
+        writeln!(out, "{hot_reader}{short_drain}{target_key}")?;
         for Event { fault, start_ms, end_ms } in &self.events {
             let [start, end] = [start_ms, end_ms].map(|ms| *ms as f64 / 1000.0);
             writeln!(out, "  {start:7.3} to {end:7.3} s  {fault:?}")?;

@@ -1,7 +1,9 @@
-//! A cluster of whole nodes on a simulated network, and the functions that break it.
+//! A cluster of real nodes on a simulated network, with functions for injecting faults.
 //!
-//! Each node is a process on its own host. All clients share one more host, which is never cut off from a running node.
-//! Invariant: everything random comes from the seed.
+//! Each node is a simulated process on its own host. All clients share one additional host, which is never
+//! partitioned from a running node.
+//!
+//! Invariant: all randomness is derived from the seed.
 
 mod access;
 mod network;
@@ -16,11 +18,11 @@ use clap::Parser;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal::config::{Config, NodeArgs};
-use shoal::model::UnixMs;
 use shoal::node::Stop;
 use shoal::runtime::{DatagramFaults, NodeClock, Process, WallClock};
 use shoal::security::{OpenTo, SecretSource, Security, SecurityConfig};
 use shoal::server;
+use shoal::types::UnixMs;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Duration;
@@ -28,20 +30,23 @@ use tokio_util::sync::CancellationToken;
 use turmoil::Sim;
 
 pub(crate) use self::access::Access;
-pub(crate) use self::network::Cuts;
+pub(crate) use self::network::NetworkFaults;
 
 const PORT: u16 = 8001;
+/// The memory for entries on a node after [`World::shrink_memory`]. The rest of its 1 MiB is reserved for
+/// fragmentation and tombstones.
+pub(crate) const SMALL_NODE_BYTES: usize = (1 << 20) / 16 * 15 / 32 * 31;
 /// The name of every simulated cluster.
 pub(crate) const CLUSTER: &str = "simulated";
-/// The time at which every simulation begins, in unix milliseconds: 2026-01-01.
+/// The start time of every simulation, in Unix milliseconds (2026-01-01).
 const EPOCH_MS: u64 = 1_767_225_600_000;
-/// The step of the simulated clock, and the minimum travel time of a message.
+/// The tick of the simulated clock, which is also the minimum latency of a message.
 const TICK: Duration = Duration::from_millis(1);
 const LATENCY: [Duration; 2] = [Duration::from_micros(200), Duration::from_millis(3)];
-/// Maximum number of segments or datagrams that wait at a socket.
+/// Maximum number of segments or datagrams queued at a socket.
 const SOCKET_CAPACITY: usize = 4096;
 
-/// Simulated hosts, links and clocks, with a cluster on them.
+/// The simulated hosts, links and clocks, and the cluster that runs on them.
 pub(crate) struct World {
     sim: Sim<'static>,
     seed: u64,
@@ -49,15 +54,15 @@ pub(crate) struct World {
     quorum: usize,
     security: SecurityConfig,
     hosts: Vec<Host>,
-    /// The hosts that nodes have moved away from.
+    /// Hosts that are no longer used because their node moved to a new address.
     former_hosts: Vec<Host>,
     clients: IpAddr,
     memory: &'static str,
     drain: &'static str,
-    cuts: Cuts,
+    network_faults: NetworkFaults,
     datagrams: DatagramFaults,
-    /// Fatal errors of nodes. There should be none.
-    complaints: Rc<RefCell<Vec<String>>>,
+    /// Fatal errors reported by nodes. Any error fails the run.
+    fatal_errors: Rc<RefCell<Vec<String>>>,
 }
 
 struct Host {
@@ -74,12 +79,12 @@ struct Running {
     leave: CancellationToken,
 }
 
-/// The clients' wall clock, in unix milliseconds.
+/// Returns the wall-clock time on the clients' host, in Unix milliseconds.
 pub(crate) fn clock_ms() -> u64 {
     EPOCH_MS + turmoil::sim_elapsed().unwrap_or_default().as_millis() as u64
 }
 
-/// What a host needs to run a node.
+/// The parameters for starting a node on a host.
 struct Launch {
     process: Process,
     config: Config,
@@ -87,13 +92,14 @@ struct Launch {
     wall: WallClock,
     seed: u64,
     leave: CancellationToken,
-    complaints: Rc<RefCell<Vec<String>>>,
-    /// The node's former process was killed in the same millisecond.
-    follows_at_once: bool,
+    fatal_errors: Rc<RefCell<Vec<String>>>,
+    /// Whether this process is launched in the same millisecond in which the node's previous process was
+    /// killed.
+    is_immediate_restart: bool,
 }
 
 impl World {
-    /// A world with hosts, but without running nodes.
+    /// Creates the hosts without starting any nodes.
     pub(crate) fn new(seed: u64, nodes: usize, copies: u8) -> World {
         let mut builder = turmoil::Builder::new();
         builder
@@ -113,62 +119,62 @@ impl World {
             seed,
             copies,
             quorum: 0,
-            // The clients are on a host of their own.
+            // Allow remote clients, because the simulated clients run on a separate host.
             security: SecurityConfig { open_to: OpenTo::Everyone, ..SecurityConfig::default() },
             hosts,
             former_hosts: Vec::new(),
             clients,
             memory: "16MiB",
             drain: "4s",
-            cuts: Cuts::default(),
+            network_faults: NetworkFaults::default(),
             datagrams: DatagramFaults::default(),
-            complaints: Rc::default(),
+            fatal_errors: Rc::default(),
         }
     }
 
-    /// Gives the nodes that start from now on a cluster secret, if `access` has one.
-    pub(crate) fn close(&mut self, access: &Access) {
+    /// Makes nodes started after this call use the cluster secret in `access`, if any.
+    pub(crate) fn set_secret(&mut self, access: &Access) {
         self.security.secret = access.keyring.clone().map(SecretSource::Environment);
     }
 
-    /// Gives the nodes that start from now on only a second to hand over when they leave.
-    pub(crate) fn hurry(&mut self) {
+    /// Reduces the drain timeout to one second for nodes started after this call.
+    pub(crate) fn shorten_drain(&mut self) {
         self.drain = "1s";
     }
 
-    /// Gives the nodes that start from now on only 1 MiB for entries.
-    pub(crate) fn shrink(&mut self) {
+    /// Reduces the memory limit to 1 MiB for nodes started after this call.
+    pub(crate) fn shrink_memory(&mut self) {
         self.memory = "1MiB";
     }
 
-    /// Gives the nodes that start from now on a `--quorum`.
+    /// Sets `--quorum` for nodes started after this call.
     pub(crate) fn set_quorum(&mut self, quorum: usize) {
         self.quorum = quorum;
     }
 
-    /// Adds the clients' host, and runs `clients` there.
+    /// Adds the clients' host and runs `clients` on it.
     pub(crate) fn run_clients(&mut self, clients: impl Future<Output = turmoil::Result> + 'static) {
         self.sim.client(self.clients, clients);
     }
 
-    /// Advances the simulation by a millisecond. Returns whether the clients have ended.
+    /// Advances the simulation by one millisecond. Returns `true` if the clients have finished.
     pub(crate) fn step(&mut self) -> Result<bool, String> {
-        self.let_through();
-        let ended = self.sim.step().map_err(|error| error.to_string())?;
-        self.complaints.borrow_mut().pop().map_or(Ok(ended), Err)
+        self.deliver_unfiltered();
+        let finished = self.sim.step().map_err(|error| error.to_string())?;
+        self.fatal_errors.borrow_mut().pop().map_or(Ok(finished), Err)
     }
 
-    /// Milliseconds since the simulation began.
+    /// Milliseconds since the simulation started.
     pub(crate) fn now_ms(&self) -> u64 {
         self.sim.elapsed().as_millis() as u64
     }
 
-    /// The addresses of all nodes, whether they run or not.
+    /// Returns the addresses of all nodes, including nodes that are not running.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         self.hosts.iter().map(|host| host.address).collect()
     }
 
-    /// Starts a node with an empty memory. It joins the first `seeds` hosts.
+    /// Starts a node with an empty store. The node uses the first `seeds` hosts as its seed nodes.
     pub(crate) fn start(&mut self, node: usize, seeds: usize) {
         let join: Vec<String> = self.addresses()[..seeds].iter().map(ToString::to_string).collect();
         let now_ms = self.now_ms();
@@ -183,22 +189,24 @@ impl World {
         let launch = Launch {
             process,
             config,
-            security: Arc::new(Security::load(self.security.clone()).expect("its files are right")),
+            security: Arc::new(
+                Security::load(self.security.clone()).expect("security config should be valid"),
+            ),
             wall: WallClock::new(move || {
                 UnixMs(clock_ms().saturating_add_signed(skew_ms.load(Ordering::Relaxed)))
             }),
             seed: random.random(),
             leave: running.leave.clone(),
-            complaints: self.complaints.clone(),
-            follows_at_once: host.killed_at_ms == Some(now_ms),
+            fatal_errors: self.fatal_errors.clone(),
+            is_immediate_restart: host.killed_at_ms == Some(now_ms),
         };
         host.process = Some(running);
-        // Fails only when the host is gone, together with the whole simulation.
+        // The send fails only if the host has been dropped, which happens when the simulation ends.
         let _ = host.launches.send(launch);
-        self.tell_processes();
+        self.update_processes();
     }
 
-    /// Kills a node, if it runs.
+    /// Kills a node if it is running.
     pub(crate) fn kill(&mut self, node: usize) {
         if let Some(running) = self.hosts[node].process.take() {
             running.process.kill();
@@ -206,19 +214,19 @@ impl World {
         }
     }
 
-    /// Moves a node that does not run to another host, with another address.
+    /// Moves a stopped node to a new host with a different address.
     pub(crate) fn relocate(&mut self, node: usize) {
         let name = format!("node{}.{}", node + 1, self.former_hosts.len() + 1);
         let host = Host::new(&mut self.sim, &name);
-        let former = std::mem::replace(&mut self.hosts[node], host);
-        self.hosts[node].skew_ms.store(former.skew_ms.load(Ordering::Relaxed), Ordering::Relaxed);
-        self.hosts[node].launched = former.launched;
-        self.former_hosts.push(former);
-        // The new host's links are not cut yet.
-        self.cuts.forget(node);
+        let previous = std::mem::replace(&mut self.hosts[node], host);
+        self.hosts[node].skew_ms.store(previous.skew_ms.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.hosts[node].launched = previous.launched;
+        self.former_hosts.push(previous);
+        // The old host's network faults do not apply to the new host.
+        self.network_faults.clear_node(node);
     }
 
-    /// Stops a node as SIGSTOP does, or resumes it.
+    /// Pauses or resumes a node, like SIGSTOP and SIGCONT.
     pub(crate) fn pause(&mut self, node: usize, paused: bool) {
         match &self.hosts[node].process {
             Some(running) if paused => running.process.stop(),
@@ -227,22 +235,22 @@ impl World {
         }
     }
 
-    /// Tells a node to leave the cluster.
+    /// Makes a node leave the cluster gracefully.
     pub(crate) fn leave(&mut self, node: usize) {
         if let Some(running) = &self.hosts[node].process {
             running.leave.cancel();
         }
     }
 
-    /// Sets how far a node's clock is off.
+    /// Sets a node's clock skew, in milliseconds.
     pub(crate) fn set_skew(&mut self, node: usize, ms: i64) {
         self.hosts[node].skew_ms.store(ms, Ordering::Relaxed);
     }
 
-    /// Sets what happens to all datagrams.
+    /// Sets the faults that apply to all datagrams.
     pub(crate) fn set_datagram_faults(&mut self, faults: DatagramFaults) {
         self.datagrams = faults;
-        self.tell_processes();
+        self.update_processes();
     }
 }
 
@@ -250,43 +258,45 @@ impl Host {
     fn new(sim: &mut Sim<'static>, name: &str) -> Host {
         let address = SocketAddr::new(sim.lookup(name), PORT);
         let (launches, inbox) = mpsc::unbounded_channel();
-        // turmoil would call this again if the host crashed, but this simulation never crashes a host.
+        // The receiver can be taken only once. That is enough, because turmoil reruns the closure below only
+        // after a host crash, and this simulation never crashes a host.
         let inbox = RefCell::new(Some(inbox));
         sim.host(name, move || supervise(inbox.borrow_mut().take()));
         Host { address, launches, launched: 0, skew_ms: Arc::default(), process: None, killed_at_ms: None }
     }
 }
 
-/// Runs one node process after another on a host.
+/// Runs a host's node processes, one after another.
 async fn supervise(launches: Option<mpsc::UnboundedReceiver<Launch>>) -> turmoil::Result {
-    let mut launches = launches.ok_or("a host runs once")?;
-    let mut former: Option<JoinHandle<_>> = None;
+    let mut launches = launches.ok_or("host was started twice")?;
+    let mut previous: Option<JoinHandle<_>> = None;
     while let Some(launch) = launches.recv().await {
-        // A process killed in this millisecond keeps its port until its tasks have run once more.
-        if launch.follows_at_once && former.is_some_and(|former| !former.is_finished()) {
+        // A killed process does not release its port until its tasks are polled again, so wait one tick
+        // before an immediate restart.
+        if launch.is_immediate_restart && previous.is_some_and(|previous| !previous.is_finished()) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         let process = launch.process.clone();
-        former = Some(tokio::task::spawn_local(process.run(run(launch))));
+        previous = Some(tokio::task::spawn_local(process.run(run(launch))));
     }
     Ok(())
 }
 
 async fn run(launch: Launch) {
-    let Launch { config, security, wall, seed, leave, complaints, .. } = launch;
-    let complain = |reason: String| complaints.borrow_mut().push(reason);
+    let Launch { config, security, wall, seed, leave, fatal_errors, .. } = launch;
+    let report_fatal = |reason: String| fatal_errors.borrow_mut().push(reason);
     let bound = match server::bind(&config).await {
         Ok(bound) => bound,
-        Err(error) => return complain(error.to_string()),
+        Err(error) => return report_fatal(error.to_string()),
     };
     let server =
         server::start(config, security, bound, NodeClock::simulated(wall), &mut StdRng::seed_from_u64(seed));
     tokio::select! {
         biased;
         () = leave.cancelled() => {}
-        stop = server.stop_wanted() => {
+        stop = server.stop_requested() => {
             if let Stop::Fatal(reason) = stop {
-                return complain(reason);
+                return report_fatal(reason);
             }
         }
     }
@@ -316,8 +326,8 @@ fn config(
         flags.extend(["--join", &join]);
     }
     let args = Flags::parse_from(flags).node;
-    let mut config = Config::try_from(&args).expect("the flags are right");
-    // The configuration made from flags takes its random numbers from the system.
+    let mut config = Config::try_from(&args).expect("flags should be valid");
+    // By default, the config takes its RNG seeds from the OS. Override them to keep the run deterministic.
     config.node.random_seed = random.random();
     config.node.store.hash_seed = random.random();
     config.gossip.seed = random.random();

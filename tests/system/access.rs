@@ -1,4 +1,4 @@
-//! Whom a node serves: API keys, and callers without one.
+//! Access control: API keys and unauthenticated clients.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -8,201 +8,233 @@ use std::time::Instant;
 use serde_json::json;
 
 use crate::cluster::Cluster;
-use crate::files::{Folder, secret};
+use crate::files::{TempDir, secret};
 use crate::http;
 use crate::namespace::is_inside_of;
 use crate::needs::Need::{Root, Tool};
-use crate::needs::lacks;
+use crate::needs::skip_if_missing;
 use crate::node::Node;
-use crate::process::{PATIENCE, Signal, run};
+use crate::ports::unused_address;
+use crate::process::{Signal, WAIT_TIMEOUT, run};
 
-/// A client's line for the file, and what it has to show.
-fn issue(arguments: &[&str]) -> (String, String) {
-    let ended = run(&[&["key"], arguments].concat());
-    assert_eq!(ended.code, 0, "{}", ended.errors);
-    let shown = ended.errors.trim().rsplit(' ').next().expect("a key").to_string();
-    (format!("{}\n", ended.output), shown)
+/// Runs `shoal key`. Returns the line to add to the key file, and the API key itself.
+fn issue_key(arguments: &[&str]) -> (String, String) {
+    let result = run(&[&["key"], arguments].concat());
+    assert_eq!(result.code, 0, "{}", result.stderr);
+    let key = result.stderr.trim().rsplit(' ').next().expect("key should be valid").to_string();
+    (format!("{}\n", result.stdout), key)
 }
 
-fn bearer(shown: &str) -> String {
-    format!("Bearer {shown}")
+fn bearer(key: &str) -> String {
+    format!("Bearer {key}")
 }
 
 #[test]
-fn a_client_does_what_its_key_grants_and_nothing_else() {
-    let folder = Folder::new();
-    let (flags, [admin, _]) = init(&folder);
+fn api_key_allows_only_granted_operations() {
+    let dir = TempDir::new();
+    let (flags, [admin, _]) = init(&dir);
     let flags = flags.each_ref().map(String::as_str);
     let add = |arguments: &[&str]| {
-        let ended = run(&[&["key", "--file", flags[3]], arguments].concat());
-        assert_eq!(ended.code, 0, "{}", ended.errors);
-        ended.output.trim().to_string()
+        let result = run(&[&["key", "--file", flags[3]], arguments].concat());
+        assert_eq!(result.code, 0, "{}", result.stderr);
+        result.stdout.trim().to_string()
     };
     let web = add(&["web"]);
     let report = add(&["report", "--rights", "read", "--prefix", "sales/", "--prefix", "report/"]);
-    let file = fs::read_to_string(flags[3]).expect("a file");
-    assert!(!file.contains(web.rsplit('.').next().expect("its end")), "the file holds no key");
-    let ended = run(&["key", "web", "--file", flags[3]]);
-    assert!(ended.code == 2 && ended.errors.contains("web is there twice"), "{}", ended.errors);
-    assert_eq!(fs::read_to_string(flags[3]).expect("a file"), file);
-    let ended = run(&["node", "--listen", "127.0.0.1:0", "--api-keys-file", flags[3]]);
-    assert!(ended.code == 2 && ended.errors.contains("--cluster-secret-file"), "{}", ended.errors);
+    let file = fs::read_to_string(flags[3]).expect("file should be readable");
+    assert!(
+        !file.contains(web.rsplit('.').next().expect("key should have a secret part")),
+        "key file should not contain the plaintext key"
+    );
+    let result = run(&["key", "web", "--file", flags[3]]);
+    assert!(
+        result.code == 2 && result.stderr.contains("duplicate name or key for client web"),
+        "{}",
+        result.stderr
+    );
+    assert_eq!(fs::read_to_string(flags[3]).expect("file should be readable"), file);
+    let result = run(&["node", "--listen", "127.0.0.1:0", "--api-keys-file", flags[3]]);
+    assert!(result.code == 2 && result.stderr.contains("--cluster-secret-file"), "{}", result.stderr);
     let mut cluster = Cluster::start(0);
-    cluster.admit(Node::start("n1", &flags));
+    cluster.adopt(Node::start("n1", &flags));
     let seed = cluster[1].address.to_string();
-    cluster.admit(Node::start("n2", &[&flags[..], &["--join", &seed]].concat()));
+    cluster.adopt(Node::start("n2", &[&flags[..], &["--join", &seed]].concat()));
     let members = || cluster[1].request("GET", "/admin/nodes", &[("authorization", &bearer(&admin))], b"");
-    cluster.wait_until("both know both", PATIENCE, || members().expect(200)["count"] == 2);
-    cluster.wait_until("both serve", PATIENCE, || (1..=2).all(|number| cluster[number].is_healthy()));
-    let ask = |method: &str, path: &str, shown: &str, body: &[u8]| {
-        cluster[1].request(method, path, &[("authorization", &bearer(shown))], body)
+    cluster.wait_until("n1 lists both members", WAIT_TIMEOUT, || members().expect(200)["count"] == 2);
+    cluster.wait_until("both nodes are ready", WAIT_TIMEOUT, || {
+        (1..=2).all(|number| cluster[number].is_healthy())
+    });
+    let send = |method: &str, path: &str, key: &str, body: &[u8]| {
+        cluster[1].request(method, path, &[("authorization", &bearer(key))], body)
     };
     for number in [1, 2] {
         let path = format!("/api/v1/cache/report%2F{number}");
-        let answer = cluster[number].request("PUT", &path, &[("x-api-key", &web)], b"value");
-        assert_eq!(answer.status, 204);
-        assert_eq!(ask("GET", &path, &report, b"").status, 200);
-        assert!(ask("PUT", &path, &report, b"x").expect_error(403, "forbidden").contains("may not write"));
-        assert!(ask("DELETE", &path, &report, b"").expect_error(403, "forbidden").contains("may not write"));
+        let response = cluster[number].request("PUT", &path, &[("x-api-key", &web)], b"value");
+        assert_eq!(response.status, 204);
+        assert_eq!(send("GET", &path, &report, b"").status, 200);
+        assert!(
+            send("PUT", &path, &report, b"x")
+                .expect_error(403, "forbidden")
+                .contains("is not allowed to write")
+        );
+        assert!(
+            send("DELETE", &path, &report, b"")
+                .expect_error(403, "forbidden")
+                .contains("is not allowed to write")
+        );
     }
-    let elsewhere = ask("GET", "/api/v1/cache/page%2F1", &report, b"").expect_error(403, "forbidden");
-    assert!(elsewhere.contains("\"sales/\" or \"report/\""), "{elsewhere}");
-    assert_eq!(ask("HEAD", "/api/v1/cache/page%2F1", &report, b"").status, 403);
-    assert_eq!(ask("GET", "/api/v1/stats", &report, b"").status, 200);
+    let outside_prefix = send("GET", "/api/v1/cache/page%2F1", &report, b"").expect_error(403, "forbidden");
+    assert!(outside_prefix.contains("\"sales/\" or \"report/\""), "{outside_prefix}");
+    assert_eq!(send("HEAD", "/api/v1/cache/page%2F1", &report, b"").status, 403);
+    assert_eq!(send("GET", "/api/v1/stats", &report, b"").status, 200);
 
-    // A batch is judged operation by operation.
+    // Each operation in a batch is authorized separately.
     let operations = json!({"operations": [
         {"op": "get", "key": "report/1"}, {"op": "get", "key": "page/1"}, {"op": "put", "key": "report/1", "value": "x"},
         {"op": "delete", "key": "report/1"},
     ]});
-    let answer = ask("POST", "/api/v1/batch", &report, operations.to_string().as_bytes()).expect(200);
-    let statuses: Vec<_> =
-        answer["results"].as_array().expect("results").iter().map(|one| &one["status"]).collect();
-    assert_eq!(statuses, [200, 403, 403, 403], "{answer}");
+    let response = send("POST", "/api/v1/batch", &report, operations.to_string().as_bytes()).expect(200);
+    let statuses: Vec<_> = response["results"]
+        .as_array()
+        .expect("results should be an array")
+        .iter()
+        .map(|result| &result["status"])
+        .collect();
+    assert_eq!(statuses, [200, 403, 403, 403], "{response}");
 
     for path in ["/api/v1/cache/report%2F1", "/api/v1/stats", "/api/v1/batch", "/api/v1/nothing", "/nothing"]
     {
-        let answer = cluster[1].request("GET", path, &[], b"");
-        answer.expect_error(401, "unauthorized");
-        assert_eq!(answer.header("www-authenticate"), Some("Bearer"));
+        let response = cluster[1].request("GET", path, &[], b"");
+        response.expect_error(401, "unauthorized");
+        assert_eq!(response.header("www-authenticate"), Some("Bearer"));
     }
     let last = if web.ends_with('A') { 'B' } else { 'A' };
     let unknown = format!("{}{last}", &web[..web.len() - 1]);
-    let hash = file.split(' ').nth(1).expect("a hash");
+    let hash = file.split(' ').nth(1).expect("key file should contain a hash");
     for wrong in ["", "web", "web.", hash, &unknown, &web.replace("web.", "report.")] {
-        ask("GET", "/api/v1/cache/report%2F1", wrong, b"").expect_error(401, "unauthorized");
+        send("GET", "/api/v1/cache/report%2F1", wrong, b"").expect_error(401, "unauthorized");
     }
     for other in [format!("Basic {web}"), web.clone()] {
-        let answer = cluster[1].request("GET", "/api/v1/cache/report%2F1", &[("authorization", &other)], b"");
-        answer.expect_error(401, "unauthorized");
+        let response =
+            cluster[1].request("GET", "/api/v1/cache/report%2F1", &[("authorization", &other)], b"");
+        response.expect_error(401, "unauthorized");
     }
     assert_eq!(cluster[1].get("/api/v1/health").status, 200);
     for path in ["/admin/nodes", "/metrics"] {
         cluster[1].get(path).expect_error(401, "unauthorized");
-        assert!(ask("GET", path, &web, b"").expect_error(403, "forbidden").contains("\"web\" may not "));
+        assert!(
+            send("GET", path, &web, b"")
+                .expect_error(403, "forbidden")
+                .contains("\"web\" is not allowed to ")
+        );
     }
 }
 
 #[test]
-fn keys_are_read_again_when_told_and_not_when_they_are_unusable() {
-    let folder = Folder::new();
-    let (old_line, old) = issue(&["old"]);
-    let (new_line, new) = issue(&["new"]);
-    let file = folder.write("keys", &old_line);
-    let cluster_secret = folder.write("secret", &secret());
+fn sighup_reloads_api_keys_unless_file_is_invalid() {
+    let dir = TempDir::new();
+    let (old_line, old) = issue_key(&["old"]);
+    let (new_line, new) = issue_key(&["new"]);
+    let file = dir.write("keys", &old_line);
+    let cluster_secret = dir.write("secret", &secret());
     let flags = ["--api-keys-file", &file, "--cluster-secret-file", &cluster_secret];
     let mut cluster = Cluster::start(0);
-    cluster.admit(Node::start("n1", &flags));
-    cluster.wait_until("it serves", PATIENCE, || cluster[1].is_healthy());
-    let status = |cluster: &Cluster, shown: &str| {
-        cluster[1].request("GET", "/api/v1/stats", &[("x-api-key", shown)], b"").status
+    cluster.adopt(Node::start("n1", &flags));
+    cluster.wait_until("the node is ready", WAIT_TIMEOUT, || cluster[1].is_healthy());
+    let status = |cluster: &Cluster, key: &str| {
+        cluster[1].request("GET", "/api/v1/stats", &[("x-api-key", key)], b"").status
     };
     assert_eq!([status(&cluster, &old), status(&cluster, &new)], [200, 401]);
-    folder.write("keys", &format!("{new_line}and something else"));
+    dir.write("keys", &format!("{new_line}and something else"));
     cluster.node(1).process().signal(Signal::HUP);
-    cluster.wait_until("it complains", PATIENCE, || cluster[1].log().text().contains("nothing was changed"));
-    assert!(cluster[1].log().says("line 2: "), "{}", cluster[1].log().tail(3));
+    cluster.wait_until("the node logs the failed reload", WAIT_TIMEOUT, || {
+        cluster[1].log().text().contains("reload failed")
+    });
+    assert!(cluster[1].log().wait_for("line 2: "), "{}", cluster[1].log().tail(3));
     assert_eq!([status(&cluster, &old), status(&cluster, &new)], [200, 401]);
-    folder.write("keys", &new_line);
+    dir.write("keys", &new_line);
     cluster.node(1).process().signal(Signal::HUP);
-    cluster.wait_until("the new key is known", PATIENCE, || status(&cluster, &new) == 200);
+    cluster.wait_until("the new API key is accepted", WAIT_TIMEOUT, || status(&cluster, &new) == 200);
     assert_eq!(status(&cluster, &old), 401);
-    folder.set_mode("keys", 0o666);
-    let ended = run(&[&["node", "--listen", "127.0.0.1:0"], &flags[..]].concat());
-    assert!(ended.code == 2 && ended.errors.contains("chmod 600"), "{}", ended.errors);
+    dir.set_mode("keys", 0o666);
+    let result = run(&[&["node", "--listen", "127.0.0.1:0"], &flags[..]].concat());
+    assert!(result.code == 2 && result.stderr.contains("chmod 600"), "{}", result.stderr);
 }
 
-/// The flags of a node with the files that `shoal init` makes in this folder, and the keys for operators and for Prometheus.
-fn init(folder: &Folder) -> ([String; 4], [String; 2]) {
-    let access = folder.path("access");
+/// Runs `shoal init` in `dir`. Returns `(flags, keys)`. The flags make a node use the generated files. The
+/// keys are the admin API key and the metrics API key.
+fn init(dir: &TempDir) -> ([String; 4], [String; 2]) {
+    let access = dir.path("access");
     let path = |name: &str| access.join(name).display().to_string();
-    let ended = run(&["init", &access.display().to_string()]);
-    assert!(ended.code == 0 && ended.output.contains("metrics-key"), "{}", ended.errors);
+    let result = run(&["init", &access.display().to_string()]);
+    assert!(result.code == 0 && result.stdout.contains("metrics-key"), "{}", result.stderr);
     let flags = ["--cluster-secret-file", &path("cluster-secret"), "--api-keys-file", &path("api-keys")];
-    let keys =
-        ["admin-key", "metrics-key"].map(|name| fs::read_to_string(path(name)).expect("a key").trim().into());
+    let keys = ["admin-key", "metrics-key"]
+        .map(|name| fs::read_to_string(path(name)).expect("key should be valid").trim().into());
     (flags.map(str::to_string), keys)
 }
 
 #[test]
-fn the_files_of_a_new_cluster_are_made_once_and_let_each_in_for_what_it_is() {
-    let folder = Folder::new();
-    let (flags, [admin, metrics]) = init(&folder);
+fn init_is_idempotent_and_creates_scoped_keys() {
+    let dir = TempDir::new();
+    let (flags, [admin, metrics]) = init(&dir);
     let node = Node::start("n1", &flags.each_ref().map(String::as_str));
-    let ask = |method: &str, path: &str, key: &str| {
+    let send = |method: &str, path: &str, key: &str| {
         node.request(method, path, &[("authorization", &bearer(key))], b"")
     };
     for path in ["/admin/cluster", "/admin/nodes", "/admin/metrics", "/metrics", "/admin/locate/a"] {
         node.get(path).expect_error(401, "unauthorized");
-        ask("GET", path, "something-else-entirely").expect_error(401, "unauthorized");
-        assert_eq!(ask("GET", path, &admin).status, 200, "{path}");
-        let is_figures = path.ends_with("metrics");
-        assert_eq!(ask("GET", path, &metrics).status, if is_figures { 200 } else { 403 }, "{path}");
+        send("GET", path, "something-else-entirely").expect_error(401, "unauthorized");
+        assert_eq!(send("GET", path, &admin).status, 200, "{path}");
+        let is_metrics = path.ends_with("metrics");
+        assert_eq!(send("GET", path, &metrics).status, if is_metrics { 200 } else { 403 }, "{path}");
     }
-    ask("GET", "/api/v1/cache/a", &metrics).expect_error(403, "forbidden");
-    ask("POST", "/admin/cluster/rebalance", &metrics).expect_error(403, "forbidden");
-    assert_eq!(ask("POST", "/admin/cluster/rebalance", &admin).status, 200);
-    assert_eq!(ask("PUT", "/api/v1/cache/a", &admin).status, 204);
+    send("GET", "/api/v1/cache/a", &metrics).expect_error(403, "forbidden");
+    send("POST", "/admin/cluster/rebalance", &metrics).expect_error(403, "forbidden");
+    assert_eq!(send("POST", "/admin/cluster/rebalance", &admin).status, 200);
+    assert_eq!(send("PUT", "/api/v1/cache/a", &admin).status, 204);
     let log = node.log();
-    log.only(
-        "refused a request without a right credential; more of these are counted, not logged, for a minute",
-    );
-    let done = log.only("an operator's request was answered");
-    assert!(done["target"] == "/admin/cluster/rebalance" && done["status"] == 200, "{done}");
-    assert!(done["peer"].as_str().is_some_and(|peer| peer.starts_with("127.0.0.1:")), "{done}");
-    assert_eq!(done["key"], "admin");
+    log.only("request rejected: missing or invalid credentials");
+    let entry = log.only("admin request completed");
+    assert!(entry["target"] == "/admin/cluster/rebalance" && entry["status"] == 200, "{entry}");
+    assert!(entry["peer"].as_str().is_some_and(|peer| peer.starts_with("127.0.0.1:")), "{entry}");
+    assert_eq!(entry["key"], "admin");
 
     let nodes = ["nodes", "--node", &node.address.to_string()];
     assert_eq!(run(&nodes).code, 1);
-    let file = folder.path("access/admin-key").display().to_string();
-    let ended = run(&[&nodes[..], &["--key-file", &file]].concat());
-    assert!(ended.code == 0 && ended.output.contains("n1"), "{} {}", ended.output, ended.errors);
-    let ended = run(&[&nodes[..], &["--key-file", &folder.write("short", "1234")]].concat());
-    assert!(ended.code == 2 && ended.errors.contains("at least 20"), "{}", ended.errors);
+    let file = dir.path("access/admin-key").display().to_string();
+    let result = run(&[&nodes[..], &["--key-file", &file]].concat());
+    assert!(result.code == 0 && result.stdout.contains("n1"), "{} {}", result.stdout, result.stderr);
+    let result = run(&[&nodes[..], &["--key-file", &dir.write("short", "1234")]].concat());
+    assert!(result.code == 2 && result.stderr.contains("at least 20"), "{}", result.stderr);
 
-    // What is there stays, and what an interrupted run has not made is made.
-    let read = |name: &str| fs::read_to_string(folder.path("access").join(name)).expect("a file");
+    // Simulate an interrupted `shoal init` by deleting one of its files. Rerunning the command should create
+    // the missing file and keep the others.
+    let read =
+        |name: &str| fs::read_to_string(dir.path("access").join(name)).expect("file should be readable");
     let keys = read("api-keys");
-    fs::remove_file(folder.path("access/cluster-secret")).expect("it was there");
-    assert_eq!(init(&folder).1, [admin, metrics]);
+    fs::remove_file(dir.path("access/cluster-secret")).expect("file should exist");
+    assert_eq!(init(&dir).1, [admin, metrics]);
     let secret = read("cluster-secret");
-    let ended = run(&["init", &folder.path("access").display().to_string()]);
-    assert!(ended.code == 0 && ended.output.contains("nothing was changed"), "{}", ended.output);
+    let result = run(&["init", &dir.path("access").display().to_string()]);
+    assert!(result.code == 0 && result.stdout.contains("nothing was changed"), "{}", result.stdout);
     assert_eq!([read("api-keys"), read("cluster-secret")], [keys, secret]);
 }
 
 #[test]
-fn without_keys_a_node_serves_its_own_machine_and_tells_others_what_to_do() {
-    // The machine that runs the tests may have no address but loopback.
-    let set_up = "ip link set lo up && ip addr add 192.0.2.1/32 dev lo && ip addr add 192.0.2.2/32 dev lo && exec \"$@\"";
-    let name = "access::without_keys_a_node_serves_its_own_machine_and_tells_others_what_to_do";
-    // In the user namespace of anyone else, `/` belongs to nobody, and a node refuses every secret below it.
-    if lacks(&[Root, Tool("ip")]) || !is_inside_of(name, &["--map-root-user", "--net"], set_up) {
+fn node_without_api_keys_serves_only_local_clients() {
+    // The test host may have only a loopback address, so run in a network namespace with two non-loopback
+    // addresses.
+    let setup = "ip link set lo up && ip addr add 192.0.2.1/32 dev lo && ip addr add 192.0.2.2/32 dev lo && exec \"$@\"";
+    let name = "access::node_without_api_keys_serves_only_local_clients";
+    // This test requires real root privileges. In an unprivileged user namespace, `/` is owned by `nobody`,
+    // so every secret file would fail the node's ownership check on its parent directories.
+    if skip_if_missing(&[Root, Tool("ip")]) || !is_inside_of(name, &["--map-root-user", "--net"], setup) {
         return;
     }
-    let folder = Folder::new();
-    let cluster_secret = folder.write("secret", &secret());
-    let closed = ["--cluster-secret-file", &cluster_secret];
+    let dir = TempDir::new();
+    let cluster_secret = dir.write("secret", &secret());
+    let secret_flags = ["--cluster-secret-file", &cluster_secret];
     let start = |host: u8, port: u16, flags: &[&str]| {
         let (listen, advertised) = (([0, 0, 0, 0], port).into(), format!("192.0.2.{host}:{port}"));
         let mut node =
@@ -221,84 +253,98 @@ fn without_keys_a_node_serves_its_own_machine_and_tells_others_what_to_do() {
         ("GET", "/metrics"),
     ];
     let mut cluster = Cluster::start(0);
-    cluster.admit(start(1, 8001, &closed));
-    cluster.admit(start(2, 8002, &[&closed[..], &["--join", "192.0.2.1:8001"]].concat()));
-    cluster.wait_until("all know all", PATIENCE, || cluster[1].log().says("n8002"));
+    cluster.adopt(start(1, 8001, &secret_flags));
+    cluster.adopt(start(2, 8002, &[&secret_flags[..], &["--join", "192.0.2.1:8001"]].concat()));
+    cluster.wait_until("n1 sees the second node", WAIT_TIMEOUT, || cluster[1].log().wait_for("n8002"));
     let local: SocketAddr = ([127, 0, 0, 1], 8001).into();
     for (method, path) in calls {
         let message = cluster[1].request(method, path, &[], b"").expect_error(403, "no_keys");
         assert!(message.contains("shoal key NAME") && message.contains("--api-keys-file"), "{message}");
-        // A proxy on this machine may ask for a client elsewhere.
+        // A local request with a proxy header is rejected, because it may have come from a remote client.
         for header in ["forwarded", "via", "x-forwarded-for", "x-real-ip"] {
-            let passed_on = http::request(local, method, path, &[(header, "198.51.100.7")], b"");
-            passed_on.expect("an answer").expect_error(403, "no_keys");
+            let proxied = http::request(local, method, path, &[(header, "198.51.100.7")], b"");
+            proxied.expect("node should respond").expect_error(403, "no_keys");
         }
     }
     assert_eq!(cluster[1].get("/livez").status, 200);
-    // The commands on this machine reach all keys, though the other node does not serve them.
+    // The remote node does not accept requests from the CLI, but the local node forwards them to it. The CLI
+    // can therefore access keys on both nodes.
     for key in ["a", "b", "c", "d", "e", "f"] {
-        let ended = run(&["put", key, "value"]);
-        assert_eq!((ended.code, run(&["get", key]).output), (0, "value".into()), "{}", ended.errors);
+        let result = run(&["put", key, "value"]);
+        assert_eq!((result.code, run(&["get", key]).stdout), (0, "value".into()), "{}", result.stderr);
     }
-    let ended = run(&["bench", "--duration", "1s", "--warm-up", "0s", "--keys", "50"]);
+    let result = run(&["bench", "--duration", "1s", "--warm-up", "0s", "--keys", "50"]);
     assert!(
-        ended.code == 0 && ended.output.contains("\nerrors           0"),
+        result.code == 0 && result.stdout.contains("\nerrors           0"),
         "{} {}",
-        ended.output,
-        ended.errors
+        result.stdout,
+        result.stderr
     );
-    let ended = run(&["get", "a", "--node", "192.0.2.1:8001"]);
-    assert!(ended.code == 1 && ended.errors.contains("shoal key NAME"), "{}", ended.errors);
+    let result = run(&["get", "a", "--node", "192.0.2.1:8001"]);
+    assert!(result.code == 1 && result.stderr.contains("shoal key NAME"), "{}", result.stderr);
 
-    let clients = start(1, 8003, &[&closed[..], &["--anonymous-clients"]].concat());
-    let everyone = start(1, 8004, &["--insecure"]);
+    let clients = start(1, 8003, &[&secret_flags[..], &["--anonymous-clients"]].concat());
+    let insecure = start(1, 8004, &["--insecure"]);
     for (method, path) in calls {
-        assert!(everyone.request(method, path, &[], b"").status < 300 || path.ends_with("/a"), "{path}");
-        let answer = clients.request(method, path, &[], b"");
+        assert!(insecure.request(method, path, &[], b"").status < 300 || path.ends_with("/a"), "{path}");
+        let response = clients.request(method, path, &[], b"");
         let is_for_operators = !path.starts_with("/api/");
-        assert_eq!(answer.status == 403, is_for_operators, "{path}: {}", answer.status);
+        assert_eq!(response.status == 403, is_for_operators, "{path}: {}", response.status);
     }
-    assert!(clients.log().says("--anonymous-clients") && everyone.log().says("--insecure"));
-    // Probes need no credential, so those from elsewhere learn no address of the cluster.
-    let apart = start(1, 8006, &["--insecure", "--join", "192.0.2.9:1"]);
+    assert!(clients.log().wait_for("--anonymous-clients") && insecure.log().wait_for("--insecure"));
+    // Health probes are unauthenticated, so responses to remote probes must not reveal cluster addresses.
+    let unjoined = start(1, 8006, &["--insecure", "--join", "192.0.2.9:1"]);
     for path in ["/readyz", "/api/v1/health"] {
-        let answer = apart.get(path);
-        assert!(answer.status == 503 && !answer.text().contains("192.0.2.9"), "{}", answer.text());
+        let response = unjoined.get(path);
+        assert!(response.status == 503 && !response.text().contains("192.0.2.9"), "{}", response.text());
     }
-    let keys = folder.write("keys", &issue(&["web"]).0);
-    let ended =
-        run(&["node", "--listen", ":8005", "--insecure", closed[0], closed[1], "--api-keys-file", &keys]);
-    assert!(ended.code == 2 && ended.errors.contains("leave out one of the two"), "{}", ended.errors);
+    let keys = dir.write("keys", &issue_key(&["web"]).0);
+    let result = run(&[
+        "node",
+        "--listen",
+        ":8005",
+        "--insecure",
+        secret_flags[0],
+        secret_flags[1],
+        "--api-keys-file",
+        &keys,
+    ]);
+    assert!(
+        result.code == 2 && result.stderr.contains("cannot be combined with --insecure"),
+        "{}",
+        result.stderr
+    );
 }
 
 #[test]
-fn a_stream_of_events_ends_when_its_key_is_withdrawn() {
-    let folder = Folder::new();
-    let [(old_line, old), (new_line, new)] = ["old", "new"].map(|name| issue(&[name, "--rights", "operate"]));
-    let (file, secret) = (folder.write("keys", &old_line), folder.write("secret", &secret()));
+fn event_stream_closes_when_api_key_is_revoked() {
+    let dir = TempDir::new();
+    let [(old_line, old), (new_line, new)] =
+        ["old", "new"].map(|name| issue_key(&[name, "--rights", "operate"]));
+    let (file, secret) = (dir.write("keys", &old_line), dir.write("secret", &secret()));
     let flags = ["--api-keys-file", &file, "--cluster-secret-file", &secret];
     let mut cluster = Cluster::start(0);
-    cluster.admit(Node::start("n1", &flags));
-    let mut stream = http::connect(cluster[1].address).expect("a connection");
+    cluster.adopt(Node::start("n1", &flags));
+    let mut stream = http::connect(cluster[1].address).expect("connect should succeed");
     let request =
         format!("GET /admin/events HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {old}\r\n\r\n");
-    stream.write_all(request.as_bytes()).expect("it is sent");
+    stream.write_all(request.as_bytes()).expect("write should succeed");
     let mut read_until = |end: &str| {
         let (mut seen, started) = (Vec::new(), Instant::now());
         while !String::from_utf8_lossy(&seen).contains(end) {
-            let mut some = [0; 4096];
-            let bytes = stream.read(&mut some).expect("it is open");
-            assert!(bytes > 0 && started.elapsed() < PATIENCE, "{}", String::from_utf8_lossy(&seen));
-            seen.extend_from_slice(&some[..bytes]);
+            let mut buffer = [0; 4096];
+            let bytes = stream.read(&mut buffer).expect("connection should be open");
+            assert!(bytes > 0 && started.elapsed() < WAIT_TIMEOUT, "{}", String::from_utf8_lossy(&seen));
+            seen.extend_from_slice(&buffer[..bytes]);
         }
         String::from_utf8_lossy(&seen).into_owned()
     };
     read_until("event: snapshot");
-    folder.write("keys", &new_line);
+    dir.write("keys", &new_line);
     cluster.node(1).process().signal(Signal::HUP);
     let admin =
         |key: &str| cluster[1].request("GET", "/admin/nodes", &[("authorization", &bearer(key))], b"").status;
-    cluster.wait_until("the new key is known", PATIENCE, || admin(&new) == 200);
+    cluster.wait_until("the new API key is accepted", WAIT_TIMEOUT, || admin(&new) == 200);
     assert_eq!(admin(&old), 401);
     let seed = cluster[1].address.to_string();
     let _second = Node::start("n2", &["--join", &seed, flags[2], flags[3]]);
@@ -307,8 +353,8 @@ fn a_stream_of_events_ends_when_its_key_is_withdrawn() {
 }
 
 #[test]
-fn a_page_of_another_site_is_answered_only_where_it_needs_a_credential() {
-    let folder = Folder::new();
+fn cross_site_requests_are_rejected_unless_authenticated() {
+    let dir = TempDir::new();
     let open = Node::start("n1", &[]);
     let own = format!("http://{}", open.address);
     let calls = [
@@ -329,8 +375,8 @@ fn a_page_of_another_site_is_answered_only_where_it_needs_a_credential() {
             ("sec-fetch-site", "cross-site"),
             ("sec-fetch-site", "same-site"),
         ] {
-            let answer = open.request(method, path, &[header], b"v");
-            assert!(answer.expect_error(403, "forbidden").contains("another site"), "{method} {path}");
+            let response = open.request(method, path, &[header], b"v");
+            assert!(response.expect_error(403, "forbidden").contains("cross-site"), "{method} {path}");
         }
     }
     assert_eq!(open.value("a"), None);
@@ -338,23 +384,24 @@ fn a_page_of_another_site_is_answered_only_where_it_needs_a_credential() {
         assert_eq!(open.request("PUT", "/api/v1/cache/a", &[header], b"v").status, 204, "{header:?}");
     }
     assert_eq!(open.request("GET", "/api/v1/health", &[("origin", "null")], b"").status, 200);
-    // No page has the key but one that was given it.
-    let (flags, [admin, _]) = init(&folder);
-    let closed = Node::start("n2", &flags.each_ref().map(String::as_str));
-    let shown = [("origin", "http://dashboard.example"), ("authorization", &bearer(&admin))];
-    assert_eq!(closed.request("GET", "/admin/nodes", &shown, b"").status, 200);
+    // A cross-origin request is allowed if it has a valid API key. A malicious web page cannot forge such a
+    // request, because it does not know the API key.
+    let (flags, [admin, _]) = init(&dir);
+    let secured = Node::start("n2", &flags.each_ref().map(String::as_str));
+    let headers = [("origin", "http://dashboard.example"), ("authorization", &bearer(&admin))];
+    assert_eq!(secured.request("GET", "/admin/nodes", &headers, b"").status, 200);
 }
 
 #[test]
-fn a_page_by_dns_rebinding_is_refused_where_no_credential_is_asked_for() {
+fn dns_rebinding_is_rejected_on_unauthenticated_nodes() {
     let mut cluster = Cluster::start_with(1, &["--allow-host", "cache.example,balancer"]);
     let (to, port) = (cluster[1].address, cluster[1].address.port());
-    let ask = |to: SocketAddr, method: &str, path: &str, host: &str, more: &str| {
+    let send = |to: SocketAddr, method: &str, path: &str, host: &str, extra_headers: &str| {
         let request = format!(
-            "{method} {path} HTTP/1.1\r\nhost: {host}\r\nsec-fetch-site: same-origin\r\n{more}connection: close\r\n\
+            "{method} {path} HTTP/1.1\r\nhost: {host}\r\nsec-fetch-site: same-origin\r\n{extra_headers}connection: close\r\n\
              content-length: 0\r\n\r\n"
         );
-        http::exchange(to, request.as_bytes()).expect("an answer")
+        http::exchange(to, request.as_bytes()).expect("node should respond")
     };
     let evil = format!("evil.example:{port}");
     for (method, path) in [
@@ -371,15 +418,16 @@ fn a_page_by_dns_rebinding_is_refused_where_no_credential_is_asked_for() {
         for host in
             [&*evil, "evil.example", "", "localhost.evil.example", "localhost.", "127.0.0.1.evil.example"]
         {
-            let message = ask(to, method, path, host, "").expect_error(403, "forbidden");
-            let names = ["an IP address, localhost, cache.example, balancer", "--allow-host"];
+            let message = send(to, method, path, host, "").expect_error(403, "forbidden");
+            let names =
+                ["an IP address or an allowed name (localhost, cache.example, balancer)", "--allow-host"];
             assert!(names.iter().all(|name| message.contains(name)), "{host}: {message}");
         }
-        // The target goes before the header.
+        // If the request target is an absolute URI, its host takes precedence over the `Host` header.
         let absolute = format!("http://{evil}{path}");
-        ask(to, method, &absolute, "localhost", "").expect_error(403, "forbidden");
+        send(to, method, &absolute, "localhost", "").expect_error(403, "forbidden");
     }
-    assert!(cluster.node(1).process().exit_status().is_none(), "it was not told to leave");
+    assert!(cluster.node(1).process().exit_status().is_none(), "the leave request should have been rejected");
     assert_eq!(cluster[1].value("a"), None);
     for host in [
         &*format!("127.0.0.1:{port}"),
@@ -390,53 +438,53 @@ fn a_page_by_dns_rebinding_is_refused_where_no_credential_is_asked_for() {
         "cache.example",
         "Balancer:443",
     ] {
-        assert_eq!(ask(to, "PUT", "/api/v1/cache/b", host, "").status, 204, "{host}");
-        assert_eq!(ask(to, "GET", "/admin/nodes", host, "").status, 200, "{host}");
+        assert_eq!(send(to, "PUT", "/api/v1/cache/b", host, "").status, 204, "{host}");
+        assert_eq!(send(to, "GET", "/admin/nodes", host, "").status, 200, "{host}");
     }
-    assert_eq!(ask(to, "GET", "http://balancer/api/v1/stats", "evil.example", "").status, 200);
-    // Whoever asks how it is may call it what they like.
-    assert_eq!(ask(to, "GET", "/api/v1/health", "evil.example", "").status, 200);
+    assert_eq!(send(to, "GET", "http://balancer/api/v1/stats", "evil.example", "").status, 200);
+    // The health check accepts any `Host`.
+    assert_eq!(send(to, "GET", "/api/v1/health", "evil.example", "").status, 200);
 
-    // The name that others are told is the node's own; who shows a credential is no page.
-    let folder = Folder::new();
-    let (flags, [admin, _]) = init(&folder);
-    let closed = Node::start("n2", &flags.each_ref().map(String::as_str));
-    let show = format!("authorization: Bearer {admin}\r\n");
+    // Authenticated requests may use any `Host`, and the node's advertised host name is always allowed.
+    let dir = TempDir::new();
+    let (flags, [admin, _]) = init(&dir);
+    let secured = Node::start("n2", &flags.each_ref().map(String::as_str));
+    let auth_header = format!("authorization: Bearer {admin}\r\n");
     for path in ["/admin/nodes", "/api/v1/stats"] {
-        assert_eq!(ask(closed.address, "GET", path, "dashboard.example", &show).status, 200);
+        assert_eq!(send(secured.address, "GET", path, "dashboard.example", &auth_header).status, 200);
     }
-    let listen = crate::proxy::bind_both().2;
+    let listen = unused_address();
     let advertised = format!("localhost:{}", listen.port());
     let named = Node::start_at("n3", listen, &["--advertise", &advertised]);
-    assert_eq!(ask(named.address, "GET", "/api/v1/stats", &advertised, "").status, 200);
+    assert_eq!(send(named.address, "GET", "/api/v1/stats", &advertised, "").status, 200);
 }
 
 #[test]
-fn no_command_gives_its_key_to_whoever_answers() {
-    let folder = Folder::new();
-    let (_, [admin, _]) = init(&folder);
-    let key_file = folder.path("access/admin-key").display().to_string();
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = listener.local_addr().expect("an address").to_string();
-    let stranger = std::thread::spawn(move || {
-        let mut call = listener.accept().expect("a connection").0;
+fn cli_never_reveals_its_api_key() {
+    let dir = TempDir::new();
+    let (_, [admin, _]) = init(&dir);
+    let key_file = dir.path("access/admin-key").display().to_string();
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind should succeed");
+    let address = listener.local_addr().expect("listener should have an address").to_string();
+    let impostor = std::thread::spawn(move || {
+        let mut connection = listener.accept().expect("connect should succeed").0;
         let receive = |stream: &mut TcpStream| {
             let mut request = vec![0; 4096];
-            let bytes = stream.read(&mut request).expect("a request");
+            let bytes = stream.read(&mut request).expect("client should send a request");
             String::from_utf8_lossy(&request[..bytes]).into_owned()
         };
-        // Before the call is sent, the node is asked for its name.
-        let asked = receive(&mut call);
+        // The CLI requests the node ID before it sends the actual request.
+        let first_request = receive(&mut connection);
         let name = "HTTP/1.1 200 OK\r\ncontent-length: 16\r\n\r\n{\"node_id\":\"n1\"}";
-        call.write_all(name.as_bytes()).expect("it is sent");
-        asked + &receive(&mut call)
+        connection.write_all(name.as_bytes()).expect("write should succeed");
+        first_request + &receive(&mut connection)
     });
     assert_ne!(run(&["nodes", "--node", &address, "--key-file", &key_file]).code, 0);
-    let request = stranger.join().expect("no panic");
+    let request = impostor.join().expect("thread should not panic");
     assert!(request.to_lowercase().contains("shoal-key ") && !request.contains(&admin), "{request}");
-    // A key in the place of its file's path is in no error.
+    // If the user passes an API key instead of a file path, the error must not reveal the key.
     for arguments in [["nodes", "--key-file", &admin], ["node", "--api-keys-file", &admin]] {
-        let ended = run(&arguments);
-        assert!(ended.code == 2 && !ended.errors.contains(&admin), "{}", ended.errors);
+        let result = run(&arguments);
+        assert!(result.code == 2 && !result.stderr.contains(&admin), "{}", result.stderr);
     }
 }

@@ -1,4 +1,4 @@
-//! A node that was told whom to join answers for nobody until it is a member, or may begin a cluster of its own.
+//! Admission: a node started with `--join` serves no requests until it has joined or started a new cluster.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -8,122 +8,129 @@ use serde_json::json;
 use crate::cluster::Cluster;
 use crate::http;
 use crate::node::{Node, key_path};
-use crate::process::{PATIENCE, poll};
-use crate::proxy::{Proxy, bind_both, free_addresses};
+use crate::ports::unused_address;
+use crate::process::{WAIT_TIMEOUT, poll};
+use crate::proxy::Proxy;
 
-/// Asks for a lock: 200 if it is granted.
+/// Tries to acquire a lock and returns the HTTP status: 200 if it was acquired.
 fn lock(address: SocketAddr, key: &str) -> u16 {
     let headers = [("if-none-match", "*"), ("content-type", "application/json")];
     let body = json!({"value": "second"}).to_string();
-    http::request(address, "PUT", &key_path(key), &headers, body.as_bytes()).expect("an answer").status
+    http::request(address, "PUT", &key_path(key), &headers, body.as_bytes())
+        .expect("node should respond")
+        .status
 }
 
-/// Kills the second node and starts it at once under its name at another address. Gives what its first answers were to
-/// requests for locks that are taken, and to reads of them.
-fn replace_at_once(cluster: &mut Cluster, locks: &[String]) -> Vec<(u16, u16)> {
+/// Kills n2 and immediately starts a replacement with the same ID at another address. For each lock in
+/// `locks`, sends the replacement an acquire request and a read, and returns both HTTP statuses.
+fn replace_immediately(cluster: &mut Cluster, locks: &[String]) -> Vec<(u16, u16)> {
     let seeds = [cluster[1].address.to_string(), cluster[3].address.to_string()].join(",");
     cluster.kill(2);
     let replacement = Node::start("n2", &["--join", &seeds]);
-    let answers = locks
+    let responses = locks
         .iter()
         .map(|key| {
-            let answered = (lock(replacement.address, key), replacement.read(key).status);
+            let statuses = (lock(replacement.address, key), replacement.read(key).status);
             std::thread::sleep(Duration::from_millis(20));
-            answered
+            statuses
         })
         .collect();
     cluster.replace(2, replacement);
-    answers
+    responses
 }
 
 #[test]
-fn a_node_whose_name_is_still_taken_grants_no_lock_that_is_held() {
+fn replacement_node_never_grants_a_held_lock() {
     let mut cluster = Cluster::start(3);
     for round in 0..3 {
         let locks: Vec<_> = (0..30).map(|index| format!("lock-{round}-{index}")).collect();
         locks.iter().for_each(|key| assert_eq!(lock(cluster[1].address, key), 200));
-        let answers = replace_at_once(&mut cluster, &locks);
-        for (number, (locked, read)) in answers.iter().enumerate() {
-            assert!([412, 503].contains(locked), "round {round}, lock {number}: {answers:?}");
-            assert!([200, 503].contains(read), "round {round}, read {number}: {answers:?}");
+        let responses = replace_immediately(&mut cluster, &locks);
+        for (number, (locked, read)) in responses.iter().enumerate() {
+            assert!([412, 503].contains(locked), "round {round}, lock {number}: {responses:?}");
+            assert!([200, 503].contains(read), "round {round}, read {number}: {responses:?}");
         }
-        cluster.wait_until("it takes its predecessor's place", PATIENCE, || cluster.is_whole());
+        cluster.wait_until("the replacement node joins", WAIT_TIMEOUT, || cluster.is_converged());
         locks.iter().for_each(|key| assert_eq!(lock(cluster[2].address, key), 412, "{key}"));
     }
 }
 
 #[test]
-fn a_node_that_cannot_reach_its_namesake_stays_outside_and_says_why() {
+fn duplicate_id_cannot_join_while_original_is_unreachable() {
     let mut cluster = Cluster::default();
     cluster.add(&[]);
-    let listen = bind_both().2;
+    let listen = unused_address();
     let proxy = Proxy::start(listen);
     let (seed, advertised) = (cluster[1].address.to_string(), proxy.address.to_string());
-    cluster.admit(Node::start_at("n2", listen, &["--join", &seed, "--advertise", &advertised]));
-    cluster.wait_until("the two are one ring", PATIENCE, || cluster.is_whole());
+    cluster.adopt(Node::start_at("n2", listen, &["--join", &seed, "--advertise", &advertised]));
+    cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || cluster.is_converged());
     cluster[1].put("key", "kept");
-    // Its gossip still passes, so that the first node goes on to take it for alive.
-    proxy.deafen();
-    let double = Node::start("n2", &["--join", &seed]);
-    let told =
-        || double.get("/api/v1/health").json()["reason"].as_str().is_some_and(|why| why.contains("name"));
-    assert!(poll(PATIENCE, told), "{}", double.get("/api/v1/health").text());
-    let health = double.get("/api/v1/health");
+    // Gossip over UDP still works, so n1 continues to consider the original n2 alive.
+    proxy.blackhole_tcp();
+    let duplicate = Node::start("n2", &["--join", &seed]);
+    let reports_reason = || {
+        duplicate.get("/api/v1/health").json()["reason"]
+            .as_str()
+            .is_some_and(|why| why.contains("duplicate node ID"))
+    };
+    assert!(poll(WAIT_TIMEOUT, reports_reason), "{}", duplicate.get("/api/v1/health").text());
+    let health = duplicate.get("/api/v1/health");
     assert_eq!((health.status, &health.json()["status"]), (503, &json!("joining")), "{}", health.text());
-    assert_eq!((double.read("key").status, lock(double.address, "key")), (503, 503));
-    // A node that met nobody would begin by itself after five seconds.
-    assert!(!poll(Duration::from_secs(6), || double.is_healthy()), "{}", double.log().tail(8));
+    assert_eq!((duplicate.read("key").status, lock(duplicate.address, "key")), (503, 503));
+    // The duplicate must not start its own cluster when the five-second join timeout expires.
+    assert!(!poll(Duration::from_secs(6), || duplicate.is_healthy()), "{}", duplicate.log().tail(8));
 }
 
 #[test]
-fn a_node_that_is_joining_answers_at_once_that_it_is() {
-    let nobody = bind_both().2.to_string();
-    let node = Node::start("n1", &["--join", &nobody]);
-    let has_asked =
-        || node.get("/api/v1/health").json()["reason"].as_str().is_some_and(|why| why.contains(&nobody));
-    assert!(poll(PATIENCE, has_asked), "{}", node.get("/api/v1/health").text());
-    let asked = Instant::now();
+fn joining_node_rejects_requests_immediately() {
+    let closed = unused_address().to_string();
+    let node = Node::start("n1", &["--join", &closed]);
+    let has_tried_seed =
+        || node.get("/api/v1/health").json()["reason"].as_str().is_some_and(|why| why.contains(&closed));
+    assert!(poll(WAIT_TIMEOUT, has_tried_seed), "{}", node.get("/api/v1/health").text());
+    let sent_at = Instant::now();
     let batch = json!({"operations": [{"op": "get", "key": "a"}]});
-    for answer in [
+    for response in [
         node.read("key"),
         node.put_json("key", &json!({"value": "early"})),
         node.request("DELETE", &key_path("key"), &[], b""),
         node.post("/api/v1/batch", &batch),
         node.get("/internal/cache/key"),
     ] {
-        let message = answer.expect_error(503, "joining");
-        assert!(message.contains(&nobody) && message.contains("5 s"), "{message}");
-        assert_eq!(answer.header("retry-after"), Some("1"));
+        let message = response.expect_error(503, "joining");
+        assert!(message.contains(&closed) && message.contains("5 s"), "{message}");
+        assert_eq!(response.header("retry-after"), Some("1"));
     }
-    assert!(asked.elapsed() < Duration::from_secs(1), "{:?}", asked.elapsed());
+    assert!(sent_at.elapsed() < Duration::from_secs(1), "{:?}", sent_at.elapsed());
     let health = node.get("/api/v1/health");
     assert_eq!((health.status, health.header("retry-after")), (503, Some("1")));
     assert_eq!(node.metric("shoal_overloaded_total"), 0);
 }
 
 #[test]
-fn nodes_that_were_all_given_each_other_begin_together_at_once() {
-    let _alone = crate::measured();
-    let listen = free_addresses::<5>();
+fn nodes_with_the_same_seed_list_form_a_cluster_quickly() {
+    let _exclusive = crate::run_exclusively();
+    let listen = [(); 5].map(|()| unused_address());
     let join = listen.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     let mut cluster = Cluster::default();
     for (index, address) in listen.iter().enumerate() {
-        cluster.admit(Node::start_at(&format!("n{}", index + 1), *address, &["--join", &join]));
+        cluster.adopt(Node::start_at(&format!("n{}", index + 1), *address, &["--join", &join]));
     }
-    cluster.wait_until("all five serve", Duration::from_secs(3), || cluster.is_whole());
+    cluster.wait_until("all five nodes are ready", Duration::from_secs(3), || cluster.is_converged());
 }
 
-/// Asserts that the node stays outside and names the setting, for longer than it would wait before it starts a cluster.
+/// Asserts that `outsider` is rejected with an error that names the mismatched setting, and that it stays
+/// unready past its join timeout.
 #[track_caller]
 fn assert_rejected(cluster: &Cluster, outsider: &Node) {
     let rejected = outsider.log().only("join rejected");
     assert!(rejected["error"].as_str().is_some_and(|error| error.contains("has --copies 3")), "{rejected}");
-    assert!(poll(PATIENCE, || crate::doctor::finds(
+    assert!(poll(WAIT_TIMEOUT, || crate::doctor::finds(
         outsider.address,
         "has not joined: ",
         "the same --copies"
     )));
-    cluster.wait_until("the others are one ring", PATIENCE, || cluster.is_replicated());
+    cluster.wait_until("the other nodes share one ring", WAIT_TIMEOUT, || cluster.is_replicated());
     let has_joined = poll(Duration::from_secs(3), || {
         for (node, key) in cluster.running().flat_map(|node| (0..8).map(move |key| (node, key))) {
             node.put(&format!("key-{key}"), "value");
@@ -134,36 +141,37 @@ fn assert_rejected(cluster: &Cluster, outsider: &Node) {
 }
 
 #[test]
-fn a_node_with_other_ring_settings_stays_outside_and_disturbs_no_member() {
+fn node_with_different_ring_settings_is_rejected() {
     let mut cluster = Cluster::start(3);
     let seed = cluster[2].address.to_string();
     let flags = ["--copies", "3", "--join-timeout", "1s", "--join", &seed];
     assert_rejected(&cluster, &Node::start("n4", &flags));
-    assert!(cluster.is_whole(), "the members have never heard of it");
+    assert!(cluster.is_converged(), "the rejected node should not appear in the membership");
 
-    // The members still call its former process, and it has no join address.
+    // Restart n1 with the mismatched settings but without `--join`. It should still be rejected, because the
+    // other members contact its address and detect the mismatch.
     cluster.kill(1);
     assert_rejected(&cluster, &Node::start_at("n1", cluster[1].address, &flags[..4]));
 }
 
 #[test]
-fn a_node_with_other_ring_settings_does_not_keep_a_cluster_from_starting() {
-    let listen = free_addresses::<3>();
+fn node_with_different_ring_settings_does_not_block_bootstrap() {
+    let listen = [(); 3].map(|()| unused_address());
     let join = listen.map(|address| address.to_string()).join(",");
     let flags = ["--join-timeout", "1s", "--join", &join];
     let mut cluster = Cluster::default();
-    cluster.admit(Node::start_at("n1", listen[0], &[&flags[..], &["--quorum", "2"]].concat()));
+    cluster.adopt(Node::start_at("n1", listen[0], &[&flags[..], &["--quorum", "2"]].concat()));
     let outsider = Node::start_at("n3", listen[2], &[&flags[..], &["--copies", "3"]].concat());
-    cluster.admit(Node::start_at("n2", listen[1], &flags));
+    cluster.adopt(Node::start_at("n2", listen[1], &flags));
     assert_rejected(&cluster, &outsider);
 }
 
 #[test]
-fn a_node_whose_join_address_is_its_own_second_address_starts_a_cluster() {
-    let port = bind_both().2.port();
+fn node_seeded_with_its_own_alias_starts_a_cluster() {
+    let port = unused_address().port();
     let [advertised, second] = [1, 2].map(|host| format!("127.0.0.{host}:{port}"));
     let flags = ["--advertise", &advertised, "--join", &second, "--insecure"];
     let node = Node::start_at("n1", ([0, 0, 0, 0], port).into(), &flags);
-    assert!(poll(PATIENCE, || node.is_healthy()), "{}", node.log().tail(8));
+    assert!(poll(WAIT_TIMEOUT, || node.is_healthy()), "{}", node.log().tail(8));
     assert_eq!(node.metric("shoal_link_rejected_total"), 0);
 }

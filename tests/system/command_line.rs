@@ -1,39 +1,39 @@
-//! The commands: what they print, and how they end.
+//! The CLI: output and exit codes.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::node::Node;
-use crate::process::{Ended, PATIENCE, Process, binary, poll, run};
-use crate::proxy::bind_both;
+use crate::ports::{bind_unused, unused_address};
+use crate::process::{CommandOutput, Process, WAIT_TIMEOUT, binary, poll, run};
 
-fn shoal(command: &str, arguments: &[&str], cluster: &Cluster) -> Ended {
+fn shoal(command: &str, arguments: &[&str], cluster: &Cluster) -> CommandOutput {
     let address = cluster[1].address.to_string();
     run(&[&[command], arguments, &["--node", &address]].concat())
 }
 
 #[test]
-fn a_port_that_is_taken_is_named() {
-    let (tcp, udp, address) = bind_both();
-    let refusal = |protocol: &str| {
-        let ended = run(&["node", "--listen", &address.to_string(), "--id", "n1"]);
-        assert_eq!(ended.code, 2);
+fn port_in_use_error_names_the_port() {
+    let (tcp, udp, address) = bind_unused();
+    let assert_port_in_use = |protocol: &str| {
+        let result = run(&["node", "--listen", &address.to_string(), "--id", "n1"]);
+        assert_eq!(result.code, 2);
         let port = format!("port {} is in use ({protocol}", address.port());
-        assert!(ended.errors.contains(&port) && ended.errors.contains("--listen"), "{}", ended.errors);
+        assert!(result.stderr.contains(&port) && result.stderr.contains("--listen"), "{}", result.stderr);
     };
     drop(udp);
-    refusal("TCP");
+    assert_port_in_use("TCP");
     drop(tcp);
-    let _udp = std::net::UdpSocket::bind(address).expect("the port is free again");
-    refusal("UDP");
+    let _udp = std::net::UdpSocket::bind(address).expect("port should be free again");
+    assert_port_in_use("UDP");
 }
 
 #[test]
-fn a_bad_flag_is_named_with_the_form_that_is_accepted() {
+fn invalid_flag_error_shows_the_accepted_format() {
     for (flag, given, accepted) in [
         ("--listen", "8001", "host:port"),
-        ("--advertise", "0.0.0.0:8001", "name an address and port"),
+        ("--advertise", "0.0.0.0:8001", "specify a concrete address and port"),
         ("--join", "nowhere", "host:port"),
         ("--id", "a b", "letters, digits"),
         ("--cluster", "two words", "1-64"),
@@ -44,123 +44,130 @@ fn a_bad_flag_is_named_with_the_form_that_is_accepted() {
         ("--log-format", "xml", "text, json"),
     ] {
         let listen = if flag == "--listen" { &[][..] } else { &["--listen", "127.0.0.1:0"] };
-        let ended = run(&[&["node", flag, given], listen].concat());
-        assert_eq!(ended.code, 2, "{flag}: {}", ended.errors);
+        let result = run(&[&["node", flag, given], listen].concat());
+        assert_eq!(result.code, 2, "{flag}: {}", result.stderr);
         for word in [flag, given, accepted] {
-            assert!(ended.errors.contains(word), "{word:?} is missing in {:?}", ended.errors);
+            assert!(result.stderr.contains(word), "{word:?} is missing in {:?}", result.stderr);
         }
     }
 }
 
 #[cfg(not(feature = "traces"))]
 #[test]
-fn a_binary_without_traces_refuses_to_send_them() {
-    let ended = run(&["node", "--listen", "127.0.0.1:0", "--otlp-endpoint", "http://127.0.0.1:4318"]);
-    assert_eq!(ended.code, 2, "{}", ended.errors);
-    assert!(ended.errors.contains("--otlp-endpoint: this binary sends no traces"), "{}", ended.errors);
+fn otlp_endpoint_is_rejected_without_traces_feature() {
+    let output = run(&["node", "--listen", "127.0.0.1:0", "--otlp-endpoint", "http://127.0.0.1:4318"]);
+    assert_eq!(output.code, 2, "{}", output.stderr);
+    assert!(output.stderr.contains("--otlp-endpoint: trace export is not supported"), "{}", output.stderr);
 }
 
 #[test]
-fn an_unknown_flag_or_command_ends_with_2() {
+fn unknown_flag_or_command_is_a_usage_error() {
     for arguments in
         [&["node", "--colour", "red"][..], &["swim"], &["get"], &["get", "key", "--node", "8001"]]
     {
-        let ended = run(arguments);
-        assert_eq!(ended.code, 2, "{arguments:?}: {}", ended.errors);
-        assert!(!ended.errors.is_empty());
+        let result = run(arguments);
+        assert_eq!(result.code, 2, "{arguments:?}: {}", result.stderr);
+        assert!(!result.stderr.is_empty());
     }
 }
 
 #[test]
-fn put_get_and_delete_work_on_any_node_and_tell_by_their_exit_code_what_was_there() {
+fn put_get_and_delete_report_outcome_in_exit_code() {
     let cluster = Cluster::start(2);
     let miss = shoal("get", &["key"], &cluster);
-    assert_eq!((miss.code, &*miss.output), (1, ""));
-    assert!(miss.errors.contains("not found"), "{}", miss.errors);
+    assert_eq!((miss.code, &*miss.stdout), (1, ""));
+    assert!(miss.stderr.contains("not found"), "{}", miss.stderr);
     assert_eq!(shoal("delete", &["key"], &cluster).code, 1);
     assert_eq!(shoal("put", &["a key/🐟", "some text"], &cluster).code, 0);
     let hit = shoal("get", &["a key/🐟"], &cluster);
-    assert_eq!((hit.code, &*hit.output), (0, "some text"));
+    assert_eq!((hit.code, &*hit.stdout), (0, "some text"));
     assert_eq!(cluster[2].value("a key/🐟").as_deref(), Some("some text"));
     assert_eq!(shoal("put", &["b", "text"], &cluster).code, 0);
     let listed = shoal("list", &["a "], &cluster);
-    assert_eq!((listed.code, &*listed.output), (0, "a key/🐟"));
+    assert_eq!((listed.code, &*listed.stdout), (0, "a key/🐟"));
     assert_eq!(shoal("delete", &["a key/🐟"], &cluster).code, 0);
     assert_eq!(shoal("delete", &["a key/🐟"], &cluster).code, 1);
     assert_eq!(shoal("put", &["key", "value", "--ttl", "60"], &cluster).code, 0);
     assert!(cluster[2].read("key").expect(200)["ttl"].as_u64().is_some_and(|ttl| ttl <= 60));
     assert_eq!(shoal("put", &["key", "value", "--ttl", "0"], &cluster).code, 2);
     let refused = shoal("put", &["", "no key"], &cluster);
-    assert_eq!(refused.code, 1, "{}", refused.errors);
+    assert_eq!(refused.code, 1, "{}", refused.stderr);
 }
 
 #[test]
-fn no_key_gives_orders_to_the_terminal_of_who_lists_keys() {
+fn listed_keys_cannot_inject_terminal_escapes() {
     let cluster = Cluster::start(1);
-    // It would clear the screen, and look like two keys.
+    // If this key were printed without escaping, it would clear the screen and appear as two keys.
     let hostile = "\u{1b}[2J\nkey";
     (0..100).for_each(|_| cluster[1].put(hostile, "value"));
-    let shown = "\\u{1b}[2J\\nkey";
+    let escaped = "\\u{1b}[2J\\nkey";
     let listed = shoal("list", &[], &cluster);
-    assert_eq!((listed.code, &*listed.output), (0, shown));
+    assert_eq!((listed.code, &*listed.stdout), (0, escaped));
     let hot = shoal("hot", &[], &cluster);
-    assert!(hot.output.contains(shown) && !hot.output.contains('\u{1b}'), "{}", hot.output);
-    assert_eq!(shoal("list", &["--null"], &cluster).output, format!("{hostile}\0"), "for programs");
+    assert!(hot.stdout.contains(escaped) && !hot.stdout.contains('\u{1b}'), "{}", hot.stdout);
+    assert_eq!(
+        shoal("list", &["--null"], &cluster).stdout,
+        format!("{hostile}\0"),
+        "--null should print keys unescaped"
+    );
 }
 
 #[test]
-fn a_node_that_is_not_there_ends_every_command_with_3() {
-    let (_, _, nowhere) = bind_both();
-    let nowhere = nowhere.to_string();
+fn every_command_reports_an_unreachable_node_in_its_exit_code() {
+    let closed = unused_address().to_string();
     for command in [&["get", "key"][..], &["put", "key", "value"], &["delete", "key"], &["nodes"], &["watch"]]
     {
-        let ended = run(&[command, &["--node", &nowhere]].concat());
-        assert_eq!(ended.code, 3, "{command:?}: {}", ended.errors);
-        assert!(ended.errors.contains(&nowhere), "{}", ended.errors);
+        let result = run(&[command, &["--node", &closed]].concat());
+        assert_eq!(result.code, 3, "{command:?}: {}", result.stderr);
+        assert!(result.stderr.contains(&closed), "{}", result.stderr);
     }
 }
 
 #[test]
 fn nodes_shows_each_member_and_the_ring() {
     let cluster = Cluster::start(3);
-    let ended = shoal("nodes", &[], &cluster);
-    assert_eq!(ended.code, 0, "{}", ended.errors);
+    let result = shoal("nodes", &[], &cluster);
+    assert_eq!(result.code, 0, "{}", result.stderr);
     for node in cluster.running() {
         let shows = |line: &str| {
             [&*node.id, &*node.address.to_string(), "healthy"].iter().all(|word| line.contains(word))
         };
-        assert!(ended.output.lines().any(shows), "{}", ended.output);
+        assert!(result.stdout.lines().any(shows), "{}", result.stdout);
     }
-    assert!(ended.output.contains(&cluster[1].view().expect("a view").ring), "{}", ended.output);
+    assert!(
+        result.stdout.contains(&cluster[1].view().expect("node should report its cluster view").ring),
+        "{}",
+        result.stdout
+    );
 }
 
 #[test]
-fn health_says_by_its_exit_code_whether_a_node_is_alive_and_ready() {
-    let nowhere = bind_both().2.to_string();
-    let (joining, alone) = (Node::start("n1", &["--join", &nowhere]), Node::start("n2", &[]));
+fn health_exit_code_reports_liveness_and_readiness() {
+    let closed = unused_address().to_string();
+    let (joining, alone) = (Node::start("n1", &["--join", &closed]), Node::start("n2", &[]));
     let health = |node: &Node, flags: &[&str]| {
         run(&[&["health", "--node", &node.address.to_string()], flags].concat())
     };
     let not_ready = health(&joining, &["--ready"]);
     assert_eq!((health(&joining, &[]).code, not_ready.code), (0, 1));
-    assert!(not_ready.errors.contains("has not joined a cluster yet"), "{}", not_ready.errors);
+    assert!(not_ready.stderr.contains("has not joined a cluster yet"), "{}", not_ready.stderr);
     let is_ready = || health(&alone, &["--ready"]).code == 0;
-    assert!(poll(PATIENCE, is_ready), "{}", health(&alone, &["--ready"]).errors);
+    assert!(poll(WAIT_TIMEOUT, is_ready), "{}", health(&alone, &["--ready"]).stderr);
 }
 
 #[test]
 fn wait_returns_once_enough_members_are_healthy() {
     let mut cluster = Cluster::start(1);
-    let late = shoal("wait", &["--healthy", "2", "--timeout", "300ms"], &cluster);
-    assert_eq!(late.code, 1);
-    assert!(late.errors.contains("1 of 2 members are healthy"), "{}", late.errors);
+    let timed_out = shoal("wait", &["--healthy", "2", "--timeout", "300ms"], &cluster);
+    assert_eq!(timed_out.code, 1);
+    assert!(timed_out.stderr.contains("1 of 2 members are healthy"), "{}", timed_out.stderr);
     let mut waiting = Process::spawn(["wait", "--healthy", "2", "--node", &cluster[1].address.to_string()]);
     cluster.add(&[]);
-    assert!(waiting.wait(PATIENCE).success(), "{}", waiting.log().text());
+    assert!(waiting.wait(WAIT_TIMEOUT).success(), "{}", waiting.log().text());
 }
 
 #[test]
-fn a_reader_that_goes_away_ends_a_command_quietly() {
+fn command_exits_quietly_on_broken_pipe() {
     let cluster = Cluster::start(1);
     for command in ["nodes", "watch"] {
         let mut child = Command::new(binary())
@@ -168,11 +175,11 @@ fn a_reader_that_goes_away_ends_a_command_quietly() {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .expect("the shoal binary starts");
+            .expect("shoal should start");
         drop(child.stdout.take());
-        let ended = child.wait_with_output().expect("a child can be waited for");
+        let result = child.wait_with_output().expect("wait should succeed");
         assert_eq!(
-            (ended.status.code(), &*String::from_utf8_lossy(&ended.stderr)),
+            (result.status.code(), &*String::from_utf8_lossy(&result.stderr)),
             (Some(0), ""),
             "{command}"
         );
@@ -180,18 +187,20 @@ fn a_reader_that_goes_away_ends_a_command_quietly() {
 }
 
 #[test]
-fn watch_tells_of_a_death_and_the_new_ring_within_two_seconds_and_survives_the_node_that_it_asked() {
+fn watch_reports_node_death_within_two_seconds_and_fails_over() {
     let mut cluster = Cluster::start(3);
     let watch_at = |number: usize| Process::spawn(["watch", "--node", &cluster[number].address.to_string()]);
     let (watch, orphan) = (watch_at(1), watch_at(3));
-    let told = |watch: &Process, text: &str| watch.output().text().contains(text);
-    cluster.wait_until("they show who is there", PATIENCE, || {
-        told(&watch, "n1 sees 3 members") && told(&orphan, "n3 sees 3 members")
+    let has_printed = |watch: &Process, text: &str| watch.output().text().contains(text);
+    cluster.wait_until("both watchers print the members", WAIT_TIMEOUT, || {
+        has_printed(&watch, "n1 sees 3 members") && has_printed(&orphan, "n3 sees 3 members")
     });
-    let _alone = crate::measured();
+    let _exclusive = crate::run_exclusively();
     cluster.kill(3);
-    cluster.wait_until("it tells of the death and the ring", Duration::from_secs(2), || {
-        ["n3 (", " is dead", "new ring ", ": 2 members"].iter().all(|text| told(&watch, text))
+    cluster.wait_until("watch reports the dead node and the new ring", Duration::from_secs(2), || {
+        ["n3 (", " is dead", "new ring ", ": 2 members"].iter().all(|text| has_printed(&watch, text))
     });
-    cluster.wait_until("the other one listens elsewhere", PATIENCE, || told(&orphan, "now listening to"));
+    cluster.wait_until("the watcher of n3 fails over to another node", WAIT_TIMEOUT, || {
+        has_printed(&orphan, "reconnected to")
+    });
 }

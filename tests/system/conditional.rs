@@ -1,34 +1,35 @@
-//! Conditional requests, at owners, through a forward and in batches.
+//! Conditional requests, whether sent directly to an owner, forwarded by another node, or included in a
+//! batch.
 
 use std::thread;
 
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
-use crate::http::Answer;
+use crate::http::Response;
 use crate::node::{Node, batch, key_path};
-use crate::process::{PATIENCE, poll};
+use crate::process::{WAIT_TIMEOUT, poll};
 
 const JSON: (&str, &str) = ("content-type", "application/json");
 
-fn put_if(node: &Node, key: &str, value: &str, condition: (&str, &str)) -> Answer {
+fn put_if(node: &Node, key: &str, value: &str, condition: (&str, &str)) -> Response {
     let body = json!({"value": value}).to_string();
     node.request("PUT", &key_path(key), &[JSON, condition], body.as_bytes())
 }
 
-fn etag(response: &Answer) -> String {
-    response.header("etag").expect("an ETag").to_string()
+fn etag(response: &Response) -> String {
+    response.header("etag").expect("response should have an ETag").to_string()
 }
 
 #[test]
-fn only_one_of_many_creates_a_key_and_only_the_given_version_is_overwritten() {
+fn conditional_writes_check_existence_and_version() {
     let cluster = Cluster::start(3);
-    let _alone = crate::measured();
+    let _exclusive = crate::run_exclusively();
     for number in 0..6 {
         let key = format!("conditional {number}");
         for (node, expected) in [(1, 200), (2, 412), (3, 412)] {
-            let answer = put_if(&cluster[node], &key, "first", ("if-none-match", "*"));
-            assert_eq!(answer.status, expected, "{answer:?}");
+            let response = put_if(&cluster[node], &key, "first", ("if-none-match", "*"));
+            assert_eq!(response.status, expected, "{response:?}");
         }
         let refused = put_if(&cluster[2], &key, "other", ("if-none-match", "*"));
         assert_eq!(refused.json()["error"], "precondition_failed");
@@ -51,25 +52,19 @@ fn only_one_of_many_creates_a_key_and_only_the_given_version_is_overwritten() {
 }
 
 #[test]
-fn a_lock_that_only_its_primary_evicted_is_held() {
-    let cluster = Cluster::start_with(2, &["--max-memory", "8MiB", "--max-value-size", "1MiB"]);
-    let lock = cluster.key_owned_by(1);
-    assert_eq!(put_if(&cluster[1], &lock, "held", ("if-none-match", "*")).status, 200);
-    evict_at_its_primary(&cluster, &lock);
+fn lock_survives_eviction_at_its_primary() {
+    let (cluster, lock) = lock_evicted_at_its_primary();
     assert_eq!(put_if(&cluster[1], &lock, "again", ("if-none-match", "*")).status, 412);
     assert_eq!(cluster[1].value(&lock).as_deref(), Some("held"));
 }
 
 #[test]
-fn a_lock_that_one_owner_evicted_is_held_when_the_ring_changes() {
-    let flags = ["--max-memory", "8MiB", "--max-value-size", "1MiB"];
-    let mut cluster = Cluster::start_with(2, &flags);
-    let lock = cluster.key_owned_by(1);
-    assert_eq!(put_if(&cluster[1], &lock, "held", ("if-none-match", "*")).status, 200);
-    evict_at_its_primary(&cluster, &lock);
-    cluster.add(&flags);
-    cluster.wait_until("all know all", PATIENCE, || cluster.is_whole());
-    // Each tells the others what it has evicted while the table was young.
+fn lock_evicted_by_one_owner_survives_a_ring_change() {
+    let (mut cluster, lock) = lock_evicted_at_its_primary();
+    cluster.add(&[]);
+    cluster.wait_until("all nodes agree on the membership", WAIT_TIMEOUT, || cluster.is_converged());
+    // Trigger a rebalance right after the ring change, so that each node tells the others which keys it has
+    // evicted.
     for node in cluster.running() {
         node.request("POST", "/admin/cluster/rebalance", &[], b"").expect(200);
     }
@@ -80,38 +75,42 @@ fn a_lock_that_one_owner_evicted_is_held_when_the_ring_changes() {
 }
 
 #[test]
-fn what_a_small_owner_has_evicted_is_found_at_the_other_one_while_a_member_is_missing() {
+fn evicted_keys_are_found_on_the_other_owner_while_a_member_is_down() {
     let mut cluster = Cluster::start_with(1, &["--max-memory", "1MiB", "--max-value-size", "64KiB"]);
     for _ in 2..=3 {
         cluster.add(&[]);
     }
-    cluster.wait_until("all know all", PATIENCE, || cluster.is_whole());
+    cluster.wait_until("all nodes agree on the membership", WAIT_TIMEOUT, || cluster.is_converged());
     cluster.kill(3);
-    cluster.wait_until("the death is known", PATIENCE, || cluster.is_replicated());
-    // The small node evicts more than it can remember one by one.
+    cluster.wait_until("the survivors declare the node dead", WAIT_TIMEOUT, || cluster.is_replicated());
+    // n1 has a small memory limit. Write so many keys that n1 evicts more entries than it can keep tombstones
+    // for.
     let put = |number| json!({"op": "put", "key": format!("key-{number}"), "value": "x".repeat(200)});
     for first in (0..6000).step_by(1000) {
-        batch(cluster[2].address, &(first..first + 1000).map(put).collect::<Vec<_>>()).expect("an answer");
+        batch(cluster[2].address, &(first..first + 1000).map(put).collect::<Vec<_>>())
+            .expect("node should respond");
     }
     let is_evicted = |key: &String| cluster[1].get(&format!("/internal/cache/{key}")).status == 404;
     let evicted: Vec<_> =
         (0..6000).map(|number| format!("key-{number}")).filter(is_evicted).take(100).collect();
     assert_eq!(evicted.len(), 100);
-    // The other owner is declared dead and comes back. It has missed one write of each slot, and loses nothing else by that.
+    // Pause n2 until it is declared dead, and write one new key to the slot of each evicted key. When n2
+    // rejoins, n1 syncs those slots to it. n2 must keep its replicas of the keys that n1 evicted.
     let put = |key: &String| json!({"op": "put", "key": format!("{{{key}}}late"), "value": "late"});
     let (address, late) = (cluster[1].address, evicted.iter().map(put).collect::<Vec<_>>());
     cluster.stop(2);
     let writing = thread::spawn(move || batch(address, &late).is_ok());
-    cluster.wait_until("it is declared dead", PATIENCE, || {
+    cluster.wait_until("n2 is declared dead", WAIT_TIMEOUT, || {
         cluster[1].view().is_some_and(|view| view.healthy() == ["n1"] && !view.has_suspect())
     });
     cluster.resume(2);
-    assert!(writing.join().expect("no panic"));
-    cluster.wait_until("the other owner has what it missed", PATIENCE, || cluster.is_replicated());
+    assert!(writing.join().expect("thread should not panic"));
+    cluster.wait_until("n2 catches up", WAIT_TIMEOUT, || cluster.is_replicated());
     for key in evicted {
         for node in cluster.running() {
-            // A read may miss while the other owner has just been stalled. A condition waits for it.
-            assert!(poll(PATIENCE, || node.value(&key).is_some()), "{key} at {}", node.id);
+            // Retry the read, because it may miss just after n2 resumes. The conditional write below needs no
+            // retry, because it waits for n2.
+            assert!(poll(WAIT_TIMEOUT, || node.value(&key).is_some()), "{key} at {}", node.id);
             assert_eq!(
                 put_if(node, &key, "again", ("if-none-match", "*")).status,
                 412,
@@ -122,20 +121,22 @@ fn what_a_small_owner_has_evicted_is_found_at_the_other_one_while_a_member_is_mi
     }
 }
 
-/// Fills the first of two nodes until it has evicted a key that it owns, and the second one still has it.
-fn evict_at_its_primary(cluster: &Cluster, key: &str) {
-    let filler = "x".repeat(500_000);
-    for number in 0..30 {
-        cluster[1].put(&format!("filler {number}"), &filler);
-        // Keeps it in use at the other owner, which reads from its own store.
-        assert_eq!(cluster[2].value(key).as_deref(), Some("held"), "after {number} others");
-    }
-    let own_store = format!("/internal/cache/{key}");
-    assert_eq!((cluster[1].get(&own_store).status, cluster[2].get(&own_store).status), (404, 200));
+/// Starts two nodes and takes a lock whose primary is n1. Then writes filler values until n1 evicts the lock.
+/// n2 has more memory and keeps its replica.
+fn lock_evicted_at_its_primary() -> (Cluster, String) {
+    let mut cluster = Cluster::start_with(1, &["--max-memory", "8MiB", "--max-value-size", "1MiB"]);
+    cluster.add(&[]);
+    cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || cluster.is_converged());
+    let (lock, filler) = (cluster.key_owned_by(1), "x".repeat(500_000));
+    assert_eq!(put_if(&cluster[1], &lock, "held", ("if-none-match", "*")).status, 200);
+    (0..30).for_each(|number| cluster[1].put(&format!("filler {number}"), &filler));
+    let local_path = format!("/internal/cache/{lock}");
+    assert_eq!((cluster[1].get(&local_path).status, cluster[2].get(&local_path).status), (404, 200));
+    (cluster, lock)
 }
 
 #[test]
-fn what_a_client_has_already_is_not_sent_again() {
+fn conditional_get_omits_an_unchanged_value() {
     let cluster = Cluster::start(2);
     cluster[1].put("cached", "value");
     let version = etag(&cluster[2].get(&key_path("cached")));
@@ -152,12 +153,13 @@ fn what_a_client_has_already_is_not_sent_again() {
 }
 
 #[test]
-fn counters_that_clients_at_all_nodes_increment_lose_no_step() {
+fn concurrent_compare_and_swap_loses_no_update() {
     const CLIENTS: usize = 5;
     const STEPS: usize = 50;
     let cluster = Cluster::start(3);
-    // An owner that is starved for 100 ms leaves a conditional write in doubt, which is an error here.
-    let _alone = crate::measured();
+    // Run exclusively. If an owner were starved of CPU for 100 ms, a conditional write would become ambiguous
+    // and fail this test.
+    let _exclusive = crate::run_exclusively();
     cluster[1].put("counter", "0");
     thread::scope(|scope| {
         for client in 0..CLIENTS {
@@ -185,11 +187,11 @@ fn counters_that_clients_at_all_nodes_increment_lose_no_step() {
 }
 
 #[test]
-fn conditions_in_a_batch_are_decided_one_by_one() {
+fn batch_conditions_are_evaluated_independently() {
     let cluster = Cluster::start(3);
     let batch = |operations: Value| -> Vec<Value> {
-        let answer = cluster[1].post("/api/v1/batch", &json!({"operations": operations})).expect(200);
-        answer["results"].as_array().expect("results").clone()
+        let response = cluster[1].post("/api/v1/batch", &json!({"operations": operations})).expect(200);
+        response["results"].as_array().expect("results should be an array").clone()
     };
     let keys: Vec<String> = (0..9).map(|number| format!("batched {number}")).collect();
     let create: Vec<_> =

@@ -1,4 +1,4 @@
-//! Datagrams of strangers: forged, replayed, or far too many.
+//! Gossip datagrams from unauthenticated peers: forged, replayed, or sent as a flood.
 
 use std::net::UdpSocket;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,12 +6,13 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crate::cluster::Cluster;
-use crate::files::{Folder, secret};
+use crate::files::{TempDir, secret};
 use crate::node::Node;
-use crate::process::PATIENCE;
-use crate::proxy::{Proxy, free_addresses};
+use crate::ports::unused_address;
+use crate::process::WAIT_TIMEOUT;
+use crate::proxy::Proxy;
 
-/// The reasons for which the node has dropped datagrams, and how many.
+/// Returns the node's count of rejected datagrams per reason, omitting reasons that have not occurred.
 fn reasons(node: &Node) -> Vec<(String, u64)> {
     let text = node.get("/metrics").text();
     let rejected = text.lines().filter(|line| line.starts_with("shoal_gossip_rejected_total{"));
@@ -19,40 +20,40 @@ fn reasons(node: &Node) -> Vec<(String, u64)> {
         let reason = line.split("reason=\"").nth(1)?.split('"').next()?;
         Some((reason.to_string(), line.rsplit(' ').next()?.parse().ok()?))
     });
-    let all = parsed.collect::<Option<Vec<_>>>().expect("reasons and numbers");
+    let all = parsed.collect::<Option<Vec<_>>>().expect("metric lines should parse");
     all.into_iter().filter(|(_, count)| *count > 0).collect()
 }
 
-/// Two nodes behind proxies that remember what passes, with these flags.
+/// Starts two nodes with `flags`, each behind a proxy that captures its traffic.
 fn proxied(flags: &[&str], cluster: &mut Cluster) -> [Proxy; 2] {
-    let listen = free_addresses::<2>();
+    let listen = [(); 2].map(|()| unused_address());
     let proxies = listen.map(Proxy::start);
     let seed = proxies[0].address.to_string();
     for number in [1, 2] {
         let advertised = proxies[number - 1].address.to_string();
         let join = if number == 2 { &["--join", &*seed][..] } else { &[] };
         let flags = [&["--advertise", &*advertised], join, flags].concat();
-        cluster.admit(Node::start_at(&format!("n{number}"), listen[number - 1], &flags));
+        cluster.adopt(Node::start_at(&format!("n{number}"), listen[number - 1], &flags));
     }
-    cluster.wait_until("the pair is formed", PATIENCE, || cluster.is_whole());
+    cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || cluster.is_converged());
     let enough = || proxies.iter().all(|proxy| proxy.captured().len() >= 50);
-    cluster.wait_until("a hundred datagrams have passed", PATIENCE, enough);
+    cluster.wait_until("each proxy captures 50 datagrams", WAIT_TIMEOUT, enough);
     proxies
 }
 
-/// Sends datagrams to a node and waits until it has looked at all of them.
+/// Sends datagrams to a node, waits until it has processed them all, and returns how many it rejected.
 fn send_all(cluster: &Cluster, number: usize, datagrams: &[Vec<u8>]) -> u64 {
     let node = &cluster[number];
-    let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
+    let socket = UdpSocket::bind("127.0.0.1:0").expect("bind should succeed");
     let before = [node.metric("shoal_gossip_rejected_total"), node.metric("shoal_gossip_received_total")];
     for datagrams in datagrams.chunks(50) {
         for datagram in datagrams {
-            socket.send_to(datagram, node.address).expect("it is sent");
+            socket.send_to(datagram, node.address).expect("write should succeed");
         }
-        // Less than the socket's buffer at a time, so that none is lost.
+        // Pause between chunks so that the socket's receive buffer does not overflow.
         sleep(Duration::from_millis(5));
     }
-    cluster.wait_until("all have arrived", PATIENCE, || {
+    cluster.wait_until("the node receives all datagrams", WAIT_TIMEOUT, || {
         node.metric("shoal_gossip_received_total") >= before[1] + datagrams.len() as u64
     });
     node.metric("shoal_gossip_rejected_total") - before[0]
@@ -60,10 +61,11 @@ fn send_all(cluster: &Cluster, number: usize, datagrams: &[Vec<u8>]) -> u64 {
 
 #[test]
 fn forged_datagrams_change_nothing() {
-    let folder = Folder::new();
-    // A cluster without a secret and one with another: their joins and goodbyes are as real as a stranger can make them.
+    let dir = TempDir::new();
+    // Capture real join and leave messages from two other clusters: one with no secret and one with a
+    // different secret. These are the most realistic forgeries that an attacker can produce.
     let mut forged = Vec::new();
-    let other = folder.write("other", &secret());
+    let other = dir.write("other", &secret());
     for flags in [&[][..], &["--cluster-secret-file", &other]] {
         let mut donor = Cluster::default();
         let proxies = proxied(flags, &mut donor);
@@ -71,9 +73,9 @@ fn forged_datagrams_change_nothing() {
         forged.extend(proxies.iter().flat_map(Proxy::captured));
     }
     let mut cluster = Cluster::default();
-    let file = folder.write("secret", &secret());
+    let file = dir.write("secret", &secret());
     let proxies = proxied(&["--cluster-secret-file", &file], &mut cluster);
-    // And real ones that were changed by a bit.
+    // Add genuine datagrams with one bit flipped.
     let real = proxies.iter().flat_map(Proxy::captured);
     forged.extend(real.enumerate().map(|(index, mut datagram)| {
         let at = index % datagram.len();
@@ -84,81 +86,86 @@ fn forged_datagrams_change_nothing() {
     for number in [1, 2] {
         let rejected = send_all(&cluster, number, &forged);
         assert!(rejected >= forged.len() as u64, "{rejected} of {} were rejected", forged.len());
-        let complaints = cluster[number].log().text().matches("dropped a datagram").count();
-        assert_eq!(complaints, reasons(&cluster[number]).len(), "one line a minute for each reason");
+        let log_lines = cluster[number].log().text().matches("dropped gossip datagram").count();
+        assert_eq!(
+            log_lines,
+            reasons(&cluster[number]).len(),
+            "each reason should be logged once per minute"
+        );
     }
-    assert!(cluster.is_whole());
+    assert!(cluster.is_converged());
 }
 
 #[test]
-fn junk_hides_no_other_reason_in_the_log() {
+fn junk_datagrams_do_not_suppress_other_log_reasons() {
     let cluster = Cluster::start(1);
     let (foreign, version) = (vec![0; 64], vec![0xB5; 64]);
     let junk = [vec![foreign; 100], vec![version; 100]].concat();
     assert_eq!(send_all(&cluster, 1, &junk), 200);
     assert_eq!(reasons(&cluster[1]), [("foreign".to_string(), 100), ("version".to_string(), 100)]);
     let log = cluster[1].log();
-    cluster.wait_until("both are logged", PATIENCE, || {
+    cluster.wait_until("both reasons are logged", WAIT_TIMEOUT, || {
         let text = log.text();
         text.matches("not a shoal datagram").count() == 1 && text.matches("protocol version 181").count() == 1
     });
 }
 
 #[test]
-fn captured_datagrams_change_nothing_when_they_come_again() {
-    let folder = Folder::new();
-    let file = folder.write("secret", &secret());
+fn replayed_datagrams_are_rejected() {
+    let dir = TempDir::new();
+    let file = dir.write("secret", &secret());
     let mut cluster = Cluster::default();
     let proxies = proxied(&["--cluster-secret-file", &file], &mut cluster);
-    // Its goodbye is among what is captured; then it is back, and told again that it has left.
+    // Stop n2 gracefully, so that the proxy captures its leave notice. The test replays the notice after n2
+    // has rejoined.
     cluster.terminate(2);
-    cluster.wait_until("it has left", PATIENCE, || {
+    cluster.wait_until("n2 leaves", WAIT_TIMEOUT, || {
         cluster[1].view().is_some_and(|view| view.members.len() == 1)
     });
     let captured = proxies[0].captured();
     assert!(captured.len() > 10, "{} datagrams", captured.len());
     cluster.restart(2);
-    cluster.wait_until("it is back", PATIENCE, || cluster.is_whole());
+    cluster.wait_until("the node rejoins", WAIT_TIMEOUT, || cluster.is_converged());
     let rejected = send_all(&cluster, 1, &captured);
     assert!(rejected >= captured.len() as u64, "{rejected} of {} were rejected", captured.len());
-    // Those meant for one are not for the other.
+    // The captured datagrams were addressed to n1. Now send them to n2, where they must also have no effect.
     send_all(&cluster, 2, &captured);
     for _ in 0..10 {
-        assert!(cluster.is_whole());
+        assert!(cluster.is_converged());
         sleep(Duration::from_millis(100));
     }
 }
 
 #[test]
-fn a_flood_of_datagrams_keeps_no_node_from_joining_or_leaving() {
-    let folder = Folder::new();
-    let file = folder.write("secret", &secret());
+fn datagram_flood_does_not_block_join_or_leave() {
+    let dir = TempDir::new();
+    let file = dir.write("secret", &secret());
     let mut cluster = Cluster::start_with(2, &["--cluster-secret-file", &file]);
-    let _alone = crate::measured();
-    /// Also when the test fails.
-    struct EndsWith<'a>(&'a AtomicBool);
-    impl Drop for EndsWith<'_> {
+    let _exclusive = crate::run_exclusively();
+    /// Stops the flood on drop, even if the test panics.
+    struct SetOnDrop<'a>(&'a AtomicBool);
+    impl Drop for SetOnDrop<'_> {
         fn drop(&mut self) {
             self.0.store(true, Ordering::Relaxed);
         }
     }
-    let over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     let to = cluster[1].address;
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
-                // From an address of its own, as a stranger's is.
-                let socket = UdpSocket::bind("127.0.0.9:0").expect("a socket");
-                while !over.load(Ordering::Relaxed) {
-                    // Fails when the node's buffer is full, which is what is wanted.
+                // Send from a separate IP address, as an attacker would.
+                let socket = UdpSocket::bind("127.0.0.9:0").expect("bind should succeed");
+                while !stop.load(Ordering::Relaxed) {
+                    // Errors are expected once the node's buffer is full.
                     let _ = socket.send_to(&[0; 64], to);
                 }
             });
         }
-        let _flood = EndsWith(&over);
+        let _flood = SetOnDrop(&stop);
         let started = Instant::now();
         cluster.add(&["--cluster-secret-file", &file]);
-        cluster.wait_until("it is a member everywhere", PATIENCE, || cluster.is_whole());
+        cluster.wait_until("all nodes list the new member", WAIT_TIMEOUT, || cluster.is_converged());
         println!("joined after {:?}", started.elapsed());
         let started = Instant::now();
         let status = cluster.terminate(1);

@@ -1,79 +1,86 @@
-//! What orchestrators hand over to a node besides files: variables, addresses, host names.
+//! Configuration that comes from an orchestrator's environment: environment variables, addresses and host
+//! names.
 
 use crate::http;
 use crate::namespace::is_inside_of;
 use crate::needs::Need::Tool;
-use crate::needs::lacks;
-use crate::process::{PATIENCE, Process, poll, run};
+use crate::needs::skip_if_missing;
+use crate::ports::unused_address;
+use crate::process::{Process, WAIT_TIMEOUT, poll, run};
 
-const AT_ANY_PORT: [&str; 5] = ["node", "--listen", "127.0.0.1:0", "--log-format", "json"];
+const ANY_PORT_ARGS: [&str; 5] = ["node", "--listen", "127.0.0.1:0", "--log-format", "json"];
 
-fn starts(variables: &[(&str, &str)], arguments: &[&str]) {
+fn assert_starts(variables: &[(&str, &str)], arguments: &[&str]) {
     let process = Process::spawn_with(variables, arguments);
-    let started = poll(PATIENCE, || process.log().address().is_some());
+    let started = poll(WAIT_TIMEOUT, || process.log().address().is_some());
     assert!(started, "{variables:?} {arguments:?}: {}", process.log().tail(20));
 }
 
 #[test]
-fn variables_are_taken_as_orchestrators_write_them() {
+fn variables_are_accepted_in_orchestrator_formats() {
     let empty =
         ["SHOAL_JOIN", "SHOAL_ID", "SHOAL_ADVERTISE", "SHOAL_MAX_MEMORY", "SHOAL_LISTEN", "SHOAL_INSECURE"];
-    starts(&empty.map(|name| (name, "")), &AT_ANY_PORT);
-    starts(&[("SHOAL_JOIN", "127.0.0.1:1,"), ("SHOAL_MAX_MEMORY", "512Mi")], &AT_ANY_PORT);
-    let beyond = ["node", "--listen", "0.0.0.0:0", "--advertise", "127.0.0.1:9", "--log-format", "json"];
+    assert_starts(&empty.map(|name| (name, "")), &ANY_PORT_ARGS);
+    assert_starts(&[("SHOAL_JOIN", "127.0.0.1:1,"), ("SHOAL_MAX_MEMORY", "512Mi")], &ANY_PORT_ARGS);
+    let non_loopback =
+        ["node", "--listen", "0.0.0.0:0", "--advertise", "127.0.0.1:9", "--log-format", "json"];
     for yes in ["1", "true", "yes"] {
-        starts(&[("SHOAL_INSECURE", yes), ("SHOAL_ACCESS_LOG", yes)], &beyond);
+        assert_starts(&[("SHOAL_INSECURE", yes), ("SHOAL_ACCESS_LOG", yes)], &non_loopback);
     }
-    // What Kubernetes says of a service by the name of shoal.
-    starts(&[("SHOAL_PORT", "tcp://10.0.0.1:8001"), ("SHOAL_SERVICE_HOST", "10.0.0.1")], &AT_ANY_PORT);
+    // Kubernetes injects these variables for a Service named `shoal`.
+    assert_starts(
+        &[("SHOAL_PORT", "tcp://10.0.0.1:8001"), ("SHOAL_SERVICE_HOST", "10.0.0.1")],
+        &ANY_PORT_ARGS,
+    );
 }
 
 #[test]
-fn a_variable_that_nothing_looks_at_is_named_with_the_nearest() {
-    for (variable, said) in [
+fn unknown_or_invalid_variable_is_rejected_with_a_hint() {
+    for (variable, expected) in [
         (
             ("SHOAL_MAX_MEMRY", "1GiB"),
-            "SHOAL_MAX_MEMRY: there is no such variable; the nearest is SHOAL_MAX_MEMORY",
+            "unknown environment variable SHOAL_MAX_MEMRY; did you mean SHOAL_MAX_MEMORY?",
         ),
         (("SHOAL_INSECURE", "perhaps"), "perhaps"),
-        // Left empty by mistake, it would let everybody in.
+        // An empty value must be an error, because ignoring it would silently disable authentication.
         (("SHOAL_API_KEYS_FILE", ""), "--api-keys-file"),
     ] {
-        let mut process = Process::spawn_with(&[variable], AT_ANY_PORT);
-        assert_eq!(process.wait(PATIENCE).code(), Some(2), "{variable:?}");
-        assert!(process.log().says(said), "{variable:?}: {}", process.log().text());
+        let mut process = Process::spawn_with(&[variable], ANY_PORT_ARGS);
+        assert_eq!(process.wait(WAIT_TIMEOUT).code(), Some(2), "{variable:?}");
+        assert!(process.log().wait_for(expected), "{variable:?}: {}", process.log().text());
     }
 }
 
-/// Two addresses and no way out, as a container has them on an internal network of both families; its own name and another one
-/// stand for both.
+/// A shell script that emulates a container on an internal dual-stack network, with one IPv4 address, one
+/// IPv6 address and no default route. The machine's host name and the alias `both` each resolve to these two
+/// addresses.
 const DUAL_STACK: &str = "ip link set lo up && ip link add eth0 type veth peer name eth1 && ip link set eth1 up && \
      ip addr add 10.77.0.5/24 dev eth0 && ip -6 addr add fd00:77::5/64 dev eth0 nodad && ip link set eth0 up && \
      mount -t tmpfs tmpfs /mnt && printf \"fd00:77::5 both $(hostname)\\n10.77.0.5 both $(hostname)\\n127.0.0.1 localhost\\n\" >/mnt/hosts && \
      mount --bind /mnt/hosts /etc/hosts && exec \"$@\"";
 
-/// The address that a node started with these flags tells others.
+/// Starts a node with `flags` and returns the IP address that it advertises.
 fn advertised(flags: &[&str]) -> String {
     let process =
         Process::spawn([&["node", "--insecure", "--log-format", "json", "--id", "n1"], flags].concat());
-    let started = poll(PATIENCE, || process.log().address().is_some());
+    let started = poll(WAIT_TIMEOUT, || process.log().address().is_some());
     assert!(started, "{flags:?}: {}", process.log().tail(20));
-    let address = process.log().address().expect("it started");
-    let answers = || http::request(address, "GET", "/api/v1/health", &[], b"").is_ok();
-    assert!(poll(PATIENCE, answers), "{flags:?}: nothing listens at {address}");
+    let address = process.log().address().expect("node should log its address");
+    let responds = || http::request(address, "GET", "/api/v1/health", &[], b"").is_ok();
+    assert!(poll(WAIT_TIMEOUT, responds), "{flags:?}: nothing is listening on {address}");
     address.ip().to_string()
 }
 
 #[test]
-fn others_are_told_an_address_at_which_the_node_listens() {
-    if lacks(&[Tool("ip"), Tool("mount"), Tool("hostname")]) {
+fn node_advertises_an_address_it_listens_on() {
+    if skip_if_missing(&[Tool("ip"), Tool("mount"), Tool("hostname")]) {
         return;
     }
-    let name = "environment::others_are_told_an_address_at_which_the_node_listens";
+    let name = "environment::node_advertises_an_address_it_listens_on";
     if !is_inside_of(name, &["--map-root-user", "--net", "--mount"], DUAL_STACK) {
         return;
     }
-    for (flags, told) in [
+    for (flags, expected_ip) in [
         (&["--listen", ":0"][..], "10.77.0.5"),
         (&["--listen", "0.0.0.0:0", "--advertise", "auto"], "10.77.0.5"),
         (&["--listen", "0.0.0.0:0", "--join", "both:7001"], "10.77.0.5"),
@@ -83,57 +90,58 @@ fn others_are_told_an_address_at_which_the_node_listens() {
         (&["--listen", "0.0.0.0"], "10.77.0.5"),
         (&["--listen", ":8001", "--join", "127.0.0.1:7001"], "10.77.0.5"),
     ] {
-        assert_eq!(advertised(flags), told, "{flags:?}");
+        assert_eq!(advertised(flags), expected_ip, "{flags:?}");
     }
     let refused = run(&["node", "--insecure", "--listen", "0.0.0.0:0", "--advertise", "[fd00:77::5]:8001"]);
     assert_eq!(refused.code, 2);
     assert!(
-        refused.errors.contains("is fd00:77::5, and a node that listens on 0.0.0.0:0"),
+        refused.stderr.contains("resolves to fd00:77::5, but the listen address 0.0.0.0:0"),
         "{}",
-        refused.errors
+        refused.stderr
     );
 }
 
 #[test]
-fn host_names_that_differ_at_their_ends_give_two_names_also_where_proc_is_hidden() {
-    if lacks(&[Tool("ip"), Tool("mount"), Tool("hostname")]) {
+fn long_host_names_give_distinct_ids_without_procfs() {
+    if skip_if_missing(&[Tool("ip"), Tool("mount"), Tool("hostname")]) {
         return;
     }
-    let name = "environment::host_names_that_differ_at_their_ends_give_two_names_also_where_proc_is_hidden";
-    let set_up = "ip link set lo up && mount -t tmpfs tmpfs /proc && exec \"$@\"";
-    if !is_inside_of(name, &["--map-root-user", "--net", "--uts", "--mount"], set_up) {
+    let name = "environment::long_host_names_give_distinct_ids_without_procfs";
+    let setup = "ip link set lo up && mount -t tmpfs tmpfs /proc && exec \"$@\"";
+    if !is_inside_of(name, &["--map-root-user", "--net", "--uts", "--mount"], setup) {
         return;
     }
     let id_on = |host: &str| {
-        let named = std::process::Command::new("hostname").arg(host).status().expect("hostname runs");
-        assert!(named.success(), "{host}: {named}");
-        let process = Process::spawn(AT_ANY_PORT);
-        assert!(poll(PATIENCE, || process.log().address().is_some()), "{}", process.log().tail(20));
-        let lines = process.log().with_message("the node starts");
-        lines[0]["id"].as_str().expect("a name").to_string()
+        let status = std::process::Command::new("hostname").arg(host).status().expect("hostname should run");
+        assert!(status.success(), "{host}: {status}");
+        let process = Process::spawn(ANY_PORT_ARGS);
+        assert!(poll(WAIT_TIMEOUT, || process.log().address().is_some()), "{}", process.log().tail(20));
+        let lines = process.log().with_message("starting node");
+        lines[0]["id"].as_str().expect("node ID should be a string").to_string()
     };
-    // Linux lets a host name have 64 letters.
+    // Use long host names. Linux allows up to 64 characters.
     let pods = ["7d4b9", "x2k8q"]
-        .map(|end| format!("{}-{end}", "a-deployment-with-a-name-that-fills-all-there-is-room-for"));
-    let [one, other] = pods.each_ref().map(|pod| id_on(pod));
-    let [one, other] =
-        [one, other].map(|id| id.rsplit_once('-').map(|(host, _)| host.to_string()).expect("a port"));
+        .map(|suffix| format!("{}-{suffix}", "a-deployment-with-a-name-that-fills-all-there-is-room-for"));
+    let [first, second] = pods.each_ref().map(|pod| id_on(pod));
+    let [first, second] = [first, second].map(|id| {
+        id.rsplit_once('-').map(|(host, _)| host.to_string()).expect("node ID should end with a port")
+    });
     assert!(
-        one != other && one.starts_with("a-deployment") && other.starts_with("a-deployment"),
-        "{one} {other}"
+        first != second && first.starts_with("a-deployment") && second.starts_with("a-deployment"),
+        "{first} {second}"
     );
 }
 
 #[test]
-fn commands_take_several_addresses_in_the_forms_of_kubernetes() {
+fn cli_accepts_multiple_addresses_in_kubernetes_formats() {
     let cluster = crate::cluster::Cluster::start(1);
-    let (dead, port) = (crate::proxy::bind_both().2, cluster[1].address.port());
+    let (dead, port) = (unused_address(), cluster[1].address.port());
     let below_quorum = crate::node::Node::start("n2", &["--quorum", "2"]);
     let joining = below_quorum.address;
     let nodes = format!("{dead},{joining}, tcp://[127.0.0.1]:{port},");
     let code = |command: &[&str]| {
         let mut process = Process::spawn_with(&[("SHOAL_NODE", &nodes)], command);
-        (process.wait(PATIENCE).code(), process.log().text())
+        (process.wait(WAIT_TIMEOUT).code(), process.log().text())
     };
     for command in [&["put", "key", "value"][..], &["get", "key"], &["list"], &["nodes"], &["wait"]] {
         assert_eq!(code(command), (Some(0), String::new()), "{command:?}");

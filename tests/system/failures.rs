@@ -1,19 +1,20 @@
-//! Nodes that die, freeze, leave and come back. Deaths are measured against their promises.
+//! Nodes that crash, pause, leave and rejoin. Failure detection is checked against the documented time
+//! bounds.
 
 use std::time::Duration;
 
 use crate::cluster::Cluster;
-use crate::process::PATIENCE;
+use crate::process::WAIT_TIMEOUT;
 
-/// A key for each of `count` different places, and its value.
+/// Returns `count` distinct key-value pairs.
 fn pairs(count: usize) -> impl Iterator<Item = (String, String)> {
     (0..count).map(|index| (format!("key-{index}"), format!("value-{index}")))
 }
 
 #[test]
-fn a_killed_node_is_unhealthy_everywhere_within_two_and_a_half_seconds() {
+fn crash_is_detected_within_two_and_a_half_seconds() {
     let mut cluster = Cluster::start(5);
-    let _alone = crate::measured();
+    let _exclusive = crate::run_exclusively();
     cluster.kill(3);
     let survivors =
         [("n1", "healthy"), ("n2", "healthy"), ("n3", "unhealthy"), ("n4", "healthy"), ("n5", "healthy")];
@@ -23,7 +24,7 @@ fn a_killed_node_is_unhealthy_everywhere_within_two_and_a_half_seconds() {
 }
 
 #[test]
-fn until_a_death_is_known_a_request_for_the_dead_nodes_key_says_that_it_could_not_be_forwarded() {
+fn forwarding_fails_until_owner_crash_is_detected() {
     let mut cluster =
         Cluster::start_with(2, &["--copies", "1", "--detection", "relaxed", "--request-timeout", "1s"]);
     let key = cluster.key_owned_by(2);
@@ -34,7 +35,7 @@ fn until_a_death_is_known_a_request_for_the_dead_nodes_key_says_that_it_could_no
 }
 
 #[test]
-fn the_keys_of_a_killed_node_are_misses_not_errors_and_can_be_written_again() {
+fn keys_lost_in_a_crash_are_misses_and_can_be_rewritten() {
     let mut cluster = Cluster::start_with(3, &["--copies", "1"]);
     for (key, value) in pairs(60) {
         cluster[1].put(&key, &value);
@@ -45,7 +46,7 @@ fn the_keys_of_a_killed_node_are_misses_not_errors_and_can_be_written_again() {
     let lost: Vec<_> = pairs(60).filter(|(key, _)| holder(&cluster, key) == "n2").collect();
     assert!((5..55).contains(&lost.len()), "n2 holds {} of 60", lost.len());
     cluster.kill(2);
-    cluster.wait_until("the survivors know of the death", PATIENCE, || {
+    cluster.wait_until("the survivors declare the node dead", WAIT_TIMEOUT, || {
         cluster.agrees_on(&[("n1", "healthy"), ("n2", "unhealthy"), ("n3", "healthy")])
     });
     for (key, value) in pairs(60) {
@@ -61,16 +62,18 @@ fn the_keys_of_a_killed_node_are_misses_not_errors_and_can_be_written_again() {
 }
 
 #[test]
-fn a_frozen_node_is_declared_dead_and_taken_back_when_it_goes_on() {
+fn paused_node_is_declared_dead_and_rejoins_on_resume() {
     let mut cluster = Cluster::start(3);
-    let _alone = crate::measured();
+    let _exclusive = crate::run_exclusively();
     cluster.stop(2);
-    cluster.wait_until("the frozen node is declared dead", Duration::from_millis(2500), || {
+    cluster.wait_until("the paused node is declared dead", Duration::from_millis(2500), || {
         cluster.agrees_on(&[("n1", "healthy"), ("n2", "unhealthy"), ("n3", "healthy")])
     });
     cluster[1].put("meanwhile", "written");
     cluster.resume(2);
-    cluster.wait_until("all three are one ring again", Duration::from_secs(3), || cluster.is_whole());
+    cluster.wait_until("all three nodes share one ring again", Duration::from_secs(3), || {
+        cluster.is_converged()
+    });
     for node in cluster.running() {
         assert_eq!(node.value("meanwhile").as_deref(), Some("written"), "at {}", node.id);
         node.put("afterwards", &node.id);
@@ -79,22 +82,22 @@ fn a_frozen_node_is_declared_dead_and_taken_back_when_it_goes_on() {
 }
 
 #[test]
-fn keys_can_be_read_at_every_moment_while_a_node_leaves() {
+fn keys_stay_readable_while_a_node_leaves() {
     let mut cluster = Cluster::start(3);
     for (key, value) in pairs(300) {
         cluster[1].put(&key, &value);
     }
-    let reader = crate::moving::Reader::start(cluster[3].address, pairs(300).collect());
+    let reader = crate::handoff::Reader::start(cluster[3].address, pairs(300).collect());
     let status = cluster.terminate(2);
     assert!(status.success(), "{status}");
-    cluster.wait_until("it is gone, not unhealthy", Duration::from_secs(1), || {
+    cluster.wait_until("n2 is removed rather than marked unhealthy", Duration::from_secs(1), || {
         cluster.agrees_on(&[("n1", "healthy"), ("n3", "healthy")])
     });
-    let (reads, faults) = reader.finish();
-    assert!(faults.is_empty(), "{} of {reads} reads went wrong: {faults:?}", faults.len());
+    let (reads, failures) = reader.finish();
+    assert!(failures.is_empty(), "{} of {reads} reads failed: {failures:?}", failures.len());
     for node in cluster.running() {
         let deaths = node.log().with_message("member down").len();
-        assert_eq!(deaths, 0, "{} took the goodbye for a death", node.id);
+        assert_eq!(deaths, 0, "{} treated the graceful leave as a failure", node.id);
         node.log().only("member left");
         for (key, value) in pairs(300) {
             assert_eq!(node.value(&key), Some(value), "{key} at {}", node.id);
@@ -103,20 +106,20 @@ fn keys_can_be_read_at_every_moment_while_a_node_leaves() {
 }
 
 #[test]
-fn a_node_that_left_is_missed_by_nobody_and_accused_by_nobody_when_it_is_back() {
+fn node_that_leaves_and_rejoins_is_not_reported_unreachable() {
     let mut cluster = Cluster::start(4);
     cluster.terminate(4);
-    let unreached =
-        |cluster: &Cluster| cluster.running().any(|node| node.metric("shoal_unreached_members") > 0);
-    cluster.wait_until("nobody misses it", PATIENCE, || !unreached(&cluster));
-    // For longer than a member may be silent.
+    let any_unreachable =
+        |cluster: &Cluster| cluster.running().any(|node| node.metric("shoal_unreachable_members") > 0);
+    cluster.wait_until("no node counts n4 as unreachable", WAIT_TIMEOUT, || !any_unreachable(&cluster));
+    // Wait long enough that a silent member would have been reported as unreachable.
     std::thread::sleep(Duration::from_secs(3));
     cluster.restart(4);
-    cluster.wait_until("it is back", PATIENCE, || cluster.is_whole());
-    // A beat or two, on which each looks around.
+    cluster.wait_until("the node rejoins", WAIT_TIMEOUT, || cluster.is_converged());
+    // Nodes check reachability on each heartbeat, so wait for one or two heartbeats.
     std::thread::sleep(Duration::from_millis(500));
-    assert!(!unreached(&cluster));
+    assert!(!any_unreachable(&cluster));
     for node in cluster.running() {
-        assert!(!node.log().text().contains("has had no answer"), "{}", node.log().tail(10));
+        assert!(!node.log().text().contains("member unreachable over TCP"), "{}", node.log().tail(10));
     }
 }

@@ -1,20 +1,20 @@
-//! Who may have the files of a node's secrets.
+//! Ownership and permission checks on secret files.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::path::PathBuf;
 
-pub(crate) use shoal_kit::files::{Folder, secret};
+pub(crate) use shoal_kit::files::{TempDir, secret};
 
 use crate::needs::Need::{Root, Tool};
-use crate::needs::lacks;
-use crate::process::{Ended, PATIENCE, binary, poll, run};
+use crate::needs::skip_if_missing;
+use crate::process::{CommandOutput, WAIT_TIMEOUT, binary, poll, run};
 
-/// Nobody in particular, and not whoever runs the tests.
-const OTHER: u32 = 65_534;
+/// The UID and GID of `nobody`: a user other than the one running the tests.
+const NOBODY: u32 = 65_534;
 
-/// Starts a node that finds a fault with its files before it needs a port.
-fn start(flag: &str, file: &str, cluster_secret: &str) -> Ended {
+/// Runs a node that is expected to reject its files and exit before it binds a port.
+fn start(flag: &str, file: &str, cluster_secret: &str) -> CommandOutput {
     let mut flags = vec!["node", "--listen", "127.0.0.1:0", flag, file];
     if flag == "--api-keys-file" {
         flags.extend(["--cluster-secret-file", cluster_secret]);
@@ -23,74 +23,84 @@ fn start(flag: &str, file: &str, cluster_secret: &str) -> Ended {
 }
 
 #[test]
-fn a_secret_that_another_user_has_or_could_replace_is_refused_with_a_remedy() {
-    if lacks(&[Root]) {
+fn secret_another_user_could_replace_is_rejected_with_a_fix() {
+    if skip_if_missing(&[Root]) {
         return;
     }
-    let folder = Folder::new();
-    let cluster_secret = folder.write("cluster-secret", &secret());
-    fs::create_dir_all(folder.path("open/inner")).expect("folders");
-    fs::create_dir_all(folder.path("away/inner")).expect("folders");
-    let refused = |file: &str, words: &[&str]| {
-        // A file of settings names the others.
+    let dir = TempDir::new();
+    let cluster_secret = dir.write("cluster-secret", &secret());
+    fs::create_dir_all(dir.path("open/inner")).expect("mkdir should succeed");
+    fs::create_dir_all(dir.path("away/inner")).expect("mkdir should succeed");
+    let assert_rejected = |file: &str, words: &[&str]| {
+        // The node checks the config file's permissions too, because that file holds the paths of the secret
+        // files.
         for flag in ["--cluster-secret-file", "--api-keys-file", "--config"] {
-            let ended = start(flag, file, &cluster_secret);
-            let named = words.iter().all(|word| ended.errors.contains(word));
-            assert!(ended.code == 2 && named, "{flag} {file}: {}", ended.errors);
+            let result = start(flag, file, &cluster_secret);
+            let named = words.iter().all(|word| result.stderr.contains(word));
+            assert!(result.code == 2 && named, "{flag} {file}: {}", result.stderr);
         }
     };
-    // Its owner.
-    let owned = folder.write("owned", &secret());
-    chown(&owned, Some(OTHER), Some(OTHER)).expect("it is given away");
-    refused(&owned, &["owned belongs to user 65534", "chown 0 "]);
-    // A folder that others may write to: the next one, one further up, and by a group that is not the node's.
-    chown(folder.path("open"), None, Some(OTHER)).expect("it is given away");
+    // Rejected: the file is owned by another user.
+    let owned = dir.write("owned", &secret());
+    chown(&owned, Some(NOBODY), Some(NOBODY)).expect("chown should succeed");
+    assert_rejected(&owned, &["owned is owned by user 65534", "chown 0 "]);
+    // Rejected: an ancestor directory is world-writable, or is writable by a group that the node's user is
+    // not in.
+    chown(dir.path("open"), None, Some(NOBODY)).expect("chown should succeed");
     for mode in [0o777, 0o775, 0o757] {
-        folder.set_mode("open", mode);
+        dir.set_mode("open", mode);
         for name in ["open/secret", "open/inner/secret"] {
-            let file = folder.write(name, &secret());
-            refused(&file, &["open is on the way to ", &format!("permissions {mode:o}"), "chmod go-w "]);
+            let file = dir.write(name, &secret());
+            assert_rejected(
+                &file,
+                &["open is a parent directory of ", &format!("permissions {mode:o}"), "chmod go-w "],
+            );
         }
     }
-    // One of somebody else.
-    let away = folder.write("away/inner/secret", &secret());
-    chown(folder.path("away"), Some(OTHER), Some(OTHER)).expect("it is given away");
-    refused(&away, &["away belongs to user 65534"]);
-    // By a link, where the link is and where it leads.
-    let safe = folder.write("safe", &secret());
-    symlink(&safe, folder.path("open/link")).expect("a link");
-    symlink(folder.path("open/secret"), folder.path("to-open")).expect("a link");
-    symlink("open/inner", folder.path("to-inner")).expect("a link");
+    // Rejected: an ancestor directory is owned by another user.
+    let foreign = dir.write("away/inner/secret", &secret());
+    chown(dir.path("away"), Some(NOBODY), Some(NOBODY)).expect("chown should succeed");
+    assert_rejected(&foreign, &["away is owned by user 65534"]);
+    // For a symlink, both its location and its target are checked.
+    let safe = dir.write("safe", &secret());
+    symlink(&safe, dir.path("open/link")).expect("symlink should succeed");
+    symlink(dir.path("open/secret"), dir.path("to-open")).expect("symlink should succeed");
+    symlink("open/inner", dir.path("to-inner")).expect("symlink should succeed");
     for name in ["open/link", "to-open", "to-inner/secret", "to-inner/../../safe"] {
-        refused(folder.path(name).to_str().expect("a path"), &["open is on the way to "]);
+        assert_rejected(
+            dir.path(name).to_str().expect("path should be UTF-8"),
+            &["open is a parent directory of "],
+        );
     }
-    // Only its owner can take something out of a sticky folder; a link there has an owner, too.
-    folder.set_mode("open", 0o1777);
-    let lent = folder.path("open/lent");
-    symlink(&safe, &lent).expect("a link");
-    std::os::unix::fs::lchown(&lent, Some(OTHER), Some(OTHER)).expect("it is given away");
-    refused(lent.to_str().expect("a path"), &["lent belongs to user 65534"]);
+    // The owner of a symlink is checked too, because that user can replace the symlink even in a sticky
+    // directory.
+    dir.set_mode("open", 0o1777);
+    let foreign_link = dir.path("open/lent");
+    symlink(&safe, &foreign_link).expect("symlink should succeed");
+    std::os::unix::fs::lchown(&foreign_link, Some(NOBODY), Some(NOBODY)).expect("chown should succeed");
+    assert_rejected(foreign_link.to_str().expect("path should be UTF-8"), &["lent is owned by user 65534"]);
 }
 
 #[test]
-fn secrets_as_orchestrators_mount_them_are_taken() {
-    let folder = Folder::new();
-    let (text, own) = (secret(), folder.write("own", &secret()));
-    // As Kubernetes does: a sticky folder, and a link to a link to the version of the day.
-    fs::create_dir_all(folder.path("mount/..2026_11_25")).expect("folders");
-    folder.write("mount/..2026_11_25/secret", &text);
-    folder.set_mode("mount", 0o3777);
-    symlink("..2026_11_25", folder.path("mount/..data")).expect("a link");
-    symlink("..data/secret", folder.path("mount/secret")).expect("a link");
-    let mounted = folder.path("mount/secret").to_str().expect("a path").to_string();
+fn secrets_mounted_by_orchestrators_are_accepted() {
+    let dir = TempDir::new();
+    let (text, own) = (secret(), dir.write("own", &secret()));
+    // Recreate the layout of a Kubernetes secret volume. The mount is a sticky directory. The secret is a
+    // symlink into `..data`, which is itself a symlink to the directory that holds the current version.
+    fs::create_dir_all(dir.path("mount/..2026_11_25")).expect("mkdir should succeed");
+    dir.write("mount/..2026_11_25/secret", &text);
+    dir.set_mode("mount", 0o3777);
+    symlink("..2026_11_25", dir.path("mount/..data")).expect("symlink should succeed");
+    symlink("..data/secret", dir.path("mount/secret")).expect("symlink should succeed");
+    let mounted = dir.path("mount/secret").to_str().expect("path should be UTF-8").to_string();
     for file in [&mounted, &own] {
         let node = crate::node::Node::start("n1", &["--cluster-secret-file", file]);
-        assert!(poll(PATIENCE, || node.is_healthy()), "{}", node.log().tail(8));
+        assert!(poll(WAIT_TIMEOUT, || node.is_healthy()), "{}", node.log().tail(8));
     }
 }
 
-/// What one orchestrator mounts: who has the file, its permissions, and whether the mount is read-only.
-struct Mounted {
+/// The owner, permissions and mount options of a secret that an orchestrator has mounted.
+struct SecretMount {
     file: &'static str,
     owner: u32,
     group: u32,
@@ -99,13 +109,13 @@ struct Mounted {
     is_read_only: bool,
 }
 
-/// A group of the node that is not its main one, as `fsGroup` is.
+/// A supplementary group of the node, like `fsGroup` in Kubernetes.
 const POD_GROUP: u32 = 2_000;
 
 #[test]
-fn secrets_are_taken_by_who_can_write_them_and_by_how_they_are_mounted() {
-    let name = "files::secrets_are_taken_by_who_can_write_them_and_by_how_they_are_mounted";
-    if lacks(&[Root, Tool("mount"), Tool("umount"), Tool("setpriv")]) {
+fn secret_checks_consider_permissions_and_mount_options() {
+    let name = "files::secret_checks_consider_permissions_and_mount_options";
+    if skip_if_missing(&[Root, Tool("mount"), Tool("umount"), Tool("setpriv")]) {
         return;
     }
     if !crate::namespace::is_inside_of(
@@ -115,9 +125,9 @@ fn secrets_are_taken_by_who_can_write_them_and_by_how_they_are_mounted() {
     ) {
         return;
     }
-    // Where another user reaches it.
-    fs::copy(binary(), "/mnt/shoal").expect("the binary can be copied");
-    let of_docker = Mounted {
+    // Put the binary where another user can run it.
+    fs::copy(binary(), "/mnt/shoal").expect("binary should be copied");
+    let docker = SecretMount {
         file: "secret",
         owner: 0,
         group: 0,
@@ -125,52 +135,53 @@ fn secrets_are_taken_by_who_can_write_them_and_by_how_they_are_mounted() {
         directory_mode: 0o3777,
         is_read_only: true,
     };
-    let of_kubernetes = Mounted { file: "..data/secret", group: POD_GROUP, mode: 0o440, ..of_docker };
-    // The kubelet makes the directory of a ConfigMap writable for all, without the sticky bit.
-    let of_config_map = Mounted { directory_mode: 0o2777, ..of_kubernetes };
-    for (mounted, complaint) in [
-        (&of_docker, None),
-        (&of_kubernetes, None),
-        (&of_config_map, None),
-        (&Mounted { is_read_only: false, ..of_config_map }, Some("has permissions 2777")),
-        // The file of a user of the machine, who cannot give it to another one.
-        (&Mounted { owner: 1_000, ..of_docker }, None),
-        (&Mounted { owner: 1_000, is_read_only: false, ..of_docker }, Some("belongs to user 1000")),
-        (&Mounted { mode: 0o640, is_read_only: false, ..of_kubernetes }, None),
-        (&Mounted { is_read_only: false, ..of_docker }, Some("chown 65534 ")),
-        (&Mounted { mode: 0o444, is_read_only: false, ..of_kubernetes }, Some("chmod 640 ")),
-        (&Mounted { mode: 0o666, ..of_docker }, Some("may change it")),
-        (&Mounted { mode: 0o464, ..of_docker }, None),
-        (&Mounted { group: 3_000, mode: 0o464, ..of_docker }, Some("may change it")),
+    let kubernetes = SecretMount { file: "..data/secret", group: POD_GROUP, mode: 0o440, ..docker };
+    // The kubelet makes a ConfigMap directory world-writable, without the sticky bit.
+    let config_map = SecretMount { directory_mode: 0o2777, ..kubernetes };
+    for (mounted, expected_error) in [
+        (&docker, None),
+        (&kubernetes, None),
+        (&config_map, None),
+        (&SecretMount { is_read_only: false, ..config_map }, Some("has insecure permissions 2777")),
+        // The node accepts another user's file on a read-only mount. Such a file typically belongs to an
+        // unprivileged host user, who cannot `chown` it.
+        (&SecretMount { owner: 1_000, ..docker }, None),
+        (&SecretMount { owner: 1_000, is_read_only: false, ..docker }, Some("is owned by user 1000")),
+        (&SecretMount { mode: 0o640, is_read_only: false, ..kubernetes }, None),
+        (&SecretMount { is_read_only: false, ..docker }, Some("chown 65534 ")),
+        (&SecretMount { mode: 0o444, is_read_only: false, ..kubernetes }, Some("chmod 640 ")),
+        (&SecretMount { mode: 0o666, ..docker }, Some("may modify it")),
+        (&SecretMount { mode: 0o464, ..docker }, None),
+        (&SecretMount { group: 3_000, mode: 0o464, ..docker }, Some("may modify it")),
     ] {
-        let ended = start_as_pod(mounted);
-        let is_right = match complaint {
-            None => ended.code == 0,
-            Some(said) => ended.code == 2 && ended.errors.contains(said),
+        let result = start_as_pod(mounted);
+        let is_expected = match expected_error {
+            None => result.code == 0,
+            Some(message) => result.code == 2 && result.stderr.contains(message),
         };
-        assert!(is_right, "{:o} {complaint:?}: {}", mounted.mode, ended.errors);
+        assert!(is_expected, "{:o} {expected_error:?}: {}", mounted.mode, result.stderr);
     }
 }
 
-/// Has another user, who is in the pod's group, use a secret that is mounted so.
-fn start_as_pod(mounted: &Mounted) -> Ended {
-    let at = PathBuf::from("/mnt/secrets");
-    fs::create_dir_all(&at).expect("a folder");
+/// Mounts a secret with the given owner and permissions, and loads it as a non-root user in the pod's group.
+fn start_as_pod(mounted: &SecretMount) -> CommandOutput {
+    let mount_point = PathBuf::from("/mnt/secrets");
+    fs::create_dir_all(&mount_point).expect("mkdir should succeed");
     let mount = |arguments: &[&str]| {
-        let done = std::process::Command::new("mount").args(arguments).arg(&at).status();
-        assert!(done.expect("mount runs (Debian's mount)").success(), "{arguments:?}");
+        let status = std::process::Command::new("mount").args(arguments).arg(&mount_point).status();
+        assert!(status.expect("mount should run (Debian package: mount)").success(), "{arguments:?}");
     };
     mount(&["-t", "tmpfs", "-o", &format!("mode={:o}", mounted.directory_mode), "tmpfs"]);
-    fs::create_dir_all(at.join("..2026_11_25")).expect("a folder");
-    symlink("..2026_11_25", at.join("..data")).expect("a link");
-    let file = at.join(mounted.file);
-    fs::write(&file, secret()).expect("it is written");
-    chown(&file, Some(mounted.owner), Some(mounted.group)).expect("it is given to the group");
-    fs::set_permissions(&file, Permissions::from_mode(mounted.mode)).expect("its mode can be set");
+    fs::create_dir_all(mount_point.join("..2026_11_25")).expect("mkdir should succeed");
+    symlink("..2026_11_25", mount_point.join("..data")).expect("symlink should succeed");
+    let file = mount_point.join(mounted.file);
+    fs::write(&file, secret()).expect("file should be writable");
+    chown(&file, Some(mounted.owner), Some(mounted.group)).expect("chown should succeed");
+    fs::set_permissions(&file, Permissions::from_mode(mounted.mode)).expect("chmod should succeed");
     if mounted.is_read_only {
         mount(&["-o", "remount,ro"]);
     }
-    let [user, group] = [OTHER, POD_GROUP].map(|id| id.to_string());
+    let [user, group] = [NOBODY, POD_GROUP].map(|id| id.to_string());
     let output = std::process::Command::new("setpriv")
         .args([
             "--reuid",
@@ -188,39 +199,40 @@ fn start_as_pod(mounted: &Mounted) -> Ended {
         .args(["GET", "/internal/cluster/health", "--cluster-secret-file"])
         .arg(&file)
         .output()
-        .expect("setpriv runs (Debian's util-linux)");
-    let done = std::process::Command::new("umount").arg(&at).status();
-    assert!(done.expect("umount runs").success());
+        .expect("setpriv should run (Debian package: util-linux)");
+    let status = std::process::Command::new("umount").arg(&mount_point).status();
+    assert!(status.expect("umount should run").success());
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let code = output.status.code().unwrap_or(-1);
-    Ended { code, output: text(&output.stdout), errors: text(&output.stderr) }
+    CommandOutput { code, stdout: text(&output.stdout), stderr: text(&output.stderr) }
 }
 
 #[test]
-fn what_belongs_to_root_or_to_the_nodes_own_user_is_taken() {
-    if lacks(&[Root, Tool("setpriv")]) {
+fn paths_owned_by_root_or_the_node_user_are_accepted() {
+    if skip_if_missing(&[Root, Tool("setpriv")]) {
         return;
     }
-    let folder = Folder::new();
-    let file = folder.write("secret", &secret());
-    let own = folder.write("own", &secret());
-    chown(&own, Some(OTHER), Some(OTHER)).expect("it is given away");
-    // The other user may have no access to the build directory.
+    let dir = TempDir::new();
+    let file = dir.write("secret", &secret());
+    let own = dir.write("own", &secret());
+    chown(&own, Some(NOBODY), Some(NOBODY)).expect("chown should succeed");
+    // Copy the binary, because `nobody` may not have access to the build directory.
     let shoal = PathBuf::from(&own).with_file_name("shoal");
-    fs::copy(binary(), &shoal).expect("the binary can be copied");
-    let shoal = shoal.to_str().expect("a path in UTF-8");
-    // Of another user, root's folders and its own file are as good.
-    let proof = |file: &str| {
-        let id = OTHER.to_string();
-        let ended = std::process::Command::new("setpriv")
+    fs::copy(binary(), &shoal).expect("binary should be copied");
+    let shoal = shoal.to_str().expect("path should be UTF-8");
+    // Run shoal as a non-root user. It should accept a file that this user owns, even though root owns the
+    // parent directories.
+    let sign = |file: &str| {
+        let id = NOBODY.to_string();
+        let result = std::process::Command::new("setpriv")
             .args(["--reuid", &id, "--regid", &id, "--clear-groups", "--", shoal, "proof", "--to", "n1"])
             .args(["GET", "/internal/cluster/health", "--cluster-secret-file", file])
             .output()
-            .expect("setpriv runs");
-        (ended.status.code(), String::from_utf8_lossy(&ended.stderr).into_owned())
+            .expect("setpriv should run");
+        (result.status.code(), String::from_utf8_lossy(&result.stderr).into_owned())
     };
-    let (code, errors) = proof(&own);
+    let (code, errors) = sign(&own);
     assert_eq!(code, Some(0), "{errors}");
-    let (code, errors) = proof(&file);
-    assert!(code == Some(2) && errors.contains("cannot be read"), "{errors}");
+    let (code, errors) = sign(&file);
+    assert!(code == Some(2) && errors.contains("cannot read"), "{errors}");
 }

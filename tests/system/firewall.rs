@@ -1,4 +1,4 @@
-//! UDP that does not arrive while TCP works: at a node that would join, and at a member.
+//! Behavior of a joining node or an existing member when a firewall blocks UDP but allows TCP.
 
 use std::time::{Duration, Instant};
 
@@ -7,75 +7,79 @@ use serde_json::json;
 use crate::cluster::Cluster;
 use crate::namespace;
 use crate::node::Node;
-use crate::process::{PATIENCE, poll};
-use crate::proxy::bind_both;
+use crate::ports::unused_address;
+use crate::process::{WAIT_TIMEOUT, poll};
 
-/// For how long nothing is to happen.
-const A_WHILE: Duration = Duration::from_secs(6);
+/// How long to watch the cluster to confirm that nothing changes.
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(6);
 
-fn lines(node: &Node) -> usize {
+fn log_lines(node: &Node) -> usize {
     node.log().text().lines().count()
 }
 
 #[test]
-fn a_node_that_no_datagram_reaches_stays_outside_quietly_and_says_why() {
-    if !namespace::is_inside("firewall::a_node_that_no_datagram_reaches_stays_outside_quietly_and_says_why") {
+fn node_with_blocked_udp_cannot_join_and_logs_why_once() {
+    if !namespace::is_inside("firewall::node_with_blocked_udp_cannot_join_and_logs_why_once") {
         return;
     }
     let mut cluster = Cluster::start(3);
-    let (listen, seed) = (bind_both().2, cluster[1].address.to_string());
-    namespace::close_udp_to(listen);
-    let before: usize = cluster.running().map(lines).sum();
+    let (listen, seed) = (unused_address(), cluster[1].address.to_string());
+    namespace::block_udp_to(listen);
+    let before: usize = cluster.running().map(log_lines).sum();
     let outsider = Node::start_at("n4", listen, &["--join", &seed]);
-    let reason = format!("TCP works, UDP from {seed} to {listen} does not arrive: a firewall?");
+    let reason = format!("TCP works, but UDP from {seed} to {listen} does not arrive; check the firewall");
     let health = || outsider.get("/api/v1/health");
-    let told = || health().json()["reason"].as_str().is_some_and(|why| why.contains(&reason));
-    assert!(poll(PATIENCE, told), "{}", health().text());
-    let until = Instant::now() + A_WHILE;
-    while Instant::now() < until {
+    let reports_reason = || health().json()["reason"].as_str().is_some_and(|why| why.contains(&reason));
+    assert!(poll(WAIT_TIMEOUT, reports_reason), "{}", health().text());
+    let deadline = Instant::now() + OBSERVATION_PERIOD;
+    while Instant::now() < deadline {
         assert_eq!((health().status, &health().json()["status"]), (503, &json!("joining")));
-        assert!(cluster.is_whole());
+        assert!(cluster.is_converged());
         std::thread::sleep(Duration::from_millis(50));
     }
-    let written = cluster.running().map(lines).sum::<usize>() - before;
-    assert_eq!(written, 1, "the member that was asked says once why it refuses");
-    assert!(cluster[1].log().says(&reason), "{}", cluster[1].log().tail(5));
+    let written = cluster.running().map(log_lines).sum::<usize>() - before;
+    assert_eq!(written, 1, "the seed should log the rejection once");
+    assert!(cluster[1].log().wait_for(&reason), "{}", cluster[1].log().tail(5));
     assert_eq!(outsider.log().text().matches(&reason).count(), 1, "{}", outsider.log().tail(5));
 
-    namespace::open_udp_to(listen);
-    cluster.admit(outsider);
-    cluster.wait_until("it is a member", PATIENCE, || cluster.is_whole());
+    namespace::unblock_udp_to(listen);
+    cluster.adopt(outsider);
+    cluster.wait_until("the node joins", WAIT_TIMEOUT, || cluster.is_converged());
 }
 
 #[test]
-fn a_member_that_no_datagram_reaches_stays_one_and_accuses_nobody() {
-    if !namespace::is_inside("firewall::a_member_that_no_datagram_reaches_stays_one_and_accuses_nobody") {
+fn member_with_blocked_udp_stays_and_suspects_no_peer() {
+    if !namespace::is_inside("firewall::member_with_blocked_udp_stays_and_suspects_no_peer") {
         return;
     }
     let mut cluster = Cluster::start(3);
-    let count = |cluster: &Cluster, number: usize, what| cluster[number].log().with_message(what).len();
-    // On a busy machine, nodes that start may suspect each other for a moment.
+    let count = |cluster: &Cluster, number: usize, message| cluster[number].log().with_message(message).len();
+    // Record a baseline, because nodes on a busy machine may briefly suspect each other during startup.
     let suspected_before = count(&cluster, 3, "member suspect");
-    namespace::close_udp_to(cluster[3].address);
+    namespace::block_udp_to(cluster[3].address);
     let is_suspect = |at: usize| cluster[at].view().is_some_and(|view| view.members["n3"].0 == "suspect");
-    cluster.wait_until("the others suspect it", PATIENCE, || (1..=2).all(is_suspect));
+    cluster.wait_until("the other nodes suspect n3", WAIT_TIMEOUT, || (1..=2).all(is_suspect));
     cluster.add(&[]);
-    // Each write is done by an owner, which refuses a node that goes by another ring.
-    let until = Instant::now() + A_WHILE;
+    // Owners reject writes from a node that uses a different ring, so these writes succeed only if n3 has the
+    // current ring.
+    let deadline = Instant::now() + OBSERVATION_PERIOD;
     for number in 0.. {
         cluster[3].put(&format!("key-{number}"), "value");
-        if Instant::now() > until {
+        if Instant::now() > deadline {
             break;
         }
         std::thread::sleep(Duration::from_millis(20));
     }
-    assert!(cluster[3].view().is_some_and(|view| view.members["n4"].0 == "healthy"), "it learns who joins");
+    assert!(
+        cluster[3].view().is_some_and(|view| view.members["n4"].0 == "healthy"),
+        "n3 should learn of the new member"
+    );
     for number in 1..=4 {
         let log = cluster[number].log();
         assert_eq!(count(&cluster, number, "member down"), 0, "{}", log.tail(30));
-        assert_eq!(log.text().contains("TCP works, UDP to"), number != 3, "{}", log.tail(30));
+        assert_eq!(log.text().contains("member does not respond over UDP"), number != 3, "{}", log.tail(30));
     }
     assert_eq!(count(&cluster, 3, "member suspect"), suspected_before, "{}", cluster[3].log().tail(30));
-    namespace::open_udp_to(cluster[3].address);
-    cluster.wait_until("nobody is suspected any more", PATIENCE, || cluster.is_whole());
+    namespace::unblock_udp_to(cluster[3].address);
+    cluster.wait_until("no member is suspect", WAIT_TIMEOUT, || cluster.is_converged());
 }

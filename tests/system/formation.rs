@@ -1,29 +1,31 @@
-//! How nodes find each other, and which do not.
+//! Cluster formation: which nodes can join, and which are rejected.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::time::{Duration, Instant};
 
 use crate::cluster::Cluster;
-use crate::files::{Folder, secret};
+use crate::files::{TempDir, secret};
 use crate::node::{Node, cluster_name};
-use crate::process::PATIENCE;
-use crate::proxy::{Proxy, bind_both};
+use crate::ports::{bind_unused, unused_address};
+use crate::process::WAIT_TIMEOUT;
+use crate::proxy::Proxy;
 
-/// After so long without an answer from any address that it was given, a node begins a cluster of its own.
-const BEGINS_ALONE_AFTER: Duration = Duration::from_secs(5);
+/// A node starts a new cluster if none of its seeds responds within this time.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[test]
-#[ignore = "the time is that of a release; make test-release has one"]
-fn forty_nodes_that_join_at_once_are_ready_within_seven_seconds() {
-    let _alone = crate::measured();
+#[ignore = "timing requires a release build; run make test-release"]
+fn forty_concurrent_joins_finish_within_seven_seconds() {
+    let _exclusive = crate::run_exclusively();
     let mut cluster = Cluster::default();
     cluster.add(&[]);
     let seed = cluster[1].address.to_string();
     let started = Instant::now();
     let joining: Vec<_> = (2..=40)
         .map(|number| {
-            // A thread has no name by which the harness would know this test.
+            // Get the cluster name before spawning a thread. The harness derives it from the thread name, and
+            // spawned threads are unnamed.
             let (seed, name) = (seed.clone(), cluster_name());
             std::thread::spawn(move || {
                 Node::start(&format!("n{number}"), &["--join", &seed, "--cluster", &name])
@@ -31,108 +33,109 @@ fn forty_nodes_that_join_at_once_are_ready_within_seven_seconds() {
         })
         .collect();
     for node in joining {
-        cluster.admit(node.join().expect("the node starts"));
+        cluster.adopt(node.join().expect("node should start"));
     }
-    let left = || Duration::from_secs(7).saturating_sub(started.elapsed());
-    cluster.wait_until("forty nodes know each other", left(), || cluster.is_whole());
-    cluster.wait_until("no entry lacks a copy", left(), || cluster.is_replicated());
+    let remaining = || Duration::from_secs(7).saturating_sub(started.elapsed());
+    cluster.wait_until("all forty nodes agree on the membership", remaining(), || cluster.is_converged());
+    cluster.wait_until("all entries are fully replicated", remaining(), || cluster.is_replicated());
 }
 
 #[test]
-fn a_node_whose_seed_is_not_up_serves_alone_in_the_end_and_joins_when_the_seed_comes() {
-    // Nothing listens at one address yet, the other swallows all, and the name is nobody's.
-    let (seed, swallows) = (bind_both().2, bind_both());
-    let join = [format!("localhost:{}", seed.port()), swallows.2.to_string(), "nobody.invalid:8001".into()];
+fn node_starts_alone_and_merges_when_its_seed_comes_up() {
+    // Three bad seeds: one is not listening yet, one never responds, and one does not resolve.
+    let (seed, black_hole) = (unused_address(), bind_unused());
+    let join = [format!("localhost:{}", seed.port()), black_hole.2.to_string(), "nobody.invalid:8001".into()];
     let mut cluster = Cluster::default();
     let started = Instant::now();
-    cluster.admit(Node::start("early", &["--join", &join.join(",")]));
-    cluster.wait_until("it begins a cluster of its own", PATIENCE, || cluster.is_whole());
-    assert!(started.elapsed() >= BEGINS_ALONE_AFTER, "{:?}", started.elapsed());
-    cluster[1].log().only("no member answered: this node begins a cluster");
+    cluster.adopt(Node::start("early", &["--join", &join.join(",")]));
+    cluster.wait_until("the node starts a new cluster", WAIT_TIMEOUT, || cluster.is_converged());
+    assert!(started.elapsed() >= JOIN_TIMEOUT, "{:?}", started.elapsed());
+    cluster[1].log().only("no existing member responded; starting a new cluster");
     cluster[1].put("key", "kept");
     assert_eq!(cluster[1].value("key").as_deref(), Some("kept"));
-    cluster.admit(Node::start_at("late", seed, &[]));
-    cluster.wait_until("the seed is joined", Duration::from_secs(5), || cluster.is_whole());
+    cluster.adopt(Node::start_at("late", seed, &[]));
+    cluster.wait_until("the node joins its seed", Duration::from_secs(5), || cluster.is_converged());
     for node in cluster.running() {
         assert_eq!(node.value("key").as_deref(), Some("kept"), "at {}", node.id);
     }
 }
 
 #[test]
-fn wrong_addresses_among_those_to_join_stop_nobody() {
-    // A web server, a node of another cluster, and a node that connections do not reach.
-    let web = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let web_address = web.local_addr().expect("an address");
+fn bad_seed_addresses_do_not_block_bootstrap() {
+    // Three bad seeds: a web server, a node of another cluster, and a node that is unreachable over TCP.
+    let web = TcpListener::bind("127.0.0.1:0").expect("bind should succeed");
+    let web_address = web.local_addr().expect("listener should have an address");
     std::thread::spawn(move || {
         for mut stream in web.incoming().flatten() {
             let _ = stream.read(&mut [0; 1024]);
             let _ = stream.write_all(b"HTTP/1.0 404 Not Found\r\n\r\nno such page");
         }
     });
-    let stranger = Node::start("x1", &["--cluster", "other"]);
-    let listen = bind_both().2;
+    let outsider = Node::start("x1", &["--cluster", "other"]);
+    let listen = unused_address();
     let proxy = Proxy::start(listen);
-    proxy.deafen();
-    let [first, second] = [(); 2].map(|()| bind_both().2);
+    proxy.blackhole_tcp();
+    let [first, second] = [(); 2].map(|()| unused_address());
     let join =
-        [web_address, stranger.address, proxy.address, first, second].map(|address| address.to_string());
+        [web_address, outsider.address, proxy.address, first, second].map(|address| address.to_string());
     let flags = ["--join", &join.join(",")];
-    let unheard = Node::start_at("n3", listen, &[&flags[..], &["--advertise", &join[2]]].concat());
+    let unreachable = Node::start_at("n3", listen, &[&flags[..], &["--advertise", &join[2]]].concat());
     let mut cluster = Cluster::default();
-    cluster.admit(Node::start_at("n1", first, &flags));
-    cluster.admit(Node::start_at("n2", second, &flags));
-    cluster.wait_until("the two begin a cluster", Duration::from_secs(10), || cluster.is_whole());
+    cluster.adopt(Node::start_at("n1", first, &flags));
+    cluster.adopt(Node::start_at("n2", second, &flags));
+    cluster.wait_until("the two nodes form a cluster", Duration::from_secs(10), || cluster.is_converged());
     cluster[1].put("key", "kept");
     assert_eq!(cluster[2].value("key").as_deref(), Some("kept"));
-    assert_eq!(unheard.read("key").status, 503, "it stays outside");
-    drop(stranger);
+    assert_eq!(unreachable.read("key").status, 503, "the unreachable node should not have joined");
+    drop(outsider);
 }
 
 #[test]
-fn nodes_begin_a_cluster_by_whatever_address_they_know_each_other_and_beside_one_of_another_secret() {
-    let folder = Folder::new();
-    let [ours, other] = ["ours", "other"].map(|name| folder.write(name, &secret()));
-    let stranger = Node::start("x1", &["--cluster-secret-file", &other]);
-    let ports = [(); 2].map(|()| bind_both().2.port());
+fn bootstrap_tolerates_address_aliases_and_a_seed_with_another_secret() {
+    let dir = TempDir::new();
+    let [ours, other] = ["ours", "other"].map(|name| dir.write(name, &secret()));
+    let outsider = Node::start("x1", &["--cluster-secret-file", &other]);
+    let ports = [(); 2].map(|()| unused_address().port());
     let at = |ip: &str| ports.map(|port| format!("{ip}:{port}"));
-    // All of 127.0.0.0/8 leads to this machine.
-    let join = [&at("127.0.0.2")[..], &[stranger.address.to_string()]].concat().join(",");
+    // Use seed addresses that differ from the advertised addresses. The nodes advertise 127.0.0.1, but are
+    // also reachable at the loopback address 127.0.0.2.
+    let join = [&at("127.0.0.2")[..], &[outsider.address.to_string()]].concat().join(",");
     let mut cluster = Cluster::default();
     for (number, advertised) in at("127.0.0.1").iter().enumerate() {
         let listen = SocketAddr::from(([0, 0, 0, 0], ports[number]));
         let flags = ["--cluster-secret-file", &*ours, "--join", &join, "--advertise", advertised];
-        cluster.admit(Node::start_at(&format!("n{}", number + 1), listen, &flags));
+        cluster.adopt(Node::start_at(&format!("n{}", number + 1), listen, &flags));
     }
-    cluster.wait_until("the two begin a cluster", Duration::from_secs(10), || cluster.is_whole());
+    cluster.wait_until("the two nodes form a cluster", Duration::from_secs(10), || cluster.is_converged());
 }
 
 #[test]
-fn a_node_that_the_others_cannot_reach_is_told_so_and_stays_outside() {
+fn unreachable_node_cannot_join_and_logs_why() {
     let mut cluster = Cluster::start(3);
     cluster[1].put("key", "kept");
-    let listen = bind_both().2;
+    let listen = unused_address();
     let proxy = Proxy::start(listen);
-    proxy.deafen();
+    proxy.blackhole_tcp();
     let (seed, advertised) = (cluster[1].address.to_string(), proxy.address.to_string());
     let outside = Node::start_at("n4", listen, &["--join", &seed, "--advertise", &advertised]);
-    let is_told = || outside.log().tail(8).contains("does not reach this node");
-    cluster.wait_until("it is told why it cannot join", PATIENCE, is_told);
-    let alone = crate::measured();
-    let until = Instant::now() + Duration::from_secs(2);
-    while Instant::now() < until {
-        assert!(cluster.is_whole(), "it has become a member");
-        let asked = Instant::now();
+    let logs_reason = || outside.log().tail(8).contains("cannot reach this node");
+    cluster.wait_until("the node logs why it cannot join", WAIT_TIMEOUT, logs_reason);
+    let exclusive = crate::run_exclusively();
+    let deadline = Instant::now() + Duration::from_secs(2);
+    while Instant::now() < deadline {
+        assert!(cluster.is_converged(), "the unreachable node should not have joined");
+        let sent_at = Instant::now();
         assert_eq!(cluster[2].value("key").as_deref(), Some("kept"));
-        assert!(asked.elapsed() < Duration::from_millis(500), "{:?}", asked.elapsed());
+        assert!(sent_at.elapsed() < Duration::from_millis(500), "{:?}", sent_at.elapsed());
     }
-    drop(alone);
-    proxy.mend();
-    cluster.admit(outside);
-    cluster.wait_until("it joins when it can be reached", PATIENCE, || cluster.is_whole());
+    drop(exclusive);
+    proxy.heal();
+    cluster.adopt(outside);
+    cluster.wait_until("the node joins once it is reachable", WAIT_TIMEOUT, || cluster.is_converged());
 }
 
 #[test]
-fn a_first_node_that_is_started_anew_without_seeds_finds_the_others_before_it_answers() {
+fn node_restarted_without_seeds_rejoins_before_serving() {
     let mut cluster = Cluster::start(4);
     let keys: Vec<_> = (0..50).map(|index| format!("kept-{index}")).collect();
     keys.iter().for_each(|key| cluster[2].put(key, "value"));
@@ -141,39 +144,39 @@ fn a_first_node_that_is_started_anew_without_seeds_finds_the_others_before_it_an
     for key in &keys {
         assert_eq!(cluster[1].value(key).as_deref(), Some("value"), "{key}");
     }
-    cluster.wait_until("it is taken back", PATIENCE, || cluster.is_whole());
-    cluster.wait_until("all have two copies again", PATIENCE, || cluster.is_replicated());
+    cluster.wait_until("the node rejoins", WAIT_TIMEOUT, || cluster.is_converged());
+    cluster.wait_until("all entries are fully replicated again", WAIT_TIMEOUT, || cluster.is_replicated());
 }
 
 #[test]
 fn nodes_of_different_clusters_never_mix() {
     let mut cluster = Cluster::start(2);
     let seed = cluster[1].address.to_string();
-    let stranger = Node::start("x1", &["--cluster", "other", "--join", &seed]);
-    let refused = |node: &Node| node.log().text().contains("refused a link");
-    cluster.wait_until("the stranger has been refused", PATIENCE, || refused(&cluster[1]));
-    // A member of the strangers' cluster cannot be greeted from this side either.
-    let join = serde_json::json!({"node_id": "x1", "address": stranger.address});
+    let outsider = Node::start("x1", &["--cluster", "other", "--join", &seed]);
+    let refused = |node: &Node| node.log().text().contains("link rejected");
+    cluster.wait_until("the node of the other cluster is rejected", WAIT_TIMEOUT, || refused(&cluster[1]));
+    // A node from another cluster is also rejected when it is added through the join endpoint.
+    let join = serde_json::json!({"node_id": "x1", "address": outsider.address});
     cluster[1].post("/internal/cluster/join", &join).expect_error(500, "add_node_error");
-    assert_eq!(stranger.view().expect("a view").statuses(), [("x1", "healthy")]);
-    assert!(cluster.is_whole());
+    assert_eq!(outsider.view().expect("node should report its cluster view").statuses(), [("x1", "healthy")]);
+    assert!(cluster.is_converged());
     cluster.add(&[]);
-    cluster.wait_until("friends still join", PATIENCE, || cluster.is_whole());
+    cluster.wait_until("a node of the same cluster still joins", WAIT_TIMEOUT, || cluster.is_converged());
 }
 
 #[test]
-fn a_node_id_that_is_taken_is_refused_with_both_addresses() {
+fn duplicate_node_id_error_shows_both_addresses() {
     let cluster = Cluster::start(2);
     let seed = cluster[1].address.to_string();
-    let mut double = Node::launch("n2", ([127, 0, 0, 1], 0).into(), &["--join", &seed]);
-    let status = double.process().wait(PATIENCE);
+    let mut duplicate = Node::launch("n2", ([127, 0, 0, 1], 0).into(), &["--join", &seed]);
+    let status = duplicate.process().wait(WAIT_TIMEOUT);
     assert_eq!(status.code(), Some(2));
-    let here = double.log().address().expect("it had an address");
-    let said = double.log().text();
-    let last = said.lines().last().expect("a reason");
-    assert!(last.contains("already in use"), "{said}");
-    for word in ["n2", &cluster[2].address.to_string(), &here.to_string(), "--id"] {
+    let duplicate_address = duplicate.log().address().expect("node should log its address");
+    let log_text = duplicate.log().text();
+    let last = log_text.lines().last().expect("log should not be empty");
+    assert!(last.contains("already in use"), "{log_text}");
+    for word in ["n2", &cluster[2].address.to_string(), &duplicate_address.to_string(), "--id"] {
         assert!(last.contains(word), "{word} is missing in {last:?}");
     }
-    cluster.wait_until("the first bearer of the name stays", PATIENCE, || cluster.is_whole());
+    cluster.wait_until("the original n2 remains a member", WAIT_TIMEOUT, || cluster.is_converged());
 }

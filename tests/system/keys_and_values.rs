@@ -1,4 +1,4 @@
-//! What may be a key, what may be a value, and how both come back, from the owner and from everybody else.
+//! Tests which keys and values a node accepts, and that both owners and non-owners return them unchanged.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ const MIB: usize = 1 << 20;
 const VALUE_BYTES_MAX: usize = 8 * MIB;
 const OCTETS: &[(&str, &str)] = &[("accept", "application/octet-stream")];
 
-/// A pair of nodes, a key that only n1 owns and one that only n2 owns; both are used through n1.
+/// Starts two nodes and returns one key owned only by n1 and one owned only by n2. Tests access both through
+/// n1.
 fn local_and_forwarded() -> (Cluster, [String; 2]) {
     let cluster = Cluster::start_with(2, &["--copies", "1"]);
     let keys = [1, 2].map(|number| cluster.key_owned_by(number));
@@ -20,16 +21,16 @@ fn local_and_forwarded() -> (Cluster, [String; 2]) {
 }
 
 fn put_raw(node: &Node, key: &str, query: &str, headers: &[(&str, &str)], value: &[u8]) {
-    let answer = node.request("PUT", &format!("{}{query}", key_path(key)), headers, value);
-    assert_eq!((answer.status, answer.text().as_str()), (204, ""));
+    let response = node.request("PUT", &format!("{}{query}", key_path(key)), headers, value);
+    assert_eq!((response.status, response.text().as_str()), (204, ""));
     assert!(
-        answer.header("etag").is_some_and(|tag| tag.starts_with('"') && tag.ends_with('"')),
-        "{answer:?}"
+        response.header("etag").is_some_and(|tag| tag.starts_with('"') && tag.ends_with('"')),
+        "{response:?}"
     );
 }
 
 #[test]
-fn what_one_node_stores_every_other_reads_and_deletes() {
+fn any_node_can_read_and_delete_any_key() {
     let cluster = Cluster::start(3);
     for writer in 1..=3 {
         for reader in 1..=3 {
@@ -49,8 +50,8 @@ fn what_one_node_stores_every_other_reads_and_deletes() {
             assert_eq!(head.header("etag"), hit.header("etag"));
             let delete = |found: bool| {
                 let deleted = cluster[reader].request("DELETE", &key_path(&key), &[], b"").expect(200);
-                let told = [&deleted["message"], &deleted["key"], &deleted["found"]];
-                assert_eq!(told, [&json!("deleted"), &json!(key), &json!(found)]);
+                let fields = [&deleted["message"], &deleted["key"], &deleted["found"]];
+                assert_eq!(fields, [&json!("deleted"), &json!(key), &json!(found)]);
                 assert!(deleted["node_id"].is_string());
             };
             delete(true);
@@ -65,7 +66,7 @@ fn what_one_node_stores_every_other_reads_and_deletes() {
 }
 
 #[test]
-fn a_batch_answers_in_order_whoever_owns_the_keys() {
+fn batch_results_keep_request_order_across_owners() {
     let cluster = Cluster::start(3);
     let keys: Vec<String> = (0..30).map(|index| format!("batched {index}")).collect();
     let mut operations: Vec<Value> =
@@ -74,9 +75,9 @@ fn a_batch_answers_in_order_whoever_owns_the_keys() {
     operations.insert(19, json!({"op": "shout", "key": "what"}));
     operations.push(json!({"op": "get", "key": keys[3]}));
     operations.push(json!({"op": "delete", "key": keys[4]}));
-    let answer = cluster[2].post("/api/v1/batch", &json!({"operations": operations})).expect(200);
-    assert_eq!(answer["node_id"], "n2");
-    let results = answer["results"].as_array().expect("results");
+    let response = cluster[2].post("/api/v1/batch", &json!({"operations": operations})).expect(200);
+    assert_eq!(response["node_id"], "n2");
+    let results = response["results"].as_array().expect("results should be an array");
     assert_eq!(results.len(), operations.len());
     let mut primaries = std::collections::BTreeSet::new();
     for (operation, result) in operations.iter().zip(results) {
@@ -87,31 +88,35 @@ fn a_batch_answers_in_order_whoever_owns_the_keys() {
         assert_eq!(result["key"], operation["key"]);
         let status = if operation["key"] == "absent" { 404 } else { 200 };
         assert_eq!(result["status"], status, "{result}");
-        // Any of them: in the first moments of a table the primary may not be sure yet that it has everything.
-        let owners = cluster.owners_of(operation["key"].as_str().expect("a key"));
-        assert!(owners.iter().any(|owner| result["node_id"] == *owner), "{owners:?} own the key of {result}");
+        // Accept a response from any owner. Right after a ring change, the primary may be unable to serve the
+        // key locally.
+        let owners = cluster.owners_of(operation["key"].as_str().expect("key should be a string"));
+        assert!(
+            owners.iter().any(|owner| result["node_id"] == *owner),
+            "{result} should come from one of the owners {owners:?}"
+        );
         primaries.extend(owners.into_iter().next());
     }
-    assert_eq!(primaries.len(), 3, "thirty keys have {primaries:?} as primaries");
+    assert_eq!(primaries.len(), 3, "keys should span all three primaries, got {primaries:?}");
     assert_eq!(results[32]["value"], keys[3]);
     assert_eq!([&results[33]["message"], &results[33]["found"]], [&json!("deleted"), &json!(true)]);
 }
 
 #[test]
-fn a_batch_takes_a_thousand_operations_and_not_one_more() {
+fn batch_accepts_at_most_a_thousand_operations() {
     let cluster = Cluster::start(2);
     let gets = |count: usize| -> Value {
         let gets: Vec<_> = (0..count).map(|index| json!({"op": "get", "key": index.to_string()})).collect();
         json!({ "operations": gets })
     };
-    let answer = cluster[1].post("/api/v1/batch", &gets(1000)).expect(200);
-    assert_eq!(answer["results"].as_array().map(Vec::len), Some(1000));
+    let response = cluster[1].post("/api/v1/batch", &gets(1000)).expect(200);
+    assert_eq!(response["results"].as_array().map(Vec::len), Some(1000));
     cluster[1].post("/api/v1/batch", &gets(1001)).expect_error(413, "too_large");
     assert_eq!(cluster[1].post("/api/v1/batch", &gets(0)).expect(200)["results"], json!([]));
 }
 
 #[test]
-fn values_from_nothing_to_the_longest_come_back_as_they_were_and_a_longer_one_changes_nothing() {
+fn values_round_trip_up_to_the_size_limit() {
     let (cluster, keys) = local_and_forwarded();
     for key in &keys {
         for bytes in [0, 1, 65 << 10, MIB, VALUE_BYTES_MAX] {
@@ -120,7 +125,7 @@ fn values_from_nothing_to_the_longest_come_back_as_they_were_and_a_longer_one_ch
             for node in cluster.running() {
                 let read = node.request("GET", &key_path(key), OCTETS, b"");
                 assert_eq!((read.status, read.body.len()), (200, bytes), "at {}", node.id);
-                assert!(read.body == value, "{bytes} bytes came back changed at {}", node.id);
+                assert!(read.body == value, "value of {bytes} bytes is corrupted at {}", node.id);
             }
             let text = "x".repeat(bytes);
             assert_eq!(cluster[1].put_json(key, &json!({"value": text})).expect(200)["value"], text);
@@ -132,14 +137,14 @@ fn values_from_nothing_to_the_longest_come_back_as_they_were_and_a_longer_one_ch
         let long = vec![b'x'; VALUE_BYTES_MAX + 1];
         let raw = cluster[1].request("PUT", &key_path(key), &[], &long);
         assert!(raw.expect_error(413, "too_large").contains("8388608"));
-        let text = String::from_utf8(long).expect("ASCII");
+        let text = String::from_utf8(long).expect("value should be ASCII");
         cluster[1].put_json(key, &json!({"value": text})).expect_error(413, "too_large");
         assert_eq!(cluster[2].value(key).as_deref(), Some("kept"));
     }
 }
 
 #[test]
-fn the_longest_value_is_what_the_flag_says() {
+fn max_value_size_is_enforced() {
     let mut cluster = Cluster::default();
     cluster.add(&["--max-value-size", "1KiB"]);
     put_raw(&cluster[1], "key", "", &[], &[7; 1024]);
@@ -147,7 +152,7 @@ fn the_longest_value_is_what_the_flag_says() {
 }
 
 #[test]
-fn bytes_that_are_not_text_are_base64_in_json() {
+fn binary_values_are_base64_in_json() {
     let (cluster, keys) = local_and_forwarded();
     for key in &keys {
         put_raw(&cluster[1], key, "", &[], &[0xff, 0x00, 0xfe]);
@@ -159,7 +164,7 @@ fn bytes_that_are_not_text_are_base64_in_json() {
 }
 
 #[test]
-fn content_types_come_back_and_accept_chooses_between_json_and_bytes() {
+fn content_type_round_trips_and_accept_selects_the_format() {
     let (cluster, keys) = local_and_forwarded();
     let png = ("content-type", "image/png; note=\"a b\"");
     for key in &keys {
@@ -181,7 +186,8 @@ fn content_types_come_back_and_accept_chooses_between_json_and_bytes() {
                 assert_eq!(read.json()["value"], "pixels");
             }
         }
-        // A JSON string is text, and no Content-Type at all means octets.
+        // A JSON string is stored as text. A body without `Content-Type` is stored as
+        // `application/octet-stream`.
         cluster[1].put(key, "text");
         let read = cluster[1].request("GET", &key_path(key), &[("accept", "text/plain")], b"");
         assert_eq!((read.header("content-type"), &*read.text()), (Some("text/plain; charset=utf-8"), "text"));
@@ -192,19 +198,19 @@ fn content_types_come_back_and_accept_chooses_between_json_and_bytes() {
 }
 
 #[test]
-fn a_ttl_is_told_and_ends_the_entry() {
+fn ttl_is_reported_and_expires_the_entry() {
     let (cluster, keys) = local_and_forwarded();
     for key in &keys {
         cluster[1].put_json(key, &json!({"value": "brief", "ttl": 90})).expect(200);
         let read = cluster[1].read(key);
-        let left = read.expect(200)["ttl"].as_f64().expect("a ttl");
-        assert!(left > 80.0 && left <= 90.0, "{left}");
+        let remaining = read.expect(200)["ttl"].as_f64().expect("response should have a TTL");
+        assert!(remaining > 80.0 && remaining <= 90.0, "{remaining}");
         let age =
             read.header("cache-control").and_then(|text| text.strip_prefix("private, no-cache, max-age="));
         assert!(age.and_then(|text| text.parse().ok()).is_some_and(|age: u32| (80..=90).contains(&age)));
         put_raw(&cluster[1], key, "?ttl=0.4", &[], b"briefer");
         assert_eq!(cluster[2].value(key).as_deref(), Some("briefer"));
-        cluster.wait_until("it has expired", Duration::from_secs(2), || cluster[1].value(key).is_none());
+        cluster.wait_until("the entry expires", Duration::from_secs(2), || cluster[1].value(key).is_none());
         cluster[1].put(key, "for ever");
         let read = cluster[1].read(key);
         assert!(read.expect(200)["ttl"].is_null());
@@ -223,7 +229,7 @@ fn keys_may_be_any_text_of_1_to_1024_bytes() {
         let read = cluster[2].read(key).expect(200);
         assert_eq!([&read["key"], &read["value"]], [&json!(key), &json!(index.to_string())]);
     }
-    // A slash means the same with and without its escape, and a plus is a plus.
+    // A slash in a key does not have to be percent-encoded, and `+` is not decoded as a space.
     assert_eq!(cluster[1].get("/api/v1/cache/a/b/c").expect(200)["key"], "a/b/c");
     assert_eq!(cluster[1].get("/api/v1/cache/+%26?x").status, 404);
     let slot = |key: &str| {
@@ -231,12 +237,12 @@ fn keys_may_be_any_text_of_1_to_1024_bytes() {
         cluster[1].get(&path).expect(200)["slot"].as_u64()
     };
     assert_eq!(slot("{user:7}.name"), slot("{user:7}.age"));
-    // By hand, from the specification of Redis Cluster: the CRC16 of "123456789" is 0x31C3.
+    // Test vector from the Redis Cluster specification: the CRC16 of "123456789" is 0x31C3.
     assert_eq!(slot("123456789"), Some(0x31C3));
 }
 
 #[test]
-fn what_is_no_key_is_refused() {
+fn empty_and_oversized_keys_are_rejected() {
     let cluster = Cluster::start(1);
     for path in [String::new(), "k".repeat(1025), "%FF".repeat(1025), "🐟".repeat(257)] {
         let path = format!("/api/v1/cache/{path}");
@@ -244,7 +250,7 @@ fn what_is_no_key_is_refused() {
             cluster[1].request(method, &path, &[], b"").expect_error(400, "invalid_request");
         }
     }
-    // Not percent-encodings, so they stand for themselves.
+    // Invalid percent-encodings are treated literally.
     for path in ["100%", "%zz"] {
         assert_eq!(cluster[1].get(&format!("/api/v1/cache/{path}")).expect(404)["key"], path);
     }

@@ -1,8 +1,8 @@
-//! Logs that cannot be written: a full disk, a reader that has gone, a reader that does not read. Nothing else may suffer.
+//! Tests that logging failures (a full disk, a closed pipe or a stalled reader) do not affect normal
+//! operation.
 
 use std::fs::File;
 use std::io::{PipeReader, PipeWriter, Read, Write, pipe};
-use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -10,38 +10,42 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::cluster::Cluster;
-use crate::files::Folder;
+use crate::files::TempDir;
 use crate::needs::Need::Tool;
-use crate::needs::lacks;
+use crate::needs::skip_if_missing;
 use crate::node::{Node, cluster_name};
-use crate::process::{PATIENCE, Process, Signal, binary, poll, run};
-use crate::proxy::bind_both;
+use crate::ports::unused_address;
+use crate::process::{Process, Signal, WAIT_TIMEOUT, binary, poll, run};
 
-const LOST: &str = "shoal_log_lines_dropped_total";
-/// Flags with which every task of a node logs whatever it can.
-const LOUD: [&str; 3] = ["--log", "trace", "--access-log"];
-/// Longer than a node that leaves takes, however little of its log can be written.
-const PROMPTLY: Duration = Duration::from_secs(6);
+const DROPPED_LINES: &str = "shoal_log_lines_dropped_total";
+/// Flags for the most verbose logging.
+const VERBOSE: [&str; 3] = ["--log", "trace", "--access-log"];
+/// The maximum time that a graceful shutdown may take, even if log writes are blocked.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// What stands in the way of a log.
+/// A reason why the log cannot be written.
 #[derive(Clone, Copy, Debug)]
-enum Trouble {
+enum LogFault {
     FullDisk,
     ReaderGone,
     ReaderStalled,
 }
 
-/// Standard error that is in trouble from the start, and what keeps it so.
-fn troubled(trouble: Trouble) -> (Stdio, Option<PipeReader>) {
-    match trouble {
-        Trouble::FullDisk => (File::options().write(true).open("/dev/full").expect("/dev/full").into(), None),
-        Trouble::ReaderGone => {
-            let (reader, writer) = pipe().expect("a pipe");
+/// Returns a stderr handle on which writes fail or block, depending on `fault`. For `ReaderStalled`, also
+/// returns the read end of the pipe, which the caller must keep open.
+fn faulty_stderr(fault: LogFault) -> (Stdio, Option<PipeReader>) {
+    match fault {
+        LogFault::FullDisk => (
+            File::options().write(true).open("/dev/full").expect("/dev/full should be writable").into(),
+            None,
+        ),
+        LogFault::ReaderGone => {
+            let (reader, writer) = pipe().expect("pipe should be created");
             drop(reader);
             (writer.into(), None)
         }
-        Trouble::ReaderStalled => {
-            let (reader, writer) = pipe().expect("a pipe");
+        LogFault::ReaderStalled => {
+            let (reader, writer) = pipe().expect("pipe should be created");
             fill(&writer);
             (writer.into(), Some(reader))
         }
@@ -50,43 +54,40 @@ fn troubled(trouble: Trouble) -> (Stdio, Option<PipeReader>) {
 
 /// Keeps a pipe full until its reader is dropped.
 fn fill(pipe: &PipeWriter) {
-    let mut pipe = pipe.try_clone().expect("another handle");
+    let mut pipe = pipe.try_clone().expect("pipe should be cloned");
     std::thread::spawn(move || while pipe.write_all(&[b'\n'; 4096]).is_ok() {});
-    // Until it is: nothing tells when a pipe is full, and a little room more or less does not matter.
+    // Give the thread time to fill the pipe. There is no way to detect a full pipe, but a nearly full one is
+    // sufficient.
     std::thread::sleep(Duration::from_millis(50));
 }
 
-fn free_address() -> SocketAddr {
-    bind_both().2
-}
-
-fn start_troubled(cluster: &mut Cluster, trouble: Trouble, flags: &[&str]) -> Option<PipeReader> {
-    let (log, kept) = troubled(trouble);
+fn start_with_log_fault(cluster: &mut Cluster, fault: LogFault, flags: &[&str]) -> Option<PipeReader> {
+    let (log, reader) = faulty_stderr(fault);
     let id = format!("n{}", cluster.running().count() + 1);
     let seed = cluster.running().next().map(|node| node.address.to_string());
     let join = seed.as_deref().map_or(vec![], |seed| vec!["--join", seed]);
-    cluster.admit(Node::start_logging_to(log, &id, free_address(), &[flags, &join].concat()));
-    kept
+    cluster.adopt(Node::start_logging_to(log, &id, unused_address(), &[flags, &join].concat()));
+    reader
 }
 
 #[test]
-fn nodes_whose_logs_cannot_be_written_do_all_of_their_work() {
-    const WELL: usize = 1;
+fn nodes_keep_working_when_logs_are_unwritable() {
+    const HEALTHY: usize = 1;
     const KEYS: usize = 60;
-    let mut cluster = Cluster::start(WELL);
-    let troubles = [Trouble::FullDisk, Trouble::ReaderGone, Trouble::ReaderStalled];
-    let _kept = troubles.map(|trouble| start_troubled(&mut cluster, trouble, &LOUD));
-    let troubled = WELL + 1..=WELL + troubles.len();
-    cluster.wait_until("all know all", PATIENCE, || cluster.is_whole());
+    let mut cluster = Cluster::start(HEALTHY);
+    let faults = [LogFault::FullDisk, LogFault::ReaderGone, LogFault::ReaderStalled];
+    let _reader = faults.map(|fault| start_with_log_fault(&mut cluster, fault, &VERBOSE));
+    let faulty_nodes = HEALTHY + 1..=HEALTHY + faults.len();
+    cluster.wait_until("all nodes agree on the membership", WAIT_TIMEOUT, || cluster.is_converged());
     for index in 0..KEYS {
         cluster[1 + index % 4].put(&format!("key-{index}"), "value");
     }
     let late = cluster.add(&[]);
-    cluster.wait_until("the newcomer is known", PATIENCE, || cluster.is_whole());
+    cluster.wait_until("the new node joins", WAIT_TIMEOUT, || cluster.is_converged());
     cluster.kill(late);
-    cluster.wait_until("its death is known", PATIENCE, || {
-        let living = ["n1", "n2", "n3", "n4"].map(|id| (id, "healthy"));
-        cluster.agrees_on(&[&living[..], &[("n5", "unhealthy")]].concat())
+    cluster.wait_until("the survivors declare the node dead", WAIT_TIMEOUT, || {
+        let alive = ["n1", "n2", "n3", "n4"].map(|id| (id, "healthy"));
+        cluster.agrees_on(&[&alive[..], &[("n5", "unhealthy")]].concat())
     });
     for node in cluster.running() {
         for index in 0..KEYS {
@@ -94,93 +95,99 @@ fn nodes_whose_logs_cannot_be_written_do_all_of_their_work() {
         }
     }
     let long_key = "k".repeat(900);
-    for number in troubled.clone() {
-        cluster.wait_until("it counts what it could not log", PATIENCE, || {
+    for number in faulty_nodes.clone() {
+        cluster.wait_until("the node counts dropped log lines", WAIT_TIMEOUT, || {
             (0..100).for_each(|_| cluster[number].put(&long_key, "value"));
-            cluster[number].metric(LOST) > 0
+            cluster[number].metric(DROPPED_LINES) > 0
         });
     }
-    for number in troubled {
-        cluster.ask_to_leave(number);
+    for number in faulty_nodes {
+        cluster.request_shutdown(number);
         let node = cluster.node(number);
         node.set_running(false);
-        assert_eq!(node.process().wait(PROMPTLY).code(), Some(0), "{:?}", troubles[number - WELL - 1]);
+        assert_eq!(node.process().wait(EXIT_TIMEOUT).code(), Some(0), "{:?}", faults[number - HEALTHY - 1]);
     }
     for index in 0..KEYS {
-        assert_eq!(cluster[WELL].value(&format!("key-{index}")).as_deref(), Some("value"));
+        assert_eq!(cluster[HEALTHY].value(&format!("key-{index}")).as_deref(), Some("value"));
     }
 }
 
 #[test]
-fn what_could_not_be_logged_is_told_once_the_reader_reads_again() {
+fn dropped_log_lines_are_reported_when_the_reader_resumes() {
     let mut cluster = Cluster::default();
-    let (mut reader, writer) = pipe().expect("a pipe");
-    cluster.admit(Node::start_logging_to(writer, "n1", free_address(), &["--access-log"]));
+    let (mut reader, writer) = pipe().expect("pipe should be created");
+    cluster.adopt(Node::start_logging_to(writer, "n1", unused_address(), &["--access-log"]));
     let key = "k".repeat(900);
     let mut requests = 0;
-    cluster.wait_until("lines are lost", PATIENCE, || {
+    cluster.wait_until("log lines are dropped", WAIT_TIMEOUT, || {
         for _ in 0..100 {
             cluster[1].put(&key, "value");
         }
         requests += 100;
-        cluster[1].metric(LOST) > 0
+        cluster[1].metric(DROPPED_LINES) > 0
     });
-    // Lines of requests take no room from others.
+    // Add a node, so that n1 logs lines that are not part of the access log. n1 must write these lines even
+    // while it is dropping access log lines.
     let other = cluster.add(&[]);
-    cluster.wait_until("the newcomer is known", PATIENCE, || cluster.is_whole());
-    let lost = cluster[1].metric(LOST);
+    cluster.wait_until("the new node joins", WAIT_TIMEOUT, || cluster.is_converged());
+    let dropped = cluster[1].metric(DROPPED_LINES);
     let reading = std::thread::spawn(move || {
         let mut text = String::new();
-        reader.read_to_string(&mut text).expect("the log is text");
+        reader.read_to_string(&mut text).expect("log should be UTF-8");
         text
     });
-    // Not before the thread has caught up: the lines of the end belong to the log, too.
+    // Let the reader catch up before stopping the node, so that the shutdown lines are not dropped.
     std::thread::sleep(Duration::from_millis(500));
     assert!(cluster.terminate(1).success());
-    let text = reading.join().expect("the log is read");
+    let text = reading.join().expect("log reader should not panic");
     let parsed = text.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|_| panic!("{line}")));
     let lines: Vec<Value> = parsed.collect();
     let with = |message: &str| lines.iter().filter(|line| line["message"] == message).collect::<Vec<_>>();
-    assert_eq!(with("request").len() as u64 + lost, requests, "each line is written or counted");
-    let told = with("log lines could not be written");
-    assert_eq!(told.len(), 1, "{told:?}");
-    assert_eq!((&told[0]["lines"], &told[0]["level"]), (&lost.into(), &"WARN".into()));
-    assert_eq!(with("stopped").len(), 1, "what was logged at the end is in the log");
+    assert_eq!(
+        with("request").len() as u64 + dropped,
+        requests,
+        "every line should be written or counted as dropped"
+    );
+    let warnings = with("log lines dropped");
+    assert_eq!(warnings.len(), 1, "{warnings:?}");
+    assert_eq!((&warnings[0]["lines"], &warnings[0]["level"]), (&dropped.into(), &"WARN".into()));
+    assert_eq!(with("stopped").len(), 1, "shutdown lines should be flushed");
     assert_eq!(with("member up").len(), 1, "{}", cluster[other].log().tail(5));
 }
 
 #[test]
-fn a_node_that_cannot_run_ends_with_2_whatever_its_log_is() {
+fn startup_failure_sets_exit_code_even_if_log_is_unwritable() {
     let cluster = Cluster::start(1);
     let taken = cluster[1].address.to_string();
-    for trouble in [Trouble::FullDisk, Trouble::ReaderGone, Trouble::ReaderStalled] {
-        let free = free_address().to_string();
+    for fault in [LogFault::FullDisk, LogFault::ReaderGone, LogFault::ReaderStalled] {
+        let free = unused_address().to_string();
         let name = cluster_name();
         let other = ["node", "--id", "n1", "--listen", &*free, "--join", &*taken, "--cluster", &*name];
         for arguments in [&["node", "--listen", &*taken][..], &other] {
-            let (log, _kept) = troubled(trouble);
+            let (log, _reader) = faulty_stderr(fault);
             let mut command = Command::new(binary());
             let mut process = Process::of(command.args(arguments).stdout(Stdio::null()).stderr(log));
-            assert_eq!(process.wait(PROMPTLY).code(), Some(2), "{trouble:?} {arguments:?}");
+            assert_eq!(process.wait(EXIT_TIMEOUT).code(), Some(2), "{fault:?} {arguments:?}");
         }
     }
 }
 
 #[test]
-fn a_fatal_error_has_the_shape_of_the_log() {
+fn fatal_error_uses_the_log_format() {
     let cluster = Cluster::start(1);
     let join = cluster[1].address.to_string();
-    let mut namesake = Node::launch("n1", ([127, 0, 0, 1], 0).into(), &["--join", &join, "--log", "off"]);
-    assert_eq!(namesake.process().wait(PATIENCE).code(), Some(2));
-    let text = namesake.log().text();
+    let mut duplicate = Node::launch("n1", ([127, 0, 0, 1], 0).into(), &["--join", &join, "--log", "off"]);
+    assert_eq!(duplicate.process().wait(WAIT_TIMEOUT).code(), Some(2));
+    let text = duplicate.log().text();
     let line: Value = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error} in {text}"));
     assert_eq!((&line["level"], &line["node_id"]), (&"ERROR".into(), &"n1".into()));
     assert!(line["message"].as_str().is_some_and(|text| text.contains("already in use")), "{line}");
 }
 
-/// A node with this many threads and processes to its user; none besides, unless the tests run without privileges.
-fn with_processes(limit: usize, folder: &Folder) -> Process {
-    let shoal = folder.path("shoal");
+/// Starts a node whose user is limited to `limit` processes and threads. When run as root, switches to an
+/// unused UID so that no other process counts toward the limit.
+fn spawn_with_nproc_limit(limit: usize, dir: &TempDir) -> Process {
+    let shoal = dir.path("shoal");
     let mut command = Command::new("prlimit");
     command.arg(format!("--nproc={limit}")).arg(shoal);
     command.args(["node", "--listen", "127.0.0.1:0", "--join", "localhost:1", "--log-format", "json"]);
@@ -191,43 +198,42 @@ fn with_processes(limit: usize, folder: &Folder) -> Process {
 }
 
 #[test]
-fn a_node_that_may_not_start_its_threads_says_so_and_ends_or_runs_with_fewer() {
-    if lacks(&[Tool("prlimit")]) {
+fn node_under_a_thread_limit_runs_or_exits_cleanly() {
+    if skip_if_missing(&[Tool("prlimit")]) {
         return;
     }
-    let folder = Folder::new();
-    std::fs::copy(binary(), folder.path("shoal")).expect("a copy that others may run");
-    let mut ended = 0;
+    let dir = TempDir::new();
+    std::fs::copy(binary(), dir.path("shoal")).expect("binary should be copied");
+    let mut failed_starts = 0;
     for limit in 1..=8 {
-        let mut node = with_processes(limit, &folder);
-        let started = poll(PATIENCE, || node.exit_status().is_some() || node.log().address().is_some());
+        let mut node = spawn_with_nproc_limit(limit, &dir);
+        let started = poll(WAIT_TIMEOUT, || node.exit_status().is_some() || node.log().address().is_some());
         assert!(started, "limit {limit}: {}", node.log().text());
         if node.log().address().is_some() {
-            let alone = || {
-                !node.log().with_message("not joined yet; answering no requests and trying again").is_empty()
-            };
-            assert!(poll(PATIENCE, alone), "limit {limit}: {}", node.log().text());
+            let is_joining =
+                || !node.log().with_message("not joined yet; rejecting requests and retrying").is_empty();
+            assert!(poll(WAIT_TIMEOUT, is_joining), "limit {limit}: {}", node.log().text());
             node.signal(Signal::TERM);
-            assert_eq!(node.wait(PROMPTLY).code(), Some(0), "limit {limit}: {}", node.log().text());
+            assert_eq!(node.wait(EXIT_TIMEOUT).code(), Some(0), "limit {limit}: {}", node.log().text());
         } else {
-            assert_eq!(node.wait(PROMPTLY).code(), Some(2), "limit {limit}: {}", node.log().text());
+            assert_eq!(node.wait(EXIT_TIMEOUT).code(), Some(2), "limit {limit}: {}", node.log().text());
             assert!(node.log().text().contains("threads"), "limit {limit}: {}", node.log().text());
-            ended += 1;
+            failed_starts += 1;
         }
         assert!(!node.log().text().contains("panicked"), "limit {limit}: {}", node.log().text());
     }
-    assert!(ended > 0, "some of these limits are too low for a node");
+    assert!(failed_starts > 0, "some limits should be too low to start a node");
 }
 
-/// The same with standard output instead of the log.
+/// Runs a command with `output` as its stdout. Returns its exit code and stderr.
 fn run_with_output(output: Stdio, arguments: &[&str]) -> (Option<i32>, String) {
     let mut command = Command::new(binary());
     let mut process = Process::of(command.args(arguments).stdout(output).stderr(Stdio::piped()));
-    (process.wait(PATIENCE).code(), process.log().text())
+    (process.wait(WAIT_TIMEOUT).code(), process.log().text())
 }
 
 #[test]
-fn a_command_whose_output_cannot_be_written_fails_and_says_why() {
+fn command_fails_when_stdout_is_unwritable() {
     let cluster = Cluster::start(1);
     cluster[1].put("key", "value");
     let node = cluster[1].address.to_string();
@@ -241,50 +247,54 @@ fn a_command_whose_output_cannot_be_written_fails_and_says_why() {
         &["--version"],
     ];
     for command in commands {
-        let (code, errors) = run_with_output(troubled(Trouble::FullDisk).0, command);
+        let (code, errors) = run_with_output(faulty_stderr(LogFault::FullDisk).0, command);
         assert_eq!(
             (code, &*errors),
-            (Some(1), "shoal: standard output: No space left on device (os error 28)")
+            (Some(1), "shoal: cannot write to stdout: No space left on device (os error 28)")
         );
     }
     for command in [&["get", "key", "--node", &node][..], &["secret"]] {
-        let (code, errors) = run_with_output(troubled(Trouble::ReaderGone).0, command);
-        assert_eq!((code, &*errors), (Some(1), ""), "{command:?}: what was asked for did not arrive");
+        let (code, errors) = run_with_output(faulty_stderr(LogFault::ReaderGone).0, command);
+        assert_eq!((code, &*errors), (Some(1), ""), "{command:?} should fail if its output is lost");
     }
 }
 
 #[test]
-fn a_command_that_fails_says_so_by_its_exit_code_where_it_cannot_be_read() {
-    let nowhere = free_address().to_string();
-    for trouble in [Trouble::FullDisk, Trouble::ReaderGone] {
+fn failed_command_sets_exit_code_when_stderr_is_unwritable() {
+    let closed = unused_address().to_string();
+    for fault in [LogFault::FullDisk, LogFault::ReaderGone] {
         for (arguments, code) in [
-            (&["get", "key", "--node", &*nowhere][..], 3),
+            (&["get", "key", "--node", &*closed][..], 3),
             (&["get", "key", "--node", "8001"], 2),
             (&["put"], 2),
             (&["key", "a name"], 2),
             (&["key", "name"], 1),
         ] {
             let mut command = Command::new(binary());
-            command.args(arguments).stdout(Stdio::piped()).stderr(troubled(trouble).0);
+            command.args(arguments).stdout(Stdio::piped()).stderr(faulty_stderr(fault).0);
             let mut process = Process::of(&mut command);
-            assert_eq!(process.wait(PATIENCE).code(), Some(code), "{trouble:?} {arguments:?}");
-            assert_eq!(process.output().text(), "", "{arguments:?}: a line for a key that was not shown");
+            assert_eq!(process.wait(WAIT_TIMEOUT).code(), Some(code), "{fault:?} {arguments:?}");
+            assert_eq!(
+                process.output().text(),
+                "",
+                "{arguments:?}: no key file line should be printed if the key could not be shown"
+            );
         }
     }
 }
 
 #[test]
-fn a_demo_whose_output_is_not_read_stops_when_told() {
+fn demo_stops_on_sigterm_when_stdout_is_blocked() {
     let port = (20_005..30_000)
         .step_by(10)
         .find(|port| (0..2).all(|next| std::net::TcpListener::bind(("127.0.0.1", port + next)).is_ok()));
-    let port = port.expect("two free ports").to_string();
-    let (output, _kept) = troubled(Trouble::ReaderStalled);
+    let port = port.expect("two adjacent ports should be free").to_string();
+    let (output, _reader) = faulty_stderr(LogFault::ReaderStalled);
     let mut command = Command::new(binary());
     command.args(["demo", "--nodes", "2", "--port", &port]).stdout(output).stderr(Stdio::piped());
     let mut demo = Process::of(&mut command);
     let node = format!("127.0.0.1:{port}");
-    assert!(poll(PATIENCE, || run(&["nodes", "--node", &node]).code == 0), "{}", demo.log().text());
+    assert!(poll(WAIT_TIMEOUT, || run(&["nodes", "--node", &node]).code == 0), "{}", demo.log().text());
     demo.signal(Signal::TERM);
-    assert!(demo.wait(PATIENCE).success());
+    assert!(demo.wait(WAIT_TIMEOUT).success());
 }

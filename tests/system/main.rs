@@ -1,53 +1,55 @@
-//! Whole clusters as their users meet them: real processes, real sockets on loopback, real signals.
+//! End-to-end tests of whole clusters, with real processes, loopback sockets and signals.
 //!
-//! Every wait has a deadline, and a sleep stands only where the scenario is a duration.
+//! Every wait has a deadline. Tests sleep only where elapsed time is part of the scenario.
 
 mod access;
 mod admission;
-mod authorities;
+mod api;
+mod ca_rotation;
 mod command_line;
 mod conditional;
-mod cost;
 mod datagrams;
+mod doc_examples;
 mod doctor;
-mod edits;
 mod environment;
 mod events;
 mod failures;
-mod fields;
 mod files;
 mod firewall;
 mod formation;
-mod interface;
+mod full_cache;
+mod handoff;
+mod http_conformance;
 mod keys_and_values;
 mod limits;
 mod link_abuse;
 mod logs;
+mod malformed_http;
 mod memory;
-mod moving;
-mod pages;
+mod mitm;
+mod partition;
 mod poison;
 mod proxy;
 mod quorum;
 mod readiness;
 mod redis;
-mod relay;
 mod replication;
+mod request_cost;
+mod rmw;
 mod sdk;
 mod secret;
 mod settings;
-mod split;
-mod stopping;
-mod strangers;
+mod shutdown;
 mod tls;
 mod traces;
 
 use parking_lot::{Mutex, MutexGuard};
-// For the modules of the tests.
-use shoal_kit::{cluster, http, namespace, needs, node, process};
+// Imported here so that test modules can use `crate::` paths.
+use shoal_kit::{cluster, http, namespace, needs, node, ports, process};
 
-/// Held by tests that measure time or start many processes, so that they do not disturb each other.
-fn measured() -> MutexGuard<'static, ()> {
-    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-    ONE_AT_A_TIME.lock()
+/// Serializes tests that are timing-sensitive or start many processes, so that they do not interfere with
+/// each other.
+fn run_exclusively() -> MutexGuard<'static, ()> {
+    static LOCK: Mutex<()> = Mutex::new(());
+    LOCK.lock()
 }

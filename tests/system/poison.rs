@@ -1,21 +1,22 @@
-//! What one client stores, however long its parts, costs the others nothing.
+//! Oversized values and metadata stored by one client must not affect other clients.
 
 use serde_json::json;
 
 use crate::cluster::Cluster;
 use crate::http;
 use crate::node::{Node, batch, key_path};
-use crate::process::PATIENCE;
+use crate::process::WAIT_TIMEOUT;
 
-/// The longest Content-Type that is stored. With one of 60 KB, which a header may have, entries were lost.
+/// The maximum length of a stored `Content-Type`. Before this limit existed, a 60 KB `Content-Type` header
+/// could cause the loss of entries.
 const TYPE_BYTES: usize = 256;
 
-/// Stores values of one byte under keys of one slot, each with the longest type.
+/// Stores one-byte values in a single slot, each with a maximum-length `Content-Type`.
 fn poison(node: &Node, count: usize) {
     let content_type = format!("a/{}", "x".repeat(TYPE_BYTES - 2));
     for key in poisoned(count) {
-        let answer = node.request("PUT", &key_path(&key), &[("content-type", &content_type)], b"1");
-        assert_eq!(answer.status, 204, "{}", answer.text());
+        let response = node.request("PUT", &key_path(&key), &[("content-type", &content_type)], b"1");
+        assert_eq!(response.status, 204, "{}", response.text());
     }
 }
 
@@ -30,33 +31,35 @@ fn ordinary(count: usize) -> Vec<String> {
 fn write_all(node: &Node, keys: &[String]) {
     for chunk in keys.chunks(1000) {
         let puts: Vec<_> = chunk.iter().map(|key| json!({"op": "put", "key": key, "value": "v"})).collect();
-        let results = batch(node.address, &puts).expect("an answer");
+        let results = batch(node.address, &puts).expect("node should respond");
         assert!(results.iter().all(|result| result["status"] == 200), "{:?}", results.first());
     }
 }
 
-/// How many of the keys are not found, or not read.
+/// Reads each key and returns the number of misses and errors.
 fn lost(node: &Node, keys: &[String]) -> usize {
     let gets =
         |chunk: &[String]| -> Vec<_> { chunk.iter().map(|key| json!({"op": "get", "key": key})).collect() };
-    let results = keys.chunks(1000).flat_map(|chunk| batch(node.address, &gets(chunk)).expect("an answer"));
+    let results =
+        keys.chunks(1000).flat_map(|chunk| batch(node.address, &gets(chunk)).expect("node should respond"));
     results.filter(|result| result["status"] != 200).inspect(|result| eprintln!("{result}")).count()
 }
 
 #[test]
-fn the_longest_types_of_one_tag_cost_no_ordinary_key_when_a_node_joins_one_leaves_and_one_dies() {
+fn long_content_types_lose_no_key_across_join_leave_and_crash() {
     let flags = ["--max-memory", "128MiB"];
     let mut cluster = Cluster::start_with(2, &flags);
     let keys = ordinary(3000);
     poison(&cluster[1], 300);
     write_all(&cluster[1], &keys);
     let third = cluster.add(&flags);
-    cluster.wait_until("the third is up to date", PATIENCE, || cluster.is_whole() && cluster.is_replicated());
+    cluster.wait_until("n3 is in sync", WAIT_TIMEOUT, || cluster.is_converged() && cluster.is_replicated());
     assert!(cluster.terminate(1).success(), "{}", cluster[1].log().tail(8));
-    cluster
-        .wait_until("the copies are made again", PATIENCE, || cluster.is_whole() && cluster.is_replicated());
+    cluster.wait_until("all entries are fully replicated again", WAIT_TIMEOUT, || {
+        cluster.is_converged() && cluster.is_replicated()
+    });
     cluster.kill(2);
-    cluster.wait_until("the death is known", PATIENCE, || {
+    cluster.wait_until("the survivors declare the node dead", WAIT_TIMEOUT, || {
         cluster.agrees_on(&[("n2", "unhealthy"), ("n3", "healthy")])
     });
     assert_eq!(lost(&cluster[third], &keys), 0);
@@ -65,14 +68,14 @@ fn the_longest_types_of_one_tag_cost_no_ordinary_key_when_a_node_joins_one_leave
 }
 
 #[test]
-fn a_content_type_of_more_than_256_bytes_is_refused_at_every_entrance() {
+fn oversized_content_type_is_rejected_on_every_endpoint() {
     let cluster = Cluster::start(1);
     for path in [key_path("key"), "/internal/cache/key".into()] {
         for bytes in [257, 60_000] {
             let long = format!("a/{}", "x".repeat(bytes - 2));
-            let answer = cluster[1].request("PUT", &path, &[("content-type", &long)], b"1");
-            let message = answer.expect_error(400, "invalid_request");
-            assert_eq!(message, format!("the Content-Type has {bytes} bytes: at most 256 are accepted"));
+            let response = cluster[1].request("PUT", &path, &[("content-type", &long)], b"1");
+            let message = response.expect_error(400, "invalid_request");
+            assert_eq!(message, format!("Content-Type too long: {bytes} bytes (limit 256)"));
         }
         let longest = format!("a/{}", "x".repeat(TYPE_BYTES - 2));
         assert_eq!(cluster[1].request("PUT", &path, &[("content-type", &longest)], b"1").status, 204);
@@ -82,53 +85,52 @@ fn a_content_type_of_more_than_256_bytes_is_refused_at_every_entrance() {
 }
 
 #[test]
-fn a_value_that_a_node_of_other_bounds_cannot_take_hinders_no_other() {
+fn value_too_large_for_a_peer_does_not_block_sync() {
     let mut cluster = Cluster::default();
     cluster.add(&["--max-value-size", "64MiB", "--max-memory", "512MiB"]);
     let keys = ordinary(500);
     write_all(&cluster[1], &keys);
-    // Longer than any frame that the second takes.
+    // This value exceeds the maximum frame size that n2 will accept.
     let long = vec![b'x'; 40 << 20];
     assert_eq!(cluster[1].request("PUT", &key_path("long"), &[], &long).status, 204);
     cluster.add(&["--max-value-size", "1MiB"]);
-    cluster
-        .wait_until("the second is up to date", PATIENCE, || cluster.is_whole() && cluster.is_replicated());
-    let there = |key: &str| cluster[2].get(&format!("/internal/cache/{}", http::encode(key))).status;
-    assert!(keys.iter().all(|key| there(key) == 200));
-    assert!(cluster[1].metric("shoal_sync_left_out_total") > 0);
-    let told =
-        "left out an entry that a member cannot take; more like it are counted, not logged, for a minute";
-    cluster.wait_until("it is told", PATIENCE, || !cluster[1].log().with_message(told).is_empty());
+    cluster.wait_until("n2 is in sync", WAIT_TIMEOUT, || cluster.is_converged() && cluster.is_replicated());
+    let status_on_n2 = |key: &str| cluster[2].get(&format!("/internal/cache/{}", http::encode(key))).status;
+    assert!(keys.iter().all(|key| status_on_n2(key) == 200));
+    assert!(cluster[1].metric("shoal_sync_skipped_total") > 0);
+    let warning = "skipped an entry that a member cannot store";
+    cluster.wait_until("n1 logs the skipped entry", WAIT_TIMEOUT, || {
+        !cluster[1].log().with_message(warning).is_empty()
+    });
 
-    // What it has of such a key is not shown for the newest.
+    // Overwrite a key with a value that is too large for n2. n2 must stop serving the old value.
     let key = cluster.key_owned_by(1);
     cluster[1].put(&key, "old");
-    cluster.wait_until("both have it", PATIENCE, || there(&key) == 200);
+    cluster.wait_until("both owners have the key", WAIT_TIMEOUT, || status_on_n2(&key) == 200);
     assert_eq!(cluster[1].request("PUT", &key_path(&key), &[], &long).status, 204);
-    cluster
-        .wait_until("the second is up to date", PATIENCE, || cluster.is_whole() && cluster.is_replicated());
-    assert_eq!(there(&key), 404);
+    cluster.wait_until("n2 is in sync", WAIT_TIMEOUT, || cluster.is_converged() && cluster.is_replicated());
+    assert_eq!(status_on_n2(&key), 404);
     assert_ne!(cluster[2].read(&key).status, 200);
-    let figures = |name| [1, 2].map(|number| cluster[number].metric(name));
-    let before = figures("shoal_link_connects_total");
+    let metrics = |name| [1, 2].map(|number| cluster[number].metric(name));
+    let before = metrics("shoal_link_connects_total");
     for _ in 0..5 {
         assert_ne!(cluster[2].read(&key).status, 200);
     }
-    assert_eq!(figures("shoal_link_connects_total"), before);
-    assert_eq!(figures("shoal_link_rejected_total"), [0, 0]);
-    assert_eq!(cluster[1].log().with_message(told).len(), 1);
+    assert_eq!(metrics("shoal_link_connects_total"), before);
+    assert_eq!(metrics("shoal_link_rejected_total"), [0, 0]);
+    assert_eq!(cluster[1].log().with_message(warning).len(), 1);
 }
 
 #[test]
-fn a_batch_answers_no_more_than_it_may_however_long_the_escapes_are() {
+fn batch_response_limit_counts_json_escapes() {
     let cluster = Cluster::start(1);
-    // Each of these bytes takes six in JSON.
+    // JSON escapes each byte of this value as the six-byte sequence `\u0001`.
     let value = vec![1; 6 << 20];
     assert_eq!(cluster[1].request("PUT", &key_path("escaped"), &[], &value).status, 204);
     cluster[1].put("short", "value");
     let keys = ["short", "escaped", "short"].map(|key| json!({"op": "get", "key": key}));
     let statuses: Vec<_> = batch(cluster[1].address, &keys)
-        .expect("an answer")
+        .expect("node should respond")
         .iter()
         .map(|result| result["status"].clone())
         .collect();
@@ -136,22 +138,23 @@ fn a_batch_answers_no_more_than_it_may_however_long_the_escapes_are() {
 }
 
 #[test]
-fn a_batch_that_reads_the_longest_types_opens_no_new_links() {
+fn batch_read_of_long_content_types_causes_no_reconnect() {
     let flags = ["--max-memory", "128MiB", "--copies", "1"];
     let cluster = Cluster::start_with(2, &flags);
-    let asker = if cluster.owners_of("{x}0")[0] == "n1" { 2 } else { 1 };
+    let coordinator = if cluster.owners_of("{x}0")[0] == "n1" { 2 } else { 1 };
     poison(&cluster[1], 300);
-    let _alone = crate::measured();
+    let _exclusive = crate::run_exclusively();
     let keys: Vec<String> = poisoned(300).collect();
-    // Both connections are opened when first needed.
-    assert_eq!(lost(&cluster[asker], &keys), 0);
-    let opened = |name| [1, 2].map(|number| cluster[number].metric(name));
-    let (before, received) = (opened("shoal_link_connects_total"), opened("shoal_link_received_bytes_total"));
+    // Warm up the link first, because its two lanes connect lazily.
+    assert_eq!(lost(&cluster[coordinator], &keys), 0);
+    let metrics = |name| [1, 2].map(|number| cluster[number].metric(name));
+    let (before, received) =
+        (metrics("shoal_link_connects_total"), metrics("shoal_link_received_bytes_total"));
     for _ in 0..10 {
-        assert_eq!(lost(&cluster[asker], &keys), 0);
+        assert_eq!(lost(&cluster[coordinator], &keys), 0);
     }
-    assert_eq!(opened("shoal_link_connects_total"), before);
-    let moved = opened("shoal_link_received_bytes_total")[asker - 1] - received[asker - 1];
-    assert!(moved < 10 * 300 * 1024, "{moved} bytes for ten answers");
-    assert_eq!(opened("shoal_link_rejected_total"), [0, 0]);
+    assert_eq!(metrics("shoal_link_connects_total"), before);
+    let moved = metrics("shoal_link_received_bytes_total")[coordinator - 1] - received[coordinator - 1];
+    assert!(moved < 10 * 300 * 1024, "received {moved} bytes for ten responses");
+    assert_eq!(metrics("shoal_link_rejected_total"), [0, 0]);
 }

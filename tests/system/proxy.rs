@@ -1,7 +1,8 @@
-//! A cable with a switch: stands in front of a node, over TCP and UDP, and can be cut.
+//! A TCP and UDP proxy in front of a node, used to inject network faults.
 //!
-//! Nodes advertise the proxy's address, so all that others send them comes through here. Datagrams need no
-//! rewriting: gossip answers the address in the message, not the one it came from.
+//! The node advertises the proxy's address, so all inbound peer traffic passes through the proxy. The proxy
+//! does not need to rewrite datagrams, because gossip responses go to the address inside the message, not to
+//! the datagram's source address.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -11,8 +12,9 @@ use std::thread;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use shoal_kit::ports::bind_unused;
 
-/// Forwards to one address until it is cut, and again once it is mended.
+/// Forwards traffic to one address, except while a fault is injected.
 pub(crate) struct Proxy {
     pub(crate) address: SocketAddr,
     shared: Arc<Shared>,
@@ -20,99 +22,83 @@ pub(crate) struct Proxy {
 
 struct Shared {
     to: SocketAddr,
-    cut: AtomicBool,
-    deaf: AtomicBool,
+    partitioned: AtomicBool,
+    tcp_blackholed: AtomicBool,
     streams: Mutex<Vec<TcpStream>>,
     captured: Mutex<Vec<Vec<u8>>>,
-    passed: Mutex<Vec<u8>>,
+    tcp_bytes: Mutex<Vec<u8>>,
 }
 
 impl Proxy {
-    /// Takes TCP and UDP at one free port, for the node that listens at `to`.
+    /// Binds TCP and UDP on one free port and forwards both to `to`.
     pub(crate) fn start(to: SocketAddr) -> Proxy {
-        let (tcp, udp, address) = bind_both();
+        let (tcp, udp, address) = bind_unused();
         let shared = Arc::new(Shared {
             to,
-            cut: AtomicBool::new(false),
-            deaf: AtomicBool::new(false),
+            partitioned: AtomicBool::new(false),
+            tcp_blackholed: AtomicBool::new(false),
             streams: Mutex::default(),
             captured: Mutex::default(),
-            passed: Mutex::default(),
+            tcp_bytes: Mutex::default(),
         });
-        // These threads end with the test process: a listener cannot be woken to be told.
+        // These threads run until the test process exits, because a thread cannot be interrupted while it is
+        // blocked on a socket.
         let (for_tcp, for_udp) = (Arc::clone(&shared), Arc::clone(&shared));
         thread::spawn(move || for_tcp.forward_streams(&tcp));
         thread::spawn(move || for_udp.forward_datagrams(&udp));
         Proxy { address, shared }
     }
 
-    /// The datagrams that have passed so far.
+    /// Returns the datagrams forwarded so far.
     pub(crate) fn captured(&self) -> Vec<Vec<u8>> {
         self.shared.captured.lock().clone()
     }
 
-    /// All bytes that have passed over connections so far.
-    pub(crate) fn passed(&self) -> Vec<u8> {
-        self.shared.passed.lock().clone()
+    /// Returns the TCP bytes forwarded so far, in both directions.
+    pub(crate) fn tcp_bytes(&self) -> Vec<u8> {
+        self.shared.tcp_bytes.lock().clone()
     }
 
-    /// Nothing passes any more; what was connected is torn apart.
-    pub(crate) fn cut(&self) {
-        self.shared.cut.store(true, Ordering::SeqCst);
+    /// Drops all traffic and closes the open connections.
+    pub(crate) fn partition(&self) {
+        self.shared.partitioned.store(true, Ordering::SeqCst);
         for stream in self.shared.streams.lock().drain(..) {
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
 
-    /// Connections are taken and nothing of them passes, as behind a firewall that drops TCP; datagrams still do.
-    pub(crate) fn deafen(&self) {
-        self.shared.deaf.store(true, Ordering::SeqCst);
+    /// Accepts TCP connections but forwards no data, like a firewall that drops TCP. Datagrams still pass.
+    pub(crate) fn blackhole_tcp(&self) {
+        self.shared.tcp_blackholed.store(true, Ordering::SeqCst);
     }
 
-    pub(crate) fn mend(&self) {
-        self.shared.cut.store(false, Ordering::SeqCst);
-        self.shared.deaf.store(false, Ordering::SeqCst);
+    /// Removes all injected faults.
+    pub(crate) fn heal(&self) {
+        self.shared.partitioned.store(false, Ordering::SeqCst);
+        self.shared.tcp_blackholed.store(false, Ordering::SeqCst);
     }
-}
-
-/// An address that is free for both protocols.
-pub(crate) fn bind_both() -> (TcpListener, UdpSocket, SocketAddr) {
-    for _ in 0..32 {
-        let tcp = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let address = tcp.local_addr().expect("a bound socket has an address");
-        if let Ok(udp) = UdpSocket::bind(address) {
-            return (tcp, udp, address);
-        }
-    }
-    panic!("no port is free for TCP and UDP");
-}
-
-/// Addresses that are free for both protocols. All are held until the last is found: one that is given back may be found again.
-pub(crate) fn free_addresses<const N: usize>() -> [SocketAddr; N] {
-    let held: [_; N] = std::array::from_fn(|_| bind_both());
-    held.each_ref().map(|(_, _, address)| *address)
 }
 
 impl Shared {
-    fn is_cut(&self) -> bool {
-        self.cut.load(Ordering::SeqCst)
+    fn is_partitioned(&self) -> bool {
+        self.partitioned.load(Ordering::SeqCst)
     }
 
     fn forward_streams(self: &Arc<Self>, listener: &TcpListener) {
-        for near in listener.incoming().map_while(Result::ok) {
-            // Closed at once when cut, or when the node is not there.
-            let Ok(far) = TcpStream::connect(self.to) else { continue };
-            if self.is_cut() {
+        for client in listener.incoming().map_while(Result::ok) {
+            // Close the connection immediately if the node is down or partitioned.
+            let Ok(upstream) = TcpStream::connect(self.to) else { continue };
+            if self.is_partitioned() {
                 continue;
             }
             let mut streams = self.streams.lock();
-            for (from, into) in [(&near, &far), (&far, &near)] {
+            for (from, into) in [(&client, &upstream), (&upstream, &client)] {
                 let _ = from.set_nodelay(true);
-                let (Ok(from), Ok(into), Ok(kept)) = (from.try_clone(), into.try_clone(), from.try_clone())
+                let (Ok(from), Ok(into), Ok(handle)) = (from.try_clone(), into.try_clone(), from.try_clone())
                 else {
                     continue;
                 };
-                streams.push(kept);
+                streams.push(handle);
                 let shared = self.clone();
                 thread::spawn(move || shared.copy(from, into));
             }
@@ -122,9 +108,9 @@ impl Shared {
     fn forward_datagrams(&self, socket: &UdpSocket) {
         let mut datagram = [0; 2048];
         while let Ok((length, _)) = socket.recv_from(&mut datagram) {
-            if !self.is_cut() {
+            if !self.is_partitioned() {
                 self.captured.lock().push(datagram[..length].to_vec());
-                // Fails while the node is not there: the datagram is lost, as they are.
+                // Ignore send errors. If the node is down, the datagram is lost, which is normal for UDP.
                 let _ = socket.send_to(&datagram[..length], self.to);
             }
         }
@@ -133,10 +119,10 @@ impl Shared {
     fn copy(&self, mut from: TcpStream, mut into: TcpStream) {
         let mut buffer = [0; 16 << 10];
         while let Ok(length @ 1..) = from.read(&mut buffer) {
-            while self.deaf.load(Ordering::SeqCst) {
+            while self.tcp_blackholed.load(Ordering::SeqCst) {
                 thread::sleep(Duration::from_millis(10));
             }
-            self.passed.lock().extend_from_slice(&buffer[..length]);
+            self.tcp_bytes.lock().extend_from_slice(&buffer[..length]);
             if into.write_all(&buffer[..length]).is_err() {
                 break;
             }

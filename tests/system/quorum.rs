@@ -1,55 +1,57 @@
-//! `--quorum` as operators meet it. The simulation and `tests/network` check it under partitions.
+//! `--quorum` from an operator's point of view. The simulation and `tests/network` cover network partitions.
 
 use std::time::Duration;
 
 use serde_json::json;
-use shoal_kit::files::Folder;
+use shoal_kit::files::TempDir;
 
 use crate::cluster::Cluster;
 use crate::doctor::finds;
 use crate::node::key_path;
-use crate::process::{PATIENCE, poll, run};
+use crate::process::{WAIT_TIMEOUT, poll, run};
 use crate::redis::Redis;
 
 #[test]
-fn a_node_is_not_ready_before_it_has_seen_its_quorum() {
+fn node_is_not_ready_until_it_sees_a_quorum() {
     let mut cluster = Cluster::default();
     cluster.add(&["--quorum", "2"]);
-    // Without a quorum it would start a cluster after a second.
+    // The node must stay unready. Without `--quorum`, it would start its own cluster after one second.
     assert!(!poll(Duration::from_secs(2), || cluster[1].is_healthy()));
     let reason = cluster[1].read("key").expect_error(503, "joining");
     assert!(reason.contains("1 of 2 members seen (--quorum)"), "{reason}");
 
-    // A node that members admit serves its slots, and still waits for its own quorum before it takes clients.
+    // The second node is admitted and serves its slots, but stays unready until the member count reaches its
+    // own `--quorum` of 3.
     cluster.add(&["--quorum", "3"]);
-    cluster.wait_until("the first node is ready", PATIENCE, || cluster[1].is_healthy());
+    cluster.wait_until("the first node is ready", WAIT_TIMEOUT, || cluster[1].is_healthy());
     cluster[1].put("key", "value");
-    cluster.wait_until("the second node is admitted", PATIENCE, || cluster[2].read("key").status == 200);
+    cluster.wait_until("the second node is admitted", WAIT_TIMEOUT, || cluster[2].read("key").status == 200);
     assert!(!cluster[2].is_healthy());
     let increment = format!("INCR {}", cluster.key_owned_by(1));
     Redis::connect(cluster[2].address).expect(&[(&increment, "-TRYAGAIN no quorum…")]);
     let increment = format!("INCR {}", cluster.key_owned_by(2));
     Redis::connect(cluster[1].address).expect(&[(&increment, ":1")]);
     cluster.add(&["--quorum", "2"]);
-    cluster.wait_until("all are ready", PATIENCE, || cluster.is_whole());
+    cluster.wait_until("all nodes are ready", WAIT_TIMEOUT, || cluster.is_converged());
 }
 
 #[test]
 fn below_quorum_only_plain_reads_and_writes_are_served_until_a_reload() {
-    let files = Folder::new();
+    let files = TempDir::new();
     let mut cluster = Cluster::start_with(2, &["--config", &files.write("shoal.toml", "quorum = 2\n")]);
     let mut redis = Redis::connect(cluster[1].address);
     redis.expect(&[("INCR counter", ":1")]);
     cluster.kill(2);
     let node = &cluster[1];
-    cluster.wait_until("it is below quorum", PATIENCE, || node.metric("shoal_below_quorum") == 1);
+    cluster.wait_until("n1 is below quorum", WAIT_TIMEOUT, || node.metric("shoal_below_quorum") == 1);
 
-    let refused = "-TRYAGAIN no quorum: the ring has 1 of the 2 members (--quorum)…";
+    let refused = "-TRYAGAIN no quorum: the ring has 1 of the 2 members required for conditional writes, read-modify-writes and flushes (--quorum)…";
     redis.expect(
         &["INCR counter", "SET lock me NX", "EXPIRE counter 1", "MSETNX a 1 b 2", "FLUSHALL"]
             .map(|command| (command, refused)),
     );
-    // A transaction is refused as a whole, unless it has only reads and plain writes.
+    // Without a quorum, the whole transaction is rejected if it uses `WATCH` or contains a command that
+    // requires a quorum.
     let (multi, set) = (("MULTI", "OK"), ("SET plain 1", "QUEUED"));
     redis.expect(&[multi, set, ("INCR counter", "QUEUED"), ("EXEC", refused)]);
     redis.expect(&[("WATCH plain", "OK"), multi, set, ("EXEC", refused), ("GET plain", "nil")]);
@@ -57,7 +59,7 @@ fn below_quorum_only_plain_reads_and_writes_are_served_until_a_reload() {
     redis.expect(&[("GET counter", "1"), ("SET key value", "OK"), ("DEL key", ":1"), ("PING", "PONG")]);
     node.request("PUT", &key_path("lock"), &[("if-none-match", "*")], b"me").expect_error(503, "undecided");
     node.post("/api/v1/flush?prefix=", &json!({})).expect_error(503, "undecided");
-    assert!(node.log().says("quorum lost") && node.is_healthy());
+    assert!(node.log().wait_for("quorum lost") && node.is_healthy());
     assert!(finds(node.address, "n1 is below quorum", "lower the quorum"));
 
     files.write("shoal.toml", "quorum = 0\n");

@@ -1,23 +1,25 @@
-//! Every health check reports the same state, and load balancers and scripts can rely on it.
+//! Tests the health checks that load balancers and scripts use. All of a node's health checks must report the
+//! same state.
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
-use shoal_kit::files::{Folder, secret};
+use shoal_kit::files::{TempDir, secret};
 
 use crate::cluster::Cluster;
 use crate::http;
 use crate::needs::Need::Tool;
-use crate::needs::lacks;
+use crate::needs::skip_if_missing;
 use crate::node::Node;
-use crate::process::{PATIENCE, Process, run};
-use crate::proxy::bind_both;
+use crate::ports::unused_address;
+use crate::process::{Process, WAIT_TIMEOUT, run};
 use crate::redis::{Redis, port};
 
 const REDIS_PORTS: [&str; 4] =
     ["--redis-sentinel-listen", "127.0.0.1:0", "--redis-cluster-listen", "127.0.0.1:0"];
 
-/// Asserts that all checks of the node report `role`, which is `master` for a node that serves.
+/// Asserts that all of the node's health checks agree with `role`. The checks must pass if `role` is
+/// `master`, and must fail otherwise.
 #[track_caller]
 fn assert_all_checks_report(node: &Node, role: &str) {
     let serves = role == "master";
@@ -25,16 +27,16 @@ fn assert_all_checks_report(node: &Node, role: &str) {
     let [mut plain, mut sentinel, mut cluster] = ports.map(Redis::connect);
     let checks = [
         ("HTTP health", node.is_healthy()),
-        ("INFO loading", plain.ask("INFO persistence").contains("loading:0")),
-        ("Sentinel's master", sentinel.ask("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster") != "nil"),
-        ("Sentinel's ROLE", sentinel.ask("ROLE").contains("mymaster")),
-        ("Sentinel's CKQUORUM", sentinel.ask("SENTINEL CKQUORUM mymaster").starts_with("OK")),
-        ("CLUSTER INFO", cluster.ask("CLUSTER INFO").contains("cluster_state:ok")),
-        ("CLUSTER NODES", cluster.ask("CLUSTER NODES").contains("myself")),
+        ("INFO loading", plain.query("INFO persistence").contains("loading:0")),
+        ("Sentinel's master", sentinel.query("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster") != "nil"),
+        ("Sentinel's ROLE", sentinel.query("ROLE").contains("mymaster")),
+        ("Sentinel's CKQUORUM", sentinel.query("SENTINEL CKQUORUM mymaster").starts_with("OK")),
+        ("CLUSTER INFO", cluster.query("CLUSTER INFO").contains("cluster_state:ok")),
+        ("CLUSTER NODES", cluster.query("CLUSTER NODES").contains("myself")),
     ];
     let wrong: Vec<_> = checks.iter().filter(|(_, passes)| *passes != serves).collect();
     assert!(wrong.is_empty(), "{role}: {wrong:?}");
-    assert!(plain.ask("INFO replication").contains(&format!("role:{role}\r\n")));
+    assert!(plain.query("INFO replication").contains(&format!("role:{role}\r\n")));
     plain.expect(&[("ROLE", &format!("[{role} …"))]);
     for mut redis in [plain, sentinel, cluster] {
         redis.expect(&[("PING", if serves { "PONG" } else { "-LOADING …" })]);
@@ -43,8 +45,8 @@ fn assert_all_checks_report(node: &Node, role: &str) {
 
 #[test]
 fn every_health_check_fails_while_a_node_joins() {
-    let folder = Folder::new();
-    let member = Node::start("n1", &["--cluster-secret-file", &folder.write("secret", &secret())]);
+    let dir = TempDir::new();
+    let member = Node::start("n1", &["--cluster-secret-file", &dir.write("secret", &secret())]);
     let seed = member.address.to_string();
     let without_secret = Node::start("n2", &[&REDIS_PORTS[..], &["--join", &seed]].concat());
     assert_all_checks_report(&without_secret, "joining");
@@ -54,29 +56,33 @@ fn every_health_check_fails_while_a_node_joins() {
 fn every_health_check_fails_while_a_node_stops() {
     let mut cluster = Cluster::start_with(2, &[&REDIS_PORTS[..], &["--stop-delay", "1m"]].concat());
     let listed = |cluster: &Cluster, at: usize| {
-        Redis::connect(port(&cluster[at], "cluster")).ask("CLUSTER NODES").lines().count()
+        Redis::connect(port(&cluster[at], "cluster")).query("CLUSTER NODES").lines().count()
     };
-    cluster.wait_until("both list both", PATIENCE, || listed(&cluster, 1) + listed(&cluster, 2) == 4);
+    cluster.wait_until("both nodes list two cluster nodes", WAIT_TIMEOUT, || {
+        listed(&cluster, 1) + listed(&cluster, 2) == 4
+    });
     assert_all_checks_report(&cluster[2], "master");
 
-    cluster.ask_to_leave(2);
-    cluster.wait_until("both list one", PATIENCE, || listed(&cluster, 1) + listed(&cluster, 2) == 2);
+    cluster.request_shutdown(2);
+    cluster.wait_until("both nodes list one cluster node", WAIT_TIMEOUT, || {
+        listed(&cluster, 1) + listed(&cluster, 2) == 2
+    });
     assert_all_checks_report(&cluster[2], "stopping");
     Redis::connect(cluster[2].address).expect(&[("SET key value", "OK")]);
     let first = cluster[1].address.to_string();
     let waited = run(&["wait", "--healthy", "2", "--timeout", "0s", "--node", &first]);
-    assert!(waited.code == 1 && waited.errors.contains("1 of 2 members"), "{}", waited.errors);
+    assert!(waited.code == 1 && waited.stderr.contains("1 of 2 members"), "{}", waited.stderr);
 }
 
 #[test]
-fn wait_returns_when_all_nodes_serve() {
+fn wait_returns_when_all_nodes_are_ready() {
     for _ in 0..3 {
         let mut cluster = Cluster::default();
         for _ in 0..3 {
             cluster.add(&[]);
         }
         let waited = run(&["wait", "--healthy", "3", "--node", &cluster[1].address.to_string()]);
-        assert_eq!(waited.code, 0, "{}", waited.errors);
+        assert_eq!(waited.code, 0, "{}", waited.stderr);
         for node in cluster.running() {
             Redis::connect(node.address).expect(&[("SET key value", "OK")]);
         }
@@ -84,28 +90,35 @@ fn wait_returns_when_all_nodes_serve() {
 }
 
 #[test]
-fn the_haproxy_example_sends_clients_only_to_nodes_that_serve() {
-    if lacks(&[Tool("haproxy")]) {
+fn haproxy_example_routes_only_to_ready_nodes() {
+    if skip_if_missing(&[Tool("haproxy")]) {
         return;
     }
-    let files = Folder::new();
+    let files = TempDir::new();
     let keys = files.path("api-keys").display().to_string();
-    let password = run(&["key", "web", "--file", &keys]).output;
+    let password = run(&["key", "web", "--file", &keys]).stdout;
     let flags = ["--api-keys-file", &keys, "--stop-delay", "1m"];
     let mut cluster = Cluster::default();
     let [ours, other] = ["ours", "other"].map(|name| files.write(name, &secret()));
-    // The third node has another secret, so it never joins.
+    // The third node has a different secret, so it never joins.
     for secret in [&ours, &ours, &other] {
         cluster.add(&[&flags[..], &["--cluster-secret-file", secret]].concat());
     }
-    cluster.wait_until("two nodes serve", PATIENCE, || cluster[1].is_healthy() && cluster[2].is_healthy());
+    cluster.wait_until("two nodes are ready", WAIT_TIMEOUT, || {
+        cluster[1].is_healthy() && cluster[2].is_healthy()
+    });
 
     let page = include_str!("../../docs/deploy.md");
-    let example = page.split("```").find_map(|block| block.strip_prefix("haproxy\n")).expect("the example");
-    let front = bind_both().2;
+    let example = page
+        .split("```")
+        .find_map(|block| block.strip_prefix("haproxy\n"))
+        .expect("docs/deploy.md should have an HAProxy example");
+    let front = unused_address();
     let mut config = example.replace(":6379", &front.to_string());
-    for (shown, node) in ["10.0.0.5:8001", "10.0.0.6:8001", "10.0.0.7:8001"].iter().zip(cluster.addresses()) {
-        config = config.replace(shown, &node.to_string());
+    for (documented, node) in
+        ["10.0.0.5:8001", "10.0.0.6:8001", "10.0.0.7:8001"].iter().zip(cluster.addresses())
+    {
+        config = config.replace(documented, &node.to_string());
     }
     let mut command = Command::new("haproxy");
     command.args(["-db", "-f", &files.write("haproxy.cfg", &config)]).env("CACHE_PASSWORD", &password);
@@ -115,20 +128,22 @@ fn the_haproxy_example_sends_clients_only_to_nodes_that_serve() {
         let served_by = |_| {
             let mut redis = Redis::connect(front);
             redis.expect(&[(&format!("AUTH {password}"), "OK"), ("SET key value", "OK")]);
-            let health = http::request(front, "GET", "/api/v1/health", &[], b"").expect("a response");
-            health.expect(200)["node_id"].as_str().expect("a name").to_string()
+            let health =
+                http::request(front, "GET", "/api/v1/health", &[], b"").expect("node should respond");
+            health.expect(200)["node_id"].as_str().expect("node ID should be a string").to_string()
         };
         let nodes: Vec<String> = (0..20).map(served_by).collect();
         assert!(nodes.iter().all(|node| wanted.contains(&&**node)), "{nodes:?}");
     };
-    assert!(haproxy.log().says("shoal/node3 is DOWN"), "{}", haproxy.log().text());
+    assert!(haproxy.log().wait_for("shoal/node3 is DOWN"), "{}", haproxy.log().text());
     assert_served_by(&["n1", "n2"]);
-    // Commands encrypt their key for the node at the other end of the connection.
+    // The CLI encrypts its API key for one specific node. Check that authentication still works through a
+    // load balancer.
     let key_file = files.write("web-key", &password);
     let get = |node: SocketAddr| run(&["get", "key", "--node", &node.to_string(), "--key-file", &key_file]);
-    assert_eq!([front; 4].map(|front| get(front).errors), [""; 4]);
-    cluster.ask_to_leave(2);
-    assert!(haproxy.log().says("shoal/node2 is DOWN"), "{}", haproxy.log().text());
+    assert_eq!([front; 4].map(|front| get(front).stderr), [""; 4]);
+    cluster.request_shutdown(2);
+    assert!(haproxy.log().wait_for("shoal/node2 is DOWN"), "{}", haproxy.log().text());
     assert_served_by(&["n1"]);
-    assert_eq!(get(cluster[2].address).errors, "", "a node that is stopping still serves");
+    assert_eq!(get(cluster[2].address).stderr, "", "a stopping node should still serve requests");
 }

@@ -1,4 +1,5 @@
-//! The Rust SDK with real clusters: it asks owners directly, and its callers notice no failure of a node.
+//! Tests the Rust SDK against real clusters. The SDK must send requests directly to owners and hide node
+//! failures from callers.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -8,20 +9,20 @@ use serde_json::json;
 use shoal::client::{Client, ClientConfig, ClientError};
 
 use crate::cluster::Cluster;
-use crate::measured;
 use crate::node::Node;
-use crate::process::PATIENCE;
+use crate::process::WAIT_TIMEOUT;
+use crate::run_exclusively;
 
 const KEYS: usize = 500;
 
-fn client_of(cluster: &Cluster) -> Client {
+fn client_for(cluster: &Cluster) -> Client {
     Client::new(cluster.running().map(|node| node.address.to_string()))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_keys_come_back_in_their_order_from_all_their_owners() {
+async fn batch_results_keep_key_order_across_owners() {
     let cluster = Cluster::start(3);
-    let client = client_of(&cluster);
+    let client = client_for(&cluster);
     let keys: Vec<String> = (0..2500).map(|number| format!("key-{number}")).collect();
     let entries = keys.iter().map(|key| (key, format!("value of {key}")));
     for stored in client.batch_set(entries, Some(Duration::from_secs(600))).await {
@@ -34,7 +35,7 @@ async fn many_keys_come_back_in_their_order_from_all_their_owners() {
     for (key, hit) in keys.iter().zip(&found) {
         let hit = hit.as_ref().unwrap();
         assert_eq!(hit.value, format!("value of {key}"));
-        assert!(hit.ttl.is_some_and(|left| left > Duration::from_secs(500)));
+        assert!(hit.ttl.is_some_and(|remaining| remaining > Duration::from_secs(500)));
     }
     assert_eq!(found[2500].as_ref().unwrap().value, binary);
     assert_eq!(found[2501], None);
@@ -45,17 +46,17 @@ async fn many_keys_come_back_in_their_order_from_all_their_owners() {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_key_is_listed_once_while_the_ring_changes() {
     let mut cluster = Cluster::start(3);
-    let client = client_of(&cluster);
+    let client = client_for(&cluster);
     let number = |number: usize| format!("{}-{number:04}", if number < 3000 { "a" } else { "b" });
-    for stored in client.batch_set((0..4000).map(|one| (number(one), "value")), None).await {
+    for stored in client.batch_set((0..4000).map(|index| (number(index), "value")), None).await {
         stored.unwrap();
     }
     let (mut found, mut cursor, mut pages) = (Vec::new(), json!(0), 0);
     while !cursor.is_null() {
         let page = cluster[1].get(&format!("/api/v1/keys?prefix=a-&limit=250&cursor={cursor}")).expect(200);
-        let keys = page["keys"].as_array().expect("a list");
+        let keys = page["keys"].as_array().expect("field should be an array");
         assert!(keys.len() <= 250);
-        found.extend(keys.iter().map(|key| key.as_str().expect("a key").to_string()));
+        found.extend(keys.iter().map(|key| key.as_str().expect("key should be a string").to_string()));
         (cursor, pages) = (page["cursor"].clone(), pages + 1);
         match pages {
             2 => drop(cluster.add(&[])),
@@ -84,7 +85,10 @@ async fn callers_share_a_single_connection_to_each_node() {
         addresses: vec![cluster[1].address.to_string()],
         connections_per_node: 1,
         on_attempt: Some(Arc::new(move |attempt| {
-            errors.lock().expect("no panic").extend(attempt.error.map(ToString::to_string));
+            errors
+                .lock()
+                .expect("mutex should not be poisoned")
+                .extend(attempt.error.map(ToString::to_string));
         })),
         ..ClientConfig::default()
     });
@@ -93,7 +97,7 @@ async fn callers_share_a_single_connection_to_each_node() {
         let missing = futures_util::future::join_all(keys.map(async |key| client.get(&key).await)).await;
         assert!(missing.into_iter().all(|missing| missing.unwrap().is_none()));
     }
-    assert_eq!(*failed.lock().expect("no panic"), [""; 0]);
+    assert_eq!(*failed.lock().expect("mutex should not be poisoned"), [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -104,12 +108,12 @@ async fn requests_go_to_the_owner_of_their_key_once_the_ring_is_known() {
         let counts = |node: &Node| {
             let text = node.get("/metrics").text();
             let count = "shoal_request_duration_seconds_count{operation=\"get\",route=\"forwarded\"";
-            text.lines().find(|line| line.starts_with(count)).expect("a count").to_string()
+            text.lines().find(|line| line.starts_with(count)).expect("counter should be present").to_string()
         };
         cluster.running().map(counts).collect()
     };
     client.put("key", "value").await.unwrap();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let before = forwarded();
         for number in 0..100 {
@@ -123,25 +127,25 @@ async fn requests_go_to_the_owner_of_their_key_once_the_ring_is_known() {
 }
 
 #[test]
-fn no_caller_notices_that_nodes_die_freeze_restart_and_join() {
+fn client_hides_crashes_pauses_restarts_and_joins() {
     let mut cluster = Cluster::start(3);
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let client = client_of(&cluster);
-    let _alone = measured();
-    let (is_over, calls) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let client = client_for(&cluster);
+    let _exclusive = run_exclusively();
+    let (stop, calls) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let callers: Vec<_> = (0..8)
         .map(|caller| {
-            let (client, is_over, calls) = (client.clone(), is_over.clone(), calls.clone());
+            let (client, stop, calls) = (client.clone(), stop.clone(), calls.clone());
             runtime.spawn(async move {
                 let mut slowest = Duration::ZERO;
                 for number in 0.. {
-                    if is_over.load(Ordering::Relaxed) {
+                    if stop.load(Ordering::Relaxed) {
                         break;
                     }
                     let (key, value) = (format!("{caller}-{}", number % KEYS), number.to_string());
                     let started = Instant::now();
                     client.put(&key, value.clone()).await.unwrap();
-                    let hit = client.get(&key).await.unwrap().expect("what was stored is there");
+                    let hit = client.get(&key).await.unwrap().expect("stored key should be found");
                     assert_eq!(hit.value, value);
                     slowest = slowest.max(started.elapsed());
                     calls.fetch_add(2, Ordering::Relaxed);
@@ -152,18 +156,20 @@ fn no_caller_notices_that_nodes_die_freeze_restart_and_join() {
         .collect();
     let without_second = [("n1", "healthy"), ("n2", "unhealthy"), ("n3", "healthy")];
     cluster.kill(2);
-    cluster.wait_until("the others know", PATIENCE, || cluster.agrees_on(&without_second));
+    cluster
+        .wait_until("the other nodes declare n2 dead", WAIT_TIMEOUT, || cluster.agrees_on(&without_second));
     cluster.restart(2);
-    cluster.wait_until("it is back", PATIENCE, || cluster.is_whole());
+    cluster.wait_until("the node rejoins", WAIT_TIMEOUT, || cluster.is_converged());
     cluster.stop(2);
-    cluster.wait_until("the others know", PATIENCE, || cluster.agrees_on(&without_second));
+    cluster
+        .wait_until("the other nodes declare n2 dead", WAIT_TIMEOUT, || cluster.agrees_on(&without_second));
     cluster.resume(2);
-    cluster.wait_until("it goes on", PATIENCE, || cluster.is_whole());
+    cluster.wait_until("the resumed node rejoins", WAIT_TIMEOUT, || cluster.is_converged());
     cluster.add(&[]);
-    cluster.wait_until("another one is in", PATIENCE, || cluster.is_whole());
+    cluster.wait_until("the new node joins", WAIT_TIMEOUT, || cluster.is_converged());
     cluster.terminate(1);
-    cluster.wait_until("one has left", PATIENCE, || cluster.is_whole());
-    is_over.store(true, Ordering::Relaxed);
+    cluster.wait_until("n1 leaves", WAIT_TIMEOUT, || cluster.is_converged());
+    stop.store(true, Ordering::Relaxed);
     for caller in callers {
         let slowest = runtime.block_on(caller).unwrap();
         assert!(slowest < Duration::from_secs(3), "a call took {slowest:?}");
@@ -172,9 +178,9 @@ fn no_caller_notices_that_nodes_die_freeze_restart_and_join() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_caller_computes_what_many_miss() {
+async fn concurrent_misses_compute_the_value_once() {
     let cluster = Cluster::start(1);
-    let client = client_of(&cluster);
+    let client = client_for(&cluster);
     let computed = Arc::new(AtomicUsize::new(0));
     let callers: Vec<_> = (0..64)
         .map(|_| {
@@ -197,7 +203,7 @@ async fn one_caller_computes_what_many_miss() {
 }
 
 #[tokio::test]
-async fn a_value_is_computed_also_when_no_node_answers() {
+async fn value_is_computed_when_no_node_responds() {
     let config = ClientConfig {
         addresses: vec!["127.0.0.1:1".into()],
         call_timeout: Duration::from_millis(50),

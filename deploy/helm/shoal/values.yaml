@@ -2,7 +2,7 @@
 nameOverride: ""
 fullnameOverride: ""
 
-# Scale with this value, not with `kubectl scale`: from three replicas on, the chart sets the quorum to a majority.
+# Scale with this value, not with `kubectl scale`: with three or more replicas, the chart sets the quorum to a majority.
 replicaCount: 3
 
 image:
@@ -12,28 +12,28 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# The flags of `shoal node`, without their dashes. A change replaces the pods one at a time, except that running nodes reload log,
-# access-log and quorum. copies and cluster are fixed at the install. With tls-cert, probes and URLs use TLS.
+# The flags of `shoal node`, without the leading dashes. Running nodes reload log, access-log and quorum; any other change triggers a
+# rolling restart. copies and cluster cannot change after the install. If tls-cert is set, probes and URLs use TLS.
 settings:
   log: info
-  # A stopping pod serves on for this long, while Services and load balancers remove it.
+  # A stopping pod keeps serving for this long, while Services and load balancers remove it.
   stop-delay: 10s
 
 # At least stop-delay, plus drain-timeout (7 s by default), plus 3 s.
 terminationGracePeriodSeconds: 30
 
-# A Secret with the files that `shoal init` makes. By default, the first install generates one, and a second one for applications.
-# Required where the chart is rendered without access to the cluster (`helm template`, Argo CD): each run would generate new keys.
+# A Secret with the files that `shoal init` generates. By default, the first install generates one, and a second one for applications.
+# Required if the chart is rendered without access to the cluster (`helm template`, Argo CD): each run would generate new keys.
 existingSecret: ""
 
 service:
   type: ClusterIP
   annotations: {}
-  # Both ports lead to the same port of a node, which speaks both protocols.
+  # Both ports target the same node port, which serves both protocols.
   port: 8001
   redisPort: 6379
 
-# Ports for Redis clients in Sentinel mode and in cluster mode. These clients go on to connect to pod addresses.
+# Ports for Redis clients in Sentinel mode and in cluster mode. These clients then connect directly to pod addresses.
 sentinel:
   enabled: false
   port: 26379
@@ -41,14 +41,14 @@ redisCluster:
   enabled: false
   port: 6380
 
-# Only pods of the release's namespace reach the nodes.
+# Only pods in the release's namespace can reach the nodes.
 networkPolicy:
   enabled: true
-  # Further clients, as NetworkPolicy peers:
+  # Additional clients, as NetworkPolicy peers:
   #   - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: web}}
   extraFrom: []
 
-# With two copies of each entry, one pod at a time may be evicted.
+# With a replication factor of 2, only one pod at a time may be evicted.
 podDisruptionBudget:
   enabled: true
   maxUnavailable: 1
@@ -56,14 +56,14 @@ podDisruptionBudget:
 # A ServiceMonitor and alerts. Requires the Prometheus Operator.
 monitoring:
   enabled: false
-  # The labels by which your Prometheus selects them.
+  # Labels that your Prometheus uses to select these objects.
   labels: {}
   # The NetworkPolicy admits Prometheus from this namespace.
   namespace: monitoring
-  # How Prometheus verifies the nodes, if they have certificates: the field of a ServiceMonitor endpoint.
+  # The tlsConfig of the ServiceMonitor endpoint. Prometheus uses it to verify nodes that have certificates.
   tlsConfig: {}
 
-# Entries take 67 % of the memory limit. Raise the CPU request with the load: a starved node is declared dead.
+# Entries use up to 67% of the memory limit. Raise the CPU request with the load: a CPU-starved node is declared dead.
 resources:
   requests: {cpu: 100m, memory: 512Mi}
   limits: {memory: 512Mi}
@@ -73,7 +73,7 @@ podLabels: {}
 priorityClassName: ""
 nodeSelector: {}
 tolerations: []
-# By default, pods prefer different machines and zones. A value here replaces that default.
+# By default, pods prefer different hosts and zones. A value here replaces that default.
 affinity: {}
 topologySpreadConstraints: []
 
@@ -90,7 +90,7 @@ securityContext:
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
 
-# As in a pod and its container. README.md has an example with a certificate from cert-manager.
+# Added to the pod and container specs. README.md has an example with a certificate from cert-manager.
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []

@@ -120,7 +120,7 @@ spec:
       app.kubernetes.io/name: "shoal"
       app.kubernetes.io/instance: "shoal"
       app.kubernetes.io/component: node
-  # No pod is ready before a quorum runs, so they must start together. An update still replaces one pod at a time.
+  # No pod is ready until a quorum is running, so pods must start together. An update still replaces one pod at a time.
   podManagementPolicy: Parallel
   template:
     metadata:
@@ -177,7 +177,7 @@ spec:
           ports:
             - {name: shoal, containerPort: 8001, protocol: TCP}
             - {name: gossip, containerPort: 8001, protocol: UDP}
-          # Until a new pod passes this probe, other pods may hold the only copy of some entries, so an update waits for it.
+          # Until a new pod passes this probe, other pods may hold the only replica of some entries, so an update waits for it.
           # The readiness probe is weaker: a pod stays in the Service while the cluster repairs the loss of another one.
           startupProbe:
             httpGet: {path: /readyz, port: shoal, scheme: HTTP}
@@ -204,7 +204,7 @@ spec:
               - ALL
             readOnlyRootFilesystem: true
           volumeMounts:
-            # Whole directories, because the kubelet does not update a subPath.
+            # Mount whole directories, because the kubelet does not update subPath mounts.
             - {name: settings, mountPath: /etc/shoal, readOnly: true}
             - {name: secrets, mountPath: /run/secrets/shoal, readOnly: true}
       volumes:

@@ -1,4 +1,4 @@
-# An example of your own: five nodes on five machines, with 8 GiB each, of which entries take two thirds.
+# An example overlay: five nodes on five hosts with 8 GiB each, two thirds of it for entries.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../base]

@@ -1,4 +1,4 @@
-# The base, and what tells the Prometheus Operator to scrape every node. The alerts are in deploy/prometheus/alerts.yaml.
+# The base, plus a ServiceMonitor that makes the Prometheus Operator scrape every node. The alerts are in deploy/prometheus/alerts.yaml.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../base, monitoring.yaml]

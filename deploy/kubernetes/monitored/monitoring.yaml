@@ -1,6 +1,6 @@
 # Generated from deploy/helm/shoal by `make manifests`. Do not edit.
 ---
-# Admits Prometheus by the name of its namespace, which is a label that no tenant can choose.
+# Allows traffic from Prometheus by namespace name, a label that tenants cannot set.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

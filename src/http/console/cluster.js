@@ -1,71 +1,71 @@
-// The way to the cluster: asks the node that served this page, and another member once that one is gone.
+// The cluster client. Sends requests to the node that served this page, and fails over to another member if that node goes down.
 
-/** Longer than a healthy node takes, so that a frozen one is noticed within a second. */
-const PATIENCE_MS = 900;
-/** A node sends something at least every 5 s. */
-const SILENCE_MS = 12_000;
+/** Longer than a healthy node's response time, but short enough to detect a stalled node within a second. */
+const TIMEOUT_MS = 900;
+/** A node writes to the event stream at least every 5 s. */
+const IDLE_TIMEOUT_MS = 12_000;
 
-export class Refused extends Error {
-  constructor(status, answer) {
-    super(answer?.message ?? `HTTP ${status}`);
+export class HttpError extends Error {
+  constructor(status, body) {
+    super(body?.message ?? `HTTP ${status}`);
     this.status = status;
   }
 }
 
 export class Cluster extends EventTarget {
-  /** The node that is asked. */
+  /** The origin of the connected node. */
   base = location.origin;
-  /** Only here, so that it is gone with the page. */
+  /** The API key. Kept only in memory, so that it is discarded when the page closes. */
   key = '';
   addresses = [];
-  /** Members that died. Something else may answer at their addresses. */
-  gone = [];
+  /** Addresses of dead members. Another process may be listening there now. */
+  dead = [];
 
-  /** Sends a request. Reads go to another member if this one is gone; of a write it is not known whether it was done. */
-  async ask(path, { method = 'GET', patience = PATIENCE_MS, ...options } = {}) {
+  /** Sends a request. If the node is down, a read is retried on another member. A write is not, because its outcome is unknown. */
+  async request(path, { method = 'GET', timeout = TIMEOUT_MS, ...options } = {}) {
     const base = this.base;
     try {
-      return await this.#fetch(base, path, { method, signal: AbortSignal.timeout(patience), ...options });
+      return await this.#fetch(base, path, { method, signal: AbortSignal.timeout(timeout), ...options });
     } catch (error) {
-      if (error instanceof Refused) throw error;
-      await this.#turnFrom(base);
+      if (error instanceof HttpError) throw error;
+      await this.#failOver(base);
       if (method !== 'GET') throw error;
-      return this.#fetch(this.base, path, { method, signal: AbortSignal.timeout(patience), ...options });
+      return this.#fetch(this.base, path, { method, signal: AbortSignal.timeout(timeout), ...options });
     }
   }
 
   async json(path, options) {
-    return (await this.ask(path, options)).json();
+    return (await this.request(path, options)).json();
   }
 
-  /** Calls `see` with each event, for ever. */
-  async follow(see) {
+  /** Calls `onEvent` for each event, reconnecting indefinitely. */
+  async follow(onEvent) {
     for (;;) {
       const base = this.base;
       try {
-        await this.#read(base, see);
+        await this.#read(base, onEvent);
       } catch (error) {
-        if (error instanceof Refused) await sleep(1000);
+        if (error instanceof HttpError) await sleep(1000);
       }
-      await this.#turnFrom(base).catch(() => sleep(500));
+      await this.#failOver(base).catch(() => sleep(500));
     }
   }
 
-  async #read(base, see) {
-    const gone = new AbortController();
-    let silence = setTimeout(() => gone.abort(), SILENCE_MS);
-    const response = await this.#fetch(base, '/admin/events', { signal: gone.signal });
+  async #read(base, onEvent) {
+    const controller = new AbortController();
+    let idleTimer = setTimeout(() => controller.abort(), IDLE_TIMEOUT_MS);
+    const response = await this.#fetch(base, '/admin/events', { signal: controller.signal });
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
     for (let text = ''; ;) {
       const { value, done } = await reader.read();
       if (done) return;
-      clearTimeout(silence);
-      silence = setTimeout(() => gone.abort(), SILENCE_MS);
+      clearTimeout(idleTimer);
+      idleTimer = setTimeout(() => controller.abort(), IDLE_TIMEOUT_MS);
       const events = (text + value).split('\n\n');
       text = events.pop();
       for (const event of events) {
         const field = (name) => event.split('\n').find((line) => line.startsWith(`${name}: `))?.slice(name.length + 2);
-        if (field('data')) see(field('event'), JSON.parse(field('data')));
+        if (field('data')) onEvent(field('event'), JSON.parse(field('data')));
       }
     }
   }
@@ -75,33 +75,33 @@ export class Cluster extends EventTarget {
     if (key) headers = { ...headers, authorization: `Bearer ${key}` };
     const response = await fetch(base + path, { headers, cache: 'no-store', credentials: 'omit', ...options });
     if (response.ok || response.status === 404 && path.startsWith('/api/v1/cache/')) return response;
-    const answer = await response.json().catch(() => null);
+    const body = await response.json().catch(() => null);
     // Another key may have been entered since this request was sent.
-    const isLocked = response.status === 401 || answer?.error === 'forbidden' && path.startsWith('/admin/');
+    const isLocked = response.status === 401 || body?.error === 'forbidden' && path.startsWith('/admin/');
     if (key === this.key && isLocked) {
       this.dispatchEvent(new Event('locked'));
-    } else if (answer) {
-      this.dispatchEvent(new CustomEvent('refused', { detail: answer.message }));
+    } else if (body) {
+      this.dispatchEvent(new CustomEvent('rejected', { detail: body.message }));
     }
-    throw new Refused(response.status, answer);
+    throw new HttpError(response.status, body);
   }
 
-  /** Finds a member that is alive, unless another call has done so. All are asked at once. */
-  async #turnFrom(base) {
+  /** Switches to a live member, unless another call already has. Probes all candidates concurrently. */
+  async #failOver(base) {
     if (this.base !== base) return;
-    this.turning ??= (async () => {
+    this.pendingFailover ??= (async () => {
       const others = this.addresses.map((address) => `${location.protocol}//${address}`);
-      const gone = this.gone.map((address) => `${location.protocol}//${address}`);
-      const candidates = [...new Set([location.origin, ...others])].filter((candidate) => !gone.includes(candidate));
+      const dead = this.dead.map((address) => `${location.protocol}//${address}`);
+      const candidates = [...new Set([location.origin, ...others])].filter((candidate) => !dead.includes(candidate));
       const alive = candidates.map(async (candidate) => {
-        const response = await fetch(`${candidate}/livez`, { cache: 'no-store', signal: AbortSignal.timeout(PATIENCE_MS) });
+        const response = await fetch(`${candidate}/livez`, { cache: 'no-store', signal: AbortSignal.timeout(TIMEOUT_MS) });
         if (!response.ok) throw new Error(response.status);
         return candidate;
       });
       this.base = await Promise.any(alive);
       if (this.base !== base) this.dispatchEvent(new CustomEvent('moved', { detail: this.base }));
-    })().finally(() => { this.turning = null; });
-    await this.turning;
+    })().finally(() => { this.pendingFailover = null; });
+    await this.pendingFailover;
   }
 }
 

@@ -1,11 +1,11 @@
-// Questions to the person at the page.
+// Modal dialogs.
 
 import { $, h } from './dom.js';
 import { t } from './texts.js';
 
-/** Asks for a text, or without an input for a confirmation. Returns the text or true, and null if the person cancels. */
-export function ask(text, yes, input) {
-  const dialog = $('ask');
+/** Prompts for text, or for confirmation if there is no `input`. Resolves to the text or true, or to null if the user cancels. */
+export function showDialog(text, yes, input) {
+  const dialog = $('dialog');
   if (dialog.open) return Promise.resolve(null);
   const cancel = input ? null : h('button', { value: '', type: 'submit', formnovalidate: true }, t('cancel'));
   dialog.replaceChildren(h('form', { method: 'dialog' }, h('p', {}, text), input,

@@ -1,11 +1,11 @@
-// Makes elements, and writes numbers for people.
+// Helpers that create DOM elements and format numbers.
 
-/** An HTML element. Attributes that begin with "on" are listeners; children are elements or texts, or nothing. */
+/** Creates an HTML element. Attributes that start with "on" are event listeners. Children are elements, strings or null. */
 export function h(tag, attributes = {}, ...children) {
   return fill(document.createElement(tag), attributes, children);
 }
 
-/** An SVG element. */
+/** Creates an SVG element. */
 export function svg(tag, attributes = {}, ...children) {
   return fill(document.createElementNS('http://www.w3.org/2000/svg', tag), attributes, children);
 }
@@ -21,7 +21,7 @@ function fill(element, attributes, children) {
 
 export const $ = (id) => document.getElementById(id);
 
-/** Replaces what is in an element, unless it is the same: what is selected or focused stays so. */
+/** Replaces an element's children only if they changed, to preserve the selection and focus. */
 export function show(element, ...children) {
   const next = element.cloneNode(false);
   next.append(...children.flat(Infinity).filter((child) => child != null));

@@ -1,10 +1,10 @@
-// One key: where it is, what it holds, and how to change it.
+// The key panel: shows a key's owners and value, and stores or deletes it.
 
 import { $, bytes, h, show } from './dom.js';
-import { Refused } from './cluster.js';
+import { HttpError } from './cluster.js';
 import { t } from './texts.js';
 
-/** Longer values are not shown: a page is no editor for megabytes. */
+/** Larger values are not shown, because a text area is unsuitable for editing them. */
 const SHOWN_BYTES = 100_000;
 
 export class Key {
@@ -16,31 +16,31 @@ export class Key {
     });
   }
 
-  /** Shows a key, with a sentence on what has just happened to it. */
-  async find(name, news) {
+  /** Looks up and shows a key. `notice` is an optional message about the last action. */
+  async find(name, notice) {
     $('key').value = name;
     try {
       const located = await this.cluster.json(`/admin/locate/${encodeURIComponent(name)}`);
-      // Browsers complain of each 404, so the value is asked for only if an owner has it.
+      // Browsers log every 404 as an error, so skip the read if all owners report the key as missing.
       const response = located.owners.some((owner) => owner.holds !== false)
-        ? await this.cluster.ask(path(name), { headers: { accept: 'application/octet-stream' } }) : null;
+        ? await this.cluster.request(path(name), { headers: { accept: 'application/octet-stream' } }) : null;
       const value = response?.ok ? new Uint8Array(await response.arrayBuffer()) : null;
-      show($('found'), news && h('p', {}, news), this.#facts(name, located, response, value), this.#form(name, value));
+      show($('found'), notice && h('p', {}, notice), this.#details(name, located, response, value), this.#form(name, value));
     } catch (error) {
       this.#fail(error);
     }
   }
 
-  #facts(name, located, response, value) {
-    const owners = located.owners.map(({ node_id, holds }) => t({ true: 'holds', false: 'lacks', null: 'silent' }[holds], node_id));
-    const facts = [['slot', located.slot], ['owners', owners.join(', ')]];
+  #details(name, located, response, value) {
+    const owners = located.owners.map(({ node_id, holds }) => t({ true: 'holds', false: 'absent', null: 'silent' }[holds], node_id));
+    const details = [['slot', located.slot], ['owners', owners.join(', ')]];
     if (value) {
       const { headers } = response;
       const age = headers.get('cache-control')?.match(/max-age=(\d+)/)?.[1];
-      facts.push(['size', bytes(value.length)], ['type', headers.get('content-type')],
+      details.push(['size', bytes(value.length)], ['type', headers.get('content-type')],
         ['expires', age ? t('inSeconds', age) : t('never')], ['versionName', headers.get('etag') ?? '–']);
     }
-    return [value ? null : h('p', {}, t('missing', name)), h('dl', {}, facts.map(([what, is]) => [h('dt', {}, t(what)), h('dd', {}, `${is}`)]))];
+    return [value ? null : h('p', {}, t('missing', name)), h('dl', {}, details.map(([label, detail]) => [h('dt', {}, t(label)), h('dd', {}, `${detail}`)]))];
   }
 
   #form(name, value) {
@@ -54,7 +54,7 @@ export class Key {
       await this.#change(`${path(name)}${query}`, options, name, t('stored'));
     };
     const remove = async () => {
-      if (!await this.confirm(t('askRemove', name), t('yesRemove'))) return;
+      if (!await this.confirm(t('confirmRemove', name), t('yesRemove'))) return;
       await this.#change(path(name), { method: 'DELETE' }, name, t('removed', name));
     };
     return h('form', { onsubmit: store },
@@ -63,23 +63,23 @@ export class Key {
       value && h('button', { type: 'button', class: 'danger', onclick: remove }, t('remove')));
   }
 
-  async #change(target, options, name, news) {
+  async #change(target, options, name, notice) {
     try {
-      await this.cluster.ask(target, { patience: 5000, ...options });
-      await this.find(name, news);
+      await this.cluster.request(target, { timeout: 5000, ...options });
+      await this.find(name, notice);
     } catch (error) {
       this.#fail(error);
     }
   }
 
   #fail(error) {
-    show($('found'), h('p', { class: 'error' }, t('failed', error instanceof Refused ? error.message : t('noAnswer'))));
+    show($('found'), h('p', { class: 'error' }, t('failed', error instanceof HttpError ? error.message : t('noResponse'))));
   }
 }
 
 const path = (name) => `/api/v1/cache/${encodeURIComponent(name)}`;
 
-/** The text of a value; none if it is no text, or a long one. */
+/** Decodes a value as UTF-8. Returns null if it is binary or too large to show. */
 function decode(value) {
   if (!value) return '';
   try {

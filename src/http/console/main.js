@@ -1,50 +1,50 @@
-// The page: asks the cluster, and shows what it says.
+// The console's entry point: polls the cluster and renders its state.
 
 import { chart } from './chart.js';
-import { Cluster, Refused, sleep } from './cluster.js';
-import { ask } from './dialog.js';
+import { Cluster, HttpError, sleep } from './cluster.js';
+import { showDialog } from './dialog.js';
 import { $, bytes, h, milliseconds, round, show } from './dom.js';
-import { History, parse, quantile, together } from './figures.js';
+import { History, aggregate, parse, quantile } from './metrics.js';
 import { Key } from './key.js';
 import { health, table, warnings } from './members.js';
 import { Ring } from './ring.js';
 import { t, translate } from './texts.js';
 
-const FIGURES_MS = 2000;
+const POLL_INTERVAL_MS = 2000;
 const KEYS_SHOWN = 10;
-const EVENTS_KEPT = 500;
-const EVENTS_FOR_MS = 3_600_000;
+const EVENTS_MAX = 500;
+const EVENT_RETENTION_MS = 3_600_000;
 
 const cluster = new Cluster();
 const histories = new Map();
 const events = [];
-/** As the node that is asked sees them. */
+/** The members, as seen by the connected node. */
 let members = [];
 let chosen = null;
-/** When the first sign of the change under way came, and how long it then took until all had the same ring. */
+/** When the current membership change was first observed, and how long the ring took to converge. */
 let change = { since: null, agreedAfter: null };
 let hottest = [];
-/** None before somebody has asked for them. */
+/** Null until the user requests a scan. */
 let largest = null;
-/** When a member was first suspected, until its copies are repaired. */
+/** When a member was first suspected. Reset once its replicas are repaired. */
 let suspected = null;
 
 const ring = new Ring($('ring'), choose);
-const key = new Key(cluster, ask);
+const key = new Key(cluster, showDialog);
 
 function choose(name) {
   chosen = name;
   drawMembers();
 }
 
-// --- what comes in ---
+// --- events and polling ---
 
-function see(kind, data) {
+function onEvent(kind, data) {
   const now = Date.now();
   if (kind === 'snapshot') {
-    take(data.members);
-    // Another node tells of the same events again.
-    if (!events.length) for (const past of data.recent) note(past.event, past, Date.parse(past.time));
+    setMembers(data.members);
+    // After a failover, the new node replays the same events.
+    if (!events.length) for (const past of data.recent) recordEvent(past.event, past, Date.parse(past.time));
   } else if (kind.startsWith('member_')) {
     const member = members.find(({ node_id }) => node_id === data.node_id);
     if (member && data.status) member.status = data.status;
@@ -52,19 +52,19 @@ function see(kind, data) {
     if (kind !== 'member_reachable' && kind !== 'member_unreachable') change.since ??= now;
   }
   if (kind === 'ring_changed') change.since ??= now;
-  note(kind, data, now);
+  recordEvent(kind, data, now);
   if (kind === 'sync_done' && suspected) {
     events.unshift({ kind: 'repaired', data: { seconds: (now - suspected) / 1000 }, at: now });
     suspected = null;
   }
-  while (events.length > EVENTS_KEPT || events.at(-1)?.at < now - EVENTS_FOR_MS) events.pop();
+  while (events.length > EVENTS_MAX || events.at(-1)?.at < now - EVENT_RETENTION_MS) events.pop();
   draw();
-  askMembers().catch(() => {});
+  fetchMembers().catch(() => {});
   compareRings();
 }
 
-function note(kind, data, at) {
-  // Most syncs find that no copy is missing, which is no news.
+function recordEvent(kind, data, at) {
+  // Most syncs transfer nothing and are not worth showing.
   if (kind !== 'sync_started' && data.keys !== 0) events.unshift({ kind, data: { node_id: nameOf(cluster.base), ...data }, at });
 }
 
@@ -72,33 +72,33 @@ function nameOf(origin) {
   return members.find(({ address }) => origin.endsWith(`//${address}`))?.node_id ?? origin;
 }
 
-function take(list) {
+function setMembers(list) {
   members = list.sort((one, other) => one.node_id.localeCompare(other.node_id, 'en', { numeric: true }));
-  cluster.gone = members.filter((member) => member.status === 'unhealthy').map((member) => member.address);
+  cluster.dead = members.filter((member) => member.status === 'unhealthy').map((member) => member.address);
   cluster.addresses = members.filter((member) => member.status === 'healthy').map((member) => member.address);
 }
 
-async function askMembers() {
-  take(Object.values((await cluster.json('/admin/nodes')).nodes));
+async function fetchMembers() {
+  setMembers(Object.values((await cluster.json('/admin/nodes')).nodes));
   draw();
 }
 
-/** The node that is asked fetches the figures of the others. */
-async function askFigures() {
-  const text = await (await cluster.ask('/metrics?cluster=true', { patience: 3000 })).text();
+/** The connected node collects the metrics of the other members. */
+async function fetchMetrics() {
+  const text = await (await cluster.request('/metrics?cluster=true', { timeout: 3000 })).text();
   for (const [name, series] of parse(text)) {
     if (!histories.has(name)) histories.set(name, new History());
     histories.get(name).add(series);
   }
 }
 
-/** Looks often while the nodes go by different rings, to tell how long that takes. */
+/** Polls rapidly while the nodes use different rings, to measure the convergence time. */
 async function compareRings() {
   if (compareRings.running) return;
   compareRings.running = true;
   while (change.since) {
-    await askMembers().catch(() => {});
-    // A member that is gone has no slots in the new ring.
+    await fetchMembers().catch(() => {});
+    // A dead member has no slots in the new ring.
     if (agree() && members.every((member) => member.status === 'healthy' || member.slots === 0)) {
       change = { since: null, agreedAfter: (Date.now() - change.since) / 1000 };
     }
@@ -108,13 +108,13 @@ async function compareRings() {
   compareRings.running = false;
 }
 
-/** Whether all members that are alive have the same ring. */
+/** Whether all healthy members have the same ring. */
 function agree() {
   const alive = members.filter((member) => member.status === 'healthy');
   return alive.every((member) => member.ring && member.ring === alive[0].ring);
 }
 
-// --- what is shown ---
+// --- rendering ---
 
 function draw() {
   drawMembers();
@@ -124,23 +124,23 @@ function draw() {
 function drawMembers() {
   for (const member of members) {
     const history = histories.get(member.node_id);
-    Object.assign(member, { figures: history?.latest, rates: history?.now() });
+    Object.assign(member, { metrics: history?.latest, rates: history?.now() });
   }
-  if (members.length) say(health(members));
+  if (members.length) showHealth(health(members));
   ring.draw(members, members.find((member) => member.node_id === chosen));
-  show($('members'), table(members, { chosen, choose, leave: letLeave, balance: rebalance }));
+  show($('members'), table(members, { chosen, choose, leave: leaveCluster, balance: rebalance }));
   $('agreement').textContent = members.length ? agreement() : '';
   show($('warnings'), warnings(members));
 }
 
-/** Whether the nodes have the same ring, which is how a person sees that a change is over. */
+/** Describes whether the ring has converged, which shows operators that a membership change is complete. */
 function agreement() {
   if (!agree()) return t('differ');
   if (change.since) return t('changing');
   return change.agreedAfter ? t('agreedAfter', change.agreedAfter.toFixed(1)) : t('agreed');
 }
 
-function say({ text, status }) {
+function showHealth({ text, status }) {
   $('health').dataset.status = status;
   if ($('health').textContent !== text) $('health').textContent = text;
 }
@@ -148,10 +148,10 @@ function say({ text, status }) {
 function drawEvents() {
   show($('events'), events.map(({ kind, data, at }) => h('li', {},
     h('time', { datetime: new Date(at).toISOString() }, new Date(at).toLocaleTimeString('en-GB')),
-    h('span', { 'data-status': { member_down: 'unhealthy', member_suspect: 'suspect', repaired: 'healthy' }[kind] }, sentence(kind, data)))));
+    h('span', { 'data-status': { member_down: 'unhealthy', member_suspect: 'suspect', repaired: 'healthy' }[kind] }, describeEvent(kind, data)))));
 }
 
-function sentence(kind, data) {
+function describeEvent(kind, data) {
   switch (kind) {
     case 'ring_changed': return t(kind, data.members);
     case 'sync_done': return t(kind, data.node_id, data.keys);
@@ -167,21 +167,21 @@ function drawCharts() {
   show($('shown'), h('option', { value: '' }, t('allNodes')), names.map((name) => h('option', { value: name }, name)));
   $('shown').value = names.includes(selected) ? selected : '';
   const wanted = [...histories].filter(([name]) => !$('shown').value || name === $('shown').value).map(([, history]) => history);
-  const points = wanted.length ? together(wanted) : [];
-  const within = (part) => (point) => quantile(point.buckets, part);
+  const points = wanted.length ? aggregate(wanted) : [];
+  const percentile = (fraction) => (point) => quantile(point.buckets, fraction);
   show($('charts'),
     chart(t('requests'), points, [[t('reads'), (point) => point.reads], [t('writes'), (point) => point.writes]], round),
-    chart(t('time'), points, [['p50', within(0.5)], ['p99', within(0.99)]], milliseconds),
+    chart(t('time'), points, [['p50', percentile(0.5)], ['p99', percentile(0.99)]], milliseconds),
     chart(t('hitRatio'), points, [['', (point) => 100 * point.hits / (point.hits + point.misses)]], (value) => Number.isFinite(value) ? `${round(value)} %` : '–'),
     chart(t('memory'), points, [['', (point) => point.memory]], bytes),
     chart(t('evictions'), points, [['', (point) => point.evictions]], round),
     chart(t('synced'), points, [['', (point) => point.moved]], (value) => Number.isFinite(value) ? `${bytes(value)}/s` : '–'));
 }
 
-/** A table of keys; each shows the key when it is pressed. */
+/** A table of keys. Clicking a key looks it up. */
 function keyTable(keys, title, value) {
   if (!keys.length) return h('p', {}, t('none'));
-  // The form takes only text. It would read the base64 text of a binary key as the name of another key.
+  // The form accepts only text, so it would treat a binary key's base64 encoding as a different key.
   const open = ({ key: name, key_encoding: encoding }) => (encoding ? `${name} (${encoding})`
     : h('button', { class: 'plain', onclick: () => key.find(name), 'data-focus': `key ${name}` }, name));
   return h('table', {},
@@ -190,12 +190,12 @@ function keyTable(keys, title, value) {
       h('td', { class: 'long' }, open(one)), h('td', { class: 'number' }, value(one)), h('td', { class: 'number' }, bytes(one.bytes))))));
 }
 
-async function askHotKeys() {
+async function fetchHotKeys() {
   hottest = (await cluster.json(`/admin/hot-keys?cluster=true&limit=${KEYS_SHOWN}`)).keys;
 }
 
-async function askLargestKeys() {
-  largest = (await cluster.json(`/admin/largest-keys?cluster=true&limit=${KEYS_SHOWN}`, { patience: 10_000 })).keys;
+async function fetchLargestKeys() {
+  largest = (await cluster.json(`/admin/largest-keys?cluster=true&limit=${KEYS_SHOWN}`, { timeout: 10_000 })).keys;
   drawKeys();
 }
 
@@ -204,69 +204,69 @@ function drawKeys() {
   if (largest) show($('large'), keyTable(largest, t('node'), (one) => one.node_id));
 }
 
-// --- what people do ---
+// --- user actions ---
 
-async function order(path, news) {
+async function runAction(path, notice) {
   try {
-    await cluster.ask(path, { method: 'POST', patience: 60_000 });
-    if (news) $('agreement').textContent = news;
+    await cluster.request(path, { method: 'POST', timeout: 60_000 });
+    if (notice) $('agreement').textContent = notice;
   } catch (error) {
-    $('agreement').textContent = t('failed', error instanceof Refused ? error.message : t('noAnswer'));
+    $('agreement').textContent = t('failed', error instanceof HttpError ? error.message : t('noResponse'));
   }
 }
 
-async function letLeave(name) {
-  const question = t(members.length > 1 ? 'askLeave' : 'askLeaveLast', name);
-  if (await ask(question, t('yesLeave'))) await order(`/admin/cluster/leave?node=${name}`);
+async function leaveCluster(name) {
+  const message = t(members.length > 1 ? 'confirmLeave' : 'confirmLeaveLast', name);
+  if (await showDialog(message, t('yesLeave'))) await runAction(`/admin/cluster/leave?node=${name}`);
 }
 
 async function rebalance() {
-  if (await ask(t('askBalance'), t('yesBalance'))) await order('/admin/cluster/rebalance', t('balanced'));
+  if (await showDialog(t('confirmBalance'), t('yesBalance'))) await runAction('/admin/cluster/rebalance', t('balanced'));
 }
 
 async function unlock() {
-  if (unlock.asking) return;
-  unlock.asking = true;
+  if (unlock.isPrompting) return;
+  unlock.isPrompting = true;
   const input = h('input', { type: 'password', id: 'api-key', required: true, autocomplete: 'off', 'aria-label': t('apiKey') });
-  const entered = await ask(t(cluster.key ? 'wrongKey' : 'askKey'), t('enter'), input);
+  const entered = await showDialog(t(cluster.key ? 'wrongKey' : 'enterKey'), t('enter'), input);
   if (entered) cluster.key = entered;
-  unlock.asking = false;
+  unlock.isPrompting = false;
 }
 
-// --- the beginning ---
+// --- startup ---
 
-function speak(turn) {
-  const language = translate(turn);
+function applyLanguage(toggle) {
+  const language = translate(toggle);
   Object.assign($('language'), { textContent: language === 'en' ? '中文' : 'English', lang: language === 'en' ? 'zh' : 'en' });
-  if (!members.length) say({ text: t('connecting'), status: 'suspect' });
+  if (!members.length) showHealth({ text: t('connecting'), status: 'suspect' });
   draw();
   drawCharts();
   drawKeys();
 }
 
 cluster.addEventListener('locked', unlock);
-// A node without API keys says what to do about it.
-cluster.addEventListener('refused', ({ detail }) => { if (!members.length) say({ text: detail, status: 'unhealthy' }); });
+// If the node has no API keys configured, its error message explains how to get access.
+cluster.addEventListener('rejected', ({ detail }) => { if (!members.length) showHealth({ text: detail, status: 'unhealthy' }); });
 cluster.addEventListener('moved', ({ detail }) => {
-  see('moved', { from: nameOf(cluster.before ?? location.origin), to: nameOf(detail) });
+  onEvent('moved', { from: nameOf(cluster.before ?? location.origin), to: nameOf(detail) });
   cluster.before = detail;
 });
-$('language').addEventListener('click', () => speak(true));
+$('language').addEventListener('click', () => applyLanguage(true));
 $('shown').addEventListener('change', drawCharts);
-$('measure').addEventListener('click', () => askLargestKeys().catch(() => {}));
+$('measure').addEventListener('click', () => fetchLargestKeys().catch(() => {}));
 
-speak(false);
-cluster.follow(see);
+applyLanguage(false);
+cluster.follow(onEvent);
 for (;;) {
   try {
-    if (members.length && !unlock.asking) {
-      if (!document.hidden) await Promise.all([askFigures(), askHotKeys()]);
+    if (members.length && !unlock.isPrompting) {
+      if (!document.hidden) await Promise.all([fetchMetrics(), fetchHotKeys()]);
       drawMembers();
       drawCharts();
       drawKeys();
     }
   } catch (error) {
-    if (!(error instanceof Refused)) say({ text: t('noAnswer'), status: 'unhealthy' });
+    if (!(error instanceof HttpError)) showHealth({ text: t('noResponse'), status: 'unhealthy' });
   }
-  await sleep(members.length ? FIGURES_MS : 200);
+  await sleep(members.length ? POLL_INTERVAL_MS : 200);
 }

@@ -1,27 +1,27 @@
-// The members in words: whether all is well, a table, and settings that differ.
+// The health summary, the member table, and warnings about mismatched settings.
 
 import { bytes, h, round } from './dom.js';
-import { sum } from './figures.js';
+import { sum } from './metrics.js';
 import { fingerprint } from './ring.js';
 import { t } from './texts.js';
 
 const COLUMNS = ['node', 'status', 'share', 'entries', 'memory', 'requests', 'ring'];
 const NUMBERS = ['share', 'entries', 'memory', 'requests'];
 
-/** A sentence on the whole cluster, and the status whose colour it has. */
+/** Returns a summary of the cluster's health, and the status that determines its color. */
 export function health(members) {
-  const ill = members.filter((member) => member.status !== 'healthy');
-  const names = ill.map((member) => member.node_id).join(', ');
-  const healthy = members.length - ill.length;
-  let text = healthy === 1 && !ill.length ? t('oneHealthy') : t('allHealthy', healthy);
-  if (ill.length) text = t(ill.some((member) => member.status === 'suspect') ? 'someSuspect' : 'someDead', healthy, members.length, names);
-  const repairs = members.some((member) => member.status === 'healthy' && member.figures?.size
-    && sum(member.figures, 'shoal_under_replicated_slots') > 0);
-  const status = ill.some((member) => member.status === 'unhealthy') ? 'unhealthy' : ill.length || repairs ? 'suspect' : 'healthy';
+  const impaired = members.filter((member) => member.status !== 'healthy');
+  const names = impaired.map((member) => member.node_id).join(', ');
+  const healthy = members.length - impaired.length;
+  let text = healthy === 1 && !impaired.length ? t('oneHealthy') : t('allHealthy', healthy);
+  if (impaired.length) text = t(impaired.some((member) => member.status === 'suspect') ? 'someSuspect' : 'someDead', healthy, members.length, names);
+  const repairs = members.some((member) => member.status === 'healthy' && member.metrics?.size
+    && sum(member.metrics, 'shoal_under_replicated_slots') > 0);
+  const status = impaired.some((member) => member.status === 'unhealthy') ? 'unhealthy' : impaired.length || repairs ? 'suspect' : 'healthy';
   return { text: repairs ? t('repairing', text) : text, status };
 }
 
-/** The head and the rows of the table. `choose`, `leave` and `balance` are called when a person does these things. */
+/** Returns the table's header and rows. `choose`, `leave` and `balance` are callbacks for user actions. */
 export function table(members, { chosen, choose, leave, balance }) {
   const head = (name) => h('th', { scope: 'col', class: NUMBERS.includes(name) && 'number' }, t(name));
   const row = (member) => {
@@ -37,22 +37,22 @@ export function table(members, { chosen, choose, leave, balance }) {
   ];
 }
 
-function cells({ node_id: name, address, status, slots, ring, figures, rates }) {
+function cells({ node_id: name, address, status, slots, ring, metrics, rates }) {
   const isAlive = status !== 'unhealthy';
-  const figure = (family) => (figures?.size && isAlive ? sum(figures, family) : NaN);
+  const metric = (family) => (metrics?.size && isAlive ? sum(metrics, family) : NaN);
   const number = (text) => h('td', { class: 'number' }, text);
   return [
     h('td', {}, h('b', {}, name), ` ${address}`),
     h('td', { 'data-status': status }, `● ${t(status)}`),
     number(`${round(slots / 163.84)} %`),
-    number(round(figure('shoal_store_entries'))),
-    number(bytes(figure('shoal_store_bytes'))),
+    number(round(metric('shoal_store_entries'))),
+    number(bytes(metric('shoal_store_bytes'))),
     number(round(rates && isAlive ? rates.reads + rates.writes : NaN)),
     h('td', {}, fingerprint(isAlive ? ring : null)),
   ];
 }
 
-/** Settings that should be the same at all nodes, and are not. */
+/** Lists the settings that should match on all nodes but differ. */
 export function warnings(members) {
   const settings = [
     [t('versionName'), (member) => member.version],

@@ -1,22 +1,22 @@
-// Draws the members as a circle: each has the part of it that it has of the slots.
+// Draws the ring. Each member's arc is proportional to its share of the slots.
 
 import { bytes, h, milliseconds, svg } from './dom.js';
 import { t } from './texts.js';
 
 const SLOTS = 16384;
 const RADIUS = 41;
-/** A gap between members, so that their colours need not differ. */
+/** The gap between arcs, so that adjacent members can have the same color. */
 const GAP = 70;
 
 export class Ring {
   arcs = new Map();
 
-  constructor(place, choose) {
+  constructor(container, choose) {
     this.choose = choose;
     this.middle = svg('g');
     this.drawing = svg('svg', { viewBox: '0 0 100 100', role: 'img' },
       svg('circle', { class: 'track', cx: 50, cy: 50, r: RADIUS }), this.middle);
-    place.append(this.drawing);
+    container.append(this.drawing);
   }
 
   draw(members, chosen) {
@@ -25,8 +25,8 @@ export class Ring {
       const arcs = this.arcs.get(member.node_id) ?? this.#add(member.node_id);
       const length = Math.max(member.slots - GAP, 0);
       place(arcs.whole, start, length);
-      // The part of its slots in which a copy is missing.
-      place(arcs.repair, start, Math.min(length, member.figures?.get('shoal_under_replicated_slots') ?? 0));
+      // The member's under-replicated slots.
+      place(arcs.repair, start, Math.min(length, member.metrics?.get('shoal_under_replicated_slots') ?? 0));
       arcs.whole.dataset.status = member.status;
       arcs.whole.classList.toggle('dim', chosen != null && chosen.node_id !== member.node_id);
       start += member.slots;
@@ -55,13 +55,13 @@ export class Ring {
   }
 
   #member(member) {
-    const { figures } = member;
-    const roundTrips = [...figures ?? []].filter(([name]) => name.startsWith('shoal_peer_round_trip'));
+    const { metrics } = member;
+    const roundTrips = [...metrics ?? []].filter(([name]) => name.startsWith('shoal_peer_round_trip'));
     return [
       line(36, member.node_id, 'large'),
       line(43, member.address, 'soft'),
       line(50, t('version', member.version ?? '–'), 'soft'),
-      line(57, t('memoryOf', bytes(figures?.get('shoal_store_bytes')), bytes(figures?.get('shoal_store_max_bytes'))), 'soft'),
+      line(57, t('memoryOf', bytes(metrics?.get('shoal_store_bytes')), bytes(metrics?.get('shoal_store_max_bytes'))), 'soft'),
       ...roundTrips.slice(0, 3).map(([name, seconds], index) =>
         line(64 + 5.5 * index, t('roundTrip', name.match(/member="([^"]*)"/)[1], milliseconds(seconds)), 'soft')),
     ];
@@ -71,7 +71,7 @@ export class Ring {
 function line(y, text, type) {
   const size = type === 'large' && text.length > 9 ? `font-size: ${90 / text.length}px` : null;
   const element = svg('text', { x: 50, y, class: type }, text);
-  // A style attribute would be against the page's own policy.
+  // A style attribute would violate the content security policy.
   if (size) element.style.cssText = size;
   return element;
 }
@@ -79,14 +79,14 @@ function line(y, text, type) {
 function place(arc, start, length) {
   arc.style.strokeDasharray = `${length} ${SLOTS}`;
   arc.style.strokeDashoffset = -start;
-  // Even a dash without a length leaves a hairline.
+  // A zero-length dash still renders as a hairline.
   arc.style.opacity = length ? '' : 0;
 }
 
-/** A short form of a ring's fingerprint. Equal rings have the same colour. */
+/** An abbreviated ring fingerprint. Equal rings have the same color. */
 export function fingerprint(ring) {
   if (!ring) return '–';
-  const element = h('code', { class: 'print', title: ring }, ring.slice(0, 6));
+  const element = h('code', { class: 'fingerprint', title: ring }, ring.slice(0, 6));
   const hue = parseInt(ring.slice(0, 4), 16) % 360;
   element.style.color = `light-dark(hsl(${hue} 70% 30%), hsl(${hue} 70% 72%))`;
   return element;

@@ -1,10 +1,20 @@
-//! The lease exchange: when this node asks other members for a lease, what it answers, and what it concludes from the answers.
+//! The lease exchange. A node requests leases from other members and grants leases to them.
 //!
-//! [`Leases`] and [`Placement`] say what a lease means, and [`Heartbeat`] which members a beat leaves out. Each frame has a question of
-//! its sender, and the answer to the receiver's last one; no frame gets a reply. All nodes send theirs on one beat, by their wall clocks,
-//! so that each process wakes once for all members. Between beats, a node asks only the members that owe it a lease, and they answer at
-//! once. The exchange also measures the round trip, and carries version clocks, admission and flushes. Invariants: a lease counts from the moment
-//! it was asked for, so this node never trusts it longer than its grantor does. A slow or silent member delays no other.
+//! [`Leases`] tracks the leases that this node has granted. [`Placement`] tracks the leases that this node
+//! holds. [`Heartbeat`] chooses which members to skip on each heartbeat.
+//!
+//! Lease frames are one-way messages. Each frame carries the sender's own lease request, and piggybacks the
+//! response to the receiver's last request. The exchange also measures the RTT and propagates version clocks,
+//! admission state and flushes.
+//!
+//! Heartbeats are aligned to the wall clock, so that a node can handle the frames from all members in a
+//! single wakeup. Between heartbeats, a node sends a request only if a lease renewal is overdue. Such a
+//! request asks for an immediate response.
+//!
+//! Invariants:
+//! - A lease never expires later for the holder than for the grantor, because the holder measures the lease
+//!   from the time it sent the request.
+//! - A slow or silent member never delays the exchange with other members.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -13,349 +23,341 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until};
 
-use super::placement::{EXCUSED_AFTER, Placement};
-use crate::gossip::Voucher;
-use crate::link::SILENCE;
-use crate::model::{
-    Fingerprint, Flush, Heartbeat, Leases, NodeId, Slot, SlotSet, Status, UnixMs, UptimeMs, is_planted,
-};
-use crate::node::message::{Admission, Links, Request, Unreached};
-use crate::node::{Endpoints, Node, Readiness};
+use super::message::{LeaseRequest, LeaseResponse, SenderState};
+use super::placement::{HEARTBEAT_PERIOD, Placement, REPORT_TIMEOUT, SILENT_AFTER};
+use crate::gossip::{LivenessCheck, Status};
+use crate::link::SILENCE_TIMEOUT;
+use crate::node::Node;
+use crate::node::leases::granted::Leases;
+use crate::node::members::health::PendingRequest;
+use crate::node::members::probe::check_reachability;
+use crate::node::message::{Admission, Links, Request};
+use crate::ring::Heartbeat;
 use crate::runtime::spawn;
-
-/// A member counts as out of reach if nothing was heard from it for this long: its answers come at most two periods apart, because it
-/// answers with its own next question.
-pub(crate) const UNHEARD_FOR: Duration =
-    PERIOD.checked_mul(5).expect("short").checked_div(2).expect("not by 0");
-
-/// The state of the sending node, in each frame of the lease exchange.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sender {
-    /// Its name.
-    pub node_id: NodeId,
-    /// Its process.
-    pub boot: u64,
-    /// The time of the latest version that it knows.
-    pub clock: u64,
-    /// Its wall clock, in unix milliseconds.
-    pub wall: UnixMs,
-    /// Whether it is a member itself.
-    pub admission: Admission,
-    /// Whether it serves clients.
-    pub readiness: Readiness,
-    /// The members that it does not reach over connections of its own, or has reached again only lately.
-    pub unreached: Vec<Unreached>,
-    /// Its further ports for clients.
-    pub endpoints: Option<Arc<Endpoints>>,
-}
-
-/// A question for a lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LeaseQuestion {
-    /// The ring of the asking node.
-    pub ring: Fingerprint,
-    /// The uptime of the asking process, in microseconds: later than in all its questions before.
-    pub asked_us: u64,
-    /// The digest of the flushes that it has.
-    pub flushes: u64,
-}
-
-/// The answer to one question for a lease.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LeaseAnswer {
-    /// The process that asked.
-    pub boot: u64,
-    /// The question's [`LeaseQuestion::asked_us`].
-    pub asked_us: u64,
-    /// How long the question waited at the answering node, in microseconds.
-    pub waited_us: u64,
-    /// The ring for which the answer holds.
-    pub ring: Fingerprint,
-    /// The slots in which the asking node may lack writes, if the lease is granted. If not, it may be later.
-    pub out_of_sync: Option<SlotSet>,
-    /// All flushes of the answering node, unless the asking one has the same. No lease counts without them.
-    pub flushes: Vec<Flush>,
-}
-
-/// A member's question that this node has not answered yet.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Waiting {
-    boot: u64,
-    question: LeaseQuestion,
-    since_us: u64,
-}
+use crate::types::{NodeId, Slot, UptimeMs, is_injected};
 
 impl Node {
-    /// Lets gossip know which members answer on their links, which are used several times a second.
+    /// Returns a callback that gossip uses to check whether a member is responding over its link. Links carry
+    /// traffic several times a second, so the callback always has up-to-date information.
     #[must_use]
-    pub fn voucher(links: &Arc<Links>) -> Voucher {
+    pub fn liveness_check(links: &Arc<Links>) -> LivenessCheck {
         let links = Arc::downgrade(links);
-        Voucher::new(move |address| {
-            links.upgrade().is_some_and(|links| links.is_linked(address, UNHEARD_FOR))
+        LivenessCheck::new(move |address| {
+            links.upgrade().is_some_and(|links| links.is_linked(address, SILENT_AFTER))
         })
     }
 
-    /// Sends a member this node's question, with the answer to the member's last one. The member answers `at_once`, or with its own next
-    /// question.
-    fn ask(&self, placement: &Placement, member: &NodeId, at_once: bool) {
+    /// Sends a lease request to `member`. If `member` is waiting for a response to its own lease request, the
+    /// same frame carries that response.
+    ///
+    /// If `respond_now` is set, the member responds immediately. Otherwise it piggybacks the response on its
+    /// next request.
+    fn request_lease(&self, placement: &Placement, member: &NodeId, respond_now: bool) {
         let Some(address) = placement.addresses.get(member).copied() else { return };
-        let waiting = self.0.health.change(member, |peer| peer.question.take());
-        let answer = waiting.map(|waiting| self.grant(member, waiting));
-        // No two questions have the same time.
-        let (asked, now_us) = (&self.0.health.asked_us, self.uptime_us());
+        let pending = self.health.update(member, |peer| peer.pending_request.take());
+        let lease_response = pending.map(|pending| self.grant(member, pending));
+        // Keep request timestamps strictly increasing.
+        let (last_requested_us, now_us) = (&self.health.requested_us, self.clock.uptime_us());
         let later = |last: u64| now_us.max(last + 1);
-        let last = asked.fetch_update(Ordering::AcqRel, Ordering::Acquire, |last| Some(later(last)));
-        let asked_us = later(last.unwrap_or_default());
-        let flushes = self.0.local.store.flushes().digest();
-        let question = LeaseQuestion { ring: placement.ring.fingerprint(), asked_us, flushes };
-        let request = Request::Lease { sender: self.sender(), question, answer, at_once };
-        if !self.0.links.has_detour(address) && self.0.links.tell((member, address), &request).is_ok() {
+        let last =
+            last_requested_us.fetch_update(Ordering::AcqRel, Ordering::Acquire, |last| Some(later(last)));
+        let requested_us = later(last.unwrap_or_default());
+        let flushes = self.local.store.flushes().digest();
+        let lease_request = LeaseRequest { ring: placement.ring.fingerprint(), requested_us, flushes };
+        let request =
+            Request::Lease { sender: self.sender_state(), lease_request, lease_response, respond_now };
+        if !self.links.has_relay(address) && self.links.send_one_way((member, address), &request).is_ok() {
             return;
         }
-        let (links, member) = (self.0.links.clone(), member.clone());
+        let (links, member) = (self.links.clone(), member.clone());
         let deadline = Instant::now() + Duration::from_millis(Leases::LEASE_MS);
-        // The reply says nothing: the answer comes with a question of the member.
+        // Discard the result of the call. The lease response arrives separately, with the member's next lease
+        // request.
         spawn(async move { links.call((&member, address), &request, deadline).await });
     }
 
-    /// Takes a member's question, and keeps it until this node's next frame to the member, which carries the answer.
-    pub(crate) fn hear_question(&self, sender: &Sender, question: LeaseQuestion, at_once: bool) {
-        let placement = self.0.ownership.placement_full();
-        // The answer to this node's own next question would tell this, too, but up to a beat later.
-        if question.ring != placement.ring.fingerprint() {
-            self.0.health.other_ring.send_replace(Some(sender.node_id.clone()));
+    /// Queues a member's lease request. The response is piggybacked on the next lease frame that this node
+    /// sends to the member.
+    pub(crate) fn handle_lease_request(
+        &self,
+        sender: &SenderState,
+        lease_request: LeaseRequest,
+        respond_now: bool,
+    ) {
+        let placement = self.ownership.placement_full();
+        // Record a ring mismatch right away. Waiting for the member's next lease response would delay
+        // detection by up to one heartbeat.
+        if lease_request.ring != placement.ring.fingerprint() {
+            self.health.other_ring.send_replace(Some(sender.node_id.clone()));
         }
-        let new = Waiting { boot: sender.boot, question, since_us: self.uptime_us() };
-        // A later question of that process may be here already.
-        let is_late =
-            |kept: &Waiting| kept.boot == new.boot && kept.question.asked_us > new.question.asked_us;
-        self.0.health.change(&sender.node_id, |peer| {
-            peer.contact.ring = Some(question.ring);
+        let new = PendingRequest { boot_id: sender.boot_id, lease_request, since_us: self.clock.uptime_us() };
+        // Requests can arrive out of order, so a newer one from the same process may already be queued.
+        let is_newer = |queued: &PendingRequest| {
+            queued.boot_id == new.boot_id
+                && queued.lease_request.requested_us > new.lease_request.requested_us
+        };
+        self.health.update(&sender.node_id, |peer| {
+            peer.contact.ring = Some(lease_request.ring);
             peer.contact.readiness = Some(sender.readiness);
             peer.endpoints.clone_from(&sender.endpoints);
-            if !peer.question.as_ref().is_some_and(is_late) {
-                peer.question = Some(new);
+            if !peer.pending_request.as_ref().is_some_and(is_newer) {
+                peer.pending_request = Some(new);
             }
         });
-        // The process is alive, so failures to reach an earlier one no longer count.
+        // The request shows that the member is alive, so reset the reconnect backoff. If the member has just
+        // restarted, the backoff that built up while it was down could otherwise delay the next connection.
         if let Some(address) = placement.addresses.get(&sender.node_id) {
-            self.0.links.forgive(*address);
+            self.links.reset_backoff(*address);
         }
-        if at_once {
-            self.ask(&placement, &sender.node_id, false);
-        }
-    }
-
-    /// Takes in what each frame of the lease exchange says of its sender.
-    pub(crate) fn see_sender(&self, sender: &Sender) {
-        self.0.local.observe(sender.clock, self.wall());
-        self.0.health.hear(&sender.node_id, &sender.unreached, self.uptime_ms());
-    }
-
-    fn sender(&self) -> Sender {
-        Sender {
-            node_id: self.0.id.clone(),
-            boot: self.0.boot,
-            clock: self.0.local.latest(),
-            wall: self.wall(),
-            admission: self.admission(),
-            readiness: self.readiness(),
-            unreached: self.0.health.unreached.load().to_vec(),
-            endpoints: self.0.config.endpoints.clone(),
+        if respond_now {
+            self.request_lease(&placement, &sender.node_id, false);
         }
     }
 
-    fn grant(&self, member: &NodeId, Waiting { boot, question, since_us }: Waiting) -> LeaseAnswer {
-        let LeaseQuestion { ring, asked_us, flushes: theirs } = question;
-        let asked = (boot, asked_us);
-        let (ring, out_of_sync) =
-            self.0.ownership.grant(&self.0.local, member, asked, ring, self.uptime_ms());
-        let waited_us = self.uptime_us().saturating_sub(since_us);
-        let ours = self.0.local.store.flushes();
-        let is_news = ours.digest() != theirs && !is_planted("leases-without-flushes");
-        let flushes = if is_news { ours.list().to_vec() } else { Vec::new() };
-        LeaseAnswer { boot, asked_us, waited_us, ring, out_of_sync, flushes }
+    /// Updates the version clock, the reachability state and the full slots from the `SenderState` of a lease frame.
+    pub(crate) fn observe_sender(&self, sender: &SenderState) {
+        self.local.observe(sender.clock, self.clock.wall());
+        self.reachability.lock().receive(&sender.node_id, &sender.unreachable, self.clock.uptime_ms());
+        self.local.full_replicas.set(&sender.node_id, &sender.full, &self.ownership.placement().ring);
     }
 
-    /// Takes a member's answer, which came with its own question. The lease counts only if it was asked for under the current ring.
-    pub(crate) fn hear_answer(&self, sender: &Sender, answer: LeaseAnswer) {
-        if !answer.flushes.is_empty() {
-            self.learn_flushes(&answer.flushes);
+    fn sender_state(&self) -> SenderState {
+        SenderState {
+            node_id: self.id.clone(),
+            boot_id: self.boot_id,
+            clock: self.local.latest(),
+            wall: self.clock.wall(),
+            admission: self.lifecycle.admission(),
+            readiness: self.lifecycle.readiness(),
+            unreachable: self.reachability.lock().report().to_vec(),
+            endpoints: self.config.endpoints.clone(),
+            full: self.local.store.full_slots(),
         }
-        let placement = self.0.ownership.placement_full();
+    }
+
+    fn grant(
+        &self,
+        member: &NodeId,
+        PendingRequest { boot_id, lease_request, since_us }: PendingRequest,
+    ) -> LeaseResponse {
+        let LeaseRequest { ring, requested_us, flushes: theirs } = lease_request;
+        let request_id = (boot_id, requested_us);
+        let (ring, report) = self.ownership.grant(member, request_id, ring, self.clock.uptime_ms());
+        let (out_of_sync, missed) = report.unzip();
+        let queued_us = self.clock.uptime_us().saturating_sub(since_us);
+        let ours = self.local.store.flushes();
+        let flushes_differ = ours.digest() != theirs && !is_injected("leases-without-flushes");
+        let flushes = if flushes_differ { ours.list().to_vec() } else { Vec::new() };
+        LeaseResponse {
+            boot_id,
+            requested_us,
+            queued_us,
+            ring,
+            out_of_sync,
+            missed: missed.unwrap_or_default(),
+            flushes,
+        }
+    }
+
+    /// Processes a member's lease response. The lease is accepted only if it was requested under the current
+    /// ring.
+    pub(crate) fn handle_lease_response(&self, sender: &SenderState, lease_response: LeaseResponse) {
+        if !lease_response.flushes.is_empty() {
+            self.merge_flushes(&lease_response.flushes);
+        }
+        let placement = self.ownership.placement_full();
         let Some(address) = placement.addresses.get(&sender.node_id) else { return };
-        let was_asked = answer.asked_us <= self.0.health.asked_us.load(Ordering::Acquire);
-        if answer.boot != self.0.boot || !was_asked {
+        let was_requested = lease_response.requested_us <= self.health.requested_us.load(Ordering::Acquire);
+        if lease_response.boot_id != self.boot_id || !was_requested {
             return;
         }
-        let may_be_relayed = sender.unreached.iter().any(|one| one.member == self.id().hash64());
-        self.0.links.hear_answer(*address, may_be_relayed);
-        let round_trip_us = self.uptime_us().saturating_sub(answer.asked_us).saturating_sub(answer.waited_us);
+        let may_be_relayed = sender.unreachable.iter().any(|entry| entry.member == self.id().hash64());
+        self.links.record_response(*address, may_be_relayed);
+        let round_trip_us = self
+            .clock
+            .uptime_us()
+            .saturating_sub(lease_response.requested_us)
+            .saturating_sub(lease_response.queued_us);
         let round_trip = Duration::from_micros(round_trip_us);
-        if round_trip >= SILENCE {
-            self.0.links.lapse(*address);
+        if round_trip >= SILENCE_TIMEOUT {
+            self.links.record_late_response(*address);
         }
-        let noted = (sender.admission, (sender.wall, self.wall()), round_trip);
-        if let Some(offset) = self.0.health.note_answer(&sender.node_id, noted, self.uptime_ms()) {
-            offset.tell(&sender.node_id);
+        let sample = (sender.admission, (sender.wall, self.clock.wall()), round_trip);
+        if let Some(offset) = self.health.record_response(&sender.node_id, sample, self.clock.uptime_ms()) {
+            offset.log(&sender.node_id);
         }
-        if UptimeMs(answer.asked_us / 1000) < placement.since {
+        if UptimeMs(lease_response.requested_us / 1000) < placement.since {
             return;
         }
-        if answer.ring != placement.ring.fingerprint() {
-            self.0.health.other_ring.send_replace(Some(sender.node_id.clone()));
+        if lease_response.ring != placement.ring.fingerprint() {
+            self.health.other_ring.send_replace(Some(sender.node_id.clone()));
             return;
         }
-        let Some(out_of_sync) = answer.out_of_sync else { return };
-        if placement.renew(&sender.node_id, out_of_sync, answer.asked_us) {
-            self.reconsider(&placement);
+        let Some(out_of_sync) = lease_response.out_of_sync else { return };
+        let (report, now) = ((out_of_sync, lease_response.missed), self.clock.uptime_ms());
+        if self.ownership.renew(&placement, &sender.node_id, report, lease_response.requested_us, now) {
+            self.refresh_placement(&placement);
         }
         if sender.admission == Admission::Admitted {
-            self.admit();
+            self.lifecycle.admit();
         }
     }
 
-    /// When this process last went on after a stall; zero if it has run all the time.
-    pub(crate) fn woke_at(&self) -> UptimeMs {
-        self.0.ownership.woke_at(self.uptime_ms())
+    /// Returns the time at which this process last resumed from a stall, or zero if it has never stalled.
+    pub(crate) fn resumed_at(&self) -> UptimeMs {
+        self.ownership.resumed_at(self.clock.uptime_ms())
     }
 
-    /// Whether this node holds the read leases of the slot, and so may answer from its own memory.
-    pub(crate) fn may_answer(&self, placement: &Placement, slot: Slot) -> bool {
-        self.0.ownership.may_answer(placement, slot, self.uptime_ms())
+    /// Returns `true` if this node holds the slot's read leases and can therefore serve the slot locally.
+    pub(crate) fn can_serve_locally(&self, placement: &Placement, slot: Slot) -> bool {
+        self.ownership.can_serve_locally(placement, slot, self.clock.uptime_ms())
     }
 
-    /// Whether no other node can decide a condition in the slot.
-    pub(crate) fn rules_alone(&self, placement: &Placement, slot: Slot) -> bool {
-        self.0.ownership.rules_alone(placement, slot, self.uptime_ms())
+    /// Returns `true` if this node holds all the leases required to commit a conditional write in `slot`.
+    /// Only one node at a time can commit conditional writes in a slot.
+    pub(crate) fn holds_all_leases(&self, placement: &Placement, slot: Slot) -> bool {
+        self.ownership.holds_all_leases(placement, slot, self.clock.uptime_ms())
     }
 
-    /// Whether this node may act as the owner in a failover, on the answers of the reachable owners.
+    /// Returns `true` if this node may run an operation during a failover. `placement` must be current and
+    /// must allow failovers; see `Placement::may_act_in_failover`.
     pub(crate) fn may_act_in_failover(&self, placement: &Placement) -> bool {
-        let now = self.uptime_ms();
-        self.0.ownership.is_current(placement, now)
-            && placement.may_act_in_failover(now, |address| self.is_unheard(address))
+        let now = self.clock.uptime_ms();
+        self.ownership.is_current(placement, now)
+            && placement.may_act_in_failover(now, |address| self.is_silent(address))
     }
 
-    /// Whether nothing has arrived from the member at `address` for [`UNHEARD_FOR`], in any way.
-    pub(crate) fn is_unheard(&self, address: SocketAddr) -> bool {
-        !self.0.links.has_heard(address, UNHEARD_FOR)
+    /// Returns `true` if the member at `address` is silent: no message has arrived from it, directly or
+    /// through a relay, for [`SILENT_AFTER`].
+    pub(crate) fn is_silent(&self, address: SocketAddr) -> bool {
+        !self.links.has_contact_within(address, SILENT_AFTER)
     }
 
-    /// The members that are out of this node's reach, and from which nothing arrives either: those others go on acting.
-    pub(crate) fn unheard(&self, placement: &Placement) -> Vec<NodeId> {
-        let (health, now) = (&self.0.health, self.uptime_ms());
-        let unheard = placement
+    /// Returns the members that neither respond to this node nor send requests to it. A member that still
+    /// sends requests is not included, because it may still be serving clients.
+    pub(crate) fn silent_members(&self, placement: &Placement) -> Vec<NodeId> {
+        let (reachability, now) = (self.reachability.lock(), self.clock.uptime_ms());
+        let silent = placement
             .others()
-            .filter(|(member, address)| self.is_unheard(*address) && !health.has_heard(member, now));
-        unheard.map(|(member, _)| member.clone()).collect()
+            .filter(|(member, address)| self.is_silent(*address) && !reachability.is_sending(member, now));
+        silent.map(|(member, _)| member.clone()).collect()
     }
 
-    pub(crate) fn reconsider(&self, placement: &Placement) {
-        let (ring, now) = (placement.ring.fingerprint(), self.uptime_ms());
-        let bound = self.0.ownership.is_bound_elsewhere(ring, now);
-        // A process that has just gone on after a stall has heard no member yet.
-        let may_excuse = now >= self.woke_at() + EXCUSED_AFTER.as_millis() as u64;
-        let is_excused = |address| may_excuse && !self.0.links.has_heard(address, EXCUSED_AFTER);
-        placement.reconsider(!bound, is_excused);
+    /// Updates the placement's out-of-sync slots from the sync reports, and marks the placement as complete
+    /// if all required reports have arrived.
+    pub(crate) fn refresh_placement(&self, placement: &Placement) {
+        let (ring, now) = (placement.ring.fingerprint(), self.clock.uptime_ms());
+        let bound = self.ownership.is_bound_to_other_ring(ring, now);
+        // Do not time out members right after a stall. This process could not receive messages during the
+        // stall, so even healthy members appear silent.
+        let may_time_out = now >= self.resumed_at() + REPORT_TIMEOUT.as_millis() as u64;
+        let has_timed_out = |address| may_time_out && !self.links.has_contact_within(address, REPORT_TIMEOUT);
+        placement.refresh(!bound, has_timed_out);
     }
 
-    /// The members that this beat leaves out. They count as heard, because only an unanswered question is silence.
-    fn leave_out(&self, heartbeat: &mut Heartbeat, placement: &Placement) -> BTreeSet<NodeId> {
-        let now = self.uptime_ms();
-        let fails_over = placement.involved.expire(now);
-        let doubted = LazyCell::new(|| self.in_doubt(placement, fails_over));
-        let answered_us = |member: &NodeId| placement.asked_us(member).filter(|_| !doubted.contains(member));
-        let left_out = heartbeat.beat(self.uptime_us(), answered_us);
-        for (member, address) in placement.others().filter(|(member, _)| left_out.contains(*member)) {
-            self.0.links.hear(address);
-            self.0.health.hear(member, &[], now);
-            self.0.health.change(member, |peer| peer.contact.seen_at = Some(now));
+    /// Returns the members to skip on this heartbeat. Also refreshes their last-contact times, so that
+    /// skipped members are not considered unresponsive.
+    fn choose_skipped(&self, heartbeat: &mut Heartbeat, placement: &Placement) -> BTreeSet<NodeId> {
+        let now = self.clock.uptime_ms();
+        let fails_over = placement.undrained.expire(now);
+        let must_contact = LazyCell::new(|| self.members_to_contact(placement, fails_over));
+        let granted_us =
+            |member: &NodeId| placement.requested_us(member).filter(|_| !must_contact.contains(member));
+        let skipped = heartbeat.tick(self.clock.uptime_us(), granted_us);
+        for (member, address) in placement.others().filter(|(member, _)| skipped.contains(*member)) {
+            self.links.record_contact(address);
+            self.reachability.lock().receive(member, &[], now);
+            self.health.update(member, |peer| peer.contact.seen_at = Some(now));
         }
-        left_out
+        skipped
     }
 
-    /// The members that this node asks even if they are no co-owners. It asks all while it `fails_over`, because failovers leave out
-    /// only those bystanders whose leases run.
-    fn in_doubt(&self, placement: &Placement, fails_over: bool) -> BTreeSet<NodeId> {
-        let (view, links) = (self.members(), &self.0.links);
-        let is_unwell = |(member, address): &(&NodeId, SocketAddr)| {
+    /// Returns the members that must be contacted on this heartbeat, even if they are not co-owners.
+    ///
+    /// Returns all members if `fails_over` is set, which means that a recent failover had to query all of
+    /// them. Holding a lease from every member lets later failovers skip some of those queries.
+    fn members_to_contact(&self, placement: &Placement, fails_over: bool) -> BTreeSet<NodeId> {
+        let (view, links) = (self.members(), &self.links);
+        let needs_contact = |(member, address): &(&NodeId, SocketAddr)| {
             fails_over
                 || view.get(member).is_none_or(|member| member.status != Status::Healthy)
-                || !links.is_linked(*address, UNHEARD_FOR)
-                || links.lapsing_for(*address).is_some()
-                || self.0.health.contact(member).ring != Some(placement.ring.fingerprint())
-                || placement.lacks_writes_of(member)
+                || !links.is_linked(*address, SILENT_AFTER)
+                || links.late_streak(*address).is_some()
+                || self.health.contact(member).ring != Some(placement.ring.fingerprint())
+                || placement.is_behind(member)
         };
-        let mut doubted = self.0.health.disputed(self.uptime_ms());
-        doubted.extend(placement.others().filter(is_unwell).map(|(member, _)| member.clone()));
-        self.0.ownership.look(|state| doubted.extend(state.out_of_sync.members().cloned()));
-        doubted
+        let mut must_contact = self.reachability.lock().disputed(self.clock.uptime_ms());
+        must_contact.extend(placement.others().filter(needs_contact).map(|(member, _)| member.clone()));
+        self.ownership.inspect(|state| must_contact.extend(state.out_of_sync.members().cloned()));
+        must_contact
     }
 
-    /// Expects no reports any more of nodes that own nothing, and have ended or are silent.
-    fn dismiss_gone(&self, placement: &Placement) {
+    /// Stops waiting for sync reports from former members that have exited or gone silent.
+    fn remove_departed(&self, placement: &Placement) {
         for (member, address) in placement.others().filter(|(member, _)| !placement.is_member(member)) {
-            let is_gone = self.has_left(member) || !self.0.links.has_heard(address, DEPARTED_FOR);
-            if is_gone && placement.dismiss(member) {
-                self.reconsider(placement);
+            let is_gone = self.has_left(member) || !self.links.has_contact_within(address, DEPARTED_TIMEOUT);
+            if is_gone && placement.remove_departed(member) {
+                self.refresh_placement(placement);
             }
         }
     }
 }
 
-/// The time between two beats.
-pub(crate) const PERIOD: Duration = Duration::from_millis(200);
-/// The time between two questions to a member that grants no lease, for each node of the cluster: otherwise a large one would be busy
-/// with these questions alone. Mostly the rings differ then, which is soon over.
-const IMPATIENT_PERIOD: Duration = Duration::from_millis(5);
-/// How long a member that has left may be silent before it counts as gone.
-const DEPARTED_FOR: Duration = Duration::from_secs(5);
+/// The base interval for retrying a lease request that was not granted. The interval is short because most
+/// refusals are caused by a ring mismatch, which resolves quickly. It is multiplied by the cluster size, so
+/// that retries do not overload a large cluster.
+const RETRY_PERIOD_PER_NODE: Duration = Duration::from_millis(5);
+/// How long a former member may be silent before this node stops waiting for its sync reports.
+const DEPARTED_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Asks the members of the current ring for leases, for as long as the node runs. After a stall of this process it asks all of them
-/// again in which slots it may lack writes.
+/// Runs the heartbeat loop, which periodically requests leases from the members of the current ring. After a
+/// process stall, the loop discards all leases and sync reports and requests new ones.
 pub(crate) async fn run(node: Node) {
-    let mut rings = node.0.ownership.follow_ring();
-    let (mut beat_at, mut left_out) = (Instant::now(), BTreeSet::new());
+    let mut rings = node.ownership.watch_ring();
+    let (mut heartbeat_at, mut skipped) = (Instant::now(), BTreeSet::new());
     let mut ring = node.ring();
     let mut heartbeat = Heartbeat::new(node.id(), &ring);
     loop {
         let now = Instant::now();
-        let mut placement = node.0.ownership.placement_full();
-        if !node.0.ownership.is_current(&placement, node.uptime_ms()) {
-            (placement, beat_at) = (node.0.ownership.start_over(&node.0.local, node.uptime_ms()), now);
+        let mut placement = node.ownership.placement_full();
+        if !node.ownership.is_current(&placement, node.clock.uptime_ms()) {
+            (placement, heartbeat_at) = (node.ownership.reset_placement(node.clock.uptime_ms()), now);
         }
         if ring.fingerprint() != placement.ring.fingerprint() {
             ring = placement.ring.clone();
             heartbeat = Heartbeat::new(node.id(), &ring);
         }
-        let is_beat = now >= beat_at;
-        if is_beat {
-            beat_at = now + PERIOD - Duration::from_millis(node.wall().0 % PERIOD.as_millis() as u64);
-            left_out = node.leave_out(&mut heartbeat, &placement);
-            node.look_around(&placement, placement.others().count() - left_out.len());
-            node.dismiss_gone(&placement);
+        let is_heartbeat = now >= heartbeat_at;
+        if is_heartbeat {
+            heartbeat_at = now + HEARTBEAT_PERIOD
+                - Duration::from_millis(node.clock.wall().0 % HEARTBEAT_PERIOD.as_millis() as u64);
+            skipped = node.choose_skipped(&mut heartbeat, &placement);
+            check_reachability(&node, &placement, placement.others().count() - skipped.len());
+            node.remove_departed(&placement);
         }
-        let pause = IMPATIENT_PERIOD * placement.addresses.len() as u32;
-        let is_asked = |member: &NodeId| !left_out.contains(member) && !node.has_left(member);
-        for (member, address) in placement.others().filter(|(member, _)| is_asked(member)) {
-            let answered_at_us = placement.asked_us(member).unwrap_or_default();
-            let has_answered = node.uptime_us() < answered_at_us + UNHEARD_FOR.as_micros() as u64;
-            if is_beat || !has_answered && !node.is_unheard(address) {
-                node.ask(&placement, member, !heartbeat.is_mutual(member) || !has_answered && pause < PERIOD);
+        let pause = RETRY_PERIOD_PER_NODE * placement.addresses.len() as u32;
+        let is_contacted = |member: &NodeId| !skipped.contains(member) && !node.has_left(member);
+        for (member, address) in placement.others().filter(|(member, _)| is_contacted(member)) {
+            let granted_at_us = placement.requested_us(member).unwrap_or_default();
+            let has_responded = node.clock.uptime_us() < granted_at_us + SILENT_AFTER.as_micros() as u64;
+            if is_heartbeat || !has_responded && !node.is_silent(address) {
+                node.request_lease(
+                    &placement,
+                    member,
+                    !heartbeat.is_mutual(member) || !has_responded && pause < HEARTBEAT_PERIOD,
+                );
             }
         }
         if !placement.is_complete() {
-            node.reconsider(&placement);
+            node.refresh_placement(&placement);
         }
-        let wake_at = if placement.is_complete() { beat_at } else { beat_at.min(now + pause) };
+        let wake_at = if placement.is_complete() { heartbeat_at } else { heartbeat_at.min(now + pause) };
         tokio::select! {
             biased;
-            // This cannot fail: the sender is part of this node.
-            _ = rings.changed() => beat_at = Instant::now(),
+            // `changed()` cannot fail, because `node` keeps the watch sender alive.
+            _ = rings.changed() => heartbeat_at = Instant::now(),
             () = sleep_until(wake_at) => {}
         }
     }

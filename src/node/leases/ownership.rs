@@ -1,7 +1,8 @@
-//! The slots that this node owns, whether it may answer for them alone, and what other owners may lack of them.
+//! Tracks which slots this node owns, whether it can serve them locally, and which of them are out of sync
+//! for other owners.
 //!
-//! `Ownership` sends nothing. Invariant: the ring and the notes on what is out of sync under it change together, so that a
-//! lease lists the slots that go with its ring.
+//! `Ownership` performs no I/O. Invariant: the ring and the out-of-sync state are updated together in one
+//! atomic step. A lease therefore always lists the out-of-sync slots for the ring under which it was granted.
 
 use std::sync::Arc;
 
@@ -9,32 +10,37 @@ use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use super::lease::PERIOD;
-use super::placement::Placement;
-use crate::model::{Fingerprint, NodeId, Slot, SlotSet, SyncState, UptimeMs, is_planted};
-use crate::node::local::Local;
+use super::placement::{HEARTBEAT_PERIOD, Placement};
+use crate::node::leases::sync_state::SyncState;
+use crate::node::leases::synced_at::{LastContact, RingChange};
+use crate::ring::Fingerprint;
 use crate::runtime::StallDetector;
+use crate::store::Store;
+use crate::types::{Moment, NodeId, Slot, SlotSet, UptimeMs, is_injected};
 
-/// A process that did not run for this long has stalled, which the first request or beat after it notices. No other node acts in this
-/// one's place sooner: the leases that it has given run longer.
-const STALLED_MS: u64 = 2 * PERIOD.as_millis() as u64;
+/// The minimum process pause that counts as a stall. A stall is detected by the first request or heartbeat
+/// after the pause.
+///
+/// Shorter pauses are safe to ignore: they are shorter than a lease, so no other node can take over this
+/// node's slots in that time.
+const STALLED_MS: u64 = 2 * HEARTBEAT_PERIOD.as_millis() as u64;
 
-/// The part of a node that owns its ring, its leases, and the notes on what is out of sync.
+/// The node's ring, leases and out-of-sync state.
 pub(crate) struct Ownership {
     me: NodeId,
-    /// Replaced only under the lock of `sync_state`.
+    /// The current placement. Replace it only while holding the `sync_state` lock.
     placement: ArcSwap<Placement>,
     sync_state: Mutex<SyncState>,
     stalls: StallDetector,
-    /// Whether nothing is out of sync.
+    /// Whether all slots are in sync.
     in_sync: watch::Sender<bool>,
-    /// Notified when another ring is in force.
+    /// Notified when the ring changes.
     rings: watch::Sender<()>,
-    /// Notified when records have to be pushed to a member.
-    pub(crate) sync_wanted: Notify,
+    /// Notified when there are records to push to a member.
+    pub(crate) sync_needed: Notify,
 }
 
-// Times are this node's uptime in milliseconds, unless their names say otherwise.
+// All times are this node's uptime in milliseconds, unless a name has another unit suffix, such as `_us`.
 impl Ownership {
     pub(crate) fn new(me: &NodeId, placement: Placement) -> Ownership {
         Ownership {
@@ -44,149 +50,210 @@ impl Ownership {
             stalls: StallDetector::new(STALLED_MS),
             in_sync: watch::channel(true).0,
             rings: watch::Sender::new(()),
-            sync_wanted: Notify::new(),
+            sync_needed: Notify::new(),
         }
     }
 
-    /// The placement in force, for immediate use.
+    /// Borrows the current placement for short-lived use.
     pub(crate) fn placement(&self) -> Guard<Arc<Placement>> {
         self.placement.load()
     }
 
-    /// The placement in force, to keep while the caller waits for something.
+    /// Returns the current placement as an `Arc` that can be held across an await point.
     pub(crate) fn placement_full(&self) -> Arc<Placement> {
         self.placement.load_full()
     }
 
-    /// Notifies when another ring is in force.
-    pub(crate) fn follow_ring(&self) -> watch::Receiver<()> {
+    /// Returns a receiver that is notified when the ring changes.
+    pub(crate) fn watch_ring(&self) -> watch::Receiver<()> {
         self.rings.subscribe()
     }
 
-    /// Puts a ring in force. `tell` is called before any sync under the new ring begins.
-    pub(crate) fn change_ring(&self, local: &Local, new: &Arc<Placement>, tell: impl FnOnce()) {
-        self.note(local, |state, old| {
+    /// Installs a new ring. `on_change` runs before any sync starts under the new ring. `last_contact` is as
+    /// in [`RingChange`].
+    ///
+    /// `is_admitted` tells whether this node has joined the cluster. If not, it has applied no writes that a
+    /// member could have missed.
+    pub(crate) fn change_ring(
+        &self,
+        store: &Store,
+        new: &Arc<Placement>,
+        is_admitted: bool,
+        last_contact: &dyn Fn(&NodeId) -> Option<LastContact>,
+        on_change: impl FnOnce(),
+    ) {
+        self.update_and_sync(|state, old| {
+            let slots = store.slot_states(&SlotSet::full());
+            let change = RingChange { old, new: &new.ring, slots: &slots, last_contact, now: new.since };
+            let missed = state.synced_at.change_ring(&change, &state.out_of_sync);
             state.out_of_sync.change_ring(&self.me, &old.ring, &new.ring);
+            for (member, slots) in missed.iter().filter(|(member, _)| is_admitted && *member != self.me) {
+                state.out_of_sync.mark_missed(slots, member);
+            }
             self.placement.store(new.clone());
-            tell();
+            on_change();
         });
         self.rings.send_replace(());
     }
 
-    /// Puts the ring in force anew. Other nodes may have acted in this node's place, so the leases and reports that it has do
-    /// not count any more.
-    pub(crate) fn start_over(&self, local: &Local, now: UptimeMs) -> Arc<Placement> {
-        self.update(local, |_, placement| {
-            let again = Arc::new(placement.again(now));
-            self.placement.store(again.clone());
-            again
+    /// Discards all received leases and sync reports, but keeps the current ring. Call this whenever other
+    /// nodes may have taken over this node's slots, for example after a process stall. A takeover invalidates
+    /// the leases and reports.
+    pub(crate) fn reset_placement(&self, now: UptimeMs) -> Arc<Placement> {
+        self.update(|state, placement| {
+            state.synced_at.stop(placement, Slot::all(), now);
+            let fresh = Arc::new(placement.reset(now));
+            self.placement.store(fresh.clone());
+            fresh
         })
     }
 
-    /// Reads the sync state.
-    pub(crate) fn look<T>(&self, look: impl FnOnce(&SyncState) -> T) -> T {
-        look(&self.sync_state.lock())
+    /// Records a lease and a sync report from `member`; see [`Placement::renew`].
+    pub(crate) fn renew(
+        &self,
+        placement: &Placement,
+        member: &NodeId,
+        (out_of_sync, missed): (SlotSet, SlotSet),
+        requested_us: u64,
+        now: UptimeMs,
+    ) -> bool {
+        let mut state = self.sync_state.lock();
+        let is_replaced = !std::ptr::eq(placement, &**self.placement.load());
+        let missed =
+            if is_replaced { missed } else { state.synced_at.receive(placement, member, missed, now) };
+        placement.renew(member, out_of_sync, missed, requested_us)
     }
 
-    /// Changes the sync state. The closure also gets the placement that goes with it.
-    pub(crate) fn update<T>(&self, local: &Local, change: impl FnOnce(&mut SyncState, &Placement) -> T) -> T {
+    /// Returns for how many milliseconds this node may have been missing writes in `slot`. Returns zero while
+    /// it holds leases, because no write can then be acknowledged without it.
+    pub(crate) fn lag_ms(&self, slot: Slot, now: UptimeMs) -> u64 {
+        let placement = self.placement.load();
+        let is_current = self.is_current(&placement, now) && placement.is_complete();
+        if is_current && placement.has_leases(slot, now) && !placement.has_missed(slot) {
+            return 0;
+        }
+        let state = self.sync_state.lock();
+        state.synced_at.get(&self.placement.load(), slot, now).age_ms(now).max(1)
+    }
+
+    /// Records that `slot` now has a record from another node, which was current at `current_at`.
+    pub(crate) fn adopt(&self, slot: Slot, current_at: Moment) {
+        self.sync_state.lock().synced_at.adopt(slot, current_at);
+    }
+
+    /// Reads the sync state.
+    pub(crate) fn inspect<T>(&self, inspect: impl FnOnce(&SyncState) -> T) -> T {
+        inspect(&self.sync_state.lock())
+    }
+
+    /// Calls `change` with the locked sync state and the current placement. The placement cannot be replaced
+    /// during the call.
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut SyncState, &Placement) -> T) -> T {
         let mut state = self.sync_state.lock();
         let result = change(&mut state, &self.placement.load());
-        self.publish(local, &state);
+        self.publish(&state);
         result
     }
 
-    /// Changes the sync state, then wakes sync: other nodes may lack records.
-    pub(crate) fn note(&self, local: &Local, mark: impl FnOnce(&mut SyncState, &Placement)) {
-        self.update(local, mark);
-        self.sync_wanted.notify_one();
+    /// Updates the sync state and wakes the sync task, which sends other nodes any records that they are
+    /// missing.
+    pub(crate) fn update_and_sync(&self, mark: impl FnOnce(&mut SyncState, &Placement)) {
+        self.update(mark);
+        self.sync_needed.notify_one();
     }
 
-    /// Tells the store and the waiting tasks what is out of sync. The caller still holds the lock of `sync_state`.
-    fn publish(&self, local: &Local, state: &SyncState) {
+    /// Notifies any waiting tasks of the current sync state. The caller must hold the
+    /// `sync_state` lock.
+    fn publish(&self, state: &SyncState) {
         let now_in_sync = state.out_of_sync.is_empty();
-        local.store.watch(state.out_of_sync.may_be_older());
         if self.in_sync.send_if_modified(|in_sync| std::mem::replace(in_sync, now_in_sync) != now_in_sync) {
-            self.sync_wanted.notify_one();
+            self.sync_needed.notify_one();
         }
     }
 
-    /// Whether nothing is out of sync.
+    /// Whether all slots are in sync.
     pub(crate) fn is_in_sync(&self) -> bool {
         *self.in_sync.borrow()
     }
 
-    /// Whether this node does not own the slot, and the owners have all that it holds there.
-    pub(crate) fn is_bystander(&self, slot: Slot) -> bool {
+    /// Returns `true` if this node does not own `slot` and has handed off all of its records in the slot to
+    /// the owners.
+    pub(crate) fn is_drained(&self, slot: Slot) -> bool {
         let (state, placement) = (self.sync_state.lock(), self.placement.load());
-        let lags = |owner| state.out_of_sync.of(owner).contains(slot);
-        !placement.owns(slot) && !placement.ring.owners(slot).any(lags)
+        let is_behind = |owner| state.out_of_sync.of(owner).contains(slot);
+        !placement.owns(slot) && !placement.ring.owners(slot).any(is_behind)
     }
 
-    /// Follows whether nothing is out of sync.
-    pub(crate) fn follow_in_sync(&self) -> watch::Receiver<bool> {
+    /// Returns a receiver that tracks whether all slots are in sync.
+    pub(crate) fn watch_in_sync(&self) -> watch::Receiver<bool> {
         self.in_sync.subscribe()
     }
 
-    /// Wakes sync if anything is out of sync.
-    pub(crate) fn want_sync(&self) {
+    /// Wakes the sync task if any slot is out of sync.
+    pub(crate) fn trigger_sync(&self) {
         if !self.is_in_sync() {
-            self.sync_wanted.notify_one();
+            self.sync_needed.notify_one();
         }
     }
 
-    /// Answers the process of a member that asked for a lease at `asked_us` of its own clock. Returns the ring in force and,
-    /// if the lease is granted, the slots that are out of sync for the member.
+    /// Handles a lease request from `member`. `requested_us` is the send time on the member's clock.
+    ///
+    /// Returns the current ring's fingerprint and the member's out-of-sync slots with those among them in
+    /// which it has missed writes. The slots are `None` if the lease was not granted.
     pub(crate) fn grant(
         &self,
-        local: &Local,
         member: &NodeId,
-        (boot, asked_us): (u64, u64),
+        (boot_id, requested_us): (u64, u64),
         theirs: Fingerprint,
         now: UptimeMs,
-    ) -> (Fingerprint, Option<SlotSet>) {
+    ) -> (Fingerprint, Option<(SlotSet, SlotSet)>) {
         let mut state = self.sync_state.lock();
-        let is_known = state.leases.knows(member, boot);
+        let is_known = state.leases.knows(member, boot_id);
         let ring = self.placement.load().ring.clone();
-        let slots = state.grant(member, (boot, asked_us), theirs, &ring, now);
+        let slots = state.grant(member, (boot_id, requested_us), theirs, &ring, now);
         if !is_known {
-            self.publish(local, &state);
-            self.want_sync();
+            self.publish(&state);
+            self.trigger_sync();
         }
-        (ring.fingerprint(), slots)
+        (ring.fingerprint(), slots.map(|slots| (slots, state.out_of_sync.missed(member))))
     }
 
-    /// Whether a lease that this node granted under another ring may still run, and its holder last asked under another ring, too.
-    pub(crate) fn is_bound_elsewhere(&self, ring: Fingerprint, now: UptimeMs) -> bool {
-        self.look(|state| state.leases.is_bound_elsewhere(ring, now))
+    /// Returns `true` if this node granted a lease under a ring other than `ring`, and that lease may still
+    /// be valid. Ignores leases whose holders have already switched to `ring`.
+    pub(crate) fn is_bound_to_other_ring(&self, ring: Fingerprint, now: UptimeMs) -> bool {
+        self.inspect(|state| state.leases.has_conflicting_lease(ring, now))
     }
 
-    /// Notes that other nodes may have considered this process dead until now.
-    pub(crate) fn wake(&self, now: UptimeMs) {
-        self.stalls.wake(now);
+    /// Invalidates the leases that this node holds, as if the process had resumed from a stall at `now`.
+    /// Called when this node rejoins after its peers declared it dead.
+    pub(crate) fn record_resume(&self, now: UptimeMs) {
+        self.stalls.mark_resumed(now);
     }
 
-    /// When this process last resumed after a stall; zero if it has run all the time.
-    pub(crate) fn woke_at(&self, now: UptimeMs) -> UptimeMs {
-        self.stalls.beat(now)
+    /// Returns the time at which this process last resumed from a stall, or zero if it has never stalled.
+    pub(crate) fn resumed_at(&self, now: UptimeMs) -> UptimeMs {
+        self.stalls.tick(now)
     }
 
-    /// Whether the leases and reports under this placement still count: this process has not stalled since it was put in
-    /// force.
+    /// Returns `true` if the placement's leases and sync reports are still valid, that is, if this process
+    /// has not stalled since the placement was installed.
     pub(crate) fn is_current(&self, placement: &Placement, now: UptimeMs) -> bool {
-        placement.since >= self.woke_at(now) || is_planted("no-wake")
+        placement.since >= self.resumed_at(now) || is_injected("no-wake")
     }
 
-    /// Whether no other node can decide a condition in the slot, though a former owner may still have to bring records of it.
-    pub(crate) fn rules_alone(&self, placement: &Placement, slot: Slot, now: UptimeMs) -> bool {
+    /// Returns `true` if this node holds all the leases required to commit a conditional write in `slot`. The
+    /// leases ensure that only one node at a time commits conditional writes in a slot.
+    ///
+    /// Even if this returns `true`, a former owner may still have records to hand off to this node.
+    pub(crate) fn holds_all_leases(&self, placement: &Placement, slot: Slot, now: UptimeMs) -> bool {
         self.is_current(placement, now)
             && placement.is_complete()
             && placement.has_leases(slot, now)
             && placement.is_synced_with_owners(slot)
     }
 
-    /// Whether this node may answer for the slot alone: its read leases run, and the slot is in sync.
-    pub(crate) fn may_answer(&self, placement: &Placement, slot: Slot, now: UptimeMs) -> bool {
+    /// Whether this node can serve the slot locally: its read leases are valid and the slot is in sync.
+    pub(crate) fn can_serve_locally(&self, placement: &Placement, slot: Slot, now: UptimeMs) -> bool {
         self.is_current(placement, now) && placement.has_read_leases(slot, now)
     }
 }
@@ -198,8 +265,8 @@ mod tests {
     use std::num::NonZeroU8;
 
     use super::*;
-    use crate::model::{StoreConfig, UptimeMs as Ms};
-    use crate::telemetry::Metrics;
+    use crate::store::StoreConfig;
+    use crate::types::UptimeMs as Ms;
 
     fn id(name: &str) -> NodeId {
         NodeId::parse(name).unwrap()
@@ -210,51 +277,54 @@ mod tests {
         Placement::new(&id("a"), &members, &BTreeMap::new(), NonZeroU8::new(2).unwrap(), now)
     }
 
-    /// The parts of a node "a" that is alone.
-    fn alone() -> (Local, Ownership) {
-        let config = StoreConfig { memory_bytes_max: 1 << 20, value_bytes_max: 1 << 10, hash_seed: 1 };
+    /// Builds the state of a single-node cluster whose node is "a".
+    fn single_node() -> (Store, Ownership) {
+        let config = StoreConfig::for_resident(1 << 20, 1 << 10, 1);
         let ownership = Ownership::new(&id("a"), placement(&["a"], Ms(0)));
-        ownership.placement().reconsider(true, |_| false);
-        (Local::new(&id("a"), config, Metrics::new(&id("a"))), ownership)
+        ownership.placement().refresh(true, |_| false);
+        (Store::new(config), ownership)
     }
 
     #[test]
-    fn a_new_owner_lacks_all_its_slots_from_the_moment_the_ring_is_in_force() {
-        let (local, ownership) = alone();
+    fn new_owner_is_out_of_sync_as_soon_as_ring_changes() {
+        let (store, ownership) = single_node();
         assert!(ownership.is_in_sync());
-        ownership.change_ring(&local, &Arc::new(placement(&["a", "b"], Ms(10))), || {});
+        ownership.change_ring(&store, &Arc::new(placement(&["a", "b"], Ms(10))), true, &|_| None, || {});
         assert!(!ownership.is_in_sync());
-        assert_eq!(ownership.look(|state| state.out_of_sync.of(&id("b")).len()), usize::from(Slot::COUNT));
+        assert_eq!(ownership.inspect(|state| state.out_of_sync.of(&id("b")).len()), usize::from(Slot::COUNT));
         let ring = ownership.placement().ring.fingerprint();
-        let (under, slots) = ownership.grant(&local, &id("b"), (1, 1), ring, Ms(11));
-        assert_eq!((under, slots.map(|slots| slots.len())), (ring, Some(usize::from(Slot::COUNT))));
+        let (granted_ring, slots) = ownership.grant(&id("b"), (1, 1), ring, Ms(11));
+        assert_eq!(
+            (granted_ring, slots.map(|(slots, _)| slots.len())),
+            (ring, Some(usize::from(Slot::COUNT)))
+        );
     }
 
     #[test]
-    fn a_former_owner_is_a_bystander_once_all_owners_have_its_records() {
-        let ((local, ownership), slot) = (alone(), Slot::new(7).unwrap());
-        assert!(!ownership.is_bystander(slot), "it is the owner");
-        ownership.change_ring(&local, &Arc::new(placement(&["b", "c"], Ms(10))), || {});
+    fn former_owner_is_drained_once_all_owners_have_its_records() {
+        let ((store, ownership), slot) = (single_node(), Slot::new(7).unwrap());
+        assert!(!ownership.is_drained(slot), "this node is still the owner");
+        ownership.change_ring(&store, &Arc::new(placement(&["b", "c"], Ms(10))), true, &|_| None, || {});
         for owner in ["b", "c"].map(id) {
-            assert!(!ownership.is_bystander(slot), "{owner} lags");
-            ownership.update(&local, |state, _| {
-                let slots = state.out_of_sync.begin(&owner);
+            assert!(!ownership.is_drained(slot), "{owner} is still behind");
+            ownership.update(|state, _| {
+                let slots = state.out_of_sync.start_push(&owner);
                 state.out_of_sync.acknowledge(&owner, &slots);
             });
         }
-        assert!(ownership.is_bystander(slot));
+        assert!(ownership.is_drained(slot));
     }
 
     #[test]
-    fn a_process_that_slept_answers_for_nothing_until_the_ring_is_in_force_anew() {
-        let (local, ownership) = alone();
+    fn stalled_process_serves_nothing_until_placement_is_reset() {
+        let (_, ownership) = single_node();
         let slot = Slot::new(7).unwrap();
-        let may_answer = |now| ownership.may_answer(&ownership.placement(), slot, now);
-        assert!(may_answer(Ms(STALLED_MS - 1)) && may_answer(Ms(STALLED_MS)));
-        assert!(!may_answer(Ms(3 * STALLED_MS)));
-        let again = ownership.start_over(&local, Ms(3 * STALLED_MS + 1));
-        assert!(!may_answer(Ms(3 * STALLED_MS + 1)), "no member has reported under it");
-        again.reconsider(true, |_| false);
-        assert!(may_answer(Ms(3 * STALLED_MS + 2)));
+        let can_serve_locally = |now| ownership.can_serve_locally(&ownership.placement(), slot, now);
+        assert!(can_serve_locally(Ms(STALLED_MS - 1)) && can_serve_locally(Ms(STALLED_MS)));
+        assert!(!can_serve_locally(Ms(3 * STALLED_MS)));
+        let fresh = ownership.reset_placement(Ms(3 * STALLED_MS + 1));
+        assert!(!can_serve_locally(Ms(3 * STALLED_MS + 1)), "the new placement is not complete yet");
+        fresh.refresh(true, |_| false);
+        assert!(can_serve_locally(Ms(3 * STALLED_MS + 2)));
     }
 }

@@ -1,10 +1,15 @@
-//! The ring in force, the addresses of its members, and the leases and reports that they have given this node under it.
+//! The placement: the current ring, its members' addresses, and the leases and sync reports received under
+//! that ring.
 //!
-//! A node answers for a slot alone while three things hold: every member has reported what the node lacks (see
-//! [`SyncState`](crate::model::SyncState)), no report names the slot, and the leases of the slot's other owners run. The only
-//! owner of a slot needs the leases of all members instead, because one of them would act in its place. The node does not wait
-//! for a member that stays out of reach. Invariant: a new ring starts without any lease. So does the current ring after this
-//! process has stalled, or was declared dead: other nodes may have acted in its place.
+//! A node can serve a slot locally while three conditions hold:
+//! - Every member has either sent a sync report or timed out. A sync report lists the slots that are out of
+//!   sync for the node (see [`SyncState`](super::sync_state::SyncState)).
+//! - No sync report lists the slot.
+//! - The node holds a valid lease from each of the slot's other owners. If the slot has only one owner, that
+//!   owner needs a lease from every other member, because any member could take over the slot.
+//!
+//! Invariant: the placement for a new ring starts with no leases. Leases are also discarded after this
+//! process stalls or is declared dead, because other nodes may have taken over its slots.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,51 +20,72 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::model::{Leases, NodeId, Ring, Slot, SlotSet, UptimeMs};
-use crate::node::replicas::read_repair::Involved;
+use crate::node::leases::granted::Leases;
+use crate::ring::Ring;
+use crate::types::{NodeId, Slot, SlotSet, UptimeMs};
 
-/// How long a new ring waits for the report of a member from which nothing at all is heard: as long as it takes to set such a member
-/// apart. Conditional writes wait until the ring is complete, so a longer time would let them miss their deadline.
-pub(crate) const EXCUSED_AFTER: Duration = Duration::from_millis(1300);
+/// The interval between heartbeats.
+pub(crate) const HEARTBEAT_PERIOD: Duration = Duration::from_millis(200);
+/// A member is considered silent if nothing has been received from it for this long.
+///
+/// The timeout must exceed two heartbeat periods. A healthy member's lease responses can be that far apart,
+/// because it piggybacks each response on its own next lease request.
+pub(crate) const SILENT_AFTER: Duration = HEARTBEAT_PERIOD
+    .checked_mul(5)
+    .expect("duration should not overflow")
+    .checked_div(2)
+    .expect("divisor should be nonzero");
+/// How long this node waits for a silent member's sync report after a ring change.
+///
+/// The timeout equals the time it takes to exclude a silent member from the ring. Conditional writes are
+/// blocked during the wait, so a longer timeout would make them miss their deadlines.
+pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_millis(1300);
 
-/// A ring, with the leases and reports under it.
+/// A ring, together with the leases and sync reports received under it.
 #[derive(Debug)]
 pub(crate) struct Placement {
     pub(crate) ring: Arc<Ring>,
-    /// The addresses of the members, this node included, and of nodes that have left and still hand over records.
+    /// The addresses of all members, including this node, and of departed nodes that are still handing off
+    /// records.
     pub(crate) addresses: Addresses,
     me: NodeId,
-    /// This node's place among the members; none if the ring does not have it.
-    my_place: Option<u16>,
-    /// When the placement was put in force. In this module `_ms` counts milliseconds since the process started.
+    /// This node's index in the ring's member list, or `None` if it is not in the ring.
+    my_index: Option<u16>,
+    /// The uptime at which this placement was installed. All times in this module are relative to process
+    /// start.
     pub(crate) since: UptimeMs,
-    /// When the lease of each member ends, by the member's place in the ring.
+    /// When each member's lease expires. The indices match the ring's member list.
     leases: Box<[AtomicU64]>,
-    /// Until when the leases of all other members run.
+    /// The earliest expiry among the leases from all other members.
     all_leases: AtomicU64,
-    /// One bit for each slot. It is set while another member may hold something newer in the slot.
+    /// One bit per slot, set while another member may have newer records in the slot.
     out_of_sync: Box<[AtomicU64]>,
-    /// Whether every member has reported, or was excused.
+    /// Whether every member has either sent a sync report or timed out.
     complete: AtomicBool,
     reports: Mutex<Reports>,
-    pub(crate) involved: Involved,
+    pub(crate) undrained: UndrainedCache,
 }
 
-/// Nodes with their addresses.
+/// Node addresses by node ID.
 pub(crate) type Addresses = BTreeMap<NodeId, SocketAddr>;
 
-/// The members that have to report, and the last report of each.
+/// The latest sync report from each node that is expected to send one, or `None` if no report has arrived
+/// yet.
 type Reports = BTreeMap<NodeId, Option<Report>>;
 
-/// The slots that are out of sync for this node according to a member, and when this node asked for the report.
+/// A member's sync report, which lists the slots that are out of sync for this node. `requested_us` is the
+/// time at which this node requested the report.
 #[derive(Debug)]
 struct Report {
     out_of_sync: SlotSet,
-    asked_us: u64,
+    /// The out-of-sync slots in which the member has applied writes without this node.
+    missed: SlotSet,
+    requested_us: u64,
 }
 
 impl Placement {
-    /// Builds the ring of `members`. The `departed` nodes have left it and may still hold records.
+    /// Creates a placement whose ring consists of `members`. `departed` lists the nodes that have left the
+    /// ring but may still hold records.
     pub(crate) fn new(
         me: &NodeId,
         members: &Addresses,
@@ -71,17 +97,18 @@ impl Placement {
         let mut addresses = departed.clone();
         addresses.extend(members.iter().map(|(member, address)| (member.clone(), *address)));
         let expected = addresses.keys().filter(|member| *member != me).cloned().collect();
-        Placement::begin(me, ring, addresses, expected, now)
+        Placement::with_ring(me, ring, addresses, expected, now)
     }
 
-    /// The same ring, without any lease or report.
-    pub(crate) fn again(&self, now: UptimeMs) -> Placement {
+    /// Returns a placement for the same ring with no leases or sync reports.
+    pub(crate) fn reset(&self, now: UptimeMs) -> Placement {
         let expected = self.reports.lock().keys().cloned().collect();
-        // What was asked for in this very millisecond may have been asked before.
-        Placement::begin(&self.me, self.ring.clone(), self.addresses.clone(), expected, now + 1)
+        // Set `since` to `now + 1` so that the new placement rejects leases requested in the current
+        // millisecond. Those requests may have been sent before the reset.
+        Placement::with_ring(&self.me, self.ring.clone(), self.addresses.clone(), expected, now + 1)
     }
 
-    fn begin(
+    fn with_ring(
         me: &NodeId,
         ring: Arc<Ring>,
         addresses: Addresses,
@@ -94,8 +121,8 @@ impl Placement {
             complete: AtomicBool::new(false),
             all_leases: AtomicU64::new(if ring.members().len() == 1 { u64::MAX } else { 0 }),
             reports: Mutex::new(expected.into_iter().map(|member| (member, None)).collect()),
-            involved: Involved::default(),
-            my_place: ring.members().binary_search(me).ok().map(|place| place as u16),
+            undrained: UndrainedCache::default(),
+            my_index: ring.members().binary_search(me).ok().map(|index| index as u16),
             ring,
             addresses,
             me: me.clone(),
@@ -103,13 +130,14 @@ impl Placement {
         }
     }
 
-    /// Whether the ring has exactly these members, and the placement has the addresses of these members and `departed` nodes.
-    pub(crate) fn goes_by(&self, members: &Addresses, departed: &Addresses) -> bool {
+    /// Returns `true` if the ring consists of exactly `members`, and the placement already has every address
+    /// in `members` and `departed`.
+    pub(crate) fn has_members(&self, members: &Addresses, departed: &Addresses) -> bool {
         let is_listed = |(member, address)| self.addresses.get(member) == Some(address);
         self.ring.members().iter().eq(members.keys()) && members.iter().chain(departed).all(is_listed)
     }
 
-    /// All other nodes that may hold records: the members, and the nodes that have left.
+    /// Returns all other nodes that may hold records: the ring's members and the departed nodes.
     pub(crate) fn others(&self) -> impl Iterator<Item = (&NodeId, SocketAddr)> {
         let others = self.addresses.iter().filter(|(member, _)| **member != self.me);
         others.map(|(member, address)| (member, *address))
@@ -121,12 +149,12 @@ impl Placement {
         members.filter_map(|member| Some((member.clone(), *self.addresses.get(member)?))).collect()
     }
 
-    /// Whether the node is a member of the ring. A node that has left is not.
+    /// Returns `true` if `member` is in the ring. Returns `false` for departed nodes.
     pub(crate) fn is_member(&self, member: &NodeId) -> bool {
-        self.place(member).is_some()
+        self.index_of(member).is_some()
     }
 
-    /// The owners of the slot, in their order, with their addresses.
+    /// Returns the slot's owners and their addresses, primary first.
     pub(crate) fn owners(&self, slot: Slot) -> impl Iterator<Item = (NodeId, SocketAddr)> {
         let owners = self.ring.owners(slot);
         owners.filter_map(|owner| Some((owner.clone(), *self.addresses.get(owner)?)))
@@ -134,76 +162,110 @@ impl Placement {
 
     /// Whether this node is an owner of the slot.
     pub(crate) fn owns(&self, slot: Slot) -> bool {
-        self.my_place.is_some_and(|place| self.ring.owner_places(slot).contains(&place))
+        self.my_index.is_some_and(|index| self.ring.owner_indices(slot).contains(&index))
     }
 
-    /// Whether this node, an owner, has all acknowledged writes of the slot according to the last reports. It may not know
-    /// what the other owners have done since.
+    /// Returns `true` if, according to the latest sync reports, this node has every acknowledged write in
+    /// `slot`. The result is meaningful only if this node owns the slot. It does not cover writes that were
+    /// accepted after the reports were sent.
     pub(crate) fn is_synced(&self, slot: Slot) -> bool {
         let (word, bit) = (slot.index() / 64, 1 << (slot.index() % 64));
         self.out_of_sync[word].load(Ordering::Acquire) & bit == 0
     }
 
-    /// Whether no other owner has said that this node lacks writes of the slot. A former owner may still have to bring its own.
+    /// Returns `true` if no current owner has reported `slot` as out of sync for this node. Reports from
+    /// former owners are ignored, although those nodes may still have records to hand off.
     pub(crate) fn is_synced_with_owners(&self, slot: Slot) -> bool {
         self.is_synced(slot) || {
             let reports = self.reports.lock();
-            let mut of_owners = self.ring.owners(slot).filter_map(|owner| reports.get(owner)?.as_ref());
-            !of_owners.any(|report| report.out_of_sync.contains(slot))
+            let mut owner_reports = self.ring.owners(slot).filter_map(|owner| reports.get(owner)?.as_ref());
+            !owner_reports.any(|report| report.out_of_sync.contains(slot))
         }
     }
 
-    /// In how many slots another member may hold something newer.
-    pub(crate) fn lacking_slots(&self) -> usize {
+    /// The number of slots in which another member may have newer records.
+    pub(crate) fn out_of_sync_slots(&self) -> usize {
         self.out_of_sync.iter().map(|word| word.load(Ordering::Acquire).count_ones() as usize).sum()
     }
 
-    /// Whether this node may answer for the slot alone: it has the leases, and the slot is in sync.
+    /// Returns `true` if this node can serve `slot` locally. The node must hold valid leases for the slot,
+    /// and the slot must be in sync.
     pub(crate) fn has_read_leases(&self, slot: Slot, now: UptimeMs) -> bool {
         self.has_leases(slot, now) && self.is_synced(slot)
     }
 
-    /// Whether this node, an owner, has the leases of all other owners of the slot.
+    /// Whether this node owns the slot and holds a valid lease from each of its other owners.
     pub(crate) fn has_leases(&self, slot: Slot, now: UptimeMs) -> bool {
         let mut is_owner = false;
-        let places = self.ring.owner_places(slot);
-        if places.len() == 1 && self.all_leases.load(Ordering::Acquire) <= now.0 {
+        let indexes = self.ring.owner_indices(slot);
+        if indexes.len() == 1 && self.all_leases.load(Ordering::Acquire) <= now.0 {
             return false;
         }
-        let all_stand_by = places.iter().all(|place| {
-            let is_me = Some(*place) == self.my_place;
+        let all_granted = indexes.iter().all(|index| {
+            let is_me = Some(*index) == self.my_index;
             is_owner |= is_me;
-            is_me || self.leases[usize::from(*place)].load(Ordering::Acquire) > now.0
+            is_me || self.leases[usize::from(*index)].load(Ordering::Acquire) > now.0
         });
-        is_owner && all_stand_by
+        is_owner && all_granted
     }
 
-    /// Whether a lease runs that binds the member to this ring.
-    pub(crate) fn has_lease_of(&self, member: &NodeId, now: UptimeMs) -> bool {
-        let place = self.my_place.and(self.place(member));
-        place.is_some_and(|place| self.leases[place].load(Ordering::Acquire) > now.0)
+    /// Returns the latest time at which the slot's other owners are known to have acknowledged no write that
+    /// this node missed. Returns `None` if this placement confirms no such time.
+    pub(crate) fn confirmed_at(&self, slot: Slot, now: UptimeMs) -> Option<UptimeMs> {
+        if !self.is_complete() || !self.owns(slot) || self.has_missed(slot) {
+            return None;
+        }
+        let others = self.ring.owner_indices(slot).iter().filter(|index| Some(**index) != self.my_index);
+        let expiries = others.map(|index| self.leases[usize::from(*index)].load(Ordering::Acquire));
+        let expiry = expiries.min().unwrap_or_else(|| self.all_leases.load(Ordering::Acquire));
+        expiry.checked_sub(Leases::LEASE_MS).map(|requested| now.min(UptimeMs(requested)))
     }
 
-    /// Whether this node may act on what a coordinator found at the reachable owners. It may not right after a ring change,
-    /// nor while a member that can be heard has not reported: other nodes may still go by the former ring.
-    pub(crate) fn may_act_in_failover(&self, now: UptimeMs, is_unheard: impl Fn(SocketAddr) -> bool) -> bool {
+    /// Returns whether a member has reported that it applied writes in `slot` without this node.
+    pub(crate) fn has_missed(&self, slot: Slot) -> bool {
+        !self.is_synced(slot)
+            && self.reports.lock().values().flatten().any(|report| report.missed.contains(slot))
+    }
+
+    /// Returns the slots in which `member` has reported that it applied writes without this node.
+    pub(crate) fn missed_from(&self, member: &NodeId) -> SlotSet {
+        let reports = self.reports.lock();
+        reports.get(member).and_then(Option::as_ref).map(|report| report.missed.clone()).unwrap_or_default()
+    }
+
+    /// Returns `true` if this node holds a valid lease from `member`. The member cannot serve requests under
+    /// another ring until that lease expires.
+    pub(crate) fn has_lease_from(&self, member: &NodeId, now: UptimeMs) -> bool {
+        let index = self.my_index.and(self.index_of(member));
+        index.is_some_and(|index| self.leases[index].load(Ordering::Acquire) > now.0)
+    }
+
+    /// Returns `true` if this node may run an operation during a failover. Such an operation sees only the
+    /// records that the coordinator collected from the reachable owners.
+    ///
+    /// The result is always `true` once the placement is complete (see [`Placement::is_complete`]). Until
+    /// then, other nodes may still be using the previous ring, so both of these conditions must hold:
+    /// - One lease duration has passed since the ring change.
+    /// - Every member has either sent a sync report or gone silent.
+    pub(crate) fn may_act_in_failover(&self, now: UptimeMs, is_silent: impl Fn(SocketAddr) -> bool) -> bool {
         self.is_complete()
-            || now > self.since + Leases::LEASE_MS && self.have_reported(&self.reports.lock(), is_unheard)
+            || now > self.since + Leases::LEASE_MS && self.have_reported(&self.reports.lock(), is_silent)
     }
 
-    /// Whether every member has reported, except those that `need_not`.
-    fn have_reported(&self, reports: &Reports, need_not: impl Fn(SocketAddr) -> bool) -> bool {
+    /// Returns `true` if every member has sent a sync report or is exempt according to `is_exempt`.
+    fn have_reported(&self, reports: &Reports, is_exempt: impl Fn(SocketAddr) -> bool) -> bool {
         reports.iter().all(|(member, report)| {
-            report.is_some() || self.addresses.get(member).is_some_and(|address| need_not(*address))
+            report.is_some() || self.addresses.get(member).is_some_and(|address| is_exempt(*address))
         })
     }
 
-    /// Whether every member has reported, or was excused.
+    /// Whether every member has either sent a sync report or timed out.
     pub(crate) fn is_complete(&self) -> bool {
         self.complete.load(Ordering::Acquire)
     }
 
-    /// The members that have not reported under this ring, and so may go by another one. Empty once the ring is complete.
+    /// Returns the members that have not sent a sync report under this ring, and may therefore be using
+    /// another ring. Returns an empty list once the placement is complete.
     pub(crate) fn without_report(&self) -> Vec<NodeId> {
         if self.is_complete() {
             return Vec::new();
@@ -212,29 +274,40 @@ impl Placement {
         reports.iter().filter(|(_, report)| report.is_none()).map(|(member, _)| member.clone()).collect()
     }
 
-    /// When this node asked for the last report of a member, in microseconds since the process started.
-    pub(crate) fn asked_us(&self, member: &NodeId) -> Option<u64> {
-        Some(self.reports.lock().get(member)?.as_ref()?.asked_us)
+    /// Returns the time at which this node requested the member's latest sync report, in microseconds of
+    /// uptime.
+    pub(crate) fn requested_us(&self, member: &NodeId) -> Option<u64> {
+        Some(self.reports.lock().get(member)?.as_ref()?.requested_us)
     }
 
-    /// Whether the last report of a member lists any slot.
-    pub(crate) fn lacks_writes_of(&self, member: &NodeId) -> bool {
+    /// Whether the member's latest sync report lists any slot as out of sync for this node.
+    pub(crate) fn is_behind(&self, member: &NodeId) -> bool {
         matches!(self.reports.lock().get(member), Some(Some(report)) if !report.out_of_sync.is_empty())
     }
 
-    /// Notes a lease that a member has granted. The lease runs from the question on, and only the slots in `out_of_sync` are out of
-    /// sync. An answer to an earlier question than the last answered one comes late, and changes nothing. True if the report
-    /// says anything new.
-    pub(crate) fn renew(&self, member: &NodeId, out_of_sync: SlotSet, asked_us: u64) -> bool {
-        // The lock is held until the lease counts. An equal report that comes at the same time is not merged again: it relies
-        // on this merge.
+    /// Records a lease granted by `member`, and replaces the member's sync report with `out_of_sync` and
+    /// `missed`. The lease period starts at `requested_us`. Out-of-order responses are ignored.
+    ///
+    /// Returns `true` if the sync report changed.
+    pub(crate) fn renew(
+        &self,
+        member: &NodeId,
+        out_of_sync: SlotSet,
+        missed: SlotSet,
+        requested_us: u64,
+    ) -> bool {
+        // Hold the lock until the lease is stored, so that readers always see the out-of-sync bits before
+        // they see the lease. Without the lock, a concurrent call with an identical sync report would skip
+        // `merge`, and could store its lease before this call has set the bits.
         let mut reports = self.reports.lock();
         let mut is_new = false;
         match reports.get_mut(member) {
-            Some(Some(last)) if asked_us <= last.asked_us => return false,
-            Some(Some(last)) if last.out_of_sync == out_of_sync => last.asked_us = asked_us,
+            Some(Some(last)) if requested_us <= last.requested_us => return false,
+            Some(Some(last)) if last.out_of_sync == out_of_sync => {
+                (last.missed, last.requested_us) = (missed, requested_us);
+            }
             Some(last) => {
-                *last = Some(Report { out_of_sync, asked_us });
+                *last = Some(Report { out_of_sync, missed, requested_us });
                 is_new = true;
             }
             None => {}
@@ -242,12 +315,13 @@ impl Placement {
         if is_new && self.is_complete() {
             self.merge(&reports);
         }
-        if let Some(place) = self.place(member) {
-            self.leases[place].store(asked_us / 1000 + Leases::LEASE_MS, Ordering::Release);
-            // Only where a slot has one owner does anybody ask for this.
+        if let Some(index) = self.index_of(member) {
+            self.leases[index].store(requested_us / 1000 + Leases::LEASE_MS, Ordering::Release);
+            // `has_leases` reads `all_leases` only with `--copies 1`, so other configurations skip this
+            // update.
             if self.ring.copies().get() == 1 {
-                let mine = self.my_place.map(usize::from);
-                let others = self.leases.iter().enumerate().filter(|(place, _)| Some(*place) != mine);
+                let mine = self.my_index.map(usize::from);
+                let others = self.leases.iter().enumerate().filter(|(index, _)| Some(*index) != mine);
                 let until = others.map(|(_, lease)| lease.load(Ordering::Acquire)).min();
                 self.all_leases.store(until.unwrap_or(u64::MAX), Ordering::Release);
             }
@@ -255,22 +329,28 @@ impl Placement {
         is_new
     }
 
-    /// Drops the report of a node that owns nothing, and expects no other from it. False if none was expected.
-    pub(crate) fn dismiss(&self, member: &NodeId) -> bool {
+    /// Drops a former member's sync report and stops waiting for new reports from that member. Returns
+    /// `false` if this placement was not tracking the member.
+    pub(crate) fn remove_departed(&self, member: &NodeId) -> bool {
         self.reports.lock().remove(member).is_some()
     }
 
-    /// Whether the node has left, and nothing more is expected of it.
-    pub(crate) fn is_dismissed(&self, member: &NodeId) -> bool {
+    /// Whether the node has left the ring and no further sync reports are expected from it.
+    pub(crate) fn is_removed(&self, member: &NodeId) -> bool {
         !self.is_member(member) && !self.reports.lock().contains_key(member)
     }
 
-    /// Works out again which slots are out of sync for this node. The ring is complete once every member has reported or
-    /// `is_excused`, and no lease that this node granted under another ring still runs (`free`). From then on each report
-    /// counts at once.
-    pub(crate) fn reconsider(&self, free: bool, is_excused: impl Fn(SocketAddr) -> bool) {
+    /// Recomputes which slots are out of sync for this node.
+    ///
+    /// All slots count as out of sync until the placement is complete, which requires both of these
+    /// conditions:
+    /// - Every member has either sent a sync report or timed out.
+    /// - All leases that this node granted under other rings have expired (`is_unbound`).
+    ///
+    /// Once the placement is complete, each new sync report takes effect immediately.
+    pub(crate) fn refresh(&self, is_unbound: bool, has_timed_out: impl Fn(SocketAddr) -> bool) {
         let reports = self.reports.lock();
-        if self.is_complete() || free && self.have_reported(&reports, is_excused) {
+        if self.is_complete() || is_unbound && self.have_reported(&reports, has_timed_out) {
             self.merge(&reports);
             self.complete.store(true, Ordering::Release);
         }
@@ -284,8 +364,35 @@ impl Placement {
         }
     }
 
-    fn place(&self, member: &NodeId) -> Option<usize> {
+    fn index_of(&self, member: &NodeId) -> Option<usize> {
         self.ring.members().binary_search(member).ok()
+    }
+}
+
+/// Caches, for each slot, the members that may still hold records in that slot, so that failovers can skip
+/// the other members.
+///
+/// A failover adds an entry after it has queried all members. The entry expires one lease duration after that
+/// failover started.
+#[derive(Debug, Default)]
+pub(crate) struct UndrainedCache(Mutex<BTreeMap<Slot, (Vec<NodeId>, UptimeMs)>>);
+
+impl UndrainedCache {
+    /// Removes the entries that are older than one lease duration. Returns true if any remain.
+    pub(crate) fn expire(&self, now: UptimeMs) -> bool {
+        let mut slots = self.0.lock();
+        slots.retain(|_, (_, at)| now < *at + Leases::LEASE_MS);
+        !slots.is_empty()
+    }
+
+    /// Returns the members that may still hold records in `slot`, and the start time of the failover that
+    /// found them.
+    pub(crate) fn get(&self, slot: Slot) -> Option<(Vec<NodeId>, UptimeMs)> {
+        self.0.lock().get(&slot).cloned()
+    }
+
+    pub(crate) fn insert(&self, slot: Slot, members: Vec<NodeId>, started: UptimeMs) {
+        self.0.lock().insert(slot, (members, started));
     }
 }
 

@@ -1,7 +1,7 @@
-//! The events of the cluster, as a stream for listeners.
+//! The stream of cluster events.
 //!
-//! A slow listener holds up nothing: it loses the oldest events. Invariant: ids grow by one, and listeners get the events in that
-//! order.
+//! A slow subscriber never blocks the node. Instead, the subscriber loses the oldest events. Invariant: event
+//! IDs are consecutive, and subscribers receive events in ID order.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -11,43 +11,46 @@ use serde::{Serialize, Serializer};
 use tokio::sync::broadcast;
 
 use super::ring_change::MemberView;
-use crate::model::{Fingerprint, NodeId, UnixMs};
 use crate::node::Node;
 use crate::node::repair::sync::SyncReport;
+use crate::ring::Fingerprint;
+use crate::types::{NodeId, UnixMs};
 
-/// Listeners that fall behind this far lose the oldest events.
-const EVENTS_KEPT: usize = 1024;
-/// A listener gets as many earlier events, so that one who comes after a death learns of it.
-const RECENT: usize = 200;
+/// The capacity of the event channel. A subscriber that falls further behind loses the oldest events.
+const CHANNEL_CAPACITY: usize = 1024;
+/// The maximum number of past events that a new subscriber receives. These events show the subscriber any
+/// failures that happened shortly before it connected.
+const RECENT_EVENTS_MAX: usize = 200;
 
-/// An event, with its number and its time.
+/// A cluster event with its ID and timestamp.
 #[derive(Clone, Debug, Serialize)]
 pub struct Event {
-    /// Grows by one with each event of this process. A snapshot has the number of the last event before it.
+    /// A sequence number that increases by one with each event in this process. A `snapshot` event does not
+    /// get a new number; it repeats the ID of the most recent event.
     pub id: u64,
-    /// The name of the event for listeners: `member_up`, `ring_changed` …
+    /// The event type that subscribers see, such as `member_up` or `ring_changed`.
     #[serde(skip)]
     pub kind: &'static str,
-    /// Unix milliseconds, by this node's clock.
+    /// The time on this node's wall clock, in Unix milliseconds.
     #[serde(rename = "time", serialize_with = "as_rfc3339")]
     time: UnixMs,
     #[serde(flatten)]
-    news: News,
+    payload: EventPayload,
 }
 
-/// What an event says.
+/// The payload of an event.
 #[derive(Clone, Debug, Serialize)]
 #[serde(untagged)]
-pub(crate) enum News {
-    /// The state at the moment when a listener subscribed. Only that listener gets it.
+pub(crate) enum EventPayload {
+    /// The cluster state at the time of subscription. Sent only to the new subscriber.
     Snapshot {
         node_id: NodeId,
         ring: Fingerprint,
         members: Vec<MemberView>,
-        /// The events before it, the oldest first.
+        /// The most recent events, oldest first.
         recent: Vec<PastEvent>,
     },
-    /// A change that gossip reports of a member.
+    /// A membership change reported by gossip.
     Member {
         node_id: NodeId,
         address: SocketAddr,
@@ -55,7 +58,7 @@ pub(crate) enum News {
         #[serde(skip_serializing_if = "Option::is_none")]
         detail: Option<&'static str>,
     },
-    /// A change that the links report of the path to a member.
+    /// A member became reachable or unreachable.
     Path {
         node_id: NodeId,
         address: SocketAddr,
@@ -79,7 +82,7 @@ pub(crate) enum News {
     },
 }
 
-/// An earlier event, with its name, which other events have beside them.
+/// A past event in a snapshot. Unlike a live event, it includes the event type in its payload.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct PastEvent {
     event: &'static str,
@@ -88,27 +91,28 @@ pub(crate) struct PastEvent {
 }
 
 impl Node {
-    /// Returns a snapshot event, and a receiver of all events after it.
+    /// Returns a snapshot event and a receiver for all later events.
     #[must_use]
     pub fn events(&self) -> (Event, broadcast::Receiver<Event>) {
-        // First of all: an event that comes while the state is read is then in the stream, if not in the snapshot.
-        let (id, recent, later) = self.0.lifecycle.events.subscribe();
+        // Subscribe before building the snapshot, so that no event is lost between the two steps.
+        let (id, recent, later) = self.lifecycle.events.subscribe();
         let members = self.members().iter().map(|member| self.describe(member)).collect();
         let ring = self.ring().fingerprint();
-        let news = News::Snapshot { node_id: self.id().clone(), ring, members, recent };
-        (Event { id, kind: "snapshot", time: self.wall(), news }, later)
+        let payload = EventPayload::Snapshot { node_id: self.id().clone(), ring, members, recent };
+        (Event { id, kind: "snapshot", time: self.clock.wall(), payload }, later)
     }
 
-    /// Sends an event to all listeners.
-    pub(crate) fn publish(&self, kind: &'static str, news: News) {
-        self.0.lifecycle.events.publish(kind, self.wall(), news);
+    /// Sends an event to all subscribers.
+    pub(crate) fn publish(&self, kind: &'static str, payload: EventPayload) {
+        self.lifecycle.events.publish(kind, self.clock.wall(), payload);
     }
 }
 
-/// The stream of events of one node.
+/// The event stream of one node.
 #[derive(Debug)]
 pub(crate) struct EventLog {
-    /// Locked while an event is sent, so that listeners get the ids in order.
+    /// The recent events and the last event ID. The lock is held while an event is sent, so that subscribers
+    /// receive events in ID order.
     past: Mutex<Past>,
     sender: broadcast::Sender<Event>,
 }
@@ -121,25 +125,25 @@ struct Past {
 
 impl EventLog {
     pub(crate) fn new() -> EventLog {
-        EventLog { past: Mutex::default(), sender: broadcast::channel(EVENTS_KEPT).0 }
+        EventLog { past: Mutex::default(), sender: broadcast::channel(CHANNEL_CAPACITY).0 }
     }
 
-    /// Returns the id of the last event, the last events, and a receiver of all events after them.
+    /// Returns the ID of the last event, the most recent events, and a receiver for all later events.
     fn subscribe(&self) -> (u64, Vec<PastEvent>, broadcast::Receiver<Event>) {
         let past = self.past.lock();
         let recent = past.recent.iter().map(|data| PastEvent { event: data.kind, data: data.clone() });
         (past.last_id, recent.collect(), self.sender.subscribe())
     }
 
-    fn publish(&self, kind: &'static str, time: UnixMs, news: News) {
+    fn publish(&self, kind: &'static str, time: UnixMs, payload: EventPayload) {
         let mut past = self.past.lock();
         past.last_id += 1;
-        let event = Event { id: past.last_id, kind, time, news };
-        if past.recent.len() == RECENT {
+        let event = Event { id: past.last_id, kind, time, payload };
+        if past.recent.len() == RECENT_EVENTS_MAX {
             past.recent.pop_front();
         }
         past.recent.push_back(event.clone());
-        // This fails if there is no listener, which is fine.
+        // `send` fails if there are no subscribers, which is harmless.
         let _ = self.sender.send(event);
     }
 }
@@ -148,7 +152,7 @@ fn as_rfc3339<S: Serializer>(time: &UnixMs, serializer: S) -> Result<S::Ok, S::E
     serializer.serialize_str(&rfc3339(*time))
 }
 
-/// Formats Unix milliseconds as the HTTP interface writes times.
+/// Formats Unix milliseconds as an RFC 3339 timestamp, the format used by the HTTP API.
 #[must_use]
 pub fn rfc3339(time: UnixMs) -> String {
     jiff::Timestamp::from_millisecond(time.0 as i64).unwrap_or(jiff::Timestamp::MAX).to_string()
@@ -160,14 +164,15 @@ mod tests {
 
     use super::*;
 
-    fn started() -> News {
+    fn started() -> EventPayload {
         let node_id = NodeId::parse("n1").unwrap();
-        News::SyncStarted { node_id, ring: "00000000000000ff".parse().unwrap(), slots: 7 }
+        EventPayload::SyncStarted { node_id, ring: "00000000000000ff".parse().unwrap(), slots: 7 }
     }
 
     #[test]
-    fn an_event_is_one_flat_object_with_its_time() {
-        let event = Event { id: 0, kind: "sync_started", time: UnixMs(1_764_000_000_000), news: started() };
+    fn event_serializes_as_flat_object_with_timestamp() {
+        let event =
+            Event { id: 0, kind: "sync_started", time: UnixMs(1_764_000_000_000), payload: started() };
         let time = "2025-11-24T16:00:00Z";
         let expected =
             json!({"id": 0, "time": time, "node_id": "n1", "ring": "00000000000000ff", "slots": 7});
@@ -175,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_grow_by_one_from_the_snapshot_on_while_several_threads_publish() {
+    fn ids_are_consecutive_under_concurrent_publishing() {
         let log = EventLog::new();
         std::thread::scope(|scope| {
             for _ in 0..4 {
@@ -183,7 +188,10 @@ mod tests {
             }
             for _ in 0..20 {
                 let (last_id, recent, mut later) = log.subscribe();
-                assert!(recent.len() <= RECENT && recent.last().is_none_or(|last| last.data.id == last_id));
+                assert!(
+                    recent.len() <= RECENT_EVENTS_MAX
+                        && recent.last().is_none_or(|last| last.data.id == last_id)
+                );
                 std::thread::yield_now();
                 let ids: Vec<_> =
                     std::iter::from_fn(|| later.try_recv().ok()).map(|event| event.id).collect();

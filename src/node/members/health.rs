@@ -1,120 +1,127 @@
-//! The health of all other members, in one table: when each was heard, whether this node can call it, and what it says of the others.
+//! Per-member health data gathered over the links: last contact, round-trip time, clock offset and endpoints.
 //!
-//! `Health` does not know which nodes are members, and sends nothing. [`super::reach`] says what follows from the table. Invariant: a
-//! node that is no member has a row only for as long as what it said is valid.
+//! `Health` does not track membership and performs no I/O.
+//!
+//! Invariant: the entry for a non-member is dropped once that node stops sending lease messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::clock_offset::{FOLLOWED_MS, Offset};
-use super::reach::{Path, Said};
-use super::readiness::Readiness;
-use crate::model::{Fingerprint, NodeId, UnixMs, UptimeMs};
-use crate::node::leases::lease::Waiting;
-use crate::node::message::{Admission, Unreached};
+use super::clock_offset::{FOLLOWED_SKEW_MAX_MS, Offset};
+use super::message::{Admission, Endpoints, Readiness};
+use crate::link::SILENCE_TIMEOUT;
+use crate::node::leases::message::LeaseRequest;
+use crate::ring::Fingerprint;
+use crate::types::{NodeId, UnixMs, UptimeMs};
 
-/// What this node knows of the other members, and what it concludes.
+/// Health data for the other members, such as their round-trip times and clock offsets.
 #[derive(Debug, Default)]
 pub(crate) struct Health {
-    pub(crate) members: Mutex<BTreeMap<NodeId, Peer>>,
-    /// Milliseconds by which the clock that is furthest ahead is ahead of this node's.
+    members: Mutex<BTreeMap<NodeId, Peer>>,
+    /// The largest amount by which a member's clock is ahead of this node's clock, in milliseconds. Zero if
+    /// no member's clock is ahead.
     ahead_ms: AtomicU64,
-    /// When this process last asked for a lease, in microseconds of its uptime.
-    pub(crate) asked_us: AtomicU64,
-    /// The members that this node cannot reach, as it tells the others.
-    pub(crate) unreached: ArcSwap<Vec<Unreached>>,
-    /// The members that are set apart: they own no slot.
-    pub(crate) apart: watch::Sender<Arc<BTreeSet<NodeId>>>,
-    /// The last member that was heard to go by another ring.
+    /// When this process last requested a lease, in microseconds of uptime.
+    pub(crate) requested_us: AtomicU64,
+    /// The members that are excluded from the ring and own no slots.
+    pub(crate) excluded: watch::Sender<Arc<BTreeSet<NodeId>>>,
+    /// The member that this node most recently saw using a different ring.
     pub(crate) other_ring: watch::Sender<Option<NodeId>>,
 }
 
-/// One member.
+/// The health table's entry for one member.
 #[derive(Debug, Default)]
 pub(crate) struct Peer {
     pub(crate) contact: Contact,
-    pub(crate) path: Path,
-    pub(crate) said: Said,
-    /// Its last question for a lease, until this node's next frame to it answers that.
-    pub(crate) question: Option<Waiting>,
+    /// The member's latest lease request, if this node has not responded yet. The response is piggybacked on
+    /// this node's next lease request.
+    pub(crate) pending_request: Option<PendingRequest>,
     pub(crate) endpoints: Option<Arc<Endpoints>>,
 }
 
-/// The addresses that a node with further ports for Redis clients tells them, each a host and a port. Members learn them of each
-/// other, so that each can name all.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Endpoints {
-    /// For plain clients.
-    pub plain: (String, u16),
-    /// For clients of Sentinel.
-    pub sentinel: Option<(String, u16)>,
-    /// For clients of Redis Cluster.
-    pub cluster: Option<(String, u16)>,
-}
-
-/// The last contact with a member over the link.
+/// The measurements and state recorded at the most recent contact with a member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Contact {
-    /// When it was, by this node's uptime in milliseconds; none if there was none yet.
+    /// When the member was last seen, on this node's uptime clock. `None` if it has never been seen.
     pub(crate) seen_at: Option<UptimeMs>,
-    /// How long the last round trip took.
+    /// The most recent RTT.
     pub(crate) round_trip: Option<Duration>,
-    /// How far the member's clock is ahead; none before it has answered.
+    /// The member's clock offset, or `None` until it has responded.
     pub(crate) offset: Option<Offset>,
-    /// Whether the member said that it is admitted to the cluster; none before it has answered.
+    /// The admission state that the member last reported, or `None` until it has responded.
     pub(crate) admission: Option<Admission>,
-    /// The ring that the member last said it goes by.
+    /// The fingerprint of the member's ring, as last reported by the member.
     pub(crate) ring: Option<Fingerprint>,
     /// The readiness that the member last reported.
     pub(crate) readiness: Option<Readiness>,
 }
 
+/// A member's lease request that this node has not responded to yet.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PendingRequest {
+    pub(crate) boot_id: u64,
+    pub(crate) lease_request: LeaseRequest,
+    pub(crate) since_us: u64,
+}
+
 impl Health {
-    /// Changes the row of a member.
-    pub(crate) fn change<T>(&self, member: &NodeId, change: impl FnOnce(&mut Peer) -> T) -> T {
-        change(self.members.lock().entry(member.clone()).or_default())
+    /// Updates a member's entry, creating it if necessary.
+    pub(crate) fn update<T>(&self, member: &NodeId, update: impl FnOnce(&mut Peer) -> T) -> T {
+        update(self.members.lock().entry(member.clone()).or_default())
     }
 
-    /// Reads the row of a member.
-    pub(crate) fn look<T: Default>(&self, member: &NodeId, look: impl FnOnce(&Peer) -> T) -> T {
-        self.members.lock().get(member).map(look).unwrap_or_default()
+    /// Calls `inspect` on the entry for `member` and returns the result. Returns `T::default()` if the member
+    /// has no entry.
+    pub(crate) fn inspect<T: Default>(&self, member: &NodeId, inspect: impl FnOnce(&Peer) -> T) -> T {
+        self.members.lock().get(member).map(inspect).unwrap_or_default()
+    }
+
+    /// Drops the entries of the nodes for which `keep` returns false.
+    pub(crate) fn retain(&self, keep: impl Fn(&NodeId) -> bool) {
+        self.members.lock().retain(|member, _| keep(member));
+    }
+
+    /// Counts the members that have never responded or whose last response was late. This node uses the count
+    /// to detect overload. Members that responded on time and then went silent are not counted, so that a
+    /// network partition is not mistaken for overload.
+    pub(crate) fn count_late(&self, is_member: impl Fn(&NodeId) -> bool) -> usize {
+        let is_late = |peer: &Peer| peer.contact.round_trip.is_none_or(|time| time >= SILENCE_TIMEOUT);
+        self.members.lock().iter().filter(|(member, peer)| is_late(peer) && is_member(member)).count()
     }
 
     pub(crate) fn contact(&self, member: &NodeId) -> Contact {
-        self.look(member, |peer| peer.contact)
+        self.inspect(member, |peer| peer.contact)
     }
 
-    /// The members that are set apart: they own no slot.
-    pub(crate) fn apart(&self) -> Arc<BTreeSet<NodeId>> {
-        self.apart.borrow().clone()
+    /// The members that are excluded from the ring and own no slots.
+    pub(crate) fn excluded(&self) -> Arc<BTreeSet<NodeId>> {
+        self.excluded.borrow().clone()
     }
 
-    /// Notes that gossip has reported a new process of a member. The process may die before this node first calls it, and the
-    /// admin API shows a time for it even then.
-    pub(crate) fn note_up(&self, member: &NodeId, now: UptimeMs) {
-        self.change(member, |Peer { contact, .. }| {
+    /// Records that gossip has discovered a new or restarted member. Also sets the member's last-seen time,
+    /// so that the admin API has a value to show even if the member dies before this node contacts it.
+    pub(crate) fn record_up(&self, member: &NodeId, now: UptimeMs) {
+        self.update(member, |Peer { contact, .. }| {
             (contact.seen_at, contact.admission, contact.readiness) = (Some(now), None, None);
         });
     }
 
-    /// Notes what a member's answer showed: its admission, its wall clock beside this node's, and the round trip. Returns the
-    /// clock's offset if it is apart from now on, or no longer.
-    pub(crate) fn note_answer(
+    /// Records a member's response: the member's admission state, both nodes' wall-clock times, and the RTT.
+    /// Returns the member's clock offset if its `is_skewed` flag has changed.
+    pub(crate) fn record_response(
         &self,
         member: &NodeId,
         (admission, clocks, round_trip): (Admission, (UnixMs, UnixMs), Duration),
         now: UptimeMs,
     ) -> Option<Offset> {
-        self.change(member, |Peer { contact, .. }| {
-            let former = contact.offset;
-            let offset = Offset::measure(former, clocks.0, clocks.1, round_trip);
+        self.update(member, |Peer { contact, .. }| {
+            let previous = contact.offset;
+            let offset = Offset::measure(previous, clocks.0, clocks.1, round_trip);
             *contact = Contact {
                 seen_at: Some(now),
                 round_trip: Some(round_trip),
@@ -122,24 +129,29 @@ impl Health {
                 offset: Some(offset),
                 ..*contact
             };
-            (offset.is_apart != former.is_some_and(|former| former.is_apart)).then_some(offset)
+            (offset.is_skewed != previous.is_some_and(|previous| previous.is_skewed)).then_some(offset)
         })
     }
 
-    /// Milliseconds by which the clock that is furthest ahead is ahead of this node's, as of the last beat.
+    /// Returns the largest amount by which a member's clock is ahead of this node's clock, in milliseconds,
+    /// as of the last heartbeat. Returns zero if no member's clock is ahead. Offsets above
+    /// `FOLLOWED_SKEW_MAX_MS` are ignored.
     pub(crate) fn ahead_ms(&self) -> u64 {
         self.ahead_ms.load(Ordering::Relaxed)
     }
 
-    /// Finds the clock that is furthest ahead. Runs on every beat.
+    /// Finds the member whose clock is furthest ahead, and stores its offset in `ahead_ms`. Called on every
+    /// heartbeat.
     pub(crate) fn compare_clocks(&self, now: UptimeMs) {
-        // A member that fell silent longer ago was at most this far ahead, so it has stamped nothing that is later than now.
-        let is_recent =
-            |contact: &&Contact| contact.seen_at.is_some_and(|seen_at| now <= seen_at + FOLLOWED_MS as u64);
+        // Ignore members that have been silent for longer than `FOLLOWED_SKEW_MAX_MS`. Even at the maximum
+        // skew, the timestamps of their writes are now in the past.
+        let is_recent = |contact: &&Contact| {
+            contact.seen_at.is_some_and(|seen_at| now <= seen_at + FOLLOWED_SKEW_MAX_MS as u64)
+        };
         let members = self.members.lock();
-        let heard = members.values().map(|peer| &peer.contact).filter(is_recent);
-        let ahead = heard.filter_map(|contact| Some(contact.offset?.ahead_ms));
-        let ahead_ms = ahead.filter(|ahead_ms| *ahead_ms <= FOLLOWED_MS).max().unwrap_or(0).max(0);
+        let recent = members.values().map(|peer| &peer.contact).filter(is_recent);
+        let ahead = recent.filter_map(|contact| Some(contact.offset?.ahead_ms));
+        let ahead_ms = ahead.filter(|ahead_ms| *ahead_ms <= FOLLOWED_SKEW_MAX_MS).max().unwrap_or(0).max(0);
         self.ahead_ms.store(ahead_ms as u64, Ordering::Relaxed);
     }
 }
@@ -154,32 +166,32 @@ mod tests {
         NodeId::parse(name).unwrap()
     }
 
-    /// Notes an answer at `now` from a member whose clock is ahead by `ahead_ms`.
-    fn answer(health: &Health, member: &str, ahead_ms: i64, now: UptimeMs) {
+    /// Records a response at `now` from a member whose clock is ahead by `ahead_ms`.
+    fn respond(health: &Health, member: &str, ahead_ms: i64, now: UptimeMs) {
         let theirs = WALL_MS.saturating_add_signed(ahead_ms);
-        let answer = (Admission::Admitted, (UnixMs(theirs), UnixMs(WALL_MS)), Duration::ZERO);
-        health.note_answer(&id(member), answer, now);
+        let sample = (Admission::Admitted, (UnixMs(theirs), UnixMs(WALL_MS)), Duration::ZERO);
+        health.record_response(&id(member), sample, now);
     }
 
     #[test]
-    fn the_clock_that_is_furthest_ahead_is_followed_while_its_member_is_heard() {
+    fn furthest_clock_is_followed_until_its_member_goes_silent() {
         let health = Health::default();
-        answer(&health, "b", -5000, UptimeMs(100));
+        respond(&health, "b", -5000, UptimeMs(100));
         health.compare_clocks(UptimeMs(100));
         assert_eq!(health.ahead_ms(), 0, "a clock that is behind is not followed");
-        answer(&health, "c", 400, UptimeMs(100));
-        answer(&health, "d", FOLLOWED_MS + 1, UptimeMs(100));
-        health.compare_clocks(UptimeMs(100 + FOLLOWED_MS as u64));
-        assert_eq!(health.ahead_ms(), 400, "nor is one that is too far ahead");
-        health.compare_clocks(UptimeMs(101 + FOLLOWED_MS as u64));
-        assert_eq!(health.ahead_ms(), 0, "c fell silent");
+        respond(&health, "c", 400, UptimeMs(100));
+        respond(&health, "d", FOLLOWED_SKEW_MAX_MS + 1, UptimeMs(100));
+        health.compare_clocks(UptimeMs(100 + FOLLOWED_SKEW_MAX_MS as u64));
+        assert_eq!(health.ahead_ms(), 400, "a clock that is too far ahead is not followed");
+        health.compare_clocks(UptimeMs(101 + FOLLOWED_SKEW_MAX_MS as u64));
+        assert_eq!(health.ahead_ms(), 0, "c has gone silent");
     }
 
     #[test]
-    fn a_new_process_of_a_member_has_not_said_whether_it_is_admitted() {
+    fn restart_clears_a_members_admission_state() {
         let health = Health::default();
-        answer(&health, "b", 0, UptimeMs(100));
-        health.note_up(&id("b"), UptimeMs(200));
+        respond(&health, "b", 0, UptimeMs(100));
+        health.record_up(&id("b"), UptimeMs(200));
         let contact = health.contact(&id("b"));
         assert_eq!((contact.seen_at, contact.admission), (Some(UptimeMs(200)), None));
     }

@@ -1,9 +1,14 @@
-//! Joining, and staying joined: greets the join addresses until there are peers, and pulls whole member lists over the link.
+//! Joins the cluster and keeps the member list up to date.
 //!
-//! To greet a member means to have it call this node back, over TCP and UDP. SWIM alone spreads news member by member. A whole list,
-//! pulled at the join and now and then later, shows a node all members at once. A join address that does not answer yet is normal.
-//! [`super::admission`] decides whether this node may answer meanwhile. Invariants: a node is welcomed only if datagrams and connections
-//! pass in both directions, and applies no list that has its own name at another address.
+//! This node contacts the seeds (`--join`) until it has peers. It is normal for a seed to be unavailable at
+//! first. [`super::admission`] decides whether this node may serve requests before it has joined.
+//!
+//! Gossip alone converges slowly, because each SWIM update describes only one member. This node therefore
+//! pulls a full member list from a peer when it joins, and periodically afterward.
+//!
+//! Invariants:
+//! - A seed accepts a join only if TCP and UDP work in both directions.
+//! - A node never applies a member list in which its own ID appears with another address.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,80 +22,91 @@ use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info, warn};
 
-use super::admission::{self, Greeting, Round};
+use super::admission::{self, JoinRound};
+use super::message::JoinResult;
 use super::udp_check;
 use crate::gossip::live_identities;
 use crate::link::LinkError;
-use crate::model::NodeId;
 use crate::node::message::{Reply, Request};
 use crate::node::{Node, Stop};
 use crate::runtime::resolve;
+use crate::types::NodeId;
 
-/// The pause between two rounds of greetings, and between two pulls, until this node is admitted: it may replace a node that is about
-/// to be declared dead.
-const UNADMITTED_PAUSE: Duration = Duration::from_millis(200);
-/// The pause between two rounds while this node serves alone.
-const ALONE_PAUSE: Duration = Duration::from_secs(1);
-/// The pause between two rounds while this node has peers, or only an operator can help.
-const RARE_PAUSE: Duration = Duration::from_secs(5);
-/// The longest pause between two pulls.
-const PULL_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// The first and the longest pause before a pull after a member was found to have another ring. Gossip mostly brings the news
-/// in the first one.
-const OUTDATED_PAUSE: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
-/// For how long a node without peers is no news: the others may be about to start, too.
-const COMPLAINT_AFTER: Duration = Duration::from_secs(10);
-/// How long a node may take to give its member list, or to call this one back.
+/// The interval between join attempts and member list pulls until this node is admitted. It is short because
+/// this node may be replacing a failed node, and should join as soon as the failed node is declared dead.
+const UNADMITTED_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval between join rounds while this node is serving without peers.
+const ALONE_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between join rounds when frequent retries would not help: this node already has peers, or UDP
+/// is blocked.
+const SLOW_INTERVAL: Duration = Duration::from_secs(5);
+/// The maximum interval between member list pulls.
+const PULL_INTERVAL_MAX: Duration = Duration::from_secs(30);
+/// The initial and maximum delay between detecting a ring mismatch and pulling a member list. Gossip usually
+/// resolves the mismatch within the initial delay.
+const MISMATCH_BACKOFF: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
+/// Once the node has run for this long, a failed join is logged as a warning. Earlier failures are expected,
+/// because the other nodes may still be starting.
+const WARN_AFTER: Duration = Duration::from_secs(10);
+/// The timeout for fetching a peer's member list, and for a join request to a seed.
 const PULL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Joins, and stays joined.
+/// Runs three loops concurrently. The first joins the cluster, the second pulls member lists from peers, and
+/// the third decides when this node is admitted.
 pub(crate) async fn run(node: Node) {
-    if node.0.config.join.is_empty() {
-        info!("no address to join by: this node begins a cluster of its own, unless it was a member before");
+    if node.config.join.is_empty() {
+        info!(
+            "no --join address configured; starting a new cluster unless an existing cluster contacts this node"
+        );
     }
-    tokio::join!(keep_greeting(&node), keep_pulling(&node), admission::run(&node));
+    tokio::join!(join_loop(&node), pull_loop(&node), admission::run(&node));
 }
 
-/// Pulls the member list of a peer now and then, and as soon as a member is found to have another ring: writes wait until all
-/// members have the same one. A node that gossip does not reach learns everything from lists.
-async fn keep_pulling(node: &Node) {
-    let mut random = StdRng::seed_from_u64(node.0.config.random_seed);
-    let mut view = node.0.lifecycle.view.clone();
-    let mut other_ring = node.0.health.other_ring.subscribe();
-    let (mut pause, mut soon) = (UNADMITTED_PAUSE, OUTDATED_PAUSE[0]);
+/// Periodically pulls the member list from a peer. This keeps the membership up to date even on a node that
+/// receives no gossip.
+///
+/// A ring mismatch triggers an early pull, because writes are blocked until all members use the same ring.
+async fn pull_loop(node: &Node) {
+    let mut random = StdRng::seed_from_u64(node.config.random_seed);
+    let mut view = node.lifecycle.view.clone();
+    let mut other_ring = node.health.other_ring.subscribe();
+    let (mut pause, mut mismatch_delay) = (UNADMITTED_INTERVAL, MISMATCH_BACKOFF[0]);
     let (mut differing, mut differed_at): (Option<NodeId>, Option<Instant>) = (None, None);
     loop {
         let mut peers: Vec<_> = view.borrow_and_update().peers().cloned().collect();
         if peers.is_empty() {
-            pause = UNADMITTED_PAUSE;
+            pause = UNADMITTED_INTERVAL;
             if view.changed().await.is_err() {
                 return;
             }
             continue;
         }
         peers.shuffle(&mut random);
-        // The member with the other ring is asked first: the other peers may lack the same news. It may have been declared dead, and
-        // if datagrams do not pass, only lists tell that it is back.
+        // If a member uses a different ring, pull its member list first, because the other peers may be as
+        // out of date as this node. Try that member even if it was declared dead. When UDP is blocked, only a
+        // pull can show that it is still alive.
         if let Some(differing) = differing.take().and_then(|member| node.members().get(&member).cloned()) {
             peers.retain(|peer| peer.node_id != differing.node_id);
             peers.insert(0, differing);
         }
         for peer in peers {
-            // A peer that has just died gives no list.
+            // If the pull fails, the peer may have just died, so try the next peer.
             if pull(node, peer.address).await.is_ok() {
                 break;
             }
         }
-        pause = pause.min(if node.is_admitted() { PULL_PAUSE_MAX } else { UNADMITTED_PAUSE });
+        pause = pause.min(if node.lifecycle.is_admitted() { PULL_INTERVAL_MAX } else { UNADMITTED_INTERVAL });
         tokio::select! {
             biased;
             () = sleep(pause) => pause *= 2,
-            // This cannot fail: the sender belongs to this node. The pause grows each time: the rings may differ for as long as a
-            // fault lasts.
+            // If a member uses a different ring, pull a member list early. The mismatch may persist, so back
+            // off exponentially between these early pulls.
+            //
+            // `changed` cannot fail, because this node owns the sender.
             _ = other_ring.changed() => {
-                let goes_on = differed_at.is_some_and(|at| at.elapsed() < 2 * OUTDATED_PAUSE[1]);
-                soon = if goes_on { (soon * 2).min(OUTDATED_PAUSE[1]) } else { OUTDATED_PAUSE[0] };
-                sleep(soon.min(pause)).await;
+                let is_ongoing = differed_at.is_some_and(|at| at.elapsed() < 2 * MISMATCH_BACKOFF[1]);
+                mismatch_delay = if is_ongoing { (mismatch_delay * 2).min(MISMATCH_BACKOFF[1]) } else { MISMATCH_BACKOFF[0] };
+                sleep(mismatch_delay.min(pause)).await;
                 differing = other_ring.borrow_and_update().clone();
                 differed_at = Some(Instant::now());
             }
@@ -98,225 +114,241 @@ async fn keep_pulling(node: &Node) {
     }
 }
 
-async fn keep_greeting(node: &Node) {
-    let mut view = node.0.lifecycle.view.clone();
-    let mut incompatible = node.0.lifecycle.admission.incompatible.subscribe();
+async fn join_loop(node: &Node) {
+    let mut view = node.lifecycle.view.clone();
+    let mut incompatible = node.lifecycle.admission.incompatible.subscribe();
     loop {
         let peers: Vec<SocketAddr> = view.borrow_and_update().peers().map(|peer| peer.address).collect();
         let is_alone = peers.is_empty();
-        let found = incompatible.borrow_and_update().filter(|_| is_alone || !node.is_admitted());
-        let round = greet_missing(node, found, &peers).await;
+        let found = incompatible.borrow_and_update().filter(|_| is_alone || !node.lifecycle.is_admitted());
+        let round = join_round(node, found, &peers).await;
         if let Some(reason) = round.failure().filter(|_| is_alone) {
-            complain(node, reason);
+            log_join_failure(node, reason);
         }
-        let pause = match (is_alone, node.is_admitted()) {
-            // Each greeting costs the member half a second of trying.
-            (true, _) if round.is_unheard() => RARE_PAUSE,
-            (_, false) => UNADMITTED_PAUSE,
-            (true, true) => ALONE_PAUSE,
-            (false, true) => RARE_PAUSE,
+        let pause = match (is_alone, node.lifecycle.is_admitted()) {
+            // Retry slowly, because each attempt makes the seed spend half a second probing UDP.
+            (true, _) if round.is_udp_blocked() => SLOW_INTERVAL,
+            (_, false) => UNADMITTED_INTERVAL,
+            (true, true) => ALONE_INTERVAL,
+            (false, true) => SLOW_INTERVAL,
         };
-        node.0.lifecycle.admission.note_round(round);
+        node.lifecycle.admission.record_round(round);
         let first_peer = view.wait_for(|view| is_alone && view.peers().next().is_some());
         tokio::select! {
             biased;
-            // It does not matter here whether a peer has come.
+            // Start the next round when the first peer appears or the pause ends.
             _ = timeout(pause, first_peer) => {}
-            // This cannot fail: the sender belongs to this node.
+            // `changed` cannot fail, because this node owns the sender.
             _ = incompatible.changed() => {}
         }
     }
 }
 
-fn complain(node: &Node, reason: &str) {
-    let seeds = node.0.config.join.join(",");
-    let what = if node.is_admitted() {
-        "no other node is there; serving alone and trying again"
+fn log_join_failure(node: &Node, reason: &str) {
+    let seeds = node.config.join.join(",");
+    let message = if node.lifecycle.is_admitted() {
+        "no peers found; serving as a single node and still trying to join"
     } else {
-        "not joined yet; answering no requests and trying again"
+        "not joined yet; rejecting requests and retrying"
     };
-    if node.uptime() >= COMPLAINT_AFTER && node.0.complaints.is_due("alone for long") {
-        warn!(seeds, reason, "{what}");
-    } else if node.0.complaints.is_due("alone") {
-        info!(seeds, reason, "{what}");
+    if node.clock.uptime() >= WARN_AFTER && node.log_limiter.should_log("still alone") {
+        warn!(seeds, reason, "{message}");
+    } else if node.log_limiter.should_log("alone") {
+        info!(seeds, reason, "{message}");
     }
 }
 
-/// Takes in the member list of the node at `address`, unless the list has this node's name at another address.
-async fn pull(node: &Node, address: SocketAddr) -> Result<(), Greeting> {
-    let missing = |reason: String| Greeting::TurnedAway(format!("{address} gave no member list: {reason}"));
-    let reply = node.0.links.call(address, &Request::Members, Instant::now() + PULL_TIMEOUT).await?;
+/// Fetches and applies the member list of the node at `address`. The list is rejected if this node's ID
+/// appears in it with another address.
+async fn pull(node: &Node, address: SocketAddr) -> Result<(), JoinResult> {
+    let missing = |reason: String| {
+        JoinResult::Rejected(format!("failed to fetch the member list from {address}: {reason}"))
+    };
+    let reply = node.links.call(address, &Request::Members, Instant::now() + PULL_TIMEOUT).await?;
     let Reply::Members(list) = reply else {
-        return Err(missing("its answer does not fit the question".into()));
+        return Err(missing("unexpected response".into()));
     };
     let identities = live_identities(&list).map_err(|error| missing(error.to_string()))?;
-    let namesake = identities.iter().find(|id| id.node_id == node.0.id && id.address != node.0.address);
-    if let Some(namesake) = namesake {
-        // One that leaves gives the name back soon.
-        if !namesake.is_leaving {
-            check_name(node, namesake.address).await;
+    let duplicate = identities.iter().find(|id| id.node_id == node.id && id.address != node.address);
+    if let Some(duplicate) = duplicate {
+        // Skip the duplicate check if the other node is leaving, because its ID will soon be free.
+        if !duplicate.is_leaving {
+            check_duplicate_id(node, duplicate.address).await;
         }
-        let namesake = namesake.address;
-        let reason = format!("this node's name is still taken by the member at {namesake}, says {address}");
-        return Err(Greeting::TurnedAway(reason));
+        let duplicate = duplicate.address;
+        let reason = format!(
+            "duplicate node ID: {address} reports that the member at {duplicate} is still using this node's ID"
+        );
+        return Err(JoinResult::Rejected(reason));
     }
-    node.0.lifecycle.gossip.apply(list.into()).await;
+    node.lifecycle.gossip.apply(list.into()).await;
     Ok(())
 }
 
-/// Stops this node if another process at `address` is alive under the same name and was there first.
-pub(crate) async fn check_name(node: &Node, address: SocketAddr) {
-    let reply = node.0.links.call(address, &Request::Ping, Instant::now() + PULL_TIMEOUT).await;
-    let Ok(Reply::Pong { node_id, boot, .. }) = reply else { return };
-    if node_id != node.0.id || boot >= node.0.boot {
+/// Stops this node if an older process with the same node ID is running at `address`.
+pub(crate) async fn check_duplicate_id(node: &Node, address: SocketAddr) {
+    let reply = node.links.call(address, &Request::Ping, Instant::now() + PULL_TIMEOUT).await;
+    let Ok(Reply::Pong { node_id, boot_id, .. }) = reply else { return };
+    if node_id != node.id || boot_id >= node.boot_id {
         return;
     }
-    let (id, here) = (&node.0.id, node.0.address);
-    warn!(id = %id, other = %address, "the name of this node is taken");
+    let (id, here) = (&node.id, node.address);
+    warn!(id = %id, other = %address, "duplicate node ID");
     let reason = format!(
-        "node id {id:?} is already in use by the member at {address}; this node, at {here}, needs another --id",
+        "node ID {id:?} is already in use by the member at {address}; restart this node ({here}) with a different --id",
         id = id.as_str()
     );
-    node.0.lifecycle.stop.send_replace(Some(Stop::Fatal(reason)));
+    node.lifecycle.stop.send_replace(Some(Stop::Fatal(reason)));
 }
 
-/// How long one address of a name may take before the next one is tried beside it. A name may stand for machines that are gone,
-/// and that swallow what is sent to them.
+/// The delay before trying the next seed address while a join attempt is still pending. A hostname may
+/// resolve to machines that no longer exist, and connections to those machines hang instead of failing.
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(100);
-/// How many addresses of a name are tried at a time.
-const ADDRESSES_AT_ONCE: usize = 8;
-/// How much earlier a member gives up calling back than the joining node stops waiting for the reply.
+/// The maximum number of concurrent join attempts per seed.
+const CONCURRENT_ADDRESSES_MAX: usize = 8;
+/// The time reserved for a seed's response to reach the joining node. The seed's connectivity check times out
+/// this much earlier than the join request.
 const CALL_MARGIN: Duration = Duration::from_millis(500);
 
-/// Greets all join addresses that are not peers, and the node that was `found` otherwise, at the same time.
-async fn greet_missing(node: &Node, found: Option<SocketAddr>, peers: &[SocketAddr]) -> Round {
+/// Tries to join through all seeds concurrently, skipping those that are already peers. `found` is an extra
+/// seed that was discovered by gossip.
+async fn join_round(node: &Node, found: Option<SocketAddr>, peers: &[SocketAddr]) -> JoinRound {
     let found = found.map(|address| address.to_string());
-    let seeds = node.0.config.join.iter().chain(&found);
-    let rounds = join_all(seeds.map(|seed| greet_one(node, seed, peers))).await;
-    let mut all = Round::default();
+    let seeds = node.config.join.iter().chain(&found);
+    let rounds = join_all(seeds.map(|seed| try_seed(node, seed, peers))).await;
+    let mut all = JoinRound::default();
     for round in rounds {
-        all.greeted.extend(round.greeted);
+        all.attempts.extend(round.attempts);
         all.unresolved.extend(round.unresolved);
     }
     all
 }
 
-/// Greets the addresses that a join address resolves to, until one of them welcomes this node.
-async fn greet_one(node: &Node, seed: &str, peers: &[SocketAddr]) -> Round {
-    let unresolved = |reason: String| Round { greeted: Vec::new(), unresolved: vec![reason] };
+/// Resolves a seed's hostname, and tries to join through each address until one attempt succeeds.
+async fn try_seed(node: &Node, seed: &str, peers: &[SocketAddr]) -> JoinRound {
+    let unresolved = |reason: String| JoinRound { attempts: Vec::new(), unresolved: vec![reason] };
     let addresses = match resolve(seed).await {
         Ok(addresses) => addresses,
         Err(error) => return unresolved(format!("{seed} cannot be resolved: {error}")),
     };
-    let is_missing = |address: &SocketAddr| *address != node.0.address && !peers.contains(address);
+    let is_missing = |address: &SocketAddr| *address != node.address && !peers.contains(address);
     let missing: Vec<_> = addresses.iter().copied().filter(is_missing).collect();
-    let mut greetings = first_welcome(missing, |address| greet(node, address).boxed()).await;
-    let greeted = addresses.into_iter().map(|address| (address, greetings.remove(&address))).collect();
-    Round { greeted, unresolved: Vec::new() }
+    let mut results = first_accepted(missing, |address| try_join(node, address).boxed()).await;
+    let attempts = addresses.into_iter().map(|address| (address, results.remove(&address))).collect();
+    JoinRound { attempts, unresolved: Vec::new() }
 }
 
-/// Greets the addresses until one of them welcomes this node. Each gets a moment before the next one is greeted beside it.
-async fn first_welcome<F: Future<Output = Greeting>>(
+/// Tries the addresses until one of them accepts this node. The attempts are staggered and run concurrently.
+async fn first_accepted<F: Future<Output = JoinResult>>(
     addresses: impl IntoIterator<Item = SocketAddr>,
-    greet: impl Fn(SocketAddr) -> F,
-) -> BTreeMap<SocketAddr, Greeting> {
-    let greeting = addresses.into_iter().enumerate().map(async |(place, address)| {
-        // Each further one takes the place of one that has answered.
-        if place < ADDRESSES_AT_ONCE {
-            sleep(NEXT_ADDRESS_AFTER * place as u32).await;
+    try_join: impl Fn(SocketAddr) -> F,
+) -> BTreeMap<SocketAddr, JoinResult> {
+    let attempts = addresses.into_iter().enumerate().map(async |(index, address)| {
+        // Stagger only the first `CONCURRENT_ADDRESSES_MAX` attempts. The other attempts need no delay,
+        // because each starts only when an earlier attempt finishes.
+        if index < CONCURRENT_ADDRESSES_MAX {
+            sleep(NEXT_ADDRESS_AFTER * index as u32).await;
         }
-        (address, greet(address).await)
+        (address, try_join(address).await)
     });
-    let mut under_way = stream::iter(greeting).buffer_unordered(ADDRESSES_AT_ONCE);
-    let mut greetings = BTreeMap::new();
-    while let Some((address, greeting)) = under_way.next().await {
-        let is_welcome = matches!(greeting, Greeting::Welcomed(_));
-        greetings.insert(address, greeting);
-        if is_welcome {
+    let mut in_flight = stream::iter(attempts).buffer_unordered(CONCURRENT_ADDRESSES_MAX);
+    let mut results = BTreeMap::new();
+    while let Some((address, result)) = in_flight.next().await {
+        let is_accepted = matches!(result, JoinResult::Accepted(_));
+        results.insert(address, result);
+        if is_accepted {
             break;
         }
     }
-    greetings
+    results
 }
 
-/// Has the node at `address` call this one back, and joins through it if it is welcome. A member that can be reached over only one of
-/// TCP and UDP would disturb all others.
-async fn greet(node: &Node, address: SocketAddr) -> Greeting {
-    let request = Request::CallBack { node_id: node.0.id.clone(), address: node.0.address };
-    let greeting = match node.0.links.call(address, &request, Instant::now() + PULL_TIMEOUT).await {
-        Ok(Reply::Greeted(greeting)) => greeting,
-        Ok(_) => Greeting::TurnedAway(format!("{address} gave an answer that does not fit the question")),
+/// Tries to join the cluster through the seed at `address`. The seed first checks that it can reach this node
+/// over both TCP and UDP, because a member that is reachable over only one protocol would disrupt the whole
+/// cluster.
+async fn try_join(node: &Node, address: SocketAddr) -> JoinResult {
+    let request = Request::CallBack { node_id: node.id.clone(), address: node.address };
+    let result = match node.links.call(address, &request, Instant::now() + PULL_TIMEOUT).await {
+        Ok(Reply::JoinChecked(result)) => result,
+        Ok(_) => JoinResult::Rejected(format!("unexpected response from {address}")),
         Err(error) => {
             if matches!(error, LinkError::Incompatible { is_member: true, .. })
-                && node.0.complaints.is_due("incompatible")
+                && node.log_limiter.should_log("incompatible")
             {
                 error!(%error, "join rejected");
             }
             error.into()
         }
     };
-    if let Greeting::Welcomed(advertised) = greeting {
+    if let JoinResult::Accepted(advertised) = result {
         if let Err(failed) = pull(node, address).await {
             return failed;
         }
-        node.0.lifecycle.gossip.announce(vec![advertised]).await;
+        node.lifecycle.gossip.announce(vec![advertised]).await;
     }
-    greeting
+    result
 }
 
-/// Checks whether the node of this name answers at `address`, over TCP and UDP. The reasons are worded for the log of that node.
+/// Checks that a joining node is reachable at `address` over both TCP and UDP. The error messages refer to
+/// the joining node as "this node", because they appear in its log.
 pub(crate) async fn call_back(node: &Node, node_id: &NodeId, address: SocketAddr) -> Reply {
-    // The reply has to arrive before the joining node stops waiting for it.
-    let (here, deadline) = (node.0.address, Instant::now() + PULL_TIMEOUT - CALL_MARGIN);
-    let (has_tcp, reason) = match call(node, node_id, address, deadline).await {
+    // The reply must arrive before the joining node's request times out.
+    let (here, deadline) = (node.address, Instant::now() + PULL_TIMEOUT - CALL_MARGIN);
+    let (has_tcp, reason) = match ping(node, node_id, address, deadline).await {
         Err(reason) => (false, reason),
         Ok(()) => match udp_check::check(node, node_id, address, deadline).await {
-            Ok(()) => return Reply::Greeted(Greeting::Welcomed(here)),
+            Ok(()) => return Reply::JoinChecked(JoinResult::Accepted(here)),
             Err(failed) => (true, failed.to_string()),
         },
     };
-    Reply::Greeted(if !node.is_admitted() {
-        Greeting::Apart(format!("{here} does not reach this node, and is in no cluster yet: {reason}"))
+    Reply::JoinChecked(if !node.lifecycle.is_admitted() {
+        JoinResult::Isolated(format!(
+            "{here}, which has not joined a cluster yet, cannot reach this node: {reason}"
+        ))
     } else if has_tcp {
-        if node.0.complaints.is_due("join refused") {
-            warn!(member = %node_id, %address, reason, "refused a node; more like it are not logged for a minute");
+        if node.log_limiter.should_log("join refused") {
+            warn!(member = %node_id, %address, reason, log_rate_limited = true, "rejected a joining node");
         }
-        Greeting::Unheard(format!("{here} turns this node away: {reason}"))
+        JoinResult::UdpBlocked(format!("{here} rejected this node: {reason}"))
     } else {
-        Greeting::TurnedAway(format!(
-            "{here} does not reach this node: {reason}. Other nodes have to reach {address}, over TCP and UDP; if that is not this \
-             node's address for them, set --advertise"
+        JoinResult::Rejected(format!(
+            "{here} cannot reach this node: {reason}. Other nodes must be able to reach {address} over TCP and UDP; if they \
+                 need a different address, set --advertise"
         ))
     })
 }
 
-async fn call(node: &Node, node_id: &NodeId, address: SocketAddr, deadline: Instant) -> Result<(), String> {
-    // The node says that it is up, so earlier failures to reach the address no longer count.
-    node.0.links.forgive(address);
-    match node.0.links.call((node_id, address), &Request::Ping, deadline).await {
+async fn ping(node: &Node, node_id: &NodeId, address: SocketAddr, deadline: Instant) -> Result<(), String> {
+    // The joining node has just contacted this node, so it is running. Reset the backoff from earlier
+    // connection failures, so that the ping is sent immediately.
+    node.links.reset_backoff(address);
+    match node.links.call((node_id, address), &Request::Ping, deadline).await {
         Ok(Reply::Pong { node_id: other, .. }) if other == *node_id => Ok(()),
-        Ok(Reply::Pong { node_id: other, .. }) => Err(format!("{other} answers at {address}")),
-        Ok(_) => Err(format!("what answers at {address} is no node")),
+        Ok(Reply::Pong { node_id: other, .. }) => {
+            Err(format!("a different node ({other}) responds at {address}"))
+        }
+        Ok(_) => Err(format!("the process at {address} is not a shoal node")),
         Err(error) => Err(error.to_string()),
     }
 }
 
-impl From<LinkError> for Greeting {
-    fn from(error: LinkError) -> Greeting {
+impl From<LinkError> for JoinResult {
+    fn from(error: LinkError) -> JoinResult {
         let reason = error.to_string();
         match error {
-            // The address leads back to this node, so there is no node to join.
-            LinkError::Itself(_) => Greeting::Itself,
-            LinkError::Incompatible { is_member, .. } => Greeting::Incompatible { reason, is_member },
-            // It may go by another secret, or be no node at all.
-            LinkError::Rejected { .. } => Greeting::Apart(reason),
+            // The seed address is one of this node's own addresses.
+            LinkError::SelfConnection(_) => JoinResult::Itself,
+            LinkError::Incompatible { is_member, .. } => JoinResult::Incompatible { reason, is_member },
+            // The peer rejected the connection. It may use a different cluster secret, or may not be a shoal
+            // node at all.
+            LinkError::Rejected { .. } => JoinResult::Isolated(reason),
             LinkError::Unreachable { .. }
             | LinkError::Foreign { .. }
             | LinkError::Refused(_)
             | LinkError::Broken(_)
             | LinkError::Silent(_)
-            | LinkError::Late(_) => Greeting::Absent(reason),
-            _ => Greeting::TurnedAway(reason),
+            | LinkError::DeadlineExceeded(_) => JoinResult::Absent(reason),
+            _ => JoinResult::Rejected(reason),
         }
     }
 }

@@ -1,7 +1,10 @@
-//! Leaving: a node that leaves says so by gossip, and takes part in that until it has handed over its records.
+//! Graceful leave: the node announces its departure by gossip, and keeps gossiping until it has handed off
+//! its records.
 //!
-//! From then on no ring has the node, its own neither, so sync brings its records to their new owners. Invariant: the process ends only
-//! once nothing is out of sync, or its patience has ended.
+//! After the announcement, all nodes rebuild their rings without the leaving node. The leaving node does the
+//! same, so the regular sync moves its records to their new owners.
+//!
+//! Invariant: the process does not exit until all slots are in sync or the handoff has timed out.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -9,31 +12,34 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
+use crate::gossip::Status;
 use crate::link::LinkError;
-use crate::model::{NodeId, Status, is_planted};
 use crate::node::Node;
+use crate::types::{NodeId, is_injected};
 
-/// How long a node that has left still answers after it has handed over everything. The news takes this long to reach all
-/// members, and a member with a former ring may still send records.
+/// How long a leaving node keeps responding after its handoff is complete. Members that have not yet received
+/// the leave notice may still send it records during this time.
 const LINGER: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Corrects the error of a call to a member: it is [`LinkError::Refused`] only if the process is known to be gone. A port that
-    /// refuses connections says nothing: a firewall or a load balancer may refuse them while the process lives.
+    /// Reclassifies `error` so that [`LinkError::Refused`] means that the member is known to be down. A
+    /// refused connection alone does not prove this, because a firewall or load balancer can refuse
+    /// connections while the member is still running.
     pub(crate) fn refused_if_gone(&self, member: &NodeId, error: LinkError) -> LinkError {
         let is_dead = self.members().get(member).is_some_and(|seen| seen.status == Status::Unhealthy);
         let has_left = self.has_left(member);
         match error {
-            LinkError::Refused(_) if is_planted("refused-is-gone") => error,
+            LinkError::Refused(_) if is_injected("refused-is-gone") => error,
             LinkError::Refused(address) if !is_dead && !has_left => LinkError::Unreachable {
                 address,
-                reason: "its port refuses connections, though it is not known to be gone".into(),
+                reason: "connection refused, but the node is not known to be down".into(),
             },
-            // The machine may have gone with the process, and then nothing refuses connections there.
+            // If the member has left the cluster, map any connection failure to `Refused`. Its machine may be
+            // powered off, in which case connections time out instead of being refused.
             LinkError::Unreachable { address, .. }
             | LinkError::Broken(address)
             | LinkError::Silent(address)
-            | LinkError::Late(address)
+            | LinkError::DeadlineExceeded(address)
                 if has_left =>
             {
                 LinkError::Refused(address)
@@ -42,54 +48,60 @@ impl Node {
         }
     }
 
-    /// Whether a node that this ring knows has left and ended, as gossip says.
+    /// Returns `true` if `member` is still in the current placement, but gossip reports that it has left and
+    /// exited.
     pub(crate) fn has_left(&self, member: &NodeId) -> bool {
         let view = self.members();
         view.get(member).is_none()
             && !view.leaving().contains_key(member)
-            && self.0.ownership.placement().addresses.contains_key(member)
+            && self.ownership.placement().addresses.contains_key(member)
     }
 
-    /// Leaves the cluster: says so, then hands every entry to its new owners, for at most `patience`.
-    pub async fn leave(&self, patience: Duration) {
-        self.announce_stop();
-        self.0.lifecycle.leaving.store(true, Ordering::Release);
-        let (entries, left_out_before) = (self.0.local.store.len(), self.0.metrics.sync_left_out.get());
-        self.0.lifecycle.gossip.withdraw().await;
-        // This node's own ring changes, too.
-        self.0.health.apart.send_modify(|_| ());
-        let handed_over = async {
+    /// Leaves the cluster: announces the departure, then hands off every entry to its new owners. Gives up
+    /// after `handoff_timeout`.
+    pub async fn leave(&self, handoff_timeout: Duration) {
+        self.lifecycle.announce_stop();
+        self.lifecycle.leaving.store(true, Ordering::Release);
+        let (entries, skipped_before) = (self.local.store.len(), self.metrics.sync_skipped.get());
+        self.lifecycle.gossip.withdraw().await;
+        // Wake the task that rebuilds the ring. The task watches `excluded`, so send a notification without
+        // changing the value.
+        self.health.excluded.send_modify(|_| ());
+        let handoff = async {
             tokio::select! {
                 biased;
                 () = self.wait_until_quiet(LINGER) => true,
                 () = self.until_alone() => false,
             }
         };
-        let ended = timeout(patience, handed_over).await;
-        if ended.is_err() {
+        let result = timeout(handoff_timeout, handoff).await;
+        if result.is_err() {
             self.delegate_all().await;
         }
-        self.0.lifecycle.gossip.leave().await;
-        let left_out = self.0.metrics.sync_left_out.get() - left_out_before;
-        match ended {
-            Ok(true) if left_out > 0 => {
-                warn!(left_out, "handed over all entries but those that no owner takes");
+        self.lifecycle.gossip.leave().await;
+        let skipped = self.metrics.sync_skipped.get() - skipped_before;
+        match result {
+            Ok(true) if skipped > 0 => {
+                warn!(
+                    skipped,
+                    "handoff complete, but some entries were skipped because their new owners cannot store them"
+                );
             }
-            Ok(true) => info!("handed over all entries"),
-            Ok(false) if entries == 0 => info!("no other member is left, and there is nothing to hand over"),
-            Ok(false) => warn!(entries, "no other member is left to take these entries"),
+            Ok(true) => info!("handoff complete"),
+            Ok(false) if entries == 0 => info!("last member is leaving; nothing to hand off"),
+            Ok(false) => warn!(entries, "last member is leaving; its entries will be lost"),
             Err(_) => warn!(
-                seconds = patience.as_secs(),
+                seconds = handoff_timeout.as_secs(),
                 slots = self.under_replicated_slots(),
-                "stopped before all entries were handed over"
+                "handoff timed out; stopping before all entries were transferred"
             ),
         }
     }
 
-    /// Returns once the ring has no member.
+    /// Waits until the ring is empty, which means that no member is left to hand off records to.
     async fn until_alone(&self) {
-        let mut rings = self.follow_ring();
-        // This cannot fail: the sender is part of this node.
+        let mut rings = self.watch_ring();
+        // `changed` cannot fail, because this node owns the sender.
         while !self.ring().members().is_empty() && rings.changed().await.is_ok() {}
     }
 }

@@ -1,38 +1,48 @@
-//! The stage of this node between joining and leaving, and the members that gossip knows.
+//! Tracks the node's lifecycle, from joining to leaving, and holds its view of the cluster membership.
 //!
-//! `Lifecycle` sends no requests to peers. Invariant: a node that has begun to leave never comes back.
+//! `Lifecycle` sends no requests to peers.
+//!
+//! Invariant: a node that has started to leave never rejoins.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::admission::Progress;
 use super::events::EventLog;
 use super::quorum::Quorum;
-use crate::gossip::Gossip;
-use crate::model::Members;
+use crate::gossip::{Gossip, Members};
+use crate::node::NodeError;
+use crate::types::NodeId;
 
-/// Why a node asks to be stopped.
+/// How long [`Lifecycle::meet`] waits for the other node to become a member.
+const MEET_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The reason a node requests a shutdown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// The node was told to leave.
+    /// The node received a request to leave the cluster.
     Leave,
-    /// The node cannot go on; the sentence says why.
+    /// The node hit a fatal error. Holds the error message.
     Fatal(String),
 }
 
-/// The part of a node that owns its place in the cluster.
-pub(crate) struct Lifecycle {
+/// The node's membership and lifecycle state.
+pub struct Lifecycle {
     pub(crate) gossip: Gossip,
-    /// The members, as gossip knows them.
+    /// The membership view published by gossip.
     pub(crate) view: watch::Receiver<Arc<Members>>,
     pub(crate) admission: Progress,
-    pub(crate) quorum: Quorum,
+    /// The minimum number of members required for conditional writes.
+    pub quorum: Quorum,
     pub(crate) leaving: AtomicBool,
-    /// Told to stop. The node serves on until it leaves.
+    /// Set when shutdown starts. The node keeps serving requests until it leaves the cluster.
     pub(crate) stopping: AtomicBool,
-    /// Why the node asks the process to stop it, if it does.
+    /// The reason for the shutdown, or `None` if no shutdown has been requested.
     pub(crate) stop: watch::Sender<Option<Stop>>,
     pub(crate) events: EventLog,
 }
@@ -49,5 +59,49 @@ impl Lifecycle {
             stop: watch::channel(None).0,
             events: EventLog::new(),
         }
+    }
+
+    /// Whether the node is leaving the cluster.
+    #[must_use]
+    pub fn is_leaving(&self) -> bool {
+        self.leaving.load(Ordering::Acquire)
+    }
+
+    /// Requests a graceful shutdown, during which this node leaves the cluster.
+    pub fn request_leave(&self) {
+        self.stop.send_replace(Some(Stop::Leave));
+    }
+
+    /// Waits until this node is asked to leave the cluster or hits a fatal error. Returns the reason for the
+    /// shutdown.
+    pub async fn stop_requested(&self) -> Stop {
+        let mut stop = self.stop.subscribe();
+        // `wait_for` fails only if the node has been dropped.
+        let requested = stop.wait_for(Option::is_some).await;
+        requested.ok().and_then(|stop| stop.clone()).unwrap_or(Stop::Leave)
+    }
+
+    /// Announces this node to the peer at `address`, and waits until the peer appears in the member list as
+    /// `node_id`.
+    ///
+    /// # Errors
+    /// [`NodeError::NodeNotFound`] if the peer does not become a member within 5 s.
+    pub async fn meet(&self, node_id: &NodeId, address: SocketAddr) -> Result<(), NodeError> {
+        let is_member = |members: &Members| {
+            members.live().any(|member| member.node_id == *node_id && member.address == address)
+        };
+        let mut view = self.view.clone();
+        let joined = timeout(MEET_TIMEOUT, async {
+            while !is_member(&view.borrow_and_update().clone()) {
+                self.gossip.announce(vec![address]).await;
+                let _ = timeout(Duration::from_millis(250), view.changed()).await;
+            }
+        });
+        joined.await.map_err(|_| {
+            let waited = MEET_TIMEOUT.as_secs();
+            NodeError::NodeNotFound(format!(
+                "{node_id} at {address} did not become a member within {waited} s"
+            ))
+        })
     }
 }

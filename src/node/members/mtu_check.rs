@@ -1,8 +1,12 @@
-//! Detects an MTU black hole: a path that drops full-size TCP packets, and sends no ICMP message about it (RFC 2923).
+//! Detects an MTU black hole: a path that drops full-size TCP packets without sending an ICMP error (RFC
+//! 2923).
 //!
-//! On such a path one long frame blocks its whole link, so the member looks unreachable. The check therefore opens two new
-//! connections, and sends a long request on one and a short one on the other. Any reaction counts as delivery, even a refusal, so the
-//! check needs neither TLS nor the cluster secret. Invariant: a slow or unreachable member is never reported as a black hole.
+//! On such a path, one large frame blocks the whole link, so the member appears unreachable. The check sends
+//! a large request and a small request, each on a new connection. The path is a black hole if only the small
+//! request gets a response. Any response, even an error or a connection reset, proves that a request was
+//! delivered, so the check needs neither TLS nor the cluster secret.
+//!
+//! Invariant: a slow or unreachable member is never mistaken for a black hole.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,31 +18,34 @@ use tokio::time::timeout;
 
 use crate::runtime::TcpStream;
 
-/// The length of the long request's padding. It fills a jumbo frame, too.
+/// The number of padding bytes in the large request. This is enough to fill a jumbo frame.
 const PADDING_BYTES: usize = 9000;
-/// How long each step of the check waits.
-const STEP: Duration = Duration::from_millis(400);
-/// The usual cause, for logs and `shoal doctor`.
-pub(crate) const CAUSE: &str =
-    "the path's MTU is smaller than that of the network interface, and ICMP is blocked";
+/// The timeout for each step of the check.
+const STEP_TIMEOUT: Duration = Duration::from_millis(400);
+/// The usual cause of an MTU black hole. Shown in logs and by `shoal doctor`.
+pub(crate) const CAUSE: &str = "the path MTU is smaller than the interface MTU, and ICMP is blocked";
 
-/// Whether short TCP packets to the node at `address` arrive, and full-size ones do not. Takes up to 1.2 s.
+/// Returns `true` if small TCP packets reach the node at `address` but full-size packets do not. Takes up to
+/// 1.2 s.
 pub(crate) async fn is_black_hole(address: SocketAddr) -> bool {
-    let mut long = pin!(request(address, PADDING_BYTES));
-    if timeout(STEP, &mut long).await.is_ok() {
+    let mut large = pin!(request(address, PADDING_BYTES));
+    if timeout(STEP_TIMEOUT, &mut large).await.is_ok() {
         return false;
     }
-    // A member that was only slow responds to the earlier request, too.
-    matches!(timeout(STEP, request(address, 0)).await, Ok(Ok(()))) && timeout(STEP, long).await.is_err()
+    // The large request timed out, but the member may just be slow. To rule that out, check that a small
+    // request succeeds, and that the large request still gets no response afterward.
+    matches!(timeout(STEP_TIMEOUT, request(address, 0)).await, Ok(Ok(())))
+        && timeout(STEP_TIMEOUT, large).await.is_err()
 }
 
-/// Returns once the node has reacted to a request with this much padding.
+/// Sends a padded request, and waits until the node responds or closes the connection.
 async fn request(address: SocketAddr, padding_bytes: usize) -> io::Result<()> {
     let mut stream = TcpStream::connect(address).await?;
     let padding = "x".repeat(padding_bytes);
     let request = format!("GET /livez HTTP/1.1\r\nhost: localhost\r\nshoal-padding: {padding}\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
-    // A port with TLS may reset the connection, which shows as well as a response that the request arrived.
+    // Ignore read errors. A TLS port may reset the connection instead of responding, and a reset also proves
+    // that the request arrived.
     let _ = stream.read_u8().await;
     Ok(())
 }

@@ -1,26 +1,32 @@
-//! Split-brain protection: the number of members that a ring needs for conditional writes, read-modify-writes and flushes.
+//! Split-brain protection: the minimum ring size for conditional writes, read-modify-writes and flushes.
 //!
-//! The operator sets the number. It is never derived from the size that the cluster had before: nodes that restart on the minority
-//! side of a partition would take their own number for that. The coordinator checks the ring of each try, and a primary only decides
-//! under that same ring. So a node with a wrong quorum affects no clients but its own. Invariant: a node that has reached its
-//! quorum once stays ready below it, because it still serves plain reads and writes.
+//! The operator sets the quorum. It is never derived from the observed cluster size, because nodes that
+//! restart on the minority side of a network partition would mistake that side for the whole cluster.
+//!
+//! On every attempt, the coordinator compares the size of its own ring with its own quorum setting. The
+//! primary only checks that it uses the same ring as the coordinator. A misconfigured quorum on one node
+//! therefore affects only that node's clients.
+//!
+//! Invariant: once a node's ring has met the quorum, the node stays ready even if the ring later shrinks
+//! below the quorum. Such a node can still serve reads and unconditional writes.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use tokio::sync::SetOnce;
 use tracing::{info, warn};
 
-use crate::model::{Ring, is_planted};
 use crate::node::{Node, NodeError};
+use crate::ring::Ring;
+use crate::types::is_injected;
 
-/// The quorum of a node, and whether its ring has it.
+/// Holds a node's quorum setting, and tracks whether the ring has enough members for that quorum.
 #[derive(Debug)]
-pub(crate) struct Quorum {
-    /// The number of members; 0 if there is no quorum.
+pub struct Quorum {
+    /// The required number of members, or 0 if no quorum is configured.
     size: AtomicUsize,
-    /// Set once the ring has had that many members.
+    /// Set the first time the ring meets the quorum.
     pub(super) reached: SetOnce<()>,
-    /// The state that was last logged.
+    /// Whether the ring was below the quorum at the last check. Used to log a message only when this changes.
     is_below: AtomicBool,
 }
 
@@ -28,45 +34,47 @@ impl Quorum {
     pub(crate) fn new(size: usize) -> Quorum {
         Quorum { size: AtomicUsize::new(size), reached: SetOnce::new(), is_below: AtomicBool::new(false) }
     }
-}
 
-impl Node {
-    /// The number of members that the ring needs for conditional writes, read-modify-writes and flushes; 0 if there is no quorum.
+    /// Returns the minimum ring size for conditional writes, read-modify-writes and flushes, or 0 if no
+    /// quorum is configured.
     #[must_use]
-    pub fn quorum(&self) -> usize {
-        self.0.lifecycle.quorum.size.load(Ordering::Relaxed)
+    pub fn size(&self) -> usize {
+        self.size.load(Ordering::Relaxed)
     }
 
-    /// Changes [`Node::quorum`] for all later requests.
-    pub fn set_quorum(&self, size: usize) {
-        self.0.lifecycle.quorum.size.store(size, Ordering::Relaxed);
-        self.observe_quorum();
-    }
-
-    /// Checks that `ring` has the quorum.
+    /// Checks that `ring` meets the quorum.
     ///
     /// # Errors
-    /// [`NodeError::Undecided`] if it has fewer members.
-    pub fn check_quorum(&self, ring: &Ring) -> Result<(), NodeError> {
-        let (members, quorum) = (ring.members().len(), self.quorum());
-        if members < quorum && !is_planted("no-quorum") {
+    /// [`NodeError::Undecided`] if the ring has too few members.
+    pub fn check(&self, ring: &Ring) -> Result<(), NodeError> {
+        let (members, quorum) = (ring.members().len(), self.size());
+        if members < quorum && !is_injected("no-quorum") {
             return Err(NodeError::Undecided(format!(
-                "no quorum: the ring has {members} of the {quorum} members (--quorum) that conditional writes, \
-                 read-modify-writes and flushes need"
+                "no quorum: the ring has {members} of the {quorum} members required for conditional writes, read-modify-writes and flushes (--quorum)"
             )));
         }
         Ok(())
     }
+}
 
-    /// Notes and logs whether the current ring has the quorum. Called whenever either changes.
+impl Node {
+    /// Sets [`Quorum::size`] for subsequent requests.
+    pub fn set_quorum(&self, size: usize) {
+        self.lifecycle.quorum.size.store(size, Ordering::Relaxed);
+        self.observe_quorum();
+    }
+
+    /// Records and logs whether the current ring meets the quorum. Called whenever the ring or the quorum
+    /// changes.
     pub(crate) fn observe_quorum(&self) {
-        let (state, members, quorum) = (&self.0.lifecycle.quorum, self.ring().members().len(), self.quorum());
+        let (state, members, quorum) =
+            (&self.lifecycle.quorum, self.ring().members().len(), self.lifecycle.quorum.size());
         let is_below = members < quorum;
         if !is_below {
-            // Fails if the quorum was reached before.
+            // Ignore the error. It only means that `reached` is already set.
             let _ = state.reached.set(());
         }
-        if state.is_below.swap(is_below, Ordering::Relaxed) == is_below || self.is_leaving() {
+        if state.is_below.swap(is_below, Ordering::Relaxed) == is_below || self.lifecycle.is_leaving() {
             return;
         }
         match (is_below, state.reached.initialized()) {

@@ -1,7 +1,7 @@
-//! Follows the membership view: rebuilds the ring after each change, and publishes events about members.
+//! Watches the membership view, rebuilds the ring after each change, and publishes membership events.
 //!
-//! Does not decide which nodes are members; gossip does. Invariant: a ring that is built here gives no slot to a member that
-//! is set apart.
+//! This module only reads the view, which is maintained by gossip. Invariant: an excluded member is never
+//! assigned a slot.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -13,41 +13,42 @@ use tokio::sync::broadcast;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::events::News;
+use super::events::EventPayload;
 use super::health::Contact;
-use crate::gossip::GossipEvent;
-use crate::model::{Change, Fingerprint, Member, Members, NodeId, Ring, Slot, Status};
+use crate::gossip::{Change, GossipEvent, Member, Members, Status};
 use crate::node::leases::placement::{Addresses, Placement};
+use crate::node::leases::synced_at::LastContact;
 use crate::node::{Node, Readiness, rfc3339};
+use crate::ring::{Fingerprint, Ring};
+use crate::types::{NodeId, Slot};
 
-/// Pause after a change of the view, so that changes within it lead to one new ring: a healing partition renews nearly every
-/// identity at once.
+/// The minimum delay between a membership change and the ring rebuild. The delay lets one rebuild cover a
+/// burst of changes. For example, such a burst occurs when a network partition heals.
 const DEBOUNCE: Duration = Duration::from_millis(50);
-/// The pause takes this many times as long as the last change did, so an overloaded node changes its ring less often.
-const PAUSED_FOR: u32 = 10;
-/// The longest pause. The process may have been stopped during the last change, for any length of time.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// How long after a ring change former owners may still hold records that they have not handed over. A former owner that needs
-/// longer keeps reporting slots as out of sync, and [`note_older`] looks at that too.
-const HANDED_OVER_WITHIN: Duration = Duration::from_secs(60);
+/// The debounce delay is the duration of the last ring rebuild multiplied by this factor. Rebuilds take
+/// longer on an overloaded node, so such a node rebuilds its ring less often.
+const DEBOUNCE_FACTOR: u32 = 10;
+/// The maximum debounce delay. Without this cap, a process pause during a rebuild could make the next delay
+/// arbitrarily long.
+const DEBOUNCE_MAX: Duration = Duration::from_secs(1);
 
-/// Rebuilds the ring after each change of the view.
-pub(crate) async fn follow_view(node: Node) {
-    let (mut view, mut apart) = (node.0.lifecycle.view.clone(), node.0.health.apart.subscribe());
+/// Rebuilds the ring whenever the membership view changes.
+pub(crate) async fn watch_view(node: Node) {
+    let (mut view, mut excluded) = (node.lifecycle.view.clone(), node.health.excluded.subscribe());
     loop {
-        let (began, members) = (Instant::now(), view.borrow_and_update().clone());
-        apart.mark_unchanged();
+        let (started, members) = (Instant::now(), view.borrow_and_update().clone());
+        excluded.mark_unchanged();
         apply_view(&node, &members);
-        count(&node, &members);
+        update_member_metrics(&node, &members);
         node.observe_quorum();
-        let pause = (PAUSED_FOR * began.elapsed()).clamp(DEBOUNCE, PAUSE_MAX);
-        let goes_on = tokio::select! {
+        let pause = (DEBOUNCE_FACTOR * started.elapsed()).clamp(DEBOUNCE, DEBOUNCE_MAX);
+        let is_open = tokio::select! {
             biased;
             changed = view.changed() => changed.is_ok(),
-            // This cannot fail: the sender is part of this node.
-            _ = apart.changed() => true,
+            // `changed` cannot fail, because `node` keeps the channel's sender alive.
+            _ = excluded.changed() => true,
         };
-        if !goes_on {
+        if !is_open {
             return;
         }
         sleep(pause).await;
@@ -55,168 +56,164 @@ pub(crate) async fn follow_view(node: Node) {
 }
 
 fn apply_view(node: &Node, members: &Members) {
-    let (apart, former) = (node.0.health.apart(), node.0.ownership.placement_full());
+    let (excluded, previous) = (node.health.excluded(), node.ownership.placement_full());
     let address = |member: &Member| (member.node_id.clone(), member.address);
-    let staying = members.live().filter(|member| !node.is_leaving() || member.node_id != node.0.id);
-    let (distant, owners): (Vec<_>, Vec<_>) = staying.partition(|member| apart.contains(&member.node_id));
+    let staying = members.live().filter(|member| !node.lifecycle.is_leaving() || member.node_id != node.id);
+    let (excluded_members, owners): (Vec<_>, Vec<_>) =
+        staying.partition(|member| excluded.contains(&member.node_id));
     let owners: Addresses = owners.into_iter().map(address).collect();
-    // These own nothing, and may still hold records that they have to hand over.
+    // Leaving and excluded nodes own no slots, but may still have records to hand off.
     let mut departed = members.leaving().clone();
-    departed.extend(distant.into_iter().map(address));
+    departed.extend(excluded_members.into_iter().map(address));
     departed.retain(|member, address| {
-        *member != node.0.id && !owners.contains_key(member) && !owners.values().any(|taken| taken == address)
+        *member != node.id
+            && !owners.contains_key(member)
+            && !owners.values().any(|owner_address| owner_address == address)
     });
-    install(node, &owners, &departed);
-    // This comes after the ring change, which marks what a returning member may lack as out of sync.
-    note_older(node);
-    close_unused_links(node, &former);
+    install(node, members, &owners, &departed);
+    node.local.full_replicas.update(&node.ring());
+    close_unused_links(node, &previous);
 }
 
-/// Notes whether another node may hold older values than the owners do. Such a node is a member that is dead or set apart and
-/// may come back, or a former owner that has not handed over its slots yet.
-pub(crate) fn note_older(node: &Node) {
-    let is_dead = node.members().iter().any(|member| member.status == Status::Unhealthy);
-    let is_missing = is_dead || !node.0.health.apart().is_empty();
-    let placement = node.0.ownership.placement();
-    let is_new = node.uptime_ms() < placement.since + HANDED_OVER_WITHIN.as_millis() as u64;
-    // Former owners report slots as out of sync until they have handed over everything.
-    let is_handed_over = !is_new && placement.lacking_slots() == 0;
-    node.update_sync(|state, _| state.out_of_sync.set_missing(is_missing || !is_handed_over));
-}
-
-/// Closes the links to nodes that the placement does not name. It still names a node that has left while that node hands over
-/// records, and its answers may be under way. A node that is about to join is being called.
-fn close_unused_links(node: &Node, former: &Placement) {
+/// Closes the links to nodes that are not in the current placement.
+///
+/// A leaving node stays in the placement until its handoff finishes, so its link stays open. A joining node
+/// is not in the placement yet, but its link stays open while a call to it is in flight.
+fn close_unused_links(node: &Node, previous: &Placement) {
     let addresses_of = |placement: &Placement| placement.addresses.values().copied().collect::<BTreeSet<_>>();
-    let (used, former) = (addresses_of(&node.0.ownership.placement()), addresses_of(former));
-    let is_used = |address: &_, is_called| used.contains(address) || is_called && !former.contains(address);
-    node.0.links.retain(is_used);
+    let (used, previous) = (addresses_of(&node.ownership.placement()), addresses_of(previous));
+    let is_used = |address: &_, is_called| used.contains(address) || is_called && !previous.contains(address);
+    node.links.retain(is_used);
 }
 
-fn install(node: &Node, owners: &Addresses, departed: &Addresses) {
-    let old = node.0.ownership.placement_full();
-    if old.goes_by(owners, departed) {
+fn install(node: &Node, members: &Members, owners: &Addresses, departed: &Addresses) {
+    let old = node.ownership.placement_full();
+    if old.has_members(owners, departed) {
         return;
     }
-    // The ring takes at most some milliseconds to build for a hundred members. This task builds it, so no request waits.
-    let new = Placement::new(&node.0.id, owners, departed, node.0.config.copies, node.uptime_ms());
+    // Build the ring on this background task, so that requests are not blocked. Building a ring of 100
+    // members takes at most a few milliseconds.
+    let new = Placement::new(&node.id, owners, departed, node.config.copies, node.clock.uptime_ms());
     let new = Arc::new(new);
-    // Calls to a newcomer may have failed before it joined. That silence must not excuse it from reporting what is out of
-    // sync.
+    // Reset the last-contact time of each new member. Otherwise, calls that failed before the member joined
+    // would count as silence, and this node could stop waiting for the member's first sync report too early.
     let was_member = |member, address| old.is_member(member) && old.addresses.get(member) == Some(&address);
     for (member, address) in new.others().filter(|(member, _)| new.is_member(member)) {
         if !was_member(member, address) {
-            node.0.links.hear(address);
+            node.links.record_contact(address);
         }
     }
-    let news = ring_news(&old.ring, &new.ring);
-    let tell = || news.into_iter().for_each(|news| node.publish("ring_changed", news));
-    node.0.ownership.change_ring(&node.0.local, &new, tell);
-    node.reconsider(&new);
+    let payload = ring_changed_event(&old.ring, &new.ring);
+    let publish = || payload.into_iter().for_each(|payload| node.publish("ring_changed", payload));
+    let last_contact = |member: &NodeId| {
+        let boot_id = members.get(member).filter(|_| *member != node.id)?.boot_id;
+        Some(LastContact { boot_id, at: node.health.contact(member).seen_at.unwrap_or_default() })
+    };
+    node.ownership.change_ring(&node.local.store, &new, node.lifecycle.is_admitted(), &last_contact, publish);
+    node.refresh_placement(&new);
 }
 
-/// None if the ring stays as it is, and only an address has changed.
-fn ring_news(old: &Ring, new: &Ring) -> Option<News> {
+/// Logs a ring change and returns the event to publish. Returns `None` if both rings have the same
+/// fingerprint, for example because only a member's address changed.
+fn ring_changed_event(old: &Ring, new: &Ring) -> Option<EventPayload> {
     let (ring, previous, members) = (new.fingerprint(), old.fingerprint(), new.members().len());
     (ring != previous).then(|| {
         let slots_moved = Slot::all().filter(|slot| old.primary(*slot) != new.primary(*slot)).count();
-        info!(%ring, members, slots_moved, "the ring changed");
-        News::RingChanged { ring, previous, members, slots_moved }
+        info!(%ring, members, slots_moved, "ring changed");
+        EventPayload::RingChanged { ring, previous, members, slots_moved }
     })
 }
 
-fn count(node: &Node, members: &Members) {
+fn update_member_metrics(node: &Node, members: &Members) {
     for status in [Status::Healthy, Status::Suspect, Status::Unhealthy] {
         let count = members.iter().filter(|member| member.status == status).count();
-        node.0.metrics.set_members(status.as_str(), count);
+        node.metrics.set_members(status.as_str(), count);
     }
 }
 
-/// Turns gossip's events into published events and log lines.
-pub(crate) async fn follow_events(node: Node, mut events: broadcast::Receiver<GossipEvent>) {
+/// Turns gossip events into cluster events and log lines.
+pub(crate) async fn watch_events(node: Node, mut events: broadcast::Receiver<GossipEvent>) {
     loop {
         match events.recv().await {
-            Ok(GossipEvent::Member(change, member)) => tell(&node, change, &member),
+            Ok(GossipEvent::Member(change, member)) => publish_member_change(&node, change, &member),
             Ok(GossipEvent::Renewed) => {
-                warn!("the others had declared this node dead; it is back");
-                node.0.ownership.wake(node.uptime_ms());
-                node.share_everything();
+                warn!("this node was declared dead by its peers and has rejoined");
+                node.ownership.record_resume(node.clock.uptime_ms());
+                node.mark_all_out_of_sync();
             }
-            Ok(GossipEvent::Stalled(lateness)) => {
-                warn!(milliseconds = lateness.as_millis() as u64, "this process did not run for a while");
+            Ok(GossipEvent::Stalled(stalled_for)) => {
+                warn!(stalled_ms = stalled_for.as_millis() as u64, "process stalled");
             }
-            Ok(GossipEvent::NameTaken(other)) => {
+            Ok(GossipEvent::IdConflict(other)) => {
                 let node = node.clone();
-                crate::runtime::spawn(async move { super::join::check_name(&node, other).await });
+                crate::runtime::spawn(async move { super::join::check_duplicate_id(&node, other).await });
             }
-            Ok(GossipEvent::Incompatible(address)) => node.0.lifecycle.admission.note_incompatible(address),
-            Ok(GossipEvent::Deaf) => warn!(
-                "TCP works, UDP from this node, {}, gets no answer: a firewall, or a clock? The node suspects no member meanwhile",
-                node.0.address
-            ),
-            Ok(GossipEvent::HearsAgain) => info!("UDP gets answers again"),
-            Ok(GossipEvent::Unheard(address)) => {
-                if node.0.complaints.is_due("unheard") {
-                    warn!(
-                        "TCP works, UDP to {address} gets no answer: a firewall, or a clock? It stays a member, as a suspect"
-                    );
+            Ok(GossipEvent::Incompatible(address)) => node.lifecycle.admission.record_incompatible(address),
+            Ok(GossipEvent::UdpLost) => {
+                warn!(address = %node.address, hint = "TCP is working; check that the firewall allows UDP and that the node clocks are in sync", "no UDP responses from any member; failure detection is suspended");
+            }
+            Ok(GossipEvent::UdpRestored) => info!("UDP responses resumed"),
+            Ok(GossipEvent::Silent(address)) => {
+                if node.log_limiter.should_log("udp silent") {
+                    warn!(%address, hint = "TCP is working; check that the firewall allows UDP and that the node clocks are in sync", "member does not respond over UDP; keeping it as a suspect");
                 }
             }
-            // Only the task that tries a path needs this event.
+            // Only the UDP path check uses this event.
             Ok(GossipEvent::Echoed { .. }) => {}
-            Err(broadcast::error::RecvError::Lagged(missed)) => warn!(missed, "membership events were lost"),
+            Err(broadcast::error::RecvError::Lagged(missed)) => warn!(missed, "membership events dropped"),
             Err(broadcast::error::RecvError::Closed) => return,
         }
     }
 }
 
-fn tell(node: &Node, change: Change, member: &Member) {
+fn publish_member_change(node: &Node, change: Change, member: &Member) {
     if matches!(change, Change::Up | Change::Restarted) {
-        node.0.links.forgive(member.address);
-        node.0.health.note_up(&member.node_id, node.uptime_ms());
+        node.links.reset_backoff(member.address);
+        node.health.record_up(&member.node_id, node.clock.uptime_ms());
     }
     let (kind, detail) = match change {
         Change::Up => ("member_up", None),
         Change::Restarted => ("member_up", Some("restarted")),
-        Change::Recovered => ("member_up", Some("refuted the suspicion")),
+        Change::Recovered => ("member_up", Some("no longer suspect")),
         Change::Suspected => ("member_suspect", None),
         Change::Down => ("member_down", None),
         Change::Left => ("member_left", None),
     };
     let status = if change == Change::Left { "left" } else { member.status.as_str() };
-    let (what, address) = (kind.replace('_', " "), member.address);
+    let (message, address) = (kind.replace('_', " "), member.address);
     if change == Change::Down {
-        warn!(member = %member.node_id, %address, detail, "{what}");
+        warn!(member = %member.node_id, %address, detail, "{message}");
     } else {
-        info!(member = %member.node_id, %address, detail, "{what}");
+        info!(member = %member.node_id, %address, detail, "{message}");
     }
-    node.publish(kind, News::Member { node_id: member.node_id.clone(), address, status, detail });
+    node.publish(kind, EventPayload::Member { node_id: member.node_id.clone(), address, status, detail });
 }
 
-/// A member as this node sees it, serialised as the admin API shows it.
+/// This node's view of a member, serialized in the format of the admin API.
 #[derive(Clone, Debug, Serialize)]
 pub struct MemberView {
     node_id: NodeId,
     address: SocketAddr,
     status: &'static str,
     last_seen: String,
-    /// Duration of the last round trip, in milliseconds.
+    /// The most recent RTT, in milliseconds.
     response_time: u64,
     rtt_us: u64,
     clock_offset_ms: Option<i64>,
     slots: usize,
-    /// The ring that the member goes by, if it has said so.
+    /// The ring that the member last reported using, if any.
     ring: Option<Fingerprint>,
-    /// The readiness that the member last reported; none if it has not reported yet, or is dead.
+    /// The readiness that the member last reported. `None` if the member is dead or has not reported its
+    /// readiness yet.
     readiness: Option<Readiness>,
     unreachable_from: BTreeSet<NodeId>,
 }
 
 impl Node {
-    /// The live members that can reach this one. The others have said that they cannot.
+    /// Returns the live members that have not reported `member` as unreachable.
     #[must_use]
     pub fn reachable_from(&self, member: &Member) -> BTreeSet<NodeId> {
-        let unreachable_from = self.unreachable_from(&member.node_id);
+        let unreachable_from = self.reachability.lock().reporters_of(&member.node_id, self.clock.uptime_ms());
         let members = self.members();
         let others =
             members.live().filter(|_| member.status != Status::Unhealthy).map(|other| &other.node_id);
@@ -226,37 +223,37 @@ impl Node {
             .collect()
     }
 
-    /// Describes a member as this node sees it.
+    /// Returns this node's view of a member.
     #[must_use]
     pub fn describe(&self, member: &Member) -> MemberView {
-        let contact = if member.node_id == self.0.id {
+        let contact = if member.node_id == self.id {
             Contact {
-                seen_at: Some(self.uptime_ms()),
+                seen_at: Some(self.clock.uptime_ms()),
                 round_trip: Some(Duration::ZERO),
                 ring: Some(self.ring().fingerprint()),
-                readiness: Some(self.readiness()),
+                readiness: Some(self.lifecycle.readiness()),
                 ..Contact::default()
             }
         } else {
-            self.0.health.contact(&member.node_id)
+            self.health.contact(&member.node_id)
         };
-        // News from gossip counts as a sighting, too. News of a suspicion or a death is none, so its time is used only if no
-        // other time is known.
-        let is_news = member.status == Status::Healthy || contact.seen_at.is_none();
-        let seen_at = contact.seen_at.max(is_news.then_some(member.since)).unwrap_or_default();
+        // `last_seen` is normally the time of the last direct contact. If the member is healthy or has never
+        // been in direct contact, a gossip update also counts as contact.
+        let use_gossip_time = member.status == Status::Healthy || contact.seen_at.is_none();
+        let seen_at = contact.seen_at.max(use_gossip_time.then_some(member.since)).unwrap_or_default();
         let round_trip = contact.round_trip.unwrap_or_default();
         MemberView {
             node_id: member.node_id.clone(),
             address: member.address,
             status: member.status.as_str(),
-            last_seen: rfc3339(self.wall_at(seen_at)),
+            last_seen: rfc3339(self.clock.wall_at(seen_at)),
             response_time: round_trip.as_millis() as u64,
             rtt_us: round_trip.as_micros() as u64,
             clock_offset_ms: self.clock_offset_ms(&member.node_id),
-            slots: self.ring().slots_of(&member.node_id),
+            slots: self.ring().primary_slot_count(&member.node_id),
             ring: contact.ring,
             readiness: contact.readiness.filter(|_| member.status != Status::Unhealthy),
-            unreachable_from: self.unreachable_from(&member.node_id),
+            unreachable_from: self.reachability.lock().reporters_of(&member.node_id, self.clock.uptime_ms()),
         }
     }
 }

@@ -1,74 +1,82 @@
-//! Checks whether datagrams pass between this node and a node that wants to join, and finds the reason if they do not.
+//! Checks that UDP works between this node and a joining node, and diagnoses failures.
 //!
-//! A member runs the check when the joining node calls it over TCP. The joining node then says over TCP which datagrams it
-//! received. Invariant: a reason names the protocol, and the direction in which it fails.
+//! This node runs the check when a joining node contacts it over TCP. If the check fails, this node asks the
+//! joining node over TCP which datagrams arrived. Invariant: the error message states which protocol fails
+//! and in which direction.
 
 use std::fmt;
 use std::net::SocketAddr;
 
 use tokio::time::Instant;
 
-use crate::gossip::{DATAGRAM_BYTES_MAX, PAYLOAD_BYTES_MAX, Passage};
-use crate::model::NodeId;
+use crate::gossip::{DATAGRAM_BYTES_MAX, PAYLOAD_BYTES_MAX, PathStatus};
 use crate::node::Node;
 use crate::node::message::{Reply, Request};
 use crate::security::WINDOW_MS;
+use crate::types::NodeId;
 
-/// Not all datagrams passed.
+/// A failed UDP check.
 #[derive(Debug)]
-pub(crate) struct Failed {
+pub(crate) struct UdpFailure {
     here: SocketAddr,
     there: SocketAddr,
-    /// Which datagrams came back.
-    passage: Passage,
-    /// The longest payload that the joining node received, and how many milliseconds the clocks are apart. None if that node
-    /// did not say.
-    heard: Option<(usize, u64)>,
-    is_sealed: bool,
+    /// Whether the joining node echoed full-size datagrams, only small ones, or none.
+    passage: PathStatus,
+    /// What the joining node reported over TCP, or `None` if it did not respond. The first value is the size
+    /// of the largest UDP payload that it received from this node. The second is the clock skew between the
+    /// two nodes, in milliseconds.
+    received: Option<(usize, u64)>,
+    is_encrypted: bool,
 }
 
-/// Tries the path to the node at `address` and back, with datagrams of up to the full length.
+/// Tests the UDP path to the node at `address` in both directions, with both small and maximum-size
+/// datagrams.
 pub(crate) async fn check(
     node: &Node,
     node_id: &NodeId,
     address: SocketAddr,
     deadline: Instant,
-) -> Result<(), Failed> {
-    let passage = node.0.lifecycle.gossip.try_path(address).await;
-    if passage == Passage::Open {
+) -> Result<(), UdpFailure> {
+    let passage = node.lifecycle.gossip.check_path(address).await;
+    if passage == PathStatus::Open {
         return Ok(());
     }
-    let request = Request::Heard { address: node.0.address };
-    let heard = match node.0.links.call((node_id, address), &request, deadline).await {
-        Ok(Reply::Heard { bytes, now }) => Some((bytes as usize, now.0.abs_diff(node.wall().0))),
+    let request = Request::UdpReceived { address: node.address };
+    let received = match node.links.call((node_id, address), &request, deadline).await {
+        Ok(Reply::UdpReceived { bytes, now }) => Some((bytes as usize, now.0.abs_diff(node.clock.wall().0))),
         _ => None,
     };
-    let is_sealed = node.0.lifecycle.gossip.is_sealed();
-    Err(Failed { here: node.0.address, there: address, passage, heard, is_sealed })
+    let is_encrypted = node.lifecycle.gossip.is_encrypted();
+    Err(UdpFailure { here: node.address, there: address, passage, received, is_encrypted })
 }
 
-impl fmt::Display for Failed {
+impl fmt::Display for UdpFailure {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Failed { here, there, .. } = self;
-        let Some((heard, apart_ms)) = self.heard else {
-            return write!(out, "TCP works, UDP from {here} to {there} gets no answer: a firewall?");
-        };
-        if self.is_sealed && apart_ms > WINDOW_MS {
-            let (apart, window) = ((apart_ms + 500) / 1000, WINDOW_MS / 1000);
+        let UdpFailure { here, there, .. } = self;
+        let Some((received, skew_ms)) = self.received else {
             return write!(
                 out,
-                "the clocks of {here} and {there} are {apart} s apart; sealed datagrams are accepted within {window} s"
+                "TCP works, but UDP from {here} to {there} gets no response; check the firewall"
+            );
+        };
+        if self.is_encrypted && skew_ms > WINDOW_MS {
+            let (skew, window) = ((skew_ms + 500) / 1000, WINDOW_MS / 1000);
+            return write!(
+                out,
+                "the clocks of {here} and {there} differ by {skew} s; encrypted datagrams allow at most {window} s of clock skew"
             );
         }
-        let (arrives, answered) = (heard >= PAYLOAD_BYTES_MAX, self.passage == Passage::Narrow);
-        let (from, to) = if heard > 0 && (arrives || !answered) { (there, here) } else { (here, there) };
-        if answered {
+        let (large_arrived, small_echoed) =
+            (received >= PAYLOAD_BYTES_MAX, self.passage == PathStatus::SmallOnly);
+        let (from, to) =
+            if received > 0 && (large_arrived || !small_echoed) { (there, here) } else { (here, there) };
+        if small_echoed {
             write!(
                 out,
-                "UDP datagrams of {DATAGRAM_BYTES_MAX} bytes from {from} to {to} do not arrive, short ones do: the MTU of a VPN?"
+                "UDP datagrams of {DATAGRAM_BYTES_MAX} bytes from {from} to {to} do not arrive, but small ones do; check the path MTU (VPNs often reduce it)"
             )
         } else {
-            write!(out, "TCP works, UDP from {from} to {to} does not arrive: a firewall?")
+            write!(out, "TCP works, but UDP from {from} to {to} does not arrive; check the firewall")
         }
     }
 }
@@ -77,29 +85,41 @@ impl fmt::Display for Failed {
 mod tests {
     use super::*;
 
-    fn reason(passage: Passage, heard: Option<(usize, u64)>) -> String {
+    fn reason(passage: PathStatus, received: Option<(usize, u64)>) -> String {
         let [here, there] = [1, 2].map(|last| SocketAddr::from(([10, 0, 0, last], 8001)));
-        Failed { here, there, passage, heard, is_sealed: true }.to_string()
+        UdpFailure { here, there, passage, received, is_encrypted: true }.to_string()
     }
 
     #[test]
-    fn a_reason_names_the_protocol_and_the_direction() {
-        let long = PAYLOAD_BYTES_MAX;
-        for (passage, heard, expected) in [
+    fn diagnosis_names_protocol_and_direction() {
+        let large = PAYLOAD_BYTES_MAX;
+        for (passage, received, expected) in [
             (
-                Passage::Closed,
+                PathStatus::Blocked,
                 Some((0, 0)),
-                "UDP from 10.0.0.1:8001 to 10.0.0.2:8001 does not arrive: a firewall",
+                "UDP from 10.0.0.1:8001 to 10.0.0.2:8001 does not arrive; check the firewall",
             ),
-            (Passage::Closed, Some((long, 0)), "UDP from 10.0.0.2:8001 to 10.0.0.1:8001 does not arrive"),
-            (Passage::Closed, Some((20, 0)), "UDP from 10.0.0.2:8001 to 10.0.0.1:8001 does not arrive"),
-            (Passage::Narrow, Some((20, 0)), "bytes from 10.0.0.1:8001 to 10.0.0.2:8001 do not arrive"),
-            (Passage::Narrow, Some((long, 0)), "bytes from 10.0.0.2:8001 to 10.0.0.1:8001 do not arrive"),
-            (Passage::Closed, Some((0, 40_100)), "are 40 s apart; sealed datagrams are accepted within 30 s"),
-            (Passage::Closed, None, "UDP from 10.0.0.1:8001 to 10.0.0.2:8001 gets no answer"),
+            (
+                PathStatus::Blocked,
+                Some((large, 0)),
+                "UDP from 10.0.0.2:8001 to 10.0.0.1:8001 does not arrive",
+            ),
+            (PathStatus::Blocked, Some((20, 0)), "UDP from 10.0.0.2:8001 to 10.0.0.1:8001 does not arrive"),
+            (PathStatus::SmallOnly, Some((20, 0)), "bytes from 10.0.0.1:8001 to 10.0.0.2:8001 do not arrive"),
+            (
+                PathStatus::SmallOnly,
+                Some((large, 0)),
+                "bytes from 10.0.0.2:8001 to 10.0.0.1:8001 do not arrive",
+            ),
+            (
+                PathStatus::Blocked,
+                Some((0, 40_100)),
+                "differ by 40 s; encrypted datagrams allow at most 30 s",
+            ),
+            (PathStatus::Blocked, None, "UDP from 10.0.0.1:8001 to 10.0.0.2:8001 gets no response"),
         ] {
-            let said = reason(passage, heard);
-            assert!(said.contains(expected), "{said}");
+            let message = reason(passage, received);
+            assert!(message.contains(expected), "{message}");
         }
     }
 }

@@ -1,45 +1,89 @@
-//! Expiry: frees the memory of expired and of flushed records. Reads never return one, freed or not. At the same pace this notes
-//! when other nodes cannot hold older versions any more, so that evictions leave no tombstones from then on.
+//! Background expiry: frees the memory of expired and flushed records. Reads never return such records, even
+//! before they are freed.
 
-use std::iter::from_fn;
 use std::time::Duration;
 
 use tokio::time::{Instant, interval, sleep};
 
+use crate::gossip::Status;
 use crate::node::Node;
-use crate::node::members::ring_change::note_older;
-use crate::runtime::busy;
+use crate::store::Sweep;
+use crate::types::{Clock, Moment, UptimeMs, Version};
 
 /// How often expired records are freed.
 const PERIOD: Duration = Duration::from_millis(250);
-/// How many expired records are freed at a time.
-const RECORDS: usize = 10_000;
+/// The number of records that one step visits or frees, which takes about a millisecond.
+const STEP_RECORDS: usize = 2048;
+/// The number of entries visited per tick to find isolated expired ones. This takes about 0.2% of one CPU.
+const SPARSE_VISITS_PER_TICK: usize = 8192;
+/// How long after a key's last use a healthy cluster keeps the tombstone of its expired entry, in
+/// milliseconds. It exceeds a lease, so that dropping the tombstone raises no doubt about a lease holder.
+const EXPIRED_KEPT_MS: u64 = 2000;
 
-/// How long flushed entries are freed before requests have their turn.
-const TURN: Duration = Duration::from_millis(2);
-/// A turn that frees fewer entries than this has mostly searched.
-const FEW: usize = 100;
+/// If a step frees fewer flushed entries than this, the task sleeps longer before the next one to save CPU.
+const FEW_ENTRIES: usize = 100;
 
 pub(crate) async fn run(node: Node) {
-    let mut ticks = interval(PERIOD);
+    let (store, mut ticks) = (&node.local.store, interval(PERIOD));
+    let mut unsettled_at = UptimeMs::default();
     loop {
         ticks.tick().await;
-        note_older(&node);
-        node.0.local.sweep(node.uptime_ms(), RECORDS);
-        free_flushed(&node).await;
+        node.metrics.expirations.inc_by(store.tick(node.clock.uptime_ms()) as u64);
+        if store.has_reads() {
+            node.local.reads_queued.notify_one();
+        }
+        let sweep = |sweep, visits_max| store.sweep(sweep, visits_max, node.clock.uptime_ms());
+        repeat(|| (!sweep(Sweep::Dense, STEP_RECORDS)).then_some(1)).await;
+        sweep(Sweep::All, SPARSE_VISITS_PER_TICK);
+        let now = node.clock.uptime_ms();
+        if !is_settled(&node) {
+            unsettled_at = now;
+        }
+        // When a partition heals, the other side is healthy for a moment before the ring changes and the sync
+        // starts. A low-water mark from that moment would reject the writes that the other side brings.
+        if now >= unsettled_at + EXPIRED_KEPT_MS && is_clock_shared(&node) {
+            let before = Moment::from(now) - EXPIRED_KEPT_MS;
+            repeat(|| (!store.forget_expired(before, node.local.latest(), STEP_RECORDS)).then_some(1)).await;
+        }
+        // Even a small flush requires a scan of all entries, so frequent small flushes could keep CPU usage
+        // at 50%. To avoid that, the limit drops to 10% after a step that frees few entries.
+        repeat(|| store.free_flushed().map(|freed| if freed < FEW_ENTRIES { 9 } else { 1 })).await;
     }
 }
 
-/// Frees flushed entries until the next tick, with half of one processor. Every flush takes a look at all entries, and clients may
-/// flush a few keys all the time, so a turn that finds little takes a tenth.
-async fn free_flushed(node: &Node) {
-    let (store, started) = (&node.0.local.store, Instant::now());
-    while started.elapsed() < PERIOD
-        && let Some(first) = store.free_flushed()
-    {
-        let began = Instant::now();
-        let turn = from_fn(|| store.free_flushed());
-        let freed = first + busy(|| turn.take_while(|_| began.elapsed() < TURN).sum::<usize>());
-        sleep(began.elapsed() * if freed < FEW { 9 } else { 1 }).await;
+/// Runs `step` until it returns `None`, for at most half a [`PERIOD`]. Each step returns the factor by which
+/// to sleep longer than it took, so the task uses at most half of one CPU.
+async fn repeat(mut step: impl FnMut() -> Option<u32>) {
+    let (started, mut owed) = (Instant::now(), Duration::ZERO);
+    loop {
+        let step_started = Instant::now();
+        let Some(factor) = step() else { return };
+        owed += step_started.elapsed() * factor;
+        // Timers have a resolution of one millisecond, so shorter sleeps would take far too long.
+        if owed >= Duration::from_millis(2) {
+            sleep(std::mem::take(&mut owed)).await;
+        }
+        if started.elapsed() >= PERIOD / 2 {
+            return;
+        }
     }
+}
+
+/// Returns whether every node is in sync, so that none has a value that an expired entry superseded. The
+/// tombstones of expired entries can then be freed. This is only an optimization: if a stale node does
+/// appear, the low-water marks reject its records.
+fn is_settled(node: &Node) -> bool {
+    node.ownership.is_in_sync()
+        && node.ownership.placement().out_of_sync_slots() == 0
+        && node.health.excluded().is_empty()
+        && node.members().iter().all(|member| member.status != Status::Unhealthy)
+}
+
+/// Returns whether the version clocks of all members have followed this node's. They do not follow a clock that
+/// is far ahead, and would then assign versions below those of the tombstones that this node has forgotten.
+fn is_clock_shared(node: &Node) -> bool {
+    let members = node.members();
+    let offsets = members.peers().filter_map(|member| node.clock_offset_ms(&member.node_id));
+    let slowest = node.clock.wall() - offsets.fold(0, i64::min).unsigned_abs();
+    Version::new(node.local.latest(), 0).unix_ms() + EXPIRED_KEPT_MS <= slowest + Clock::AHEAD_MS_MAX
 }

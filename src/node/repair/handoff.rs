@@ -1,47 +1,58 @@
-//! Handoff: drops the records that other nodes own now.
+//! Handoff: drops the records in slots that this node no longer owns.
 //!
-//! A ring change marks the slots that this node gives up as out of sync for all of their owners, so [`super::sync`] brings them the
-//! records. This module does not free expired records; see [`super::expiry`]. Invariant: a record is dropped only if nothing was out of
-//! sync for a while after it was listed, in the version that was listed.
+//! When this node loses a slot in a ring change, it marks the slot as out of sync for all of the slot's
+//! owners. [`super::sync`] then transfers the records, and this module drops them afterward. Expired records
+//! are freed separately, by [`super::expiry`].
+//!
+//! A background task lists the records to drop and waits briefly before it drops them. If any slot goes out
+//! of sync during the wait, the task starts over. Invariant: the task drops only the version that it listed,
+//! never a newer one.
 
 use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::model::{Slot, SlotSet, is_planted};
 use crate::node::Node;
+use crate::types::{Slot, SlotSet, is_injected};
 
-/// How long records stay once all slots are in sync, for readers that still have the former ring.
+/// How long to keep foreign records after all slots are in sync. The delay lets nodes that still use the
+/// previous ring read those records.
 const GRACE: Duration = Duration::from_secs(1);
-/// A record is stored first, and marked as out of sync right after that.
+/// The delay between listing foreign records and dropping them.
+///
+/// A write stores its record before it marks the slot as out of sync. Without the delay, the record could be
+/// dropped between those two steps and would never be handed off.
 const MARKED_WITHIN: Duration = Duration::from_millis(100);
 
 /// Drops the records that this node does not own, once all slots are in sync.
 pub(crate) async fn run(node: Node) {
-    // Each ring change puts something out of sync, and so does each record that arrives for other owners. This fails if the node stops.
-    let mut in_sync = node.0.ownership.follow_in_sync();
+    // Foreign records appear only after a ring change or a write to a slot that this node does not own. Both
+    // events mark a slot as out of sync, so it is enough to check whenever the sync state changes. The loop
+    // exits when the node stops.
+    let mut in_sync = node.ownership.watch_in_sync();
     while in_sync.changed().await.is_ok() {
         while !drop_foreign(&node).await {}
     }
 }
 
-/// Waits until all slots are in sync, and drops what this node does not own. False if something was out of sync again before the end.
+/// Waits until all slots are in sync, then drops the records that this node does not own. Returns false if a
+/// slot goes out of sync before all of those records are dropped.
 async fn drop_foreign(node: &Node) -> bool {
-    if !is_planted("early-drop") {
+    if !is_injected("early-drop") {
         node.wait_until_quiet(GRACE).await;
     }
-    let mut in_sync = node.0.ownership.follow_in_sync();
-    let placement = node.0.ownership.placement_full();
+    let mut in_sync = node.ownership.watch_in_sync();
+    let placement = node.ownership.placement_full();
     let foreign: SlotSet = Slot::all().filter(|slot| !placement.owns(*slot)).collect();
-    for slots in node.0.local.parts(&foreign) {
-        let listed = node.0.local.heads(&slots, node.uptime_ms());
+    for slots in node.local.chunks(&foreign) {
+        let listed = node.local.summaries(&slots, node.clock.uptime_ms());
         let is_marked = in_sync.wait_for(|in_sync| !in_sync);
-        if !listed.is_empty() && timeout(MARKED_WITHIN, is_marked).await.is_ok() && !is_planted("early-drop")
+        if !listed.is_empty() && timeout(MARKED_WITHIN, is_marked).await.is_ok() && !is_injected("early-drop")
         {
             return false;
         }
-        for (key, version) in listed {
-            node.0.local.store.remove_version(&key, version);
+        for record in listed {
+            node.local.store.remove_version(&record.key, record.version);
         }
     }
     true

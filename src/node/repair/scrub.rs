@@ -1,10 +1,14 @@
-//! Compares the copies of co-owners in the background, without end. This finds differences that no node has marked as out of
-//! sync, and that would stay otherwise.
+//! Scrub: a background task that continuously compares this node's replicas with those of its co-owners. Sync
+//! checks only the slots that are marked as out of sync. Scrub finds and repairs differences in the other
+//! slots.
 //!
-//! Scrub compares one part of the slots each [`PERIOD`], while nothing is out of sync. Where digests differ, it compares a bounded
-//! number of versions, and begins at another slot each time. Invariant: a co-owner gets only records that it holds in an older version.
-//! A record that it lacks may have been evicted there, or never had room: under memory pressure copies differ for good, and sending them
-//! again would evict others.
+//! Each round compares the digests of one range of slots. If some digests differ, the round compares a
+//! limited number of record versions from those slots, starting at a different slot each time. A round is
+//! skipped if any slot is out of sync.
+//!
+//! Invariant: scrub only replaces stale records and never restores missing ones. A co-owner may be missing a
+//! record because it evicted the record or never had space for it. Resending the record would only force the
+//! co-owner to evict another one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,75 +16,79 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
-use super::transfer::Offered;
-use crate::model::{Key, NodeId, Slot, Version};
-use crate::node::local::Heads;
+use super::transfer::Purpose;
 use crate::node::message::{Reply, Request};
 use crate::node::{Node, NodeError};
+use crate::types::{NodeId, Slot, Version};
 
-/// Pause between two parts. All slots are read once in three minutes, and as often for each co-owner. Of a million entries, a part takes
-/// some milliseconds.
+/// The interval between scrub rounds. Each round covers one range of slots, and takes a few milliseconds in a
+/// store with a million entries. A full pass over all slots takes three minutes.
 const PERIOD: Duration = Duration::from_secs(5);
-const PARTS: usize = 36;
-/// The most versions that are compared with one co-owner at a time, and the most slots that they are from.
+const RANGES: usize = 36;
+/// The maximum number of record versions that one scrub round compares with each co-owner. A round takes
+/// these versions from at most `SLOTS_MAX` slots.
 const VERSIONS_MAX: usize = 1024;
 const SLOTS_MAX: usize = 256;
-/// A record that is younger than this may still be on its way to the co-owner. No write takes this long.
-const FINAL_AFTER_MS: u64 = 5000;
+/// The minimum age of a record for scrubbing. Newer records are skipped, because their replication may still
+/// be in progress.
+const MIN_AGE_MS: u64 = 5000;
 
-/// Compares part after part.
+/// Scrubs one slot range per period for the lifetime of the node.
 pub(crate) async fn run(node: Node) {
-    for turn in 0.. {
+    for round in 0.. {
         sleep(PERIOD).await;
-        // Sync already compares the slots that are out of sync.
-        if node.0.ownership.is_in_sync() && !node.is_leaving() {
-            scrub(&node, turn).await;
+        // Skip this round while any slot is out of sync, because sync is already comparing replicas.
+        if node.ownership.is_in_sync() && !node.lifecycle.is_leaving() {
+            scrub(&node, round).await;
         }
     }
 }
 
-async fn scrub(node: &Node, turn: usize) {
-    let placement = node.0.ownership.placement_full();
+async fn scrub(node: &Node, round: usize) {
+    let placement = node.ownership.placement_full();
     if placement.ring.members().len() == 1 {
         return;
     }
-    let mut part = placement.ring.slots_owned(node.id());
-    part.retain(|slot| slot.index() * PARTS / usize::from(Slot::COUNT) == turn % PARTS);
+    let mut range = placement.ring.slots_owned(node.id());
+    range.retain(|slot| slot.index() * RANGES / usize::from(Slot::COUNT) == round % RANGES);
     let mut by_owner: BTreeMap<&NodeId, Vec<(Slot, u64)>> = BTreeMap::new();
-    for (slot, digest) in node.0.local.digests(&part, node.uptime_ms()) {
+    for (slot, digest) in node.local.digests(&range) {
         for owner in placement.ring.owners(slot).filter(|owner| *owner != node.id()) {
             by_owner.entry(owner).or_default().push((slot, digest));
         }
     }
     for (member, digests) in by_owner {
-        match compare(node, member, digests, turn).await {
+        match compare(node, member, digests, round).await {
             Ok(0) => {}
-            Ok(brought) => warn!(%member, brought, "a co-owner held older versions that were not marked"),
-            Err(error) => debug!(%member, %error, "could not compare what a co-owner holds"),
+            Ok(transferred) => warn!(%member, transferred, "scrub repaired stale records on a co-owner"),
+            Err(error) => debug!(%member, %error, "scrub failed to compare records with a co-owner"),
         }
     }
 }
 
-/// Sends a co-owner the records that it holds in an older version. Returns how many it took.
+/// Replaces a co-owner's stale records with this node's newer versions. Returns the number of records
+/// transferred.
 async fn compare(
     node: &Node,
     member: &NodeId,
     digests: Vec<(Slot, u64)>,
-    turn: usize,
+    round: usize,
 ) -> Result<usize, NodeError> {
-    let Ok(Reply::Differ(mut slots)) = node.inquire(member, &Request::Digests(digests)).await else {
+    let Ok(Reply::Differing(mut slots)) = node.sync_call(member, &Request::Digests(digests)).await else {
         return Ok(0);
     };
     if slots.is_empty() {
         return Ok(0);
     }
-    let first = turn % slots.len();
+    let first = round % slots.len();
     slots.rotate_left(first);
-    let heads = node.0.local.heads(&slots.into_iter().take(SLOTS_MAX).collect(), node.uptime_ms());
-    // The wall clock may have been set back, but the latest version never goes back.
-    let now = node.wall().max(Version::new(node.0.local.latest(), 0).unix_ms());
-    let is_final = |(_, version): &(Key, Version)| version.unix_ms() + FINAL_AFTER_MS < now;
-    let heads: Heads = heads.into_iter().filter(is_final).take(VERSIONS_MAX).collect();
-    let Offered { brought, .. } = node.offer(member, &heads, true).await?;
-    Ok(brought)
+    let mut records =
+        node.local.summaries(&slots.into_iter().take(SLOTS_MAX).collect(), node.clock.uptime_ms());
+    // If the wall clock was set back, records would look too recent to scrub. To avoid that, never let `now`
+    // fall behind the timestamp of the newest version.
+    let now = node.clock.wall().max(Version::new(node.local.latest(), 0).unix_ms());
+    records.retain(|record| record.version.unix_ms() + MIN_AGE_MS < now);
+    records.truncate(VERSIONS_MAX);
+    let offered = node.offer(member, &records, Purpose::Scrub).await;
+    offered.error.map_or(Ok(offered.transferred), Err)
 }

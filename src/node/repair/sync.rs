@@ -1,16 +1,28 @@
-//! Sync: brings members up to date in the slots that are out of sync for them.
+//! Sync: sends other members the records that they are missing.
 //!
-//! For each member that may lack something, one task compares digests of the slots, and offers the records that this node
-//! holds in those that differ; see [`super::transfer`]. After each batch the task pauses for as long as the batch took, or longer
-//! if the batch was large, so that requests always find half of the link and of the processors free.
+//! This node marks a slot as *out of sync* for a member if that member may be missing a write in the slot.
+//! This node runs one sync task for each such member, called the *target* below. The task compares this
+//! node's slot digests with the target's. For each slot that differs, it offers this node's records to the
+//! target; see [`super::transfer`]. After each batch, the task sleeps for at least as long as the batch took.
+//! This leaves at least half of the link and CPU capacity for client requests.
 //!
-//! A member that takes over records also learns which others lack them: this node *delegates* the slots that are out of sync for
-//! members out of its reach. If only one node knew that, the knowledge would end with that node, and the member would answer from its
-//! own memory without the write.
+//! The most recently used entries of all slots move first, so that the keys that clients depend on soon have
+//! all their replicas. The sync of a slot ends with its low-water mark; see [`super::low_water`].
 //!
-//! Invariants: a slot stays out of sync for a member until the member has acknowledged every record that this node held there when the
-//! push began, except those that it can never take. If there are any, it also has to know for whom out of this node's reach the slot is
-//! out of sync, and no lease that it granted to one of those may still say otherwise.
+//! # Delegation
+//! Suppose that node A holds a write that B and C are both missing, and that A can reach only B. If A just
+//! sent the write to B and then exited, no node would know that C is missing it. C would then serve stale
+//! reads. To prevent this, A *delegates* the slot to B: B marks the slot as out of sync for C and takes over
+//! syncing C.
+//!
+//! # Invariants
+//! A slot stays out of sync for the target until all of these conditions hold:
+//! - The target has acknowledged every record that this node held in the slot when the sync attempt started.
+//!   Records that the target can never store are exempt.
+//! - The target has removed the entries that a write may have superseded which this node has forgotten.
+//! - Any required delegation has finished. In the example, this means that B has marked the slot as out of
+//!   sync for C, and that the leases that B previously granted to C have expired. A slot that is empty on
+//!   this node needs no delegation.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,133 +30,152 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde::Serialize;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tracing::{debug, info};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tracing::{debug, info, warn};
 
-use super::transfer::BATCH_TIMEOUT;
-use crate::model::{Leases, NodeId, Slot, SlotSet, SyncState, UptimeMs, is_planted};
+use super::low_water;
+use super::transfer::{BATCH_TIMEOUT, OfferResult, Purpose};
+use crate::gossip::Status;
+use crate::link::{LinkError, SILENCE_TIMEOUT};
 use crate::node::error::unexpected;
-use crate::node::leases::{lease::UNHEARD_FOR, placement::Placement};
-use crate::node::members::events::News;
+use crate::node::leases::granted::Leases;
+use crate::node::leases::placement::{Placement, SILENT_AFTER};
+use crate::node::leases::sync_state::SyncState;
+use crate::node::local::RECORDS_PER_CHUNK;
+use crate::node::members::events::EventPayload;
 use crate::node::message::{Reply, Request};
 use crate::node::{Node, NodeError};
-use crate::runtime::{critical, task};
+use crate::runtime::{block_in_place, critical, task};
+use crate::types::{NodeId, Slot, SlotSet, UptimeMs, is_injected};
 
-/// Pause before the next try with a member that did not acknowledge.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// How long a rebalance waits for any progress.
+/// The delay before retrying a failed or incomplete sync with a member.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The most recently used `1 / RECENT_SHARE` of the entries are transferred before all others.
+const RECENT_SHARE: usize = 16;
+/// How long a large transfer waits for a member that was declared dead but may only be paused, in
+/// milliseconds. Replacing such a member would evict a third of a full cache for nothing.
+const RETURN_WAIT_MS: u64 = 3000;
+/// A transfer of fewer records than this is cheap enough to start at once.
+const LARGE_TRANSFER: usize = 2048;
+/// A rebalance fails if it makes no progress for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
 
-/// What sync has moved.
+/// Transfer statistics for a sync.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct SyncReport {
-    /// Records that members acknowledged.
+    /// The number of records that members acknowledged.
     pub keys: u64,
-    /// Bytes of the values of these records.
+    /// The total size of the values in the acknowledged records, in bytes.
     pub bytes: u64,
-    /// How often something was not acknowledged. It is tried again.
+    /// The number of sync attempts that failed and had to be retried.
     pub failed: u64,
-    /// Records that a member cannot take.
-    pub left_out: u64,
+    /// The number of records skipped because a member cannot store them.
+    pub skipped: u64,
     /// Duration in milliseconds.
     pub duration_ms: u64,
 }
 
-/// Pushes all slots that are out of sync. Publishes an event when that begins, and when nothing is out of sync any more.
+/// Syncs all out-of-sync slots. Publishes an event when a sync starts, and another when all slots are in sync
+/// again.
 pub(crate) async fn run(node: Node) {
     let mut pushing = JoinSet::new();
-    let mut busy: BTreeSet<NodeId> = BTreeSet::new();
-    let mut began: Option<(Instant, SyncReport)> = None;
+    let mut active: BTreeSet<NodeId> = BTreeSet::new();
+    let mut current_sync: Option<(Instant, SyncReport)> = None;
     loop {
-        let members = node.0.ownership.look(|state| state.out_of_sync.members().cloned().collect::<Vec<_>>());
+        let members =
+            node.ownership.inspect(|state| state.out_of_sync.members().cloned().collect::<Vec<_>>());
         for member in members {
-            if busy.insert(member.clone()) {
+            if active.insert(member.clone()) {
                 pushing.spawn(task(critical("sync", push(node.clone(), member))));
             }
         }
-        let is_done = busy.is_empty() && node.0.ownership.is_in_sync();
-        match began {
+        let is_done = active.is_empty() && node.ownership.is_in_sync();
+        match current_sync {
             None if !is_done => {
-                began = Some((Instant::now(), totals(&node)));
-                // Under the lock, so that it is told after the ring that it goes by, and before the next one.
-                node.0.ownership.look(|state| {
+                current_sync = Some((Instant::now(), totals(&node)));
+                // Publish `sync_started` while holding the lock, so that subscribers receive it after the
+                // `ring_changed` event for the current ring and before the next `ring_changed` event.
+                node.ownership.inspect(|state| {
                     let (ring, slots) = (node.ring().fingerprint(), state.out_of_sync.slots().len());
-                    let news = News::SyncStarted { node_id: node.id().clone(), ring, slots };
-                    node.publish("sync_started", news);
+                    let payload = EventPayload::SyncStarted { node_id: node.id().clone(), ring, slots };
+                    node.publish("sync_started", payload);
                 });
             }
             Some((at, before)) if is_done => {
-                began = None;
-                tell_done(&node, at, before);
+                current_sync = None;
+                publish_done(&node, at, before);
             }
             _ => {}
         }
         tokio::select! {
             biased;
-            Some(Ok(member)) = pushing.join_next(), if !pushing.is_empty() => drop(busy.remove(&member)),
-            () = node.0.ownership.sync_wanted.notified() => {}
+            Some(Ok(member)) = pushing.join_next(), if !pushing.is_empty() => drop(active.remove(&member)),
+            () = node.ownership.sync_needed.notified() => {}
         }
     }
 }
 
 impl Node {
-    /// Changes the sync state, which goes with the ring in force.
+    /// Updates the sync state by calling `change` with the state and the current placement.
     pub(crate) fn update_sync<T>(&self, change: impl FnOnce(&mut SyncState, &Placement) -> T) -> T {
-        self.0.ownership.update(&self.0.local, change)
+        self.ownership.update(change)
     }
 
-    /// Marks a slot as out of sync for its other owners, because this node holds a record that they may lack.
-    pub(crate) fn pass_on(&self, slot: Slot) {
-        self.0.ownership.note(&self.0.local, |state, placement| {
-            let others = placement.ring.owners(slot).filter(|owner| **owner != self.0.id);
+    /// Marks a slot as out of sync for all of its owners except this node. Called when this node holds a
+    /// record that those owners may be missing.
+    pub(crate) fn mark_out_of_sync(&self, slot: Slot) {
+        self.ownership.update_and_sync(|state, placement| {
+            let others = placement.ring.owners(slot).filter(|owner| **owner != self.id);
             others.for_each(|owner| state.out_of_sync.mark(slot, owner));
         });
     }
 
-    /// Compares all slots with their other owners and sends what those lack. Returns when that is done. Only one rebalance
-    /// runs at a time.
+    /// Syncs every slot with its other owners, and waits until all slots are in sync. Only one rebalance runs
+    /// at a time.
     ///
     /// # Errors
-    /// When there is no progress, because a member does not take what it lacks; or when the node is stopping.
+    /// Fails if the node is shutting down, or if the rebalance stalls because a member is not accepting
+    /// records.
     pub async fn rebalance(&self) -> Result<SyncReport, NodeError> {
-        let _turn = self.0.rebalancing.lock().await;
-        if self.is_leaving() {
-            return Err(NodeError::Overloaded("the node is stopping".into()));
+        let _guard = self.rebalancing.lock().await;
+        if self.lifecycle.is_leaving() {
+            return Err(NodeError::Overloaded("the node is shutting down".into()));
         }
         let (started, before) = (Instant::now(), totals(self));
-        self.share_everything();
-        let mut in_sync = self.0.ownership.follow_in_sync();
+        self.mark_all_out_of_sync();
+        let mut in_sync = self.ownership.watch_in_sync();
         loop {
             let progress = (totals(self).keys, self.under_replicated_slots());
             match timeout(STALLED_AFTER, in_sync.wait_for(|in_sync| *in_sync)).await {
                 Ok(Ok(_)) => return Ok(report(self, started, before)),
-                Ok(Err(_)) => return Err(NodeError::Overloaded("the node is stopping".into())),
+                Ok(Err(_)) => return Err(NodeError::Overloaded("the node is shutting down".into())),
                 Err(_) if progress != (totals(self).keys, self.under_replicated_slots()) => {}
-                Err(_) => return Err(self.stalled()),
+                Err(_) => return Err(self.stalled_error()),
             }
         }
     }
 
-    fn stalled(&self) -> NodeError {
+    fn stalled_error(&self) -> NodeError {
         let members =
             |state: &SyncState| state.out_of_sync.members().map(NodeId::to_string).collect::<Vec<_>>();
-        let (members, slots) = (self.0.ownership.look(members).join(", "), self.under_replicated_slots());
+        let (members, slots) = (self.ownership.inspect(members).join(", "), self.under_replicated_slots());
         let seconds = STALLED_AFTER.as_secs();
         NodeError::ForwardFailed(format!(
-            "nothing was taken for {seconds} s: {slots} slots are still to be compared with {members}; it goes on in the background"
+            "rebalance timed out after {seconds} s without progress; sync will continue in the background (out-of-sync slots: {slots}, affected members: {members})"
         ))
     }
 
-    /// Marks all slots as out of sync for their owners, because this node does not know what they hold.
-    pub(crate) fn share_everything(&self) {
-        self.update_sync(|state, placement| state.out_of_sync.mark_everything(&self.0.id, &placement.ring));
-        self.0.ownership.want_sync();
+    /// Marks all slots as out of sync for their owners. Used when this node does not know which records the
+    /// owners have.
+    pub(crate) fn mark_all_out_of_sync(&self) {
+        self.update_sync(|state, placement| state.out_of_sync.mark_everything(&self.id, &placement.ring));
+        self.ownership.trigger_sync();
     }
 
-    /// Waits until nothing has been out of sync for `quiet`.
+    /// Waits until all slots have been continuously in sync for the given duration.
     pub(crate) async fn wait_until_quiet(&self, quiet: Duration) {
-        let mut in_sync = self.0.ownership.follow_in_sync();
-        // The wait fails when the node is dropped.
+        let mut in_sync = self.ownership.watch_in_sync();
+        // `wait_for` returns an error only if the node has been dropped.
         while in_sync.wait_for(|in_sync| *in_sync).await.is_ok() {
             if timeout(quiet, in_sync.wait_for(|in_sync| !in_sync)).await.is_err() {
                 return;
@@ -152,187 +183,302 @@ impl Node {
         }
     }
 
-    /// How many slots have an owner that may lack something that this node holds.
+    /// Returns the number of slots in which another owner may be missing some of this node's records.
     #[must_use]
     pub fn under_replicated_slots(&self) -> usize {
-        self.0.ownership.look(|state| state.out_of_sync.slots().len())
+        self.ownership.inspect(|state| state.out_of_sync.slots().len())
     }
 }
 
-/// Pushes to one member until no slot waits for it, or it is not a member any more. Returns the member.
+/// Sends records to one member until that member is in sync or is no longer in the cluster. Returns the
+/// member's ID.
 async fn push(node: Node, member: NodeId) -> NodeId {
     loop {
-        let slots = node.update_sync(|state, _| state.out_of_sync.begin(&member));
+        let mut rings = node.ownership.watch_ring();
+        let mut slots = node.update_sync(|state, _| state.out_of_sync.start_push(&member));
         if slots.is_empty() {
             return member;
         }
-        let is_done = bring_up_to_date(&node, &member, &slots).await.unwrap_or_else(|error| {
-            debug!(%member, %error, "could not bring a member up to date; trying again");
+        let resume_at = defer_for_paused(&node, &member, &mut slots).await;
+        let mut attempt =
+            Attempt { node: &node, member: &member, to_delegate: SlotSet::empty(), is_done: true };
+        let is_done = attempt.run(&slots).await.unwrap_or_else(|error| {
+            debug!(%member, %error, "failed to sync a member; retrying");
             false
         });
         if !is_done {
-            node.0.metrics.sync_failures.inc();
-            sleep(RETRY_PAUSE).await;
+            node.metrics.sync_failures.inc();
+            sleep(RETRY_DELAY).await;
+        } else if let Some(resume_at) = resume_at {
+            let _ = timeout_at(resume_at.min(Instant::now() + RETRY_DELAY), rings.changed()).await;
         }
     }
 }
 
-/// Brings a member what it lacks in these slots, and notes which ones it has acknowledged. False if some are left.
-async fn bring_up_to_date(node: &Node, member: &NodeId, slots: &SlotSet) -> Result<bool, NodeError> {
-    let mut is_done = true;
-    // Slots that members out of this node's reach may lack something of, too.
-    let mut to_delegate = SlotSet::empty();
-    let mut acknowledge = |mut slots: SlotSet, left: &SlotSet| {
-        slots.subtract(left);
-        for (_, lacking) in node.out_of_sync_besides(member, &slots) {
-            slots.subtract(&lacking);
-            to_delegate.add(&lacking);
-        }
-        node.update_sync(|state, _| state.out_of_sync.acknowledge(member, &slots));
-    };
-    // Equal slots are acknowledged first, so that the member can answer for them while the rest is on its way.
-    let mut differing = SlotSet::empty();
-    for mut part in node.0.local.parts(slots) {
-        let digests = node.0.local.digests(&part, node.uptime_ms());
-        let held = digests.iter().map(|(slot, _)| *slot).collect();
-        // The member can lack nothing in a slot where this node holds nothing. In a new cluster, these are all slots.
-        part.subtract(&held);
-        node.update_sync(|state, _| state.out_of_sync.acknowledge(member, &part));
-        if !held.is_empty() {
-            let left = compare(node, member, digests, &held).await?;
-            differing.add(&left);
-            acknowledge(held, &left);
-        }
+/// If a member was just declared dead but may only be paused, removes from `slots` those that can wait for
+/// its return, and returns until when they wait.
+///
+/// A slot can wait if this node owns it and `member` is not its primary. Clients then do not notice that
+/// `member` is out of sync. There is no wait after a crash, which closes the member's port.
+async fn defer_for_paused(node: &Node, member: &NodeId, slots: &mut SlotSet) -> Option<Instant> {
+    let (members, now) = (node.members(), node.clock.uptime_ms());
+    let dead = members.iter().filter(|member| member.status == Status::Unhealthy);
+    let dead = dead.max_by_key(|dead| dead.since).filter(|dead| now < dead.since + RETURN_WAIT_MS)?;
+    let (placement, mut deferred) = (node.ownership.placement_full(), slots.clone());
+    deferred.retain(|slot| placement.owns(slot) && placement.ring.primary(slot) != Some(member));
+    if node.local.store.parts(&deferred, LARGE_TRANSFER).len() <= 1 {
+        return None;
     }
-    for part in node.0.local.parts(&differing) {
-        let heads = node.0.local.heads(&part, node.uptime_ms());
-        let left = node.offer(member, &heads, false).await?.postponed;
-        is_done &= left.is_empty();
-        acknowledge(part, &left);
+    let deadline = Instant::now() + SILENCE_TIMEOUT;
+    let ping = node.links.call_directly((&dead.node_id, dead.address), &Request::Ping, deadline).await;
+    if matches!(ping, Err(LinkError::Refused(_))) {
+        return None;
     }
-    if !to_delegate.is_empty() {
-        // The pairs are read again, because more may have been marked.
-        node.delegate(member, node.out_of_sync_besides(member, &to_delegate)).await?;
-        node.update_sync(|state, _| state.out_of_sync.acknowledge(member, &to_delegate));
-    }
-    Ok(is_done)
+    slots.subtract(&deferred);
+    Some(node.clock.instant_at(dead.since + RETURN_WAIT_MS))
 }
 
-/// The slots, of these, in which the member holds something else than this node.
-async fn compare(
-    node: &Node,
-    member: &NodeId,
-    digests: Vec<(Slot, u64)>,
-    slots: &SlotSet,
-) -> Result<SlotSet, NodeError> {
-    match node.inquire(member, &Request::Digests(digests)).await {
-        Ok(Reply::Differ(slots)) => Ok(slots.into_iter().collect()),
-        Ok(other) => Err(unexpected(member, &other)),
-        Err(error) if error.is_of_request() => {
-            debug!(%member, %error, "some digests were not compared");
-            Ok(slots.clone())
+/// One attempt to sync a member.
+struct Attempt<'a> {
+    node: &'a Node,
+    member: &'a NodeId,
+    /// The slots that are out of sync for both `member` and an unreachable member. This node delegates them
+    /// to `member`, which must then sync the unreachable member.
+    to_delegate: SlotSet,
+    is_done: bool,
+}
+
+impl Attempt<'_> {
+    /// Sends the member the records that it is missing in `slots`, and marks each slot as in sync once the
+    /// member has acknowledged them. Returns `false` if the member did not acknowledge all records.
+    async fn run(&mut self, slots: &SlotSet) -> Result<bool, NodeError> {
+        let (node, member, ring) = (self.node, self.member, self.node.ring());
+        // First finish the slots with matching digests, so that the member can serve them while the other
+        // slots are transferred.
+        let differing = self.finish_equal(slots).await?;
+        if node.local.chunks(&differing).len() > 1 {
+            self.offer_recent(&differing).await?;
         }
-        Err(error) => Err(error.into()),
+        // A former owner and a remaining owner both sync a new owner. They start at opposite ends, so that
+        // each finds the other's half complete.
+        let (mut kept, mut given_up) = (differing.clone(), differing);
+        kept.retain(|slot| ring.owns(node.id(), slot));
+        given_up.subtract(&kept);
+        let chunks =
+            node.local.chunks(&kept).into_iter().chain(node.local.chunks(&given_up).into_iter().rev());
+        for (number, mut chunk) in chunks.enumerate() {
+            // After a ring change, the member may no longer own these slots.
+            chunk = chunk.intersection(&node.ownership.inspect(|state| state.out_of_sync.of(member)));
+            if number > 0 {
+                chunk = self.finish_equal(&chunk).await?;
+            }
+            self.transfer(chunk).await?;
+        }
+        if !self.to_delegate.is_empty() {
+            // Look up the unreachable members' out-of-sync slots again, because more slots may have been
+            // marked as out of sync during the transfer.
+            node.delegate(member, node.out_of_sync_for_unreachable(member, &self.to_delegate)).await?;
+            node.update_sync(|state, _| state.out_of_sync.acknowledge(member, &self.to_delegate));
+        }
+        Ok(self.is_done)
+    }
+
+    /// Finishes the slots in which the member has the same records as this node, and returns the others.
+    async fn finish_equal(&mut self, slots: &SlotSet) -> Result<SlotSet, NodeError> {
+        let digests = self.node.local.digests(slots);
+        let held: SlotSet = digests.iter().map(|(slot, _)| *slot).collect();
+        // There are no records to send for a slot that is empty on this node. In a new cluster, every slot is
+        // empty.
+        let mut empty = slots.clone();
+        empty.subtract(&held);
+        low_water::send(self.node, self.member, &empty).await?;
+        self.node.update_sync(|state, _| state.out_of_sync.acknowledge(self.member, &empty));
+        if held.is_empty() {
+            return Ok(held);
+        }
+        let differing = match self.node.sync_call(self.member, &Request::Digests(digests)).await {
+            Ok(Reply::Differing(slots)) => held.intersection(&slots.into_iter().collect()),
+            Ok(other) => return Err(unexpected(self.member, &other)),
+            Err(error) if error.is_request_specific() => {
+                debug!(member = %self.member, %error, "digest comparison failed; assuming that all slots differ");
+                held.clone()
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let mut equal = held;
+        equal.subtract(&differing);
+        low_water::send(self.node, self.member, &equal).await?;
+        self.acknowledge(equal);
+        Ok(differing)
+    }
+
+    /// Offers the most recently used entries in those of `slots` that this node still owns.
+    async fn offer_recent(&self, slots: &SlotSet) -> Result<(), NodeError> {
+        let (node, store, mut slots) = (self.node, &self.node.local.store, slots.clone());
+        // Leave the other slots to their remaining owners, if they have any.
+        if !node.lifecycle.is_leaving() && node.copies() > 1 {
+            let placement = node.ownership.placement();
+            slots.retain(|slot| placement.owns(slot));
+        }
+        for part in store.parts(&slots, RECENT_SHARE * RECORDS_PER_CHUNK) {
+            let recent =
+                block_in_place(|| store.recent_summaries(&part, RECENT_SHARE, node.clock.uptime_ms()));
+            node.offer(self.member, &recent, Purpose::Sync).await.error.map_or(Ok(()), Err)?;
+        }
+        Ok(())
+    }
+
+    /// Offers all records in `slots`, and finishes the slots in which the member acknowledges them.
+    async fn transfer(&mut self, mut slots: SlotSet) -> Result<(), NodeError> {
+        let (node, member, count) = (self.node, self.member, slots.len());
+        if count == 0 {
+            return Ok(());
+        }
+        let records = node.local.summaries(&slots, node.clock.uptime_ms());
+        let OfferResult { error, unanswered, undelivered, mut doubtful, doubtful_entries, .. } =
+            node.offer(member, &records, Purpose::Sync).await;
+        error.map_or(Ok(()), Err)?;
+        slots.subtract(&unanswered);
+        slots.subtract(&undelivered);
+        low_water::send(node, member, &slots).await?;
+        // With more replicas, a remaining owner sends these entries instead.
+        if doubtful_entries > 0 && node.copies() == 1 {
+            node.metrics.sync_skipped.inc_by(doubtful_entries as u64);
+            if node.log_limiter.should_log("doubtful entries") {
+                warn!(
+                    %member, entries = doubtful_entries, log_rate_limited = true,
+                    "handoff lost entries, because their new owner has dropped tombstones since it took over"
+                );
+            }
+        }
+        // An owner soon removes a doubtful record or proves that it is current, so it tries again. A former
+        // owner can do neither, and the member has no older version that the record would replace.
+        let placement = node.ownership.placement_full();
+        doubtful.retain(|slot| placement.owns(slot) && slots.contains(slot));
+        node.update_sync(|state, _| state.out_of_sync.acknowledge_missed(member, &doubtful));
+        slots.subtract(&doubtful);
+        self.is_done &= slots.len() == count;
+        self.acknowledge(slots);
+        Ok(())
+    }
+
+    /// Marks `slots` as in sync for the member, except those that must be delegated first.
+    fn acknowledge(&mut self, mut slots: SlotSet) {
+        for (_, behind) in self.node.out_of_sync_for_unreachable(self.member, &slots) {
+            slots.subtract(&behind);
+            self.to_delegate.add(&behind);
+        }
+        self.node.update_sync(|state, _| state.out_of_sync.acknowledge(self.member, &slots));
     }
 }
 
-/// What sync has moved since this process started.
+/// Returns the cumulative sync statistics of this process.
 fn totals(node: &Node) -> SyncReport {
     report(node, Instant::now(), SyncReport::default())
 }
 
-/// What sync has moved since the moment `started`, at which the totals were `before`.
+/// Returns the statistics of the sync that began at `started`. `before` is a snapshot of the totals at that
+/// time.
 fn report(node: &Node, started: Instant, before: SyncReport) -> SyncReport {
-    let metrics = &node.0.metrics;
+    let metrics = &node.metrics;
     SyncReport {
         keys: metrics.sync_keys.get() - before.keys,
         bytes: metrics.sync_bytes.get() - before.bytes,
         failed: metrics.sync_failures.get() - before.failed,
-        left_out: metrics.sync_left_out.get() - before.left_out,
+        skipped: metrics.sync_skipped.get() - before.skipped,
         duration_ms: started.elapsed().as_millis() as u64,
     }
 }
 
-fn tell_done(node: &Node, started: Instant, before: SyncReport) {
+fn publish_done(node: &Node, started: Instant, before: SyncReport) {
     let report = report(node, started, before);
-    *node.0.last_move.lock() = Some((node.uptime_ms(), Duration::from_millis(report.duration_ms)));
-    let SyncReport { keys, bytes, failed, left_out, duration_ms } = report;
-    let is_news = keys > 0 || failed > 0 || left_out > 0;
-    // A member that comes and goes causes many small syncs. At most one a minute is logged.
-    let is_large = keys >= 100 || left_out > 0;
-    if is_news && (is_large || node.0.complaints.is_due("brought up to date")) {
-        info!(keys, bytes, failed, left_out, duration_ms, "brought the members up to date");
+    *node.last_move.lock() = Some((node.clock.uptime_ms(), Duration::from_millis(report.duration_ms)));
+    let SyncReport { keys, bytes, failed, skipped, duration_ms } = report;
+    let has_activity = keys > 0 || failed > 0 || skipped > 0;
+    // Log at most one small sync per minute, because a flapping member causes many of them.
+    let is_large = keys >= 100 || skipped > 0;
+    if has_activity && (is_large || node.log_limiter.should_log("sync complete")) {
+        info!(keys, bytes, failed, skipped, duration_ms, "sync complete");
     }
-    node.publish("sync_done", News::SyncDone { node_id: node.id().clone(), report });
+    node.publish("sync_done", EventPayload::SyncDone { node_id: node.id().clone(), report });
 }
 
-/// How long delegation may take when this node stops before sync is complete: one lease, and 400 ms for the messages.
-const LAST_WORDS_TIMEOUT: Duration = Duration::from_millis(Leases::LEASE_MS + 400);
+/// How long a stopping node waits for other members to take over its pending syncs. A member may wait for a
+/// lease to expire before it replies, so the timeout is one lease duration plus 400 ms for network delay.
+const FINAL_DELEGATION_TIMEOUT: Duration = Duration::from_millis(Leases::LEASE_MS + 400);
 
-/// A member, and the slots in which it may lack writes.
+/// A member and the slots in which it may be missing writes.
 type Delegated = (NodeId, SlotSet);
 
 impl Node {
-    /// Which of these slots are out of sync for other members than `member` that this node cannot reach now.
-    fn out_of_sync_besides(&self, member: &NodeId, slots: &SlotSet) -> Vec<Delegated> {
-        let placement = self.0.ownership.placement();
-        let is_away = |lagging: &NodeId| {
+    /// Returns the unreachable members that may be missing writes in `slots`, each with the affected slots.
+    /// Skips `member`.
+    fn out_of_sync_for_unreachable(&self, member: &NodeId, slots: &SlotSet) -> Vec<Delegated> {
+        let placement = self.ownership.placement();
+        let is_unreachable = |lagging: &NodeId| {
             let address = placement.addresses.get(lagging);
-            // This node's patience does not count: the member may have less of it, and stop waiting for this node's report.
-            address.is_none_or(|address| self.0.links.unheard_for(*address) >= UNHEARD_FOR)
+            // Use a fixed timeout instead of one that grows under load. Otherwise, `lagging` could stop
+            // waiting for this node's sync report while this node still considers `lagging` reachable.
+            address.is_none_or(|address| self.links.time_since_contact(*address) >= SILENT_AFTER)
         };
-        self.0.ownership.look(|state| state.out_of_sync.besides(member, slots, is_away))
+        self.ownership.inspect(|state| state.out_of_sync.of_others(member, slots, is_unreachable))
     }
 
-    /// Has a member bring others up to date in the slots that are out of sync for them.
+    /// Asks `member` to take over syncing other members. `unacknowledged` lists those members and their
+    /// out-of-sync slots.
     ///
     /// # Errors
-    /// If the member does not confirm that.
+    /// Fails if `member` does not acknowledge the request.
     async fn delegate(&self, member: &NodeId, unacknowledged: Vec<Delegated>) -> Result<(), NodeError> {
-        if unacknowledged.is_empty() || is_planted("undelegated") {
+        if unacknowledged.is_empty() || is_injected("undelegated") {
             return Ok(());
         }
-        // One request for all of them, because the reply waits for the end of their leases.
+        // Send a single request for all out-of-sync members. The receiver replies only after the leases that
+        // it granted to those members have expired, so separate requests would each have to wait.
         let (request, deadline) = (Request::Delegate(unacknowledged), Instant::now() + BATCH_TIMEOUT);
         match self.call(member, &request, deadline).await? {
-            Reply::Noted => Ok(()),
+            Reply::Ack => Ok(()),
             other => Err(unexpected(member, &other)),
         }
     }
 
-    /// Marks slots out of sync for other members, because another node asks for it. Replies when those can no longer rely on a lease
-    /// of this node that leaves these slots out.
+    /// Handles `Request::Delegate` by marking the given slots as out of sync for the given members.
+    ///
+    /// Replies only after the leases that this node has already granted to those members have expired,
+    /// because those leases do not list the slots as out of sync.
     pub(crate) async fn accept_delegated(&self, delegated: Vec<Delegated>) -> Reply {
-        if self.is_leaving() {
+        if self.lifecycle.is_leaving() {
             return Reply::Leaving;
         }
         let until = self.update_sync(|state, placement| {
             let mut until = UptimeMs::default();
             for (lagging, mut slots) in delegated {
-                // If the member comes to own another slot later, the ring change marks that slot.
-                slots.retain(|slot| lagging != self.0.id && placement.ring.owns(&lagging, slot));
-                state.out_of_sync.mark_all(&slots, &lagging);
+                // Skip slots that the lagging member does not own. If the member gains such a slot later, the
+                // ring change will mark the slot as out of sync.
+                slots.retain(|slot| lagging != self.id && placement.ring.owns(&lagging, slot));
+                state.out_of_sync.mark_missed(&slots, &lagging);
                 if !slots.is_empty() {
-                    until = until.max(state.leases.end_of(&lagging));
+                    until = until.max(state.leases.expiry_of(&lagging));
                 }
             }
             until
         });
-        self.0.ownership.want_sync();
-        sleep_until(self.instant_at(until)).await;
-        Reply::Noted
+        self.ownership.trigger_sync();
+        sleep_until(self.clock.instant_at(until)).await;
+        Reply::Ack
     }
 
-    /// Tells the members that stay which slots this node leaves out of sync when it stops.
+    /// Asks the remaining members to take over syncing all slots that are still out of sync. Called before
+    /// this node stops.
     pub(crate) async fn delegate_all(&self) {
-        let placement = self.0.ownership.placement_full();
-        let told = placement.others().map(async |(member, _)| {
+        let placement = self.ownership.placement_full();
+        let delegations = placement.others().map(async |(member, _)| {
             let owned = placement.ring.slots_owned(member);
-            let slots = self.0.ownership.look(|state| state.out_of_sync.besides(member, &owned, |_| true));
+            let slots = self.ownership.inspect(|state| state.out_of_sync.of_others(member, &owned, |_| true));
             if let Err(error) = self.delegate(member, slots).await {
-                debug!(%member, %error, "a member does not take over the slots that are out of sync");
+                debug!(%member, %error, "failed to delegate out-of-sync slots");
             }
         });
-        let _ = timeout(LAST_WORDS_TIMEOUT, join_all(told)).await;
+        let _ = timeout(FINAL_DELEGATION_TIMEOUT, join_all(delegations)).await;
     }
 }

@@ -1,104 +1,163 @@
-//! Offers records to a member: asks which of them the member lacks, and sends those in acknowledged batches.
+//! Transfers records to a member. A transfer, called an *offer*, has two steps: this node sends a list of
+//! keys and versions, and then sends the records that the member requests, in batches.
 //!
-//! Does not know why the member should have them. Invariant: no record keeps the others of its batch back. A batch that the
-//! member rejects is halved and sent again, until the record that causes the rejection is alone; that record is left out. A
-//! member that cannot be reached does not count as one that rejects.
+//! Both steps carry the time of each key's last use, so the member evicts the keys in the same order as this
+//! node. It does not request an entry that it would have to evict first.
+//!
+//! Invariant: one bad record never blocks the rest of its batch. If the member rejects a batch, the batch is
+//! bisected and resent until the bad record is isolated and can be skipped. A failure to reach the member
+//! does not count as a rejection.
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
-use crate::link::{Batch, LinkError, Room, Weight, cut};
-use crate::model::{Key, NodeId, Record, Slot, SlotSet, Tombstone, Version, is_planted};
+use crate::link::{Batch, BatchLimits, ItemSize, LinkError, into_batches};
 use crate::node::error::unexpected;
-use crate::node::message::{Item, Reply, Request};
-use crate::node::replicas::replicate::Copied;
+use crate::node::message::{Item, Origin, Reply, Request};
+use crate::node::replicas::replicate::{IN_FLIGHT_MS, ReplicateResult};
 use crate::node::{Node, NodeError};
+use crate::store::{Held, Summary};
+use crate::types::{Key, Moment, NodeId, Record, Slot, SlotSet, Tombstone, UptimeMs, Version};
 
-/// Bounds of one batch.
-pub(crate) const ROOM: Room = Room { items: 512, value_bytes: 1 << 20 };
-/// The most bytes of values that one member is sent in a second.
+/// The size limits of one batch.
+pub(crate) const BATCH_LIMITS: BatchLimits = BatchLimits { items: 1024, value_bytes: 1 << 20 };
+/// The maximum transfer rate to one member, in bytes per second. Only the values are counted.
 const BYTES_PER_SECOND: f64 = (64 << 20) as f64;
-/// How long a member may take to acknowledge a batch. Its values get more time, at [`BYTES_PER_SECOND_LEAST`].
+/// The base timeout for sending a batch. It is extended by the time needed to transfer the batch's values at
+/// [`BYTES_PER_SECOND_MIN`].
 pub(crate) const BATCH_TIMEOUT: Duration = Duration::from_secs(5);
-const BYTES_PER_SECOND_LEAST: f64 = (4 << 20) as f64;
+const BYTES_PER_SECOND_MIN: f64 = (4 << 20) as f64;
 
-/// The result of an offer to a member that answers.
-pub(crate) struct Offered {
-    /// Slots in which the member did not acknowledge every record. They have to be offered again.
-    pub(crate) postponed: SlotSet,
-    /// How many records the member has taken.
-    pub(crate) brought: usize,
+/// An upper bound on the encoded size of an [`Offered`], excluding the bytes of its key.
+const OFFERED_BYTES: usize = 32;
+
+/// A record without its value, as it is offered to a member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offered {
+    key: Key,
+    version: Version,
+    /// The milliseconds since the key was last written or read.
+    idle_ms: u64,
+    is_live: bool,
+}
+
+/// Why records are offered to a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// The member may be missing the records.
+    Sync,
+    /// The member may have older versions. Missing records are not sent.
+    Scrub,
+    /// The records were read on this node.
+    Recency,
+}
+
+/// The result of a record transfer to a member; see [`Node::offer`].
+#[derive(Default)]
+pub(crate) struct OfferResult {
+    /// Why the transfer ended early, if the member could not be reached.
+    pub(crate) error: Option<NodeError>,
+    /// The slots in which the member did not say which records it needs.
+    pub(crate) unanswered: SlotSet,
+    /// The slots in which the member requested a record, but did not acknowledge it.
+    pub(crate) undelivered: SlotSet,
+    /// The slots in which the member rejected a record, because it may have forgotten a newer one.
+    pub(crate) doubtful: SlotSet,
+    /// The number of entries among those records.
+    pub(crate) doubtful_entries: usize,
+    /// The number of records that the member acknowledged.
+    pub(crate) transferred: usize,
 }
 
 impl Node {
-    /// Asks a member a sync question.
-    pub(crate) async fn inquire(&self, member: &NodeId, request: &Request) -> Result<Reply, LinkError> {
+    /// Sends a sync request to a member, with the batch timeout.
+    pub(crate) async fn sync_call(&self, member: &NodeId, request: &Request) -> Result<Reply, LinkError> {
         self.call(member, request, Instant::now() + BATCH_TIMEOUT).await
     }
 
-    /// Sends a member these records, except those that it holds in this or a newer version. If `only_older`, it gets only those that it
-    /// holds in an older version.
-    ///
-    /// # Errors
-    /// When the member cannot be reached. It may have taken some of the records.
-    pub(crate) async fn offer(
-        &self,
-        member: &NodeId,
-        heads: &[(Key, Version)],
-        only_older: bool,
-    ) -> Result<Offered, NodeError> {
-        let done = Offered { postponed: SlotSet::empty(), brought: 0 };
-        let mut offer = Offer { node: self, member, only_older, done };
-        for heads in questions(heads) {
-            offer.present(&heads).await?;
+    /// Sends the given records to a member if it needs them, in order.
+    pub(crate) async fn offer(&self, member: &NodeId, records: &[Summary], purpose: Purpose) -> OfferResult {
+        let mut offer = Offer { node: self, member, purpose, result: OfferResult::default() };
+        for records in chunk_summaries(records) {
+            if let Err(error) = offer.offer_chunk(&records).await {
+                return OfferResult { error: Some(error), ..offer.result };
+            }
         }
-        Ok(offer.done)
+        offer.result
     }
 }
 
-/// Splits the records into groups, each as large as one question may be.
-pub(crate) fn questions(heads: &[(Key, Version)]) -> SmallVec<[Vec<&(Key, Version)>; 1]> {
-    cut(heads, ROOM, |(key, version)| Weight::of(&(key, version)))
+/// Splits `records` into chunks that each fit in one request.
+pub(crate) fn chunk_summaries(records: &[Summary]) -> SmallVec<[Vec<&Summary>; 1]> {
+    into_batches(records, BATCH_LIMITS, |record| {
+        ItemSize::at_most(OFFERED_BYTES + record.key.as_bytes().len(), 0)
+    })
 }
 
-/// Asks which of these records a member wants: those that it lacks, or `only_older` ones that it holds.
-pub(crate) fn ask(only_older: bool, heads: &[&(Key, Version)]) -> Request {
-    let heads = heads.iter().map(|(key, version)| (key.clone(), *version)).collect();
-    Request::Versions { heads, only_older }
+/// Builds a request that asks a member which of these records it needs.
+pub(crate) fn versions_request(records: &[&Summary], purpose: Purpose, now: UptimeMs) -> Request {
+    let offered = records.iter().map(|Summary { key, version, used_at, is_live }| Offered {
+        key: key.clone(),
+        version: *version,
+        idle_ms: used_at.age_ms(now),
+        is_live: *is_live,
+    });
+    Request::Versions { offered: offered.collect(), only_older: purpose == Purpose::Scrub }
 }
 
-/// An offer in progress.
+/// The state of a record transfer to one member.
 struct Offer<'a> {
     node: &'a Node,
     member: &'a NodeId,
-    only_older: bool,
-    done: Offered,
+    purpose: Purpose,
+    result: OfferResult,
 }
 
 impl Offer<'_> {
-    /// Offers the records of one question.
-    async fn present(&mut self, heads: &[&(Key, Version)]) -> Result<(), NodeError> {
-        let wanted = match self.node.inquire(self.member, &ask(self.only_older, heads)).await {
-            Ok(Reply::Wanted(wanted)) => wanted,
+    /// Sends one chunk of keys and versions to the member, then sends the records that the member requests.
+    async fn offer_chunk(&mut self, records: &[&Summary]) -> Result<(), NodeError> {
+        let request = versions_request(records, self.purpose, self.node.clock.uptime_ms());
+        let (wanted, asked_at) = match self.node.sync_call(self.member, &request).await {
+            Ok(Reply::Wanted { indexes, at }) => (indexes, at),
             Ok(other) => return Err(unexpected(self.member, &other)),
-            Err(error) if error.is_of_request() => {
-                self.postpone(heads.iter().map(|(key, _)| key.slot()), &error);
+            Err(error) if error.is_request_specific() => {
+                debug!(member = %self.member, %error, "failed to offer records");
+                self.result.unanswered.add(&records.iter().map(|record| record.key.slot()).collect());
                 return Ok(());
             }
             Err(error) => return Err(error.into()),
         };
-        let mut batch = Batch::new(ROOM);
-        for index in wanted {
-            let Some((key, _)) = heads.get(index as usize) else { continue };
-            // A record that was evicted or has expired meanwhile need not be sent.
-            let Some(record) = self.node.0.local.store.peek(key, self.node.uptime_ms()) else { continue };
-            let item = (key.clone(), record, None);
-            let weight = Weight::of(&item);
+        let keys = || wanted.iter().filter_map(|index| Some(&records.get(*index as usize)?.key));
+        let delivered = self.deliver_all(keys(), asked_at).await;
+        delivered.inspect_err(|_| self.result.undelivered.add(&keys().map(Key::slot).collect()))
+    }
+
+    /// Sends the records for `keys`, which the member requested when its uptime was `asked_at`.
+    async fn deliver_all(
+        &mut self,
+        keys: impl Iterator<Item = &Key>,
+        asked_at: UptimeMs,
+    ) -> Result<(), NodeError> {
+        let (mut batch, mut now) = (Batch::new(BATCH_LIMITS), self.node.clock.uptime_ms());
+        for key in keys {
+            // Read the lag first. If this node caught up in between, an older record would look current.
+            let lag_ms = self.node.ownership.lag_ms(key.slot(), now).saturating_add(IN_FLIGHT_MS);
+            // Skip the record if it was evicted after its version was listed.
+            let Held::Record(record, used_at) = self.node.local.store.held(key, now) else { continue };
+            let current_at = Moment::from(asked_at) - lag_ms;
+            let origin = match self.purpose {
+                Purpose::Recency => Origin::Read { current_at },
+                Purpose::Sync | Purpose::Scrub => Origin::Sync { current_at, idle_ms: used_at.age_ms(now) },
+            };
+            let item = Item { key: key.clone(), record, base: None, origin };
+            let weight = ItemSize::of(&item);
             if let Some(full) = batch.push(item, weight) {
                 self.deliver(full).await?;
+                now = self.node.clock.uptime_ms();
             }
         }
         match batch.take() {
@@ -107,72 +166,89 @@ impl Offer<'_> {
         }
     }
 
-    /// Sends a batch. Halves it as often as the member rejects a part.
+    /// Sends a batch to the member. If the member rejects the batch, splits it in half and retries each half.
     async fn deliver(&mut self, batch: Vec<Item>) -> Result<(), NodeError> {
         let mut parts = Parts(vec![batch]);
         while let Some(part) = parts.0.pop() {
             match self.send(&part).await {
-                Copied::Held { .. } => self.done.brought += part.len(),
-                Copied::Late => {
-                    let slots = part.iter().map(|(key, ..)| key.slot());
-                    self.postpone(slots, &"not acknowledged in time");
+                ReplicateResult::Applied(ack) => {
+                    self.result.transferred += part.len() - ack.doubtful.len().min(part.len());
+                    let doubtful = ack.doubtful.iter().filter_map(|index| part.get(*index as usize));
+                    let entries = doubtful.clone().filter(|item| matches!(item.record, Record::Entry(_)));
+                    self.result.doubtful_entries += entries.count();
+                    self.result.doubtful.add(&doubtful.map(slot_of).collect());
                 }
-                Copied::Rejected(reason) => {
-                    if let Some((key, record, _)) = parts.halve(part) {
-                        self.leave_out(key, record.version(), &reason).await;
+                ReplicateResult::TimedOut => {
+                    debug!(member = %self.member, "transferred records were not acknowledged in time");
+                    self.result.undelivered.add(&part.iter().map(slot_of).collect());
+                }
+                ReplicateResult::Rejected(reason) => {
+                    if let Some(item) = parts.bisect(part) {
+                        self.skip_record(item, &reason).await;
                     }
                 }
-                Copied::Failed => {
-                    return Err(NodeError::ForwardFailed(format!("{} took no copies", self.member)));
+                ReplicateResult::Failed => {
+                    return Err(NodeError::ForwardFailed(format!(
+                        "failed to replicate records to {}",
+                        self.member
+                    )));
                 }
             }
         }
         Ok(())
     }
 
-    /// Sends a batch, then pauses for at least as long as that took, so that requests find the link and the processors free
-    /// half of the time.
-    async fn send(&self, batch: &[Item]) -> Copied {
+    /// Sends a batch, then sleeps for at least as long as the transfer took. The sleep leaves at least half
+    /// of the bandwidth and CPU time for client requests.
+    async fn send(&self, batch: &[Item]) -> ReplicateResult {
         let (started, records) = (Instant::now(), batch.len());
-        let bytes: usize = batch.iter().map(|(_, record, _)| record.value_bytes()).sum();
-        let patience = BATCH_TIMEOUT + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_LEAST);
-        let (batch, deadline) = (batch.to_vec(), started + patience);
-        let copied = self.node.copy_batch(self.member, None, batch, deadline).await;
-        if matches!(copied, Copied::Held { .. }) {
-            self.node.0.metrics.sync_keys.inc_by(records as u64);
-            self.node.0.metrics.sync_bytes.inc_by(bytes as u64);
+        let bytes: usize = batch.iter().map(|item| item.record.value_bytes()).sum();
+        let timeout = BATCH_TIMEOUT + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN);
+        let (batch, deadline) = (batch.to_vec(), started + timeout);
+        let outcome = self.node.replicate_batch(self.member, None, batch, deadline).await;
+        match (&outcome, self.purpose) {
+            (ReplicateResult::Applied(_), Purpose::Recency) => {
+                self.node.metrics.restored_entries.inc_by(records as u64);
+            }
+            (ReplicateResult::Applied(_), Purpose::Sync | Purpose::Scrub) => {
+                self.node.metrics.sync_keys.inc_by(records as u64);
+                self.node.metrics.sync_bytes.inc_by(bytes as u64);
+            }
+            _ => {}
         }
         sleep(started.elapsed().max(Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND))).await;
-        copied
+        outcome
     }
 
-    fn postpone(&mut self, slots: impl Iterator<Item = Slot>, error: &dyn std::fmt::Display) {
-        debug!(member = %self.member, %error, "some slots have to be offered again");
-        self.done.postponed.add(&slots.collect());
-    }
-
-    /// Leaves out a record that the member cannot take even alone.
-    async fn leave_out(&mut self, key: Key, version: Version, reason: &str) {
-        self.node.0.metrics.sync_left_out.inc();
-        if self.node.0.complaints.is_due("left out") {
-            let (member, shown): (_, String) = (self.member, key.to_string().chars().take(100).collect());
+    /// Skips a record that the member rejected even in a single-record request.
+    async fn skip_record(&mut self, item: Item, reason: &str) {
+        let (key, version) = (&item.key, item.record.version());
+        self.node.metrics.sync_skipped.inc();
+        if self.node.log_limiter.should_log("skipped record") {
+            let (member, truncated): (_, String) = (self.member, key.to_string().chars().take(100).collect());
             warn!(
-                %member, key = shown, %version, reason,
-                "left out an entry that a member cannot take; more like it are counted, not logged, for a minute"
+                %member, key = truncated, %version, reason,
+                log_rate_limited = true, "skipped an entry that a member cannot store"
             );
         }
-        // What the member holds of the key is older, and would pass for the newest version. This call is best effort.
-        let tombstone = Record::Tombstone(Tombstone::of_evicted(version, self.node.uptime_ms()));
-        let _ = self.node.inquire(self.member, &Request::Copy(None, vec![(key, tombstone, None)])).await;
+        // Try to send a tombstone in place of the rejected record, so that the member does not keep serving
+        // an older version of the key. Errors are ignored.
+        let tombstone = Item { record: Record::Tombstone(Tombstone::for_evicted(version)), ..item };
+        let _ = self.node.sync_call(self.member, &Request::Replicate(None, vec![tombstone])).await;
     }
 }
 
-/// The parts that are still to be sent. The last one is sent next.
+fn slot_of(item: &Item) -> Slot {
+    item.key.slot()
+}
+
+/// A stack that holds the unsent parts of a batch after the batch has been split.
 struct Parts<T>(Vec<Vec<T>>);
 
 impl<T> Parts<T> {
-    /// Puts both halves of a part back. If the part is a single item, returns the item instead.
-    fn halve(&mut self, mut part: Vec<T>) -> Option<T> {
+    /// Splits `part` in half and pushes both halves onto the stack. If `part` has only one item, returns that
+    /// item and pushes nothing.
+    fn bisect(&mut self, mut part: Vec<T>) -> Option<T> {
         if part.len() <= 1 {
             return part.pop();
         }
@@ -182,17 +258,14 @@ impl<T> Parts<T> {
     }
 }
 
-/// The indexes of the offered records that this node wants: those that it does not hold in this or a newer version. If
-/// `only_older`, it wants only those that it holds in an older version.
-pub(crate) fn wanted(node: &Node, theirs: &[(Key, Version)], only_older: bool) -> Vec<u32> {
-    let is_wanted = |(key, version): &(Key, Version)| {
-        let held = node.0.local.store.peek(key, node.uptime_ms());
-        // A flush does not tell whether a later record was evicted here.
-        let held =
-            held.filter(|held| !only_older || Some(held.version()) != node.0.local.store.flushed_at(key));
-        held.map_or(!only_older, |held| held.version() < *version || is_planted("no-versions"))
+/// Handles [`Request::Versions`].
+pub(crate) fn wanted(node: &Node, offered: Vec<Offered>, only_older: bool) -> Reply {
+    let now = node.clock.uptime_ms();
+    let wanted = |(index, Offered { key, version, idle_ms, is_live })| {
+        let offered = Summary { key, version, used_at: Moment::from(now) - idle_ms, is_live };
+        node.local.store.consider(&offered, only_older, now).then_some(index)
     };
-    (0..).zip(theirs).filter(|(_, one)| is_wanted(one)).map(|(index, _)| index).collect()
+    Reply::Wanted { indexes: (0..).zip(offered).filter_map(wanted).collect(), at: now }
 }
 
 #[cfg(test)]
@@ -205,26 +278,27 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_good_is_delivered_and_only_what_is_bad_left_out(
+        fn bisection_delivers_good_items_and_skips_only_bad_ones(
             count in 0_usize..600,
             bad in prop::collection::btree_set(0_usize..600, 0..20),
         ) {
             let all: BTreeSet<usize> = (0..count).collect();
             let bad: BTreeSet<usize> = bad.intersection(&all).copied().collect();
-            let (mut delivered, mut left_out, mut sent) = (BTreeSet::new(), BTreeSet::new(), 0);
+            let (mut delivered, mut skipped, mut sent) = (BTreeSet::new(), BTreeSet::new(), 0);
             let mut parts = Parts(vec![all.iter().copied().collect::<Vec<_>>()]);
             while let Some(part) = parts.0.pop() {
                 sent += 1;
                 if part.iter().any(|item| bad.contains(item)) {
-                    left_out.extend(parts.halve(part));
+                    skipped.extend(parts.bisect(part));
                 } else {
                     delivered.extend(part);
                 }
             }
-            prop_assert_eq!(&left_out, &bad);
+            prop_assert_eq!(&skipped, &bad);
             prop_assert_eq!(delivered, &all - &bad);
-            // Each bad item costs two tries per halving, and 600 items can be halved ten times.
-            prop_assert!(sent <= 1 + 20 * bad.len(), "{} tries", sent);
+            // Isolating a bad item takes at most ten bisections, because there are at most 600 items. Each
+            // bisection adds two attempts.
+            prop_assert!(sent <= 1 + 20 * bad.len(), "{} attempts", sent);
         }
     }
 }

@@ -1,148 +1,150 @@
-//! Read repair: asks all owners of a key what they hold, when one of them cannot answer alone, and gives the newest record to the
-//! owners that lack it.
+//! Read repair: when an owner cannot serve a key locally, the coordinator queries all owners and sends the
+//! newest record to those with a stale replica.
 //!
-//! [`Replies`] says what the answers prove. This module does not decide which owner acts; `request::route` does. Invariant: unless an
-//! owner knows that no newer record exists, every member is asked, by the coordinator's ring and by the ring of each member that
-//! answers. Members that have left and still hand over are asked, too. A member is left out only if neither the coordinator nor any
-//! member that answered has heard it for a while, or if it has just said that it is a bystander.
+//! The responses are *conclusive* if they prove that no node holds a newer record; see [`Replies`]. After the
+//! repair, `request::route` chooses the owner that executes the operation.
+//!
+//! Invariant: if the owners' responses are not conclusive, the coordinator queries every node that may hold
+//! the key: the members of its own ring, the members of each responder's ring, and departed nodes that are
+//! still handing off records. A node is ignored in only two cases:
+//! - The coordinator and all responders have received nothing from the node recently.
+//! - The node recently reported that it is *drained*: it does not own the slot and has handed off all of its
+//!   records in the slot.
+//!
+//! A record is ignored if all nodes that hold the key have been out of sync for longer than another responder
+//! remembers. That responder may have forgotten a newer write.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::replicate::Copied;
-use crate::link::{LinkError, SILENCE};
-use crate::model::{Basis, Fingerprint, Key, Leases, NodeId, Record, Slot, Tombstone, UptimeMs, Version};
+use super::message::{Item, Knowledge, Origin, PeekResponse, ReplicaState};
+use super::replicate::{IN_FLIGHT_MS, ReplicateResult};
+use crate::link::{LinkError, SILENCE_TIMEOUT};
 use crate::node::error::unexpected;
-use crate::node::leases::lease::UNHEARD_FOR;
+use crate::node::leases::placement::SILENT_AFTER;
 use crate::node::message::{Reply, Request};
-use crate::node::request::owner::Stamped;
+use crate::node::request::owner::Versioned;
 use crate::node::{Node, NodeError};
+use crate::ring::Fingerprint;
+use crate::store::Held;
+use crate::types::{Key, Moment, NodeId, Record, Tombstone, UptimeMs, Version};
 
-/// How many evicted records of one batch are asked for at a time.
-const RECALLING_MAX: usize = 128;
-
-/// What one node's store has under a key, and what that node knows about the slot.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Peeked {
-    /// The record, if there is a live one.
-    pub record: Option<Record>,
-    /// What its write was done on, if that is known.
-    pub basis: Option<Basis>,
-    /// How much the record, or its absence, says about the other owners' records.
-    pub state: ReplicaState,
-    /// The members from which nothing arrives.
-    pub unheard: Vec<NodeId>,
-    /// The members of the answering node's ring, if the asking node has another ring.
-    pub members: Vec<(NodeId, SocketAddr)>,
-    /// The uptime of the answering process, in milliseconds.
-    pub at: UptimeMs,
-}
-
-/// How far a node may answer for a slot, by the asking node's ring.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ReplicaState {
-    /// It may lack acknowledged writes, or hold some that an owner lacks.
-    #[default]
-    Unknown,
-    /// It has all acknowledged writes, except those that other owners may have done meanwhile.
-    InSync,
-    /// No other node has anything newer.
-    LeaseHolder,
-    /// It does not own the slot, and the owners have all that it holds there.
-    Bystander,
-}
-
-/// By slot: the members that were no bystanders when a failover last asked all of them, and when it began.
-#[derive(Debug, Default)]
-pub(crate) struct Involved(parking_lot::Mutex<BTreeMap<Slot, (Vec<NodeId>, UptimeMs)>>);
-
-impl Involved {
-    /// Forgets the failovers that began over a lease ago. True if any are left.
-    pub(crate) fn expire(&self, now: UptimeMs) -> bool {
-        let mut slots = self.0.lock();
-        slots.retain(|_, (_, at)| now < *at + Leases::LEASE_MS);
-        !slots.is_empty()
-    }
-}
+/// The maximum number of missing records that one batch fetches concurrently.
+const CONCURRENT_FETCHES_MAX: usize = 128;
 
 impl Node {
-    /// Asks all owners. If that is not conclusive, asks all other members, too. Further failovers in the slot leave out the bystanders
-    /// for [`UNHEARD_FOR`]: until then, no member that has just answered can count as unheard.
-    pub(crate) async fn ask_owners(&self, key: &Key, deadline: Instant) -> Replies {
-        let (placement, slot, began) = (self.0.ownership.placement_full(), key.slot(), self.uptime_ms());
-        // Read before the owners answer: a member that becomes a bystander later has handed over what these answers lack.
-        let (ring, known) = (placement.ring.fingerprint(), placement.involved.0.lock().get(&slot).cloned());
-        let answers = self.peek_all(ring, placement.owners(slot).collect(), key, deadline).await;
-        let mut found = Replies { owners: answers.len(), is_everybody: false, answers };
+    /// Queries all owners of a key. If their responses are not conclusive, queries all other members too.
+    ///
+    /// If a non-owner reports that it has handed off all of its records in the slot, later failovers in that
+    /// slot skip it for up to [`SILENT_AFTER`], provided that this node holds a lease from it.
+    pub(crate) async fn query_owners(&self, key: &Key, deadline: Instant) -> Replies {
+        let started = Instant::now();
+        self.collect_responses(key, deadline).await.judged(started.elapsed())
+    }
+
+    async fn collect_responses(&self, key: &Key, deadline: Instant) -> Replies {
+        let (placement, slot, started) =
+            (self.ownership.placement_full(), key.slot(), self.clock.uptime_ms());
+        // Read the cached list of undrained members before querying the owners. A member may finish its
+        // handoff just after the owners respond. If the list were read later, it could omit that member, and
+        // this query would miss the member's records.
+        let (ring, cached) = (placement.ring.fingerprint(), placement.undrained.get(slot));
+        let responses = self.peek_all(ring, placement.owners(slot).collect(), (key, true), deadline).await;
+        let mut found = Replies::of_owners(responses);
         if found.is_conclusive() {
             return found;
         }
-        let known = known.filter(|(_, at)| self.uptime_ms() < *at + UNHEARD_FOR.as_millis() as u64);
+        let cached = cached.filter(|(_, at)| self.clock.uptime_ms() < *at + SILENT_AFTER.as_millis() as u64);
         let mut others = placement.addresses.clone();
-        if let Some((involved, _)) = &known {
-            // Only its lease keeps a bystander from acting under another ring.
-            others.retain(|member, _| involved.contains(member) || !placement.has_lease_of(member, began));
+        if let Some((undrained, _)) = &cached {
+            // A member that has handed off the slot can be skipped, but only while this node holds a lease
+            // from that member. Without the lease, the member could be serving the slot under another ring.
+            others
+                .retain(|member, _| undrained.contains(member) || !placement.has_lease_from(member, started));
         }
-        // This node counts, too: while it leaves, no ring has it, and it still holds what it has not handed over.
-        others.insert(self.id().clone(), self.0.address);
+        // Always query the local store too. If this node is leaving, it is no longer in the ring, but it may
+        // still hold records that it has not handed off.
+        others.insert(self.id().clone(), self.address);
         others.retain(|member, _| !placement.ring.owns(member, slot));
-        found.answers.extend(self.peek_all(ring, others.into_iter().collect(), key, deadline).await);
-        found.is_everybody = true;
-        let more: BTreeMap<NodeId, SocketAddr> = found.not_asked().cloned().collect();
-        found.answers.extend(self.peek_all(ring, more.into_iter().collect(), key, deadline).await);
-        if let Some(involved) = found.involved().filter(|_| known.is_none()) {
-            placement.involved.0.lock().insert(slot, (involved, began));
+        found
+            .responses
+            .extend(self.peek_all(ring, others.into_iter().collect(), (key, true), deadline).await);
+        found.queried_all = true;
+        let more: BTreeMap<NodeId, SocketAddr> = found.not_queried().cloned().collect();
+        found.responses.extend(self.peek_all(ring, more.into_iter().collect(), (key, true), deadline).await);
+        if let Some(undrained) = found.undrained().filter(|_| cached.is_none()) {
+            placement.undrained.insert(slot, undrained, started);
         }
         found
     }
 
-    /// Asks all owners but one. That one holds the read leases and has no record, or has evicted this version.
-    pub(crate) async fn ask_owners_besides(
+    /// Queries all owners of a key except `known_owner`, which has already reported a miss while holding the
+    /// read leases. `evicted` is the version that `known_owner` evicted, if available.
+    pub(crate) async fn query_other_owners(
         &self,
         key: &Key,
-        (one, evicted): (&NodeId, Option<Version>),
+        (known_owner, evicted): (&NodeId, Option<Version>),
         deadline: Instant,
     ) -> Replies {
-        let placement = self.0.ownership.placement_full();
-        let others = placement.owners(key.slot()).filter(|(owner, _)| owner != one).collect();
-        let tombstone = |version| Record::Tombstone(Tombstone::of_evicted(version, self.uptime_ms()));
-        let (record, state) = (evicted.map(tombstone), ReplicaState::LeaseHolder);
-        let mut answers = vec![(one.clone(), Ok(Peeked { record, state, ..Peeked::default() }))];
-        answers.extend(self.peek_all(placement.ring.fingerprint(), others, key, deadline).await);
-        Replies { owners: answers.len(), is_everybody: false, answers }
+        let placement = self.ownership.placement_full();
+        let others = placement.owners(key.slot()).filter(|(owner, _)| owner != known_owner).collect();
+        let (ring, started) = (placement.ring.fingerprint(), Instant::now());
+        let mut responses = self.peek_all(ring, others, (key, true), deadline).await;
+        let record = evicted.map(|version| Record::Tombstone(Tombstone::for_evicted(version)));
+        let mut known =
+            Ok(PeekResponse { record, state: ReplicaState::LeaseHolder, ..PeekResponse::default() });
+        // Judging and repairing a record requires the known owner's low-water mark and clock. Most keys are
+        // absent on all owners, so request them only now.
+        if peeked(&responses).any(|(_, peeked)| matches!(peeked.record, Some(Record::Entry(_))))
+            && let Some(address) = placement.addresses.get(known_owner)
+        {
+            known = self.peek(ring, (known_owner, *address), (key, true), deadline).await;
+            if known.is_err() {
+                responses.retain(|(_, response)| response.as_ref().is_ok_and(PeekResponse::is_current));
+            }
+        }
+        responses.insert(0, (known_owner.clone(), known));
+        Replies::of_owners(responses).judged(started.elapsed())
     }
 
-    /// Takes over the records that this primary may lack and that conditions are about: it has evicted them, or a former owner has
-    /// not brought them yet. Returns the indexes of the operations that cannot be decided now.
-    pub(crate) async fn recall_missing(&self, operations: &[Stamped<'_>], deadline: Instant) -> Vec<usize> {
+    /// Fetches the records that this primary needs to evaluate conditional writes. A record may be missing
+    /// here because it was evicted, or because a former owner has not handed it off yet. Returns the indexes
+    /// of the operations that cannot be evaluated yet.
+    pub(crate) async fn fetch_missing(&self, operations: &[Versioned<'_>], deadline: Instant) -> Vec<usize> {
         if !operations.iter().any(|(_, operation)| operation.is_conditional()) {
             return Vec::new();
         }
-        let (placement, now) = (self.0.ownership.placement_full(), self.uptime_ms());
-        let deadline = deadline.min(Instant::now() + SILENCE);
-        let (mut recalling, mut unsure) = (Vec::new(), Vec::new());
+        let (placement, now) = (self.ownership.placement_full(), self.clock.uptime_ms());
+        let deadline = deadline.min(Instant::now() + SILENCE_TIMEOUT);
+        let (mut fetches, mut deferred) = (Vec::new(), Vec::new());
         for (index, (version, operation)) in
-            operations.iter().enumerate().filter(|(_, one)| one.1.is_conditional())
+            operations.iter().enumerate().filter(|(_, entry)| entry.1.is_conditional())
         {
             let (key, slot) = (operation.key(), operation.key().slot());
             let is_synced = placement.is_synced(slot);
-            if placement.ring.primary(slot) != Some(self.id()) || !self.rules_alone(&placement, slot) {
-                // The leases may arrive before the decision, which would then be made without the recall.
-                unsure.push(index);
-            } else if !is_synced || self.0.local.store.may_have_evicted(key, now) {
-                recalling.push(self.recall(index, (key, *version), is_synced, deadline));
+            if placement.ring.primary(slot) != Some(self.id()) || !self.holds_all_leases(&placement, slot) {
+                // This node cannot commit the write yet, so skip the fetch and defer the write. If it were
+                // not deferred, the missing leases could arrive just before it runs, and its condition would
+                // be evaluated without the record.
+                deferred.push(index);
+            } else if !is_synced || self.local.store.may_have_evicted(key, now) {
+                fetches.push(self.fetch_record(index, (key, *version), is_synced, deadline));
             }
         }
-        let silent = stream::iter(recalling).buffered(RECALLING_MAX).filter_map(std::future::ready);
-        silent.chain(stream::iter(unsure)).collect().await
+        let unresolved =
+            stream::iter(fetches).buffered(CONCURRENT_FETCHES_MAX).filter_map(std::future::ready);
+        unresolved.chain(stream::iter(deferred)).collect().await
     }
 
-    async fn recall(
+    /// Fetches the newest record for `key` from the other nodes and stores it locally. Returns `Some(index)`
+    /// if another node may still hold a newer or conflicting record. The caller must then defer the write at
+    /// `index`.
+    async fn fetch_record(
         &self,
         index: usize,
         (key, version): (&Key, Version),
@@ -150,84 +152,119 @@ impl Node {
         deadline: Instant,
     ) -> Option<usize> {
         let (found, is_known) = if is_synced {
-            let found = self.ask_owners_besides(key, (self.id(), None), deadline).await;
-            let is_known = found.answers.iter().all(|(_, answer)| is_certain(answer));
+            let found = self.query_other_owners(key, (self.id(), None), deadline).await;
+            let is_known = found.responses.iter().all(|(_, response)| is_definitive(response));
             (found, is_known)
         } else {
-            let found = self.ask_owners(key, deadline).await;
-            // This write may have been decided here before, and a former owner may have done another one since then.
+            let found = self.query_owners(key, deadline).await;
+            // If this write is a retry, this node may have applied it in an earlier attempt. A former owner
+            // may have accepted a different write since then, so check for a conflict.
             let version =
-                self.0.local.recent.answer(version).and_then(|edited| edited.version).unwrap_or(version);
-            let basis = self.0.local.recent.basis(version);
-            let has_rival = basis.is_some_and(|basis| found.has_rival(version, basis.version()));
-            let is_known = found.is_conclusive() && !has_rival;
+                self.local.recent.result(version).and_then(|result| result.version).unwrap_or(version);
+            let base = self.local.recent.base_version(version);
+            let has_conflict = base.is_some_and(|base| found.has_conflict(version, base.version()));
+            let is_known = found.is_conclusive() && !has_conflict;
             (found, is_known)
         };
-        self.keep_newest(key, &found);
-        (!is_known).then_some(index)
+        if let Some((_, version)) = found.ignored.iter().find(|(holder, _)| holder == self.id()) {
+            self.local.store.discard(key, *version);
+        }
+        self.store_newest(key, &found);
+        // The store rejects the record if it is out of memory, or has just forgotten a write in the slot.
+        let is_stored = match found.newest() {
+            Some((_, Record::Entry(entry))) => {
+                self.local.has_version_or_newer(key, entry.version, self.clock.uptime_ms())
+            }
+            _ => true,
+        };
+        (!is_known || !is_stored).then_some(index)
     }
 
-    /// Asks these members what their own stores have. The coordinator's ring may lack some of them.
+    /// Queries each of `members` for its local record of `key`. The members do not have to be in this node's
+    /// ring. `is_use` tells whether the query counts as a use of the key.
     pub(crate) async fn peek_all(
         &self,
         ring: Fingerprint,
         members: Vec<(NodeId, SocketAddr)>,
-        key: &Key,
+        (key, is_use): (&Key, bool),
         deadline: Instant,
-    ) -> Vec<Holding> {
-        let asking = members.into_iter().map(async |(member, address)| {
-            let peeked = self.peek(ring, (&member, address), key, deadline).await;
+    ) -> Vec<MemberResponse> {
+        let queries = members.into_iter().map(async |(member, address)| {
+            let peeked = self.peek(ring, (&member, address), (key, is_use), deadline).await;
             (member, peeked)
         });
-        join_all(asking).await
+        join_all(queries).await
     }
 
-    /// What this node's own store has of a key.
-    pub(crate) fn peek_here(&self, key: &Key, theirs: Fingerprint) -> Peeked {
-        let placement = self.0.ownership.placement();
-        let (slot, now) = (key.slot(), self.uptime_ms());
-        let is_sure = self.is_admitted() && placement.owns(slot) && theirs == placement.ring.fingerprint();
-        let state = if is_sure && self.may_answer(&placement, slot) {
+    /// Builds this node's response to a peek request for `key`. `theirs` is the fingerprint of the
+    /// requester's ring.
+    pub(crate) fn peek_locally(&self, key: &Key, theirs: Fingerprint, is_use: bool) -> PeekResponse {
+        let placement = self.ownership.placement();
+        let (slot, now) = (key.slot(), self.clock.uptime_ms());
+        let is_owner =
+            self.lifecycle.is_admitted() && placement.owns(slot) && theirs == placement.ring.fingerprint();
+        let state = if is_owner && self.can_serve_locally(&placement, slot) {
             ReplicaState::LeaseHolder
-        } else if is_sure && self.0.ownership.is_current(&placement, now) && placement.is_synced(slot) {
+        } else if is_owner && self.ownership.is_current(&placement, now) && placement.is_synced(slot) {
             ReplicaState::InSync
-        } else if self.0.ownership.is_bystander(slot) {
-            ReplicaState::Bystander
+        } else if self.ownership.is_drained(slot) {
+            ReplicaState::Drained
         } else {
             ReplicaState::Unknown
         };
-        let record = self.0.local.store.peek(key, now);
-        let basis = record.as_ref().and_then(|record| self.0.local.recent.basis(record.version()));
-        let unheard = self.unheard(&placement);
+        // Read the lag first. If the node caught up in between, an older record would look current.
+        let lag_ms = self.ownership.lag_ms(slot, now);
+        let (record, knowledge) = match self.local.store.held(key, now) {
+            Held::Record(record, _) => (Some(record), Knowledge::Held { lag_ms }),
+            Held::Nothing { flush, low_water_mark: None } => (flush, Knowledge::Nothing),
+            Held::Nothing { flush, low_water_mark: Some(mark) } => {
+                (flush, Knowledge::Forgotten { age_ms: mark.age_ms(now) })
+            }
+        };
+        if is_use && lag_ms == 0 && matches!(record, Some(Record::Entry(_))) {
+            self.local.store.touch(key, now);
+        }
+        let base = record.as_ref().and_then(|record| self.local.recent.base_version(record.version()));
+        let silent_members = self.silent_members(&placement);
         let members = if theirs == placement.ring.fingerprint() { Vec::new() } else { placement.members() };
-        Peeked { record, basis, state, unheard, members, at: now }
+        PeekResponse { record, knowledge, base, state, silent_members, members, at: now }
     }
 
     async fn peek(
         &self,
         ring: Fingerprint,
         (member, address): (&NodeId, SocketAddr),
-        key: &Key,
+        (key, is_use): (&Key, bool),
         deadline: Instant,
-    ) -> Result<Peeked, LinkError> {
+    ) -> Result<PeekResponse, LinkError> {
         if member == self.id() {
-            return Ok(self.peek_here(key, ring));
+            return Ok(self.peek_locally(key, ring, is_use));
         }
-        let request = Request::Peek { key: key.clone(), ring };
-        let reply = self.0.links.call((member, address), &request, deadline).await;
+        let request = Request::Peek { key: key.clone(), ring, is_use };
+        let reply = self.links.call((member, address), &request, deadline).await;
         match reply.map_err(|error| self.refused_if_gone(member, error))? {
-            Reply::Peeked(peeked) => {
-                // Another owner may get the record from here, and has to know what it was done on.
-                if let (Some(record), Some(basis)) = (&peeked.record, peeked.basis) {
-                    self.0.local.recent.note(record.version(), basis, self.uptime_ms());
+            Reply::Peeked(mut peeked) => {
+                // A node that still uses the ring of a minority side has lagged since the partition began, whatever
+                // it reports.
+                let is_minority = (1..=self.ring().members().len() / 2).contains(&peeked.members.len());
+                if let (Knowledge::Held { lag_ms }, true) = (&mut peeked.knowledge, is_minority) {
+                    let now = self.clock.uptime_ms();
+                    let separated_at =
+                        self.ownership.inspect(|state| state.synced_at.separated_at(member, now));
+                    *lag_ms = separated_at.map_or(0, |at| now.since(at)).max(*lag_ms);
+                }
+                // Cache the record's base version. This node needs it if it later sends the record to another
+                // owner.
+                if let (Some(record), Some(base)) = (&peeked.record, peeked.base) {
+                    self.local.recent.record_write(record.version(), base, self.clock.uptime_ms());
                 }
                 Ok(*peeked)
             }
             other => {
-                if self.0.complaints.is_due("peek") {
+                if self.log_limiter.should_log("peek") {
                     tracing::warn!(
                         error = %unexpected(member, &other),
-                        "a peek was not answered; more like it are not logged for a minute"
+                        log_rate_limited = true, "unexpected response to a peek request"
                     );
                 }
                 Err(LinkError::Broken(address))
@@ -235,14 +272,15 @@ impl Node {
         }
     }
 
-    /// Gives the newest record to all owners that lack it. A failure is ignored: the record stays where it was found, and sync
-    /// brings it later.
+    /// Sends the newest record to all owners whose replica is stale or missing. Failures are ignored, because
+    /// the node that holds the record keeps it and syncs it later.
     pub(crate) async fn repair(&self, key: &Key, found: &Replies, deadline: Instant) {
         let behind: Vec<_> = found.behind().collect();
         join_all(behind.into_iter().map(|owner| self.repair_owner(key, found, owner, deadline))).await;
     }
 
-    /// Gives the newest record to an owner that lacks it. False if the owner did not take it.
+    /// Sends the newest record to `owner` if that owner's replica is stale or missing. Returns `false` if the
+    /// owner needed the record but did not acknowledge it.
     pub(crate) async fn repair_owner(
         &self,
         key: &Key,
@@ -250,138 +288,197 @@ impl Node {
         owner: &NodeId,
         deadline: Instant,
     ) -> bool {
-        let Some((_, newest)) = found.newest().filter(|_| found.behind().any(|behind| behind == owner))
-        else {
-            return true;
-        };
+        let is_behind = found.behind().any(|behind| behind == owner);
+        let Some(mut item) = found.newest_for(key, owner).filter(|_| is_behind) else { return true };
         if owner == self.id() {
-            self.keep_newest(key, found);
+            self.receive(&item);
             return true;
         }
-        let basis = self.0.local.recent.basis(newest.version());
-        let (ring, item) = (self.ring().fingerprint(), (key.clone(), newest.clone(), basis));
-        let copied = self.copy_to(owner, ring, [item].into_iter(), deadline).await;
-        matches!(copied, Copied::Held { .. })
+        item.base = self.local.recent.base_version(item.record.version());
+        let result = self.replicate_to(owner, self.ring().fingerprint(), [item].into_iter(), deadline).await;
+        matches!(result, ReplicateResult::Applied(_))
     }
 
-    /// Keeps the newest record that was found in this node's own store.
-    fn keep_newest(&self, key: &Key, found: &Replies) {
-        let Some((_, newest)) = found.newest() else { return };
-        self.0.local.keep(key, newest.clone(), None, self.uptime_ms());
+    /// Applies the newest record in `found` to the local store.
+    fn store_newest(&self, key: &Key, found: &Replies) {
+        found.newest_for(key, self.id()).into_iter().for_each(|item| _ = self.receive(&item));
     }
 }
 
-/// A member, and what it holds.
-pub(crate) type Holding = (NodeId, Result<Peeked, LinkError>);
+impl PeekResponse {
+    /// Returns whether the responder has a record of the key and cannot have missed a newer one.
+    fn is_current(&self) -> bool {
+        self.knowledge == Knowledge::Held { lag_ms: 0 }
+    }
+}
 
-/// The answers of the members that were asked. Those of the owners come first, in the order of the ring.
+/// A member and its response to a peek request.
+pub(crate) type MemberResponse = (NodeId, Result<PeekResponse, LinkError>);
+
+/// The responses of the queried members. The owners come first, in ring order.
 pub(crate) struct Replies {
     pub(crate) owners: usize,
-    pub(crate) is_everybody: bool,
-    pub(crate) answers: Vec<Holding>,
+    pub(crate) queried_all: bool,
+    pub(crate) responses: Vec<MemberResponse>,
+    /// How long the queries took, in milliseconds.
+    elapsed_ms: u64,
+    /// The records that were removed from the responses because they may be stale, with their holders.
+    ignored: Vec<(NodeId, Version)>,
 }
 
 impl Replies {
-    /// Whether no member can have a newer record than those found.
+    fn of_owners(responses: Vec<MemberResponse>) -> Replies {
+        Replies { owners: responses.len(), queried_all: false, responses, elapsed_ms: 0, ignored: Vec::new() }
+    }
+
+    /// Removes the records from the responses if a responder may have forgotten a write that none of their
+    /// holders has seen. The queries took `elapsed`, so the responders' ages may be that far apart.
+    fn judged(mut self, elapsed: Duration) -> Replies {
+        self.elapsed_ms = elapsed.as_millis() as u64 + 1;
+        let lag_ms =
+            self.lag_ms().filter(|lag_ms| *lag_ms > 0).map(|lag_ms| lag_ms.saturating_add(self.elapsed_ms));
+        let has_forgotten = |(_, peeked): (_, &PeekResponse)| matches!(peeked.knowledge, Knowledge::Forgotten { age_ms } if Some(age_ms) <= lag_ms);
+        if !self.peeked().any(has_forgotten) {
+            return self;
+        }
+        for (holder, response) in &mut self.responses {
+            if let Ok(peeked @ PeekResponse { knowledge: Knowledge::Held { .. }, .. }) = response {
+                self.ignored.extend(peeked.record.take().map(|record| (holder.clone(), record.version())));
+                peeked.knowledge = Knowledge::Nothing;
+            }
+        }
+        self
+    }
+
+    /// Returns the smallest lag of the responders that have a record of the key.
+    fn lag_ms(&self) -> Option<u64> {
+        let lag_ms = |(_, peeked): (_, &PeekResponse)| match peeked.knowledge {
+            Knowledge::Held { lag_ms } => Some(lag_ms),
+            Knowledge::Nothing | Knowledge::Forgotten { .. } => None,
+        };
+        self.peeked().filter_map(lag_ms).min()
+    }
+
+    /// Returns the newest record in the form in which it is sent to the responder `target`.
+    fn newest_for(&self, key: &Key, target: &NodeId) -> Option<Item> {
+        let ((_, newest), (_, peeked)) =
+            self.newest().zip(self.peeked().find(|(member, _)| *member == target))?;
+        let lag_ms = self.lag_ms().unwrap_or(u64::MAX).saturating_add(self.elapsed_ms + IN_FLIGHT_MS);
+        let origin = Origin::Read { current_at: Moment::from(peeked.at) - lag_ms };
+        Some(Item { key: key.clone(), record: newest.clone(), base: None, origin })
+    }
+
+    /// Returns `true` if the responses prove that no member has a record newer than the ones returned.
     pub(crate) fn is_conclusive(&self) -> bool {
-        let is_certain = |(member, answer): &Holding| is_certain(answer) || self.is_unheard(member);
+        let is_definitive =
+            |(member, response): &MemberResponse| is_definitive(response) || self.is_silent(member);
         self.has(ReplicaState::LeaseHolder)
-            || self.has(ReplicaState::InSync) && self.owners().iter().all(is_certain)
-            || self.is_everybody && self.answers.iter().all(is_certain) && self.not_asked().next().is_none()
+            || self.has(ReplicaState::InSync) && self.owners().iter().all(is_definitive)
+            || self.queried_all
+                && self.responses.iter().all(is_definitive)
+                && self.not_queried().next().is_none()
     }
 
-    /// The members that are no bystanders. None unless the answers are conclusive, and all under one ring.
-    fn involved(&self) -> Option<Vec<NodeId>> {
+    /// Returns the members that later failovers in this slot must query: all queried members, except
+    /// non-owners that have finished handing off the slot.
+    ///
+    /// Returns `None` if the responses are not conclusive, or if a responder uses a different ring.
+    fn undrained(&self) -> Option<Vec<NodeId>> {
         let is_settled = self.is_conclusive() && self.peeked().all(|(_, peeked)| peeked.members.is_empty());
-        let is_involved =
-            |one: &&Holding| !matches!(one.1, Ok(Peeked { state: ReplicaState::Bystander, .. }));
+        let is_undrained = |entry: &&MemberResponse| {
+            !matches!(entry.1, Ok(PeekResponse { state: ReplicaState::Drained, .. }))
+        };
         is_settled
-            .then(|| self.answers.iter().filter(is_involved).map(|(member, _)| member.clone()).collect())
+            .then(|| self.responses.iter().filter(is_undrained).map(|(member, _)| member.clone()).collect())
     }
 
-    /// Members that only the ring of another member names. The coordinator may have stalled, or is about to hear of them.
-    fn not_asked(&self) -> impl Iterator<Item = &(NodeId, SocketAddr)> {
-        let named = self.peeked().flat_map(|(_, peeked)| &peeked.members);
-        named.filter(|(member, _)| !self.answers.iter().any(|(asked, _)| asked == member))
+    /// Returns the members that appear in a responder's ring but have not been queried. They may be missing
+    /// from the coordinator's own ring, for example after a stall.
+    fn not_queried(&self) -> impl Iterator<Item = &(NodeId, SocketAddr)> {
+        let listed = self.peeked().flat_map(|(_, peeked)| &peeked.members);
+        listed.filter(|(member, _)| !self.responses.iter().any(|(queried, _)| queried == member))
     }
 
     fn has(&self, state: ReplicaState) -> bool {
         self.peeked().any(|(_, peeked)| peeked.state == state)
     }
 
-    /// Whether no member that answered hears this one.
-    fn is_unheard(&self, member: &NodeId) -> bool {
-        self.is_everybody && self.peeked().all(|(_, peeked)| peeked.unheard.contains(member))
+    /// Returns `true` if all members were queried and no responder has received anything from `member`
+    /// recently.
+    fn is_silent(&self, member: &NodeId) -> bool {
+        self.queried_all && self.peeked().all(|(_, peeked)| peeked.silent_members.contains(member))
     }
 
-    fn owners(&self) -> &[Holding] {
-        &self.answers[..self.owners]
+    fn owners(&self) -> &[MemberResponse] {
+        &self.responses[..self.owners]
     }
 
-    /// The members that answered, and what they hold.
-    fn peeked(&self) -> impl Iterator<Item = (&NodeId, &Peeked)> {
-        peeked(&self.answers)
+    /// The members that responded, with their responses.
+    fn peeked(&self) -> impl Iterator<Item = (&NodeId, &PeekResponse)> {
+        peeked(&self.responses)
     }
 
-    /// The first owner that answered. If none did, the member that holds the newest record.
+    /// Returns the first owner that responded. If no owner responded, returns the member with the newest
+    /// record.
     pub(crate) fn first(&self) -> Option<&NodeId> {
-        let owner = self.actors().next().map(|(owner, _)| owner);
+        let owner = self.responding_owners().next().map(|(owner, _)| owner);
         owner.or_else(|| self.newest().map(|(holder, _)| holder))
     }
 
-    /// The owners that may act, each with its own time when it answered.
-    pub(crate) fn actors(&self) -> impl Iterator<Item = (&NodeId, UptimeMs)> {
+    /// Returns the ID and reported uptime of each owner that responded.
+    pub(crate) fn responding_owners(&self) -> impl Iterator<Item = (&NodeId, UptimeMs)> {
         peeked(self.owners()).map(|(owner, peeked)| (owner, peeked.at))
     }
 
     /// The newest record, and a member that holds it.
     pub(crate) fn newest(&self) -> Option<(&NodeId, &Record)> {
         let records = self.peeked().filter_map(|(holder, peeked)| Some((holder, peeked.record.as_ref()?)));
-        // Among equal records the first one counts, so that an owner comes before other members.
+        // On a tie the first record wins, so that owners are preferred over other members.
         records.reduce(|best, next| if rank(next.1) > rank(best.1) { next } else { best })
     }
 
-    /// Whether a member has another version of the key than `own`, and than the one that it was decided on or older ones.
-    pub(crate) fn has_rival(&self, own: Version, on: Option<Version>) -> bool {
+    /// Returns `true` if a responder holds a conflicting write: one whose version is newer than
+    /// `base_version` and is not `own`.
+    pub(crate) fn has_conflict(&self, own: Version, base_version: Option<Version>) -> bool {
         let mut held = self.peeked().filter_map(|(_, peeked)| Some(peeked.record.as_ref()?.version()));
-        held.any(|held| held != own && Some(held) > on)
+        held.any(|held| held != own && Some(held) > base_version)
     }
 
-    /// The error for a request that these answers are not enough to complete.
+    /// Builds the error that is returned when too few members responded to complete the request.
     pub(crate) fn failure(&self) -> NodeError {
-        let has_actor = self.actors().next().is_some();
-        let silent = if has_actor { &self.answers } else { self.owners() };
+        let has_owner = self.responding_owners().next().is_some();
+        let silent = if has_owner { &self.responses } else { self.owners() };
         let reasons: Vec<String> =
-            silent.iter().filter_map(|(_, answer)| Some(answer.as_ref().err()?.to_string())).collect();
-        let what = if has_actor {
-            "a member that may hold the key does not answer"
+            silent.iter().filter_map(|(_, response)| Some(response.as_ref().err()?.to_string())).collect();
+        let summary = if has_owner {
+            "a member that may hold the key is not responding"
         } else {
             "no owner of the key could be reached"
         };
-        NodeError::ForwardFailed(format!("{what}: {}", reasons.join("; ")))
+        NodeError::ForwardFailed(format!("{summary}: {}", reasons.join("; ")))
     }
 
-    /// The owners that answered and lack the newest record.
+    /// The owners that responded and are missing the newest record.
     pub(crate) fn behind(&self) -> impl Iterator<Item = &NodeId> {
         let newest = self.newest().map(|(_, record)| rank(record));
-        let lacks = move |peeked: &Peeked| peeked.record.as_ref().map(rank) < newest;
-        peeked(self.owners()).filter(move |(_, peeked)| lacks(peeked)).map(|(owner, _)| owner)
+        let is_behind = move |peeked: &PeekResponse| peeked.record.as_ref().map(rank) < newest;
+        peeked(self.owners()).filter(move |(_, peeked)| is_behind(peeked)).map(|(owner, _)| owner)
     }
 }
 
-/// Whether the member has answered, or its process is known to be gone.
-pub(crate) fn is_certain(answer: &Result<Peeked, LinkError>) -> bool {
-    matches!(answer, Ok(_) | Err(LinkError::Refused(_)))
+/// Returns `true` if the member responded, or if the error shows that its process has exited.
+pub(crate) fn is_definitive(response: &Result<PeekResponse, LinkError>) -> bool {
+    matches!(response, Ok(_) | Err(LinkError::Refused(_)))
 }
 
-/// The order of records: the greater one counts. Of one version, an entry counts more than a tombstone, because one member may
-/// have evicted what another still holds.
+/// Returns a record's rank. The newest record has the highest rank. An entry ranks above a tombstone with the
+/// same version, because such a tombstone only means that one member evicted the entry.
 fn rank(record: &Record) -> (Version, bool) {
     (record.version(), matches!(record, Record::Entry(_)))
 }
 
-fn peeked(answers: &[Holding]) -> impl Iterator<Item = (&NodeId, &Peeked)> {
-    answers.iter().filter_map(|(member, answer)| Some((member, answer.as_ref().ok()?)))
+fn peeked(responses: &[MemberResponse]) -> impl Iterator<Item = (&NodeId, &PeekResponse)> {
+    responses.iter().filter_map(|(member, response)| Some((member, response.as_ref().ok()?)))
 }
 
 #[cfg(test)]

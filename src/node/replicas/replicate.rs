@@ -1,9 +1,15 @@
-//! Copies the writes of an owner to the other owners, and decides which of them may be acknowledged.
+//! Replicates an owner's writes to the other owners, and decides which writes may be acknowledged. Sync also
+//! sends its records through this module.
 //!
-//! If an owner does not acknowledge its copy, the slot is marked as out of sync for that owner. The write is then acknowledged as
-//! degraded, once that owner cannot answer alone any more. Sync sends its copies from here, too. Invariants: each write leaves here
-//! with its copies or with its marks, whatever happens to the request; a copy is kept under the version that it was stamped with, and
-//! never over a newer one.
+//! If another owner does not acknowledge a replicated write, this node:
+//! 1. Marks the slot as out of sync for that owner.
+//! 2. Waits until the last lease granted to that owner expires, so that the owner can no longer serve the
+//!    slot locally.
+//! 3. Acknowledges the write to the client as a degraded write.
+//!
+//! Invariants:
+//! - Every write is either replicated or has its slot marked as out of sync, even if the request is canceled.
+//! - A replica stores a record under its original version, and never overwrites a newer record.
 
 use std::time::Duration;
 
@@ -12,44 +18,62 @@ use smallvec::{SmallVec, smallvec};
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, warn};
 
-use crate::link::{BATCH_BYTES_MAX, LinkError, Room, Weight, cut};
-use crate::model::{Basis, Fingerprint, Key, Leases, NodeId, Record, Slot, UptimeMs, Version, is_planted};
+use crate::link::{BATCH_BYTES_MAX, BatchLimits, ItemSize, LinkError, SILENCE_TIMEOUT, into_batches};
 use crate::node::Node;
 use crate::node::error::unexpected;
+use crate::node::leases::granted::Leases;
 use crate::node::leases::placement::Placement;
-use crate::node::message::{Item, Refusal, Reply, Request};
+use crate::node::local::Received;
+use crate::node::message::{Item, Origin, Refusal, ReplicaAck, Reply, Request};
+use crate::node::recent::BaseVersion;
+use crate::ring::Fingerprint;
+use crate::types::{Key, NodeId, Record, Slot, SlotSet, UptimeMs, Version, is_injected};
 
-/// A write that this node has stored and has to copy to others.
-pub(crate) struct Written<'a> {
-    /// The index of its operation.
+/// The longest time for which a write may have reached some owners but not others, in milliseconds. A record
+/// that is read from one owner's store can be outdated by that much on another.
+///
+/// If replication takes longer, the writer makes its store remember the write as a new one.
+pub(crate) const IN_FLIGHT_MS: u64 = SILENCE_TIMEOUT.as_millis() as u64;
+
+/// A write that this node has stored and still has to replicate.
+pub(crate) struct PendingWrite<'a> {
+    /// The index of the operation in its batch.
     pub(crate) index: usize,
     pub(crate) key: &'a Key,
     pub(crate) record: Record,
-    /// Whether some owners lack the write.
+    /// When this node checked its leases and applied the write.
+    applied_at: UptimeMs,
+    /// Whether any owner is missing the write.
     pub(crate) degraded: bool,
-    /// Whether a member that may still answer for the key lacks the write.
+    /// Whether replication failed for any member that may still serve the key, including a former owner.
     missed: bool,
-    /// The basis of the decision, if the write has a condition.
-    pub(crate) judged: Option<Judged>,
+    /// Whether this node cannot tell if the key had a value, because it may have evicted it.
+    pub(crate) was_unknown: bool,
+    /// Whether the write is a delete that removed a value on another owner.
+    pub(crate) deleted_elsewhere: bool,
+    /// When the write's condition was evaluated, and against which version. `None` for an unconditional
+    /// write.
+    pub(crate) evaluation: Option<Evaluation>,
 }
 
-/// The basis on which a condition was decided.
+/// The time at which a write's condition was evaluated, and the version that it was evaluated against.
 #[derive(Clone, Copy)]
-pub(crate) struct Judged {
+pub(crate) struct Evaluation {
     pub(crate) at: UptimeMs,
-    /// The version that the key had then, if it had one.
-    pub(crate) on: Option<Version>,
+    /// The key's version when the condition was evaluated, or `None` if the key had no version.
+    pub(crate) base_version: Option<Version>,
 }
 
 impl Node {
-    /// Copies the writes to all other owners. Returns the indexes of those that must not be acknowledged, with the reasons.
+    /// Replicates the writes to all other owners. Returns the writes that must not be acknowledged to the
+    /// client, as pairs of batch index and error.
     pub(crate) async fn replicate(
         &self,
         placement: &Placement,
-        written: &mut [Written<'_>],
+        written: &mut [PendingWrite<'_>],
         deadline: Instant,
     ) -> Vec<(usize, Refusal)> {
-        let targets = targets(placement, &self.0.id, written);
+        let targets = targets(placement, &self.id, written);
         if targets.is_empty() {
             return Vec::new();
         }
@@ -60,148 +84,223 @@ impl Node {
                 Unacknowledged { node: self, member, slots: slots.collect() }
             })
             .collect();
-        let patience = deadline.saturating_duration_since(Instant::now()) / 2;
-        let copy = async |(member, indexes): &Target| {
+        let started = Instant::now();
+        let timeout = deadline.saturating_duration_since(started) / 2;
+        let send = async |(member, indexes): &Target| {
             let records = indexes.iter().map(|&index| {
-                let Written { key, record, judged, .. } = &written[index];
-                let basis = judged.map_or(Basis::Anything, |judged| Basis::decided_on(judged.on));
-                ((*key).clone(), record.clone(), Some(basis))
+                let PendingWrite { key, record, applied_at, evaluation, .. } = &written[index];
+                let base = evaluation.map_or(BaseVersion::Unconditional, |evaluation| {
+                    BaseVersion::evaluated_against(evaluation.base_version)
+                });
+                Item {
+                    key: (*key).clone(),
+                    record: record.clone(),
+                    base: Some(base),
+                    origin: Origin::Write(*applied_at),
+                }
             });
-            self.copy_to(member, placement.ring.fingerprint(), records, Instant::now() + patience).await
+            self.replicate_to(member, placement.ring.fingerprint(), records, started + timeout).await
         };
-        let copied: SmallVec<[Copied; 1]> = match &targets[..] {
-            // Most writes go to one other owner, and need no list of futures.
-            [only] => smallvec![copy(only).await],
-            several => join_all(several.iter().map(copy)).await.into(),
+        let results: SmallVec<[ReplicateResult; 1]> = match &targets[..] {
+            // Fast path: most writes have one other owner, so avoid allocating a list of futures.
+            [only] => smallvec![send(only).await],
+            several => join_all(several.iter().map(send)).await.into(),
         };
-        let (mut failed, mut free_at) = (Vec::new(), UptimeMs::default());
-        for ((unacknowledged, copied), (member, indexes)) in
-            unacknowledged.iter_mut().zip(copied).zip(&targets)
+        let (mut failed, mut lease_expiry) = (Vec::new(), UptimeMs::default());
+        for ((unacknowledged, result), (member, indexes)) in
+            unacknowledged.iter_mut().zip(results).zip(&targets)
         {
-            match copied {
-                Copied::Held { is_elsewhere, met } => {
+            match result {
+                ReplicateResult::Applied(ack) if ack.doubtful.is_empty() => {
+                    let ReplicaAck { ring_mismatch, conflicts, deleted, dropped, full, .. } = ack;
                     unacknowledged.slots.clear();
-                    for (place, &index) in indexes.iter().enumerate() {
-                        let one = &written[index];
-                        let is_elsewhere = is_elsewhere && placement.ring.owns(member, one.key.slot());
-                        let other = met.iter().find(|(at, _)| *at == place as u32).map(|(_, other)| *other);
-                        if self.is_lost(placement, one, is_elsewhere, other) {
-                            failed.push((one.index, one.unconfirmed()));
+                    // An owner that is known to be full keeps no replica of some keys. Updates to those must
+                    // still succeed. Any other write that it drops is missing a replica.
+                    for index in dropped.iter().filter_map(|position| indexes.get(*position as usize)) {
+                        let slot = written[*index].key.slot();
+                        written[*index].degraded |=
+                            placement.ring.owns(member, slot) && !self.local.full_replicas.contains(slot);
+                    }
+                    if !full.is_empty() {
+                        self.local.full_replicas.set(member, &full, &placement.ring);
+                    }
+                    for (position, &index) in indexes.iter().enumerate() {
+                        let write = &mut written[index];
+                        write.deleted_elsewhere |= deleted.binary_search(&(position as u32)).is_ok()
+                            && placement.ring.owns(member, write.key.slot());
+                        let ring_mismatch = ring_mismatch && placement.ring.owns(member, write.key.slot());
+                        let other =
+                            conflicts.iter().find(|(at, _)| *at == position as u32).map(|(_, other)| *other);
+                        if self.must_not_ack(placement, write, ring_mismatch, other) {
+                            failed.push((write.index, write.unconfirmed()));
                         }
                     }
                 }
-                // This includes a member whose port refuses connections, since its process may be alive. The wait for its
-                // lease happens only once.
-                Copied::Rejected(_) | Copied::Late | Copied::Failed => {
-                    free_at = free_at.max(unacknowledged.mark());
+                // Assume that the member is still running and using its lease, even if it refused the
+                // connection. Writes must therefore wait until that lease expires.
+                _ => {
                     for &index in indexes {
-                        self.note_missed(placement, member, &mut written[index]);
+                        let write = &mut written[index];
+                        write.missed = true;
+                        write.degraded |= placement.ring.owns(member, write.key.slot());
                     }
+                    // The member can get one more lease until the slot is marked, so the write must count as
+                    // later than the mark. Hold the lock, so that sync cannot start in between.
+                    let remember = || indexes.iter().for_each(|&index| self.remember(&written[index]));
+                    lease_expiry = lease_expiry.max(unacknowledged.mark(remember));
                 }
             }
         }
-        // A conditional write is never acknowledged as degraded.
-        let degraded = written.iter().filter(|written| written.degraded && written.judged.is_none()).count();
+        // Do not count conditional writes as degraded, because they are acknowledged only after they have
+        // reached every owner.
+        let degraded =
+            written.iter().filter(|written| written.degraded && written.evaluation.is_none()).count();
         if degraded > 0 {
-            self.0.metrics.degraded_writes.inc_by(degraded as u64);
+            self.metrics.degraded_writes.inc_by(degraded as u64);
         }
-        // This includes a member that does not own the slot in this ring: it may answer by the former one.
-        if free_at > UptimeMs::default() && !is_planted("no-wait") {
-            let free_at = self.instant_at(free_at);
-            sleep_until(free_at.min(deadline)).await;
-            let late = written.iter().filter(|one| free_at > deadline && one.missed);
-            failed.extend(late.map(|one| (one.index, one.unconfirmed())));
+        // If a member missed a write, wait until the lease granted to that member expires. Wait for
+        // non-owners too, because they may still be serving the slot under the previous ring.
+        if lease_expiry > UptimeMs::default() && !is_injected("no-wait") {
+            let lease_expiry = self.clock.instant_at(lease_expiry);
+            sleep_until(lease_expiry.min(deadline)).await;
+            let late = written.iter().filter(|write| lease_expiry > deadline && write.missed);
+            failed.extend(late.map(|write| (write.index, write.unconfirmed())));
+        }
+        if written.first().is_some_and(|first| self.clock.uptime_ms() >= first.applied_at + IN_FLIGHT_MS) {
+            written.iter().for_each(|write| self.remember(write));
         }
         failed
     }
 
-    /// Notes that a member lacks a write.
-    fn note_missed(&self, placement: &Placement, member: &NodeId, one: &mut Written<'_>) {
-        one.missed = true;
-        one.degraded |= placement.ring.owns(member, one.key.slot());
-        // A record that was evicted before its slot was marked has left no tombstone. This call makes up for it.
-        self.0.local.store.note_evicted(one.key, one.record.version(), self.uptime_ms());
+    /// Makes the store remember a write as if it had just arrived, even if the store has already forgotten
+    /// it. Other nodes may have counted as up to date without the write until now.
+    fn remember(&self, write: &PendingWrite<'_>) {
+        self.local.store.remember(write.key, write.record.version(), self.clock.uptime_ms());
     }
 
-    /// Whether all owners have a conditional write, and no other node can have acted in this one's place since `judged`. The
-    /// leases count under which it was copied, even if the ring has changed meanwhile; see [`Leases::is_bound_elsewhere`].
-    pub(crate) fn is_held_by_all(&self, placement: &Placement, one: &Written<'_>, judged: Judged) -> bool {
-        !one.degraded && self.rules_alone(placement, one.key.slot()) && self.woke_at() <= judged.at
-    }
-
-    /// Whether a write must not be acknowledged, according to the answer of an owner that took its copy. `met` is the version that
-    /// the owner has named against it. The owner goes by another ring, or is bound by one, if it `is_elsewhere`.
-    fn is_lost(
+    /// Returns `true` if a conditional write can be committed. All owners must have the write, and this node
+    /// must be certain that no other node has taken over the slot since the condition was evaluated.
+    ///
+    /// Pass the `placement` under which the write was replicated, even if the ring has since changed; see
+    /// [`Leases::has_conflicting_lease`].
+    pub(crate) fn may_commit(
         &self,
         placement: &Placement,
-        one: &Written<'_>,
-        is_elsewhere: bool,
-        met: Option<Version>,
+        write: &PendingWrite<'_>,
+        evaluation: Evaluation,
     ) -> bool {
-        if !is_elsewhere && met.is_none() {
+        !write.degraded
+            && self.holds_all_leases(placement, write.key.slot())
+            && self.resumed_at() <= evaluation.at
+    }
+
+    /// Returns `true` if `write` must not be acknowledged to the client, given the `conflict` and
+    /// `ring_mismatch` that another owner reported. See `Confirmation` for the rules.
+    fn must_not_ack(
+        &self,
+        placement: &Placement,
+        write: &PendingWrite<'_>,
+        ring_mismatch: bool,
+        conflict: Option<Version>,
+    ) -> bool {
+        if !ring_mismatch && conflict.is_none() {
             return false;
         }
-        let evidence = Evidence {
-            is_elsewhere,
-            met,
-            is_met_known: met.is_some_and(|met| self.0.local.holds_since(one.key, met, self.uptime_ms())),
-            has_leases: match one.judged {
-                Some(_) => self.rules_alone(placement, one.key.slot()),
-                None => self.may_answer(placement, one.key.slot()),
+        let ack = Confirmation {
+            ring_mismatch,
+            conflict,
+            is_conflict_known: conflict.is_some_and(|conflict| {
+                self.local.has_version_or_newer(write.key, conflict, self.clock.uptime_ms())
+            }),
+            has_leases: match write.evaluation {
+                Some(_) => self.holds_all_leases(placement, write.key.slot()),
+                None => self.can_serve_locally(placement, write.key.slot()),
             },
         };
-        evidence.rules_out(one)
+        ack.invalidates(write)
     }
 }
 
-/// What speaks against a write after an owner has taken its copy.
+/// An owner's acknowledgment of a replicated write, plus the local state needed to decide whether this node
+/// may report success to the client.
 #[derive(Clone, Copy)]
-struct Evidence {
-    /// The owner goes by another ring, or another member may still rely on a lease that it gave under a former one.
-    is_elsewhere: bool,
-    /// The version that the owner has named against the write; see [`Reply::Copied`].
-    met: Option<Version>,
-    /// This node holds that version, or a newer one.
-    is_met_known: bool,
-    /// No other node can have acted in the slot: this one has the leases that the write takes.
+struct Confirmation {
+    /// Whether the owner uses a different ring, or a lease that it granted under a previous ring may still be
+    /// active.
+    ring_mismatch: bool,
+    /// The conflicting version that the owner reported; see [`ReplicaAck::conflicts`].
+    conflict: Option<Version>,
+    /// This node has the conflicting version or a newer one.
+    is_conflict_known: bool,
+    /// Whether this node holds the leases that the write requires. If it does, no other node can have taken
+    /// over the slot.
     has_leases: bool,
 }
 
-impl Evidence {
-    /// Whether the write must not be acknowledged. If this node still has its leases, a newer version was written here after this one, or
-    /// at the same time. If not, other nodes may have acted in its place while it was stalled, and this write must not pass for the later
-    /// one. An older version that was not in view when a condition was decided would be a lost update.
-    fn rules_out(self, one: &Written<'_>) -> bool {
-        let is_newer = self.met.is_some_and(|met| met > one.record.version());
-        let is_unseen = one.judged.is_some_and(|judged| !is_newer && self.met > judged.on);
-        // A newer version that this node does not know comes from a clock far ahead, and hides this write.
-        let is_hidden = is_newer && !self.is_met_known;
-        is_unseen || is_hidden || (self.is_elsewhere || is_newer) && !self.has_leases
+impl Confirmation {
+    /// Returns `true` if the write must not be acknowledged to the client. There are three such cases:
+    ///
+    /// - The owner held a version older than the write, and this node did not see that version when it
+    ///   evaluated the write's condition. Acknowledging the write would cause a lost update.
+    /// - The owner holds a version newer than the write, and this node has not seen that version.
+    /// - The owner reported a newer version or a ring mismatch, and this node no longer holds the required
+    ///   leases. Other nodes may have taken over the slot while this node was stalled, so the write may not
+    ///   be the latest.
+    ///
+    /// In all other cases, a newer version is harmless: it belongs to a concurrent or later write on this
+    /// node.
+    fn invalidates(self, write: &PendingWrite<'_>) -> bool {
+        let is_newer = self.conflict.is_some_and(|conflict| conflict > write.record.version());
+        let is_unseen =
+            write.evaluation.is_some_and(|evaluation| !is_newer && self.conflict > evaluation.base_version);
+        // If the owner has a newer version that this node has not seen, reads would return that version
+        // instead of this write. Such a version can come from a node whose clock is far ahead.
+        let is_hidden = is_newer && !self.is_conflict_known;
+        is_unseen || is_hidden || (self.ring_mismatch || is_newer) && !self.has_leases
     }
 }
 
-impl<'a> Written<'a> {
-    pub(crate) fn new(index: usize, key: &'a Key, record: Record, judged: Option<Judged>) -> Written<'a> {
-        Written { index, key, record, degraded: false, missed: false, judged }
+impl<'a> PendingWrite<'a> {
+    pub(crate) fn new(
+        index: usize,
+        key: &'a Key,
+        (record, applied_at): (Record, UptimeMs),
+        evaluation: Option<Evaluation>,
+    ) -> PendingWrite<'a> {
+        PendingWrite {
+            index,
+            key,
+            record,
+            applied_at,
+            degraded: false,
+            missed: false,
+            was_unknown: false,
+            deleted_elsewhere: false,
+            evaluation,
+        }
     }
 
-    /// The refusal of a write that this node has done, but that must not be acknowledged.
+    /// Returns the error to report when this node has applied the write but must not acknowledge it.
     fn unconfirmed(&self) -> Refusal {
-        if self.judged.is_some() { Refusal::Unsure } else { Refusal::Unconfirmed }
+        if self.evaluation.is_some() { Refusal::Indeterminate } else { Refusal::Unconfirmed }
     }
 }
 
-/// A member that must get copies, and the indexes of its writes.
+/// A member to replicate to, and the indexes of the writes that it needs.
 pub(crate) type Target = (NodeId, SmallVec<[usize; 1]>);
 
-/// The members that must get copies. These are the other owners and, after a ring change, the members that have not reported
-/// under the new ring: they may still answer by the former one.
-pub(crate) fn targets(placement: &Placement, me: &NodeId, written: &[Written<'_>]) -> SmallVec<[Target; 1]> {
+/// Returns the members to replicate to. These are the other owners, plus any member that has not sent a sync
+/// report since the last ring change. Such a member may still be serving clients under the previous ring.
+pub(crate) fn targets(
+    placement: &Placement,
+    me: &NodeId,
+    written: &[PendingWrite<'_>],
+) -> SmallVec<[Target; 1]> {
     let mut targets: SmallVec<[Target; 1]> = SmallVec::new();
-    let also_told = placement.without_report();
-    for (index, one) in written.iter().enumerate() {
-        let owners = placement.ring.owners(one.key.slot());
-        let also = also_told.iter().filter(|member| !placement.ring.owns(member, one.key.slot()));
+    let unreported = placement.without_report();
+    for (index, write) in written.iter().enumerate() {
+        let owners = placement.ring.owners(write.key.slot());
+        let also = unreported.iter().filter(|member| !placement.ring.owns(member, write.key.slot()));
         for member in owners.chain(also).filter(|member| *member != me) {
             match targets.iter_mut().find(|(target, _)| target == member) {
                 Some((_, indexes)) => indexes.push(index),
@@ -212,7 +311,8 @@ pub(crate) fn targets(placement: &Placement, me: &NodeId, written: &[Written<'_>
     targets
 }
 
-/// The slots that become out of sync for a member unless it acknowledges its copies. They do so even if the request is dropped half way.
+/// A drop guard that marks slots as out of sync for a member unless the member acknowledges the writes. This
+/// makes it safe to cancel replication.
 struct Unacknowledged<'a> {
     node: &'a Node,
     member: &'a NodeId,
@@ -220,16 +320,20 @@ struct Unacknowledged<'a> {
 }
 
 impl Unacknowledged<'_> {
-    /// Marks the slots as out of sync. Returns when the last lease of the member ends: from then on it cannot answer alone.
-    fn mark(&mut self) -> UptimeMs {
+    /// Marks the slots as out of sync for the member. Returns the time at which the last lease granted to the
+    /// member expires. After that time, the member cannot serve the slots locally. `on_mark` runs under the
+    /// same lock.
+    fn mark(&mut self, on_mark: impl FnOnce()) -> UptimeMs {
         let slots = std::mem::take(&mut self.slots);
         let lease_end = self.node.update_sync(|state, placement| {
-            // A member that lost the slot needs no copy. The ring change has marked the slot for its new owners.
+            // Skip slots that the member no longer owns. The ring change has already marked those slots as
+            // out of sync for their new owners.
             let owned = slots.into_iter().filter(|slot| placement.ring.owns(self.member, *slot));
-            owned.for_each(|slot| state.out_of_sync.mark(slot, self.member));
-            state.leases.end_of(self.member)
+            state.out_of_sync.mark_missed(&owned.collect(), self.member);
+            on_mark();
+            state.leases.expiry_of(self.member)
         });
-        self.node.0.ownership.want_sync();
+        self.node.ownership.trigger_sync();
         lease_end
     }
 }
@@ -237,136 +341,169 @@ impl Unacknowledged<'_> {
 impl Drop for Unacknowledged<'_> {
     fn drop(&mut self) {
         if !self.slots.is_empty() {
-            self.mark();
+            self.mark(|| {});
         }
     }
 }
 
-/// The result of a request to keep copies.
-pub(crate) enum Copied {
-    /// The member has all the records, in this or a newer version. `met` has the versions that speak against a record, by its
-    /// index, and `is_elsewhere` says whether it may go by another ring; see [`Reply::Copied`].
-    Held { is_elsewhere: bool, met: Vec<(u32, Version)> },
-    /// The member answers, but cannot keep some of the records.
+/// The result of a replication request.
+pub(crate) enum ReplicateResult {
+    /// The member has processed the records.
+    Applied(ReplicaAck),
+    /// The member is reachable, but cannot store some of the records.
     Rejected(String),
-    /// The member answers, but was not done in time.
-    Late,
-    /// The member may be alive, without the copies.
+    /// The member is reachable, but did not finish in time.
+    TimedOut,
+    /// The request failed. The member may still be running, and may not have received the records.
     Failed,
 }
 
-/// The most that one request carries of the copies that a write waits for.
-pub(crate) const ROOM: Room = Room { items: usize::MAX, value_bytes: BATCH_BYTES_MAX };
-/// How long a member may take to answer a ping after its connection broke twice.
-const SIGN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The size limits of one replication request on the write path.
+pub(crate) const BATCH_LIMITS: BatchLimits = BatchLimits { items: usize::MAX, value_bytes: BATCH_BYTES_MAX };
+/// Timeout for the ping that checks whether a member is alive. The ping is sent after a replication request
+/// has failed twice with a broken connection.
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Has a member keep records, for a write under `ring` that waits. A new write comes with its basis. Any result but [`Copied::Held`]
-    /// means that the member may lack some of them.
-    pub(crate) async fn copy_to(
+    /// Replicates records to a member as part of a client request. `ring` is the fingerprint of this node's
+    /// ring. Any result other than [`ReplicateResult::Applied`] means that the member may be missing some of
+    /// the records.
+    pub(crate) async fn replicate_to(
         &self,
         member: &NodeId,
         ring: Fingerprint,
         items: impl Iterator<Item = Item>,
         deadline: Instant,
-    ) -> Copied {
-        let (mut is_elsewhere, mut all_met, mut sent) = (false, Vec::new(), 0);
-        for batch in cut(items, ROOM, Weight::of) {
+    ) -> ReplicateResult {
+        let (mut all, mut sent) = (ReplicaAck::default(), 0);
+        for batch in into_batches(items, BATCH_LIMITS, ItemSize::of) {
             let count = batch.len() as u32;
-            match self.copy_batch(member, Some(ring), batch, deadline).await {
-                Copied::Held { is_elsewhere: now_elsewhere, met } => {
-                    is_elsewhere |= now_elsewhere;
-                    all_met.extend(met.into_iter().map(|(index, version)| (sent + index, version)));
+            match self.replicate_batch(member, Some(ring), batch, deadline).await {
+                ReplicateResult::Applied(ack) if sent == 0 => (all, sent) = (ack, count),
+                ReplicateResult::Applied(ack) => {
+                    all.ring_mismatch |= ack.ring_mismatch;
+                    all.conflicts.extend(ack.conflicts.iter().map(|(index, other)| (sent + index, *other)));
+                    all.deleted.extend(ack.deleted.iter().map(|index| sent + index));
+                    all.doubtful.extend(ack.doubtful.iter().map(|index| sent + index));
+                    all.dropped.extend(ack.dropped.iter().map(|index| sent + index));
+                    all.full.add(&ack.full);
                     sent += count;
                 }
                 failed => return failed,
             }
         }
-        Copied::Held { is_elsewhere, met: all_met }
+        ReplicateResult::Applied(all)
     }
 
-    /// Has a member keep records that fit one frame. If a write waits for the copies, `ring` is this node's ring.
-    pub(crate) async fn copy_batch(
+    /// Replicates records to a member in a single frame. If a client request is waiting for the result,
+    /// `ring` must be the fingerprint of this node's ring. Otherwise, it must be `None`.
+    pub(crate) async fn replicate_batch(
         &self,
         member: &NodeId,
         ring: Option<Fingerprint>,
         batch: Vec<Item>,
         deadline: Instant,
-    ) -> Copied {
-        let request = Request::Copy(ring, batch);
+    ) -> ReplicateResult {
+        let request = Request::Replicate(ring, batch);
         let mut reply = self.call(member, &request, deadline).await;
         if matches!(reply, Err(LinkError::Broken(_))) {
-            // Either the process has ended, or only the connection broke: a second try tells. Copies may arrive twice.
+            // The connection broke, but the member may still be running, so retry once. The retry is safe,
+            // because replication is idempotent.
             reply = self.call(member, &request, deadline).await;
         }
         match reply {
-            Err(LinkError::Refused(_)) if is_planted("refused-is-gone") => {
-                Copied::Held { is_elsewhere: false, met: Vec::new() }
+            Err(LinkError::Refused(_)) if is_injected("refused-is-gone") => {
+                ReplicateResult::Applied(ReplicaAck::default())
             }
-            Ok(Reply::Copied { is_elsewhere, met }) => Copied::Held { is_elsewhere, met },
+            Ok(Reply::Replicated(ack)) => ReplicateResult::Applied(ack),
             Ok(Reply::Refused(refusal @ (Refusal::Invalid(_) | Refusal::TooLarge(_)))) => {
-                Copied::Rejected(refusal.to_string())
+                ReplicateResult::Rejected(refusal.to_string())
             }
-            Err(LinkError::TooLong) => Copied::Rejected(LinkError::TooLong.to_string()),
-            Err(error @ LinkError::Broken(_)) if self.answers(member, deadline).await => {
-                Copied::Rejected(format!("{error} twice, and not otherwise"))
+            Err(LinkError::TooLarge) => ReplicateResult::Rejected(LinkError::TooLarge.to_string()),
+            Err(error @ LinkError::Broken(_)) if self.responds_to_ping(member, deadline).await => {
+                ReplicateResult::Rejected(format!(
+                    "{error} (the request failed twice, although the member responds to pings)"
+                ))
             }
-            Ok(Reply::Refused(Refusal::Overloaded)) | Err(LinkError::Late(_) | LinkError::Overloaded(_)) => {
-                Copied::Late
-            }
+            Ok(Reply::Refused(Refusal::Overloaded))
+            | Err(LinkError::DeadlineExceeded(_) | LinkError::Overloaded(_)) => ReplicateResult::TimedOut,
             Ok(other) => {
-                if self.0.complaints.is_due("copy") {
-                    warn!(%member, error = %unexpected(member, &other), "a copy was refused; more like it are not logged for a minute");
+                if self.log_limiter.should_log("replicate") {
+                    warn!(%member, error = %unexpected(member, &other), log_rate_limited = true, "unexpected response to a replicated write");
                 }
-                Copied::Failed
+                ReplicateResult::Failed
             }
             Err(error) => {
-                debug!(%member, %error, "a copy was not written");
-                Copied::Failed
+                debug!(%member, %error, "failed to replicate a write");
+                ReplicateResult::Failed
             }
         }
     }
 
-    /// Whether the member still answers a ping, whatever became of an earlier request.
-    async fn answers(&self, member: &NodeId, deadline: Instant) -> bool {
-        let deadline = deadline.min(Instant::now() + SIGN_TIMEOUT);
+    /// Pings the member and returns `true` if it responds in time.
+    async fn responds_to_ping(&self, member: &NodeId, deadline: Instant) -> bool {
+        let deadline = deadline.min(Instant::now() + PING_TIMEOUT);
         let ping = Request::Ping;
         matches!(self.call(member, &ping, deadline).await, Ok(Reply::Pong { .. }))
     }
 
-    /// Keeps the records that [`Node::copy_to`] sent.
+    /// Applies the records sent by [`Node::replicate_to`].
     ///
-    /// `theirs` is the ring of a writing owner that waits for the reply. If this node has another ring, the writer may not know
-    /// the owners by that ring, which may answer clients already. So this node marks the slots out of sync for those owners
-    /// before the writer can acknowledge the write.
-    pub(crate) fn keep_copies(&self, theirs: Option<Fingerprint>, items: Vec<Item>) -> Reply {
-        let mut met = Vec::new();
-        for (index, (key, record, basis)) in items.into_iter().enumerate() {
-            let (version, now) = (record.version(), self.uptime_ms());
-            self.0.local.observe(version.time(), self.wall());
-            if is_planted("no-versions")
-                && let Some(held) = self.0.local.store.peek(&key, now)
+    /// `theirs` is the fingerprint of the sender's ring, or `None` if no client request is waiting for the
+    /// reply.
+    ///
+    /// If the two nodes use different rings, the sender may have skipped an owner that is already serving
+    /// clients. This node therefore marks the records' slots as out of sync for the owners in its own ring
+    /// before it replies.
+    pub(crate) fn handle_replicate(&self, theirs: Option<Fingerprint>, items: &[Item]) -> Reply {
+        let (mut ack, mut is_full) = (ReplicaAck::default(), false);
+        for (index, item) in (0..).zip(items) {
+            let (key, slot) = (&item.key, item.key.slot());
+            self.local.observe(item.record.version().time(), self.clock.wall());
+            if is_injected("no-versions")
+                && let Some(held) = self.local.store.peek(key, self.clock.uptime_ms())
             {
-                self.0.local.store.remove_version(&key, held.version());
+                self.local.store.remove_version(key, held.version());
             }
-            met.extend(self.0.local.keep(&key, record, basis, now).map(|other| (index as u32, other)));
-            let placement = self.0.ownership.placement();
+            let received = self.receive(item);
+            ack.conflicts.extend(received.conflict.map(|other| (index, other)));
+            ack.dropped.extend(received.is_dropped.then_some(index));
+            ack.doubtful.extend(received.is_doubtful.then_some(index));
+            if received.replaced_value && matches!(item.record, Record::Tombstone(_)) {
+                ack.deleted.push(index);
+            }
+            is_full = is_full || self.local.store.is_full_at(key);
+            let placement = self.ownership.placement();
             let is_foreign = theirs.is_some_and(|theirs| theirs != placement.ring.fingerprint());
-            if is_foreign || !placement.owns(key.slot()) {
-                self.pass_on(key.slot());
+            if is_foreign || !placement.owns(slot) {
+                self.mark_out_of_sync(slot);
             }
         }
-        Reply::Copied { is_elsewhere: theirs.is_some_and(|theirs| self.is_elsewhere(theirs)), met }
+        ack.ring_mismatch = theirs.is_some_and(|theirs| self.has_ring_mismatch(theirs));
+        ack.full = if is_full { self.local.store.full_slots() } else { SlotSet::empty() };
+        Reply::Replicated(ack)
     }
 
-    /// Whether this node goes by another ring than `theirs`, or a lease that it granted under another one may still run.
-    pub(crate) fn is_elsewhere(&self, theirs: Fingerprint) -> bool {
-        let (placement, now) = (self.0.ownership.placement(), self.uptime_ms());
-        // A lease under another ring was granted before this ring came into force, which was a moment after `since`. Every copy
-        // gets here, so the cheap check is first.
+    /// Stores a record from another node.
+    pub(crate) fn receive(&self, item: &Item) -> Received {
+        let received = self.local.receive(item, self.clock.uptime_ms());
+        if let Origin::Read { current_at } | Origin::Sync { current_at, .. } = item.origin
+            && received.is_new_key
+        {
+            self.ownership.adopt(item.key.slot(), current_at);
+        }
+        received
+    }
+
+    /// Returns `true` if this node's ring differs from `theirs`, or if this node may still be bound by a
+    /// lease that it granted under a different ring.
+    pub(crate) fn has_ring_mismatch(&self, theirs: Fingerprint) -> bool {
+        let (placement, now) = (self.ownership.placement(), self.clock.uptime_ms());
+        // All leases granted under earlier rings expire within two lease durations of `placement.since`.
+        // After that, skip the lease check, because it takes a lock.
         theirs != placement.ring.fingerprint()
             || now <= placement.since + 2 * Leases::LEASE_MS
-                && self.0.ownership.is_bound_elsewhere(theirs, now)
+                && self.ownership.is_bound_to_other_ring(theirs, now)
     }
 }
 
@@ -378,67 +515,74 @@ mod tests {
     use std::sync::LazyLock;
 
     use super::*;
-    use crate::model::{Clock, Key, Record, SlotSet, Tombstone, UnixMs};
+    use crate::types::{Clock, Key, Record, Tombstone, UnixMs};
 
     fn version(node: &str, at: u64) -> Version {
-        Clock::new(&NodeId::parse(node).unwrap()).stamp(UnixMs(at))
+        Clock::new(&NodeId::parse(node).unwrap()).next_version(UnixMs(at))
     }
 
-    /// A write that "a" has stamped at 100.
-    fn written(judged: Option<Judged>) -> Written<'static> {
+    /// Returns a write whose version was assigned by node "a" at time 100.
+    fn written(evaluation: Option<Evaluation>) -> PendingWrite<'static> {
         static KEY: LazyLock<Key> = LazyLock::new(|| Key::parse("key").unwrap());
-        let record = Record::Tombstone(Tombstone::of_delete(version("a", 100), UptimeMs(1000)));
-        Written::new(0, &KEY, record, judged)
+        let record = Record::Tombstone(Tombstone::for_delete(version("a", 100)));
+        PendingWrite::new(0, &KEY, (record, UptimeMs(0)), evaluation)
     }
 
-    const NOTHING: Evidence =
-        Evidence { is_elsewhere: false, met: None, is_met_known: true, has_leases: true };
+    const CLEAN: Confirmation =
+        Confirmation { ring_mismatch: false, conflict: None, is_conflict_known: true, has_leases: true };
 
     #[test]
-    fn a_plain_write_gives_way_to_a_newer_one_only_if_this_node_may_have_stalled() {
-        let newer = Evidence { met: Some(version("b", 200)), ..NOTHING };
-        let is_lost = |evidence: Evidence| evidence.rules_out(&written(None));
-        assert!(!is_lost(NOTHING) && !is_lost(newer), "both were written at the same time");
-        assert!(is_lost(Evidence { has_leases: false, ..newer }));
-        assert!(is_lost(Evidence { is_met_known: false, ..newer }), "a clock far ahead");
-        assert!(!is_lost(Evidence { met: Some(version("b", 60)), has_leases: false, ..NOTHING }));
-        assert!(is_lost(Evidence { is_elsewhere: true, has_leases: false, ..NOTHING }));
-    }
-
-    #[test]
-    fn a_decision_is_lost_if_an_owner_had_another_version_than_the_one_in_its_view() {
-        let judged = Judged { at: UptimeMs(5), on: Some(version("b", 50)) };
-        let is_lost =
-            |at| Evidence { met: Some(version("b", at)), ..NOTHING }.rules_out(&written(Some(judged)));
-        assert!(!NOTHING.rules_out(&written(Some(judged))));
-        assert!(!is_lost(50), "it was decided on that");
-        assert!(is_lost(60), "an update would be lost");
-        // Two writes of this node may arrive in the other order.
-        assert!(!is_lost(200), "it was decided here, after this one");
-        let newer = Evidence { met: Some(version("b", 200)), ..NOTHING };
-        let is_lost = |evidence: Evidence| evidence.rules_out(&written(Some(judged)));
-        assert!(is_lost(Evidence { is_met_known: false, ..newer }), "it was decided elsewhere");
-        assert!(is_lost(Evidence { has_leases: false, ..newer }));
+    fn newer_version_fails_a_write_only_if_node_may_have_stalled() {
+        let newer = Confirmation { conflict: Some(version("b", 200)), ..CLEAN };
+        let must_not_ack = |ack: Confirmation| ack.invalidates(&written(None));
+        assert!(!must_not_ack(CLEAN) && !must_not_ack(newer), "the writes were concurrent");
+        assert!(must_not_ack(Confirmation { has_leases: false, ..newer }));
+        assert!(
+            must_not_ack(Confirmation { is_conflict_known: false, ..newer }),
+            "the newer version comes from a clock that is far ahead"
+        );
+        assert!(!must_not_ack(Confirmation { conflict: Some(version("b", 60)), has_leases: false, ..CLEAN }));
+        assert!(must_not_ack(Confirmation { ring_mismatch: true, has_leases: false, ..CLEAN }));
     }
 
     #[test]
-    fn copies_go_to_the_other_owners_and_to_members_that_have_not_reported() {
+    fn conditional_write_fails_if_an_owner_had_an_unseen_version() {
+        let evaluation = Evaluation { at: UptimeMs(5), base_version: Some(version("b", 50)) };
+        let must_not_ack = |at| {
+            Confirmation { conflict: Some(version("b", at)), ..CLEAN }.invalidates(&written(Some(evaluation)))
+        };
+        assert!(!CLEAN.invalidates(&written(Some(evaluation))));
+        assert!(!must_not_ack(50), "the condition was evaluated against this version");
+        assert!(must_not_ack(60), "this would be a lost update");
+        // Two writes from this node may arrive out of order.
+        assert!(!must_not_ack(200), "the newer write was committed here, after this one");
+        let newer = Confirmation { conflict: Some(version("b", 200)), ..CLEAN };
+        let must_not_ack = |ack: Confirmation| ack.invalidates(&written(Some(evaluation)));
+        assert!(
+            must_not_ack(Confirmation { is_conflict_known: false, ..newer }),
+            "the newer write was committed on another node"
+        );
+        assert!(must_not_ack(Confirmation { has_leases: false, ..newer }));
+    }
+
+    #[test]
+    fn writes_replicate_to_other_owners_and_unreported_members() {
         let [a, b, c] = ["a", "b", "c"].map(|name| NodeId::parse(name).unwrap());
         let members = [&a, &b, &c].map(|member| (member.clone(), SocketAddr::from(([127, 0, 0, 1], 1))));
         let copies = NonZeroU8::new(2).unwrap();
         let placement = Placement::new(&a, &members.into(), &BTreeMap::new(), copies, UptimeMs(0));
         let keys = (0..).map(|number| Key::parse(format!("key{number}").into_boxed_str()).unwrap());
-        let is_of_a_and_b =
+        let is_owned_by_a_and_b =
             |key: &Key| placement.ring.owns(&a, key.slot()) && placement.ring.owns(&b, key.slot());
-        let key = keys.into_iter().find(is_of_a_and_b).unwrap();
-        let record = Record::Tombstone(Tombstone::of_delete(Clock::new(&a).stamp(UnixMs(1)), UptimeMs(9)));
-        let written = [Written::new(0, &key, record, None)];
-        let told =
+        let key = keys.into_iter().find(is_owned_by_a_and_b).unwrap();
+        let record = Record::Tombstone(Tombstone::for_delete(Clock::new(&a).next_version(UnixMs(1))));
+        let written = [PendingWrite::new(0, &key, (record, UptimeMs(0)), None)];
+        let recipients =
             || targets(&placement, &a, &written).into_iter().map(|(member, _)| member).collect::<Vec<_>>();
-        assert_eq!(told(), [b.clone(), c.clone()], "c may still answer by a former ring");
+        assert_eq!(recipients(), [b.clone(), c.clone()], "c may still serve under the previous ring");
         for member in [&b, &c] {
-            placement.renew(member, SlotSet::empty(), 1000);
+            placement.renew(member, SlotSet::empty(), SlotSet::empty(), 1000);
         }
-        assert_eq!(told(), [b]);
+        assert_eq!(recipients(), [b]);
     }
 }

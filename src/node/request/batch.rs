@@ -1,10 +1,15 @@
-//! Batches: the operations for one primary travel in one frame.
+//! Executes batches of operations. Operations that have the same primary are sent together in one frame.
 //!
-//! An operation that its primary does not complete takes the path of a single operation; see [`super::route`]. Invariant:
-//! operations on one key are done one after another, in the order in which they were given. The values that a batch reads have a
-//! bound, because a few short operations may name long values many times.
+//! If the primary does not complete an operation, the coordinator handles that operation individually; see
+//! [`super::route`]. If an owner may have evicted the keys that it misses, the coordinator asks the other
+//! owners about all of them in one frame each.
+//!
+//! Invariants:
+//! - Operations on the same key run sequentially, in request order.
+//! - The total size of the values that a batch reads is limited. Otherwise a small request could produce a
+//!   huge response.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::iter::once;
 use std::sync::Arc;
 
@@ -13,32 +18,44 @@ use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
 use super::memory::{ReadBudget, value_bytes};
-use super::owner::Served;
-use crate::link::{BATCH_BYTES_MAX, Room, cut};
-use crate::model::{NodeId, Version};
+use super::owner::OwnerResults;
+use crate::link::{BATCH_BYTES_MAX, BatchLimits, into_batches};
 use crate::node::error::{Failure, unexpected};
 use crate::node::message::{Reply, Request, RequestContext};
+use crate::node::repair::low_water;
 use crate::node::{Done, Node, NodeError, Operation, Outcome};
-use crate::runtime::{Now, task};
+use crate::runtime::task;
 use crate::telemetry::{Route, traces};
+use crate::types::{NodeId, Version};
 
-/// The most operations that one batch may have.
+/// The maximum number of operations in a batch.
 pub const BATCH_OPERATIONS_MAX: usize = 1000;
-/// How many operations of one batch may be completed one by one at a time.
+/// The maximum number of single-operation retries that a batch runs concurrently for each primary.
 const FAILOVERS_MAX: usize = 64;
 
-/// The most that one frame carries of a batch.
-const ROOM: Room = Room { items: usize::MAX, value_bytes: BATCH_BYTES_MAX };
+/// The size limits of one batch frame.
+const FRAME_LIMITS: BatchLimits = BatchLimits { items: usize::MAX, value_bytes: BATCH_BYTES_MAX };
 
-/// The index of an operation, the version that it had, and its outcome at the primary.
-type Answered = (usize, Version, Result<Outcome, Failure>);
+/// An operation's index, its assigned version, and its result at the primary.
+type PrimaryResult = (usize, Version, Result<Outcome, Failure>);
+
+/// The index of a read that missed, the owner that served it, and the version that this owner has evicted, if
+/// known. Another owner may still have the key.
+type Miss = (usize, NodeId, Option<Version>);
+
+/// The results of some operations of a batch, each with its index.
+#[derive(Default)]
+struct Results {
+    done: Vec<(usize, Result<Done, NodeError>)>,
+    misses: Vec<Miss>,
+}
 
 impl Node {
-    /// Does many operations. Those for one primary travel together, and those on one key are done one after another. The results
-    /// are in the order of the operations.
+    /// Executes a batch and returns the results in request order. Operations that share a primary are sent
+    /// together, and operations on the same key run sequentially.
     ///
     /// # Errors
-    /// [`NodeError::Joining`]; nothing was done then.
+    /// [`NodeError::Joining`] if the node has not been admitted. No operation was executed.
     pub async fn perform_all(
         &self,
         operations: &Arc<Vec<Operation>>,
@@ -46,88 +63,146 @@ impl Node {
     ) -> Result<Vec<Result<Done, NodeError>>, NodeError> {
         let deadline = self.deadline();
         self.check_admitted(deadline).await?;
-        let (ring, now) = (self.ring(), self.now());
+        let (ring, now) = (self.ring(), self.clock.now());
         let mut results: Vec<Option<Result<Done, NodeError>>> = vec![None; operations.len()];
         let mut groups: BTreeMap<&NodeId, Vec<usize>> = BTreeMap::new();
-        let mut chains: Vec<Vec<usize>> = Vec::new();
+        let (mut chains, mut misses): (Vec<Vec<usize>>, Vec<Miss>) = Default::default();
         for same_key in
-            by_key(operations).chunk_by(|one, next| operations[*one].key() == operations[*next].key())
+            by_key(operations).chunk_by(|left, next| operations[*left].key() == operations[*next].key())
         {
-            let is_alone = |index: &usize| {
+            let needs_own_request = |index: &usize| {
                 let operation = &operations[*index];
-                // The answer to an edit cannot be asked for again if a frame has no room for it.
-                operation.shows_entry() || operation.is_write() && same_key.len() > 1
+                // Send a read-modify-write in its own request if it returns a value. The value might not fit
+                // in a batch's reply frame, and the operation cannot be repeated to fetch the value again.
+                operation.returns_entry() || operation.is_write() && same_key.len() > 1
             };
-            if same_key.iter().any(is_alone) {
+            if same_key.iter().any(needs_own_request) {
                 chains.push(same_key.to_vec());
                 continue;
             }
             for &index in same_key {
                 if operations[index].is_conditional()
-                    && let Err(error) = self.check_quorum(&ring)
+                    && let Err(error) = self.lifecycle.quorum.check(&ring)
                 {
                     results[index] = Some(Err(error));
                     continue;
                 }
-                // Most reads of this node's own keys are done here and now: a task and its future cost more than the read.
-                results[index] = self.read_at_once(&operations[index], read, now);
-                if results[index].is_none()
-                    && let Some(primary) = ring.primary(operations[index].key().slot())
-                {
-                    groups.entry(primary).or_default().push(index);
+                // Serve local reads inline where possible, because spawning a task costs more than the read.
+                let operation = &operations[index];
+                match self.read_locally(operation, now, |found| read.try_hold(value_bytes(found))) {
+                    Some(Outcome::Miss(evicted)) => misses.push((index, self.id().clone(), evicted)),
+                    Some(found) => results[index] = Some(read.count(Done::at(self.id(), found))),
+                    None => {
+                        if let Some(primary) = ring.primary(operation.key().slot()) {
+                            groups.entry(primary).or_default().push(index);
+                        }
+                    }
                 }
             }
         }
         let context = RequestContext::new(ring.fingerprint(), Version::new(0, 0));
-        let mut under_way = tokio::task::JoinSet::new();
-        // The last group needs no task of its own.
+        let mut in_flight = tokio::task::JoinSet::new();
+        // Run the last group on the current task to avoid one spawn.
         let last = groups.pop_last();
         for (primary, indexes) in groups {
             let (node, operations, primary) = (self.clone(), operations.clone(), primary.clone());
             let read = read.clone();
-            under_way.spawn(task(traces::go_on(async move {
+            in_flight.spawn(task(traces::in_current_span(async move {
                 node.perform_group(&primary, &operations, &indexes, &read, context, deadline).await
             })));
         }
         for chain in chains {
             let (node, operations, read) = (self.clone(), operations.clone(), read.clone());
-            under_way.spawn(task(traces::go_on(async move {
+            in_flight.spawn(task(traces::in_current_span(async move {
                 let mut done = Vec::with_capacity(chain.len());
                 for index in chain {
                     let operation = &operations[index];
-                    done.push((index, read.bounded(operation, node.perform_by(operation, deadline)).await));
+                    done.push((
+                        index,
+                        read.bounded(operation, node.perform_with_deadline(operation, deadline)).await,
+                    ));
                 }
-                done
+                Results { done, misses: Vec::new() }
             })));
         }
-        let mut keep =
-            |done: Vec<_>| done.into_iter().for_each(|(index, done): (usize, _)| results[index] = Some(done));
+        let mut store_results = |group: Results| {
+            group.done.into_iter().for_each(|(index, done)| results[index] = Some(done));
+            misses.extend(group.misses);
+        };
         if let Some((primary, indexes)) = last {
-            keep(Box::pin(self.perform_group(primary, operations, &indexes, read, context, deadline)).await);
+            store_results(
+                Box::pin(self.perform_group(primary, operations, &indexes, read, context, deadline)).await,
+            );
         }
-        while let Some(group) = under_way.join_next().await {
-            keep(group.unwrap_or_default());
+        while let Some(group) = in_flight.join_next().await {
+            store_results(group.unwrap_or_default());
         }
-        // An operation has no result only if its task panicked, and the panic was reported.
-        let failed =
-            || Err(NodeError::ForwardFailed("this node failed at the operation; see its log".into()));
+        if !misses.is_empty() {
+            for (index, done) in
+                Box::pin(self.confirm_misses(operations, misses, read, context, deadline)).await
+            {
+                results[index] = Some(done);
+            }
+        }
+        // An operation has no result only if its task panicked, and that panic has been logged.
+        let failed = || {
+            Err(NodeError::ForwardFailed(
+                "internal error while executing the operation; see the node's log".into(),
+            ))
+        };
         Ok(results.into_iter().map(|result| result.unwrap_or_else(failed)).collect())
     }
 
-    /// Reads from this node's own store if that is all there is to do: the node may answer alone, it knows what became of the key,
-    /// and there is memory for the value.
-    fn read_at_once(
+    /// Asks the other owners whether they have the keys that one owner missed, with one request per owner.
+    /// Returns each result with its operation's index.
+    async fn confirm_misses(
         &self,
-        operation: &Operation,
+        operations: &[Operation],
+        misses: Vec<Miss>,
         read: &ReadBudget,
-        now: Now,
-    ) -> Option<Result<Done, NodeError>> {
-        let take = |found: &Outcome| !matches!(found, Outcome::Miss(_)) && read.try_hold(value_bytes(found));
-        self.read_by_leases(operation, now, take).map(|found| read.count(Done::at(self.id(), found)))
+        context: RequestContext,
+        deadline: Instant,
+    ) -> Vec<(usize, Result<Done, NodeError>)> {
+        let ring = self.ring();
+        let mut by_owner = vec![Vec::new(); ring.members().len()];
+        for (index, holder, _) in &misses {
+            let owners =
+                ring.owner_indices(operations[*index].key().slot()).iter().map(|owner| usize::from(*owner));
+            owners
+                .filter(|owner| ring.members()[*owner] != *holder)
+                .for_each(|owner| by_owner[owner].push(*index));
+        }
+        let frames = ring.members().iter().zip(by_owner).flat_map(|(owner, indexes)| {
+            let frames = into_batches(indexes, FRAME_LIMITS, |index| operations[*index].weight());
+            frames.into_iter().map(move |frame| (owner, frame))
+        });
+        let asked = join_all(frames.map(async |(owner, frame)| {
+            let keys = frame.iter().map(|index| operations[*index].key().clone()).collect();
+            // As for a single read, the miss stands if another owner does not respond.
+            let held = low_water::ask_held(self, owner, keys, None, deadline).await.unwrap_or_default();
+            held.into_iter().filter_map(move |(position, _)| frame.get(position as usize).copied())
+        }));
+        let elsewhere: BTreeSet<usize> = asked.await.into_iter().flatten().collect();
+        let (mut results, mut fetched) = (Vec::with_capacity(misses.len()), Vec::new());
+        for (index, node_id, evicted) in misses {
+            match elsewhere.contains(&index) {
+                true => fetched.push((index, node_id, evicted)),
+                false => results.push((index, Ok(Done { outcome: Outcome::Miss(None), node_id }))),
+            }
+        }
+        let fetched = fetched.into_iter().map(async |(index, holder, evicted)| {
+            let (operation, miss) = (&operations[index], Ok(Outcome::Miss(evicted)));
+            let completed = self.complete(operation, miss, &holder, Route::Forwarded, context, deadline);
+            (index, read.bounded(operation, completed).await)
+        });
+        if fetched.len() > 0 {
+            results.extend(stream::iter(fetched).buffered(FAILOVERS_MAX).collect::<Vec<_>>().await);
+        }
+        results
     }
 
-    /// Has a primary do its operations together. Operations that it does not complete take the path of a single operation.
-    /// Returns each result with its index.
+    /// Executes a group of operations on their primary, and falls back to individual requests for any that
+    /// the primary does not complete.
     async fn perform_group(
         &self,
         primary: &NodeId,
@@ -136,31 +211,32 @@ impl Node {
         read: &ReadBudget,
         context: RequestContext,
         deadline: Instant,
-    ) -> Vec<(usize, Result<Done, NodeError>)> {
+    ) -> Results {
         let outcomes = if primary == self.id() {
-            // In a box, because it is most of this future.
+            // Box the `serve_group` future, because it would otherwise make the enclosing future much larger.
             Box::pin(self.serve_group(operations, indexes, read, context, deadline)).await
         } else {
             let frames = frames(operations, indexes);
-            let ask = |frame| self.forward_frame(primary, frame, read, context, deadline);
+            let send = |frame| self.forward_frame(primary, frame, read, context, deadline);
             match &frames[..] {
-                [only] => ask(only).await,
+                [only] => send(only).await,
                 several => {
-                    join_all(several.iter().map(|frame| ask(frame))).await.into_iter().flatten().collect()
+                    join_all(several.iter().map(|frame| send(frame))).await.into_iter().flatten().collect()
                 }
             }
         };
-        // This answer completes most operations. A future takes three kilobytes, so only the others get one.
-        let (mut results, mut open) = (Vec::with_capacity(indexes.len()), Vec::new());
+        // Call `complete` only for the operations that the primary did not finish, because each call creates
+        // a 3 KB future.
+        let (mut results, mut misses, mut incomplete) =
+            (Vec::with_capacity(indexes.len()), Vec::new(), Vec::new());
         for (index, version, outcome) in outcomes {
             match outcome {
-                Ok(outcome) if !matches!(outcome, Outcome::Miss(_)) => {
-                    results.push((index, read.count(Done::at(primary, outcome))));
-                }
-                outcome => open.push((index, version, outcome)),
+                Ok(Outcome::Miss(evicted)) => misses.push((index, primary.clone(), evicted)),
+                Ok(outcome) => results.push((index, read.count(Done::at(primary, outcome)))),
+                outcome => incomplete.push((index, version, outcome)),
             }
         }
-        let completing = open.into_iter().map(async |(index, version, outcome)| {
+        let completing = incomplete.into_iter().map(async |(index, version, outcome)| {
             let (operation, context): (&Operation, _) =
                 (&operations[index], RequestContext { version, ..context });
             let completed = self.complete(operation, outcome, primary, Route::Forwarded, context, deadline);
@@ -169,10 +245,10 @@ impl Node {
         if completing.len() > 0 {
             results.extend(stream::iter(completing).buffered(FAILOVERS_MAX).collect::<Vec<_>>().await);
         }
-        results
+        Results { done: results, misses }
     }
 
-    /// Does operations as the primary of their keys.
+    /// Executes operations locally, as the primary of their keys.
     async fn serve_group(
         &self,
         operations: &[Operation],
@@ -180,16 +256,16 @@ impl Node {
         read: &ReadBudget,
         context: RequestContext,
         deadline: Instant,
-    ) -> Vec<Answered> {
-        let [reads, writes] = apart(operations, indexes);
-        let context = RequestContext { version: self.stamp(writes.len()), ..context };
-        let serve = |some: &[usize]| {
-            let own = some.iter().enumerate();
+    ) -> Vec<PrimaryResult> {
+        let [reads, writes] = partition_by_kind(operations, indexes);
+        let context = RequestContext { version: self.next_versions(writes.len()), ..context };
+        let serve = |subset: &[usize]| {
+            let own = subset.iter().enumerate();
             let own: Vec<_> =
-                own.map(|(place, &index)| (context.version.nth(place), &operations[index])).collect();
+                own.map(|(offset, &index)| (context.version.nth(offset), &operations[index])).collect();
             async move { self.serve_all(&own, context, deadline).await }
         };
-        let bytes = |found: &Served| found.iter().flatten().map(value_bytes).sum();
+        let bytes = |found: &OwnerResults| found.iter().flatten().map(value_bytes).sum();
         let (written, found) = tokio::join!(serve(&writes), read.within(|| serve(&reads), bytes));
         let found = match found {
             Ok(found) => found.into_iter().map(|outcome| outcome.map_err(Failure::from)).collect(),
@@ -197,12 +273,12 @@ impl Node {
         };
         let written = written.into_iter().map(|outcome| outcome.map_err(Failure::from));
         context
-            .answered(writes.into_iter().zip(written))
-            .chain(context.answered(reads.into_iter().zip(found)))
+            .with_versions(writes.into_iter().zip(written))
+            .chain(context.with_versions(reads.into_iter().zip(found)))
             .collect()
     }
 
-    /// Has a primary do the operations of one frame.
+    /// Forwards one frame of operations to their primary.
     async fn forward_frame(
         &self,
         primary: &NodeId,
@@ -210,66 +286,76 @@ impl Node {
         read: &ReadBudget,
         context: RequestContext,
         deadline: Instant,
-    ) -> Vec<Answered> {
+    ) -> Vec<PrimaryResult> {
         let writes = frame.iter().filter(|(_, operation)| operation.is_write()).count();
-        let context = RequestContext { version: self.stamp(writes), ..context };
+        let context = RequestContext { version: self.next_versions(writes), ..context };
         let mut operations = frame.iter().map(|(_, operation)| (*operation).clone());
         let Some(first) = operations.next() else { return Vec::new() };
-        let request = Request::Do { first, more: operations.collect(), context };
-        let ask = async || match self.call(primary, &request, deadline).await? {
-            Reply::Done(first, more) if more.len() + 1 == frame.len() => Ok((first, more)),
+        let request = Request::Execute { first, more: operations.collect(), context };
+        let send = async || match self.call(primary, &request, deadline).await? {
+            Reply::Executed(first, more) if more.len() + 1 == frame.len() => Ok((first, more)),
             Reply::Refused(refusal) => Err(refusal.into()),
             other => Err(Failure::Permanent(unexpected(primary, &other))),
         };
-        // Only reads bring values back, so no write is repeated for lack of memory.
+        // If there is not enough memory for the returned values, `read.within` waits for memory and then
+        // resends the frame. Resending never repeats a write, because a frame that contains writes returns no
+        // values.
         let bytes = |done: &Result<(_, Vec<_>), _>| {
             done.iter().flat_map(|(first, more)| once(first).chain(more)).flatten().map(value_bytes).sum()
         };
-        let done = read.within(ask, bytes).await.unwrap_or_else(|error| Err(Failure::Permanent(error)));
+        let done = read.within(send, bytes).await.unwrap_or_else(|error| Err(Failure::Permanent(error)));
         let indexes = frame.iter().map(|(index, _)| *index);
         match done {
             Ok((first, more)) => {
                 let outcomes = once(first).chain(more).map(|outcome| outcome.map_err(Failure::from));
-                context.answered(indexes.zip(outcomes)).collect()
+                context.with_versions(indexes.zip(outcomes)).collect()
             }
-            Err(failure) => context.answered(indexes.map(|index| (index, Err(failure.clone())))).collect(),
+            Err(failure) => {
+                context.with_versions(indexes.map(|index| (index, Err(failure.clone())))).collect()
+            }
         }
     }
 }
 
 impl RequestContext {
-    /// Adds to the outcomes of one frame, which are in its order, the versions that its operations had.
-    fn answered(
+    /// Adds each operation's version to its outcome. `outcomes` must be in the same order as the operations
+    /// in the frame.
+    fn with_versions(
         self,
         outcomes: impl Iterator<Item = (usize, Result<Outcome, Failure>)>,
-    ) -> impl Iterator<Item = Answered> {
-        outcomes.enumerate().map(move |(place, (index, outcome))| (index, self.version.nth(place), outcome))
+    ) -> impl Iterator<Item = PrimaryResult> {
+        outcomes.enumerate().map(move |(offset, (index, outcome))| (index, self.version.nth(offset), outcome))
     }
 }
 
-/// The indexes of operations, those on one key side by side and in their order.
+/// Returns the indexes of `operations`, sorted so that operations on the same key are adjacent and remain in
+/// request order, if any of them is a write.
 fn by_key(operations: &[Operation]) -> Vec<usize> {
     let mut indexes: Vec<usize> = (0..operations.len()).collect();
+    // The order of reads does not matter.
+    if !operations.iter().any(Operation::is_write) {
+        return indexes;
+    }
     let key = |index: &usize| operations[*index].key();
-    // The slot decides most comparisons.
-    indexes.sort_by(|one, other| {
-        key(one).slot().cmp(&key(other).slot()).then_with(|| key(one).as_bytes().cmp(key(other).as_bytes()))
+    // Compare slots before keys, because slots are cheaper to compare and usually differ.
+    indexes.sort_by(|left, other| {
+        key(left).slot().cmp(&key(other).slot()).then_with(|| key(left).as_bytes().cmp(key(other).as_bytes()))
     });
     indexes
 }
 
-/// Packs operations into frames, each with its index. Reads and writes go in separate frames: a read is repeated if its answer is too
-/// long, and a write must not be done twice.
+/// Packs operations and their indexes into frames. Reads and writes go in separate frames, because a frame of
+/// reads may be resent, whereas writes must not be applied twice.
 pub(crate) fn frames<'a>(operations: &'a [Operation], indexes: &[usize]) -> Vec<Vec<(usize, &'a Operation)>> {
-    let frames = apart(operations, indexes).into_iter().flat_map(|some| {
-        let some = some.into_iter().map(|index| (index, &operations[index]));
-        cut(some, ROOM, |(_, operation)| operation.weight())
+    let frames = partition_by_kind(operations, indexes).into_iter().flat_map(|subset| {
+        let subset = subset.into_iter().map(|index| (index, &operations[index]));
+        into_batches(subset, FRAME_LIMITS, |(_, operation)| operation.weight())
     });
     frames.collect()
 }
 
-/// Splits indexes into those of reads and those of writes.
-fn apart(operations: &[Operation], indexes: &[usize]) -> [Vec<usize>; 2] {
+/// Partitions the indexes into reads and writes.
+fn partition_by_kind(operations: &[Operation], indexes: &[usize]) -> [Vec<usize>; 2] {
     let is_read = |index: &usize| matches!(operations[*index], Operation::Get(_));
     let (reads, writes) = indexes.iter().partition(|index| is_read(index));
     [reads, writes]

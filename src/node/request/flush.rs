@@ -1,167 +1,155 @@
-//! Flushes: one version below which all keys of a scope are gone, at all members.
+//! Flush: deletes all keys in a scope from every member. A flush sets a *flush version*, and any record in
+//! the scope with a lower version counts as deleted.
 //!
-//! A flush takes two rounds. In the first, each member stops deciding conditions and edits in the scope, and names the greatest
-//! version that it has had. The second brings a version above all of those. Without the stop, an increment or a new time to live
-//! could carry an old value above that version. A node that is no member now gets the flush with its first lease; see
-//! `leases::lease`. Invariant: a flush is acknowledged only if all members of one complete placement have done both rounds, so no
-//! other node can decide an edit or answer a read alone.
+//! A flush has two rounds:
+//! 1. Each member adds a barrier that blocks conditional writes and read-modify-writes in the scope. The
+//!    member then returns the greatest version that it has stored.
+//! 2. The coordinator distributes a flush version that is greater than all of the returned versions.
+//!
+//! Without the barrier, an increment or a TTL update could rewrite an old value with a version greater than
+//! the flush version, and the value would survive the flush.
+//!
+//! A node that joins later receives the flush with its first lease; see `leases::lease`.
+//!
+//! Invariant: a flush is acknowledged only after every member has executed both rounds and the placement is
+//! complete (all members have sent a sync report or timed out). From then on, a node that missed the flush
+//! can neither commit a read-modify-write nor serve a read locally.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::route::Pauses;
-use crate::model::{Basis, Fingerprint, Flush, Flushes, Key, NodeId, Scope, UptimeMs, Version, is_planted};
+use super::barrier::BARRIER_MS;
+use super::message::FlushRound;
+use super::route::Backoff;
 use crate::node::message::{Reply, Request};
+use crate::node::recent::BaseVersion;
 use crate::node::{Node, NodeError};
+use crate::ring::Fingerprint;
+use crate::types::{Flush, Flushes, NodeId, Scope, Version, is_injected};
 
-/// How long a round waits for a member.
-const ROUND: Duration = Duration::from_millis(400);
-/// How long a member decides nothing in the scope if the second round does not come. Both rounds end within this time.
-const HELD_MS: u64 = 1000;
-
-/// One round of a flush.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct FlushRound {
-    /// Tells the flush from others that are under way.
-    id: Version,
-    /// A round without scopes ends the stop of a flush that is given up.
-    scopes: Vec<Scope>,
-    /// The version of the flush. The first round has none.
-    version: Option<Version>,
-}
-
-/// The flushes between their two rounds, each with the time at which it is given up.
-#[derive(Debug, Default)]
-pub(crate) struct Holds(Mutex<Vec<(FlushRound, UptimeMs)>>);
-
-impl Holds {
-    fn scopes(&self, now: UptimeMs) -> BTreeSet<Scope> {
-        let holds = self.0.lock();
-        holds.iter().filter(|(_, until)| now < *until).flat_map(|(round, _)| round.scopes.clone()).collect()
-    }
-
-    /// Whether nothing may be decided about the key now.
-    pub(crate) fn cover(&self, key: &Key, now: UptimeMs) -> bool {
-        let holds = self.0.lock();
-        let running = holds.iter().filter(|(_, until)| now < *until);
-        running.flat_map(|(round, _)| &round.scopes).any(|scope| scope.covers(key.as_bytes()))
-    }
-}
+/// How long the coordinator waits for a member's response in each round of a flush.
+const ROUND_TIMEOUT: Duration = Duration::from_millis(400);
 
 impl Node {
-    /// Removes all keys of these scopes that were written before, at all nodes. The time does not depend on the number of keys.
+    /// Deletes all previously written keys in these scopes, on all nodes. The time taken does not depend on
+    /// the number of keys.
     ///
     /// # Errors
-    /// [`NodeError::Joining`], [`NodeError::TooLarge`], [`NodeError::TooManyFlushes`] and [`NodeError::Undecided`] if nothing was
-    /// done, and [`NodeError::ForwardFailed`] if some nodes may have the flush. It then reaches all of them.
+    /// [`NodeError::Joining`], [`NodeError::TooLarge`], [`NodeError::TooManyFlushes`] or
+    /// [`NodeError::Undecided`] if nothing was flushed. [`NodeError::ForwardFailed`] if some nodes may have
+    /// applied the flush. If any node did, the flush eventually spreads to all nodes.
     pub async fn flush(&self, scopes: Vec<Scope>) -> Result<(), NodeError> {
         let deadline = self.deadline();
         self.check_admitted(deadline).await?;
-        self.check_room(&scopes)?;
-        let (mut pauses, mut may_be_done) = (Pauses::until(deadline), false);
+        self.check_flush_capacity(&scopes)?;
+        let (mut backoff, mut may_be_applied) = (Backoff::until(deadline), false);
         loop {
-            if !may_be_done {
-                self.check_quorum(&self.ring())?;
+            if !may_be_applied {
+                self.lifecycle.quorum.check(&self.ring())?;
             }
-            let (began, id) = (self.uptime_ms(), self.stamp(1));
-            let hold = FlushRound { id, scopes: scopes.clone(), version: None };
-            let newest = self.ask_all(hold.clone(), deadline).await;
-            // All flushes that have come as far are among this node's holds by now.
-            let room = self.check_room(&scopes);
-            if let (Some(newest), Ok(())) = (newest, &room) {
-                let commit = FlushRound { version: Some(self.stamp_after(newest)), ..hold };
-                may_be_done = true;
-                if self.ask_all(commit, deadline).await.is_some() && self.uptime_ms() < began + HELD_MS {
+            let (started, id) = (self.clock.uptime_ms(), self.next_versions(1));
+            let prepare = FlushRound { id, scopes: scopes.clone(), version: None };
+            let newest = self.broadcast_round(prepare.clone(), deadline).await;
+            // Check the capacity again. A flush counts toward the limit once it completes its first round,
+            // and other flushes may have done so since the first check.
+            let capacity = self.check_flush_capacity(&scopes);
+            if let (Some(newest), Ok(())) = (newest, &capacity) {
+                let commit = FlushRound { version: Some(self.next_version_after(newest)), ..prepare };
+                may_be_applied = true;
+                if self.broadcast_round(commit, deadline).await.is_some()
+                    && self.clock.uptime_ms() < started + BARRIER_MS
+                {
                     return Ok(());
                 }
             } else {
-                // Edits need not wait for a flush that does not come.
-                self.ask_all(FlushRound { scopes: Vec::new(), ..hold }, deadline).await;
+                // Abort this attempt and remove its barrier on every node, so that blocked writes can
+                // proceed.
+                self.broadcast_round(FlushRound { scopes: Vec::new(), ..prepare }, deadline).await;
             }
-            if room.is_err() || !pauses.next().await {
-                let undecided = || NodeError::Undecided("not all members answer; nothing was flushed".into());
-                return Err(if may_be_done {
+            if capacity.is_err() || !backoff.wait().await {
+                let undecided =
+                    || NodeError::Undecided("not all members responded; nothing was flushed".into());
+                return Err(if may_be_applied {
                     NodeError::ForwardFailed(
-                        "the flush may have been done; not all members confirmed it".into(),
+                        "the flush may have been applied, but not all members confirmed it".into(),
                     )
                 } else {
-                    room.err().unwrap_or_else(undecided)
+                    capacity.err().unwrap_or_else(undecided)
                 });
             }
         }
     }
 
-    /// Checks that the nodes can remember a flush of these scopes, and those that are under way.
-    fn check_room(&self, scopes: &[Scope]) -> Result<(), NodeError> {
-        let (bytes, most) =
+    /// Checks that the store can track a flush of `scopes` in addition to the flushes already in progress.
+    fn check_flush_capacity(&self, scopes: &[Scope]) -> Result<(), NodeError> {
+        let (bytes, limit) =
             (scopes.iter().map(|scope| scope.prefix().len()).max(), Flushes::PREFIX_BYTES_MAX);
-        if let Some(bytes) = bytes.filter(|bytes| *bytes > most) {
-            return Err(NodeError::TooLarge(format!(
-                "the prefix has {bytes} bytes, at most {most} are accepted"
-            )));
+        if let Some(bytes) = bytes.filter(|bytes| *bytes > limit) {
+            return Err(NodeError::TooLarge(format!("prefix too long: {bytes} bytes (limit {limit})")));
         }
-        let mut all = self.0.local.holds.scopes(self.uptime_ms());
+        let mut all = self.local.flush_barriers.scopes(self.clock.uptime_ms());
         all.extend(scopes.iter().cloned());
-        let has_room = self.0.local.store.flushes().has_room_for(&Vec::from_iter(all));
-        has_room.then_some(()).ok_or(NodeError::TooManyFlushes)
+        let has_capacity = self.local.store.flushes().has_capacity_for(&Vec::from_iter(all));
+        has_capacity.then_some(()).ok_or(NodeError::TooManyFlushes)
     }
 
-    /// Has all nodes that may hold records do a round. Returns the greatest version that they have had, or none if a node that has
-    /// not taken part may act alone.
-    async fn ask_all(&self, round: FlushRound, deadline: Instant) -> Option<Version> {
-        let placement = self.0.ownership.placement_full();
+    /// Runs one flush round on every node that may hold records, and returns the greatest version stored on
+    /// any of them. Returns `None` if the ring has no quorum, or if any node that fails to confirm the round
+    /// could still serve keys locally.
+    async fn broadcast_round(&self, round: FlushRound, deadline: Instant) -> Option<Version> {
+        let placement = self.ownership.placement_full();
         let (ring, mut greatest) = (placement.ring.fingerprint(), round.id);
-        let (request, deadline) = (Request::Flush(ring, round.clone()), deadline.min(Instant::now() + ROUND));
-        let ask = async |member: &NodeId| {
+        let (request, deadline) =
+            (Request::Flush(ring, round.clone()), deadline.min(Instant::now() + ROUND_TIMEOUT));
+        let send = async |member: &NodeId| {
             if member == self.id() {
-                return Some(self.take_flush(ring, round.clone()));
+                return Some(self.handle_flush_round(ring, round.clone()));
             }
             self.call(member, &request, deadline).await.ok()
         };
         let members: BTreeSet<&NodeId> = placement.addresses.keys().chain([self.id()]).collect();
-        let replies = join_all(members.iter().copied().map(ask)).await;
+        let replies = join_all(members.iter().copied().map(send)).await;
         for (member, reply) in members.into_iter().zip(replies) {
             match reply {
-                Some(Reply::Flushed { newest, is_elsewhere })
-                    if !is_elsewhere || !placement.is_member(member) =>
+                Some(Reply::Flushed { newest, ring_mismatch })
+                    if !ring_mismatch || !placement.is_member(member) =>
                 {
                     greatest = greatest.max(newest.unwrap_or(greatest));
                 }
-                // A node outside a complete ring has no read leases.
-                _ if !placement.is_member(member) || is_planted("flush-without-all") => {}
+                // Ignore failures on nodes outside the ring. This is safe because the round succeeds only if
+                // the placement is complete (checked below). By then, those nodes hold no read leases, so
+                // they cannot serve flushed keys locally.
+                _ if !placement.is_member(member) || is_injected("flush-without-all") => {}
                 _ => return None,
             }
         }
-        (placement.is_complete() && self.check_quorum(&placement.ring).is_ok()).then_some(greatest)
+        (placement.is_complete() && self.lifecycle.quorum.check(&placement.ring).is_ok()).then_some(greatest)
     }
 
-    /// Does a round of a flush whose coordinator goes by the ring `theirs`.
-    pub(crate) fn take_flush(&self, theirs: Fingerprint, round: FlushRound) -> Reply {
-        let (local, now) = (&self.0.local, self.uptime_ms());
+    /// Executes one round of a flush on this node. `theirs` is the fingerprint of the coordinator's ring.
+    pub(crate) fn handle_flush_round(&self, theirs: Fingerprint, round: FlushRound) -> Reply {
+        let (local, now) = (&self.local, self.clock.uptime_ms());
         if let Some(version) = round.version {
-            local.recent.note(version, Basis::Anything, now);
+            local.recent.record_write(version, BaseVersion::Unconditional, now);
             let flush = |scope: &Scope| Flush::new(scope.clone(), version, now);
-            self.learn_flushes(&round.scopes.iter().map(flush).collect::<Vec<_>>());
+            self.merge_flushes(&round.scopes.iter().map(flush).collect::<Vec<_>>());
         }
-        let mut holds = local.holds.0.lock();
-        holds.retain(|(held, until)| held.id != round.id && now < *until);
-        holds.extend((round.version.is_none() && !round.scopes.is_empty()).then_some((round, now + HELD_MS)));
-        // A decision looks at the holds under the lock of its shard. So it has either stored its record by the next line, or will not.
-        drop(holds);
-        Reply::Flushed { newest: local.store.newest(), is_elsewhere: self.is_elsewhere(theirs) }
+        local.flush_barriers.update(round, now);
+        // Add the barrier before reading `newest`. A conditional write checks the barriers while it holds its
+        // shard's lock. A concurrent write therefore either sees the barrier and is blocked, or finishes
+        // first and is included in `newest`.
+        Reply::Flushed { newest: local.store.newest(), ring_mismatch: self.has_ring_mismatch(theirs) }
     }
 
-    /// Takes flushes that this node may not have yet.
-    pub(crate) fn learn_flushes(&self, flushes: &[Flush]) {
-        let local = &self.0.local;
-        local.store.flush(flushes, self.uptime_ms());
+    /// Merges `flushes` into the local store and advances the version clock to the newest flush.
+    pub(crate) fn merge_flushes(&self, flushes: &[Flush]) {
+        let local = &self.local;
+        local.store.flush(flushes, self.clock.uptime_ms());
         if let Some(newest) = local.store.flushes().newest() {
-            local.observe(newest.time(), self.wall());
+            local.observe(newest.time(), self.clock.wall());
         }
     }
 }

@@ -1,6 +1,8 @@
-//! Bounds the values that one batch reads, because a few short operations may name long values many times.
+//! Limits the total size of the values that one batch reads. Without this limit, a small request could
+//! produce a huge response.
 //!
-//! Invariant: the values that a batch has read count as memory until its answer is sent.
+//! Invariant: the values that a batch has read count against the memory budget until the batch's response is
+//! sent.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,58 +13,64 @@ use tokio::sync::Semaphore;
 use super::route::Routed;
 use crate::link::BATCH_BYTES_MAX;
 use crate::node::{Done, Node, NodeError, Operation, Outcome};
-use crate::runtime::{Held, Memory};
+use crate::runtime::{MemoryBudget, MemoryPermit};
 
-/// How many reads of one batch may be done one by one at a time.
-const READING_MAX: usize = 16;
+/// The concurrency limit, per batch, for reads that are executed as individual requests.
+const CONCURRENT_READS_MAX: usize = 16;
 
-/// Every batch may read this many bytes, however small the store is.
-const READ_BYTES_LEAST: usize = 4 << 20;
+/// The minimum value of [`ReadBudget::bytes_max`]. A batch may read this many bytes even if the store is
+/// small.
+const READ_BYTES_MIN: usize = 4 << 20;
 
-/// The bound on what one batch reads, and the memory that it holds for that until this is dropped.
+/// Tracks how many bytes one batch has read, and holds the memory reserved for those values. Dropping the
+/// budget releases the memory.
 pub struct ReadBudget {
-    memory: Arc<Memory>,
-    held: Mutex<Held>,
+    memory: Arc<MemoryBudget>,
+    held: Mutex<MemoryPermit>,
     bytes_max: usize,
-    /// The bytes of the values that were read so far.
+    /// The total size of the values read so far.
     bytes: AtomicUsize,
-    /// Limits the reads under way, because their bytes are not counted yet.
-    under_way: Semaphore,
+    /// Limits the number of concurrent reads. A read is added to `bytes` only when it completes, so without
+    /// this limit the batch could overshoot `bytes_max` by a large amount.
+    in_flight: Semaphore,
 }
 
 impl ReadBudget {
-    /// The most bytes that the values read by a batch may have together.
+    /// The maximum total size of the values that a batch may read, in bytes.
     #[must_use]
     pub fn bytes_max(&self) -> usize {
         self.bytes_max
     }
 
-    /// Counts `bytes` more. If there is no room, this waits a moment until other values free some.
+    /// Reserves an additional `bytes` bytes of memory. If not enough is available, waits briefly for other
+    /// requests to release memory.
     ///
     /// # Errors
-    /// The errors of [`Memory::hold`].
+    /// Returns an error if [`MemoryBudget::reserve`] fails.
     pub async fn hold(&self, bytes: usize) -> Result<(), NodeError> {
         if !self.try_hold(bytes) {
-            let more = self.memory.hold(bytes).await?;
+            let more = self.memory.reserve(bytes).await?;
             self.held.lock().merge(more);
         }
         Ok(())
     }
 
-    /// Counts `bytes` more if there is room now.
+    /// Reserves an additional `bytes` bytes of memory without waiting. Returns `false` if not enough is
+    /// available.
     pub(crate) fn try_hold(&self, bytes: usize) -> bool {
         let mut held = self.held.lock();
-        held.is_unbounded() || self.memory.try_hold(bytes).map(|more| held.merge(more)).is_some()
+        held.is_unbounded() || self.memory.try_reserve(bytes).map(|more| held.merge(more)).is_some()
     }
 
-    /// Hands over the memory for `bytes`, and frees the rest.
+    /// Transfers `bytes` bytes of the reserved memory to the caller and releases the rest.
     #[must_use]
-    pub fn keep(&self, bytes: usize) -> Held {
-        std::mem::take(&mut *self.held.lock()).shrunk_to(bytes)
+    pub fn keep(&self, bytes: usize) -> MemoryPermit {
+        std::mem::take(&mut *self.held.lock()).shrink_to(bytes)
     }
 
-    /// Reads values, and holds memory for their `bytes`. If there is no room, it drops the values, waits for room, and reads them
-    /// again: values take no memory while they wait.
+    /// Calls `read` and reserves memory for the values that it returns. If not enough memory is available,
+    /// drops the values, waits for memory, and calls `read` again. This keeps a waiting request from holding
+    /// unaccounted memory.
     pub(crate) async fn within<T, F>(
         &self,
         read: impl Fn() -> F,
@@ -72,34 +80,37 @@ impl ReadBudget {
         F: Future<Output = T>,
     {
         let found = read().await;
-        let wanted = bytes(&found);
-        if self.try_hold(wanted) {
+        let needed = bytes(&found);
+        if self.try_hold(needed) {
             return Ok(found);
         }
         drop(found);
-        self.hold(wanted).await?;
+        self.hold(needed).await?;
         let found = read().await;
-        self.hold(bytes(&found).saturating_sub(wanted)).await?;
+        self.hold(bytes(&found).saturating_sub(needed)).await?;
         Ok(found)
     }
 
-    /// Does an operation. One that brings a value fails if the batch has read too much already.
+    /// Executes an operation and charges the returned value to the budget. Once the batch has exceeded its
+    /// read limit, operations that would return a value fail without being executed.
     pub(crate) async fn bounded<F>(&self, operation: &Operation, perform: F) -> Result<Done, NodeError>
     where
         F: Future<Output = Routed>,
     {
-        if operation.is_write() && !operation.shows_entry() {
+        if operation.is_write() && !operation.returns_entry() {
             return perform.await.map(|(done, _)| done);
         }
-        // This fails if the semaphore is closed, which never happens.
-        let _permit = self.under_way.acquire().await;
+        // Ignore the result: `acquire` fails only on a closed semaphore, and this one is never closed.
+        let _permit = self.in_flight.acquire().await;
         if self.bytes.load(Ordering::Relaxed) > self.bytes_max {
-            return Err(self.too_long());
+            return Err(self.too_large());
         }
         let (done, _) = perform.await?;
         let bytes = value_bytes(&done.outcome);
         if operation.is_write() {
-            // The edit is done, and an error would say that it is not. Without room its value counts against the next operations.
+            // The read-modify-write has already been applied, so do not return an error for it. If no memory
+            // is available, push the batch's total over the read limit, so that later operations fail
+            // instead.
             let bytes = self.hold(bytes).await.map_or(self.bytes_max + 1, |()| bytes);
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             return Ok(done);
@@ -108,38 +119,43 @@ impl ReadBudget {
         self.count(done)
     }
 
-    /// Counts the bytes that an operation has read. Fails if the batch has then read too much.
+    /// Adds the size of the value in `done` to the batch's total. Returns an error if the total exceeds the
+    /// read limit.
     pub(crate) fn count(&self, done: Done) -> Result<Done, NodeError> {
         let bytes = value_bytes(&done.outcome);
         if bytes > 0 && self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > self.bytes_max {
-            return Err(self.too_long());
+            return Err(self.too_large());
         }
         Ok(done)
     }
 
-    fn too_long(&self) -> NodeError {
+    fn too_large(&self) -> NodeError {
         let bytes_max = self.bytes_max;
-        NodeError::TooLarge(format!("the values of a batch are longer than {bytes_max} bytes together"))
+        NodeError::TooLarge(format!(
+            "batch too large: the requested values exceed {bytes_max} bytes in total"
+        ))
     }
 }
 
-/// The length of the value that was read; zero if there is none.
+/// The size of the value in the outcome, or zero if there is none.
 pub(crate) fn value_bytes(outcome: &Outcome) -> usize {
     outcome.entry().map_or(0, |entry| entry.value.len())
 }
 
 impl Node {
-    /// A new bound on what one batch reads. The values count against `memory`.
+    /// Creates the read budget for one batch. Memory for the values that the batch reads is reserved from
+    /// `memory`.
     #[must_use]
-    pub fn read_budget(&self, memory: Arc<Memory>) -> ReadBudget {
-        let (bytes_max, under_way) = (self.batch_read_bytes_max(), Semaphore::new(READING_MAX));
-        ReadBudget { memory, held: Mutex::default(), bytes_max, bytes: AtomicUsize::new(0), under_way }
+    pub fn read_budget(&self, memory: Arc<MemoryBudget>) -> ReadBudget {
+        let (bytes_max, in_flight) = (self.batch_read_bytes_max(), Semaphore::new(CONCURRENT_READS_MAX));
+        ReadBudget { memory, held: Mutex::default(), bytes_max, bytes: AtomicUsize::new(0), in_flight }
     }
 
-    /// How many bytes of values a batch may read: an eighth of the store's memory, but no less than the longest value.
-    /// The result is between `READ_BYTES_LEAST` and `BATCH_BYTES_MAX`.
+    /// Returns the maximum total size of the values that a batch may read. The limit is the greater of the
+    /// maximum value size and one eighth of the store's memory. The result is clamped to
+    /// `READ_BYTES_MIN..=BATCH_BYTES_MAX`.
     pub(crate) fn batch_read_bytes_max(&self) -> usize {
-        let store = &self.0.config.store;
-        (store.memory_bytes_max / 8).max(store.value_bytes_max).clamp(READ_BYTES_LEAST, BATCH_BYTES_MAX)
+        let store = &self.config.store;
+        (store.memory_bytes_max / 8).max(store.value_bytes_max).clamp(READ_BYTES_MIN, BATCH_BYTES_MAX)
     }
 }

@@ -1,17 +1,18 @@
-//! Operations on keys, and their outcomes, as clients ask for them and as nodes send them to each other.
+//! Operations on keys, and their outcomes. The same types are used for client requests and for requests
+//! between nodes.
 //!
-//! Invariant: whatever arrives from another node has a valid key and a valid content type.
+//! Invariant: an operation received from another node always has a valid key and content type.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::link::Weight;
-use crate::model::edit::{Edit, Edited, Show};
-use crate::model::{Condition, ContentType, Entry, Key, NodeId, Version, wire};
+use crate::link::ItemSize;
+use crate::types::rmw::{Returning, Rmw, RmwResult};
+use crate::types::{Condition, ContentType, Entry, Key, NodeId, Version, wire};
 
-/// More than the fields of an operation or an outcome take that have a bounded length.
+/// An upper bound on the encoded size of the fixed-size fields of an operation or outcome.
 const FIELDS_BYTES: usize = 64;
 
 /// One operation on one key.
@@ -23,19 +24,20 @@ pub enum Operation {
     Put(Key, NewValue, Condition),
     /// Removes the key if the condition holds.
     Delete(Key, Condition),
-    /// Changes the entry that is there. The primary decides it as it decides a condition.
-    Edit(Key, Box<Edit>),
+    /// Modifies the existing entry with a read-modify-write. The primary commits the change in the same way
+    /// as a conditional write.
+    Rmw(Key, Box<Rmw>),
 }
 
-/// A value before it has a version.
+/// A value to write, before it is assigned a version.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NewValue {
-    /// The bytes.
+    /// The value's bytes.
     #[serde(with = "wire::value")]
     pub value: Bytes,
-    /// The content type of the value; none for a JSON string.
+    /// The content type of the value, or `None` for a JSON string.
     pub content_type: Option<ContentType>,
-    /// Time to live, counted from the moment at which an owner stores the value.
+    /// The TTL, measured from when an owner stores the value.
     pub ttl: Option<Duration>,
 }
 
@@ -44,35 +46,36 @@ pub struct NewValue {
 pub enum Outcome {
     /// A read found this entry.
     Hit(Entry),
-    /// A read found nothing. If there is a version, the key may have been evicted in it, so older values do not count.
+    /// A read found no entry, but the node may have evicted one that another owner still has. If the version
+    /// of that entry is given, any older value on another node is stale.
     Miss(Option<Version>),
-    /// A read found that the key was deleted or has expired, so whatever another node holds is older.
+    /// A read found no entry, and no other owner has a current one.
     Gone,
     /// A write stored its value.
     Stored {
         /// The version of the new entry.
         version: Version,
-        /// Whether some owners lack the write. Sync brings it to them.
+        /// Whether some owners are still missing the write. A later sync sends it to them.
         degraded: bool,
     },
-    /// A delete was done.
+    /// A delete was applied.
     Deleted {
         /// Whether the key had a value.
         found: bool,
-        /// Whether some owners have not heard of the delete yet.
+        /// Whether some owners are still missing the delete.
         degraded: bool,
     },
-    /// An edit was answered. All owners have what it wrote.
-    Edited(Box<Edited>),
+    /// A read-modify-write completed. If it wrote a record, all owners have that record.
+    Rmw(Box<RmwResult>),
 }
 
 impl Outcome {
-    /// The entry that the outcome brings to the client.
+    /// The entry to return to the client, if any.
     #[must_use]
     pub fn entry(&self) -> Option<&Entry> {
         match self {
             Outcome::Hit(entry) => Some(entry),
-            Outcome::Edited(edited) => edited.entry.as_ref(),
+            Outcome::Rmw(result) => result.entry.as_ref(),
             _ => None,
         }
     }
@@ -82,45 +85,45 @@ impl Outcome {
     pub fn version(&self) -> Option<Version> {
         match self {
             Outcome::Hit(Entry { version, .. }) | Outcome::Stored { version, .. } => Some(*version),
-            Outcome::Edited(edited) => edited.version,
+            Outcome::Rmw(result) => result.version,
             Outcome::Miss(_) | Outcome::Gone | Outcome::Deleted { .. } => None,
         }
     }
 
-    /// Sets whether a write is degraded. Does not change the outcome of a read.
+    /// Sets the `degraded` flag of a `Stored` or `Deleted` outcome. Has no effect on other outcomes.
     pub(crate) fn set_degraded(&mut self, now_degraded: bool) {
         if let Outcome::Stored { degraded, .. } | Outcome::Deleted { degraded, .. } = self {
             *degraded = now_degraded;
         }
     }
 
-    /// What it takes of a frame at most.
-    pub(crate) fn weight(&self) -> Weight {
+    /// An upper bound on the space that the outcome takes in a frame.
+    pub(crate) fn weight(&self) -> ItemSize {
         match self {
             Outcome::Hit(entry) if entry.content_type.is_none() => {
-                Weight::at_most(FIELDS_BYTES, entry.value.len())
+                ItemSize::at_most(FIELDS_BYTES, entry.value.len())
             }
-            _ => Weight::of(self),
+            _ => ItemSize::of(self),
         }
     }
 
-    /// Hides from clients why a read found nothing.
+    /// Converts `Gone` to `Miss`, because clients do not distinguish the two.
     pub(crate) fn for_clients(self) -> Outcome {
         if self == Outcome::Gone { Outcome::Miss(None) } else { self }
     }
 }
 
-/// An outcome, and the node that held the key.
+/// The outcome of an operation, and the node that the outcome came from.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Done {
-    /// The result.
+    /// The outcome of the operation.
     pub outcome: Outcome,
-    /// The node that held the key.
+    /// The node that the outcome came from.
     pub node_id: NodeId,
 }
 
 impl Done {
-    /// What clients are told of an outcome at the node `holder`.
+    /// Converts an outcome received from the node `holder` into the result for the client.
     pub(crate) fn at(holder: &NodeId, outcome: Outcome) -> Done {
         Done { outcome: outcome.for_clients(), node_id: holder.clone() }
     }
@@ -134,7 +137,7 @@ impl Operation {
             Operation::Get(key)
             | Operation::Put(key, ..)
             | Operation::Delete(key, _)
-            | Operation::Edit(key, _) => key,
+            | Operation::Rmw(key, _) => key,
         }
     }
 
@@ -143,40 +146,41 @@ impl Operation {
             Operation::Get(_) => "get",
             Operation::Put(..) => "put",
             Operation::Delete(..) => "delete",
-            Operation::Edit(..) => "edit",
+            Operation::Rmw(..) => "rmw",
         }
     }
 
-    /// What it takes of a frame at most.
-    pub(crate) fn weight(&self) -> Weight {
+    /// An upper bound on the space that the operation takes in a frame.
+    pub(crate) fn weight(&self) -> ItemSize {
         match self {
-            Operation::Get(key) => Weight::at_most(FIELDS_BYTES + key.as_bytes().len(), 0),
-            _ => Weight::of(self),
+            Operation::Get(key) => ItemSize::at_most(FIELDS_BYTES + key.as_bytes().len(), 0),
+            _ => ItemSize::of(self),
         }
     }
 
-    /// Whether it may change the key.
+    /// Whether the operation may modify the key.
     #[must_use]
     pub fn is_write(&self) -> bool {
         !matches!(self, Operation::Get(_))
     }
 
-    /// Whether only a primary with the leases of all owners may do it.
+    /// Whether the operation is a conditional write or a read-modify-write. Such an operation must run on a
+    /// primary that holds leases from all other owners.
     pub(crate) fn is_conditional(&self) -> bool {
-        matches!(self, Operation::Edit(..)) || *self.condition() != Condition::Always
+        matches!(self, Operation::Rmw(..)) || *self.condition() != Condition::Always
     }
 
-    /// Whether it is an edit whose answer may have a value.
-    pub(crate) fn shows_entry(&self) -> bool {
-        matches!(self, Operation::Edit(_, edit) if edit.show != Show::Nothing)
+    /// Whether this is a read-modify-write whose result may include a value.
+    pub(crate) fn returns_entry(&self) -> bool {
+        matches!(self, Operation::Rmw(_, rmw) if rmw.returning != Returning::Nothing)
     }
 
-    /// The condition of a write. A read has none.
+    /// The condition of a write, or `Condition::Always` for a read.
     pub(crate) fn condition(&self) -> &Condition {
         match self {
             Operation::Get(_) => &Condition::Always,
             Operation::Put(.., condition) | Operation::Delete(_, condition) => condition,
-            Operation::Edit(_, edit) => &edit.condition,
+            Operation::Rmw(_, rmw) => &rmw.condition,
         }
     }
 }

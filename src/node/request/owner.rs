@@ -1,126 +1,131 @@
-//! Acts as an owner of a key: reads, stores and has writes copied.
+//! The owner's side of a request: reads keys, stores writes, and replicates them.
 //!
-//! An owner acts only with the read leases of the slot (see [`Placement`](crate::node::leases::placement)), or in a failover, after
-//! the coordinator has asked all owners that can be reached. Only the primary decides a condition, with the leases of all other
-//! owners. A write has the version that its coordinator stamped, so an owner that gets it twice does it once. An edit is known
-//! by that version, and its record may get a greater one. Invariant: an owner
-//! that may not act has changed nothing.
+//! An owner executes an operation only while it holds the slot's read leases (see
+//! [`Placement`](crate::node::leases::placement)), or in a failover after the coordinator has queried all
+//! reachable owners. Only the primary commits conditional writes, and only while it holds leases from all
+//! other owners.
+//!
+//! The coordinator assigns each write its version, which makes retries idempotent. For a read-modify-write,
+//! that version identifies the operation, and the stored record may get a greater version.
+//!
+//! Invariant: an owner that is not allowed to execute an operation leaves its store unchanged.
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use crate::link::{Answer, Load, Room, Weight};
-use crate::model::{Condition, Decision, Fingerprint, Key, Record, Slot, Unknown, UptimeMs, Version};
+use super::message::RequestContext;
+use crate::link::{BatchLimits, FrameBudget, ItemSize, ServiceReply};
 use crate::node::local::Applied;
 use crate::node::message::{Refusal, Reply};
-use crate::node::replicas::replicate::{Judged, Written};
-use crate::node::service::later;
+use crate::node::recent::{Decision, Unknown};
+use crate::node::replicas::full;
+use crate::node::replicas::replicate::{Evaluation, PendingWrite};
+use crate::node::service::defer;
 use crate::node::{Node, NodeError, Operation, Outcome};
-use crate::runtime::Held;
+use crate::ring::Fingerprint;
+use crate::runtime::MemoryPermit;
+use crate::types::{Condition, Key, Record, Slot, UptimeMs, Version};
 
-/// How old the answers of the owners may be when a node acts on them in a failover. This is no longer than a coordinator waits
-/// for a silent node before it turns to the next: a node that stalled in between must not act late.
-const PEEKED_WITHIN: Duration = crate::link::SILENCE;
+/// In a failover, an owner first responds to the coordinator's query and then executes the operation. This is
+/// the maximum time between the two steps. If it is exceeded, the owner rejects the operation.
+///
+/// This value must not exceed the time that a coordinator waits for an unresponsive owner. Otherwise a
+/// stalled owner could apply the write after the coordinator has moved on to the next owner.
+const PEEK_AGE_MAX: Duration = crate::link::SILENCE_TIMEOUT;
 
-/// How far in the future the version of another write may be, by this node's clock, to count as one of this moment.
-const AHEAD_MS: u64 = 1000;
+/// The clock skew tolerated when deciding whether two writes are concurrent. A stored version that is ahead
+/// of this node's clock by more than this value is not treated as concurrent with the new write.
+const FUTURE_TOLERANCE_MS: u64 = 1000;
 
-/// What came of operations, in their order.
-pub(crate) type Served = SmallVec<[Result<Outcome, Refusal>; 1]>;
+/// The result of each operation, in request order.
+pub(crate) type OwnerResults = SmallVec<[Result<Outcome, Refusal>; 1]>;
 
-/// An operation and, if it writes, its version.
-pub(crate) type Stamped<'a> = (Version, &'a Operation);
+/// An operation with its assigned version. The version is unused for reads.
+pub(crate) type Versioned<'a> = (Version, &'a Operation);
 
-/// The result of an operation at an owner that may act, and what it has to copy.
-type Begun<'a> = (Outcome, Option<Written<'a>>);
-
-/// Why a node is to act as an owner, and how.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RequestContext {
-    /// The ring by which it owns the key.
-    pub ring: Fingerprint,
-    /// Present if the asking node has asked all owners that it reaches, and has given this one the newest record they had. It is the
-    /// uptime of the owner, in milliseconds, as it said when it was asked.
-    pub failover: Option<UptimeMs>,
-    /// The version of a write, whichever owner does it. In a batch the first operation has this version, and each further one the
-    /// next; see [`Version::nth`].
-    pub version: Version,
-    /// Present if an owner may have done the write already, or has refused a plain one as overtaken: how long ago the client asked for
-    /// it, in milliseconds.
-    pub tried_ms: Option<u32>,
-}
+/// The local outcome of an operation, and the write to replicate, if any.
+type LocalResult<'a> = (Outcome, Option<PendingWrite<'a>>);
 
 impl RequestContext {
-    /// The claim of a node that has not asked the other owners.
+    /// Creates the context for the first attempt of a request, with no failover or retry state.
     #[must_use]
     pub fn new(ring: Fingerprint, version: Version) -> RequestContext {
-        RequestContext { ring, failover: None, version, tried_ms: None }
+        RequestContext { ring, failover: None, version, retry_age_ms: None }
     }
 }
 
 impl Node {
-    /// Does operations as an owner of their keys. Returns the results in the order of the operations.
+    /// Executes operations as an owner of their keys. Returns the results in request order.
     pub(crate) async fn serve_all(
         &self,
-        operations: &[Stamped<'_>],
+        operations: &[Versioned<'_>],
         context: RequestContext,
         deadline: Instant,
-    ) -> Served {
-        self.0.local.observe(context.version.time(), self.wall());
-        let unsure = self.recall_missing(operations, deadline).await;
-        let mut results = Served::with_capacity(operations.len());
-        let mut written = SmallVec::<[Written<'_>; 1]>::new();
-        let mut held = Held::default();
+    ) -> OwnerResults {
+        self.local.observe(context.version.time(), self.clock.wall());
+        let too_large = full::without_space(self, operations, deadline).await;
+        let deferred = self.fetch_missing(operations, deadline).await;
+        let mut results = OwnerResults::with_capacity(operations.len());
+        let mut written = SmallVec::<[PendingWrite<'_>; 1]>::new();
+        let mut held = MemoryPermit::default();
         for (index, operation) in operations.iter().enumerate() {
-            let room = self.0.local.hold_for(operation.1, || self.uptime_ms());
-            let Some(room) = room.filter(|_| !unsure.contains(&index)) else {
+            if too_large.contains(&index) {
+                results.push(Err(Refusal::OutOfMemory));
+                continue;
+            }
+            let reservation = self.local.reserve_rmw_memory(operation.1, || self.clock.uptime_ms());
+            let Some(reservation) = reservation.filter(|_| !deferred.contains(&index)) else {
                 results.push(Err(Refusal::NotSynced));
                 continue;
             };
-            held.merge(room);
-            results.push(self.begin(index, *operation, context).map(|(outcome, one)| {
-                written.extend(one);
+            held.merge(reservation);
+            results.push(self.apply_as_owner(index, *operation, context).map(|(outcome, write)| {
+                written.extend(write);
                 outcome
             }));
         }
         if !written.is_empty() {
-            // The placement is loaded after the writes. A later ring change finds them in the store and passes them on itself.
-            let placement = self.0.ownership.placement_full();
+            // Load the placement after storing the writes. If the ring changes after this point, the writes
+            // are already in the store, so sync transfers them to the new owners.
+            let placement = self.ownership.placement_full();
             for (index, refusal) in self.replicate(&placement, &mut written, deadline).await {
                 results[index] = Err(refusal);
             }
-            for one in &written {
-                let result = &mut results[one.index];
-                let decision = match (&mut *result, one.judged) {
-                    (Err(_), Some(_)) => Decision::Unsure,
-                    (Ok(_), Some(judged)) if self.is_held_by_all(&placement, one, judged) => {
+            for write in &written {
+                let result = &mut results[write.index];
+                let decision = match (&mut *result, write.evaluation) {
+                    (Err(_), Some(_)) => Decision::Indeterminate,
+                    (Ok(_), Some(evaluation)) if self.may_commit(&placement, write, evaluation) => {
                         Decision::Granted
                     }
-                    // The coordinator asks again until every owner has it.
+                    // The conditional write cannot be committed yet. Return an error so that the coordinator
+                    // retries until every owner has the write.
                     (Ok(_), Some(_)) => {
                         *result = Err(Refusal::Unconfirmed);
                         Decision::Incomplete
                     }
                     (Ok(outcome), None) => {
-                        outcome.set_degraded(one.degraded);
+                        outcome.set_degraded(write.degraded);
+                        if let Outcome::Deleted { found, .. } = outcome {
+                            *found |= write.was_unknown && write.deleted_elsewhere;
+                        }
                         continue;
                     }
                     (Err(_), None) => continue,
                 };
-                let (id, version) = (operations[one.index].0, one.record.version());
-                self.0.local.recent.note_decision(id, decision);
+                let (id, version) = (operations[write.index].0, write.record.version());
+                self.local.recent.record_decision(id, decision);
                 if version != id {
-                    self.0.local.recent.note_decision(version, decision);
+                    self.local.recent.record_decision(version, decision);
                 }
             }
         }
         results
     }
 
-    /// Does one operation as an owner of its key.
+    /// Executes one operation as an owner of its key.
     pub(crate) async fn serve(
         &self,
         operation: &Operation,
@@ -130,51 +135,62 @@ impl Node {
         if let Operation::Get(key) = operation {
             return self.read(key, context);
         }
-        // In a box, so that what reads wait in stays short.
+        // Box the write path's large future. Otherwise it would make this function's future larger, even for
+        // reads.
         let operations = [(context.version, operation)];
         let serving = Box::pin(async move { self.serve_all(&operations, context, deadline).await.pop() });
         serving.await.unwrap_or(Err(Refusal::NotSynced))
     }
 
-    /// Reads as an owner.
+    /// Reads a key as one of its owners.
     pub(crate) fn read(&self, key: &Key, context: RequestContext) -> Result<Outcome, Refusal> {
-        let now = self.uptime_ms();
-        self.check_entitled(key.slot(), context, now)?;
-        Ok(self.0.local.lookup(key, now))
+        let now = self.clock.uptime_ms();
+        self.check_may_serve(key.slot(), context, now)?;
+        Ok(self.local.lookup(key, now))
     }
 
-    /// Does one operation in this node's own store.
-    fn begin<'a>(
+    /// Applies one operation to the local store, without replicating it.
+    fn apply_as_owner<'a>(
         &self,
         index: usize,
-        (version, operation): Stamped<'a>,
+        (version, operation): Versioned<'a>,
         context: RequestContext,
-    ) -> Result<Begun<'a>, Refusal> {
-        let (key, at) = (operation.key(), self.uptime_ms());
+    ) -> Result<LocalResult<'a>, Refusal> {
+        let (key, at) = (operation.key(), self.clock.uptime_ms());
         if operation.is_conditional() {
-            return self.decide(index, (version, operation), context, at);
+            return self.apply_conditional(index, (version, operation), context, at);
         }
-        self.check_entitled(key.slot(), context, at)?;
-        match self.0.local.apply(operation, version, at) {
-            Ok(Applied { outcome, record, .. }) => {
+        self.check_may_serve(key.slot(), context, at)?;
+        match self.local.apply(operation, version, at) {
+            Ok(Applied { outcome, record, was_unknown, .. }) => {
                 if context.failover.is_some() && record.is_some() {
-                    self.0.local.recent.note_unseen(key, version);
+                    self.local.recent.record_unseen(key, version);
                 }
-                Ok((outcome, record.map(|record| Written::new(index, key, record, None))))
+                let mut write = record.map(|record| PendingWrite::new(index, key, (record, at), None));
+                write.iter_mut().for_each(|write| write.was_unknown = was_unknown);
+                Ok((outcome, write))
             }
-            Err(Refusal::Overtaken(held)) => {
-                // What is held now has to reach all owners, as the write would.
-                let done = self.done_before(version, held, context, at).ok_or(Refusal::Overtaken(held))?;
-                let held = self.0.local.store.peek(key, at).ok_or(Refusal::NotSynced)?;
-                let by_another = done != version && matches!(held, Record::Tombstone(_));
-                Ok((operation.done_before(done, by_another), Some(Written::new(index, key, held, None))))
+            Err(Refusal::Superseded(held)) => {
+                // The key already has the same or a newer version, but the write may still count as applied.
+                // If so, replicate the stored record instead of the write, because all owners must have that
+                // record before the write is acknowledged.
+                let effective =
+                    self.effective_version(version, held, context, at).ok_or(Refusal::Superseded(held))?;
+                let held = self.local.store.peek(key, at).ok_or(Refusal::NotSynced)?;
+                let deleted_by_another = effective != version && matches!(held, Record::Tombstone(_));
+                Ok((
+                    operation.replayed_outcome(effective, deleted_by_another),
+                    Some(PendingWrite::new(index, key, (held, at), None)),
+                ))
             }
             Err(refusal) => Err(refusal),
         }
     }
 
-    /// The version of a write that is done already, or counts as done before the version that is held now.
-    fn done_before(
+    /// Handles a write that was not stored because the key already has version `held`. If the write was
+    /// already applied, or can be ordered immediately before `held`, returns the version to acknowledge.
+    /// Otherwise, returns `None`, and the write must be retried with a new version.
+    fn effective_version(
         &self,
         write: Version,
         held: Version,
@@ -184,160 +200,187 @@ impl Node {
         if held == write {
             return Some(write);
         }
-        let since = at - u64::from(context.tried_ms?);
-        // If nothing is known of it, the clocks tell. A version from the future comes from a clock that was wrong, and may be old.
-        let is_later = || held.unix_ms() <= self.stamp_ms() + AHEAD_MS;
-        let known = self.0.local.recent.before(held, write, since);
+        let since = at - u64::from(context.retry_age_ms?);
+        // If `held` is not among the recent writes, assume that it is concurrent with `write`, unless its
+        // timestamp is far in the future. Such a timestamp comes from a skewed clock, so `held` may have been
+        // written long ago.
+        let is_later = || held.unix_ms() <= self.version_time_ms() + FUTURE_TOLERANCE_MS;
+        let known = self.local.recent.before(held, write, since);
         known.unwrap_or_else(|Unknown| is_later().then(|| held.previous(write)))
     }
 
-    /// Decides a conditional write. The primary decides each one once, however often it is asked.
-    fn decide<'a>(
+    /// Evaluates and applies a conditional write. The primary evaluates each write only once, however often
+    /// it is retried.
+    fn apply_conditional<'a>(
         &self,
         index: usize,
-        (version, operation): Stamped<'a>,
+        (version, operation): Versioned<'a>,
         context: RequestContext,
         at: UptimeMs,
-    ) -> Result<Begun<'a>, Refusal> {
-        let (key, recent) = (operation.key(), &self.0.local.recent);
-        self.check_may_decide(key.slot(), context, at)?;
+    ) -> Result<LocalResult<'a>, Refusal> {
+        let (key, recent) = (operation.key(), &self.local.recent);
+        self.check_may_commit(key.slot(), context, at)?;
         match recent.begin(version) {
-            Some(Decision::Granted) => return Ok((self.decided_before((version, operation))?.0, None)),
-            // The first request is still under way here: the coordinator asks again.
+            Some(Decision::Granted) => return Ok((self.previous_outcome((version, operation))?.0, None)),
+            // The first attempt is still in flight on this node. The coordinator will retry.
             Some(Decision::Open) => return Err(Refusal::NotSynced),
-            Some(Decision::Incomplete) => return self.go_on(index, (version, operation), at),
-            // This version is never written, so the coordinator may ask for another one.
-            Some(Decision::Refused) => return Err(Refusal::Overtaken(version)),
-            Some(Decision::Unsure) => return Err(Refusal::Unsure),
+            Some(Decision::Incomplete) => return self.resume_replication(index, (version, operation), at),
+            // An earlier attempt was refused, so the write will never be applied under this version. The
+            // coordinator can safely retry with a new version.
+            Some(Decision::Refused) => return Err(Refusal::Superseded(version)),
+            Some(Decision::Indeterminate) => return Err(Refusal::Indeterminate),
             None => {}
         }
-        // An earlier try may have done this write: at the primary before a ring change, at the process before this one, or here.
+        // `recent` has no outcome for this write, but an earlier attempt may have applied it anyway. That
+        // attempt may have run on the previous primary, or before this node restarted, or so long ago that
+        // `recent` has dropped the outcome.
         let forgotten = recent.may_have_forgotten(version);
-        let was_tried_before_start = context.tried_ms.is_some_and(|tried_ms| at < UptimeMs(tried_ms.into()));
+        let was_tried_before_start =
+            context.retry_age_ms.is_some_and(|retry_age_ms| at < UptimeMs(retry_age_ms.into()));
         let applied = match (operation, forgotten) {
-            // Nothing in the store tells whether an edit was done. One that arrives late is thus never done under its own version.
-            (Operation::Edit(..), Some(forgotten)) => Err(Refusal::Overtaken(forgotten)),
-            (Operation::Edit(..), None) if was_tried_before_start => Err(Refusal::Unsure),
-            _ => self.0.local.apply(operation, version, at),
+            // `recent` may have dropped the outcome, and the store does not track applied read-modify-writes.
+            // Refuse this attempt, so that the operation is not applied twice under the same version.
+            (Operation::Rmw(..), Some(forgotten)) => Err(Refusal::Superseded(forgotten)),
+            (Operation::Rmw(..), None) if was_tried_before_start => Err(Refusal::Indeterminate),
+            _ => self.local.apply(operation, version, at),
         };
-        let Applied { outcome, record, on } = applied.map_err(|refusal| {
-            let is_unknown = matches!(refusal, Refusal::Overtaken(_)) || forgotten.is_some();
-            let is_done = self.0.local.store.peek(key, at).is_some_and(|held| held.version() == version)
-                || context.tried_ms.is_some() && is_unknown
+        let Applied { outcome, record, base_version, .. } = applied.map_err(|refusal| {
+            let is_unknown = matches!(refusal, Refusal::Superseded(_)) || forgotten.is_some();
+            let may_be_applied = self.local.store.peek(key, at).is_some_and(|held| held.version() == version)
+                || context.retry_age_ms.is_some() && is_unknown
                 || was_tried_before_start;
-            // A first try that arrives late may follow a second one that was done and forgotten.
-            let is_refused = !is_done && forgotten.is_none();
-            recent.note_decision(version, if is_refused { Decision::Refused } else { Decision::Unsure });
-            if is_done { Refusal::Unsure } else { refusal }
+            // If `forgotten` is set, do not record `Refused`. This request may be a delayed first attempt,
+            // and a retry may already have applied the write.
+            let is_refused = !may_be_applied && forgotten.is_none();
+            recent.record_decision(
+                version,
+                if is_refused { Decision::Refused } else { Decision::Indeterminate },
+            );
+            if may_be_applied { Refusal::Indeterminate } else { refusal }
         })?;
         let Some(record) = record else {
-            recent.note_decision(version, Decision::Refused);
+            recent.record_decision(version, Decision::Refused);
             return Ok((outcome, None));
         };
-        if let Outcome::Edited(edited) = &outcome {
-            recent.note_answer(version, edited);
-            self.0.local.observe(record.version().time(), self.wall());
+        if let Outcome::Rmw(result) = &outcome {
+            recent.record_result(version, result);
+            self.local.observe(record.version().time(), self.clock.wall());
         }
-        Ok((outcome, Some(Written::new(index, key, record, Some(Judged { at, on })))))
+        Ok((
+            outcome,
+            Some(PendingWrite::new(index, key, (record, at), Some(Evaluation { at, base_version }))),
+        ))
     }
 
-    /// The outcome of a conditional write that was done here before, and the version of its record.
-    fn decided_before(&self, (version, operation): Stamped<'_>) -> Result<(Outcome, Version), Refusal> {
-        let Operation::Edit(..) = operation else {
-            return Ok((operation.done_before(version, false), version));
+    /// Returns the outcome of a conditional write that this node has already applied, and the version of the
+    /// record that it wrote.
+    fn previous_outcome(&self, (version, operation): Versioned<'_>) -> Result<(Outcome, Version), Refusal> {
+        let Operation::Rmw(..) = operation else {
+            return Ok((operation.replayed_outcome(version, false), version));
         };
-        let edited = self.0.local.recent.answer(version).ok_or(Refusal::Unsure)?;
-        let written = edited.version.unwrap_or(version);
-        Ok((Outcome::Edited(Box::new(edited)), written))
+        let result = self.local.recent.result(version).ok_or(Refusal::Indeterminate)?;
+        let written = result.version.unwrap_or(version);
+        Ok((Outcome::Rmw(Box::new(result)), written))
     }
 
-    /// Copies a conditional write once more that some owner lacks.
-    fn go_on<'a>(
+    /// Prepares to replicate a conditional write again, because an owner does not have the write yet.
+    fn resume_replication<'a>(
         &self,
         index: usize,
-        (id, operation): Stamped<'a>,
+        (id, operation): Versioned<'a>,
         at: UptimeMs,
-    ) -> Result<Begun<'a>, Refusal> {
-        let (outcome, version) = self.decided_before((id, operation))?;
-        let held = self.0.local.store.peek(operation.key(), at).filter(|held| held.version() == version);
-        let (record, basis) = held.zip(self.0.local.recent.basis(version)).ok_or(Refusal::Unsure)?;
-        let judged = Judged { at, on: basis.version() };
-        Ok((outcome, Some(Written::new(index, operation.key(), record, Some(judged)))))
+    ) -> Result<LocalResult<'a>, Refusal> {
+        let (outcome, version) = self.previous_outcome((id, operation))?;
+        let held = self.local.store.peek(operation.key(), at).filter(|held| held.version() == version);
+        let (record, base) =
+            held.zip(self.local.recent.base_version(version)).ok_or(Refusal::Indeterminate)?;
+        let evaluation = Evaluation { at, base_version: base.version() };
+        Ok((outcome, Some(PendingWrite::new(index, operation.key(), (record, at), Some(evaluation)))))
     }
 
-    /// Only the primary decides conditions: all owners may have the leases of each other at the same time. What it lacked of the key
-    /// was recalled.
-    fn check_may_decide(&self, slot: Slot, context: RequestContext, now: UptimeMs) -> Result<(), Refusal> {
-        let placement = self.0.ownership.placement();
-        let is_primary = placement.ring.primary(slot) == Some(&self.0.id);
+    /// Checks that this node may commit a conditional write in the slot. The node must hold leases from all
+    /// other owners. Several owners can meet that requirement at the same time, so the node must also be the
+    /// primary.
+    ///
+    /// If this node has no record for the key, the caller must first fetch the record from the other nodes.
+    fn check_may_commit(&self, slot: Slot, context: RequestContext, now: UptimeMs) -> Result<(), Refusal> {
+        let placement = self.ownership.placement();
+        let is_primary = placement.ring.primary(slot) == Some(&self.id);
         let is_same_ring = context.ring == placement.ring.fingerprint();
-        let may_decide = self.is_admitted()
+        let may_commit = self.lifecycle.is_admitted()
             && is_primary
             && is_same_ring
-            && self.0.ownership.rules_alone(&placement, slot, now);
-        if may_decide { Ok(()) } else { Err(Refusal::NotSynced) }
+            && self.ownership.holds_all_leases(&placement, slot, now);
+        if may_commit { Ok(()) } else { Err(Refusal::NotSynced) }
     }
 
-    fn check_entitled(&self, slot: Slot, context: RequestContext, now: UptimeMs) -> Result<(), Refusal> {
-        let placement = self.0.ownership.placement();
-        if !self.is_admitted() || !placement.owns(slot) {
+    /// Checks that this node may serve a read or an unconditional write in the slot.
+    fn check_may_serve(&self, slot: Slot, context: RequestContext, now: UptimeMs) -> Result<(), Refusal> {
+        let placement = self.ownership.placement();
+        if !self.lifecycle.is_admitted() || !placement.owns(slot) {
             return Err(Refusal::NotOwner);
         }
-        // Read leases and the answers of a failover count only among nodes with the same ring.
+        // Reject the request if the coordinator uses a different ring, because read leases and failover
+        // responses are valid only within one ring.
         if context.ring != placement.ring.fingerprint() {
             return Err(Refusal::NotSynced);
         }
-        if self.0.ownership.may_answer(&placement, slot, now) {
+        if self.ownership.can_serve_locally(&placement, slot, now) {
             return Ok(());
         }
-        let is_fresh = |peeked_at| now.since(peeked_at) <= PEEKED_WITHIN.as_millis() as u64;
-        let is_certain = context.failover.is_some_and(is_fresh) && self.may_act_in_failover(&placement);
-        if is_certain { Ok(()) } else { Err(Refusal::NotSynced) }
+        let is_fresh = |peeked_at| now.since(peeked_at) <= PEEK_AGE_MAX.as_millis() as u64;
+        let may_fail_over = context.failover.is_some_and(is_fresh) && self.may_act_in_failover(&placement);
+        if may_fail_over { Ok(()) } else { Err(Refusal::NotSynced) }
     }
 
-    /// Does one operation on this node's own store, even if this node does not own the key. A DELETE at an owner holds for the
-    /// whole cluster; another node only drops the record that it has.
+    /// Applies one operation to the local store, even if this node does not own the key.
+    ///
+    /// On an owner, a DELETE writes a tombstone, which later deletes the key on the other nodes too. On a
+    /// non-owner, an unconditional DELETE removes only the local record.
     ///
     /// # Errors
-    /// [`NodeError::TooLarge`], [`NodeError::PreconditionFailed`] and [`NodeError::Joining`]; nothing has changed then.
-    pub fn apply_here(&self, operation: &Operation) -> Result<Outcome, NodeError> {
-        self.check_admitted_now()?;
+    /// [`NodeError::TooLarge`], [`NodeError::PreconditionFailed`] or [`NodeError::Joining`]. The store is
+    /// unchanged in these cases.
+    pub fn apply_locally(&self, operation: &Operation) -> Result<Outcome, NodeError> {
+        self.lifecycle.check_admitted_now()?;
         if let Operation::Delete(key, Condition::Always) = operation
-            && !self.0.ownership.placement().owns(key.slot())
+            && !self.ownership.placement().owns(key.slot())
         {
-            // A tombstone stamped here would be newer than the records of the owners.
-            let held = self.0.local.store.peek(key, self.uptime_ms());
+            // Remove the record without writing a tombstone. A tombstone would be newer than the owners'
+            // records, so it would delete the key on the owners too.
+            let held = self.local.store.peek(key, self.clock.uptime_ms());
             let removed =
-                held.as_ref().is_some_and(|record| self.0.local.store.remove_version(key, record.version()));
+                held.as_ref().is_some_and(|record| self.local.store.remove_version(key, record.version()));
             let found = removed && matches!(held, Some(Record::Entry(_)));
             return Ok(Outcome::Deleted { found, degraded: false });
         }
-        let mut version = self.stamp(1);
+        let mut version = self.next_versions(1);
         let outcome = loop {
-            match self.0.local.apply(operation, version, self.uptime_ms()) {
-                Err(Refusal::Overtaken(held)) => version = self.stamp_after(held),
-                done => break done?.outcome,
+            match self.local.apply(operation, version, self.clock.uptime_ms()) {
+                Err(Refusal::Superseded(held)) => version = self.next_version_after(held),
+                result => break result?.outcome,
             }
         };
-        if operation.is_write() && !self.0.ownership.placement().owns(operation.key().slot()) {
-            self.pass_on(operation.key().slot());
+        if operation.is_write() && !self.ownership.placement().owns(operation.key().slot()) {
+            self.mark_out_of_sync(operation.key().slot());
         }
         Ok(outcome.for_clients())
     }
 }
 
-/// Does the operations that a coordinator has sent. Writes with other copies to wait for are answered later.
+/// Executes the operations sent by a coordinator. Reads are served inline. Writes complete asynchronously,
+/// because they wait for replication.
 pub(crate) fn handle(
     node: &Node,
     (first, more): (Operation, Vec<Operation>),
     context: RequestContext,
     deadline: Instant,
-) -> Answer<Reply> {
+) -> ServiceReply<Reply> {
     if more.is_empty() {
         return match first {
-            Operation::Get(key) => Answer::Now(Reply::Done(node.read(&key, context), Vec::new())),
-            write => later(node, async move |node| {
-                Reply::Done(node.serve(&write, context, deadline).await, Vec::new())
+            Operation::Get(key) => ServiceReply::Ready(Reply::Executed(node.read(&key, context), Vec::new())),
+            write => defer(node, async move |node| {
+                Reply::Executed(node.serve(&write, context, deadline).await, Vec::new())
             }),
         };
     }
@@ -345,35 +388,42 @@ pub(crate) fn handle(
     let operations: Vec<Operation> = std::iter::once(first).chain(more).collect();
     if !operations.iter().any(Operation::is_write) {
         let read = operations.iter().map(|operation| node.read(operation.key(), context));
-        return Answer::Now(done(read, read_bytes_max));
+        return ServiceReply::Ready(batch_reply(read, read_bytes_max));
     }
-    later(node, async move |node| {
-        let stamped = operations.iter().enumerate();
-        let stamped: Vec<_> =
-            stamped.map(|(place, operation)| (context.version.nth(place), operation)).collect();
-        done(node.serve_all(&stamped, context, deadline).await.into_iter(), read_bytes_max)
+    defer(node, async move |node| {
+        let versioned = operations.iter().enumerate();
+        let versioned: Vec<_> =
+            versioned.map(|(offset, operation)| (context.version.nth(offset), operation)).collect();
+        batch_reply(node.serve_all(&versioned, context, deadline).await.into_iter(), read_bytes_max)
     })
 }
 
-/// The answers to several operations, with at most `read_bytes_max` bytes of values, and as many as fit one frame.
-pub(crate) fn done(outcomes: impl Iterator<Item = Result<Outcome, Refusal>>, read_bytes_max: usize) -> Reply {
-    let mut load = Load::new(Room { items: usize::MAX, value_bytes: read_bytes_max });
+/// Builds the reply to a batch. The reply must fit in one frame, and its values must total at most
+/// `read_bytes_max` bytes. An outcome that would exceed either limit is replaced with an error.
+pub(crate) fn batch_reply(
+    outcomes: impl Iterator<Item = Result<Outcome, Refusal>>,
+    read_bytes_max: usize,
+) -> Reply {
+    let mut load = FrameBudget::new(BatchLimits { items: usize::MAX, value_bytes: read_bytes_max });
     let mut bounded = outcomes.map(|outcome| {
-        let weight = outcome.as_ref().map_or_else(Weight::of, Outcome::weight);
-        if load.take(weight) {
+        let weight = outcome.as_ref().map_or_else(ItemSize::of, Outcome::weight);
+        if load.try_reserve(weight) {
             return outcome;
         }
-        let reason = format!("the answers of a batch are longer than {read_bytes_max} bytes together");
+        let reason = format!("batch too large: the responses exceed {read_bytes_max} bytes in total");
         Err(Refusal::TooLarge(reason))
     });
     let first = bounded.next().unwrap_or(Err(Refusal::NotSynced));
-    Reply::Done(first, bounded.collect())
+    Reply::Executed(first, bounded.collect())
 }
 
 impl Operation {
-    /// The outcome of a write that was done under this version before. Only the first try saw whether a deleted key existed. It counts
-    /// as found unless another DELETE has removed it: the client of that DELETE may have been told that it found the key.
-    fn done_before(&self, version: Version, deleted_by_another: bool) -> Outcome {
+    /// Reconstructs the outcome of a write that was already applied under `version`.
+    ///
+    /// A retried DELETE cannot tell whether the key existed, so it reports "found" by default. If
+    /// `deleted_by_another` is set, it reports "not found", so that two DELETEs do not both report removing
+    /// the same value.
+    fn replayed_outcome(&self, version: Version, deleted_by_another: bool) -> Outcome {
         match self {
             Operation::Delete(_, condition) => Outcome::Deleted {
                 found: *condition != Condition::Absent && !deleted_by_another,

@@ -1,90 +1,105 @@
-//! Routes an operation to an owner of its key, and to the next owner if that one does not answer.
+//! The coordinator's side of a request: routes an operation to an owner of its key, and fails over if that
+//! owner does not respond.
 //!
-//! This node serves a read itself if it owns the key and holds the read leases (see [`Placement`](crate::node::leases::placement)). Every other
-//! operation goes to the primary. If the first owner is gone, silent, or may lack a write, the coordinator starts a
-//! *failover*: it asks all owners, gives the newest record to the first one that answers, and has that one act. A conditional write
-//! waits instead until a primary can decide it. Invariant: the deadline of the request bounds every step, and [`SILENCE`] bounds
-//! every wait for a node that does not answer.
+//! The coordinator serves a read locally if it owns the key and holds the read leases (see
+//! [`Placement`](crate::node::leases::placement)). It sends every other operation to the primary. If the
+//! primary is unreachable or may be missing a write, the coordinator starts a *failover*: it queries all
+//! owners, sends the newest record to the first owner that responded, and runs the operation on that owner.
+//! Conditional writes do not fail over; they wait until a primary can commit them.
+//!
+//! Invariant: no step runs past the request deadline, and no wait for an unresponsive node exceeds
+//! [`SILENCE_TIMEOUT`].
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::link::SILENCE;
-use crate::model::{NodeId, Record, Ring, is_planted};
+use crate::link::SILENCE_TIMEOUT;
 use crate::node::error::{Failure, ambiguous, unexpected};
 use crate::node::message::{Reply, Request, RequestContext};
 use crate::node::replicas::read_repair::Replies;
 use crate::node::{Done, Node, NodeError, Operation, Outcome};
+use crate::ring::Ring;
 use crate::runtime::Now;
 use crate::telemetry::Route;
+use crate::types::{NodeId, Record, is_injected};
 
-/// Pause before a failover asks again, if no owner could act because the ring is about to change or a lease to run out. The
-/// pause doubles each time, from the first value up to the second, so that requests that wait together do not overload the
-/// nodes.
-const PAUSE: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(100)];
-/// How long before its deadline a read returns the newest record that was found, if the answers are not conclusive.
-const LAST_WORD: Duration = Duration::from_millis(400);
+/// The initial and maximum delay between retries. If no owner can execute a request, the coordinator retries
+/// it, typically until the ring changes or a lease expires. Exponential backoff keeps these retries from
+/// overloading the nodes.
+const BACKOFF: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(100)];
+/// When less than this much time remains before the deadline, a read stops waiting for conclusive responses
+/// and returns the newest record found so far.
+const BEST_EFFORT_MARGIN: Duration = Duration::from_millis(400);
 
 pub(crate) type Routed = Result<(Done, Route), NodeError>;
 
 impl Node {
-    /// Does one operation, whichever node owns its key, and returns the route that it took. `started` is a moment at which the
-    /// client was waiting for the answer already. A read may go by the leases of that moment, so most reads ask no clock here.
+    /// Executes one operation on an owner of its key. Returns the result and the route taken.
+    ///
+    /// Read leases are checked against `started`, so that most requests do not have to read the clock again.
+    /// `started` may be any timestamp taken after the client sent the request.
     ///
     /// # Errors
     /// See [`NodeError`].
     pub async fn perform(&self, operation: &Operation, started: Now) -> Routed {
-        match self.read_by_leases(operation, started, |_| true) {
+        match self.read_locally(operation, started, |_| true) {
             Some(miss @ Outcome::Miss(_)) => {
-                let done = self.answer(operation, miss, self.id(), self.deadline()).await;
+                let done = self.confirm_outcome(operation, miss, self.id(), self.deadline()).await;
                 Ok((done, Route::Local))
             }
             Some(outcome) => Ok((Done::at(self.id(), outcome), Route::Local)),
-            // In a box, so that the future of a hit stays short: it is moved several times for each request.
+            // Box the slow path, so that the future returned by `perform` stays small. That future is moved
+            // several times per request, even on a cache hit.
             None => {
                 Box::pin(async {
                     let deadline = self.deadline();
                     self.check_admitted(deadline).await?;
-                    self.ask_primary(operation, deadline).await
+                    self.route_to_primary(operation, deadline).await
                 })
                 .await
             }
         }
     }
 
-    /// Reads from this node's own store, if the operation is a read and the read leases of the moment `now` allow that. An outcome
-    /// that the caller does not `take` is not counted, because the key is read again.
-    pub(crate) fn read_by_leases(
+    /// Serves a read from the local store. Returns `None` if the operation is not a read, the read leases are
+    /// not valid at `now`, or `accept` rejects the outcome. A rejected outcome is not counted as a hit or
+    /// miss, because the caller will read the key again.
+    pub(crate) fn read_locally(
         &self,
         operation: &Operation,
         now: Now,
-        take: impl FnOnce(&Outcome) -> bool,
+        accept: impl FnOnce(&Outcome) -> bool,
     ) -> Option<Outcome> {
         let Operation::Get(key) = operation else { return None };
-        let (placement, now) = (self.0.ownership.placement(), now.ms());
-        let may_answer = self.is_admitted() && self.0.ownership.may_answer(&placement, key.slot(), now);
-        may_answer.then(|| self.0.local.find(key, now)).filter(take).map(|found| self.0.local.count(found))
+        let (placement, now) = (self.ownership.placement(), now.ms());
+        let can_serve_locally =
+            self.lifecycle.is_admitted() && self.ownership.can_serve_locally(&placement, key.slot(), now);
+        can_serve_locally
+            .then(|| self.local.find(key, now))
+            .filter(accept)
+            .map(|found| self.local.count(found))
     }
 
-    pub(crate) async fn perform_by(&self, operation: &Operation, deadline: Instant) -> Routed {
-        if let Some(outcome) = self.read_by_leases(operation, self.now(), |_| true) {
-            let done = self.answer(operation, outcome, self.id(), deadline).await;
+    pub(crate) async fn perform_with_deadline(&self, operation: &Operation, deadline: Instant) -> Routed {
+        if let Some(outcome) = self.read_locally(operation, self.clock.now(), |_| true) {
+            let done = self.confirm_outcome(operation, outcome, self.id(), deadline).await;
             return Ok((done, Route::Local));
         }
-        self.ask_primary(operation, deadline).await
+        self.route_to_primary(operation, deadline).await
     }
 
-    /// Has the primary of the key do an operation, which may be this node.
-    async fn ask_primary(&self, operation: &Operation, deadline: Instant) -> Routed {
-        let version = self.stamp(usize::from(operation.is_write()));
+    /// Executes an operation on the key's primary, which may be this node.
+    async fn route_to_primary(&self, operation: &Operation, deadline: Instant) -> Routed {
+        let version = self.next_versions(usize::from(operation.is_write()));
         let ring = self.ring();
         let mut context = RequestContext::new(ring.fingerprint(), version);
         let (outcome, holder, route) = self.try_primary(&ring, operation, &mut context, deadline).await?;
         self.complete(operation, outcome, &holder, route, context, deadline).await
     }
 
-    /// Asks the primary by this ring. Returns its answer, and the primary.
+    /// Tries the operation once on the key's primary in `ring`. Returns the result, the primary's ID, and the
+    /// route taken.
     async fn try_primary(
         &self,
         ring: &Ring,
@@ -93,18 +108,19 @@ impl Node {
         deadline: Instant,
     ) -> Result<(Result<Outcome, Failure>, NodeId, Route), NodeError> {
         if operation.is_conditional() {
-            self.check_quorum(ring)?;
+            self.lifecycle.quorum.check(ring)?;
         }
         context.ring = ring.fingerprint();
         let primary = ring
             .primary(operation.key().slot())
             .ok_or_else(|| NodeError::NodeNotFound("no member owns the key".into()))?;
         let route = if primary == self.id() { Route::Local } else { Route::Forwarded };
-        Ok((self.ask_owner(primary, operation, context, deadline).await, primary.clone(), route))
+        Ok((self.call_owner(primary, operation, context, deadline).await, primary.clone(), route))
     }
 
-    /// Has an owner do an operation. If the owner has a newer version than that of a write, the write gets one that is newer still.
-    async fn ask_owner(
+    /// Executes an operation on `owner`. If the owner rejects a write because it holds a newer version,
+    /// retries the write with a greater version.
+    async fn call_owner(
         &self,
         owner: &NodeId,
         operation: &Operation,
@@ -112,22 +128,24 @@ impl Node {
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
         loop {
-            context.tried_ms = context.tried_ms.map(|_| self.asked_for_ms(deadline));
+            context.retry_age_ms = context.retry_age_ms.map(|_| self.request_age_ms(deadline));
             let outcome = if owner == self.id() {
                 self.serve(operation, *context, deadline).await.map_err(Failure::from)
             } else {
                 self.forward(owner, operation, *context, deadline).await
             };
             match outcome {
-                Err(Failure::Overtaken(held)) if Instant::now() < deadline => {
-                    context.version = self.stamp_after(held);
-                    // A version that overtakes this one, too, arrives while the client waits, so a plain write may count as done
-                    // before it. Otherwise the clients of a node that is nearer to the owner could overtake it for ever.
-                    context.tried_ms = if operation.is_conditional() { context.tried_ms } else { Some(0) };
+                Err(Failure::Superseded(held)) if Instant::now() < deadline => {
+                    context.version = self.next_version_after(held);
+                    // Mark an unconditional write as a retry. The owner then orders it just before any
+                    // concurrent write that supersedes it, instead of rejecting it. Otherwise, clients with
+                    // lower latency to the owner could supersede every attempt.
+                    context.retry_age_ms =
+                        if operation.is_conditional() { context.retry_age_ms } else { Some(0) };
                 }
                 outcome => {
                     if matches!(outcome, Err(Failure::Ambiguous(_))) {
-                        context.tried_ms = Some(0);
+                        context.retry_age_ms = Some(0);
                     }
                     return outcome;
                 }
@@ -135,7 +153,8 @@ impl Node {
         }
     }
 
-    /// Completes an operation after the answer of the first owner. Starts a failover if that owner could not do it.
+    /// Completes an operation, given the result from the first owner that was tried. Starts a failover if
+    /// that owner could not execute the operation.
     pub(crate) async fn complete(
         &self,
         operation: &Operation,
@@ -146,24 +165,30 @@ impl Node {
         deadline: Instant,
     ) -> Routed {
         match outcome {
-            Ok(miss @ Outcome::Miss(_)) => Ok((self.answer(operation, miss, holder, deadline).await, route)),
+            Ok(miss @ Outcome::Miss(_)) => {
+                Ok((self.confirm_outcome(operation, miss, holder, deadline).await, route))
+            }
             Ok(outcome) => Ok((Done::at(holder, outcome), route)),
             Err(Failure::Permanent(error)) => Err(error),
-            // Only a batch gets here with this: its operations are asked for once.
-            Err(Failure::Overtaken(_)) => Box::pin(self.ask_primary(operation, deadline)).await,
+            // Retry a batched write that was superseded. Other writes never reach this arm, because
+            // `call_owner` retries them.
+            Err(Failure::Superseded(_)) => Box::pin(self.route_to_primary(operation, deadline)).await,
             Err(failure) => {
-                context.tried_ms = matches!(failure, Failure::Ambiguous(_)).then_some(0);
-                // In a box, because most operations do without: their futures stay short.
+                context.retry_age_ms = matches!(failure, Failure::Ambiguous(_)).then_some(0);
+                // Box both retry paths. They are rarely taken, and would otherwise enlarge the future of
+                // every operation.
                 if operation.is_conditional() {
-                    return Box::pin(self.decide_later(operation, failure, holder, context, deadline)).await;
+                    return Box::pin(self.retry_conditional(operation, failure, holder, context, deadline))
+                        .await;
                 }
                 Box::pin(self.fail_over(operation, context, deadline)).await
             }
         }
     }
 
-    /// The answer to a client, by the outcome at the owner `holder`.
-    async fn answer(
+    /// Converts the outcome that `holder` returned into the client's result. Before reporting a miss, checks
+    /// whether another owner has the key.
+    async fn confirm_outcome(
         &self,
         operation: &Operation,
         outcome: Outcome,
@@ -173,21 +198,28 @@ impl Node {
         let Outcome::Miss(evicted) = outcome else {
             return Done::at(holder, outcome);
         };
-        // This owner may have evicted a record that another owner still has. Boxed, so that the future of a hit stays short.
+        // Query the other owners, because `holder` may have evicted a record that they still have. The query
+        // is boxed to keep the future small for cache hits.
         Box::pin(async move {
-            let found = self.ask_owners_besides(operation.key(), (holder, evicted), deadline).await;
-            self.found(operation, &found, holder, deadline).await
+            let found = self.query_other_owners(operation.key(), (holder, evicted), deadline).await;
+            self.finish_read(operation, &found, holder, deadline).await
         })
         .await
     }
 
-    /// Has a conditional write decided as soon as a primary can: it holds the read leases again, or the next ring names another one.
-    /// A primary decides each write once, but another one that fell silent before may have done the write, too. A condition then
-    /// fails on what was written, but an edit would be done twice, so it goes to no other primary.
+    /// Retries a conditional write until a primary can commit it. The write can commit once the current
+    /// primary regains its leases, or once a new ring assigns another primary.
     ///
-    /// A primary that is cut off may keep unconfirmed writes, whose versions compete with those of the next primary after the
-    /// partition. So each try gets a new version while that is safe. Once it is not, a node with a quorum tries no other primary.
-    async fn decide_later(
+    /// An attempt is *ambiguous* if the primary may have applied the write without confirming it. As long as
+    /// no attempt has been ambiguous, each retry gets a new version. This lets the write supersede any
+    /// unconfirmed writes that a former primary applied during a partition.
+    ///
+    /// After an ambiguous attempt, the write must keep its version. Retrying on the same primary is safe,
+    /// because a primary evaluates each write only once. If the primary has changed, these rules apply:
+    /// - A read-modify-write is not retried, because it could be applied twice.
+    /// - Other conditional writes are retried only if no quorum is configured. If the earlier attempt took
+    ///   effect, the retry fails its condition check.
+    async fn retry_conditional(
         &self,
         operation: &Operation,
         mut failure: Failure,
@@ -195,95 +227,110 @@ impl Node {
         mut context: RequestContext,
         deadline: Instant,
     ) -> Routed {
-        let (mut silent, mut pauses, mut primary) = (Vec::new(), Pauses::until(deadline), holder.clone());
+        let (mut ambiguous_primaries, mut backoff, mut primary) =
+            (Vec::new(), Backoff::until(deadline), holder.clone());
         loop {
             if matches!(failure, Failure::Ambiguous(_)) {
-                silent.push(primary);
+                ambiguous_primaries.push(primary);
             }
-            if !pauses.next().await {
+            if !backoff.wait().await {
                 let reason = NodeError::from(failure).to_string();
-                // Otherwise no owner has begun to decide the condition.
-                let is_ambiguous = !silent.is_empty();
+                // If no attempt was ambiguous, no owner has applied the write.
+                let is_ambiguous = !ambiguous_primaries.is_empty();
                 return Err(if is_ambiguous { ambiguous(&reason) } else { NodeError::Undecided(reason) });
             }
             let ring = self.ring();
-            let is_other = |one: &NodeId| Some(one) != ring.primary(operation.key().slot());
-            let may_be_done_elsewhere = silent.iter().any(is_other);
-            let has_one_primary = matches!(operation, Operation::Edit(..)) || self.quorum() > 0;
-            if may_be_done_elsewhere && has_one_primary && !is_planted("edit-twice") {
-                return Err(ambiguous("it is not repeated at another primary"));
+            let is_other = |node_id: &NodeId| Some(node_id) != ring.primary(operation.key().slot());
+            let may_be_applied_elsewhere = ambiguous_primaries.iter().any(is_other);
+            let is_pinned_to_primary =
+                matches!(operation, Operation::Rmw(..)) || self.lifecycle.quorum.size() > 0;
+            if may_be_applied_elsewhere && is_pinned_to_primary && !is_injected("rmw-twice") {
+                return Err(ambiguous("the primary has changed, so a retry would be unsafe"));
             }
-            if silent.is_empty() && !is_planted("retry-with-old-version") {
-                context.version = self.stamp(1);
+            if ambiguous_primaries.is_empty() && !is_injected("retry-with-old-version") {
+                context.version = self.next_versions(1);
             }
             let tried = self.try_primary(&ring, operation, &mut context, deadline).await;
-            let (outcome, asked, route) = tried.map_err(|error| after_tries(error, context))?;
+            let (outcome, target, route) = tried.map_err(|error| after_retries(error, context))?;
             failure = match outcome {
-                Ok(outcome) => return Ok((Done::at(&asked, outcome), route)),
-                // Only the verdict of the primary that was silent shows that it has not done the write.
-                Err(Failure::Permanent(error @ (NodeError::PreconditionFailed(_) | NodeError::Unfit(_))))
-                    if !may_be_done_elsewhere =>
-                {
+                Ok(outcome) => return Ok((Done::at(&target, outcome), route)),
+                // Return this error only if no earlier attempt can have applied the write on another primary,
+                // because such an attempt could itself have caused the error. Otherwise, the next arm reports
+                // the write as ambiguous.
+                Err(Failure::Permanent(
+                    error @ (NodeError::PreconditionFailed(_) | NodeError::InvalidValue(_)),
+                )) if !may_be_applied_elsewhere => {
                     return Err(error);
                 }
-                Err(Failure::Permanent(error)) => return Err(after_tries(error, context)),
+                Err(Failure::Permanent(error)) => return Err(after_retries(error, context)),
                 Err(failure) => failure,
             };
-            primary = asked;
+            primary = target;
         }
     }
 
-    /// Does an operation with the owners that can be reached, whichever they are.
+    /// Executes an operation using whichever owners are reachable.
     async fn fail_over(
         &self,
         operation: &Operation,
         mut context: RequestContext,
         deadline: Instant,
     ) -> Routed {
-        self.0.metrics.failovers.inc();
-        let mut pauses = Pauses::until(deadline);
+        self.metrics.failovers.inc();
+        let mut backoff = Backoff::until(deadline);
         loop {
-            let found = self.ask_owners(operation.key(), deadline).await;
+            let found = self.query_owners(operation.key(), deadline).await;
             let failure = match (operation, found.first()) {
-                // A read waits for conclusive answers: a silent member may have acted while this node, or an owner, was
-                // stalled. If nothing was found, an error is better than a miss: the silent member may hold the only copy.
+                // Wait for conclusive responses before completing a read. A silent member may have accepted
+                // newer writes while this node or an owner was stalled.
+                //
+                // Near the deadline, return the newest record found so far. If there is none, return an error
+                // rather than a miss, because a silent member may hold the only replica.
                 (Operation::Get(_), Some(first))
                     if found.is_conclusive()
-                        || found.newest().is_some() && Instant::now() + LAST_WORD >= deadline =>
+                        || found.newest().is_some() && Instant::now() + BEST_EFFORT_MARGIN >= deadline =>
                 {
-                    let done = self.found(operation, &found, first, deadline).await;
+                    let done = self.finish_read(operation, &found, first, deadline).await;
                     return Ok((done, Route::Forwarded));
                 }
                 (Operation::Get(_), Some(_)) => found.failure(),
-                (_, Some(_)) => match self.act(operation, &found, &mut context, deadline).await {
+                (_, Some(_)) => match self.failover_write(operation, &found, &mut context, deadline).await {
                     Ok(done) => return Ok((done, Route::Forwarded)),
-                    Err(Failure::Permanent(error)) => return Err(after_tries(error, context)),
+                    Err(Failure::Permanent(error)) => return Err(after_retries(error, context)),
                     Err(failure) => failure.into(),
                 },
-                // The failover goes on even if all owners are gone: the ring is about to name others.
+                // No owner responded. Keep retrying, because the next ring will assign new owners.
                 (_, None) => found.failure(),
             };
-            if !pauses.next().await {
-                let is_ambiguous = operation.is_write() && context.tried_ms.is_some();
+            if !backoff.wait().await {
+                let is_ambiguous = operation.is_write() && context.retry_age_ms.is_some();
                 return Err(if is_ambiguous { ambiguous(&failure.to_string()) } else { failure });
             }
         }
     }
 
-    /// Answers a read with the newest record that was found, and gives that record to the owners that lack it.
-    async fn found(&self, operation: &Operation, found: &Replies, first: &NodeId, deadline: Instant) -> Done {
+    /// Completes a read with the newest record found, and sends that record to the owners that are missing
+    /// it.
+    async fn finish_read(
+        &self,
+        operation: &Operation,
+        found: &Replies,
+        first: &NodeId,
+        deadline: Instant,
+    ) -> Done {
         match found.newest() {
             Some((holder, Record::Entry(entry))) => {
-                // The read does not wait for an owner that is slow to take the record.
-                self.repair(operation.key(), found, deadline.min(Instant::now() + SILENCE)).await;
+                // Limit the repair time, so that a slow owner does not hold up the read.
+                self.repair(operation.key(), found, deadline.min(Instant::now() + SILENCE_TIMEOUT)).await;
                 Done { outcome: Outcome::Hit(entry.clone()), node_id: holder.clone() }
             }
             _ => Done { outcome: Outcome::Miss(None), node_id: first.clone() },
         }
     }
 
-    /// Gives the newest record that was found to the first owner that is able to act, and has that owner do a write.
-    async fn act(
+    /// Executes a write during a failover, trying each responding owner in turn. If an owner has a stale
+    /// record, repairs that record before sending the write.
+    async fn failover_write(
         &self,
         operation: &Operation,
         found: &Replies,
@@ -291,13 +338,13 @@ impl Node {
         deadline: Instant,
     ) -> Result<Done, Failure> {
         let mut failure = Failure::Retry(found.failure());
-        for (owner, at) in found.actors() {
+        for (owner, at) in found.responding_owners() {
             if !self.repair_owner(operation.key(), found, owner, deadline).await {
-                failure = Failure::Retry(NodeError::ForwardFailed(format!("{owner} took no copy")));
+                failure = Failure::Retry(NodeError::ForwardFailed(format!("read repair failed on {owner}")));
                 continue;
             }
             (context.ring, context.failover) = (self.ring().fingerprint(), Some(at));
-            match self.ask_owner(owner, operation, context, deadline).await {
+            match self.call_owner(owner, operation, context, deadline).await {
                 Ok(outcome) => return Ok(Done { outcome, node_id: owner.clone() }),
                 Err(Failure::Retry(error)) => failure = Failure::Retry(error),
                 Err(last) => return Err(last),
@@ -313,39 +360,44 @@ impl Node {
         context: RequestContext,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
-        let request = Request::Do { first: operation.clone(), more: Vec::new(), context };
+        let request = Request::Execute { first: operation.clone(), more: Vec::new(), context };
         match self.call(owner, &request, deadline).await? {
-            Reply::Done(outcome, _) => Ok(outcome?),
+            Reply::Executed(outcome, _) => Ok(outcome?),
             Reply::Refused(refusal) => Err(refusal.into()),
             other => Err(Failure::Permanent(unexpected(owner, &other))),
         }
     }
 }
 
-/// The error of the last try of a write, unless that would hide that an earlier one may have done it.
-fn after_tries(error: NodeError, context: RequestContext) -> NodeError {
-    if context.tried_ms.is_none() || error.may_be_done() { error } else { ambiguous(&format!("now {error}")) }
+/// Returns the error to report after a write's last attempt has failed with `error`. If an earlier attempt
+/// may have applied the write, reports the write as ambiguous instead.
+fn after_retries(error: NodeError, context: RequestContext) -> NodeError {
+    if context.retry_age_ms.is_none() || error.may_be_applied() {
+        error
+    } else {
+        ambiguous(&format!("the last attempt failed: {error}"))
+    }
 }
 
-/// The pauses between the tries of one request.
-pub(super) struct Pauses {
+/// Exponential backoff between the attempts of one request.
+pub(crate) struct Backoff {
     next: Duration,
     deadline: Instant,
 }
 
-impl Pauses {
-    pub(super) fn until(deadline: Instant) -> Pauses {
-        Pauses { next: PAUSE[0], deadline }
+impl Backoff {
+    pub(crate) fn until(deadline: Instant) -> Backoff {
+        Backoff { next: BACKOFF[0], deadline }
     }
 
-    /// Waits before another try. False if there is no time for one.
-    pub(super) async fn next(&mut self) -> bool {
-        let left = self.deadline.saturating_duration_since(Instant::now());
-        if left > PAUSE[0] {
-            // The pause is shorter near the deadline, because a last try may still succeed.
-            sleep(self.next.min(left / 2)).await;
-            self.next = (self.next * 2).min(PAUSE[1]);
+    /// Sleeps until the next attempt is due. Returns `false` if too little time remains for another attempt.
+    pub(crate) async fn wait(&mut self) -> bool {
+        let remaining = self.deadline.saturating_duration_since(Instant::now());
+        if remaining > BACKOFF[0] {
+            // Sleep for at most half of the remaining time, to leave time for another attempt.
+            sleep(self.next.min(remaining / 2)).await;
+            self.next = (self.next * 2).min(BACKOFF[1]);
         }
-        left > PAUSE[0]
+        remaining > BACKOFF[0]
     }
 }

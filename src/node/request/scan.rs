@@ -1,196 +1,326 @@
-//! Lists and counts keys, page by page, each slot as its primary holds it.
+//! Lists and counts keys. The primary answers for each slot. If it has evicted entries in the slot, the other
+//! owners are asked too, because a read would find the keys that only they still have.
 //!
-//! A scan remembers nothing in the cluster: the next page begins at a position. Invariant: a key that exists from the first page to
-//! the last one is listed exactly once, whatever happens to the ring in between, because a primary lists only slots that it answers
-//! for alone.
+//! A scan keeps no state in the cluster: each page starts at a position that the caller supplies.
+//!
+//! Invariant: a key that exists throughout the scan is listed exactly once, even if the ring changes. To
+//! guarantee this, a primary lists a slot's keys only if it is in sync and holds the slot's read leases.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
-use super::route::Pauses;
-use crate::model::{Filter, Key, Listing, NodeId, Position, Ring, Slot, SlotSet};
+use super::route::Backoff;
 use crate::node::error::unexpected;
 use crate::node::message::{Refusal, Reply, Request};
 use crate::node::{Node, NodeError};
-use crate::runtime::busy;
+use crate::ring::Ring;
+use crate::runtime::block_in_place;
+use crate::store::Sweep;
+use crate::types::{Filter, Listing, NodeId, Position, Scope, Slot, SlotSet};
 
-/// How long a node reads its store for one page. A page that finds little in that time ends early.
-const READING: Duration = Duration::from_millis(50);
-/// How long it reads until others have their turn. No lock is held for so long.
-const TURN: Duration = Duration::from_millis(1);
+/// The maximum time that a node spends scanning its store for one page. When the time runs out, the node
+/// returns a partial page.
+const PAGE_TIME_MAX: Duration = Duration::from_millis(50);
+/// How long a scan runs before it yields to other tasks. The scan holds no store lock while it yields.
+const TIME_SLICE: Duration = Duration::from_millis(1);
+/// Merging a reply with more keys than this takes too long for an async task.
+const INLINE_KEYS_MAX: usize = 2048;
+/// The page size for counting keys that have no counter.
+const COUNTED_KEYS_PER_PAGE: usize = 20_000;
+/// The number of entries that a count visits to free expired ones, which takes about a millisecond. A store
+/// of up to this size is therefore counted exactly.
+const COUNT_VISITS_MAX: usize = 16_384;
 
 impl Node {
-    /// Lists the keys that pass the filter, from the position `first` on, at most `keys_max` of them. The page can be shorter, or
-    /// empty, while more follow.
+    /// Lists up to `keys_max` keys that match the filter, starting at the position `first`. A partial or
+    /// empty page does not mean that the scan is finished.
     ///
     /// # Errors
-    /// [`NodeError::Joining`], and [`NodeError::ForwardFailed`] if a slot has no node that answers for it.
+    /// Returns [`NodeError::Joining`] if this node has not joined the cluster yet, or
+    /// [`NodeError::ForwardFailed`] if no node can serve one of the slots.
     pub async fn scan(
         &self,
         filter: &Filter,
         first: Position,
         keys_max: usize,
     ) -> Result<Listing, NodeError> {
-        let mut whole = Listing::new(first, keys_max);
-        for ((member, _), reply) in self.ask_primaries(filter, first, Some(keys_max)).await? {
-            busy(|| read(&member, reply, Listing::new(first, keys_max)).map(|page| whole.merge(&page)))?;
-        }
-        Ok(whole)
-    }
-
-    /// Counts the keys that pass the filter. Each primary reads all keys of its slots for that.
-    ///
-    /// # Errors
-    /// As [`Node::scan`].
-    pub async fn count(&self, filter: &Filter) -> Result<u64, NodeError> {
-        let (mut all, mut left) = (0, vec![(filter.clone(), Position::START)]);
-        while !left.is_empty() {
-            let asking = left.iter().map(|(filter, first)| self.count_page(filter, *first));
-            let pages: Vec<_> = try_join_all(asking).await?.into_iter().flatten().collect();
-            all += pages.iter().map(|(keys, _)| keys).sum::<u64>();
-            left = pages.into_iter().filter_map(|(_, rest)| rest).collect();
-        }
-        Ok(all)
-    }
-
-    /// Has each primary count for a while. Returns what each has counted, and what it has left.
-    async fn count_page(
-        &self,
-        filter: &Filter,
-        first: Position,
-    ) -> Result<Vec<(u64, Option<Rest>)>, NodeError> {
-        let replies = self.ask_primaries(filter, first, None).await?;
-        let page = |((member, filter), reply)| match reply {
-            Reply::Counted { keys, end } => Ok((keys, end.map(|end| (filter, end)))),
-            other => Err(unexpected(&member, &other)),
-        };
-        replies.into_iter().map(page).collect()
-    }
-
-    /// Asks each primary about its own slots, until all of them answer under one ring.
-    async fn ask_primaries(
-        &self,
-        filter: &Filter,
-        first: Position,
-        keys_max: Option<usize>,
-    ) -> Result<Vec<((NodeId, Filter), Reply)>, NodeError> {
         let deadline = self.deadline();
         self.check_admitted(deadline).await?;
-        let keys_max = keys_max.map(|most| most.try_into().unwrap_or(u32::MAX));
-        let ask = async |(member, slots): (NodeId, SlotSet)| {
-            let filter = Filter { slots, scope: filter.scope.clone(), is_hash: filter.is_hash };
-            let reply = if member == *self.id() {
-                self.list(&filter, first, keys_max).await
-            } else {
-                self.call(&member, &Request::Keys { filter: filter.clone(), first, keys_max }, deadline)
-                    .await?
-            };
-            match reply {
-                Reply::Refused(refusal) => Err(NodeError::from(refusal)),
-                reply => Ok(((member, filter), reply)),
-            }
-        };
-        let mut pauses = Pauses::until(deadline);
+        let mut backoff = Backoff::until(deadline);
         loop {
-            let replies = try_join_all(by_primary(&self.ring(), &filter.slots).into_iter().map(ask)).await;
-            if replies.is_ok() || !pauses.next().await {
-                return replies;
+            let page = gather_page(self, filter, Listing::new(first, keys_max), deadline).await;
+            if page.is_ok() || !backoff.wait().await {
+                return page;
             }
         }
     }
 
-    /// Lists a page of this node's own store. Without `keys_max` it only counts the keys.
-    pub(crate) async fn list(&self, filter: &Filter, first: Position, keys_max: Option<u32>) -> Reply {
-        let may_answer = || {
-            let (placement, now) = (self.0.ownership.placement(), self.uptime_ms());
-            let may_answer = |slot| self.0.ownership.may_answer(&placement, slot, now);
-            self.is_admitted() && filter.slots.iter().all(may_answer)
-        };
-        // A link runs each request until its first wait. This yield keeps the scan from delaying the next requests.
-        tokio::task::yield_now().await;
-        if !may_answer() {
-            return Reply::Refused(Refusal::NotSynced);
-        }
-        let (members, mut counted) = (self.ring().members().len(), 0);
-        let mut page = Listing::new(first, keys_max.unwrap_or_default() as usize);
-        let (started, mut at, mut read) = (Instant::now(), first.next_in(&filter.slots), 0);
-        let mut read_on = |began: Instant| {
-            while let Some(position) = at
-                && page.end().is_none()
-                && began.elapsed() < TURN
-            {
-                let mut keys: Vec<(Slot, Box<[u8]>)> = Vec::new();
-                at = self.0.local.store.keys_at(position, filter, self.uptime_ms(), |slot, key| {
-                    counted += 1;
-                    keys.extend(keys_max.map(|_| (slot, key.into())));
-                });
-                keys.iter().for_each(|(slot, key)| page.add(*slot, key));
-                read += 1;
-                // The others find about as many keys each time. What does not fit the page would be read again for the next one.
-                let is_full = page.keys().count() * members * (read + 1) > page.keys_max() * read;
-                if let Some(next) = at.filter(|_| is_full || started.elapsed() > READING) {
-                    page.end_at(next);
-                }
-            }
-            at.is_some() && page.end().is_none()
-        };
-        loop {
-            // All lists together take half of one processor at most, however many clients ask for them.
-            let _turn = self.0.scanning.lock().await;
-            let began = Instant::now();
-            let goes_on = busy(|| read_on(began));
-            sleep(began.elapsed()).await;
-            if !goes_on {
-                break;
+    /// Counts the keys in a scope and in the given slots. A whole database is counted from the owners'
+    /// counters, and any other scope by a scan.
+    ///
+    /// Like Redis, the counters may include some expired keys. In a slot whose owners have evicted different
+    /// keys, the largest of their counts is used.
+    ///
+    /// # Errors
+    /// Same as [`Node::scan`].
+    pub async fn count(&self, scope: Scope, slots: SlotSet) -> Result<u64, NodeError> {
+        let deadline = self.deadline();
+        self.check_admitted(deadline).await?;
+        let mut backoff = Backoff::until(deadline);
+        while scope.as_database().is_some() {
+            match gather_counts(self, &scope, &slots, deadline).await {
+                Ok(Some(keys)) => return Ok(keys),
+                Ok(None) => break,
+                Err(_) if backoff.wait().await => {}
+                Err(error) => return Err(error),
             }
         }
-        match keys_max {
-            // Another node may have answered for a slot meanwhile.
-            _ if !may_answer() => Reply::Refused(Refusal::NotSynced),
-            Some(_) => to_reply(&page),
-            None => Reply::Counted { keys: counted, end: page.end() },
+        let (filter, mut next, mut keys) = (Filter { slots, ..scope.into() }, Some(Position::START), 0);
+        while let Some(first) = next {
+            let page = self.scan(&filter, first, COUNTED_KEYS_PER_PAGE).await?;
+            (next, keys) = (page.end(), keys + page.len() as u64);
         }
+        Ok(keys)
     }
 }
 
-/// The keys that are still to be counted, and where they begin.
-type Rest = (Filter, Position);
+/// Fills `page` with the keys that the owners list.
+async fn gather_page(
+    node: &Node,
+    filter: &Filter,
+    mut page: Listing,
+    deadline: Instant,
+) -> Result<Listing, NodeError> {
+    let (ring, first) = (node.ring(), page.first());
+    let (keys_max, mut slots) = (page.keys_max().try_into().unwrap_or(u32::MAX), filter.slots.clone());
+    for is_primary in [true, false] {
+        let query = async |(member, slots): (NodeId, SlotSet)| {
+            let filter = Filter { slots, ..filter.clone() };
+            let reply = match member == *node.id() {
+                true => list(node, &filter, first, keys_max, is_primary).await,
+                false => {
+                    node.call(&member, &Request::Keys { filter, first, keys_max, is_primary }, deadline)
+                        .await?
+                }
+            };
+            Ok::<_, NodeError>((member, reply))
+        };
+        let replies = try_join_all(by_owner(&ring, &slots, is_primary).into_iter().map(query)).await?;
+        slots = SlotSet::empty();
+        for (member, reply) in replies {
+            let is_long = matches!(&reply, Reply::Keys { lengths, .. } if lengths.len() > INLINE_KEYS_MAX);
+            let merge = || merge_reply(&member, reply, &mut page);
+            slots.add(&if is_long { block_in_place(merge) } else { merge() }?);
+        }
+        let within = slots_between(first, page.end());
+        slots.retain(|slot| within.contains(&slot.index()));
+    }
+    Ok(page)
+}
 
-/// The members that are the primaries of some of these slots, each with its own.
-fn by_primary(ring: &Ring, slots: &SlotSet) -> Vec<(NodeId, SlotSet)> {
+/// Adds up the owners' counters. Returns `None` if a node's counters include flushed keys.
+async fn gather_counts(
+    node: &Node,
+    scope: &Scope,
+    slots: &SlotSet,
+    deadline: Instant,
+) -> Result<Option<u64>, NodeError> {
+    let (ring, mut slots, mut counts) = (node.ring(), slots.clone(), vec![0; Slot::COUNT.into()]);
+    for is_primary in [true, false] {
+        let query = async |(member, slots): (NodeId, SlotSet)| {
+            let request = Request::Count { scope: scope.clone(), slots: slots.clone(), is_primary };
+            let reply = match member == *node.id() {
+                true => count(node, scope, &slots, is_primary),
+                false => node.call(&member, &request, deadline).await?,
+            };
+            match reply {
+                Reply::Counted { keys, evicted } => Ok((slots, keys, evicted)),
+                Reply::Refused(refusal) => Err(refusal.into()),
+                other => Err(unexpected(&member, &other)),
+            }
+        };
+        let replies = try_join_all(by_owner(&ring, &slots, is_primary).into_iter().map(query)).await?;
+        slots = SlotSet::empty();
+        for (counted, keys, evicted) in replies {
+            let Some(keys) = keys else { return Ok(None) };
+            counted
+                .iter()
+                .zip(keys)
+                .for_each(|(slot, keys)| counts[slot.index()] = keys.max(counts[slot.index()]));
+            slots.add(&evicted);
+        }
+    }
+    Ok(Some(counts.into_iter().map(u64::from).sum()))
+}
+
+/// Groups the slots by their primary, or else by each of their other owners.
+fn by_owner(ring: &Ring, slots: &SlotSet, is_primary: bool) -> Vec<(NodeId, SlotSet)> {
     let mut shares = vec![SlotSet::empty(); ring.members().len()];
     for slot in slots.iter() {
-        if let Some(primary) = ring.owner_places(slot).first() {
-            shares[usize::from(*primary)].insert(slot);
-        }
+        let (primary, others) = ring.owner_indices(slot).split_at_checked(1).unwrap_or_default();
+        let owners = if is_primary { primary } else { others };
+        owners.iter().for_each(|owner| shares[usize::from(*owner)].insert(slot));
     }
     ring.members().iter().cloned().zip(shares).filter(|(_, slots)| !slots.is_empty()).collect()
 }
 
-/// The reply with a page.
-pub(crate) fn to_reply(page: &Listing) -> Reply {
-    let lengths = page.keys().map(|key| key.len() as u16).collect();
-    let text: Vec<u8> = page.keys().flatten().copied().collect();
-    Reply::Keys { text: text.into(), lengths, end: page.end() }
+/// Returns the numbers of the slots that have positions from `first` to `end`.
+fn slots_between(first: Position, end: Option<Position>) -> Range<usize> {
+    let end = end.map(|end| end.slot() + usize::from(Position::first_of(end.slot()) != Some(end)));
+    first.slot()..end.unwrap_or(Slot::COUNT.into())
 }
 
-/// Adds to a page what a member has listed.
-fn read(member: &NodeId, reply: Reply, mut page: Listing) -> Result<Listing, NodeError> {
-    let (mut text, lengths, end) = match reply {
-        Reply::Keys { text, lengths, end } => (text, lengths, end),
+/// Returns whether this node can serve all of `slots` locally.
+fn can_serve(node: &Node, mut slots: impl Iterator<Item = Slot>) -> bool {
+    let (placement, now) = (node.ownership.placement(), node.clock.uptime_ms());
+    node.lifecycle.is_admitted()
+        && node.ownership.is_current(&placement, now)
+        && slots.all(|slot| placement.has_read_leases(slot, now))
+}
+
+/// Handles [`Request::Count`].
+pub(crate) fn count(node: &Node, scope: &Scope, slots: &SlotSet, is_primary: bool) -> Reply {
+    if is_primary && !can_serve(node, slots.iter()) {
+        return Reply::Refused(Refusal::NotSynced);
+    }
+    node.local.store.sweep(Sweep::All, COUNT_VISITS_MAX, node.clock.uptime_ms());
+    let keys = scope.as_database().and_then(|database| node.local.store.count(database, slots));
+    Reply::Counted { keys, evicted: node.local.store.evicted_slots().intersection(slots) }
+}
+
+/// Handles [`Request::Keys`] by listing one page from the local store.
+pub(crate) async fn list(
+    node: &Node,
+    filter: &Filter,
+    first: Position,
+    keys_max: u32,
+    is_primary: bool,
+) -> Reply {
+    // Yield so that the scan does not delay later requests on the same link. The link's task runs each
+    // request handler inline until the handler first yields.
+    tokio::task::yield_now().await;
+    // The coordinator merges the keys from all primaries into one page and discards any excess, which would
+    // have to be read again for the next page. The primaries therefore aim slightly below their share.
+    let (keys_max, members) = (keys_max as usize, node.ring().members().len().max(1));
+    let wanted = if is_primary { (keys_max - keys_max / 8).div_ceil(members).max(1) } else { usize::MAX };
+    let (at, page) = (first.next_in(&filter.slots), Listing::new(first, keys_max));
+    let mut scan =
+        Scan { node, filter, is_primary, wanted, span: wanted, at, until: at, candidates: Vec::new(), page };
+    let started = Instant::now();
+    loop {
+        // After each time slice, sleep for as long as the slice took. The lock is held during the sleep too,
+        // so all scans combined use at most half of one CPU.
+        let mut owed = node.scanning.lock().await;
+        let slice_started = Instant::now();
+        let mut has_more = scan.step(started);
+        while has_more == Ok(true) && slice_started.elapsed() < TIME_SLICE {
+            has_more = scan.step(started);
+        }
+        *owed += slice_started.elapsed();
+        if *owed >= TIME_SLICE {
+            sleep(std::mem::take(&mut *owed)).await;
+        }
+        match has_more {
+            Ok(true) => {}
+            Ok(false) => break,
+            Err(refusal) => return Reply::Refused(refusal),
+        }
+    }
+    let (page, within) = (&scan.page, slots_between(first, scan.page.end()));
+    let listed: SlotSet = filter.slots.within(within).collect();
+    // Check again that this node can serve the slots locally. Another node may have taken over a slot during
+    // the scan.
+    if is_primary && !can_serve(node, listed.iter()) {
+        return Reply::Refused(Refusal::NotSynced);
+    }
+    to_reply(page, node.local.store.evicted_slots().intersection(&listed))
+}
+
+/// The state of a scan of the local store for one page.
+struct Scan<'a> {
+    node: &'a Node,
+    filter: &'a Filter,
+    is_primary: bool,
+    /// The number of keys that the page should have.
+    wanted: usize,
+    /// The number of records in the next range to read. It doubles while too few keys match.
+    span: usize,
+    /// The next position to read, or `None` at the end of the store.
+    at: Option<Position>,
+    /// The end of the current range, or `None` if the range extends to the end of the store.
+    until: Option<Position>,
+    /// The keys that were read but not yet matched against the pattern, in descending order of position.
+    candidates: Vec<(Position, Box<[u8]>)>,
+    page: Listing,
+}
+
+impl Scan<'_> {
+    /// Matches one key or reads one LRU list. Returns `false` once the page is complete.
+    fn step(&mut self, started: Instant) -> Result<bool, Refusal> {
+        if let Some((position, key)) = self.candidates.pop() {
+            if self.filter.matches_pattern(&key) {
+                self.page.add_at(position, key);
+            }
+        } else if let Some(at) = self.at {
+            self.read_list(at)?;
+        }
+        let Some(next) = self.candidates.last().map(|(position, _)| *position).or(self.at) else {
+            return Ok(false);
+        };
+        let is_range_done = self.candidates.is_empty() && self.until.is_some_and(|until| next >= until);
+        let has_enough = is_range_done && 2 * self.page.len() >= self.wanted;
+        if next > self.page.first() && (has_enough || started.elapsed() > PAGE_TIME_MAX) {
+            self.page.end_at(next);
+        }
+        Ok(self.page.end().is_none_or(|end| next < end))
+    }
+
+    fn read_list(&mut self, at: Position) -> Result<(), Refusal> {
+        let (store, slots) = (&self.node.local.store, &self.filter.slots);
+        if self.until.is_some_and(|until| at >= until) {
+            self.until = store.position_after(at, slots, self.span);
+            self.span = self.span.saturating_mul(2);
+            if self.is_primary && !can_serve(self.node, slots.within(slots_between(at, self.until))) {
+                return Err(Refusal::NotSynced);
+            }
+        }
+        let (candidates, now) = (&mut self.candidates, self.node.clock.uptime_ms());
+        self.at = store.keys_at((at, self.until), self.filter, now, |position, key| {
+            candidates.push((position, key.into()));
+        });
+        candidates.sort_unstable_by_key(|(position, _)| std::cmp::Reverse(*position));
+        if self.filter.pattern.is_none() {
+            candidates.drain(..).rev().for_each(|(position, key)| self.page.add_at(position, key));
+        }
+        Ok(())
+    }
+}
+
+/// Encodes a page as a reply.
+fn to_reply(page: &Listing, evicted: SlotSet) -> Reply {
+    let lengths = page.keys().map(|key| key.len() as u16).collect();
+    let text = page.keys().collect::<Vec<_>>().concat();
+    Reply::Keys { text: text.into(), lengths, end: page.end(), evicted }
+}
+
+/// Adds the keys in a member's reply to `page`. Returns the slots in which the member has evicted entries.
+fn merge_reply(member: &NodeId, reply: Reply, page: &mut Listing) -> Result<SlotSet, NodeError> {
+    let (text, lengths, end, evicted) = match reply {
+        Reply::Keys { text, lengths, end, evicted } => (text, lengths, end, evicted),
+        Reply::Refused(refusal) => return Err(refusal.into()),
         other => return Err(unexpected(member, &other)),
     };
+    end.into_iter().for_each(|end| page.end_at(end));
+    let mut rest = &text[..];
     for length in lengths {
-        let key = Key::from_bytes(&text.split_to(text.len().min(length.into())));
-        let key = key.map_err(|error| NodeError::DecodeFailed(format!("{member}: {error}")))?;
-        page.add(key.slot(), key.as_bytes());
+        let key = rest.split_off(..usize::from(length));
+        let key = key.ok_or_else(|| NodeError::DecodeFailed(format!("{member}: truncated list of keys")))?;
+        page.add(Slot::of(key), key);
     }
-    if let Some(end) = end {
-        page.end_at(end);
-    }
-    Ok(page)
+    Ok(evicted)
 }
 
 #[cfg(test)]
@@ -198,16 +328,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_comes_back_from_its_wire_format() {
+    fn page_round_trips_through_wire_format() {
         let member = NodeId::parse("n1").unwrap();
         let mut page = Listing::new(Position::START, 2);
         for key in ["a", "\u{1f41f}", "abc"] {
             page.add(Slot::of(key.as_bytes()), key.as_bytes());
         }
-        let empty = || Listing::new(Position::START, 3);
-        let back = read(&member, to_reply(&page), empty()).unwrap();
-        assert!(back.keys().eq(page.keys()) && back.end() == page.end() && page.end().is_some());
-        let reply = |text: &[u8], lengths| Reply::Keys { text: text.to_vec().into(), lengths, end: None };
-        assert!(read(&member, reply(b"abc", vec![3, 1]), empty()).is_err(), "a key too many");
+        let mut decoded = Listing::new(Position::START, 3);
+        merge_reply(&member, to_reply(&page, SlotSet::empty()), &mut decoded).unwrap();
+        assert!(decoded.keys().eq(page.keys()) && decoded.end() == page.end() && page.end().is_some());
+        let truncated =
+            Reply::Keys { text: "abc".into(), lengths: vec![3, 1], end: None, evicted: SlotSet::empty() };
+        assert!(merge_reply(&member, truncated, &mut decoded).is_err());
     }
 }

@@ -1,7 +1,11 @@
-//! Answers for clients of Redis Cluster: a table with one even range of slots for each node that serves.
+//! Redis Cluster emulation. Clients receive a slot table that divides the slots evenly among the serving
+//! nodes, with one contiguous range per node.
 //!
-//! The table is not the ring, whose ten thousand ranges would take a megabyte. It need not be, because any node serves any key.
-//! Invariant: `MOVED` names the node that sends it, so it cannot lead in a circle while the tables of nodes differ.
+//! The table does not reflect the real ring, which has about ten thousand ranges and would take about a
+//! megabyte to send. The mismatch is harmless, because any node can serve any key.
+//!
+//! A node sends `MOVED` only to make a client fetch a new table. Invariant: a node always redirects to
+//! itself, so nodes with different tables never send a client back and forth.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,31 +16,33 @@ use parking_lot::Mutex;
 
 use super::scripts::sha1;
 use super::{Call, Planned, Spec, keyspace, reply};
-use crate::model::{NodeId, Slot, UptimeMs, splitmix};
 use crate::node::Readiness;
 use crate::resp::error::Error;
 use crate::resp::parser::Command;
 use crate::resp::reply::Reply;
 use crate::resp::session::Session;
 use crate::resp::{Port, Shared};
+use crate::types::{NodeId, Slot, UptimeMs, splitmix};
 
-/// How long a table is used before it is made again.
-const TABLE_MS: u64 = 50;
-/// The least time between two `MOVED` for one client. It repeats the command on another of its connections, and gives up after a few
-/// redirections: go-redis after three.
-const MOVED_MS: u64 = 300;
+/// How long a slot table is cached before it is rebuilt.
+const TABLE_TTL_MS: u64 = 50;
+/// Minimum interval between `MOVED` replies to the same client. The interval keeps the client's retry, which
+/// arrives on another connection, from being redirected too. Clients give up after a few consecutive
+/// redirects (three in go-redis).
+const MOVED_INTERVAL_MS: u64 = 300;
 
-/// The last table, and the clients that were lately told of a change, by their addresses and libraries.
+/// The cached slot table, and the time of the last `MOVED` reply to each client. A client is identified by
+/// its IP address and the name of its Redis library.
 #[derive(Default)]
 pub(crate) struct Tables {
     last: Mutex<Option<(UptimeMs, Arc<Table>)>>,
-    told: Mutex<BTreeMap<(IpAddr, String), UptimeMs>>,
+    redirected: Mutex<BTreeMap<(IpAddr, String), UptimeMs>>,
 }
 
-/// The nodes that clients are told, in the order of their names.
+/// The slot table advertised to clients, with nodes sorted by ID.
 pub(crate) struct Table {
     masters: Vec<Master>,
-    /// Equal at all nodes with this table.
+    /// A hash of the table's contents, so that nodes with the same table report the same version.
     pub(crate) version: u64,
 }
 
@@ -45,19 +51,19 @@ struct Master {
     host: String,
     port: u16,
     slots: Range<u16>,
-    is_me: bool,
+    is_myself: bool,
 }
 
-/// The name of a node as Redis has it: 40 hexadecimal digits.
+/// Returns a Redis-style node ID (40 hexadecimal digits), computed by hashing the shoal node ID.
 pub(super) fn id(member: &NodeId) -> String {
     sha1(member.as_str().as_bytes())
 }
 
 impl Shared {
     pub(in crate::resp) fn table(&self) -> Arc<Table> {
-        let (now, mut last) = (self.edge.node.uptime_ms(), self.tables.last.lock());
+        let (now, mut last) = (self.edge.node.clock.uptime_ms(), self.tables.last.lock());
         match &*last {
-            Some((made, table)) if now < *made + TABLE_MS => table.clone(),
+            Some((built_at, table)) if now < *built_at + TABLE_TTL_MS => table.clone(),
             _ => last.insert((now, Arc::new(Table::new(self)))).1.clone(),
         }
     }
@@ -68,55 +74,63 @@ impl Table {
         let (node, own) = (&shared.edge.node, &shared.endpoints.cluster);
         let mut listed: Vec<(NodeId, (String, u16))> = Vec::new();
         for (member, endpoints) in node.endpoints() {
-            // Nodes behind one load balancer are one master.
+            // Skip duplicate addresses, so that nodes behind the same load balancer appear as one master.
             let address =
                 endpoints.cluster.clone().filter(|new| listed.iter().all(|(_, address)| address != new));
             listed.extend(address.map(|address| (member, address)));
         }
-        // A node that is excluded from the ring still forwards requests.
-        if listed.is_empty() && node.readiness() == Readiness::Serving {
+        // If the table would be empty, list this node. It can forward requests even while it is excluded from
+        // the ring.
+        if listed.is_empty() && node.lifecycle.readiness() == Readiness::Serving {
             listed.extend(own.clone().map(|address| (node.id().clone(), address)));
         }
-        let first = |place: usize| (place * usize::from(Slot::COUNT) / listed.len()) as u16;
-        let masters = listed.iter().enumerate().map(|(place, (member, address))| Master {
+        let first = |index: usize| (index * usize::from(Slot::COUNT) / listed.len()) as u16;
+        let masters = listed.iter().enumerate().map(|(index, (member, address))| Master {
             id: id(member),
             host: address.0.clone(),
             port: address.1,
-            slots: first(place)..first(place + 1),
-            is_me: own.as_ref() == Some(address),
+            slots: first(index)..first(index + 1),
+            is_myself: own.as_ref() == Some(address),
         });
         let masters: Vec<Master> = masters.collect();
         let hash =
             |state, master: &Master| splitmix::hash(state ^ u64::from(master.port), master.host.as_bytes());
-        // Clients read the version as an epoch, some into 32 bits with a sign.
+        // Keep only 30 bits: the version is reported as the cluster epoch, which some clients parse as a
+        // signed 32-bit integer.
         Table { version: masters.iter().fold(0, hash) >> 34, masters }
     }
 
-    /// The slots that this node is listed with.
+    /// The slot range that the table assigns to this node.
     pub(super) fn own_slots(&self) -> Range<u16> {
-        self.masters.iter().find(|master| master.is_me).map(|master| master.slots.clone()).unwrap_or_default()
+        self.masters
+            .iter()
+            .find(|master| master.is_myself)
+            .map(|master| master.slots.clone())
+            .unwrap_or_default()
     }
 }
 
-/// The `MOVED` that has a client fetch the table again, once for each connection and change. Without it most clients would never
-/// learn of a node that has joined, and some not of a death.
+/// Returns a `MOVED` error if the slot table has changed, to make the client fetch the new table. Without
+/// this redirect, most clients would never discover a new node, and some would not detect a failed node. Each
+/// connection is redirected at most once per change.
 pub(crate) fn moved(session: &mut Session<'_>, command: &Command) -> Option<Error> {
-    if session.port != Port::Cluster || session.actor.is_err() || session.transaction.is_open() {
+    if session.port != Port::Cluster || session.requester.is_err() || session.transaction.is_open() {
         return None;
     }
     let (shared, version) = (session.shared, session.shared.table().version);
-    let spec = Spec::find(command.get(0)).filter(|spec| session.table != version && spec.keys[0] > 0)?;
+    let spec =
+        Spec::find(command.get(0)).filter(|spec| session.table_version != version && spec.keys[0] > 0)?;
     let (client, now) = (
-        (session.caller.address.ip(), session.describe(|client| client.library.clone())),
-        shared.edge.node.uptime_ms(),
+        (session.caller.address.ip(), session.with_client_info(|client| client.library.clone())),
+        shared.edge.node.clock.uptime_ms(),
     );
-    let mut told = shared.tables.told.lock();
-    if told.get(&client).is_some_and(|at| now < *at + MOVED_MS) {
+    let mut redirected = shared.tables.redirected.lock();
+    if redirected.get(&client).is_some_and(|at| now < *at + MOVED_INTERVAL_MS) {
         return None;
     }
-    told.retain(|_, at| now < *at + MOVED_MS);
-    told.insert(client, now);
-    session.table = version;
+    redirected.retain(|_, at| now < *at + MOVED_INTERVAL_MS);
+    redirected.insert(client, now);
+    session.table_version = version;
     let (slot, (host, port)) =
         (Slot::of(command.get(spec.keys[0] as usize)), shared.endpoints.cluster.as_ref()?);
     Some(Error::with_code("MOVED", format!("{slot} {host}:{port}")))
@@ -124,12 +138,12 @@ pub(crate) fn moved(session: &mut Session<'_>, command: &Command) -> Option<Erro
 
 pub(super) fn cluster(call: &mut Call<'_, '_>) -> Planned {
     if call.session.port != Port::Cluster {
-        // Clients that try both kinds match this text.
+        // Keep the exact Redis error message: clients match on it to detect whether cluster mode is enabled.
         return Err(Error::new("This instance has cluster support disabled"));
     }
     let table = call.session.shared.table();
     let (masters, version) = (table.masters.iter(), table.version);
-    let answer = match (&*call.word(1), call.len()) {
+    let result = match (&*call.keyword(1), call.len()) {
         ("slots", 2) => Reply::Array(masters.map(Master::as_range).collect()),
         ("shards", 2) => Reply::Array(masters.map(Master::as_shard).collect()),
         ("nodes", 2) => Reply::Text(masters.map(|master| master.as_line(version)).collect()),
@@ -155,11 +169,11 @@ pub(super) fn cluster(call: &mut Call<'_, '_>) -> Planned {
         ("links", 2) => Reply::Array(Vec::new()),
         _ => return Err(call.unknown_subcommand()),
     };
-    reply(answer)
+    reply(result)
 }
 
 impl Master {
-    fn ends(&self) -> [Reply; 2] {
+    fn slot_bounds(&self) -> [Reply; 2] {
         [self.slots.start, self.slots.end - 1].map(|slot| Reply::Integer(slot.into()))
     }
 
@@ -170,7 +184,7 @@ impl Master {
             Reply::bulk(&self.id),
             Reply::Map(Vec::new()),
         ];
-        Reply::Array(self.ends().into_iter().chain([Reply::Array(node)]).collect())
+        Reply::Array(self.slot_bounds().into_iter().chain([Reply::Array(node)]).collect())
     }
 
     fn as_shard(&self) -> Reply {
@@ -183,12 +197,12 @@ impl Master {
             ("replication-offset", Reply::Integer(0)),
             ("health", Reply::bulk("online")),
         ]);
-        Reply::map([("slots", Reply::Array(self.ends().into())), ("nodes", Reply::Array(vec![node]))])
+        Reply::map([("slots", Reply::Array(self.slot_bounds().into())), ("nodes", Reply::Array(vec![node]))])
     }
 
     fn as_line(&self, epoch: u64) -> String {
-        let Master { id, host, port, slots, is_me } = self;
-        let myself = if *is_me { "myself," } else { "" };
+        let Master { id, host, port, slots, is_myself } = self;
+        let myself = if *is_myself { "myself," } else { "" };
         format!(
             "{id} {host}:{port}@0 {myself}master - 0 0 {epoch} connected {}-{}\n",
             slots.start,

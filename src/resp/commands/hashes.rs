@@ -1,21 +1,22 @@
-//! Small hashes. Each is one value: a read fetches all of it, and a write is an edit at its owner.
+//! Hash commands. A hash is stored as a single value: every read fetches the whole hash, and every write is a
+//! read-modify-write on the key's owner. Hashes should therefore be kept small.
 
 use bytes::Bytes;
 
 use super::strings::change;
 use super::{Call, Plan, Planned, number};
-use crate::model::edit::{Change, EditError};
-use crate::model::hash;
-use crate::resp::actor::Effect;
-use crate::resp::error::Answer;
+use crate::resp::error::CommandResult;
 use crate::resp::reply::Reply;
+use crate::resp::requester::Effect;
+use crate::types::hash;
+use crate::types::rmw::{Change, RmwError};
 
-/// The value of a field, which shares the buffer of its hash.
+/// Returns the value of the field `name` without copying it, or nil if the field does not exist.
 fn field(hash: &Bytes, name: &[u8]) -> Reply {
     hash::get(hash, name).map(|value| hash.slice_ref(value)).into()
 }
 
-/// Fields and values in turn.
+/// Returns the hash's field names and values in alternating order.
 fn parts(hash: &Bytes) -> impl Iterator<Item = Reply> {
     hash::pairs(hash).flat_map(<[&[u8]; 2]>::from).map(|part| Reply::Bulk(hash.slice_ref(part)))
 }
@@ -26,9 +27,10 @@ pub(super) fn hget(call: &mut Call<'_, '_>) -> Planned {
 }
 
 pub(super) fn hmget(call: &mut Call<'_, '_>) -> Planned {
-    // A short command could otherwise name one value so often that its reply is gigabytes long.
+    // Limit the number of fields. Otherwise, a small command could request the same field many times and
+    // produce a multi-gigabyte reply.
     if call.len() - 2 > hash::FIELDS_MAX {
-        return Err(EditError::TooManyFields.into());
+        return Err(RmwError::TooManyFields.into());
     }
     let command = call.command.clone();
     call.read(move |effect| {
@@ -50,24 +52,24 @@ pub(super) fn hgetall(call: &mut Call<'_, '_>) -> Planned {
     call.read(|effect| Ok(Reply::Map(parts(&effect.hash()?).collect())))
 }
 
-/// The fields if `first` is 0, the values if it is 1.
-pub(super) fn half(call: &mut Call<'_, '_>, first: usize) -> Planned {
+/// Implements `HKEYS` (if `first` is 0) and `HVALS` (if `first` is 1).
+pub(super) fn fields_or_values(call: &mut Call<'_, '_>, first: usize) -> Planned {
     call.read(move |effect| Ok(Reply::Array(parts(&effect.hash()?).skip(first).step_by(2).collect())))
 }
 
-pub(super) fn hset(call: &mut Call<'_, '_>, finish: fn(Effect) -> Answer) -> Planned {
+pub(super) fn hset(call: &mut Call<'_, '_>, finish: fn(Effect) -> CommandResult) -> Planned {
     if !call.len().is_multiple_of(2) {
         return Err(call.wrong_arity());
     }
-    let pairs = (2..call.len()).step_by(2).map(|number| (call.get(number), call.get(number + 1)));
-    Plan::edit(call.key(1)?, change(Change::SetFields(hash::encode(pairs))), finish)
+    let pairs = (2..call.len()).step_by(2).map(|index| (call.get(index), call.get(index + 1)));
+    Plan::rmw(call.key(1)?, change(Change::SetFields(hash::encode(pairs))), finish)
 }
 
 pub(super) fn hdel(call: &mut Call<'_, '_>) -> Planned {
     let fields = hash::encode(call.command.from(2).map(|name| (name, &[][..])));
-    Plan::edit(call.key(1)?, change(Change::DeleteFields(fields)), number)
+    Plan::rmw(call.key(1)?, change(Change::DeleteFields(fields)), number)
 }
 
 pub(super) fn hincrby(call: &mut Call<'_, '_>) -> Planned {
-    Plan::edit(call.key(1)?, change(Change::AddToField(call.value(2), call.integer(3)?)), number)
+    Plan::rmw(call.key(1)?, change(Change::AddToField(call.value(2), call.integer(3)?)), number)
 }

@@ -1,21 +1,22 @@
-//! Answers for clients of Redis Sentinel: each node says that it is the master itself.
+//! Redis Sentinel emulation: every node reports itself as the master.
 //!
-//! Any node serves any key, so a client needs no failover: the first sentinel that answers it has a master that works. Invariant: a
-//! node that does not serve yet, or is about to stop, names no master, so that the client asks the next one.
+//! Any node can serve any key, so the node that a client queries as a sentinel can also be that client's
+//! master. Sentinel failover is therefore unnecessary. Invariant: a node that is joining or stopping reports
+//! no master, so the client tries the next sentinel.
 
 use super::cluster::id;
 use super::{Call, Planned, reply};
-use crate::model::NodeId;
 use crate::node::Readiness;
 use crate::resp::Port;
-use crate::resp::error::{Error, shown};
+use crate::resp::error::{Error, excerpt};
 use crate::resp::reply::Reply;
+use crate::types::NodeId;
 
 pub(super) fn role(call: &mut Call<'_, '_>) -> Planned {
     reply(Reply::Array(match call.session.port {
         Port::Sentinel => {
-            let serves = call.readiness() == Readiness::Serving;
-            let masters = serves.then(|| Reply::bulk(&call.session.shared.sentinel_name));
+            let is_serving = call.readiness() == Readiness::Serving;
+            let masters = is_serving.then(|| Reply::bulk(&call.session.shared.sentinel_name));
             vec![Reply::bulk("sentinel"), Reply::Array(masters.into_iter().collect())]
         }
         Port::Plain | Port::Cluster => {
@@ -24,21 +25,24 @@ pub(super) fn role(call: &mut Call<'_, '_>) -> Planned {
     }))
 }
 
-/// A master of any name is this node, because most clients never compare the name.
+/// Implements `SENTINEL`. Reports this node as the master regardless of the requested master name, because
+/// most clients never check the name.
 pub(super) fn sentinel(call: &mut Call<'_, '_>) -> Planned {
     let (shared, node) = (call.session.shared, &call.session.shared.edge.node);
-    let serves = call.readiness() == Readiness::Serving;
+    let is_serving = call.readiness() == Readiness::Serving;
     let mut others = node.endpoints();
     others.retain(|(member, endpoints)| member != node.id() && endpoints.sentinel.is_some());
     let master = |name: &str| instance(name, node.id(), &shared.endpoints.plain, "master", others.len());
-    reply(match (&*call.word(1), call.len()) {
-        ("get-master-addr-by-name", 3) if serves => {
+    reply(match (&*call.keyword(1), call.len()) {
+        ("get-master-addr-by-name", 3) if is_serving => {
             let (host, port) = &shared.endpoints.plain;
             Reply::Array(vec![Reply::bulk(host), Reply::bulk(port.to_string())])
         }
         ("get-master-addr-by-name", 3) => Reply::NullArray,
-        ("masters", 2) => Reply::Array(serves.then(|| master(&shared.sentinel_name)).into_iter().collect()),
-        ("master", 3) if serves => master(&shown(call.get(2))),
+        ("masters", 2) => {
+            Reply::Array(is_serving.then(|| master(&shared.sentinel_name)).into_iter().collect())
+        }
+        ("master", 3) if is_serving => master(&excerpt(call.get(2))),
         ("master", 3) => return Err(Error::new("No such master with that name")),
         ("sentinels", 3) => {
             let sentinels = others.iter().filter_map(|(member, endpoints)| {
@@ -47,14 +51,15 @@ pub(super) fn sentinel(call: &mut Call<'_, '_>) -> Planned {
             Reply::Array(sentinels.collect())
         }
         ("slaves" | "replicas", 3) => Reply::Array(Vec::new()),
-        ("ckquorum", 3) if serves => Reply::Status("OK every node is a master, so no quorum is needed"),
+        ("ckquorum", 3) if is_serving => Reply::Status("OK every node is a master, so no quorum is needed"),
         ("ckquorum", 3) => return Err(Error::with_code("NOQUORUM", format!("this node is {}", call.role()))),
         ("myid", 2) => Reply::bulk(id(node.id())),
         _ => return Err(call.unknown_subcommand()),
     })
 }
 
-/// A master or a sentinel, with the fields that clients read.
+/// Builds the `SENTINEL` reply that describes one master or sentinel. Includes only the fields that clients
+/// use.
 fn instance(name: &str, member: &NodeId, (host, port): &(String, u16), role: &str, others: usize) -> Reply {
     let (port, id, others) = (port.to_string(), id(member), others.to_string());
     let fields = [

@@ -1,57 +1,58 @@
-//! Commands about the connection and the server, which clients send when they connect.
+//! Connection and server commands. Clients send most of these during connection setup.
 
 use std::fmt::Write as _;
 
-use super::{Call, Class, Planned, Spec, TABLE, numbers, reply};
-use crate::model::Database;
+use super::{Call, Class, Planned, Spec, TABLE, key_indexes, reply};
 use crate::node::Readiness;
-use crate::resp::error::{Error, shown};
-use crate::resp::reply::{Dialect, Reply};
+use crate::resp::Port;
+use crate::resp::error::{Error, excerpt};
+use crate::resp::reply::{Reply, RespVersion};
 use crate::resp::session::{Client, Replies};
-use crate::resp::{Port, glob};
 use crate::security::Right;
+use crate::types::Database;
+use crate::types::glob;
 
-/// The version of Redis whose commands these are. Clients use newer ones only if a server claims a later version.
+/// The Redis version that shoal reports. Clients check it to decide which commands they can use.
 const REDIS_VERSION: &str = "7.2.4";
-/// The longest name of a client or of its library.
+/// Maximum length of a client name or library name.
 const NAME_BYTES_MAX: usize = 256;
-/// Each pattern of `CONFIG GET` is matched against each setting.
+/// Maximum number of `CONFIG GET` patterns, since each one is matched against every setting.
 const PATTERNS_MAX: usize = 32;
 
 /// `HELLO [version [AUTH name key] [SETNAME name]]`
 pub(super) fn hello(call: &mut Call<'_, '_>) -> Planned {
-    let dialect = match (call.len(), call.integer(1)) {
-        (1, _) => call.session.dialect,
-        (_, Ok(2)) => Dialect::Resp2,
-        (_, Ok(3)) => Dialect::Resp3,
-        (_, Ok(_)) => return Err(Error::fixed("NOPROTO", "unsupported protocol version")),
+    let resp_version = match (call.len(), call.integer(1)) {
+        (1, _) => call.session.resp_version,
+        (_, Ok(2)) => RespVersion::Resp2,
+        (_, Ok(3)) => RespVersion::Resp3,
+        (_, Ok(_)) => return Err(Error::from_static("NOPROTO", "unsupported protocol version")),
         (_, Err(_)) => return Err(Error::new("Protocol version is not an integer or out of range")),
     };
-    let (mut number, mut new_name) = (2, None);
-    while number < call.len() {
-        number += match (&*call.word(number), call.len() - number) {
+    let (mut index, mut new_name) = (2, None);
+    while index < call.len() {
+        index += match (&*call.keyword(index), call.len() - index) {
             ("auth", 3..) => {
-                call.session.authenticate(call.get(number + 1), call.get(number + 2)).map(|()| 3)?
+                call.session.authenticate(call.get(index + 1), call.get(index + 2)).map(|()| 3)?
             }
             ("setname", 2..) => {
-                new_name = Some(name(call.get(number + 1))?);
+                new_name = Some(name(call.get(index + 1))?);
                 2
             }
             _ => {
                 return Err(Error::new(format!(
                     "Syntax error in HELLO option '{}'",
-                    shown(call.get(number))
+                    excerpt(call.get(index))
                 )));
             }
         };
     }
-    call.session.actor()?;
-    call.session.dialect = dialect;
-    call.session.describe(|client| client.name = new_name.unwrap_or_else(|| client.name.clone()));
+    call.session.requester()?;
+    call.session.resp_version = resp_version;
+    call.session.with_client_info(|client| client.name = new_name.unwrap_or_else(|| client.name.clone()));
     reply(Reply::map([
         ("server", Reply::bulk("redis")),
         ("version", Reply::bulk(REDIS_VERSION)),
-        ("proto", Reply::Integer(dialect as i64)),
+        ("proto", Reply::Integer(resp_version as i64)),
         ("id", Reply::Integer(call.session.id as i64)),
         ("mode", Reply::bulk(call.session.port.mode())),
         ("role", Reply::bulk(call.role())),
@@ -61,10 +62,10 @@ pub(super) fn hello(call: &mut Call<'_, '_>) -> Planned {
 
 /// `AUTH [name] key`
 pub(super) fn auth(call: &mut Call<'_, '_>) -> Planned {
-    let needs_none = call.session.actor.is_ok() && !call.session.shared.edge.authorizer.has_keys();
+    let is_auth_disabled = call.session.requester.is_ok() && !call.session.shared.edge.authorizer.has_keys();
     match call.len() {
-        // Clients match this text.
-        2 if needs_none => Err(Error::new(
+        // Keep the exact Redis error message, because clients match on it.
+        2 if is_auth_disabled => Err(Error::new(
             "AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?",
         )),
         2 => call.session.authenticate(b"default", call.get(1)),
@@ -75,7 +76,7 @@ pub(super) fn auth(call: &mut Call<'_, '_>) -> Planned {
 }
 
 pub(super) fn quit(call: &mut Call<'_, '_>) -> Planned {
-    call.session.is_over = true;
+    call.session.is_closing = true;
     reply(Reply::OK)
 }
 
@@ -87,8 +88,8 @@ pub(super) fn reset(call: &mut Call<'_, '_>) -> Planned {
 pub(super) fn ping(call: &mut Call<'_, '_>) -> Planned {
     match (call.len(), call.readiness()) {
         (3.., _) => Err(call.wrong_arity()),
-        (_, Readiness::Joining) => Err(Error::fixed("LOADING", "shoal is joining the cluster")),
-        (_, Readiness::Stopping) => Err(Error::fixed("LOADING", "shoal is shutting down")),
+        (_, Readiness::Joining) => Err(Error::from_static("LOADING", "shoal is joining the cluster")),
+        (_, Readiness::Stopping) => Err(Error::from_static("LOADING", "shoal is shutting down")),
         (2, Readiness::Serving) => reply(Reply::Bulk(call.value(1))),
         (_, Readiness::Serving) => reply(Reply::Status("PONG")),
     }
@@ -96,36 +97,36 @@ pub(super) fn ping(call: &mut Call<'_, '_>) -> Planned {
 
 pub(super) fn select(call: &mut Call<'_, '_>) -> Planned {
     let database = u8::try_from(call.integer(1)?).ok().and_then(Database::new);
-    let database = database.ok_or(Error::fixed("ERR", "DB index is out of range"))?;
+    let database = database.ok_or(Error::from_static("ERR", "DB index is out of range"))?;
     if call.session.port == Port::Cluster && database != Database::default() {
         return Err(Error::new("SELECT is not allowed in cluster mode"));
     }
     call.session.database = database;
-    call.session.describe(|_| ());
+    call.session.with_client_info(|_| ());
     reply(Reply::OK)
 }
 
 pub(super) fn time(call: &mut Call<'_, '_>) -> Planned {
-    let ms = call.session.shared.edge.node.wall().0;
+    let ms = call.session.shared.edge.node.clock.wall().0;
     reply(Reply::Array([ms / 1000, ms % 1000 * 1000].map(|part| Reply::bulk(part.to_string())).into()))
 }
 
 pub(super) fn client(call: &mut Call<'_, '_>) -> Planned {
-    let set = |field: fn(&mut Client) -> &mut String, number| {
-        name(call.get(number)).map(|name| call.session.describe(|client| *field(client) = name))
+    let set = |field: fn(&mut Client) -> &mut String, index| {
+        name(call.get(index)).map(|name| call.session.with_client_info(|client| *field(client) = name))
     };
-    match (&*call.word(1), &*call.word(2), call.len()) {
+    match (&*call.keyword(1), &*call.keyword(2), call.len()) {
         ("id", _, 2) => return reply(Reply::Integer(call.session.id as i64)),
         ("getname", _, 2) => {
-            let name = call.session.describe(|client| client.name.clone());
+            let name = call.session.with_client_info(|client| client.name.clone());
             return reply(if name.is_empty() { Reply::Null } else { Reply::bulk(name) });
         }
         ("info", _, 2) => return list(call, |id| id == call.session.id),
         ("list", _, 2) | ("list", "type", 4) => {
-            return list(call, |_| matches!(&*call.word(3), "" | "normal"));
+            return list(call, |_| matches!(&*call.keyword(3), "" | "normal"));
         }
         ("list", "id", 4..) => {
-            let ids = (3..call.len()).map(|number| call.integer(number));
+            let ids = (3..call.len()).map(|index| call.integer(index));
             let ids = ids.collect::<Result<std::collections::BTreeSet<_>, _>>()?;
             return list(call, |id| ids.contains(&(id as i64)));
         }
@@ -135,12 +136,13 @@ pub(super) fn client(call: &mut Call<'_, '_>) -> Planned {
         ("reply", "on", 3) => call.session.replies = Replies::All,
         ("reply", "off", 3) => call.session.replies = Replies::None,
         ("reply", "skip", 3) if call.session.replies == Replies::None => {}
-        // This command and the next one.
-        ("reply", "skip", 3) => call.session.replies = Replies::After(2),
-        // No connection is ever evicted, and every read counts as a use.
+        // Skip the replies to this command and the next one.
+        ("reply", "skip", 3) => call.session.replies = Replies::Skip(2),
+        // Accept but ignore these options. `NO-EVICT` does not protect the connection from eviction at the
+        // connection limit, and `NO-TOUCH` does not stop reads from updating the LRU order.
         ("no-evict" | "no-touch", "on" | "off", 3) => {}
         ("tracking", ..) => {
-            return Err(Error::new("shoal has no CLIENT TRACKING; switch off the client's own cache"));
+            return Err(Error::new("CLIENT TRACKING is not supported; disable client-side caching"));
         }
         _ => return Err(call.unknown_subcommand()),
     }
@@ -150,32 +152,33 @@ pub(super) fn client(call: &mut Call<'_, '_>) -> Planned {
 fn name(bytes: &[u8]) -> Result<String, Error> {
     if bytes.len() > NAME_BYTES_MAX || !bytes.iter().all(u8::is_ascii_graphic) {
         return Err(Error::new(format!(
-            "Client names cannot contain spaces, newlines or special characters, and have at most {NAME_BYTES_MAX} bytes."
+            "Client names cannot contain spaces, newlines or special characters, and are limited to {NAME_BYTES_MAX} bytes."
         )));
     }
     Ok(String::from_utf8_lossy(bytes).into())
 }
 
-/// Lists connections to this node. Only an operator sees other ones than its own.
+/// Lists this node's client connections. Only a client with operator permission can see connections other
+/// than its own.
 fn list(call: &Call<'_, '_>, is_wanted: impl Fn(u64) -> bool) -> Planned {
     let (session, edge) = (&call.session, &call.session.shared.edge);
-    let (is_operator, now) = (session.is_operator(), edge.node.uptime_ms());
+    let (is_operator, now) = (session.is_operator(), edge.node.clock.uptime_ms());
     let open = session.shared.clients.open.lock();
-    let shown = open.iter().filter(|(id, _)| (is_operator || **id == session.id) && is_wanted(**id));
+    let visible = open.iter().filter(|(id, _)| (is_operator || **id == session.id) && is_wanted(**id));
     let line = |(id, client): (&u64, &Client)| {
         let Client { address, name, library, library_version, database, .. } = client;
-        let (age, resp) = (now.since(client.since) / 1000, client.dialect as u8);
+        let (age, resp) = (now.since(client.since) / 1000, client.resp_version as u8);
         format!(
             "id={id} addr={address} name={name} age={age} flags=N db={database} resp={resp} lib-name={library} lib-ver={library_version}\n"
         )
     };
-    reply(Reply::Text(shown.map(line).collect()))
+    reply(Reply::Text(visible.map(line).collect()))
 }
 
-/// Clients of Redis Cluster learn from this which arguments are keys.
+/// `COMMAND`. Redis Cluster clients use it to find out which arguments are keys.
 pub(super) fn command(call: &mut Call<'_, '_>) -> Planned {
-    let all = || TABLE.iter().filter(|spec| spec.is_at(call.session.port));
-    reply(match (&*call.word(1), call.len()) {
+    let all = || TABLE.iter().filter(|spec| spec.is_available_on(call.session.port));
+    reply(match (&*call.keyword(1), call.len()) {
         (_, 1) | ("info", 2) => Reply::Array(all().map(describe).collect()),
         ("count", 2) => Reply::count(all().count()),
         ("list", 2) => Reply::Array(all().map(|spec| Reply::bulk(spec.name)).collect()),
@@ -185,7 +188,7 @@ pub(super) fn command(call: &mut Call<'_, '_>) -> Planned {
         }
         ("docs", _) => Reply::Map(Vec::new()),
         ("getkeys", 3..) => {
-            Reply::Array(keys(call)?.map(|number| Reply::Bulk(call.value(2 + number))).collect())
+            Reply::Array(keys(call)?.map(|index| Reply::Bulk(call.value(2 + index))).collect())
         }
         _ => return Err(call.unknown_subcommand()),
     })
@@ -196,7 +199,7 @@ fn describe(spec: &Spec) -> Reply {
         _ if spec.name.starts_with("eval") => ("movablekeys", "@scripting"),
         Class::Read => ("readonly", "@read"),
         Class::Write => ("write", "@write"),
-        Class::Server | Class::Open => ("fast", "@connection"),
+        Class::Server | Class::NoAuth => ("fast", "@connection"),
     };
     let [flags, categories] = [flag, category].map(|word| Reply::Array(vec![Reply::Status(word)]));
     let [first, last, step] = spec.keys.map(Reply::Integer);
@@ -211,29 +214,29 @@ fn describe(spec: &Spec) -> Reply {
     ])
 }
 
-/// The numbers of the keys in the command that follows `COMMAND GETKEYS`.
+/// Returns the positions of the key arguments in the command passed to `COMMAND GETKEYS`.
 fn keys(call: &Call<'_, '_>) -> Result<impl Iterator<Item = usize> + use<>, Error> {
     let (spec, length) =
         (Spec::find(call.get(2)).ok_or(Error::new("Invalid command specified"))?, call.len() - 2);
     let keys = match spec.keys {
-        _ if !spec.takes(length) => {
+        _ if !spec.accepts_arity(length) => {
             return Err(Error::new("Invalid number of arguments specified for command"));
         }
         _ if spec.name.starts_with("eval") => [3, call.integer(4)?.clamp(0, length as i64) + 2, 1],
         [0, ..] => return Err(Error::new("The command has no key arguments")),
         keys => keys,
     };
-    Ok(numbers(keys, length))
+    Ok(key_indexes(keys, length))
 }
 
 pub(super) fn config(call: &mut Call<'_, '_>) -> Planned {
-    if call.word(1) != "get" || call.len() < 3 {
+    if call.keyword(1) != "get" || call.len() < 3 {
         return Err(Error::new(
-            "shoal has only CONFIG GET; its settings are flags, and a file that `shoal reload` reads again",
+            "only CONFIG GET is supported; to change settings, use command-line flags, or edit the configuration file and run `shoal reload`",
         ));
     }
     if call.len() - 2 > PATTERNS_MAX {
-        return Err(Error::new(format!("CONFIG GET takes at most {PATTERNS_MAX} patterns")));
+        return Err(Error::new(format!("CONFIG GET accepts at most {PATTERNS_MAX} patterns")));
     }
     let shared = call.session.shared;
     let settings = [
@@ -241,24 +244,25 @@ pub(super) fn config(call: &mut Call<'_, '_>) -> Planned {
         ("databases", Database::COUNT.to_string()),
         ("maxclients", shared.edge.limits.connections.to_string()),
         ("maxmemory", shared.edge.readings().bytes_max.to_string()),
-        ("maxmemory-policy", "allkeys-lru".into()),
+        ("maxmemory-policy", shared.edge.node.eviction_policy().to_string()),
         ("notify-keyspace-events", String::new()),
         ("proto-max-bulk-len", shared.value_bytes_max.to_string()),
         ("save", String::new()),
         ("timeout", "0".into()),
     ];
-    let patterns: Vec<String> = (2..call.len()).map(|number| call.word(number)).collect();
+    let patterns: Vec<String> = (2..call.len()).map(|index| call.keyword(index)).collect();
     let is_wanted =
         |name: &str| patterns.iter().any(|pattern| glob::matches(pattern.as_bytes(), name.as_bytes()));
     let wanted = settings.into_iter().filter(|(name, _)| is_wanted(name));
     reply(Reply::map(wanted.map(|(name, value): (_, String)| (name, Reply::bulk(value)))))
 }
 
-/// The figures are those of this node. They take the right `read`, as `/api/v1/stats` does; clients need the rest to connect.
+/// Implements `INFO`. The statistics sections require the `read` or `metrics` permission. The other sections
+/// are always returned, because clients need them during connection setup.
 pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
     let (shared, port) = (call.session.shared, call.session.port);
-    let (node, metrics, readings) = (&shared.edge.node, shared.edge.node.metrics(), shared.edge.readings());
-    let (uptime, version) = (node.uptime().as_secs(), env!("CARGO_PKG_VERSION"));
+    let (node, metrics, readings) = (&shared.edge.node, &shared.edge.node.metrics, shared.edge.readings());
+    let (uptime, version) = (node.clock.uptime().as_secs(), env!("CARGO_PKG_VERSION"));
     let mut sections = vec![
         (
             "Server",
@@ -275,9 +279,10 @@ pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
         ("Replication", format!("role:{} connected_slaves:0 master_repl_offset:0", call.role())),
         ("Cluster", format!("cluster_enabled:{}", u8::from(port == Port::Cluster))),
     ];
-    let principal = &call.session.actor()?.principal;
+    let principal = &call.session.requester()?.principal;
     if [Right::Read, Right::Metrics].iter().any(|right| principal.check_any(*right).is_ok()) {
-        // An exact number takes a look at every key, which `DBSIZE` does.
+        // Estimate the cluster's key count from this node's count. `DBSIZE` is more precise, but has to
+        // query every member.
         let members = node.ring().members().len();
         let keys = readings.entries * members / members.min(readings.copies).max(1);
         sections.extend([
@@ -285,8 +290,10 @@ pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
             (
                 "Memory",
                 format!(
-                    "used_memory:{} maxmemory:{} maxmemory_policy:allkeys-lru",
-                    readings.bytes, readings.bytes_max
+                    "used_memory:{} maxmemory:{} maxmemory_policy:{}",
+                    readings.bytes,
+                    readings.bytes_max,
+                    node.eviction_policy()
                 ),
             ),
             (
@@ -305,12 +312,13 @@ pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
             ),
         ]);
     }
-    let is_asked = |name: &str| call.command.from(1).any(|asked| asked.eq_ignore_ascii_case(name.as_bytes()));
-    let wants_all = call.len() == 1 || ["all", "default", "everything"].into_iter().any(is_asked);
+    let is_requested =
+        |name: &str| call.command.from(1).any(|section| section.eq_ignore_ascii_case(name.as_bytes()));
+    let wants_all = call.len() == 1 || ["all", "default", "everything"].into_iter().any(is_requested);
     let mut text = String::new();
-    for (name, fields) in sections.iter().filter(|(name, _)| wants_all || is_asked(name)) {
+    for (name, fields) in sections.iter().filter(|(name, _)| wants_all || is_requested(name)) {
         let lines: String = fields.split_whitespace().map(|field| format!("{field}\r\n")).collect();
-        // Into a string: this does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(text, "{}# {name}\r\n{lines}", if text.is_empty() { "" } else { "\r\n" });
     }
     reply(Reply::Text(text))

@@ -1,7 +1,8 @@
-//! Strings and numbers.
+//! String and counter commands.
 //!
-//! A write that does not depend on the old value is a plain put, which any owner can do in a failover. All others are edits. A write
-//! with a Unix time is an edit, too, because a put carries only a duration.
+//! A write is executed as a read-modify-write if it depends on the old value or has an absolute expiry time
+//! (a put supports only a relative TTL). Every other write is a plain put, which any owner can execute during
+//! a failover.
 
 use std::time::Duration;
 
@@ -9,32 +10,32 @@ use bytes::Bytes;
 
 use super::expiry::{self, Unit};
 use super::{Call, Plan, Planned, number, ok, string, written};
-use crate::model::edit::{self, Change, Edit, EditError, Guard, Show, Ttl};
-use crate::model::{Condition, Key};
 use crate::node::{NewValue, Operation};
-use crate::resp::actor::{Actor, Effect};
-use crate::resp::error::{Answer, Error};
+use crate::resp::error::{CommandResult, Error};
 use crate::resp::reply::Reply;
+use crate::resp::requester::{Effect, Requester};
+use crate::types::rmw::{self, Change, Guard, Returning, Rmw, RmwError, Ttl};
+use crate::types::{Condition, Key};
 
 pub(super) fn put(key: Key, value: Bytes, ttl: Option<Duration>, condition: Condition) -> Operation {
     Operation::Put(key, NewValue { value, content_type: None, ttl }, condition)
 }
 
-/// An edit without guards that keeps the time to live.
-pub(super) fn change(change: Change) -> Edit {
-    Edit { change, ..Edit::default() }
+/// Builds a read-modify-write that applies `change` unconditionally and preserves the TTL.
+pub(super) fn change(change: Change) -> Rmw {
+    Rmw { change, ..Rmw::default() }
 }
 
-pub(super) fn delete_if(value: Bytes) -> Edit {
-    Edit { guards: vec![Guard::Equals(value)], ..change(Change::Delete) }
+pub(super) fn delete_if(value: Bytes) -> Rmw {
+    Rmw { guards: vec![Guard::Equals(value)], ..change(Change::Delete) }
 }
 
-pub(super) fn ok_or_null(Effect { is_written, .. }: Effect) -> Answer {
+pub(super) fn ok_or_null(Effect { is_written, .. }: Effect) -> CommandResult {
     Ok(if is_written { Reply::OK } else { Reply::Null })
 }
 
 pub(super) fn mget(call: &mut Call<'_, '_>) -> Planned {
-    // A hash is no error here.
+    // As in Redis, `MGET` returns nil rather than an error for a key that holds a hash.
     let value = |effect: Effect| Reply::from(effect.string().unwrap_or_default());
     Ok(Plan::Keys(
         call.each(Operation::Get)?,
@@ -46,13 +47,13 @@ pub(super) fn strlen(call: &mut Call<'_, '_>) -> Planned {
     call.read(|effect| Ok(Reply::count(effect.string()?.unwrap_or_default().len())))
 }
 
-/// Both ends are included, and negative ones count from the end.
+/// `GETRANGE`. Both offsets are inclusive, and negative offsets count from the end.
 pub(super) fn getrange(call: &mut Call<'_, '_>) -> Planned {
     let (first, last) = (call.integer(2)?, call.integer(3)?);
     call.read(move |effect| {
         let value = effect.string()?.unwrap_or_default();
-        let place = |end: i64| if end < 0 { (value.len() as i64 + end).max(0) } else { end } as usize;
-        let range = place(first)..place(last).saturating_add(1).min(value.len());
+        let offset = |end: i64| if end < 0 { (value.len() as i64 + end).max(0) } else { end } as usize;
+        let range = offset(first)..offset(last).saturating_add(1).min(value.len());
         let is_empty = range.is_empty() || first < 0 && last < first;
         Ok(Reply::Bulk(if is_empty { Bytes::new() } else { value.slice(range) }))
     })
@@ -61,33 +62,33 @@ pub(super) fn getrange(call: &mut Call<'_, '_>) -> Planned {
 /// `SET key value [NX | XX | IFEQ old] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
 pub(super) fn set(call: &mut Call<'_, '_>) -> Planned {
     let (key, value) = (call.key(1)?, call.value(2));
-    let (mut guard, mut ttl, mut shows) = (None, None, false);
-    let mut numbers = 3..call.len();
-    while let Some(number) = numbers.next() {
-        let mut argument = || numbers.next().ok_or(Error::SYNTAX);
-        match &*call.word(number) {
-            "get" => shows = true,
+    let (mut guard, mut ttl, mut returns_old_value) = (None, None, false);
+    let mut indexes = 3..call.len();
+    while let Some(index) = indexes.next() {
+        let mut argument = || indexes.next().ok_or(Error::SYNTAX);
+        match &*call.keyword(index) {
+            "get" => returns_old_value = true,
             "nx" if matches!(guard, None | Some(Guard::Absent)) => guard = Some(Guard::Absent),
             "xx" if matches!(guard, None | Some(Guard::Present)) => guard = Some(Guard::Present),
             "ifeq" if guard.is_none() => guard = Some(Guard::Equals(call.value(argument()?))),
             "keepttl" if ttl.is_none() => ttl = Some(Ttl::Keep),
             word => {
-                let unit = Unit::named(word).filter(|_| ttl.is_none()).ok_or(Error::SYNTAX)?;
-                ttl = Some(expiry::set_by(call, argument()?, unit)?);
+                let unit = Unit::from_option(word).filter(|_| ttl.is_none()).ok_or(Error::SYNTAX)?;
+                ttl = Some(expiry::parse_ttl(call, argument()?, unit)?);
             }
         }
     }
-    match (guard, ttl.unwrap_or(Ttl::Set(None)), shows) {
-        (None, Ttl::Set(ttl), false) => Plan::one(put(key, value, ttl, Condition::Always), ok),
+    match (guard, ttl.unwrap_or(Ttl::Set(None)), returns_old_value) {
+        (None, Ttl::Set(ttl), false) => Plan::single(put(key, value, ttl, Condition::Always), ok),
         (Some(Guard::Absent), Ttl::Set(ttl), false) => {
-            Plan::one(put(key, value, ttl, Condition::Absent), ok_or_null)
+            Plan::single(put(key, value, ttl, Condition::Absent), ok_or_null)
         }
         (guard, ttl, _) => {
-            let edit = Edit { guards: guard.into_iter().collect(), ttl, ..change(Change::Set(value)) };
-            if shows {
-                Plan::edit(key, Edit { show: Show::Before, ..edit }, string)
+            let rmw = Rmw { guards: guard.into_iter().collect(), ttl, ..change(Change::Set(value)) };
+            if returns_old_value {
+                Plan::rmw(key, Rmw { returning: Returning::Before, ..rmw }, string)
             } else {
-                Plan::edit(key, edit, ok_or_null)
+                Plan::rmw(key, rmw, ok_or_null)
             }
         }
     }
@@ -95,11 +96,11 @@ pub(super) fn set(call: &mut Call<'_, '_>) -> Planned {
 
 pub(super) fn setex(call: &mut Call<'_, '_>, unit: Unit) -> Planned {
     let ttl = expiry::positive(call, 2, unit)?;
-    Plan::one(put(call.key(1)?, call.value(3), Some(ttl), Condition::Always), ok)
+    Plan::single(put(call.key(1)?, call.value(3), Some(ttl), Condition::Always), ok)
 }
 
 pub(super) fn setnx(call: &mut Call<'_, '_>) -> Planned {
-    Plan::one(put(call.key(1)?, call.value(2), None, Condition::Absent), written)
+    Plan::single(put(call.key(1)?, call.value(2), None, Condition::Absent), written)
 }
 
 pub(super) fn mset(call: &mut Call<'_, '_>) -> Planned {
@@ -108,80 +109,84 @@ pub(super) fn mset(call: &mut Call<'_, '_>) -> Planned {
 }
 
 pub(super) fn msetnx(call: &mut Call<'_, '_>) -> Planned {
-    let (actor, pairs) = (call.actor()?, pairs(call)?);
-    Plan::alone(async move { create_all(&actor, pairs, None).await.map(Reply::from) })
+    let (requester, pairs) = (call.requester()?, pairs(call)?);
+    Plan::sequential(async move { create_all(&requester, pairs, None).await.map(Reply::from) })
 }
 
-/// The keys and values that all arguments are. Of a key that is there twice, the last value counts.
+/// Parses the arguments as key-value pairs. If a key is repeated, the last value wins.
 fn pairs(call: &Call<'_, '_>) -> Result<Vec<(Key, Bytes)>, Error> {
     if call.len().is_multiple_of(2) {
         return Err(call.wrong_arity());
     }
     let last: std::collections::BTreeMap<&[u8], usize> =
-        (1..call.len()).step_by(2).map(|number| (call.get(number), number)).collect();
-    last.into_values().map(|number| Ok((call.key(number)?, call.value(number + 1)))).collect()
+        (1..call.len()).step_by(2).map(|index| (call.get(index), index)).collect();
+    last.into_values().map(|index| Ok((call.key(index)?, call.value(index + 1)))).collect()
 }
 
-/// Creates all keys or none, and returns which. The keys may have different owners, so a reader can see some of them before another
-/// one turns out to exist and they are deleted again. Two callers never both succeed with a key in common.
+/// Creates all of the given keys, or none of them if any key already exists. Returns whether the keys were
+/// created.
+///
+/// The operation is not atomic, because the keys may have different owners. If another client creates one of
+/// the keys concurrently, this function rolls back by deleting the keys that it created. Readers may see
+/// those keys before the rollback. If two concurrent calls have a key in common, at most one call succeeds.
 pub(super) async fn create_all(
-    actor: &Actor,
+    requester: &Requester,
     pairs: Vec<(Key, Bytes)>,
     ttl: Option<Duration>,
 ) -> Result<bool, Error> {
-    let found = actor.step(pairs.iter().map(|(key, _)| Operation::Get(key.clone())).collect()).await?;
+    let found = requester.execute(pairs.iter().map(|(key, _)| Operation::Get(key.clone())).collect()).await?;
     if found.iter().any(|effect| effect.entry.is_some()) {
         return Ok(false);
     }
     let creates = pairs.iter().cloned().map(|(key, value)| put(key, value, ttl, Condition::Absent));
-    let created = actor.step(creates.collect()).await?;
+    let created = requester.execute(creates.collect()).await?;
     if created.iter().all(|effect| effect.is_written) {
         return Ok(true);
     }
-    let own = pairs.into_iter().zip(created).filter(|(_, effect)| effect.is_written);
-    let deletes = own.map(|((key, value), _)| Operation::Edit(key, Box::new(delete_if(value))));
-    actor.step(deletes.collect()).await.map(|_| false).map_err(Error::not_to_repeat)
+    let to_roll_back = pairs.into_iter().zip(created).filter(|(_, effect)| effect.is_written);
+    let deletes = to_roll_back.map(|((key, value), _)| Operation::Rmw(key, Box::new(delete_if(value))));
+    requester.execute(deletes.collect()).await.map(|_| false).map_err(Error::non_retryable)
 }
 
 pub(super) fn getset(call: &mut Call<'_, '_>) -> Planned {
-    let edit = Edit { ttl: Ttl::Set(None), show: Show::Before, ..change(Change::Set(call.value(2))) };
-    Plan::edit(call.key(1)?, edit, string)
+    let rmw = Rmw { ttl: Ttl::Set(None), returning: Returning::Before, ..change(Change::Set(call.value(2))) };
+    Plan::rmw(call.key(1)?, rmw, string)
 }
 
 pub(super) fn getdel(call: &mut Call<'_, '_>) -> Planned {
-    Plan::edit(call.key(1)?, Edit { show: Show::Before, ..change(Change::Delete) }, string)
+    Plan::rmw(call.key(1)?, Rmw { returning: Returning::Before, ..change(Change::Delete) }, string)
 }
 
 /// `GETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST]`
 pub(super) fn getex(call: &mut Call<'_, '_>) -> Planned {
-    let word = call.word(2);
-    let edit = match (call.len(), Unit::named(&word)) {
+    let word = call.keyword(2);
+    let rmw = match (call.len(), Unit::from_option(&word)) {
         (2, _) => return call.read(string),
         (3, None) if word == "persist" => expiry::persisting(),
-        (4, Some(unit)) => expiry::expiring(expiry::set_by(call, 3, unit)?),
+        (4, Some(unit)) => expiry::expiring(expiry::parse_ttl(call, 3, unit)?),
         _ => return Err(Error::SYNTAX),
     };
-    Plan::edit(call.key(1)?, Edit { show: Show::Before, ..edit }, string)
+    Plan::rmw(call.key(1)?, Rmw { returning: Returning::Before, ..rmw }, string)
 }
 
 pub(super) fn append(call: &mut Call<'_, '_>) -> Planned {
-    Plan::edit(call.key(1)?, change(Change::Append(call.value(2))), number)
+    Plan::rmw(call.key(1)?, change(Change::Append(call.value(2))), number)
 }
 
 pub(super) fn setrange(call: &mut Call<'_, '_>) -> Planned {
     let offset = u64::try_from(call.integer(2)?).map_err(|_| Error::new("offset is out of range"))?;
-    Plan::edit(call.key(1)?, change(Change::SetRange(offset, call.value(3))), number)
+    Plan::rmw(call.key(1)?, change(Change::SetRange(offset, call.value(3))), number)
 }
 
-pub(super) fn add(call: &Call<'_, '_>, more: i64) -> Planned {
-    Plan::edit(call.key(1)?, change(Change::Add(more)), number)
+pub(super) fn add(call: &Call<'_, '_>, delta: i64) -> Planned {
+    Plan::rmw(call.key(1)?, change(Change::Add(delta)), number)
 }
 
 pub(super) fn decrby(call: &mut Call<'_, '_>) -> Planned {
-    add(call, call.integer(2)?.checked_neg().ok_or(EditError::Overflow)?)
+    add(call, call.integer(2)?.checked_neg().ok_or(RmwError::Overflow)?)
 }
 
 pub(super) fn incrbyfloat(call: &mut Call<'_, '_>) -> Planned {
-    let more = edit::float(call.get(2)).ok_or(EditError::NotFloat)?;
-    Plan::edit(call.key(1)?, Edit { show: Show::After, ..change(Change::AddFloat(more)) }, string)
+    let delta = rmw::float(call.get(2)).ok_or(RmwError::NotFloat)?;
+    Plan::rmw(call.key(1)?, Rmw { returning: Returning::After, ..change(Change::AddFloat(delta)) }, string)
 }

@@ -1,8 +1,9 @@
 //! `MULTI`, `EXEC` and `WATCH`.
 //!
-//! The keys of a transaction have different owners, so it is a sequence and no unit: each command is atomic alone, and those of other
-//! clients may come between. Invariant: the first write of a watched key is conditional on the version that `WATCH` saw, so the usual
-//! loop around one key loses no update.
+//! Transactions are not atomic or isolated, because their keys may have different owners. Each command is
+//! atomic by itself, and commands from other clients may be interleaved. Invariant: the first write to a
+//! watched key is conditional on the version that `WATCH` read, so the usual single-key check-and-set loop
+//! never loses an update.
 
 use std::collections::HashMap;
 use std::mem::take;
@@ -11,32 +12,32 @@ use tokio::time::Instant;
 
 use super::strings::change;
 use super::{Call, Class, Plan, Planned, Spec, reply};
-use crate::model::edit::{Change, Edit, Guard, Ttl};
-use crate::model::{Condition, Key, Version};
 use crate::node::Operation;
-use crate::resp::actor::Actor;
-use crate::resp::error::{Answer, Error};
+use crate::resp::error::{CommandResult, Error};
 use crate::resp::parser::Command;
 use crate::resp::reply::Reply;
-use crate::runtime::SHORT_BYTES;
+use crate::resp::requester::Requester;
+use crate::runtime::SMALL_VALUE_BYTES;
+use crate::types::rmw::{Change, Guard, Rmw, Ttl};
+use crate::types::{Condition, Key, Version};
 
-/// What a watched key takes besides its bytes.
-const WATCHED_BYTES: usize = 128;
+/// The memory overhead of each watched key.
+const WATCH_OVERHEAD_BYTES: usize = 128;
 
-/// The transaction of one connection.
+/// The transaction state of one connection.
 #[derive(Default)]
 pub(crate) struct Transaction {
-    /// The commands since `MULTI`. None before it.
+    /// The commands queued since `MULTI`, or `None` outside a transaction.
     queued: Option<Vec<Command>>,
-    /// Whether a command was refused since then.
+    /// Whether a command was rejected since `MULTI`. If so, `EXEC` aborts the transaction.
     has_failed: bool,
     watched: Watched,
     queued_bytes: usize,
-    /// When it has to be over, if it is long.
+    /// The time by which the client must finish sending a large transaction.
     pub(crate) deadline: Option<Instant>,
 }
 
-/// Keys, each with the version of the value that it had.
+/// The watched keys, each with its version at the time of `WATCH`.
 #[derive(Default)]
 pub(crate) struct Watched {
     versions: HashMap<Key, Option<Version>>,
@@ -48,38 +49,39 @@ impl Transaction {
         self.queued.is_some()
     }
 
-    /// The memory that it takes.
+    /// The memory used by queued commands and watched keys.
     pub(crate) fn bytes(&self) -> usize {
         self.queued_bytes + self.watched.bytes
     }
 
-    /// Whether it counts as memory. It then has no more time than a long command.
-    pub(crate) fn is_long(&self) -> bool {
-        self.bytes() > SHORT_BYTES
+    /// Returns whether the transaction is large enough to count against the memory budget. If it is, the
+    /// client must send the rest of the transaction by `self.deadline`.
+    pub(crate) fn is_large(&self) -> bool {
+        self.bytes() > SMALL_VALUE_BYTES
     }
 
-    /// Notes that a command was refused. An open transaction is then never done.
+    /// Records that a command was rejected, so that `EXEC` aborts the open transaction.
     pub(crate) fn fail(&mut self) {
         self.has_failed |= self.is_open();
     }
 
-    pub(crate) fn queue(&mut self, command: Command, bytes_max: usize) -> Answer {
-        if self.bytes() + command.weight() > bytes_max {
+    pub(crate) fn queue(&mut self, command: Command, bytes_max: usize) -> CommandResult {
+        if self.bytes() + command.memory_bytes() > bytes_max {
             self.fail();
             return Err(Error::new(format!(
-                "the commands of a transaction may take {bytes_max} bytes together"
+                "transaction too large: queued commands are limited to {bytes_max} bytes"
             )));
         }
-        self.queued_bytes += command.weight();
+        self.queued_bytes += command.memory_bytes();
         self.queued.get_or_insert_default().push(command.detached());
         Ok(Reply::Status("QUEUED"))
     }
 
-    /// Watches more keys. One that is watched already keeps its version.
-    pub(crate) fn watch(&mut self, more: Watched) {
-        for (key, version) in more.versions {
+    /// Adds watched keys. A key that is already watched keeps its original version.
+    pub(crate) fn watch(&mut self, added: Watched) {
+        for (key, version) in added.versions {
             self.watched.versions.entry(key).or_insert_with_key(|key| {
-                self.watched.bytes += key.as_bytes().len() + WATCHED_BYTES;
+                self.watched.bytes += key.as_bytes().len() + WATCH_OVERHEAD_BYTES;
                 version
             });
         }
@@ -87,9 +89,9 @@ impl Transaction {
 }
 
 impl Watched {
-    /// The versions that these keys have now.
-    pub(crate) async fn read(actor: &Actor, keys: Vec<Key>) -> Result<Watched, Error> {
-        let effects = actor.step(keys.iter().cloned().map(Operation::Get).collect()).await?;
+    /// Reads the current versions of `keys`.
+    pub(crate) async fn read(requester: &Requester, keys: Vec<Key>) -> Result<Watched, Error> {
+        let effects = requester.execute(keys.iter().cloned().map(Operation::Get).collect()).await?;
         let versions = effects.into_iter().map(|effect| effect.entry.map(|entry| entry.version));
         Ok(Watched { versions: keys.into_iter().zip(versions).collect(), bytes: 0 })
     }
@@ -98,25 +100,28 @@ impl Watched {
         self.versions.is_empty()
     }
 
-    pub(crate) async fn is_unchanged(&self, actor: &Actor) -> Result<bool, Error> {
-        Ok(Watched::read(actor, self.versions.keys().cloned().collect()).await?.versions == self.versions)
+    pub(crate) async fn is_unchanged(&self, requester: &Requester) -> Result<bool, Error> {
+        Ok(Watched::read(requester, self.versions.keys().cloned().collect()).await?.versions == self.versions)
     }
 }
 
-/// Makes a write of a watched key conditional, and ends the watch of that key. Also returns whether it did.
+/// Adds a version check to `operation` if it writes a watched key, and removes that key from `watched`. The
+/// write then succeeds only if the key is unchanged since `WATCH`. Returns the operation and whether a check
+/// was added.
 pub(crate) fn guard(operation: Operation, watched: &mut Watched) -> (Operation, bool) {
     let version = operation.is_write().then(|| watched.versions.remove(operation.key())).flatten();
     let Some(version) = version else { return (operation, false) };
     let condition = version.map_or(Condition::Absent, |version| Condition::Versions(vec![version]));
     let guarded = match operation {
         Operation::Put(key, new, Condition::Always) => Operation::Put(key, new, condition),
-        // A put has one condition, so that of `SET NX` becomes a guard.
+        // A put supports only one condition, and this put already has `NX`. Convert the put to a
+        // read-modify-write, which can check both `NX` and the watched version.
         Operation::Put(key, new, _) => {
             let (guards, ttl) = (vec![Guard::Absent], Ttl::Set(new.ttl));
-            Operation::Edit(key, Box::new(Edit { condition, guards, ttl, ..change(Change::Set(new.value)) }))
+            Operation::Rmw(key, Box::new(Rmw { condition, guards, ttl, ..change(Change::Set(new.value)) }))
         }
         Operation::Delete(key, _) => Operation::Delete(key, condition),
-        Operation::Edit(key, edit) => Operation::Edit(key, Box::new(Edit { condition, ..*edit })),
+        Operation::Rmw(key, rmw) => Operation::Rmw(key, Box::new(Rmw { condition, ..*rmw })),
         read @ Operation::Get(_) => read,
     };
     (guarded, true)
@@ -133,12 +138,14 @@ pub(super) fn multi(call: &mut Call<'_, '_>) -> Planned {
 pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
     match end(call)? {
         Transaction { has_failed: true, .. } => {
-            Err(Error::fixed("EXECABORT", "Transaction discarded because of previous errors."))
+            Err(Error::from_static("EXECABORT", "Transaction discarded because of previous errors."))
         }
         Transaction { queued, watched, .. } => {
             let (queued, node) = (queued.unwrap_or_default(), &call.session.shared.edge.node);
-            // Otherwise only its plain writes would take effect.
-            if let Err(error) = node.check_quorum(&node.ring())
+            // If the cluster has no quorum and any queued command requires one, fail before executing
+            // anything. Executing the transaction would apply its unconditional writes but not its
+            // conditional ones.
+            if let Err(error) = node.lifecycle.quorum.check(&node.ring())
                 && queued.iter().any(|command| needs_quorum(call, command, &watched))
             {
                 call.session.shared.edge.count_failure(&error);
@@ -149,7 +156,8 @@ pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
     }
 }
 
-/// Whether a queued command is more than a read or a plain write.
+/// Returns whether a queued command requires a quorum. Reads and unconditional writes do not, but all other
+/// writes do.
 fn needs_quorum(exec: &mut Call<'_, '_>, command: &Command, watched: &Watched) -> bool {
     let Some(spec) = Spec::find(command.get(0)).filter(|spec| spec.class == Class::Write) else {
         return false;
@@ -174,14 +182,16 @@ fn end(call: &mut Call<'_, '_>) -> Result<Transaction, Error> {
 }
 
 pub(super) fn watch(call: &mut Call<'_, '_>) -> Planned {
-    let (transaction, bytes_max) = (&call.session.transaction, call.session.bounds().command_bytes);
+    let (transaction, bytes_max) = (&call.session.transaction, call.session.command_limits().command_bytes);
     if transaction.is_open() {
         return Err(Error::new("WATCH inside MULTI is not allowed"));
     }
-    if transaction.bytes() + call.command.weight() > bytes_max {
-        return Err(Error::new(format!("the watched keys may take {bytes_max} bytes together")));
+    if transaction.bytes() + call.command.memory_bytes() > bytes_max {
+        return Err(Error::new(format!(
+            "too many watched keys: their total size is limited to {bytes_max} bytes"
+        )));
     }
-    (1..call.len()).map(|number| call.key(number)).collect::<Result<_, _>>().map(Plan::Watch)
+    (1..call.len()).map(|index| call.key(index)).collect::<Result<_, _>>().map(Plan::Watch)
 }
 
 pub(super) fn unwatch(call: &mut Call<'_, '_>) -> Planned {

@@ -1,7 +1,7 @@
-//! Several nodes, and what happens to them.
+//! A test cluster of node processes, with helpers to kill, pause and restart them.
 //!
-//! Nodes are numbered from 1, as they are named: the first is `n1`. A node that was killed or has left keeps
-//! its place, so numbers do not shift.
+//! Nodes are numbered from 1, and node 1 has the ID `n1`. A node keeps its number after it is killed or
+//! leaves the cluster.
 
 use std::net::SocketAddr;
 use std::process::ExitStatus;
@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 
 use crate::http;
 use crate::node::{Node, View};
-use crate::process::{PATIENCE, Signal, binary, poll};
+use crate::ports::unused_address;
+use crate::process::{Signal, WAIT_TIMEOUT, binary, poll};
 
-/// Nodes that were started to be together.
+/// A group of nodes that form one cluster.
 #[derive(Default)]
 pub struct Cluster {
     nodes: Vec<Node>,
-    /// Another build of the node than the one under test.
+    /// The path of a binary to run instead of the default `shoal` binary.
     binary: Option<String>,
 }
 
@@ -28,18 +29,18 @@ impl std::ops::Index<usize> for Cluster {
 }
 
 impl Cluster {
-    /// This many nodes, of which all know all.
+    /// Starts `nodes` nodes and waits for membership to converge.
     pub fn start(nodes: usize) -> Cluster {
         Cluster::start_with(nodes, &[])
     }
 
-    /// The same, each with these flags.
+    /// Like `start`, but passes `flags` to every node.
     pub fn start_with(nodes: usize, flags: &[&str]) -> Cluster {
         Cluster::default().grow(nodes, flags)
     }
 
-    /// The same of another build of the node.
-    pub fn start_build(binary: &str, nodes: usize, flags: &[&str]) -> Cluster {
+    /// Like `start_with`, but runs the given binary.
+    pub fn start_with_binary(binary: &str, nodes: usize, flags: &[&str]) -> Cluster {
         Cluster { binary: Some(binary.into()), ..Cluster::default() }.grow(nodes, flags)
     }
 
@@ -47,11 +48,11 @@ impl Cluster {
         for _ in 0..nodes {
             self.add(flags);
         }
-        self.wait_until("all know all", PATIENCE, || self.is_whole());
+        self.wait_until("membership converges", WAIT_TIMEOUT, || self.is_converged());
         self
     }
 
-    /// Starts one more node, which joins through the first, and gives its number.
+    /// Starts a new node with the first node as its seed. Returns the new node's number.
     pub fn add(&mut self, flags: &[&str]) -> usize {
         let seed = self.nodes.first().map(|first| first.address.to_string());
         let mut flags = flags.to_vec();
@@ -60,16 +61,16 @@ impl Cluster {
         }
         let id = format!("n{}", self.nodes.len() + 1);
         let binary = self.binary.clone().unwrap_or_else(binary);
-        self.admit(Node::start_by(&[&binary], &id, ([127, 0, 0, 1], 0).into(), &flags))
+        self.adopt(Node::start_with_command(&[&binary], &id, unused_address(), &flags))
     }
 
-    /// Takes over a node that was started by itself.
-    pub fn admit(&mut self, node: Node) -> usize {
+    /// Adds a node that the caller has already started. Returns the node's number.
+    pub fn adopt(&mut self, node: Node) -> usize {
         self.nodes.push(node);
         self.nodes.len()
     }
 
-    /// Puts a node that was started by itself in the place of one that has ended.
+    /// Replaces node `number`, which must have exited, with a node that the caller has already started.
     pub fn replace(&mut self, number: usize, node: Node) {
         self.nodes[number - 1] = node;
     }
@@ -78,98 +79,106 @@ impl Cluster {
         &mut self.nodes[number - 1]
     }
 
-    /// A key whose primary is this node, as the first node places it.
+    /// Returns a key whose primary is the given node, according to the first node's ring.
     pub fn key_owned_by(&self, number: usize) -> String {
         let is_owner = |key: &String| self.owners_of(key)[0] == self[number].id;
-        (0..1000).map(|index| format!("key-{index}")).find(is_owner).expect("it owns some of a thousand keys")
+        (0..1000)
+            .map(|index| format!("key-{index}"))
+            .find(is_owner)
+            .expect("node should be the primary for one of 1000 keys")
     }
 
-    /// The names of the key's owners, the primary first, as the first node places it.
+    /// Returns the IDs of the key's owners, primary first, according to the first node's ring.
     pub fn owners_of(&self, key: &str) -> Vec<String> {
         let located = self[1].get(&format!("/admin/locate/{}", http::encode(key))).expect(200);
-        let owners = located["owners"].as_array().expect("owners").iter();
-        owners.map(|owner| owner["node_id"].as_str().expect("a name").to_owned()).collect()
+        let owners = located["owners"].as_array().expect("owners should be an array").iter();
+        owners
+            .map(|owner| owner["node_id"].as_str().expect("node_id should be a string").to_owned())
+            .collect()
     }
 
-    /// The nodes that run.
+    /// Returns the running nodes.
     pub fn running(&self) -> impl Iterator<Item = &Node> {
         self.nodes.iter().filter(|node| node.is_running())
     }
 
-    /// Where they listen.
+    /// Returns the addresses of the running nodes.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.running().map(|node| node.address).collect()
     }
 
-    /// `kill -9`.
+    /// Kills a node with SIGKILL.
     pub fn kill(&mut self, number: usize) {
         let node = self.node(number);
         node.process().kill();
         node.set_running(false);
     }
 
-    /// Freezes it as it is.
+    /// Pauses a node with SIGSTOP.
     pub fn stop(&mut self, number: usize) {
         self.node(number).signal(Signal::STOP);
         self.node(number).set_running(false);
     }
 
-    /// Lets it go on.
+    /// Resumes a paused node with SIGCONT.
     pub fn resume(&mut self, number: usize) {
         self.node(number).signal(Signal::CONT);
         self.node(number).set_running(true);
     }
 
-    /// Asks it to leave.
-    pub fn ask_to_leave(&mut self, number: usize) {
+    /// Starts a node's graceful shutdown with SIGTERM.
+    pub fn request_shutdown(&mut self, number: usize) {
         self.node(number).signal(Signal::TERM);
     }
 
-    /// Asks it to leave, and waits for its end.
+    /// Sends SIGTERM to a node and waits for it to exit.
     pub fn terminate(&mut self, number: usize) -> ExitStatus {
-        self.ask_to_leave(number);
-        self.wait_for_end(number)
+        self.request_shutdown(number);
+        self.wait_for_exit(number)
     }
 
-    /// Waits for the end of a node that is about to end by itself.
-    pub fn wait_for_end(&mut self, number: usize) -> ExitStatus {
+    /// Waits for a node to exit. The node must already be shutting down.
+    pub fn wait_for_exit(&mut self, number: usize) -> ExitStatus {
         let node = self.node(number);
         node.set_running(false);
-        node.process().wait(PATIENCE)
+        node.process().wait(WAIT_TIMEOUT)
     }
 
-    /// Starts it anew as it was.
+    /// Restarts a node with the same ID, address and flags.
     pub fn restart(&mut self, number: usize) {
         self.node(number).restart();
     }
 
-    /// Whether every running node serves and sees exactly the running ones, all healthy, in one ring.
-    pub fn is_whole(&self) -> bool {
+    /// Returns `true` if the cluster has converged. Every running node must be ready and use the same ring.
+    /// Its member list must contain exactly the running nodes, all marked healthy.
+    pub fn is_converged(&self) -> bool {
         let expected: Vec<(&str, &str)> = self.running().map(|node| (&*node.id, "healthy")).collect();
         self.agrees_on(&expected)
     }
 
-    /// Whether every running node serves and sees these members with these statuses, in the one ring that follows.
+    /// Returns `true` if all running nodes are ready, use the same ring, and report `members` as their member
+    /// list. Each element of `members` is an `(ID, status)` pair.
     pub fn agrees_on(&self, members: &[(&str, &str)]) -> bool {
         let mut expected = members.to_vec();
         expected.sort_unstable();
         self.agrees(|view| view.statuses() == expected)
     }
 
-    /// Whether the running nodes are one ring, whatever they remember of others, and no entry lacks a copy.
+    /// Returns whether the running nodes form one ring and every entry is fully replicated. Dead members are
+    /// ignored.
     pub fn is_replicated(&self) -> bool {
         let mut running: Vec<&str> = self.running().map(|node| &*node.id).collect();
         running.sort_unstable();
-        // A suspect still owns slots.
+        // Also require that there are no suspects. A suspect still owns slots even though it may be down.
         self.agrees(|view| view.healthy() == running && !view.has_suspect())
             && self.running().all(|node| node.metric("shoal_under_replicated_slots") == 0)
     }
 
-    fn agrees(&self, fits: impl Fn(&View) -> bool) -> bool {
+    fn agrees(&self, matches: impl Fn(&View) -> bool) -> bool {
         let mut rings = Vec::new();
         for node in self.running() {
             let Some(view) = node.view() else { return false };
-            if !fits(&view) || !view.is_settled() || !node.is_healthy() {
+            if !matches(&view) || !view.is_settled() || !node.is_healthy() {
                 return false;
             }
             rings.push(view.ring);
@@ -177,17 +186,18 @@ impl Cluster {
         rings.windows(2).all(|two| two[0] == two[1])
     }
 
-    /// Waits for `condition`; `sentence` says what did not come true in time, with what each node believes.
+    /// Waits for `condition` and returns the elapsed time. On timeout, panics with `description` and each
+    /// node's view of the cluster.
     #[track_caller]
     pub fn wait_until(
         &self,
-        sentence: &str,
-        patience: Duration,
+        description: &str,
+        timeout: Duration,
         condition: impl FnMut() -> bool,
     ) -> Duration {
         let started = Instant::now();
-        if !poll(patience, condition) {
-            panic!("not within {patience:?}: {sentence}\n{}", self.describe());
+        if !poll(timeout, condition) {
+            panic!("timed out after {timeout:?} waiting until: {description}\n{}", self.describe());
         }
         started.elapsed()
     }

@@ -1,4 +1,4 @@
-//! Files that nodes read: secrets, keys, certificates; in a folder of the test's own.
+//! Per-test temporary directories for the files that nodes read, such as secrets, keys and certificates.
 
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::{ErrorKind, Write};
@@ -8,32 +8,33 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::process::run;
 
-/// A folder that is gone with its handle.
-pub struct Folder(PathBuf);
+/// A temporary directory that is removed on drop.
+pub struct TempDir(PathBuf);
 
-impl Folder {
-    #[expect(clippy::new_without_default, reason = "a folder is made, which no default should do")]
-    pub fn new() -> Folder {
+impl TempDir {
+    #[expect(clippy::new_without_default, reason = "`Default` should not create a directory")]
+    pub fn new() -> TempDir {
         static CREATED: AtomicU32 = AtomicU32::new(0);
         loop {
             let number = CREATED.fetch_add(1, Ordering::Relaxed);
             let path = std::env::temp_dir().join(format!("shoal-test-{}-{number}", std::process::id()));
             match fs::create_dir(&path) {
                 Ok(()) => return Self(path),
-                // Tests in PID namespaces of their own all have the same process id.
+                // Retry with the next number. A test in another PID namespace can have the same process ID,
+                // and thus the same path.
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
                 Err(error) => panic!("{}: {error}", path.display()),
             }
         }
     }
 
-    /// Writes a file that only its owner can read, at once as a whole, and gives its path.
+    /// Atomically writes a file with mode 0600 and returns its path.
     pub fn write(&self, name: &str, text: &str) -> String {
         let (path, draft) = (self.0.join(name), self.0.join(format!("{name}.draft")));
         let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&draft);
-        file.and_then(|mut file| file.write_all(text.as_bytes())).expect("a file can be written");
-        fs::rename(&draft, &path).expect("a file can be renamed");
-        path.to_str().expect("a path of plain characters").to_string()
+        file.and_then(|mut file| file.write_all(text.as_bytes())).expect("temporary file should be writable");
+        fs::rename(&draft, &path).expect("renaming the temporary file should succeed");
+        path.to_str().expect("path should be valid UTF-8").to_string()
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -42,20 +43,20 @@ impl Folder {
 
     pub fn set_mode(&self, name: &str, mode: u32) {
         fs::set_permissions(self.0.join(name), Permissions::from_mode(mode))
-            .expect("a file's mode can be set");
+            .expect("setting the file mode should succeed");
     }
 }
 
-impl Drop for Folder {
+impl Drop for TempDir {
     fn drop(&mut self) {
-        // Left behind if that fails, which no test depends on.
+        // Cleanup is best effort; no test depends on it.
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
-/// What `shoal secret` prints.
+/// Generates a cluster secret by running `shoal secret`.
 pub fn secret() -> String {
-    let ended = run(&["secret"]);
-    assert_eq!(ended.code, 0, "{}", ended.errors);
-    ended.output.trim().to_string()
+    let result = run(&["secret"]);
+    assert_eq!(result.code, 0, "{}", result.stderr);
+    result.stdout.trim().to_string()
 }

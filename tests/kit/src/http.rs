@@ -1,5 +1,5 @@
-//! A small HTTP client: nothing retried, nothing normalised. [`request`] blocks and opens a connection each time, [`Connection`] keeps
-//! one.
+//! A minimal HTTP client that does not retry or normalize requests. [`request`] blocks and opens a new
+//! connection for each call. [`Connection`] sends multiple requests over one connection.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
@@ -10,26 +10,26 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// Longer than any answer that a test is patient about.
+/// The socket timeout. It is longer than the slowest response that any test expects.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// What requests show from now on, where a test has nodes that take it from everyone.
+/// The API key sent with every request, for tests whose nodes require one.
 static API_KEY: Mutex<Option<String>> = Mutex::new(None);
 
-/// Has all later requests of this process show an API key.
-pub fn show(api_key: &str) {
-    *API_KEY.lock().expect("nobody panics with it") = Some(api_key.into());
+/// Sets the API key for all subsequent requests from this process.
+pub fn set_api_key(api_key: &str) {
+    *API_KEY.lock().expect("API key lock should not be poisoned") = Some(api_key.into());
 }
 
-/// An answer, whole.
+/// A complete HTTP response.
 #[derive(Debug)]
-pub struct Answer {
+pub struct Response {
     pub status: u16,
     headers: HashMap<String, String>,
     pub body: Vec<u8>,
 }
 
-impl Answer {
-    /// The body as JSON; the test fails if it is something else.
+impl Response {
+    /// Parses the body as JSON. Panics if it is not valid JSON.
     #[track_caller]
     pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error} in {self:?}"))
@@ -47,14 +47,15 @@ impl Answer {
         self.header("content-length")?.parse().ok()
     }
 
-    /// The JSON of an answer with this status.
+    /// Asserts the status code and returns the JSON body.
     #[track_caller]
     pub fn expect(&self, status: u16) -> Value {
         assert_eq!(self.status, status, "{}", self.text());
         self.json()
     }
 
-    /// The message of an error in the one shape that errors have.
+    /// Asserts that this is a well-formed error response with the given status and code, and returns its
+    /// message.
     #[track_caller]
     pub fn expect_error(&self, status: u16, code: &str) -> String {
         let body = self.expect(status);
@@ -67,7 +68,7 @@ impl Answer {
     }
 }
 
-/// Whether this is an RFC 3339 time in UTC of this century.
+/// Returns whether `value` is an RFC 3339 UTC timestamp in this century.
 pub fn is_time(value: &Value) -> bool {
     let text = value.as_str().unwrap_or_default();
     let date = text.get(..19).unwrap_or_default();
@@ -75,23 +76,29 @@ pub fn is_time(value: &Value) -> bool {
     shape == "0000-00-00T00:00:00" && date.starts_with("20") && text.ends_with('Z')
 }
 
-/// One request with its own headers and body.
+/// Sends one request on a new connection.
 pub fn request(
     to: SocketAddr,
     method: &str,
     path: &str,
     headers: &[(&str, &str)],
     body: &[u8],
-) -> io::Result<Answer> {
-    exchange(to, &bytes_of(to, method, path, &[&[("connection", "close")], headers].concat(), body))
+) -> io::Result<Response> {
+    exchange(to, &encode_request(to, method, path, &[&[("connection", "close")], headers].concat(), body))
 }
 
-fn bytes_of(to: SocketAddr, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Vec<u8> {
+fn encode_request(
+    to: SocketAddr,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: &[u8],
+) -> Vec<u8> {
     let mut head = format!("{method} {path} HTTP/1.1\r\nhost: {to}\r\n");
     for (name, value) in headers {
         head += &format!("{name}: {value}\r\n");
     }
-    if let Some(api_key) = &*API_KEY.lock().expect("nobody panics with it") {
+    if let Some(api_key) = &*API_KEY.lock().expect("API key lock should not be poisoned") {
         head += &format!("authorization: Bearer {api_key}\r\n");
     }
     if !body.is_empty() || matches!(method, "PUT" | "POST") {
@@ -101,16 +108,18 @@ fn bytes_of(to: SocketAddr, method: &str, path: &str, headers: &[(&str, &str)], 
     [head.as_bytes(), body].concat()
 }
 
-/// Sends these very bytes and reads until the other side closes.
-pub fn exchange(to: SocketAddr, bytes: &[u8]) -> io::Result<Answer> {
+/// Sends raw bytes and reads the response until the server closes the connection.
+pub fn exchange(to: SocketAddr, bytes: &[u8]) -> io::Result<Response> {
     let mut stream = connect(to)?;
-    // A server may refuse, and close, before it has read everything: then its answer counts.
+    // The write can fail if the server rejects the request early and closes the connection. Read the response
+    // anyway, and report the write error only if there is no complete response.
     let sent = stream.write_all(bytes);
-    let mut answer = Vec::new();
-    let received = stream.read_to_end(&mut answer);
-    parse(&answer).ok_or_else(|| {
-        let cut_short = || io::Error::other(format!("no whole answer: {}", String::from_utf8_lossy(&answer)));
-        sent.err().or(received.err()).unwrap_or_else(cut_short)
+    let mut response = Vec::new();
+    let received = stream.read_to_end(&mut response);
+    parse(&response).ok_or_else(|| {
+        let truncated =
+            || io::Error::other(format!("incomplete response: {}", String::from_utf8_lossy(&response)));
+        sent.err().or(received.err()).unwrap_or_else(truncated)
     })
 }
 
@@ -122,31 +131,33 @@ pub fn connect(to: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// An answer after which the connection was closed.
-pub fn parse(answer: &[u8]) -> Option<Answer> {
-    // What says that the body may come is not the answer yet.
-    let answer = answer.strip_prefix(b"HTTP/1.1 100 Continue\r\n\r\n").unwrap_or(answer);
-    let (mut parsed, end) = parse_head(answer)?;
-    parsed.body = answer[end..].to_vec();
-    // Of HEAD only the head is there; otherwise a body that stops short is no answer.
-    let is_whole = parsed.length().is_none_or(|length| parsed.body.len() == length || parsed.body.is_empty());
-    is_whole.then_some(parsed)
+/// Parses a response from all the bytes received before the connection closed.
+pub fn parse(response: &[u8]) -> Option<Response> {
+    // Skip an interim `100 Continue` response.
+    let response = response.strip_prefix(b"HTTP/1.1 100 Continue\r\n\r\n").unwrap_or(response);
+    let (mut parsed, end) = parse_head(response)?;
+    parsed.body = response[end..].to_vec();
+    // Detect truncation by comparing the body length with `Content-Length`. Allow an empty body, because
+    // responses to HEAD have none.
+    let is_complete =
+        parsed.length().is_none_or(|length| parsed.body.len() == length || parsed.body.is_empty());
+    is_complete.then_some(parsed)
 }
 
-/// An answer that lacks its body, and where that begins.
-fn parse_head(answer: &[u8]) -> Option<(Answer, usize)> {
-    let end = answer.windows(4).position(|four| four == b"\r\n\r\n")?;
-    let head = std::str::from_utf8(&answer[..end]).ok()?;
+/// Parses the status line and headers. Returns the response without its body, and the offset of the body.
+fn parse_head(response: &[u8]) -> Option<(Response, usize)> {
+    let end = response.windows(4).position(|four| four == b"\r\n\r\n")?;
+    let head = std::str::from_utf8(&response[..end]).ok()?;
     let mut lines = head.split("\r\n");
     let status = lines.next()?.split(' ').nth(1)?.parse().ok()?;
     let headers = lines
         .filter_map(|line| line.split_once(':'))
         .map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_string()))
         .collect();
-    Some((Answer { status, headers, body: Vec::new() }, end + 4))
+    Some((Response { status, headers, body: Vec::new() }, end + 4))
 }
 
-/// A connection for many requests, one after the other; unusable after an error.
+/// A keep-alive connection for sequential requests. It cannot be reused after an error.
 pub struct Connection {
     to: SocketAddr,
     stream: tokio::net::TcpStream,
@@ -166,15 +177,15 @@ impl Connection {
         path: &str,
         headers: &[(&str, &str)],
         body: &[u8],
-    ) -> io::Result<Answer> {
-        self.stream.write_all(&bytes_of(self.to, method, path, headers, body)).await?;
+    ) -> io::Result<Response> {
+        self.stream.write_all(&encode_request(self.to, method, path, headers, body)).await?;
         loop {
-            if let Some((mut answer, start)) = parse_head(&self.buffer) {
-                let end = start + answer.length().unwrap_or(0);
+            if let Some((mut response, start)) = parse_head(&self.buffer) {
+                let end = start + response.length().unwrap_or(0);
                 if self.buffer.len() >= end {
-                    answer.body = self.buffer[start..end].to_vec();
+                    response.body = self.buffer[start..end].to_vec();
                     self.buffer.drain(..end);
-                    return Ok(answer);
+                    return Ok(response);
                 }
             }
             if self.stream.read_buf(&mut self.buffer).await? == 0 {

@@ -1,18 +1,22 @@
-//! What the tests and benchmarks run nodes with: real processes, real sockets, real signals.
+//! A harness for tests and benchmarks that run nodes as real processes, with real sockets and signals.
 //!
-//! [`cluster`] starts, kills, freezes and watches nodes, and [`net`] gives each a network of its own; [`http`] talks to them without
-//! forgiving anything, and [`load`] does so all the time. Nothing here returns an error that a test would only unwrap: what cannot go
-//! on panics, and says why. A test states the tools and privileges that it requires with [`needs`].
+//! [`cluster`] starts, kills, pauses and monitors nodes, and [`net`] puts each node in a separate network
+//! namespace. [`http`] is a strict HTTP client, and [`load`] generates continuous traffic. Helpers panic with
+//! a descriptive message instead of returning errors that a test would only unwrap. Tests declare the tools
+//! and privileges they require with [`needs`].
 
-#![allow(missing_docs, reason = "most names say what a test has to know")]
+#![allow(missing_docs, reason = "most test helpers are self-explanatory")]
 
 pub mod cluster;
-pub mod figures;
 pub mod files;
+pub mod full;
 pub mod http;
 pub mod load;
+pub mod measurements;
 pub mod namespace;
 pub mod needs;
 pub mod net;
 pub mod node;
+pub mod ports;
 pub mod process;
+pub mod resp;

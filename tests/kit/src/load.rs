@@ -1,9 +1,11 @@
-//! A steady open loop of requests, each checked against what was acknowledged before it began.
+//! An open-loop load generator that detects stale reads.
 //!
-//! Requests are sent at their times, whether earlier ones were answered or not, and latency counts from there. Values of a key
-//! count up, one write at a time, so that a read is stale if it finds less than the last write that had been acknowledged when
-//! the read began. A write without an acknowledgement may be done or not, also later: it explains what it wrote, and a refused
-//! condition on its key.
+//! Requests are sent on a fixed schedule, even if earlier ones are still in flight, and latency is measured
+//! from the scheduled time. Each key holds a counter and has at most one write in flight. A read is stale if
+//! its result is less than the last value acknowledged before the read started.
+//!
+//! An unacknowledged write may take effect at any time. A read is therefore allowed to return that write's
+//! value, and a conditional write to the same key is allowed to fail.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::io;
@@ -19,17 +21,17 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::figures::Figures;
-use crate::http::{Answer, Connection};
+use crate::http::{Connection, Response};
+use crate::measurements::Measurements;
 use crate::node::{batch, key_path};
 
-/// Longer than a node's own deadline.
-const PATIENCE: Duration = Duration::from_secs(4);
-/// More than a test sends to its silent nodes within that time, 40 a second to each of two. `make bench-failure` sends more, and counts
-/// the wait for a place as a part of the request's time.
-const UNDER_WAY_MAX: usize = 400;
+/// The client timeout, which is longer than a node's request deadline.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+/// The maximum number of requests in flight. Further requests wait, and the wait counts toward their latency.
+/// `make bench-failure` can reach this limit.
+const IN_FLIGHT_MAX: usize = 400;
 const VALUE_BYTES: usize = 100;
-/// Operations of one batch.
+/// The number of operations per batch request.
 const BATCH: usize = 500;
 
 #[derive(Clone, Copy)]
@@ -42,22 +44,22 @@ pub enum Kind {
 
 use Kind::{Get, Put, Replace};
 
-/// Requests of all kinds.
+/// A mix of all request kinds.
 pub const ALL_KINDS: &[Kind] = &[Get, Get, Put, Get, Replace, Get, Get, Put, Get, Get];
 
-/// What came of a request.
+/// The outcome of a request.
 #[derive(Debug)]
 pub enum Outcome {
-    Fine,
+    Success,
     Degraded,
     Failed(String),
-    /// Less than was acknowledged, or a refusal that only less could explain.
+    /// A read returned stale data, or a conditional write was rejected because the node had stale data.
     Stale(String),
 }
 
-/// A request, with the time when it was due since the load began.
+/// The result of one request. `due` is its scheduled time, relative to the start of the load.
 pub struct Sample {
-    /// Its number among those that are asked; the first is 1.
+    /// The 1-based index of the target node.
     pub node: usize,
     pub due: Duration,
     pub took: Duration,
@@ -65,42 +67,43 @@ pub struct Sample {
 }
 
 impl Sample {
-    /// Why it failed, or is stale.
+    /// Returns the error description if the request failed or returned stale data.
     pub fn fault(&self) -> Option<&str> {
         match &self.outcome {
-            Outcome::Failed(why) | Outcome::Stale(why) => Some(why),
-            Outcome::Fine | Outcome::Degraded => None,
+            Outcome::Failed(reason) | Outcome::Stale(reason) => Some(reason),
+            Outcome::Success | Outcome::Degraded => None,
         }
     }
 }
 
-/// Milliseconds that these took.
-pub fn latencies<'a>(samples: impl IntoIterator<Item = &'a Sample>) -> Figures {
+/// Returns the latencies of the samples in milliseconds.
+pub fn latencies<'a>(samples: impl IntoIterator<Item = &'a Sample>) -> Measurements {
     samples.into_iter().map(|sample| sample.took.as_secs_f64() * 1e3).collect()
 }
 
-/// Keys, and what is known of each.
+/// The keys under load and their expected state.
 pub struct Keys {
     known: Mutex<Vec<Key>>,
-    /// The one that was acknowledged last.
+    /// The index of the key whose write was acknowledged most recently.
     newest: AtomicUsize,
 }
 
 #[derive(Default)]
 struct Key {
-    /// The newest value that was acknowledged, and its version.
+    /// The newest value whose write was acknowledged. The `etag` field holds the version of that write.
     acknowledged: u32,
     etag: String,
-    /// The newest that was sent.
+    /// The newest value that was sent in a write, whether or not the write was acknowledged.
     sent: u32,
     is_being_written: bool,
-    /// What was sent and not acknowledged, or by an isolated node.
+    /// Values that were sent but not acknowledged, or were acknowledged only by an isolated node.
     in_doubt: Vec<u32>,
 }
 
 impl Key {
-    /// Whether a read may find this, if it began when `least` was acknowledged.
-    fn explains(&self, found: Option<u32>, least: u32) -> bool {
+    /// Returns `true` if `found` is a valid result for a read. `least` is the newest value that had been
+    /// acknowledged when the read started.
+    fn is_valid_read(&self, found: Option<u32>, least: u32) -> bool {
         found.is_some_and(|found| found >= least || self.in_doubt.contains(&found))
     }
 }
@@ -110,15 +113,15 @@ pub fn name(key: usize) -> String {
 }
 
 impl Keys {
-    /// Stores so many keys once.
+    /// Creates `count` keys with an initial value.
     pub fn store(count: usize, node: SocketAddr) -> Arc<Keys> {
         let mut known = Vec::new();
         while known.len() < count {
             let names = (known.len()..count).take(BATCH).map(name);
             let puts = names.map(|key| json!({"op": "put", "key": key, "value": value(1)}));
-            for stored in batch(node, &puts.collect::<Vec<_>>()).expect("nothing is wrong yet") {
+            for stored in batch(node, &puts.collect::<Vec<_>>()).expect("initial writes should succeed") {
                 assert_eq!(stored["status"], 200, "{stored}");
-                // A string of JSON has the quotes of a tag.
+                // `to_string` keeps the JSON quotes, which are also required in an ETag.
                 let etag = stored["etag"].to_string();
                 known.push(Key { acknowledged: 1, sent: 1, etag, ..Key::default() });
             }
@@ -126,18 +129,18 @@ impl Keys {
         Arc::new(Keys { known: Mutex::new(known), newest: AtomicUsize::new(0) })
     }
 
-    /// Those that a node does not have as new as was acknowledged.
-    pub fn old_at(&self, node: SocketAddr) -> Vec<usize> {
+    /// Returns the keys for which `node` returns a stale value or no value.
+    pub fn stale_at(&self, node: SocketAddr) -> Vec<usize> {
         let known = self.known.lock();
         let numbers: Vec<usize> = (0..known.len()).collect();
-        let is_old = |(key, result): (&usize, Value)| {
+        let is_stale = |(key, result): (&usize, Value)| {
             let found = result["value"].as_str().and_then(|value| value.parse().ok());
-            (!known[*key].explains(found, known[*key].acknowledged)).then_some(*key)
+            (!known[*key].is_valid_read(found, known[*key].acknowledged)).then_some(*key)
         };
         let read = |keys: &[usize]| -> Vec<usize> {
             let gets: Vec<_> = keys.iter().map(|key| json!({"op": "get", "key": name(*key)})).collect();
             let results = batch(node, &gets).unwrap_or_else(|_| vec![Value::Null; keys.len()]);
-            keys.iter().zip(results).filter_map(is_old).collect()
+            keys.iter().zip(results).filter_map(is_stale).collect()
         };
         numbers.chunks(BATCH).flat_map(read).collect()
     }
@@ -147,7 +150,7 @@ fn value(number: u32) -> String {
     format!("{number:0>VALUE_BYTES$}")
 }
 
-/// A load under way, on a thread of its own.
+/// A load generator running on a dedicated thread.
 pub struct Load {
     shared: Arc<Shared>,
     started: Instant,
@@ -157,54 +160,61 @@ pub struct Load {
 struct Shared {
     keys: Arc<Keys>,
     nodes: Mutex<Vec<SocketAddr>>,
-    /// Nodes whose acknowledgements nobody has to see.
+    /// The nodes that are partitioned from the rest of the cluster. Later reads are allowed to miss writes
+    /// that these nodes acknowledged.
     isolated: Mutex<HashSet<SocketAddr>>,
-    /// The one that waits longest is taken first, so that none waits until its node closes it.
+    /// The idle connections to each node. They are reused in FIFO order so that none stays idle long enough
+    /// for the node to close it.
     idle: Mutex<HashMap<SocketAddr, VecDeque<Connection>>>,
-    under_way: Semaphore,
+    in_flight: Semaphore,
     samples: Mutex<Vec<Sample>>,
     stop: AtomicBool,
 }
 
 impl Load {
-    /// Sends `per_second` requests to the nodes in turn, to each of these kinds one after the other.
+    /// Starts sending `per_second` requests per second, distributed round-robin across `nodes`. The requests
+    /// to each node cycle through `kinds`.
     pub fn start(keys: &Arc<Keys>, nodes: &[SocketAddr], per_second: f64, kinds: &'static [Kind]) -> Load {
         let shared = Arc::new(Shared {
             keys: keys.clone(),
             nodes: Mutex::new(nodes.to_vec()),
             isolated: Mutex::default(),
             idle: Mutex::default(),
-            under_way: Semaphore::new(UNDER_WAY_MAX),
+            in_flight: Semaphore::new(IN_FLIGHT_MAX),
             samples: Mutex::default(),
             stop: AtomicBool::new(false),
         });
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .expect("tokio runtime should start");
         let (started, running) = (Instant::now(), shared.clone());
         let run = move || runtime.block_on(running.run(started, per_second, kinds));
         Load { shared, started, thread: std::thread::spawn(run) }
     }
 
-    /// Where requests go from now on.
-    pub fn aim(&self, nodes: &[SocketAddr]) {
+    /// Sets the target nodes for subsequent requests.
+    pub fn set_targets(&self, nodes: &[SocketAddr]) {
         *self.shared.nodes.lock() = nodes.to_vec();
-        // A node that has been started anew has closed its own.
+        // Discard the idle connections, which may have been closed by a node restart.
         self.shared.idle.lock().clear();
     }
 
-    /// From now on nobody has to see what these nodes alone acknowledge.
+    /// Marks `nodes` as partitioned from the rest of the cluster. Reads are allowed to miss any write that
+    /// these nodes acknowledge from now on.
     pub fn isolate(&self, nodes: impl Iterator<Item = SocketAddr>) {
         self.shared.isolated.lock().extend(nodes);
     }
 
-    /// Since it began.
+    /// Returns the time since the load started.
     pub fn now(&self) -> Duration {
         self.started.elapsed()
     }
 
-    /// Every request, after the last was answered or given up.
+    /// Stops the load, waits for in-flight requests to finish or time out, and returns all samples.
     pub fn stop(self) -> Vec<Sample> {
         self.shared.stop.store(true, Ordering::Relaxed);
-        self.thread.join().expect("the load goes on until it is told");
+        self.thread.join().expect("load thread should not panic");
         std::mem::take(&mut self.shared.samples.lock())
     }
 }
@@ -219,29 +229,29 @@ impl Shared {
                 break;
             }
             let turn = turn as usize;
-            let (place, address, kind) = {
+            let (index, address, kind) = {
                 let nodes = self.nodes.lock();
-                let place = turn % nodes.len();
-                (place, nodes[place], kinds[turn / nodes.len() % kinds.len()])
+                let index = turn % nodes.len();
+                (index, nodes[index], kinds[turn / nodes.len() % kinds.len()])
             };
             let shared = self.clone();
             requests.spawn(async move {
-                let _permit = shared.under_way.acquire().await;
-                let outcome = shared.ask(address, turn, kind).await;
+                let _permit = shared.in_flight.acquire().await;
+                let outcome = shared.send_request(address, turn, kind).await;
                 let took = started.elapsed().saturating_sub(due);
-                shared.samples.lock().push(Sample { node: place + 1, due, took, outcome });
+                shared.samples.lock().push(Sample { node: index + 1, due, took, outcome });
             });
             while requests.try_join_next().is_some() {}
         }
         requests.join_all().await;
     }
 
-    async fn ask(&self, node: SocketAddr, turn: usize, kind: Kind) -> Outcome {
-        // Spread by a multiplication.
+    async fn send_request(&self, node: SocketAddr, turn: usize, kind: Kind) -> Outcome {
+        // Pick a pseudorandom key with a multiplicative hash.
         let first = ((turn as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize;
         let count = self.keys.known.lock().len();
         if let Get = kind {
-            // Every other one looks for what has just been written.
+            // Half of the reads target the most recently written key.
             let newest = self.keys.newest.load(Ordering::Relaxed);
             return self.read(node, if first & 1 == 0 { newest } else { first / 2 % count }).await;
         }
@@ -250,28 +260,27 @@ impl Shared {
             let mut candidates = (first..first + count).map(|key| key % count);
             candidates.find(|key| !std::mem::replace(&mut keys[*key].is_being_written, true))
         };
-        // Every one stuck would be a failure of this request, too.
-        let Some(key) = free else { return Outcome::Failed("all keys are being written".into()) };
+        let Some(key) = free else { return Outcome::Failed("every key has a write in flight".into()) };
         self.write(node, key, kind).await
     }
 
     async fn read(&self, node: SocketAddr, key: usize) -> Outcome {
         let (name, before) = (name(key), self.keys.known.lock()[key].acknowledged);
         let octets = [("accept", "application/octet-stream")];
-        let answer = match self.exchange(node, "GET", &name, &octets, "").await {
-            Ok(answer) => answer,
+        let response = match self.exchange(node, "GET", &name, &octets, "").await {
+            Ok(response) => response,
             Err(error) => return Outcome::Failed(format!("GET {name}: {error}")),
         };
-        let found = answer.text().parse().ok();
-        match answer.status {
-            200 if self.keys.known.lock()[key].explains(found, before) => Outcome::Fine,
-            200 => Outcome::Stale(format!("GET {name}: {found:?} after {before}")),
-            404 => Outcome::Stale(format!("GET {name}: nothing after {before}")),
-            status => Outcome::Failed(format!("GET {name}: {status} {}", beginning(&answer))),
+        let found = response.text().parse().ok();
+        match response.status {
+            200 if self.keys.known.lock()[key].is_valid_read(found, before) => Outcome::Success,
+            200 => Outcome::Stale(format!("GET {name}: got {found:?} after {before} was acknowledged")),
+            404 => Outcome::Stale(format!("GET {name}: not found after {before} was acknowledged")),
+            status => Outcome::Failed(format!("GET {name}: {status} {}", body_prefix(&response))),
         }
     }
 
-    /// Writes a key that is marked as being written.
+    /// Writes the next value to a key. The caller must have marked the key as having a write in flight.
     async fn write(&self, node: SocketAddr, number: usize, kind: Kind) -> Outcome {
         let (new, etag) = {
             let key = &mut self.keys.known.lock()[number];
@@ -283,26 +292,26 @@ impl Shared {
             Get | Put => ("PUT", &[][..]),
         };
         let name = name(number);
-        let answer = self.exchange(node, "PUT", &name, condition, &value(new)).await;
+        let response = self.exchange(node, "PUT", &name, condition, &value(new)).await;
         let key = &mut self.keys.known.lock()[number];
         key.is_being_written = false;
-        let failure = match answer {
-            Ok(answer) if answer.status == 204 => {
+        let failure = match response {
+            Ok(response) if response.status == 204 => {
                 if self.isolated.lock().contains(&node) {
                     key.in_doubt.push(new);
                 } else {
                     key.acknowledged = new;
-                    key.etag = answer.header("etag").unwrap_or_default().to_string();
+                    key.etag = response.header("etag").unwrap_or_default().to_string();
                     self.keys.newest.store(number, Ordering::Relaxed);
                 }
-                let degraded = answer.header("shoal-degraded").is_some();
-                return if degraded { Outcome::Degraded } else { Outcome::Fine };
+                let degraded = response.header("shoal-degraded").is_some();
+                return if degraded { Outcome::Degraded } else { Outcome::Success };
             }
-            Ok(answer) if answer.status == 412 && !key.in_doubt.is_empty() => return Outcome::Fine,
-            Ok(answer) if answer.status == 412 => {
-                return Outcome::Stale(format!("{what} {name}: 412 for {etag}: {}", beginning(&answer)));
+            Ok(response) if response.status == 412 && !key.in_doubt.is_empty() => return Outcome::Success,
+            Ok(response) if response.status == 412 => {
+                return Outcome::Stale(format!("{what} {name}: 412 for {etag}: {}", body_prefix(&response)));
             }
-            Ok(answer) => format!("{what} {name}: {} {}", answer.status, beginning(&answer)),
+            Ok(response) => format!("{what} {name}: {} {}", response.status, body_prefix(&response)),
             Err(error) => format!("{what} {name}: {error}"),
         };
         key.in_doubt.push(new);
@@ -316,21 +325,21 @@ impl Shared {
         key: &str,
         headers: &[(&str, &str)],
         body: &str,
-    ) -> io::Result<Answer> {
+    ) -> io::Result<Response> {
         let idle = self.idle.lock().entry(node).or_default().pop_front();
-        let whole = async {
+        let round_trip = async {
             let mut connection = match idle {
                 Some(connection) => connection,
                 None => Connection::open(node).await?,
             };
-            let answer = connection.request(method, &key_path(key), headers, body.as_bytes()).await?;
+            let response = connection.request(method, &key_path(key), headers, body.as_bytes()).await?;
             self.idle.lock().entry(node).or_default().push_back(connection);
-            Ok(answer)
+            Ok(response)
         };
-        timeout(PATIENCE, whole).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        timeout(REQUEST_TIMEOUT, round_trip).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
-fn beginning(answer: &Answer) -> String {
-    answer.text().chars().take(160).collect()
+fn body_prefix(response: &Response) -> String {
+    response.text().chars().take(160).collect()
 }

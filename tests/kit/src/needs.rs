@@ -1,7 +1,8 @@
-//! What a test needs of the machine besides Rust: tools, privileges and resource limits.
+//! Test prerequisites: external tools, privileges and resource limits.
 //!
-//! Invariant: no test is skipped silently. A skip is printed, and appended to the file that `SKIPPED_TESTS` names, which `make test`
-//! lists at its end. With `CI=true` it is a failure.
+//! No test is skipped silently. Each skipped test is reported on stderr and appended to the file that the
+//! `SKIPPED_TESTS` environment variable points to. `make test` prints this file at the end. With `CI=true`, a
+//! test fails instead of being skipped.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -14,7 +15,8 @@ pub enum Need<'a> {
     /// A program in `PATH`.
     Tool(&'a str),
     Root,
-    /// A hard limit of at least this many open files. The soft limit, usually 1024, is raised to the hard one.
+    /// The hard limit on open files must be at least this value. Checking this prerequisite also raises the
+    /// soft limit to the hard limit.
     OpenFiles(u64),
 }
 
@@ -43,10 +45,11 @@ impl fmt::Display for Need<'_> {
     }
 }
 
-/// Whether the machine lacks any of these. If so, the calling test is reported as skipped, and has to return.
+/// Returns `true` if any prerequisite is missing. In that case the calling test is reported as skipped and
+/// must return.
 #[track_caller]
 #[must_use]
-pub fn lacks(needs: &[Need]) -> bool {
+pub fn skip_if_missing(needs: &[Need]) -> bool {
     let missing: Vec<_> = needs.iter().filter(|need| !need.is_met()).map(Need::to_string).collect();
     if !missing.is_empty() {
         skip(&missing.join(", "));
@@ -59,12 +62,16 @@ pub fn lacks(needs: &[Need]) -> bool {
 pub(crate) fn skip(missing: &str) {
     // The test harness names each thread after its test.
     let line = format!("{} needs {missing}\n", std::thread::current().name().unwrap_or("a test"));
-    assert!(env::var_os("CI").is_none_or(|ci| ci != "true"), "with CI=true no test may be skipped: {line}");
-    // Not `eprintln!`, whose output the harness hides when a test passes.
+    assert!(
+        env::var_os("CI").is_none_or(|ci| ci != "true"),
+        "tests must not be skipped when CI=true: {line}"
+    );
+    // Avoid `eprintln!`, because the harness hides its output when a test passes.
     let _ = std::io::stderr().write_all(format!("skipped: {line}").as_bytes());
     if let Some(path) = env::var_os("SKIPPED_TESTS") {
         let list = OpenOptions::new().create(true).append(true).open(path);
-        // One write, so that the lines of concurrent tests do not interleave.
-        list.and_then(|mut list| list.write_all(line.as_bytes())).expect("SKIPPED_TESTS is writable");
+        // Use a single write so that lines from concurrent tests do not interleave.
+        list.and_then(|mut list| list.write_all(line.as_bytes()))
+            .expect("SKIPPED_TESTS file should be writable");
     }
 }

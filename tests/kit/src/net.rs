@@ -1,161 +1,171 @@
-//! A network of a test's own: a bridge, and for each node a namespace with one address on it.
+//! A private test network. Each node runs in its own network namespace, and a bridge connects the namespaces.
 //!
-//! The test itself runs in a namespace apart, which has the bridge, so that a client reaches every node whatever is lost between
-//! the nodes. Invariant: namespaces and processes are gone with the test, however it ends, for the kernel takes them.
+//! The test process runs in the namespace that contains the bridge, so it can reach every node even when
+//! traffic between nodes is blocked. The kernel removes all namespaces and processes when the test exits or
+//! crashes.
 
 use std::net::SocketAddr;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use crate::cluster::Cluster;
-use crate::files::{Folder, secret};
+use crate::files::{TempDir, secret};
 use crate::namespace::is_inside_of;
 use crate::needs::Need::{Root, Tool};
-use crate::needs::lacks;
+use crate::needs::skip_if_missing;
 use crate::node::Node;
-use crate::process::{PATIENCE, binary};
+use crate::process::{WAIT_TIMEOUT, binary};
 
-/// The port of every node, for TCP and UDP.
+/// The TCP and UDP port on which every node listens.
 pub const PORT: &str = "8001";
-/// `ip` keeps the names of namespaces in /run. `faketime` names a semaphore in /dev/shm after its process id, which is the same in
-/// the PID namespaces of concurrent tests.
+/// The setup script. It mounts a private /run and /dev/shm, because concurrent tests would otherwise conflict
+/// in both directories:
+///
+/// - `ip` stores namespace names in /run.
+/// - `faketime` creates a semaphore in /dev/shm and names it after the process ID, which is not unique across
+///   PID namespaces.
 const SET_UP: &str =
     "mount -t tmpfs tmpfs /run && mount -t tmpfs tmpfs /dev/shm && ip link set lo up && exec \"$@\"";
 
-/// Whether the test named `name` has a network of its own. If not, it has been run in one and passed, or it is skipped.
+/// Returns `true` if this process is already inside the private network. Otherwise, reruns the test `name` in
+/// a new private network and returns `false`. The test is skipped if a prerequisite is missing.
 #[track_caller]
-pub fn is_apart(name: &str) -> bool {
+pub fn is_in_private_network(name: &str) -> bool {
     let kinds = ["--map-root-user", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"];
-    !lacks(&[Root, Tool("unshare"), Tool("mount"), Tool("ip"), Tool("iptables")])
+    !skip_if_missing(&[Root, Tool("unshare"), Tool("mount"), Tool("ip"), Tool("iptables")])
         && is_inside_of(name, &kinds, SET_UP)
 }
 
-/// Packets of connections to the node where they arrive.
-pub const CALLS: &[&str] = &["-p", "tcp", "--dport", PORT];
+/// The iptables arguments that match TCP packets sent to a node's listening port.
+pub const INBOUND_TCP: &[&str] = &["-p", "tcp", "--dport", PORT];
 const RST: &[&str] = &["-j", "REJECT", "--reject-with", "tcp-reset"];
 
-/// Whether packets are lost that come from a peer, go to it, or both.
+/// The direction in which to drop packets: from a peer, to a peer, or both.
 #[derive(Clone, Copy)]
-pub enum Way {
+pub enum Direction {
     In,
     Out,
     Both,
 }
 
-/// What else a node is started with.
+/// Additional options for starting the nodes.
 #[derive(Clone, Copy, Default)]
-pub struct Extras {
-    /// The node whose wall clock can be set.
+pub struct NetOptions {
+    /// The node whose wall clock can be changed with `Net::set_clock`.
     pub clock: Option<usize>,
-    /// The node whose queue of connections to accept is this short.
-    pub queue: Option<(usize, usize)>,
-    /// There is no secret.
-    pub is_open: bool,
-    /// For all.
+    /// Limits one node's accept backlog, as `(node number, backlog length)`.
+    pub backlog: Option<(usize, usize)>,
+    /// Whether to run without a cluster secret.
+    pub without_secret: bool,
+    /// Extra flags for every node.
     pub flags: &'static [&'static str],
 }
 
-/// Nodes on one bridge, which all know all.
+/// A cluster whose nodes are connected by one bridge.
 pub struct Net {
     number: u8,
     nodes: usize,
-    /// The `secret` of the nodes, and the clock of the one that has its own.
-    pub folder: Folder,
+    /// The directory that contains the cluster secret (`secret`) and the `faketime` clock offset (`clock`).
+    pub dir: TempDir,
     pub cluster: Cluster,
 }
 
 impl Net {
-    pub fn start(nodes: usize, extras: Extras) -> Net {
+    pub fn start(nodes: usize, options: NetOptions) -> Net {
         static NUMBER: AtomicU8 = AtomicU8::new(1);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let mut net = Net { number, nodes, folder: Folder::new(), cluster: Cluster::default() };
+        let mut net = Net { number, nodes, dir: TempDir::new(), cluster: Cluster::default() };
         net.build();
-        let secret = net.folder.write("secret", &secret());
-        let secret = if extras.is_open { &[][..] } else { &["--cluster-secret-file", &*secret] };
-        let flags = [&["--insecure"], secret, extras.flags].concat();
+        let secret = net.dir.write("secret", &secret());
+        let secret = if options.without_secret { &[][..] } else { &["--cluster-secret-file", &*secret] };
+        let flags = [&["--insecure"], secret, options.flags].concat();
         for node in net.numbers() {
-            net.add(node, &flags, extras);
+            net.add(node, &flags, options);
         }
-        net.cluster.wait_until("all know all", PATIENCE, || net.cluster.is_whole());
+        net.cluster.wait_until("membership converges", WAIT_TIMEOUT, || net.cluster.is_converged());
         net
     }
 
-    /// Bridge, namespaces and the wires between them.
+    /// Creates the bridge, the namespaces and the veth pairs that connect them.
     fn build(&self) {
         let bridge = format!("br{}", self.number);
         ip(&["link", "add", &bridge, "type", "bridge"]);
         ip(&["addr", "add", &format!("{}/24", self.host(254)), "dev", &bridge]);
         ip(&["link", "set", &bridge, "up"]);
         for node in self.numbers() {
-            let (space, wire) = (self.space(node), format!("wire{}-{node}", self.number));
-            ip(&["netns", "add", &space]);
-            ip(&["link", "add", &wire, "type", "veth", "peer", "name", "eth0", "netns", &space]);
-            ip(&["link", "set", &wire, "master", &bridge, "up"]);
-            ip(&["-n", &space, "addr", "add", &format!("{}/24", self.host(node)), "dev", "eth0"]);
-            ip(&["-n", &space, "link", "set", "eth0", "up"]);
-            ip(&["-n", &space, "link", "set", "lo", "up"]);
+            let (namespace, veth) = (self.namespace(node), format!("wire{}-{node}", self.number));
+            ip(&["netns", "add", &namespace]);
+            ip(&["link", "add", &veth, "type", "veth", "peer", "name", "eth0", "netns", &namespace]);
+            ip(&["link", "set", &veth, "master", &bridge, "up"]);
+            ip(&["-n", &namespace, "addr", "add", &format!("{}/24", self.host(node)), "dev", "eth0"]);
+            ip(&["-n", &namespace, "link", "set", "eth0", "up"]);
+            ip(&["-n", &namespace, "link", "set", "lo", "up"]);
         }
     }
 
-    fn add(&mut self, number: usize, flags: &[&str], extras: Extras) {
-        let space = self.space(number);
-        let mut command = vec!["ip", "netns", "exec", &space];
-        let clock = (extras.clock == Some(number)).then(|| self.clock_variables());
+    fn add(&mut self, number: usize, flags: &[&str], options: NetOptions) {
+        let namespace = self.namespace(number);
+        let mut command = vec!["ip", "netns", "exec", &namespace];
+        let clock = (options.clock == Some(number)).then(|| self.clock_variables());
         if let Some(variables) = &clock {
             command.push("env");
             command.extend(variables.iter().map(String::as_str));
         }
         let shoal = binary();
         command.push(&shoal);
-        if let Some((_, length)) = extras.queue.filter(|(node, _)| *node == number) {
-            self.inside(number, &["sysctl", "-q", "-w", &format!("net.core.somaxconn={length}")]);
+        if let Some((_, length)) = options.backlog.filter(|(node, _)| *node == number) {
+            self.exec_in(number, &["sysctl", "-q", "-w", &format!("net.core.somaxconn={length}")]);
         }
         let seeds: Vec<String> = (1..number).map(|other| self.address(other).to_string()).collect();
         let join = seeds.join(",");
         let join: &[&str] = if seeds.is_empty() { &[] } else { &["--join", &join] };
         let id = format!("n{number}");
         let flags = [flags, join].concat();
-        self.cluster.admit(Node::start_by(&command, &id, self.address(number), &flags));
+        self.cluster.adopt(Node::start_with_command(&command, &id, self.address(number), &flags));
     }
 
-    /// Those by which a process asks a file for its wall clock, once a second.
+    /// Returns the environment variables that run a process under `faketime`. The process rereads its wall
+    /// clock offset from the `clock` file once per second.
     fn clock_variables(&self) -> Vec<String> {
         let library = Command::new("faketime").args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"]).output();
         let Output { status, stdout: library, stderr } =
-            library.expect("faketime is installed (Debian's faketime)");
+            library.expect("faketime should be installed (Debian package faketime)");
         assert!(status.success(), "faketime: {}", String::from_utf8_lossy(&stderr));
         self.set_clock(0);
         vec![
             format!("LD_PRELOAD={}", String::from_utf8_lossy(&library).trim()),
-            format!("FAKETIME_TIMESTAMP_FILE={}", self.folder.path("clock").display()),
+            format!("FAKETIME_TIMESTAMP_FILE={}", self.dir.path("clock").display()),
             "FAKETIME_CACHE_DURATION=1".into(),
             "FAKETIME_DONT_FAKE_MONOTONIC=1".into(),
         ]
     }
 
-    /// The wall clock of the node that has one of its own is so many seconds ahead, within a second from now.
+    /// Sets the wall clock of the node in `NetOptions::clock` to the real time plus `ahead` seconds. The
+    /// change takes effect within a second.
     pub fn set_clock(&self, ahead: i32) {
-        self.folder.write("clock", &format!("{ahead:+}\n"));
+        self.dir.write("clock", &format!("{ahead:+}\n"));
     }
 
-    /// These packets between a node and a peer are lost; all if `packets` says nothing.
-    pub fn lose(&self, node: usize, way: Way, packets: &[&str], peer: usize) {
-        if !matches!(way, Way::Out) {
+    /// Drops traffic between `node` and `peer`. `packets` holds the iptables arguments that select the
+    /// packets to drop. If it is empty, all packets are dropped.
+    pub fn drop_packets(&self, node: usize, direction: Direction, packets: &[&str], peer: usize) {
+        if !matches!(direction, Direction::Out) {
             self.add_rule(node, "INPUT", peer, &[packets, &["-j", "DROP"]].concat());
         }
-        if !matches!(way, Way::In) {
+        if !matches!(direction, Direction::In) {
             self.add_rule(node, "OUTPUT", peer, &[packets, &["-j", "DROP"]].concat());
         }
     }
 
-    /// Calls of a peer are answered by RST, on connections that there are as well.
+    /// Sends a TCP reset in response to every packet from `peer` to the listening port of `node`. This also
+    /// breaks established connections.
     pub fn refuse(&self, node: usize, peer: usize) {
-        self.add_rule(node, "INPUT", peer, &[CALLS, RST].concat());
+        self.add_rule(node, "INPUT", peer, &[INBOUND_TCP, RST].concat());
     }
 
-    /// All connections with a peer are reset until the rules are dropped.
+    /// Resets all connections between `node` and `peer` until the rules are cleared.
     pub fn reset(&self, node: usize, peer: usize) {
-        // The answers of each chain pass through the other one.
+        // Do not match RST packets. Otherwise, the INPUT and OUTPUT rules would block each other's resets.
         let not_reset = &["-p", "tcp", "!", "--tcp-flags", "RST", "RST"];
         for chain in ["INPUT", "OUTPUT"] {
             self.add_rule(node, chain, peer, &[not_reset, RST].concat());
@@ -164,26 +174,26 @@ impl Net {
 
     fn add_rule(&self, node: usize, chain: &str, peer: usize, rule: &[&str]) {
         let end = if chain == "INPUT" { "-s" } else { "-d" };
-        self.inside(node, &[&["iptables", "-w", "-A", chain, end, &self.host(peer)], rule].concat());
+        self.exec_in(node, &[&["iptables", "-w", "-A", chain, end, &self.host(peer)], rule].concat());
     }
 
-    /// No rule is left at any node.
-    pub fn drop_rules(&self) {
+    /// Clears the firewall rules on all nodes.
+    pub fn clear_rules(&self) {
         for node in self.numbers() {
-            self.inside(node, &["iptables", "-w", "-F"]);
+            self.exec_in(node, &["iptables", "-w", "-F"]);
         }
     }
 
-    /// How many the rules have caught so far.
-    pub fn packets_of_rules(&self) -> u64 {
-        let listed = self.numbers().map(|node| self.inside(node, &["iptables", "-w", "-nvxL"]));
+    /// Returns the number of packets that the rules have dropped or rejected so far.
+    pub fn blocked_packets(&self) -> u64 {
+        let listed = self.numbers().map(|node| self.exec_in(node, &["iptables", "-w", "-nvxL"]));
         let text: String = listed.collect();
         let rules = text.lines().filter(|line| line.contains("DROP") || line.contains("REJECT"));
         rules.filter_map(|rule| rule.split_whitespace().next()?.parse::<u64>().ok()).sum()
     }
 
-    fn inside(&self, node: usize, words: &[&str]) -> String {
-        ip(&[&["netns", "exec", &self.space(node)], words].concat())
+    fn exec_in(&self, node: usize, command: &[&str]) -> String {
+        ip(&[&["netns", "exec", &self.namespace(node)], command].concat())
     }
 
     pub fn numbers(&self) -> std::ops::RangeInclusive<usize> {
@@ -191,21 +201,24 @@ impl Net {
     }
 
     pub fn address(&self, node: usize) -> SocketAddr {
-        format!("{}:{PORT}", self.host(node)).parse().expect("an address")
+        format!("{}:{PORT}", self.host(node)).parse().expect("node address should be valid")
     }
 
     pub fn host(&self, node: usize) -> String {
         format!("10.77.{}.{node}", self.number)
     }
 
-    fn space(&self, node: usize) -> String {
+    fn namespace(&self, node: usize) -> String {
         format!("net{}-n{node}", self.number)
     }
 }
 
-/// What it prints.
+/// Runs `ip` and returns its stdout.
 fn ip(arguments: &[&str]) -> String {
-    let ran = Command::new("ip").args(arguments).output().expect("ip runs (Debian's iproute2)");
-    assert!(ran.status.success(), "ip {arguments:?}: {}", String::from_utf8_lossy(&ran.stderr));
-    String::from_utf8_lossy(&ran.stdout).into_owned()
+    let output = Command::new("ip")
+        .args(arguments)
+        .output()
+        .expect("ip should be installed (Debian package iproute2)");
+    assert!(output.status.success(), "ip {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }

@@ -1,4 +1,4 @@
-//! One member of a test's cluster: how it is started, asked, and what it believes.
+//! Helpers to start a test node, send requests to it, and read its view of the cluster.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -8,52 +8,55 @@ use std::{io, thread};
 
 use serde_json::{Value, json};
 
-use crate::http::{self, Answer};
-use crate::process::{Log, PATIENCE, Process, Signal, binary, poll};
+use crate::http::{self, Response};
+use crate::ports::unused_address;
+use crate::process::{Log, Process, Signal, WAIT_TIMEOUT, binary, poll};
 
 const SLOTS: u64 = 16384;
 
-/// A node, running or not; one of a test's cluster.
+/// A node in a test cluster. Its process may have exited.
 pub struct Node {
     pub id: String,
     pub address: SocketAddr,
     process: Process,
-    /// The binary, and the words in front of it, by which a node gets a network or limits of its own.
+    /// The command that starts the node: an optional wrapper, followed by the binary. A wrapper can set up a
+    /// network namespace or resource limits.
     command: Vec<String>,
     flags: Vec<String>,
     running: bool,
 }
 
-/// What a node says of the cluster.
+/// A node's view of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
     pub ring: String,
-    /// Status and slots by node id.
+    /// Each member's status and slot count, by node ID.
     pub members: BTreeMap<String, (String, u64)>,
 }
 
 impl Node {
-    /// Starts a node on a port of its choice.
+    /// Starts a node on an unused port.
     pub fn start(id: &str, flags: &[&str]) -> Node {
-        Node::start_at(id, ([127, 0, 0, 1], 0).into(), flags)
+        Node::start_at(id, unused_address(), flags)
     }
 
-    /// Starts a node and waits until it can be talked to.
+    /// Starts a node and waits until it accepts connections.
     pub fn start_at(id: &str, listen: SocketAddr, flags: &[&str]) -> Node {
-        Node::start_by(&[&binary()], id, listen, flags)
+        Node::start_with_command(&[&binary()], id, listen, flags)
     }
 
-    /// The same by a command that is or becomes a node.
-    pub fn start_by(command: &[&str], id: &str, listen: SocketAddr, flags: &[&str]) -> Node {
+    /// Like `start_at`, but runs `command`, which is either the binary or a wrapper that execs it.
+    pub fn start_with_command(command: &[&str], id: &str, listen: SocketAddr, flags: &[&str]) -> Node {
         Node::spawn(command, Stdio::piped(), id, listen, flags).wait_for_port()
     }
 
-    /// Starts a node whose log goes to `log`, at an address that is known: its log cannot be read here.
+    /// Starts a node that writes its log to `log`. `listen` must have a nonzero port, because the harness
+    /// cannot read `log` to discover an ephemeral port.
     pub fn start_logging_to(log: impl Into<Stdio>, id: &str, listen: SocketAddr, flags: &[&str]) -> Node {
         Node::spawn(&[&binary()], log.into(), id, listen, flags).wait_for_port()
     }
 
-    /// Starts a node that may not get far.
+    /// Starts a node without waiting for it, for tests in which startup may fail.
     pub fn launch(id: &str, listen: SocketAddr, flags: &[&str]) -> Node {
         Node::spawn(&[&binary()], Stdio::piped(), id, listen, flags)
     }
@@ -62,12 +65,14 @@ impl Node {
         let mut process = Command::new(command[0]);
         process.args(&command[1..]).args(["node", "--listen", &listen.to_string(), "--id", id]);
         process.args(["--log-format", "json"]).args(flags).stdout(Stdio::piped()).stderr(log);
-        // The system's allocator keeps freed buffers of up to 32 MiB for later ones, unless it is told a bound. With one, tests see
-        // what a node holds. A release has an allocator that keeps none.
+        // Set a constant mmap threshold. By default, the system allocator retains freed buffers of up to 32
+        // MiB, which distorts memory measurements. Release builds use a different allocator that does not
+        // have this problem.
         process.env("MALLOC_MMAP_THRESHOLD_", "131072");
-        // Members look for dead ones at their addresses, where a node of another test may listen by then.
+        // Use a different cluster name for each test. Members keep probing a dead node's address, and a
+        // concurrent test may reuse that address. If the names were the same, the two clusters could merge.
         process.env("SHOAL_CLUSTER", cluster_name());
-        let owned = |words: &[&str]| words.iter().map(ToString::to_string).collect();
+        let owned = |args: &[&str]| args.iter().map(ToString::to_string).collect();
         Node {
             id: id.into(),
             address: listen,
@@ -80,26 +85,31 @@ impl Node {
 
     fn wait_for_port(mut self) -> Node {
         let log = self.process.log().clone();
-        let started = poll(PATIENCE, || {
+        let started = poll(WAIT_TIMEOUT, || {
             if self.address.port() == 0 {
                 self.address = log.address().unwrap_or(self.address);
             }
-            self.address.port() != 0 && http::connect(self.address).is_ok() || self.has_ended()
+            self.address.port() != 0 && http::connect(self.address).is_ok() || self.has_exited()
         });
-        assert!(started && !self.has_ended(), "{} does not start; its log ends\n{}", self.id, log.tail(20));
+        assert!(
+            started && !self.has_exited(),
+            "{} failed to start; last log lines:\n{}",
+            self.id,
+            log.tail(20)
+        );
         self
     }
 
-    fn has_ended(&mut self) -> bool {
+    fn has_exited(&mut self) -> bool {
         self.process.exit_status().is_some()
     }
 
-    /// Starts it anew with the address, name and flags it had.
+    /// Restarts the node with the same address, ID and flags.
     pub fn restart(&mut self) {
-        // A process that still ran would hold the port against the new one.
+        // Kill the old process first so that it releases the port.
         self.process.kill();
         let (command, flags) = (strs(&self.command), strs(&self.flags));
-        *self = Node::start_by(&command, &self.id, self.address, &flags);
+        *self = Node::start_with_command(&command, &self.id, self.address, &flags);
     }
 
     pub fn signal(&self, signal: Signal) {
@@ -114,7 +124,7 @@ impl Node {
         &mut self.process
     }
 
-    /// Whether it is meant to answer.
+    /// Returns whether the node is expected to respond to requests.
     pub fn is_running(&self) -> bool {
         self.running
     }
@@ -127,32 +137,38 @@ impl Node {
         self.process.log()
     }
 
-    /// A request that must be answered, with whatever status.
+    /// Sends a request and returns the response, whatever its status. Panics if there is no response.
     #[track_caller]
-    pub fn request(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
-        self.ask(method, path, headers, body).unwrap_or_else(|error| {
+    pub fn request(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Response {
+        self.try_request(method, path, headers, body).unwrap_or_else(|error| {
             panic!("{method} {path} at {}: {error}\n{}", self.id, self.log().tail(20))
         })
     }
 
-    /// A request that may not be answered.
-    pub fn ask(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> io::Result<Answer> {
+    /// Like `request`, but returns an error instead of panicking if there is no response.
+    pub fn try_request(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &[u8],
+    ) -> io::Result<Response> {
         http::request(self.address, method, path, headers, body)
     }
 
     #[track_caller]
-    pub fn get(&self, path: &str) -> Answer {
+    pub fn get(&self, path: &str) -> Response {
         self.request("GET", path, &[], b"")
     }
 
     #[track_caller]
-    pub fn post(&self, path: &str, body: &Value) -> Answer {
+    pub fn post(&self, path: &str, body: &Value) -> Response {
         let json = [("content-type", "application/json")];
         self.request("POST", path, &json, body.to_string().as_bytes())
     }
 
     #[track_caller]
-    pub fn put_json(&self, key: &str, body: &Value) -> Answer {
+    pub fn put_json(&self, key: &str, body: &Value) -> Response {
         let json = [("content-type", "application/json")];
         self.request("PUT", &key_path(key), &json, body.to_string().as_bytes())
     }
@@ -164,49 +180,54 @@ impl Node {
     }
 
     #[track_caller]
-    pub fn read(&self, key: &str) -> Answer {
+    pub fn read(&self, key: &str) -> Response {
         self.get(&key_path(key))
     }
 
-    /// The string that a hit gives, or `None` for a miss; anything else fails the test.
+    /// Returns the key's string value, or `None` on a miss. Panics on any other response.
     #[track_caller]
     pub fn value(&self, key: &str) -> Option<String> {
-        let answer = self.read(key);
-        match answer.status {
-            200 => Some(answer.json()["value"].as_str().expect("a value").to_string()),
-            404 if answer.json()["found"] == false => None,
+        let response = self.read(key);
+        match response.status {
+            200 => Some(response.json()["value"].as_str().expect("value should be a string").to_string()),
+            404 if response.json()["found"] == false => None,
             _ => panic!(
                 "GET {key} at {}: {} {}\n{}",
                 self.id,
-                answer.status,
-                answer.text(),
+                response.status,
+                response.text(),
                 self.log().tail(20)
             ),
         }
     }
 
-    /// Whether it says that it serves.
+    /// Returns whether the node's health check succeeds.
     pub fn is_healthy(&self) -> bool {
-        self.ask("GET", "/api/v1/health", &[], b"").is_ok_and(|answer| answer.status == 200)
+        self.try_request("GET", "/api/v1/health", &[], b"").is_ok_and(|response| response.status == 200)
     }
 
-    /// A figure from `/metrics`: the sum over its labels.
+    /// Returns a metric from `/metrics`, summed over its labels.
     #[track_caller]
     pub fn metric(&self, name: &str) -> u64 {
         let text = self.get("/metrics").text();
-        let is_it = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']));
+        let is_match = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']));
         let values: Vec<u64> = text
             .lines()
-            .filter(is_it)
-            .map(|line| line.rsplit(' ').next().and_then(|value| value.parse().ok()).expect("a number"))
+            .filter(is_match)
+            .map(|line| {
+                line.rsplit(' ')
+                    .next()
+                    .and_then(|value| value.parse().ok())
+                    .expect("metric value should be an integer")
+            })
             .collect();
-        assert!(!values.is_empty(), "no {name} in {text}");
+        assert!(!values.is_empty(), "metric {name} not found in {text}");
         values.iter().sum()
     }
 
-    /// What it believes; `None` if it does not answer.
+    /// Returns the node's view of the cluster, or `None` if it does not respond.
     pub fn view(&self) -> Option<View> {
-        let body = self.ask("GET", "/admin/cluster", &[], b"").ok()?.json();
+        let body = self.try_request("GET", "/admin/cluster", &[], b"").ok()?.json();
         let member = |node: &Value| {
             let text = |name: &str| node[name].as_str().unwrap_or_default().to_string();
             (text("node_id"), (text("status"), node["slots"].as_u64().unwrap_or(u64::MAX)))
@@ -230,18 +251,19 @@ impl View {
         self.members.values().any(|(status, _)| status == "suspect")
     }
 
-    /// Whether the ring is the one of the members that are not dead: it follows the view a moment later.
+    /// Returns `true` if the ring contains exactly the live members. This is briefly `false` after a
+    /// membership change, until the ring is updated.
     pub fn is_settled(&self) -> bool {
         let fits = |(status, slots): &(String, u64)| (status == "unhealthy") == (*slots == 0);
         self.members.values().all(fits) && self.members.values().map(|(_, slots)| slots).sum::<u64>() == SLOTS
     }
 }
 
-fn strs(words: &[String]) -> Vec<&str> {
-    words.iter().map(String::as_str).collect()
+fn strs(args: &[String]) -> Vec<&str> {
+    args.iter().map(String::as_str).collect()
 }
 
-/// The name of the clusters of the test that runs in this thread.
+/// Returns a cluster name that is unique to the test running on this thread.
 pub fn cluster_name() -> String {
     let mut hasher = DefaultHasher::new();
     thread::current().name().hash(&mut hasher);
@@ -252,22 +274,24 @@ pub fn key_path(key: &str) -> String {
     format!("/api/v1/cache/{}", http::encode(key))
 }
 
-/// What came of each operation.
+/// Sends a batch request and returns the result of each operation.
 ///
 /// # Errors
-/// When the node does not answer, or refuses all of them.
+/// Fails if the node does not respond or rejects the whole batch.
 pub fn batch(node: SocketAddr, operations: &[Value]) -> io::Result<Vec<Value>> {
     let body = json!({"operations": operations}).to_string();
     let json = [("content-type", "application/json")];
-    let answer = http::request(node, "POST", "/api/v1/batch", &json, body.as_bytes())?;
-    match answer.json()["results"].take() {
+    let response = http::request(node, "POST", "/api/v1/batch", &json, body.as_bytes())?;
+    match response.json()["results"].take() {
         Value::Array(results) => Ok(results),
-        _ => Err(io::Error::other(answer.text())),
+        _ => Err(io::Error::other(response.text())),
     }
 }
 
-/// What a node says at its start that the whole process takes at most.
-pub fn promised_mib(log: &str) -> usize {
-    let (_, behind) = log.split_once("the whole process ").expect("it says so");
-    behind.split_once("MiB").and_then(|(mib, _)| mib.parse().ok()).expect("a number")
+/// Parses a node's startup log and returns the memory limit of the process in MiB.
+pub fn memory_limit_mib(log: &str) -> usize {
+    let (_, rest) = log.split_once("whole process ").expect("log should contain the process memory limit");
+    rest.split_once("MiB")
+        .and_then(|(mib, _)| mib.parse().ok())
+        .expect("memory limit should be a number of MiB")
 }

@@ -1,6 +1,6 @@
-//! One process: what it writes, in memory, signals, its end, and what it takes of the processors.
+//! Child process helpers: output capture, signals, exit status and resource usage.
 //!
-//! Invariant: a process does not outlive its handle, not even one that is stopped.
+//! Invariant: a process is killed when its handle is dropped, even if it is paused.
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -14,38 +14,39 @@ pub use rustix::process::Signal;
 use rustix::process::{Pid, kill_process};
 use serde_json::Value;
 
-/// For steps that the tests have to wait for but say nothing about.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+/// The default timeout for waits in tests that do not check timing.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Whether `condition` came true in time. Asked often, so that a deadline means what it says.
-pub fn poll(patience: Duration, mut condition: impl FnMut() -> bool) -> bool {
+/// Polls `condition` every 10 ms and returns whether it became true within `timeout`.
+pub fn poll(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
     let started = Instant::now();
     loop {
         if condition() {
             return true;
         }
-        if started.elapsed() > patience {
+        if started.elapsed() > timeout {
             return false;
         }
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// The binary under test: the one that `TEST_BINARY` names, or that cargo has built beside the test. The variable cannot begin with
-/// `SHOAL_`, as nodes refuse such variables that they do not know.
+/// Returns the path of the binary under test. This is the value of the `TEST_BINARY` environment variable if
+/// it is set, or else the `shoal` binary that cargo built. The variable is not prefixed with `SHOAL_`,
+/// because nodes reject unknown `SHOAL_*` variables.
 pub fn binary() -> String {
-    // Not by `current_exe`, which needs /proc: a test hides it.
-    let test = PathBuf::from(std::env::args_os().next().expect("the test has a path"));
-    // The test is in target/PROFILE/deps.
+    // Use `argv[0]` because `current_exe` requires /proc, and one test runs without /proc.
+    let test = PathBuf::from(std::env::args_os().next().expect("argv[0] should be set"));
+    // The test executable is in target/PROFILE/deps.
     let built = || test.with_file_name("../shoal");
     let path = std::env::var_os("TEST_BINARY").map_or_else(built, PathBuf::from);
     let found = path.canonicalize().unwrap_or_else(|error| {
-        panic!("{}: {error}; build the package shoal, or name a binary in TEST_BINARY", path.display())
+        panic!("{}: {error}; build the shoal package or set TEST_BINARY", path.display())
     });
-    found.into_os_string().into_string().expect("a path in UTF-8")
+    found.into_os_string().into_string().expect("binary path should be valid UTF-8")
 }
 
-/// A running process, or one that has ended.
+/// A child process, which may have exited.
 pub struct Process {
     child: Child,
     output: Log,
@@ -57,7 +58,7 @@ impl Process {
         Process::spawn_with(&[], arguments)
     }
 
-    /// The same, with these variables.
+    /// Like `spawn`, but with additional environment variables.
     pub fn spawn_with<S: AsRef<std::ffi::OsStr>>(
         variables: &[(&str, &str)],
         arguments: impl IntoIterator<Item = S>,
@@ -67,7 +68,7 @@ impl Process {
         Process::of(command.stdout(Stdio::piped()).stderr(Stdio::piped()))
     }
 
-    /// Starts what `command` says; its output and log are followed where they are piped.
+    /// Spawns `command` and captures its stdout and stderr if they are piped.
     pub fn of(command: &mut Command) -> Process {
         let mut child = command
             .stdin(Stdio::null())
@@ -92,27 +93,27 @@ impl Process {
     }
 
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).expect("the process is there to be signalled");
+        kill_process(Pid::from_child(&self.child), signal)
+            .expect("process should exist to receive the signal");
     }
 
-    /// Kills it, unless it has ended by itself.
+    /// Kills the process unless it has already exited.
     pub fn kill(&mut self) {
-        // Fails when it has ended already.
+        // Ignore the error: `kill` can fail if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().expect("a child can be waited for")
+        self.child.try_wait().expect("polling the child process should succeed")
     }
 
-    /// Waits for its end, and for everything it wrote.
-    pub fn wait(&mut self, patience: Duration) -> ExitStatus {
-        let ended = poll(patience, || {
-            self.exit_status().is_some() && self.log.has_ended() && self.output.has_ended()
-        });
-        assert!(ended, "the process still runs after {patience:?}; its log ends\n{}", self.log.tail(20));
-        self.exit_status().expect("it has ended")
+    /// Waits for the process to exit and for all of its output to be read.
+    pub fn wait(&mut self, timeout: Duration) -> ExitStatus {
+        let exited =
+            poll(timeout, || self.exit_status().is_some() && self.log.is_closed() && self.output.is_closed());
+        assert!(exited, "process still running after {timeout:?}; last log lines:\n{}", self.log.tail(20));
+        self.exit_status().expect("process should have exited")
     }
 }
 
@@ -141,7 +142,7 @@ impl Log {
         });
     }
 
-    fn has_ended(&self) -> bool {
+    fn is_closed(&self) -> bool {
         self.0.lock().1
     }
 
@@ -149,9 +150,10 @@ impl Log {
         self.tail(usize::MAX)
     }
 
-    /// Whether it says that, now or soon: a thread of its own writes the log, so that a line may come after an answer.
-    pub fn says(&self, text: &str) -> bool {
-        poll(PATIENCE, || self.text().contains(text))
+    /// Waits for the log to contain `text`, and returns `false` on timeout. Nodes log asynchronously, so a
+    /// request's log line may be written after the response is sent.
+    pub fn wait_for(&self, text: &str) -> bool {
+        poll(WAIT_TIMEOUT, || self.text().contains(text))
     }
 
     pub fn tail(&self, lines: usize) -> String {
@@ -159,22 +161,22 @@ impl Log {
         log.0[log.0.len().saturating_sub(lines)..].join("\n")
     }
 
-    /// Where a node says that it listens.
+    /// Returns the listen address from the node's startup log line.
     pub fn address(&self) -> Option<SocketAddr> {
-        self.with_message("the node starts").first()?["address"].as_str()?.parse().ok()
+        self.with_message("starting node").first()?["address"].as_str()?.parse().ok()
     }
 
-    /// The only line with this message, which may come after an answer.
+    /// Waits for a log line with this message, asserts that there is exactly one, and returns it.
     #[track_caller]
     pub fn only(&self, message: &str) -> Value {
         let is_there = || !self.with_message(message).is_empty();
-        assert!(poll(PATIENCE, is_there), "{message:?} is missing in\n{}", self.tail(20));
+        assert!(poll(WAIT_TIMEOUT, is_there), "{message:?} not found in log:\n{}", self.tail(20));
         let mut lines = self.with_message(message);
         assert_eq!(lines.len(), 1, "{lines:?}");
         lines.remove(0)
     }
 
-    /// The lines so far that are JSON with this message.
+    /// Returns the JSON log lines whose message is `message`, without waiting for more output.
     pub fn with_message(&self, message: &str) -> Vec<Value> {
         let log = self.0.lock();
         let parsed = log.0.iter().filter_map(|line| serde_json::from_str::<Value>(line).ok());
@@ -182,42 +184,51 @@ impl Log {
     }
 }
 
-/// What `getconf CLK_TCK` says on every Linux: the unit of `/proc/<pid>/stat`.
+/// The number of clock ticks per second, used to convert the CPU times in `/proc/<pid>/stat`.
+/// `getconf CLK_TCK` is 100 on all Linux systems.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// User and system time of all threads of these processes.
+/// Returns the total user and system CPU time of these processes in seconds.
 pub fn cpu_seconds(pids: &[u32]) -> f64 {
     let ticks = |pid: &u32| -> u64 {
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process is there");
-        // The name, in parentheses, may hold anything: count the fields after it.
-        let behind = stat.rsplit(") ").next().unwrap_or_default();
-        behind.split(' ').skip(11).take(2).map(|ticks| ticks.parse::<u64>().expect("a number")).sum()
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("process should exist");
+        // The process name is in parentheses and can contain any character, so count fields from the closing
+        // parenthesis.
+        let fields = stat.rsplit(") ").next().unwrap_or_default();
+        fields
+            .split(' ')
+            .skip(11)
+            .take(2)
+            .map(|ticks| ticks.parse::<u64>().expect("CPU time should be an integer"))
+            .sum()
     };
     pids.iter().map(ticks).sum::<u64>() as f64 / TICKS_PER_SECOND
 }
 
-/// How a command came out.
-pub struct Ended {
+/// The exit code and output of a finished command.
+pub struct CommandOutput {
     pub code: i32,
-    pub output: String,
-    pub errors: String,
+    pub stdout: String,
+    pub stderr: String,
 }
 
-/// Runs `shoal` to its end.
-pub fn run(arguments: &[&str]) -> Ended {
+/// Runs `shoal` to completion.
+pub fn run(arguments: &[&str]) -> CommandOutput {
     let mut process = Process::spawn(arguments);
-    let code = process.wait(PATIENCE).code().expect("no signal ends it");
-    Ended { code, output: process.output.text(), errors: process.log.text() }
+    let code = process.wait(WAIT_TIMEOUT).code().expect("process should not be killed by a signal");
+    CommandOutput { code, stdout: process.output.text(), stderr: process.log.text() }
 }
 
-/// A figure of a process in `/proc`: `VmRSS:` is its resident memory, and `VmHWM:` the most that it ever had.
+/// Reads the field `name` from `/proc/<pid>/status` and returns its value in bytes. Examples are `VmRSS:`
+/// (resident memory) and `VmHWM:` (peak resident memory).
 pub fn status_bytes(pid: u32, name: &str) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
-    let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("a figure");
-    line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") << 10
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("process should exist");
+    let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("status field should exist");
+    line.trim().trim_end_matches(" kB").parse::<u64>().expect("status field should be an integer") << 10
 }
 
-/// A redis without persistence, to compare with. `None` if it is not installed.
+/// Starts a Redis server with persistence disabled, to compare shoal against. Returns `None` if Redis is not
+/// installed.
 pub fn start_redis() -> Option<(Process, SocketAddr)> {
     Command::new("redis-server").arg("--version").output().ok()?;
     let address = SocketAddr::from(([127, 0, 0, 1], 16_379));
@@ -232,6 +243,9 @@ pub fn start_redis() -> Option<(Process, SocketAddr)> {
         &address.port().to_string(),
     ];
     let redis = Process::of(Command::new("redis-server").args(flags));
-    assert!(poll(PATIENCE, || crate::http::connect(address).is_ok()), "redis does not listen at {address}");
+    assert!(
+        poll(WAIT_TIMEOUT, || crate::http::connect(address).is_ok()),
+        "redis is not listening on {address}"
+    );
     Some((redis, address))
 }

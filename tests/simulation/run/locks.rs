@@ -1,28 +1,30 @@
-//! Clients at all nodes contend for locks that are never released, all through the load.
+//! The lock workload. Throughout the run, clients on all nodes contend for locks that are never released.
 //!
-//! The checker of the history cannot see a lock change hands: it takes any write with an unknown outcome for a possible one.
+//! This module checks locks separately, because the history checker can miss a change of lock holder. If a
+//! request has an unknown outcome, the history checker assumes that it may have succeeded, and accepts its
+//! client as the holder.
 
 use futures_util::future::join_all;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{Duration, sleep};
 
-use super::{LOAD_MS, Load};
+use super::{WORKLOAD_MS, Workload};
 use crate::client::{Client, redis};
 use crate::operation::{Action, Outcome};
 
-/// The time between two locks.
+/// The interval between rounds. In each round, the clients contend for a new lock.
 const PERIOD_MS: u64 = 100;
-/// The requests for one lock begin within this time, so that some are in flight together.
+/// All requests for one lock start within this window, so that some are concurrent.
 const SPREAD_MS: u64 = 20;
-/// The number of the first lock's key. No other client uses such keys, and no flush covers them.
+/// The index of the first lock key. No other client uses these keys, and no flush covers them.
 const FIRST_KEY: usize = 2000;
 
-/// The key of a lock, and the tokens of the requests that it was granted to.
+/// The key of a lock, and the tokens of the requests that acquired it.
 pub(super) type Lock = (usize, Vec<String>);
 
-impl Load {
-    /// Requests each lock once at every node.
+impl Workload {
+    /// Tries to acquire each lock once through every node.
     pub(super) async fn contend_for_locks(&self, mut random: StdRng) -> Vec<Lock> {
         let request = async |key: usize, node: usize, at_ms: u64| {
             sleep(Duration::from_millis(at_ms)).await;
@@ -35,18 +37,18 @@ impl Load {
             let requests = join_all((0..self.schedule.nodes).map(start).collect::<Vec<_>>());
             async move { (key, requests.await.into_iter().flatten().collect()) }
         };
-        join_all((FIRST_KEY..).zip((0..LOAD_MS).step_by(PERIOD_MS as usize)).map(contend)).await
+        join_all((FIRST_KEY..).zip((0..WORKLOAD_MS).step_by(PERIOD_MS as usize)).map(contend)).await
     }
 
-    /// No lock is granted twice, and each granted one still has the token of its holder.
+    /// Checks that no lock was granted twice, and that each granted lock still contains its holder's token.
     pub(super) async fn check_locks(&self, locks: &[Lock]) {
         for (key, granted) in locks {
             let holder = redis(self.address(0), &format!("GET k{key}")).await.unwrap_or_default();
             match &granted[..] {
                 [] => {}
                 [only] if *only == holder => {}
-                [only] => self.fail(format!("a lock changed hands: k{key}, from {only} to {holder}")),
-                _ => self.fail(format!("a lock granted twice: k{key}, to {granted:?}")),
+                [only] => self.fail(format!("lock holder changed: k{key}, from {only} to {holder}")),
+                _ => self.fail(format!("lock granted twice: k{key}, to {granted:?}")),
             }
         }
     }

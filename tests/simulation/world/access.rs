@@ -1,4 +1,4 @@
-//! The credentials of the clients in a simulation, and the padding of their values.
+//! Credentials and value padding for the simulated clients.
 
 use std::sync::Arc;
 
@@ -6,41 +6,43 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use shoal::security::{Keyring, Secret};
 
-/// Length of the values where the nodes have little memory.
+/// The length range of padded values. Scenarios pad values to cause evictions with few writes.
 const PADDED_BYTES: std::ops::Range<usize> = 20_000..60_000;
 
-/// The clients' credentials: `/internal` requires a proof if there is a keyring.
+/// The settings that clients use to build requests. If `keyring` is set, clients must sign their requests to
+/// `/internal`.
 #[derive(Clone)]
 pub(crate) struct Access {
     pub(crate) keyring: Option<Arc<Keyring>>,
-    /// Whether values are padded, see [`Access::pad`].
-    pub(crate) pads: bool,
+    /// Whether values are padded. See [`Access::pad`].
+    pub(crate) pads_values: bool,
 }
 
 impl Access {
-    /// The credentials of one simulation.
-    pub(crate) fn new(seed: u64, is_sealed: bool) -> Access {
-        let keyring = is_sealed.then(|| {
+    /// Creates the credentials for one simulation run.
+    pub(crate) fn new(seed: u64, has_secret: bool) -> Access {
+        let keyring = has_secret.then(|| {
             let secret = Secret::generate(&mut StdRng::seed_from_u64(seed));
-            Arc::new(Keyring::parse(&secret.to_text()).expect("it is a secret"))
+            Arc::new(Keyring::parse(&secret.to_text()).expect("generated secret should parse"))
         });
-        Access { keyring, pads: false }
+        Access { keyring, pads_values: false }
     }
 
-    /// The value as it is sent. Padding makes it so long that few values fit a small memory, and gives each value another length.
+    /// Pads `value` with spaces if padding is enabled. Padded values vary in length, and are so large that
+    /// only a few fit on a node with a small memory limit.
     pub(crate) fn pad(&self, value: &str) -> String {
-        if !self.pads {
+        if !self.pads_values {
             return value.to_string();
         }
-        let number = value.bytes().fold(7_usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
-        let bytes = PADDED_BYTES.start + number % PADDED_BYTES.len();
+        let hash = value.bytes().fold(7_usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
+        let bytes = PADDED_BYTES.start + hash % PADDED_BYTES.len();
         value.to_string() + &" ".repeat(bytes - value.len())
     }
 
-    /// Removes the padding. A value without the right padding stays as it is.
+    /// Removes the padding. A value with incorrect padding is returned unchanged.
     pub(crate) fn unpad(&self, sent: &[u8]) -> String {
         let sent = String::from_utf8_lossy(sent);
         let value = sent.split(' ').next().unwrap_or_default();
-        if self.pads && self.pad(value) == sent { value.to_string() } else { sent.into_owned() }
+        if self.pads_values && self.pad(value) == sent { value.to_string() } else { sent.into_owned() }
     }
 }

@@ -1,7 +1,10 @@
-//! The faults of the simulated network: what it loses or holds back, and between which hosts.
+//! Fault injection for the simulated network. Drops or delays traffic between selected hosts.
 //!
-//! TCP segments are held until the fault ends, as retransmission would have it. Datagrams are lost. Invariant: a link that is
-//! partly closed delivers everything else with the next tick.
+//! Blocked TCP segments are delayed until the fault ends, which models retransmission. Blocked datagrams are
+//! dropped.
+//!
+//! Invariant: if a fault blocks only some of the traffic between two hosts, the rest of their traffic is
+//! delivered on the next tick.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -12,23 +15,24 @@ use turmoil::Protocol;
 
 use super::{PORT, World};
 
-/// All current faults of the network. A host is named by its index; the clients' host is the last. A pair is ordered: from, to.
+/// All active network faults. Hosts are identified by index, with the clients' host last. Each pair is a
+/// directed link, `(from, to)`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Cuts {
+pub(crate) struct NetworkFaults {
     pub(crate) pairs: BTreeSet<(usize, usize)>,
     pub(crate) tcp: BTreeSet<(usize, usize)>,
     pub(crate) udp: BTreeSet<(usize, usize)>,
-    /// Hosts that are cut off from everything.
+    /// Hosts that are cut off from all other hosts, including the clients.
     pub(crate) silent: BTreeSet<usize>,
-    /// Hosts whose port receives no connection from another node.
+    /// Hosts that black-hole inbound connections from other nodes.
     pub(crate) unreachable: BTreeSet<usize>,
-    /// Hosts whose port answers connections with a reset.
+    /// Hosts that reset inbound connections.
     pub(crate) refusing: BTreeSet<usize>,
 }
 
-impl Cuts {
-    /// Removes the faults of a node's former host, because its new host has none yet.
-    pub(super) fn forget(&mut self, node: usize) {
+impl NetworkFaults {
+    /// Clears the faults of a node that has moved to a new host. Those faults affected only the old host.
+    pub(super) fn clear_node(&mut self, node: usize) {
         for pairs in [&mut self.pairs, &mut self.tcp, &mut self.udp] {
             pairs.retain(|(from, to)| *from != node && *to != node);
         }
@@ -36,66 +40,70 @@ impl Cuts {
         self.refusing.remove(&node);
     }
 
-    fn is_cut(&self, a: usize, b: usize) -> (bool, bool) {
+    fn is_blocked(&self, a: usize, b: usize) -> (bool, bool) {
         (self.pairs.contains(&(a, b)), self.pairs.contains(&(b, a)))
     }
 
-    /// Whether a part of the TCP traffic between two hosts is held.
+    /// Returns `true` if a TCP-only fault delays some of the traffic between hosts `a` and `b`.
     fn is_filtered(&self, a: usize, b: usize) -> bool {
-        let in_vain = self.unreachable.contains(&a) || self.unreachable.contains(&b);
-        in_vain || self.tcp.contains(&(a, b)) || self.tcp.contains(&(b, a))
+        let is_black_holed = self.unreachable.contains(&a) || self.unreachable.contains(&b);
+        is_black_holed || self.tcp.contains(&(a, b)) || self.tcp.contains(&(b, a))
     }
 }
 
 impl World {
-    /// Sets the faults of the network.
-    pub(crate) fn set_cuts(&mut self, mut wanted: Cuts) {
+    /// Replaces the active network faults.
+    pub(crate) fn set_network_faults(&mut self, mut faults: NetworkFaults) {
         let ips: Vec<IpAddr> =
             self.hosts.iter().map(|host| host.address.ip()).chain([self.clients]).collect();
-        for &node in &wanted.silent {
+        for &node in &faults.silent {
             let others = (0..ips.len()).filter(|other| *other != node);
-            wanted.pairs.extend(others.flat_map(|other| [(node, other), (other, node)]));
+            faults.pairs.extend(others.flat_map(|other| [(node, other), (other, node)]));
         }
         let nodes = self.hosts.len();
         for a in 0..ips.len() {
             for b in a + 1..ips.len() {
-                let of = |cuts: &Cuts| (cuts.is_cut(a, b), b < nodes && cuts.is_filtered(a, b));
-                let [before, now] = [of(&self.cuts), of(&wanted)];
+                let link_state =
+                    |state: &NetworkFaults| (state.is_blocked(a, b), b < nodes && state.is_filtered(a, b));
+                let [before, now] = [link_state(&self.network_faults), link_state(&faults)];
                 if before != now {
-                    self.set_cut((ips[a], ips[b]), now.0);
+                    self.set_blocked((ips[a], ips[b]), now.0);
                     if now == ((false, false), true) {
                         self.sim.hold(ips[a], ips[b]);
                     }
                 }
             }
         }
-        self.cuts = wanted;
-        self.tell_processes();
+        self.network_faults = faults;
+        self.update_processes();
     }
 
-    /// Delivers what only a filter holds back and the filter does not concern. For an unreachable node, that is everything except
-    /// segments to or from its port.
-    pub(super) fn let_through(&self) {
-        let cuts = &self.cuts;
-        if cuts.unreachable.is_empty() && cuts.tcp.is_empty() {
+    /// Delivers the held messages that no fault blocks. To simulate a fault that blocks only some traffic
+    /// between two hosts, turmoil holds all of their messages, and this method releases the unaffected ones.
+    ///
+    /// For an unreachable node, only the TCP segments to or from its listening port are blocked.
+    pub(super) fn deliver_unfiltered(&self) {
+        let faults = &self.network_faults;
+        if faults.unreachable.is_empty() && faults.tcp.is_empty() {
             return;
         }
-        let number = |ip| self.hosts.iter().position(|host| host.address.ip() == ip);
-        let in_vain = |end: SocketAddr| {
-            end.port() == PORT && number(end.ip()).is_some_and(|host| cuts.unreachable.contains(&host))
+        let index_of = |ip| self.hosts.iter().position(|host| host.address.ip() == ip);
+        let is_black_holed = |end: SocketAddr| {
+            end.port() == PORT && index_of(end.ip()).is_some_and(|host| faults.unreachable.contains(&host))
         };
         self.sim.links(|links| {
             for link in links {
                 let (a, b) = link.pair();
-                let (Some(a), Some(b)) = (number(a), number(b)) else { continue };
-                if cuts.is_cut(a, b) != (false, false) || !cuts.is_filtered(a, b) {
+                let (Some(a), Some(b)) = (index_of(a), index_of(b)) else { continue };
+                if faults.is_blocked(a, b) != (false, false) || !faults.is_filtered(a, b) {
                     continue;
                 }
                 for sent in link {
                     let (from, to) = sent.pair();
-                    let way = number(from.ip()).zip(number(to.ip()));
-                    let is_held =
-                        in_vain(from) || in_vain(to) || way.is_some_and(|way| cuts.tcp.contains(&way));
+                    let route = index_of(from.ip()).zip(index_of(to.ip()));
+                    let is_held = is_black_holed(from)
+                        || is_black_holed(to)
+                        || route.is_some_and(|route| faults.tcp.contains(&route));
                     if matches!(sent.protocol(), Protocol::Udp(_)) || !is_held {
                         sent.deliver();
                     }
@@ -104,7 +112,7 @@ impl World {
         });
     }
 
-    /// Sets how long each message between this node and the others is under way.
+    /// Sets the one-way latency between this node and all other nodes, in milliseconds.
     pub(crate) fn set_latency(&self, node: usize, ms: u64) {
         let ip = |host: usize| self.hosts[host].address.ip();
         for other in (0..self.hosts.len()).filter(|other| *other != node) {
@@ -112,13 +120,13 @@ impl World {
         }
     }
 
-    fn set_cut(&self, (a, b): (IpAddr, IpAddr), cut: (bool, bool)) {
+    fn set_blocked(&self, (a, b): (IpAddr, IpAddr), blocked: (bool, bool)) {
         self.sim.release(a, b);
-        if cut == (false, false) {
+        if blocked == (false, false) {
             return;
         }
         self.sim.hold(a, b);
-        let (open_from, open_to) = match cut {
+        let (open_from, open_to) = match blocked {
             (false, _) => (a, b),
             (_, false) => (b, a),
             _ => return,
@@ -133,17 +141,17 @@ impl World {
         });
     }
 
-    /// Gives each process the hosts that its datagrams do not reach, and the hosts that refuse it.
-    pub(super) fn tell_processes(&self) {
+    /// Tells each process which hosts its datagrams cannot reach, and which hosts refuse its connections.
+    pub(super) fn update_processes(&self) {
         let nodes = self.hosts.len();
         let ip = |host: usize| self.hosts[host].address.ip();
         for (number, host) in self.hosts.iter().enumerate() {
             let Some(running) = &host.process else { continue };
-            let from_here = self.cuts.pairs.iter().chain(&self.cuts.udp);
+            let from_here = self.network_faults.pairs.iter().chain(&self.network_faults.udp);
             let from_here = from_here.filter(|(from, to)| *from == number && *to < nodes);
             let unreachable = from_here.map(|(_, to)| ip(*to)).collect();
             running.process.set_datagram_faults(DatagramFaults { unreachable, ..self.datagrams.clone() });
-            let refusing = self.cuts.refusing.iter().filter(|node| **node != number);
+            let refusing = self.network_faults.refusing.iter().filter(|node| **node != number);
             running.process.set_refusing(refusing.map(|node| ip(*node)).collect());
         }
     }

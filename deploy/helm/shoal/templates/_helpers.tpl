@@ -3,8 +3,8 @@
 {{- end }}
 
 {{/*
-A subchart never takes the bare release name, which belongs to its parent. The limit is 52 characters, because a StatefulSet appends 11
-for a label of at most 63. A longer name ends in a hash, so that truncation makes no two names equal.
+A subchart never uses the bare release name, which belongs to its parent. The limit is 52 characters, because a StatefulSet appends 11
+to form a label of at most 63. A longer name is truncated and ends in a hash, to avoid collisions.
 */}}
 {{- define "shoal.fullname" -}}
 {{- $name := include "shoal.name" . }}
@@ -24,7 +24,7 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | trunc 63 }}
 {{- end }}
 
-{{/* The component keeps the pod of `helm test` out of the Services. */}}
+{{/* The component label keeps the `helm test` pod out of the Services. */}}
 {{- define "shoal.selectorLabels" -}}
 app.kubernetes.io/name: {{ include "shoal.name" . | quote }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
@@ -63,7 +63,7 @@ redis-cluster: {{ .Values.redisCluster.port }}
 {{- end }}
 {{- end }}
 
-{{/* What `shoal` commands in a pod need to call a node. They do not read the configuration file. */}}
+{{/* The environment that `shoal` commands in a pod need to call a node. These commands do not read the configuration file. */}}
 {{- define "shoal.clientEnv" -}}
 - {name: SHOAL_KEY_FILE, value: /run/secrets/shoal/admin-key}
 {{- range $setting := list "tls-ca" "tls-cert" "tls-key" "tls-server-name" }}

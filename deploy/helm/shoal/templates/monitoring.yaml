@@ -32,7 +32,7 @@ spec:
         - {action: replace, targetLabel: job, replacement: shoal}
 {{- if .Values.networkPolicy.enabled }}
 ---
-# Admits Prometheus by the name of its namespace, which is a label that no tenant can choose.
+# Allows traffic from Prometheus by namespace name, a label that tenants cannot set.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

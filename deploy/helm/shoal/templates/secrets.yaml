@@ -1,12 +1,12 @@
 {{- /*
-Users edit these Secrets, so they must be no part of a revision: a rollback would restore revoked keys. Helm creates a hook once and
-then leaves it alone, also in a rollback and an uninstall. The hooks are rendered only while the nodes' Secret does not exist.
+Users edit these Secrets, so they must not be part of a revision: a rollback would restore revoked keys. Helm creates a hook once and
+never modifies it, even on rollback or uninstall. The hooks are rendered only while the nodes' Secret does not exist.
 */}}
 {{- if include "shoal.generatesSecrets" . }}
 {{- $admin := printf "admin.%s" (randAlphaNum 43) }}
 {{- $metrics := printf "metrics.%s" (randAlphaNum 43) }}
 {{- $app := printf "app.%s" (randAlphaNum 43) -}}
-# For the nodes: the files of `shoal init`.
+# For the nodes: the files that `shoal init` generates.
 apiVersion: v1
 kind: Secret
 metadata:
@@ -15,7 +15,7 @@ metadata:
     {{- include "shoal.labels" . | nindent 4 }}
   annotations:
     helm.sh/hook: pre-install,pre-upgrade
-    # Last, because its existence tells later runs that both Secrets were created.
+    # Created last, because later runs assume that both Secrets exist if this one does.
     helm.sh/hook-weight: "-1"
 stringData:
   cluster-secret: shoal-secret-{{ randBytes 32 | replace "+" "-" | replace "/" "_" | trimSuffix "=" }}

@@ -12,7 +12,7 @@ spec:
   selector:
     matchLabels:
       {{- include "shoal.selectorLabels" . | nindent 6 }}
-  # No pod is ready before a quorum runs, so they must start together. An update still replaces one pod at a time.
+  # No pod is ready until a quorum is running, so pods must start together. An update still replaces one pod at a time.
   podManagementPolicy: Parallel
   template:
     metadata:
@@ -75,7 +75,7 @@ spec:
             {{- range $name, $port := $redisPorts }}
             - {name: {{ $name }}, containerPort: {{ $port }}, protocol: TCP}
             {{- end }}
-          # Until a new pod passes this probe, other pods may hold the only copy of some entries, so an update waits for it.
+          # Until a new pod passes this probe, other pods may hold the only replica of some entries, so an update waits for it.
           # The readiness probe is weaker: a pod stays in the Service while the cluster repairs the loss of another one.
           startupProbe:
             httpGet: {path: /readyz, port: shoal, scheme: {{ $scheme }}}
@@ -98,7 +98,7 @@ spec:
             {{- toYaml . | nindent 12 }}
           {{- end }}
           volumeMounts:
-            # Whole directories, because the kubelet does not update a subPath.
+            # Mount whole directories, because the kubelet does not update subPath mounts.
             - {name: settings, mountPath: /etc/shoal, readOnly: true}
             - {name: secrets, mountPath: /run/secrets/shoal, readOnly: true}
             {{- with .Values.extraVolumeMounts }}

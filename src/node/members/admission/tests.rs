@@ -1,10 +1,10 @@
 use super::*;
 
-/// The first moments of a node: what it sees, and when.
-struct Start {
-    judge: Judge,
-    began: Instant,
-    round: Option<Round>,
+/// Simulates a starting node by feeding it snapshots of its seeds and peers at chosen times.
+struct StartingNode {
+    bootstrapper: Bootstrapper,
+    started: Instant,
+    round: Option<JoinRound>,
     peers: Vec<(SocketAddr, Option<Admission>)>,
     quorum: usize,
 }
@@ -15,16 +15,22 @@ fn address(last: u8) -> SocketAddr {
 
 const ME: u8 = 9;
 
-impl Start {
-    fn told(was_told: bool) -> Start {
-        let began = Instant::now();
-        let judge = Judge::new(was_told, Duration::from_secs(5), began);
-        Start { judge, began, round: Some(Round::default()), peers: Vec::new(), quorum: 0 }
+impl StartingNode {
+    fn new(has_seeds: bool) -> StartingNode {
+        let started = Instant::now();
+        let bootstrapper = Bootstrapper::new(has_seeds, Duration::from_secs(5), started);
+        StartingNode {
+            bootstrapper,
+            started,
+            round: Some(JoinRound::default()),
+            peers: Vec::new(),
+            quorum: 0,
+        }
     }
 
-    fn greeted(mut self, greeted: &[(u8, Option<Greeting>)]) -> Start {
-        let greeted = greeted.iter().map(|(last, greeting)| (address(*last), greeting.clone())).collect();
-        self.round = Some(Round { greeted, unresolved: Vec::new() });
+    fn attempts(mut self, attempts: &[(u8, Option<JoinResult>)]) -> StartingNode {
+        let attempts = attempts.iter().map(|(last, result)| (address(*last), result.clone())).collect();
+        self.round = Some(JoinRound { attempts, unresolved: Vec::new() });
         self
     }
 
@@ -33,13 +39,13 @@ impl Start {
     }
 
     fn at(&mut self, ms: u64) -> Verdict {
-        let seen = Surroundings {
+        let seen = Observation {
             me: address(ME),
             round: self.round.as_ref(),
             peers: &self.peers,
             quorum: self.quorum,
         };
-        self.judge.judge(&seen, self.began + Duration::from_millis(ms))
+        self.bootstrapper.evaluate(&seen, self.started + Duration::from_millis(ms))
     }
 
     #[track_caller]
@@ -50,123 +56,123 @@ impl Start {
     }
 }
 
-fn absent() -> Option<Greeting> {
-    Some(Greeting::Absent("nothing listens there".into()))
+fn absent() -> Option<JoinResult> {
+    Some(JoinResult::Absent("connection refused".into()))
 }
 
-fn welcomed(advertised: u8) -> Option<Greeting> {
-    Some(Greeting::Welcomed(address(advertised)))
+fn accepted(advertised: u8) -> Option<JoinResult> {
+    Some(JoinResult::Accepted(address(advertised)))
 }
 
-fn turned_away() -> Option<Greeting> {
-    Some(Greeting::TurnedAway("this node's name is still taken".into()))
+fn rejected() -> Option<JoinResult> {
+    Some(JoinResult::Rejected("duplicate node ID".into()))
 }
 
 #[test]
-fn a_node_that_was_told_of_nobody_waits_a_second_to_be_found() {
-    let mut first = Start::told(false);
+fn node_without_seeds_waits_one_second_to_be_discovered() {
+    let mut first = StartingNode::new(false);
     first.joins_until(1000);
     assert_eq!(first.at(1000), Verdict::Bootstrap);
-    let mut of_itself = Start::told(true).greeted(&[(ME, None), (1, Some(Greeting::Itself))]);
-    of_itself.joins_until(1000);
-    assert_eq!(of_itself.at(1000), Verdict::Bootstrap);
+    let mut self_seeded = StartingNode::new(true).attempts(&[(ME, None), (1, Some(JoinResult::Itself))]);
+    self_seeded.joins_until(1000);
+    assert_eq!(self_seeded.at(1000), Verdict::Bootstrap);
 }
 
 #[test]
-fn a_first_node_is_not_held_up_by_those_that_join_it() {
-    let mut first = Start::told(false);
+fn first_node_does_not_wait_for_joining_peers() {
+    let mut first = StartingNode::new(false);
     first.peers(&[(1, Some(Admission::Joining))]);
     first.joins_until(1000);
     assert_eq!(first.at(1000), Verdict::Bootstrap);
 }
 
 #[test]
-fn a_node_that_nobody_answers_begins_after_five_seconds() {
-    let mut early = Start::told(true).greeted(&[(1, absent()), (2, absent())]);
+fn node_bootstraps_after_five_seconds_without_a_response() {
+    let mut early = StartingNode::new(true).attempts(&[(1, absent()), (2, absent())]);
     early.joins_until(5000);
     assert_eq!(early.at(5000), Verdict::Bootstrap);
-    let mut nameless = Start::told(true);
-    nameless.round = Some(Round { greeted: Vec::new(), unresolved: vec!["no such name".into()] });
-    nameless.joins_until(5000);
-    assert_eq!(nameless.at(5000), Verdict::Bootstrap);
+    let mut unresolvable = StartingNode::new(true);
+    unresolvable.round = Some(JoinRound { attempts: Vec::new(), unresolved: vec!["no such name".into()] });
+    unresolvable.joins_until(5000);
+    assert_eq!(unresolvable.at(5000), Verdict::Bootstrap);
 }
 
 #[test]
-fn a_node_that_a_member_turns_away_never_begins_by_itself() {
-    let mut double = Start::told(true).greeted(&[(1, turned_away()), (2, absent())]);
-    double.joins_until(3_600_000);
-    // Now the member is gone, too. The node begins five seconds after it last knew of the member.
-    let mut double = double.greeted(&[(1, absent()), (2, absent())]);
-    assert!(matches!(double.at(3_604_998), Verdict::Join(_)));
-    assert_eq!(double.at(3_604_999), Verdict::Bootstrap);
+fn rejected_node_does_not_bootstrap_while_the_member_responds() {
+    let mut duplicate = StartingNode::new(true).attempts(&[(1, rejected()), (2, absent())]);
+    duplicate.joins_until(3_600_000);
+    // The member that rejected the node stops responding. Five seconds later, the node starts a new cluster.
+    let mut duplicate = duplicate.attempts(&[(1, absent()), (2, absent())]);
+    assert!(matches!(duplicate.at(3_604_998), Verdict::Join(_)));
+    assert_eq!(duplicate.at(3_604_999), Verdict::Bootstrap);
 }
 
 #[test]
-fn a_node_whose_datagrams_do_not_pass_stays_outside_and_says_so() {
-    let unheard = Some(Greeting::Unheard("UDP does not arrive".into()));
-    let mut closed = Start::told(true).greeted(&[(1, unheard), (2, absent())]);
-    assert!(closed.round.as_ref().unwrap().is_unheard());
+fn node_with_blocked_udp_stays_out_and_reports_why() {
+    let blocked = Some(JoinResult::UdpBlocked("UDP does not arrive".into()));
+    let mut closed = StartingNode::new(true).attempts(&[(1, blocked), (2, absent())]);
+    assert!(closed.round.as_ref().unwrap().is_udp_blocked());
     closed.joins_until(3_600_000);
     assert_eq!(closed.at(0), Verdict::Join("UDP does not arrive".into()));
 }
 
 #[test]
-fn a_node_outside_that_is_not_reached_holds_back_only_those_without_peers() {
-    let apart = Some(Greeting::Apart("UDP does not arrive".into()));
-    let mut at_fault = Start::told(true).greeted(&[(1, apart.clone()), (2, apart.clone())]);
+fn isolated_result_blocks_only_nodes_without_peers() {
+    let isolated = Some(JoinResult::Isolated("UDP does not arrive".into()));
+    let mut at_fault = StartingNode::new(true).attempts(&[(1, isolated.clone()), (2, isolated.clone())]);
     at_fault.joins_until(3_600_000);
-    let mut other = Start::told(true).greeted(&[(1, apart), (2, welcomed(2))]);
+    let mut other = StartingNode::new(true).attempts(&[(1, isolated), (2, accepted(2))]);
     other.peers(&[(2, Some(Admission::Bootstrapping))]);
     other.joins_until(5000);
     assert_eq!(other.at(5000), Verdict::Bootstrap);
 }
 
 #[test]
-fn a_node_with_a_peer_that_is_a_member_or_has_not_said_so_never_begins_by_itself() {
+fn node_with_admitted_or_unknown_peer_never_bootstraps() {
     for admission in [Some(Admission::Admitted), None] {
-        let mut found = Start::told(false);
+        let mut found = StartingNode::new(false);
         found.peers(&[(1, admission), (2, Some(Admission::Joining))]);
         found.joins_until(3_600_000);
     }
 }
 
 #[test]
-fn a_node_that_is_welcomed_and_not_heard_of_again_waits() {
-    let mut unheard = Start::told(true).greeted(&[(1, welcomed(1))]);
-    let Verdict::Join(reason) = unheard.at(60_000) else { panic!("{:?}", unheard.at(60_000)) };
+fn accepted_node_waits_for_gossip_from_its_seed() {
+    let mut silent = StartingNode::new(true).attempts(&[(1, accepted(1))]);
+    let Verdict::Join(reason) = silent.at(60_000) else { panic!("{:?}", silent.at(60_000)) };
     assert!(reason.contains("UDP"), "{reason}");
 }
 
 #[test]
-fn nodes_that_were_told_of_each_other_alone_begin_as_soon_as_all_agree() {
-    let mut one = Start::told(true).greeted(&[(1, welcomed(1)), (2, absent()), (ME, None)]);
-    one.peers(&[(1, Some(Admission::Joining))]);
-    assert!(matches!(one.at(100), Verdict::Join(_)), "the second has not come yet");
-    one.peers(&[(1, Some(Admission::Joining)), (2, Some(Admission::Joining))]);
-    assert_eq!(one.at(200), Verdict::Agree);
-    one.peers(&[(1, Some(Admission::Bootstrapping)), (2, Some(Admission::Bootstrapping))]);
-    assert_eq!(one.at(300), Verdict::Bootstrap);
+fn mutually_seeded_nodes_bootstrap_once_all_agree() {
+    let mut node = StartingNode::new(true).attempts(&[(1, accepted(1)), (2, absent()), (ME, None)]);
+    node.peers(&[(1, Some(Admission::Joining))]);
+    assert!(matches!(node.at(100), Verdict::Join(_)), "the second seed is not a peer yet");
+    node.peers(&[(1, Some(Admission::Joining)), (2, Some(Admission::Joining))]);
+    assert_eq!(node.at(200), Verdict::AwaitPeers);
+    node.peers(&[(1, Some(Admission::Bootstrapping)), (2, Some(Admission::Bootstrapping))]);
+    assert_eq!(node.at(300), Verdict::Bootstrap);
 }
 
 #[test]
-fn a_peer_that_never_makes_up_its_mind_holds_the_others_for_five_seconds() {
-    let mut one = Start::told(true).greeted(&[(1, welcomed(1))]);
-    one.peers(&[(1, Some(Admission::Joining))]);
-    assert_eq!(one.at(0), Verdict::Agree);
-    assert_eq!(one.at(4999), Verdict::Agree);
-    assert_eq!(one.at(5000), Verdict::Bootstrap);
+fn undecided_peer_delays_bootstrap_by_five_seconds() {
+    let mut node = StartingNode::new(true).attempts(&[(1, accepted(1))]);
+    node.peers(&[(1, Some(Admission::Joining))]);
+    assert_eq!(node.at(0), Verdict::AwaitPeers);
+    assert_eq!(node.at(4999), Verdict::AwaitPeers);
+    assert_eq!(node.at(5000), Verdict::Bootstrap);
 }
 
 #[test]
-fn before_the_first_round_of_greetings_nothing_is_known() {
-    let mut start = Start::told(true);
+fn node_does_not_bootstrap_before_first_join_round() {
+    let mut start = StartingNode::new(true);
     start.round = None;
     start.joins_until(10_000);
 }
 
 #[test]
-fn a_node_starts_no_cluster_below_its_quorum() {
-    let mut node = Start { quorum: 2, ..Start::told(true).greeted(&[(1, absent())]) };
+fn node_does_not_bootstrap_below_quorum() {
+    let mut node = StartingNode { quorum: 2, ..StartingNode::new(true).attempts(&[(1, absent())]) };
     node.joins_until(3_600_000);
     node.peers(&[(1, Some(Admission::Bootstrapping))]);
     assert_eq!(node.at(3_600_000), Verdict::Bootstrap);
@@ -174,30 +180,33 @@ fn a_node_starts_no_cluster_below_its_quorum() {
 
 #[test]
 fn the_join_timeout_can_outlast_a_dns_cache() {
-    let mut node = Start::told(true).greeted(&[(1, absent())]);
-    node.judge.join_timeout = Duration::from_secs(35);
+    let mut node = StartingNode::new(true).attempts(&[(1, absent())]);
+    node.bootstrapper.join_timeout = Duration::from_secs(35);
     node.joins_until(35_000);
     assert_eq!(node.at(35_000), Verdict::Bootstrap);
 }
 
-fn incompatible(is_member: bool) -> Option<Greeting> {
-    Some(Greeting::Incompatible { reason: "it has another --copies".into(), is_member })
+fn incompatible(is_member: bool) -> Option<JoinResult> {
+    Some(JoinResult::Incompatible { reason: "it has another --copies".into(), is_member })
 }
 
 #[test]
-fn a_node_that_a_cluster_has_rejected_for_its_ring_settings_never_starts_another() {
-    let mut node = Start::told(true).greeted(&[(1, incompatible(true)), (2, None)]);
+fn node_rejected_for_ring_settings_never_bootstraps() {
+    let mut node = StartingNode::new(true).attempts(&[(1, incompatible(true)), (2, None)]);
     node.peers(&[(2, Some(Admission::Bootstrapping))]);
     node.joins_until(10_000);
-    let mut node = node.greeted(&[(1, absent()), (2, None)]);
-    assert!(matches!(node.at(3_600_000), Verdict::Join(_)), "that cluster may only be silent");
+    let mut node = node.attempts(&[(1, absent()), (2, None)]);
+    assert!(
+        matches!(node.at(3_600_000), Verdict::Join(_)),
+        "the other cluster may only be temporarily unreachable"
+    );
 }
 
 #[test]
-fn of_nodes_that_start_with_different_ring_settings_only_the_larger_group_bootstraps() {
+fn only_larger_group_bootstraps_when_ring_settings_differ() {
     for (others, bootstraps) in [(&[1][..], true), (&[1, 3], false)] {
-        let greeted: Vec<_> = others.iter().map(|other| (*other, incompatible(false))).collect();
-        let mut node = Start::told(true).greeted(&greeted);
+        let attempts: Vec<_> = others.iter().map(|other| (*other, incompatible(false))).collect();
+        let mut node = StartingNode::new(true).attempts(&attempts);
         node.peers(&[(2, Some(Admission::Bootstrapping))]);
         assert_eq!(node.at(60_000) == Verdict::Bootstrap, bootstraps);
     }

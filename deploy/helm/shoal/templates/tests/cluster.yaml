@@ -17,8 +17,8 @@ volumeMounts:
   {{- toYaml . | nindent 2 }}
   {{- end }}
 {{- end -}}
-# All replicas form one cluster, the Service leads to it, and it returns what it stores. The image has no shell, so each step is a
-# container.
+# Checks that all replicas form one cluster, and that a value written through the Service can be read back. The image has no shell,
+# so each step is a container.
 apiVersion: v1
 kind: Pod
 metadata:

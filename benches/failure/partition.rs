@@ -1,0 +1,89 @@
+//! Partitions four nodes into two pairs for twenty seconds, then heals the partition.
+//!
+//! Both sides receive writes throughout. The partition drops only the traffic between the two sides.
+
+use std::collections::BTreeMap;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use shoal_kit::load::name;
+use shoal_kit::net::{Direction, Net, NetOptions, is_in_private_network};
+use shoal_kit::node::{Node, key_path};
+
+use super::{Checks, TIMEOUT};
+
+const PARTITION_DURATION: Duration = Duration::from_secs(20);
+const ONE_RING_WITHIN: Duration = Duration::from_secs(5);
+const CONVERGED_WITHIN: Duration = Duration::from_secs(15);
+const KEYS: usize = 200;
+const SIDES: [[usize; 2]; 2] = [[1, 3], [2, 4]];
+
+pub(super) fn run() -> Vec<String> {
+    if !is_in_private_network("partition") {
+        return Vec::new();
+    }
+    let net = Net::start(4, NetOptions { without_secret: true, ..NetOptions::default() });
+    let cluster = &net.cluster;
+    let mut checks = Checks::default();
+    // The version of each key's newest value.
+    let mut newest: BTreeMap<usize, String> = BTreeMap::new();
+    let mut write = |node: usize, key: usize, value: &str| {
+        // The first writes after the partition starts are slow, because they block until the node detects
+        // that the other side is not responding.
+        let response = cluster[node].request("PUT", &key_path(&name(key)), &[], value.as_bytes());
+        let version =
+            response.header("etag").unwrap_or_else(|| panic!("{} {}", response.status, response.text()));
+        let known = newest.entry(key).or_default();
+        *known = version.to_string().max(std::mem::take(known));
+    };
+    (0..KEYS).for_each(|key| write(1 + key % 4, key, "before"));
+
+    for (left, right) in SIDES[0].iter().flat_map(|left| SIDES[1].map(|right| (*left, right))) {
+        net.drop_packets(left, Direction::Both, &[], right);
+    }
+    let until = Instant::now() + PARTITION_DURATION;
+    let (mut written, mut iteration) = ([0, 0], 0);
+    while Instant::now() < until {
+        let side = iteration % 2;
+        write(SIDES[side][iteration / 2 % 2], iteration * 7 % KEYS, &format!("{side} {iteration}"));
+        written[side] += 1;
+        iteration += 1;
+        sleep(Duration::from_millis(5));
+    }
+    println!("  {} writes on the left side and {} on the right during the partition", written[0], written[1]);
+    checks.check(written[0] > KEYS && written[1] > KEYS, "both sides accept writes");
+
+    net.clear_rules();
+    let healed = Instant::now();
+    cluster.wait_until("all nodes use the same ring", TIMEOUT, || cluster.is_converged());
+    let one_ring = healed.elapsed();
+    cluster
+        .wait_until("all replicas have converged", TIMEOUT, || (0..KEYS).all(|key| has_converged(&net, key)));
+    let converged = healed.elapsed();
+    let reads = (0..KEYS).flat_map(|key| cluster.running().map(move |node| (key, node)));
+    let is_stale =
+        |(key, node): &(usize, &Node)| etag(node, &key_path(&name(*key))).as_ref() != newest.get(key);
+    let stale = reads.filter(is_stale).count();
+    println!(
+        "  same ring {:.2} s after healing, replicas converged after {:.2} s; {stale} of {} reads were stale",
+        one_ring.as_secs_f64(),
+        converged.as_secs_f64(),
+        4 * KEYS
+    );
+    checks.check(one_ring <= ONE_RING_WITHIN, "all nodes use the same ring within 5 s");
+    checks.check(converged <= CONVERGED_WITHIN, "replicas converge within 15 s");
+    checks.check(stale == 0, "the newest version of each key wins");
+    checks.0
+}
+
+fn etag(node: &Node, path: &str) -> Option<String> {
+    node.get(path).header("etag").map(str::to_string)
+}
+
+/// Whether both owners of a key have the same version.
+fn has_converged(net: &Net, key: usize) -> bool {
+    let owners = net.cluster.owners_of(&name(key));
+    let nodes = net.cluster.running().filter(|node| owners.contains(&node.id));
+    let versions: Vec<_> = nodes.map(|node| etag(node, &format!("/internal/cache/{}", name(key)))).collect();
+    versions.len() == 2 && versions[0].is_some() && versions[0] == versions[1]
+}

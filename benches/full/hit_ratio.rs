@@ -1,0 +1,232 @@
+//! Runs a cache-aside application against a full cluster: it reads a key, and stores it with a TTL after a
+//! miss. Redis has the same total memory as the three nodes.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use shoal_kit::cluster::Cluster;
+use shoal_kit::full::{keys, total, wait_until_replicated};
+use shoal_kit::measurements::flag;
+use shoal_kit::resp::{Client, PIPELINE_DEPTH, Reply};
+use shoal_types::Slot;
+
+use super::Report;
+use super::redis::Pair;
+
+const MIB: usize = 1 << 20;
+/// The memory of each node, and the size of the values, under the Zipf workload.
+const NODE_MIB: usize = 32;
+const VALUE_BYTES: usize = 200;
+/// Enough reads to turn the stores over about twice.
+const WARM_UP_READS: usize = 700_000;
+const MEASURED_READS: usize = 100_000;
+const HOT_KEYS: usize = 1000;
+
+/// Kills a node of a full cluster, and measures the hot keys that are lost and the hit ratio.
+pub(super) fn kill(report: &mut Report) {
+    type Connect = fn(&Cluster) -> Application;
+    let setups: [(&str, Connect); 3] = [
+        ("one node", |cluster| Application::new(&[cluster[1].address], VALUE_BYTES)),
+        ("all nodes", |cluster| Application::new(&cluster.addresses(), VALUE_BYTES)),
+        ("the cluster port", Application::at_cluster_port),
+    ];
+    for (name, connect) in setups {
+        let mut cluster = start(NODE_MIB);
+        let (lost, ratios) = across_failure(connect(&cluster), || {
+            cluster.kill(1);
+            cluster.addresses()
+        });
+        report.at_most(
+            &format!("of {HOT_KEYS} hot keys lost, clients at {name}"),
+            lost as f64,
+            20.0,
+            &ratios,
+        );
+    }
+    let mut redis = Pair::with_memory(3 * NODE_MIB * MIB);
+    let (lost, ratios) = across_failure(Application::new(&[redis.primary.address], VALUE_BYTES), || {
+        redis.fail_over();
+        vec![redis.replica.address]
+    });
+    println!("  Redis with a replica lost {lost} hot keys; {ratios}");
+}
+
+/// Warms the cache up and calls `fail`, which returns the addresses of the survivors. Returns the number of
+/// hot keys that are lost, and a description of the hit ratios.
+fn across_failure(mut application: Application, fail: impl FnOnce() -> Vec<SocketAddr>) -> (usize, String) {
+    let mut zipf = Zipf::new();
+    application.replay(&zipf.sample(WARM_UP_READS));
+    let before = application.replay(&zipf.sample(MEASURED_READS));
+    let survivors = fail();
+    let mut client = Client::connect(survivors[0]);
+    let lost = HOT_KEYS - client.existing(&keys("key", 0..HOT_KEYS)).len();
+    // Misses are not stored yet, so this is the hit ratio of what has survived.
+    let sample = zipf.sample(MEASURED_READS / 5);
+    let survived = 100.0 * client.existing(&sample).len() as f64 / sample.len() as f64;
+    let after = Application::new(&survivors, VALUE_BYTES).replay(&zipf.sample(MEASURED_READS));
+    let ratios = format!(
+        "hit ratio {before:.1} % before the kill, {survived:.1} % right after, {after:.1} % over the next \
+         {MEASURED_READS} reads"
+    );
+    (lost, ratios)
+}
+
+/// Pauses a node of a full cluster under load, and counts the entries sent until repair ends.
+pub(super) fn pause(report: &mut Report) {
+    const PAUSE: Duration = Duration::from_millis(2500);
+    let (mut cluster, mut zipf) = (start(NODE_MIB), Zipf::new());
+    let mut application = Application::new(&[cluster[1].address], VALUE_BYTES);
+    application.replay(&zipf.sample(WARM_UP_READS));
+    wait_until_replicated(&cluster);
+    let (sent_before, writes_before) = (total(&cluster, "shoal_sync_keys_total"), application.writes);
+    cluster.stop(3);
+    let started = Instant::now();
+    while started.elapsed() < PAUSE {
+        application.replay(&zipf.sample(PIPELINE_DEPTH));
+    }
+    cluster.resume(3);
+    // The paused node owns two thirds of the slots.
+    let missed = (application.writes - writes_before) as f64 * 2.0 / 3.0;
+    let sent = || total(&cluster, "shoal_sync_keys_total") - sent_before;
+    cluster.wait_until("repair has ended", Duration::from_secs(120), || {
+        let earlier = sent();
+        sleep(Duration::from_secs(2));
+        cluster.is_replicated() && sent() == earlier
+    });
+    let details = format!("{} entries for {missed:.0} missed writes", sent());
+    report.at_most("entries sent per missed write", sent() as f64 / missed, 3.0, &details);
+}
+
+/// Replays each trace in a directory. A trace is an xz file of keys, each a 32-bit big-endian integer.
+pub(super) fn traces(report: &mut Report) {
+    // These sizes give room for about 5000 entries: between a twentieth and a third of a trace's keys.
+    const NODE_MIB: usize = 2;
+    const VALUE_BYTES: usize = 500;
+    let directory = flag("--traces", String::new());
+    if directory.is_empty() {
+        return println!("  skipped: needs --traces DIR");
+    }
+    let files = std::fs::read_dir(&directory).expect("--traces should be a directory").flatten();
+    let names =
+        files.filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".trace.xz")?.to_owned()));
+    let names: BTreeSet<String> = names.collect();
+    assert!(!names.is_empty(), "no *.trace.xz files in {directory}");
+    for name in names {
+        let trace = read_trace(&Path::new(&directory).join(format!("{name}.trace.xz")));
+        let (cluster, redis) = (start(NODE_MIB), Pair::with_memory(3 * NODE_MIB * MIB));
+        let [own, baseline] = [cluster[1].address, redis.primary.address]
+            .map(|address| Application::new(&[address], VALUE_BYTES).replay(&trace));
+        let details = format!(
+            "{own:.1} % with {} entries against {baseline:.1} % with {}; {} reads",
+            total(&cluster, "shoal_store_entries") / 2,
+            redis.primary.client().query("DBSIZE").integer(),
+            trace.len(),
+        );
+        report.at_most(&format!("{name}: points of hit ratio below Redis"), baseline - own, 2.0, &details);
+    }
+}
+
+fn read_trace(path: &Path) -> Vec<String> {
+    const READS_MAX: usize = 500_000;
+    let output = Command::new("xz").arg("-dc").arg(path).output().expect("xz should be installed");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let (numbers, _) = output.stdout.as_chunks();
+    numbers.iter().take(READS_MAX).map(|bytes| format!("key:{}", u32::from_be_bytes(*bytes))).collect()
+}
+
+fn start(node_mib: usize) -> Cluster {
+    Cluster::start_with(3, &[&format!("--max-memory={node_mib}MiB"), "--redis-cluster-listen=127.0.0.1:0"])
+}
+
+struct Application {
+    clients: Vec<Client>,
+    /// The last slot that each client serves. If this is empty, the clients take turns.
+    last_slots: Vec<usize>,
+    /// The arguments of a `SET` that follow the key.
+    value: String,
+    writes: usize,
+}
+
+impl Application {
+    fn new(addresses: &[SocketAddr], value_bytes: usize) -> Application {
+        let clients = addresses.iter().copied().map(Client::connect).collect();
+        let value = format!("{} EX 3600", "v".repeat(value_bytes));
+        Application { clients, last_slots: Vec::new(), value, writes: 0 }
+    }
+
+    /// Routes each key by the slot table, as a Redis Cluster client does.
+    fn at_cluster_port(cluster: &Cluster) -> Application {
+        let listener = cluster[1].log().only("listening for Redis clients");
+        let port = listener["address"].as_str().and_then(|address| address.parse().ok());
+        let mut client = Client::connect(port.expect("node should log the listener address"));
+        let mut table = Reply::Nil;
+        cluster.wait_until("the slot table lists all nodes", Duration::from_secs(20), || {
+            table = client.query("CLUSTER SLOTS");
+            table.array().len() == 3
+        });
+        let range = |range: &Reply| {
+            let port = range.array()[2].array()[1].integer() as u16;
+            (range.array()[1].integer() as usize, SocketAddr::from(([127, 0, 0, 1], port)))
+        };
+        let ranges: BTreeSet<_> = table.array().iter().map(range).collect();
+        let (last_slots, addresses): (Vec<_>, Vec<_>) = ranges.into_iter().unzip();
+        Application { last_slots, ..Application::new(&addresses, VALUE_BYTES) }
+    }
+
+    /// Reads the keys in pipelines, stores those that miss, and returns the hit ratio in percent.
+    fn replay(&mut self, keys: &[String]) -> f64 {
+        let writes_before = self.writes;
+        for (turn, keys) in keys.chunks(PIPELINE_DEPTH).enumerate() {
+            let mut shares = vec![Vec::new(); self.clients.len()];
+            for key in keys {
+                let slot = Slot::of(key.as_bytes()).index();
+                let by_slot = self.last_slots.iter().position(|last| slot <= *last);
+                shares[by_slot.unwrap_or(turn % self.clients.len())].push(key);
+            }
+            for (client, keys) in self.clients.iter_mut().zip(shares) {
+                let replies = client.retrying(keys.iter().map(|key| format!("GET {key}")));
+                // A key that repeats within a pipeline misses only once, as it would without pipelining.
+                let mut seen = BTreeSet::new();
+                let misses = keys.into_iter().zip(replies).filter(|(_, reply)| *reply == Reply::Nil);
+                let misses: Vec<_> =
+                    misses.map(|(key, _)| key).filter(|key| seen.insert(*key)).cloned().collect();
+                client.set_all(&misses, &self.value);
+                self.writes += misses.len();
+            }
+        }
+        100.0 - 100.0 * (self.writes - writes_before) as f64 / keys.len() as f64
+    }
+}
+
+/// A reproducible sequence of a million keys with Zipf 0.9 popularity. `key:0` is the most popular.
+struct Zipf {
+    cumulative_weights: Vec<f64>,
+    random: u64,
+}
+
+impl Zipf {
+    fn new() -> Zipf {
+        let sums = (1..=1_000_000).scan(0.0, |sum, rank| {
+            *sum += f64::from(rank).powf(-0.9);
+            Some(*sum)
+        });
+        Zipf { cumulative_weights: sums.collect(), random: 0x5eed }
+    }
+
+    fn sample(&mut self, count: usize) -> Vec<String> {
+        let weights = &self.cumulative_weights;
+        let draw = |_| {
+            // xorshift64 (Marsaglia 2003).
+            self.random ^= self.random << 13;
+            self.random ^= self.random >> 7;
+            self.random ^= self.random << 17;
+            let point = self.random as f64 / u64::MAX as f64 * weights[weights.len() - 1];
+            format!("key:{}", weights.partition_point(|sum| *sum < point))
+        };
+        (0..count).map(draw).collect()
+    }
+}

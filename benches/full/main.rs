@@ -1,0 +1,67 @@
+//! Measures the guarantees and the costs of a full cache, beside Redis with one replica: `make bench-full`.
+//!
+//! Pass the names of rows to run only those. The run fails if a figure exceeds its limit.
+//!
+//! - `--base BINARY`: the build that `hit` compares with. Without it, the row is skipped.
+//! - `--traces DIR`: the `*.trace.xz` files that `traces` replays. Without it, the row is skipped.
+//! - `--keys N`: the size of `million`, `scan` and `join`, for a quick run.
+//! - `--rounds N`: the number of interleaved rounds of `misses`, `scan` and `hit`.
+
+mod cost;
+mod faults;
+mod hit_ratio;
+mod redis;
+mod size;
+
+use std::time::Instant;
+
+type Row = (&'static str, fn(&mut Report));
+
+const ROWS: [Row; 9] = [
+    ("hot", hit_ratio::kill),
+    ("traces", hit_ratio::traces),
+    ("misses", cost::misses),
+    ("scan", cost::scan),
+    ("million", size::million),
+    ("join", size::join),
+    ("pause", hit_ratio::pause),
+    ("hit", cost::hit),
+    ("faults", faults::run),
+];
+
+fn main() {
+    // Every flag takes one value, so any other argument is the name of a row.
+    let (mut arguments, mut chosen) = (std::env::args().skip(1), Vec::new());
+    while let Some(argument) = arguments.next() {
+        if argument.starts_with("--") {
+            arguments.next();
+        } else {
+            let row = ROWS.iter().find(|(name, _)| *name == argument);
+            chosen.push(*row.unwrap_or_else(|| panic!("{argument} is not in {:?}", ROWS.map(|row| row.0))));
+        }
+    }
+    let mut report = Report::default();
+    for (name, run) in if chosen.is_empty() { ROWS.to_vec() } else { chosen } {
+        println!("{name}");
+        let started = Instant::now();
+        run(&mut report);
+        println!("  took {:.0} s", started.elapsed().as_secs_f64());
+    }
+    assert!(report.exceeded.is_empty(), "limits exceeded: {:#?}", report.exceeded);
+}
+
+/// Prints measurements and remembers those that exceed their limits.
+#[derive(Default)]
+struct Report {
+    exceeded: Vec<String>,
+}
+
+impl Report {
+    fn at_most(&mut self, name: &str, figure: f64, limit: f64, details: &str) {
+        let passed = figure <= limit;
+        let verdict = if passed { "ok" } else { "FAILED" };
+        let figure = (figure * 100.0).round() / 100.0;
+        println!("  {name:52}{figure:>9}  limit {limit:<5}{verdict:7}{details}");
+        self.exceeded.extend((!passed).then(|| name.to_owned()));
+    }
+}

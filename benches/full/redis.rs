@@ -1,0 +1,97 @@
+//! The baseline: a Redis primary with one replica, without persistence.
+
+use std::net::{SocketAddr, TcpListener};
+use std::process::Command;
+use std::thread::sleep;
+use std::time::Duration;
+
+use shoal_kit::files::TempDir;
+use shoal_kit::http::connect;
+use shoal_kit::process::{Process, WAIT_TIMEOUT, poll};
+use shoal_kit::resp::Client;
+
+const SYNC_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub(super) struct Pair {
+    pub(super) primary: Server,
+    pub(super) replica: Server,
+}
+
+impl Pair {
+    pub(super) fn start() -> Pair {
+        let primary = Server::start();
+        Pair { replica: primary.add_replica(), primary }
+    }
+
+    /// Starts a pair with `allkeys-lru` and `total_bytes` for entries, half of it on each server.
+    pub(super) fn with_memory(total_bytes: usize) -> Pair {
+        let pair = Pair::start();
+        for server in [&pair.primary, &pair.replica] {
+            let mut client = server.client();
+            // A small backlog, and the memory of an empty server on top: `maxmemory` includes both, whereas
+            // `--max-memory` covers only entries.
+            let empty: usize = client.info("used_memory").parse().expect("used_memory should be an integer");
+            let limit = format!("maxmemory {} maxmemory-policy allkeys-lru", empty + total_bytes / 2);
+            assert_eq!(client.query(&format!("CONFIG SET {limit} repl-backlog-size 16kb")).text(), "OK");
+        }
+        pair
+    }
+
+    pub(super) fn pids(&self) -> Vec<u32> {
+        vec![self.primary.process.id(), self.replica.process.id()]
+    }
+
+    /// Kills the primary and promotes the replica, as Sentinel would.
+    pub(super) fn fail_over(&mut self) {
+        self.primary.process.kill();
+        assert_eq!(self.replica.client().query("REPLICAOF NO ONE").text(), "OK");
+    }
+}
+
+pub(super) struct Server {
+    pub(super) address: SocketAddr,
+    process: Process,
+    /// A replica saves the snapshot that it receives.
+    _directory: TempDir,
+}
+
+impl Server {
+    pub(super) fn start() -> Server {
+        // Redis cannot listen on port 0, so find a free port for it.
+        let address = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
+        let (address, directory) = (address.expect("a port should be free"), TempDir::new());
+        let mut command = Command::new("redis-server");
+        command.args(["--bind", "127.0.0.1", "--port", &address.port().to_string(), "--save", ""]);
+        command.args(["--logfile", "/dev/null", "--repl-diskless-sync-delay", "0"]);
+        let process = Process::of(command.arg("--dir").arg(directory.path("")));
+        assert!(poll(WAIT_TIMEOUT, || connect(address).is_ok()), "redis is not listening on {address}");
+        Server { address, process, _directory: directory }
+    }
+
+    /// Starts a replica of this server and waits for its initial sync.
+    pub(super) fn add_replica(&self) -> Server {
+        let replica = Server::start();
+        let mut client = replica.client();
+        assert_eq!(client.query(&format!("REPLICAOF 127.0.0.1 {}", self.address.port())).text(), "OK");
+        let is_synced = || {
+            sleep(Duration::from_millis(100));
+            client.info("master_link_status") == "up"
+        };
+        assert!(poll(SYNC_TIMEOUT, is_synced), "replica has not synced");
+        replica
+    }
+
+    pub(super) fn client(&self) -> Client {
+        Client::connect(self.address)
+    }
+
+    /// Returns the CPU time so far, including that of the child processes that write snapshots.
+    pub(super) fn cpu_seconds(&self) -> f64 {
+        let mut client = self.client();
+        let seconds = |field| client.info(field).parse::<f64>().expect("CPU time should be a number");
+        ["used_cpu_sys", "used_cpu_user", "used_cpu_sys_children", "used_cpu_user_children"]
+            .map(seconds)
+            .iter()
+            .sum()
+    }
+}

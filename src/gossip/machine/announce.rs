@@ -1,0 +1,66 @@
+//! Announcements, which a node sends to discover members at startup and to reconnect to members after losing
+//! contact.
+
+use std::net::SocketAddr;
+
+use super::{ClockReading, Machine, WATCHDOG_TARGETS_MAX};
+use crate::Identity;
+
+impl Machine {
+    pub(crate) fn announce(&mut self, addresses: &[SocketAddr], now: ClockReading) {
+        for &address in addresses {
+            if address == self.foca.identity().address {
+                continue;
+            }
+            if !self.seeds.contains(&address) && self.seeds.len() < WATCHDOG_TARGETS_MAX {
+                self.seeds.push(address);
+            }
+            self.announce_to(address, now);
+        }
+    }
+
+    /// If foca is idle, announces this node to seeds and former members.
+    ///
+    /// Foca goes idle and stops its timers in two cases. Without these announcements, either case could last
+    /// forever:
+    /// - Foca has no active members. Two nodes that lost contact would never reconnect.
+    /// - This node has renewed its identity, and no member has sent a datagram to the new identity yet. If
+    ///   all members renewed at once, each would wait for the others.
+    pub(super) fn announce_if_idle(&mut self, now: ClockReading) {
+        if self.has_left || self.is_active {
+            return;
+        }
+        let former =
+            self.foca.iter_membership_state().map(|member| member.id().address).take(WATCHDOG_TARGETS_MAX);
+        let mut addresses: Vec<_> = former.chain(self.seeds.iter().copied()).collect();
+        addresses.sort_unstable();
+        addresses.dedup();
+        for address in addresses {
+            self.announce_to(address, now);
+        }
+    }
+
+    /// Announces this node to the sender of a datagram that is addressed to one of this node's old
+    /// identities. Foca drops such a datagram without replying. The announcement prompts the sender to send
+    /// its member list.
+    ///
+    /// Does nothing unless foca is idle.
+    pub(super) fn announce_if_misaddressed(&mut self, header: &foca::Header<Identity>, now: ClockReading) {
+        if self.is_active {
+            return;
+        }
+        let me = self.foca.identity();
+        if header.dst.address == me.address && header.dst != *me && header.message != foca::Message::Announce
+        {
+            self.announce_to(header.src.address, now);
+        }
+    }
+
+    pub(super) fn announce_to(&mut self, address: SocketAddr, now: ClockReading) {
+        // An announcement only needs the destination's address, so use a placeholder identity. The response
+        // carries the destination's real identity.
+        let destination = Identity { address, epoch: 0, boot_id: 0, ..self.foca.identity().clone() };
+        let result = self.foca.announce(destination, &mut self.runtime);
+        self.collect_output("announce", result, now);
+    }
+}

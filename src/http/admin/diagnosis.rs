@@ -1,0 +1,44 @@
+//! `GET /admin/diagnosis`: returns this node's diagnostic state. `shoal doctor` compares the responses of all
+//! nodes.
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::extract::State;
+use serde_json::{Value, json};
+
+use crate::http::shared::state::HttpEdge;
+use crate::node::rfc3339;
+use crate::runtime::{AvailableMemory, open_files_max};
+
+pub(crate) async fn serve(State(edge): State<HttpEdge>) -> Json<Value> {
+    let node = &edge.node;
+    let (members, faults) = (node.members(), node.path_faults().await);
+    let offsets = members.peers().map(|member| (&member.node_id, node.clock_offset_ms(&member.node_id)));
+    let clocks: BTreeMap<_, _> = offsets.filter_map(|(member, offset)| Some((member, offset?))).collect();
+    let secrets = edge.link.keyring.as_ref().map(|keyring| keyring.borrow().clone());
+    let secrets: Vec<_> = secrets.iter().flat_map(|keyring| keyring.ids()).map(|id| id.to_string()).collect();
+    let memory = AvailableMemory::read();
+    Json(json!({
+        "node_id": node.id(),
+        "version": env!("CARGO_PKG_VERSION"),
+        "joining": node.why_joining(),
+        "alone": node.lifecycle.why_alone(),
+        "incompatible": node.lifecycle.why_incompatible(),
+        "quorum": node.lifecycle.quorum.size(),
+        "ring_members": node.ring().members().len(),
+        "ring": node.ring().fingerprint(),
+        "copies": node.copies(),
+        "open_to": edge.open_to(),
+        "max_value_size": edge.value_bytes_max,
+        "certificate_expiry_ms": edge.certificate_expiry(),
+        "secrets": secrets,
+        "clock_offsets_ms": clocks,
+        "faults": faults.iter().map(|fault| json!({
+            "node_id": fault.node_id, "address": fault.address, "reason": fault.reason,
+        })).collect::<Vec<_>>(),
+        "open_files": {"wanted": edge.limits.open_files(), "max": open_files_max()},
+        "memory": {"wanted": edge.process_bytes_max, "max": memory.bytes},
+        "timestamp": rfc3339(node.clock.wall()),
+    }))
+}

@@ -1,0 +1,9 @@
+//! The admin API for operators: `/admin/*` and `/metrics`.
+
+pub(super) mod cluster;
+pub(super) mod diagnosis;
+pub(super) mod events;
+pub(super) mod metrics;
+pub(super) mod profiles;
+pub(super) mod proxy;
+pub(super) mod top_keys;

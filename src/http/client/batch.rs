@@ -1,0 +1,364 @@
+//! `POST /api/v1/batch`: many operations in one request.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Extension, State};
+use axum::response::Response;
+use bytes::Bytes;
+use hyper::StatusCode;
+use serde::de::{Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use super::rmw::{Delta, JsonRmw};
+use super::ttl::JsonTtl;
+use super::value::JsonValue;
+use super::{condition, json, reply, rmw};
+use crate::edge::Principal;
+use crate::http::shared::error::{ApiError, excerpt};
+use crate::http::shared::state::HttpEdge;
+use crate::http::shared::{bodies, request, response};
+use crate::link::BATCH_BYTES_MAX;
+use crate::node::{BATCH_OPERATIONS_MAX, Done, NodeError, Operation, Outcome, ReadBudget};
+use crate::security::Right;
+use crate::telemetry::{self, Limit, Route};
+use crate::types::Condition;
+
+/// Maximum size of a batch request body. The limit leaves room for values that total half of
+/// `BATCH_BYTES_MAX`, even if JSON escaping doubles their size.
+pub(crate) const BODY_BYTES_MAX: usize = request::json_bytes_max(BATCH_BYTES_MAX / 2);
+
+/// Upper bound on the memory that one operation uses while it executes.
+const WORK_BYTES: usize = 4 << 10;
+/// Minimum size of one operation in JSON.
+const OPERATION_BYTES_MIN: usize = 20;
+/// Approximate size of one error in the response.
+const ERROR_BYTES: usize = 200;
+/// How long a batch waits for semaphore permits before it is rejected as overloaded.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns how many batch operations can execute concurrently within the body memory limit. The result is
+/// always large enough for one maximum-size batch.
+///
+/// A batch that would exceed the concurrency limit waits for semaphore permits. Waiting is cheap, because a
+/// batch uses little memory until it starts.
+pub(crate) fn max_concurrent_operations(body_memory_bytes: usize) -> usize {
+    (body_memory_bytes / WORK_BYTES).clamp(BATCH_OPERATIONS_MAX, Semaphore::MAX_PERMITS)
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Batch {
+    operations: Items,
+}
+
+/// The first `BATCH_OPERATIONS_MAX` operations of a batch, and the total number of operations. To bound
+/// memory use, further operations are counted but not stored.
+struct Items {
+    first: Vec<Item>,
+    count: usize,
+}
+
+impl<'de> Deserialize<'de> for Items {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Items, D::Error> {
+        struct ItemsVisitor;
+        impl<'de> Visitor<'de> for ItemsVisitor {
+            type Value = Items;
+
+            fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+                out.write_str("an array of operations")
+            }
+
+            fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Items, A::Error> {
+                let mut first = Vec::new();
+                while first.len() < BATCH_OPERATIONS_MAX {
+                    match items.next_element()? {
+                        Some(item) => first.push(item),
+                        None => return Ok(Items { count: first.len(), first }),
+                    }
+                }
+                let mut count = first.len();
+                while items.next_element::<IgnoredAny>()?.is_some() {
+                    count += 1;
+                }
+                Ok(Items { first, count })
+            }
+        }
+        deserializer.deserialize_seq(ItemsVisitor)
+    }
+}
+
+struct Item {
+    op: Op,
+    key: String,
+    key_encoding: Option<String>,
+    by: Option<Delta>,
+    if_match: Option<String>,
+    if_none_match: Option<String>,
+    value: Option<String>,
+    ttl: Option<JsonTtl>,
+    encoding: Option<String>,
+    /// The name of the first unrecognized field, if any. An unrecognized field fails only this operation, not
+    /// the whole batch.
+    unknown: Option<String>,
+}
+
+/// The operation type.
+#[derive(Deserialize)]
+#[serde(field_identifier, rename_all = "snake_case")]
+enum Op {
+    Get,
+    Put,
+    Delete,
+    /// Any other operation name: either a read-modify-write such as `increment`, or an invalid name. An
+    /// invalid name fails only this operation, not the whole batch.
+    Other(String),
+}
+
+#[derive(Deserialize)]
+#[serde(field_identifier, rename_all = "snake_case")]
+enum Field {
+    Op,
+    Key,
+    KeyEncoding,
+    By,
+    IfMatch,
+    IfNoneMatch,
+    Value,
+    Ttl,
+    Encoding,
+    Other(String),
+}
+
+impl<'de> Deserialize<'de> for Item {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Item, D::Error> {
+        struct ItemVisitor;
+        impl<'de> Visitor<'de> for ItemVisitor {
+            type Value = Item;
+
+            fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+                out.write_str("an operation")
+            }
+
+            fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Item, A::Error> {
+                let (mut op, mut key, mut value, mut ttl, mut encoding) = (None, None, None, None, None);
+                let (mut if_match, mut if_none_match, mut unknown) = (None, None, None);
+                let (mut key_encoding, mut by) = (None, None);
+                while let Some(field) = fields.next_key()? {
+                    match field {
+                        Field::Op => read_field_once(&mut op, &mut fields, "op")?,
+                        Field::Key => read_field_once(&mut key, &mut fields, "key")?,
+                        Field::KeyEncoding => {
+                            read_field_once(&mut key_encoding, &mut fields, "key_encoding")?;
+                        }
+                        Field::By => read_field_once(&mut by, &mut fields, "by")?,
+                        Field::IfMatch => read_field_once(&mut if_match, &mut fields, "if_match")?,
+                        Field::IfNoneMatch => {
+                            read_field_once(&mut if_none_match, &mut fields, "if_none_match")?;
+                        }
+                        Field::Value => read_field_once(&mut value, &mut fields, "value")?,
+                        Field::Ttl => read_field_once(&mut ttl, &mut fields, "ttl")?,
+                        Field::Encoding => read_field_once(&mut encoding, &mut fields, "encoding")?,
+                        Field::Other(name) => {
+                            // Skip the unknown field's value without buffering it, since the value may be
+                            // large.
+                            fields.next_value::<IgnoredAny>()?;
+                            unknown.get_or_insert_with(|| excerpt(&name));
+                        }
+                    }
+                }
+                Ok(Item {
+                    op: op.ok_or_else(|| A::Error::missing_field("op"))?,
+                    key: key.ok_or_else(|| A::Error::missing_field("key"))?,
+                    key_encoding: key_encoding.flatten(),
+                    by: by.flatten(),
+                    if_match: if_match.flatten(),
+                    if_none_match: if_none_match.flatten(),
+                    value: value.flatten(),
+                    ttl: ttl.flatten(),
+                    encoding: encoding.flatten(),
+                    unknown,
+                })
+            }
+        }
+        deserializer.deserialize_map(ItemVisitor)
+    }
+}
+
+/// Reads a field's value into `slot`, rejecting duplicate fields.
+fn read_field_once<'de, T: Deserialize<'de>, A: MapAccess<'de>>(
+    slot: &mut Option<T>,
+    fields: &mut A,
+    name: &'static str,
+) -> Result<(), A::Error> {
+    if slot.is_some() {
+        return Err(A::Error::duplicate_field(name));
+    }
+    *slot = Some(fields.next_value()?);
+    Ok(())
+}
+
+/// `POST /api/v1/batch`
+pub(crate) async fn serve(
+    State(edge): State<HttpEdge>,
+    Extension(principal): Extension<Principal>,
+    request: axum::extract::Request,
+) -> Result<Response, ApiError> {
+    let started = edge.node.clock.now();
+    let (head, body) = request.into_parts();
+    request::check_is_json(&head.headers)?;
+    let bytes_max = BODY_BYTES_MAX.min(edge.limits.body_memory_bytes);
+    let (body, _held) = bodies::read(&edge.bodies, &head.headers, body, bytes_max).await?;
+    let _in_flight = edge.begin()?;
+    let operations = (body.len() / OPERATION_BYTES_MIN).clamp(1, BATCH_OPERATIONS_MAX) as u32;
+    let Ok(Ok(_permits)) = timeout(PERMIT_TIMEOUT, edge.batches.acquire_many(operations)).await else {
+        edge.node.metrics.refuse(Limit::BodyMemory);
+        return Err(ApiError::overloaded("node overloaded: too many batches in flight (--max-body-memory)"));
+    };
+    let (parsed, count) = parse_body(&body, edge.value_bytes_max, &principal)?;
+    // Free the raw body, but keep its memory reservation. The reservation now covers the parsed operations.
+    drop(body);
+    let limit = edge.limits.batch_operations;
+    if count > limit {
+        edge.node.metrics.refuse(Limit::BatchSize);
+        return Err(ApiError::too_large(format!(
+            "batch too large: {count} operations, limit is {limit} (--max-batch-size)"
+        )));
+    }
+    // Execute only the valid operations. `positions` keeps each parse error at its original index, so that
+    // the results stay in request order.
+    let (mut operations, mut positions) =
+        (Vec::with_capacity(parsed.len()), Vec::with_capacity(parsed.len()));
+    for parsed_item in parsed {
+        positions.push(parsed_item.map(|operation| operations.push(operation)));
+    }
+    let (operations, budget) =
+        (Arc::new(operations), Arc::new(edge.node.read_budget(edge.budgets.responses.clone())));
+    let done = edge.node.perform_all(&operations, &budget).await?;
+    let mut done = operations.iter().zip(done);
+    let missing_result =
+        || ApiError::internal("decode_failed", "internal error: missing result for a batch operation");
+    let results = positions.into_iter().map(|position| {
+        position?;
+        let (operation, done) = done.next().ok_or_else(missing_result)?;
+        edge.record_key_access(operation, done.as_ref().ok().map(|done| &done.outcome));
+        let mut done = done?;
+        rmw::convert_to_read(&mut done);
+        Ok((operation, done))
+    });
+    let results: Vec<Result<(&Operation, Done), ApiError>> = results.collect();
+    let body = response_body(&edge, results, &budget).await?;
+    edge.node.metrics.record_request(
+        telemetry::Operation::Batch,
+        Route::Local,
+        edge.node.clock.now().since(started),
+    );
+    Ok(response::json(StatusCode::OK, body).map(Into::into))
+}
+
+/// Reserves memory for the response body, then serializes the results into it.
+async fn response_body(
+    edge: &HttpEdge,
+    results: Vec<Result<(&Operation, Done), ApiError>>,
+    budget: &ReadBudget,
+) -> Result<Bytes, ApiError> {
+    // Clients retry a batch that fails with `overloaded`, which would apply its read-modify-writes twice. If
+    // the batch has any read-modify-writes, report an out-of-memory error as `forward_failed` instead.
+    let has_rmw = results.iter().flatten().any(|(operation, _)| matches!(operation, Operation::Rmw(..)));
+    let out_of_memory = |error: NodeError| {
+        let reason = format!("the operations were executed, but the response could not be built: {error}");
+        ApiError::from(if has_rmw { NodeError::ForwardFailed(reason) } else { NodeError::Overloaded(reason) })
+    };
+    let (bytes_max, now) = (budget.bytes_max(), edge.node.clock.uptime_ms());
+    let body_bytes = |result: &Result<(&Operation, Done), ApiError>| match result {
+        Ok((operation, done)) => json::body_bytes(operation, done),
+        Err(_) => ERROR_BYTES,
+    };
+    let bytes = results.iter().map(body_bytes).sum();
+    budget.hold(bytes).await.map_err(out_of_memory)?;
+    let mut out = Vec::with_capacity(bytes);
+    out.extend_from_slice(b"{\"results\":[");
+    for (index, result) in results.into_iter().enumerate() {
+        if index > 0 {
+            out.push(b',');
+        }
+        match result {
+            Ok((Operation::Get(_), Done { outcome: Outcome::Hit(entry), .. }))
+                if !json::fits(&entry.value, bytes_max.saturating_sub(out.len())) =>
+            {
+                let reason = format!("batch response exceeds {bytes_max} bytes");
+                write_error(&mut out, &ApiError::too_large(reason));
+            }
+            Ok((operation, done)) => {
+                let status = reply::status(&done.outcome).as_u16();
+                json::write_body(&mut out, operation, &done, now, Some(status), None);
+            }
+            Err(error) => write_error(&mut out, &error),
+        }
+    }
+    out.extend_from_slice(b"],\"node_id\":\"");
+    out.extend_from_slice(edge.node.id().as_str().as_bytes());
+    out.extend_from_slice(b"\"}");
+    budget.hold(out.len().saturating_sub(bytes)).await.map_err(out_of_memory)?;
+    Ok(budget.keep(out.len()).attach_to(out.into()))
+}
+
+/// Parses a batch body. Returns a parse result for each of the first `BATCH_OPERATIONS_MAX` operations, and
+/// the total number of operations.
+pub(crate) fn parse_body(
+    body: &[u8],
+    bytes_max: usize,
+    principal: &Principal,
+) -> Result<(Vec<Result<Operation, ApiError>>, usize), ApiError> {
+    let batch: Batch = request::parse_json(body, "{\"operations\": [{\"op\", \"key\", …}, …]}")?;
+    let Items { first, count } = batch.operations;
+    Ok((first.into_iter().map(|item| parse(item, bytes_max, principal)).collect(), count))
+}
+
+fn parse(item: Item, bytes_max: usize, principal: &Principal) -> Result<Operation, ApiError> {
+    let Item { op, key, key_encoding, by, if_match, if_none_match, value, ttl, encoding, unknown } = item;
+    let key = request::json_key(key, key_encoding.as_deref())?;
+    let condition = condition::for_batch_item(if_match.as_deref(), if_none_match.as_deref())?;
+    principal.check(if matches!(op, Op::Get) { Right::Read } else { Right::Write }, &key)?;
+    if let Some(name) = unknown {
+        return Err(ApiError::invalid(format!(
+            "unknown field {name} in operation; expected \"op\", \"key\", \"key_encoding\", \"value\", \"ttl\", \"encoding\", \"by\", \"if_match\" or \"if_none_match\""
+        )));
+    }
+    let has_value = value.is_some() || ttl.is_some() || encoding.is_some();
+    match op {
+        Op::Get | Op::Put | Op::Delete if by.is_some() => {
+            Err(ApiError::invalid("\"by\" is only valid with \"increment\""))
+        }
+        Op::Get | Op::Delete if has_value => {
+            Err(ApiError::invalid("\"value\", \"ttl\" and \"encoding\" are only valid with \"put\""))
+        }
+        Op::Get if condition != Condition::Always => {
+            Err(ApiError::invalid("\"if_match\" and \"if_none_match\" are not valid with \"get\""))
+        }
+        Op::Get => Ok(Operation::Get(key)),
+        Op::Delete => Ok(Operation::Delete(key, condition)),
+        Op::Put => {
+            let value = JsonValue { value, ttl, encoding }.into_value(bytes_max)?;
+            Ok(Operation::Put(key, value, condition))
+        }
+        Op::Other(op) => {
+            let rmw = JsonRmw { op, by, ttl }.into_rmw(condition, r#""get", "put", "delete", "#)?;
+            if value.is_some() || encoding.is_some() {
+                return Err(ApiError::invalid("\"value\" and \"encoding\" are only valid with \"put\""));
+            }
+            // A read-modify-write can return the key's value, so it also requires read permission.
+            principal.check(Right::Read, &key)?;
+            Ok(Operation::Rmw(key, Box::new(rmw)))
+        }
+    }
+}
+
+fn write_error(out: &mut Vec<u8>, error: &ApiError) {
+    let mut body = error.body();
+    body["status"] = error.status.as_u16().into();
+    out.extend_from_slice(body.to_string().as_bytes());
+}

@@ -1,0 +1,284 @@
+//! Conditional requests: `If-Match` and `If-None-Match` in headers and batch operations (RFC 9110, section
+//! 13).
+//!
+//! This module parses all preconditions, but evaluates only those of reads. The key's primary evaluates the
+//! preconditions of writes. Invariant: an entity tag that is not a valid shoal version never matches, and
+//! does not cause a parse error.
+
+use hyper::HeaderMap;
+use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
+
+use crate::http::shared::error::{ApiError, excerpt};
+use crate::types::{Condition, Version};
+
+/// The parsed value of an `If-Match` or `If-None-Match` header.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Tags {
+    /// The wildcard `*`, which matches any version.
+    Any,
+    Listed(Vec<Tag>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Tag {
+    weak: bool,
+    /// The text between the tag's quotes. It is not necessarily a valid shoal version.
+    opaque: Box<str>,
+}
+
+/// The preconditions of a read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ReadConditions {
+    if_match: Option<Tags>,
+    if_none_match: Option<Tags>,
+}
+
+/// The result of evaluating a read's preconditions against the stored entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// The preconditions passed. Respond with the value.
+    Send,
+    /// The client already has this version. Respond with 304.
+    NotModified,
+    /// `If-Match` did not match. Respond with 412.
+    Failed,
+}
+
+impl ReadConditions {
+    /// Parses the preconditions of a GET. Returns `None` if there are none.
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Result<Option<Box<ReadConditions>>, ApiError> {
+        if !has_any(headers) {
+            return Ok(None);
+        }
+        let (if_match, if_none_match) = (tags(headers, &IF_MATCH)?, tags(headers, &IF_NONE_MATCH)?);
+        Ok(Some(Box::new(ReadConditions { if_match, if_none_match })))
+    }
+
+    /// Evaluates the preconditions against an entry's version.
+    pub(crate) fn evaluate(&self, version: Version) -> Verdict {
+        let version = version.to_string();
+        if self.if_match.as_ref().is_some_and(|if_match| !if_match.matches(&version, false)) {
+            Verdict::Failed
+        } else if self
+            .if_none_match
+            .as_ref()
+            .is_some_and(|if_none_match| if_none_match.matches(&version, true))
+        {
+            Verdict::NotModified
+        } else {
+            Verdict::Send
+        }
+    }
+}
+
+/// Returns `true` if the request has `If-Match` or `If-None-Match`. Scanning the header names is cheaper than
+/// two hash lookups.
+fn has_any(headers: &HeaderMap) -> bool {
+    headers.keys().any(|name| matches!(*name, IF_MATCH | IF_NONE_MATCH))
+}
+
+/// Returns `true` if `If-None-Match` matches `version`, which means that the client already has that version.
+pub(crate) fn is_not_modified(headers: &HeaderMap, version: &str) -> Result<bool, ApiError> {
+    Ok(tags(headers, &IF_NONE_MATCH)?.is_some_and(|tags| tags.matches(version, true)))
+}
+
+/// Parses the precondition of a PUT.
+pub(crate) fn for_put(headers: &HeaderMap) -> Result<Condition, ApiError> {
+    if !has_any(headers) {
+        return Ok(Condition::Always);
+    }
+    match (tags(headers, &IF_MATCH)?, tags(headers, &IF_NONE_MATCH)?) {
+        (None, None) => Ok(Condition::Always),
+        (Some(if_match), None) => Ok(if_match.into_condition()),
+        (None, Some(Tags::Any)) => Ok(Condition::Absent),
+        (_, Some(Tags::Listed(_))) => Err(ApiError::invalid(
+            "If-None-Match on a PUT must be \"*\" (store only if the key does not exist)",
+        )),
+        (Some(_), Some(Tags::Any)) => {
+            // The two headers contradict each other: `If-Match` requires the key to exist, and
+            // `If-None-Match: *` requires it not to.
+            Err(ApiError::precondition_failed(
+                "If-Match and If-None-Match are mutually exclusive; send only one",
+            ))
+        }
+    }
+}
+
+/// Parses the precondition of a DELETE.
+pub(crate) fn for_delete(headers: &HeaderMap) -> Result<Condition, ApiError> {
+    if headers.contains_key(IF_NONE_MATCH) {
+        return Err(ApiError::invalid("If-None-Match is not supported for DELETE; use If-Match"));
+    }
+    Ok(tags(headers, &IF_MATCH)?.map_or(Condition::Always, Tags::into_condition))
+}
+
+/// Parses the precondition of a batch operation. Quotes around an entity tag are optional here, although HTTP
+/// headers require them.
+pub(crate) fn for_batch_item(
+    if_match: Option<&str>,
+    if_none_match: Option<&str>,
+) -> Result<Condition, ApiError> {
+    match (if_match, if_none_match) {
+        (None, None) => Ok(Condition::Always),
+        (Some("*"), None) => Ok(Condition::Present),
+        (Some(text), None) => {
+            let version = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text);
+            Ok(Condition::Versions(version.parse().into_iter().collect()))
+        }
+        (None, Some("*")) => Ok(Condition::Absent),
+        (None, Some(other)) => Err(ApiError::invalid(format!(
+            "invalid value {} for \"if_none_match\": must be \"*\"",
+            excerpt(other)
+        ))),
+        (Some(_), Some(_)) => Err(ApiError::precondition_failed(
+            "\"if_match\" and \"if_none_match\" are mutually exclusive; send only one",
+        )),
+    }
+}
+
+impl Tags {
+    /// Returns `true` if any tag matches `version`. Weak tags match only if `allow_weak` is set, which is
+    /// permitted only for reads (RFC 9110, section 13.1).
+    fn matches(&self, version: &str, allow_weak: bool) -> bool {
+        match self {
+            Tags::Any => true,
+            Tags::Listed(tags) => tags.iter().any(|tag| (allow_weak || !tag.weak) && *tag.opaque == *version),
+        }
+    }
+
+    fn into_condition(self) -> Condition {
+        match self {
+            Tags::Any => Condition::Present,
+            // Ignore weak tags in a write's precondition. A weak tag does not guarantee that the stored value
+            // has exactly the bytes that the client saw.
+            Tags::Listed(tags) => Condition::Versions(
+                tags.iter().filter(|tag| !tag.weak).filter_map(|tag| tag.opaque.parse().ok()).collect(),
+            ),
+        }
+    }
+}
+
+/// Parses the entity tags in a header. Returns `None` if the header is absent.
+fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, ApiError> {
+    let mut listed = Vec::new();
+    let mut any = false;
+    let mut is_present = false;
+    for value in headers.get_all(name) {
+        is_present = true;
+        let text = value.to_str().ok();
+        if text.is_some_and(|text| text.trim() == "*") {
+            any = true;
+        } else {
+            let parsed = text.and_then(parse_list).ok_or_else(|| {
+                ApiError::invalid(format!(
+                    "invalid {} header {}: expected \"*\" or a comma-separated list of quoted ETag values",
+                    if *name == IF_MATCH { "If-Match" } else { "If-None-Match" },
+                    excerpt(value)
+                ))
+            })?;
+            listed.extend(parsed);
+        }
+    }
+    Ok(is_present.then_some(if any { Tags::Any } else { Tags::Listed(listed) }))
+}
+
+/// Parses a list such as `"a", W/"b"`. Returns `None` if it is malformed.
+fn parse_list(text: &str) -> Option<Vec<Tag>> {
+    let mut tags = Vec::new();
+    let mut rest = text.trim();
+    loop {
+        let (weak, quoted) = match rest.strip_prefix("W/") {
+            Some(quoted) => (true, quoted),
+            None => (false, rest),
+        };
+        let (opaque, after) = quoted.strip_prefix('"')?.split_once('"')?;
+        tags.push(Tag { weak, opaque: opaque.into() });
+        let after = after.trim_start();
+        if after.is_empty() {
+            return Some(tags);
+        }
+        rest = after.strip_prefix(',')?.trim_start();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::header::HeaderValue;
+
+    use super::*;
+
+    const TEXT: &str = "0000000000000001-00000002";
+    const VERSION: Version = Version::new(1, 2);
+
+    fn headers(pairs: &[(HeaderName, &str)]) -> HeaderMap {
+        pairs.iter().map(|(name, value)| (name.clone(), HeaderValue::from_str(value).unwrap())).collect()
+    }
+
+    #[test]
+    fn write_condition_is_parsed_from_headers() {
+        let ours = format!("\"{TEXT}\"");
+        let list = format!("\"other\", {ours},W/{ours}");
+        let weak = format!("W/{ours}");
+        for (name, value, condition) in [
+            (IF_MATCH, "*", Condition::Present),
+            (IF_MATCH, &*ours, Condition::Versions(vec![VERSION])),
+            (IF_MATCH, &*list, Condition::Versions(vec![VERSION])),
+            (IF_MATCH, &*weak, Condition::Versions(vec![])),
+            (IF_MATCH, "\"other, with a comma\"", Condition::Versions(vec![])),
+            (IF_NONE_MATCH, "*", Condition::Absent),
+        ] {
+            assert_eq!(for_put(&headers(&[(name.clone(), value)])).unwrap(), condition, "{name}: {value}");
+        }
+        assert_eq!(for_put(&HeaderMap::new()).unwrap(), Condition::Always);
+        assert_eq!(for_delete(&headers(&[(IF_MATCH, "*")])).unwrap(), Condition::Present);
+    }
+
+    #[test]
+    fn malformed_header_error_states_the_expected_format() {
+        for value in [TEXT, "", "\"open", "\"a\" \"b\"", "\"a\",", "w/\"a\""] {
+            let error = for_put(&headers(&[(IF_MATCH, value)])).unwrap_err();
+            assert_eq!(error.code, "invalid_request");
+            assert!(error.message.starts_with("invalid If-Match header "), "{}", error.message);
+            assert!(error.message.contains("quoted ETag values"), "{}", error.message);
+        }
+        let both = headers(&[(IF_MATCH, "*"), (IF_NONE_MATCH, "*")]);
+        assert!(for_put(&both).unwrap_err().message.contains("mutually exclusive"));
+        assert!(
+            for_put(&headers(&[(IF_NONE_MATCH, "\"a\"")])).unwrap_err().message.contains("must be \"*\"")
+        );
+        assert!(for_delete(&headers(&[(IF_NONE_MATCH, "*")])).unwrap_err().message.contains("DELETE"));
+    }
+
+    #[test]
+    fn read_conditions_are_evaluated_against_the_version() {
+        let ours = format!("\"{TEXT}\"");
+        let weak = format!("W/{ours}");
+        for (name, value, verdict) in [
+            (IF_NONE_MATCH, &*ours, Verdict::NotModified),
+            (IF_NONE_MATCH, &*weak, Verdict::NotModified),
+            (IF_NONE_MATCH, "*", Verdict::NotModified),
+            (IF_NONE_MATCH, "\"other\"", Verdict::Send),
+            (IF_MATCH, &*ours, Verdict::Send),
+            (IF_MATCH, "*", Verdict::Send),
+            (IF_MATCH, &*weak, Verdict::Failed),
+            (IF_MATCH, "\"other\"", Verdict::Failed),
+        ] {
+            let conditions =
+                ReadConditions::from_headers(&headers(&[(name.clone(), value)])).unwrap().unwrap();
+            assert_eq!(conditions.evaluate(VERSION), verdict, "{name}: {value}");
+        }
+        assert_eq!(ReadConditions::from_headers(&HeaderMap::new()).unwrap(), None);
+    }
+
+    #[test]
+    fn quotes_are_optional_in_batch_conditions() {
+        for text in [TEXT.to_string(), format!("\"{TEXT}\"")] {
+            assert_eq!(for_batch_item(Some(&text), None).unwrap(), Condition::Versions(vec![VERSION]));
+        }
+        assert_eq!(for_batch_item(Some("other"), None).unwrap(), Condition::Versions(vec![]));
+        assert_eq!(for_batch_item(Some("*"), None).unwrap(), Condition::Present);
+        assert_eq!(for_batch_item(None, Some("*")).unwrap(), Condition::Absent);
+        assert!(for_batch_item(None, Some("x")).unwrap_err().message.contains("if_none_match"));
+        assert!(for_batch_item(Some("*"), Some("*")).is_err());
+    }
+}

@@ -1,0 +1,239 @@
+//! Handles GET, HEAD, PUT, PATCH and DELETE for a single key. A request is either routed to the key's owners
+//! or served from this node's local store.
+
+use bytes::Bytes;
+use http_body_util::Either;
+use hyper::Method;
+use hyper::body::Body;
+use hyper::http::request::Parts;
+
+use super::condition::{ReadConditions, Verdict};
+use super::rmw::JsonRmw;
+use super::{condition, json, reply, rmw, value};
+use crate::edge::{Denial, Principal, Routing};
+use crate::http::shared::error::{ApiError, excerpt};
+use crate::http::shared::negotiation::Choice;
+use crate::http::shared::paths::{INTERNAL_PREFIX, PREFIX};
+use crate::http::shared::request::Format;
+use crate::http::shared::response::HttpResponse;
+use crate::http::shared::state::HttpEdge;
+use crate::http::shared::{bodies, negotiation, request, response};
+use crate::node::{Done, NodeError, Operation, Outcome};
+use crate::runtime::Now;
+use crate::security::Right;
+use crate::types::{ContentType, Entry, Key, UptimeMs};
+
+/// Serves a request for a single key. The path must start with [`PREFIX`] if `reach` is `Routing::Cluster`,
+/// and with [`INTERNAL_PREFIX`] otherwise.
+pub(crate) async fn serve<B>(
+    edge: &HttpEdge,
+    reach: Routing,
+    principal: &Principal,
+    head: Parts,
+    body: B,
+) -> HttpResponse
+where
+    B: Body<Data = Bytes, Error: std::fmt::Display> + Unpin,
+{
+    let started = edge.node.clock.now();
+    let prefix = if reach == Routing::Cluster { PREFIX } else { INTERNAL_PREFIX };
+    let result = match request::key(&head.uri.path()[prefix.len()..]) {
+        Ok(key) => match check_rights(principal, &head.method, &key) {
+            Ok(()) => handle(edge, reach, key, (head, body), started).await,
+            Err(denial) => Err(denial.into()),
+        },
+        Err(error) => Err(error),
+    };
+    result.unwrap_or_else(|error| error.to_response().map(Either::Left))
+}
+
+fn check_rights(principal: &Principal, method: &Method, key: &Key) -> Result<(), Denial> {
+    match *method {
+        Method::GET | Method::HEAD => principal.check(Right::Read, key),
+        // A PATCH can return the key's value, so it also requires read permission.
+        Method::PATCH => principal.check(Right::Write, key).and_then(|()| principal.check(Right::Read, key)),
+        _ => principal.check(Right::Write, key),
+    }
+}
+
+async fn handle<B>(
+    edge: &HttpEdge,
+    reach: Routing,
+    key: Key,
+    request: (Parts, B),
+    started: Now,
+) -> Result<HttpResponse, ApiError>
+where
+    B: Body<Data = Bytes, Error: std::fmt::Display> + Unpin,
+{
+    let (operation, response_format, conditions) = parse_request(edge, reach, key, request).await?;
+    let conditions = conditions.as_deref();
+    let is_wanted =
+        |entry: &Entry| conditions.is_none_or(|expected| expected.evaluate(entry.version) == Verdict::Send);
+    let mut performed = edge.perform(&operation, reach, started, is_wanted).await?;
+    rmw::convert_to_read(&mut performed.done);
+    let (done, now) = (&performed.done, performed.at.ms());
+    if let Some(response) = check_preconditions(done, conditions, now)? {
+        return Ok(response);
+    }
+    Ok(match (&done.outcome, response_format) {
+        (Outcome::Hit(entry), response_format) if entry.is_hash() => {
+            Box::pin(hash_response(edge, &operation, done, entry, &response_format, now)).await?
+        }
+        (Outcome::Hit(entry), ResponseFormat::Negotiated(accepted)) => {
+            match negotiation::choose(&accepted, entry.content_type.as_ref().map(ContentType::as_str)) {
+                Choice::Json => reply::to_response(&operation, done, now),
+                Choice::Raw => reply::raw(entry, now).map(response::buffered),
+                // The client accepts neither JSON nor the value's content type, but the write has already
+                // been applied. Fall back to JSON, because a 406 would suggest that the write failed.
+                Choice::Neither if operation.is_write() => reply::to_response(&operation, done, now),
+                Choice::Neither => return Err(not_acceptable(entry)),
+            }
+        }
+        (Outcome::Stored { version, degraded }, ResponseFormat::Raw) => {
+            reply::stored_raw(*version, *degraded).map(response::buffered)
+        }
+        _ => reply::to_response(&operation, done, now),
+    })
+}
+
+/// Builds the JSON response for a key that holds a Redis hash. `Accept` selects between the usual JSON
+/// response and an object with only the hash's fields. The body is fully buffered and counts against the
+/// response memory budget.
+async fn hash_response(
+    edge: &HttpEdge,
+    operation: &Operation,
+    done: &Done,
+    entry: &Entry,
+    response_format: &ResponseFormat,
+    now: UptimeMs,
+) -> Result<HttpResponse, ApiError> {
+    let choice = if let ResponseFormat::Negotiated(accepted) = response_format {
+        negotiation::choose(accepted, Some(ContentType::OCTETS))
+    } else {
+        Choice::Json
+    };
+    let held = edge.budgets.responses.reserve(2 * entry.value.len()).await.map_err(NodeError::from)?;
+    let mut body = Vec::new();
+    match choice {
+        Choice::Json => json::write_body(&mut body, operation, done, now, None, None),
+        Choice::Raw => drop(json::write_hash(&mut body, &entry.value)),
+        Choice::Neither => {
+            return Err(ApiError::not_acceptable(
+                "no acceptable representation; a hash is only available as application/json",
+            ));
+        }
+    }
+    Ok(reply::with_headers(held.attach_to(body.into()), entry, now).map(response::buffered))
+}
+
+/// Evaluates a read's preconditions. Returns `None` if the value should be sent, and a 304 response or a 412
+/// error otherwise.
+fn check_preconditions(
+    done: &Done,
+    conditions: Option<&ReadConditions>,
+    now: UptimeMs,
+) -> Result<Option<HttpResponse>, ApiError> {
+    let (Outcome::Hit(entry), Some(conditions)) = (&done.outcome, conditions) else { return Ok(None) };
+    match conditions.evaluate(entry.version) {
+        Verdict::Send => Ok(None),
+        Verdict::NotModified => Ok(Some(reply::not_modified(entry, now).map(response::buffered))),
+        Verdict::Failed => {
+            let reason = format!("the key's current version is \"{}\"", entry.version);
+            Err(NodeError::PreconditionFailed(reason).into())
+        }
+    }
+}
+
+fn not_acceptable(entry: &Entry) -> ApiError {
+    ApiError::not_acceptable(format!(
+        "no acceptable representation; available: application/json, {} or {}",
+        entry.content_type.as_ref().map_or(response::TEXT, ContentType::as_str),
+        ContentType::OCTETS
+    ))
+}
+
+/// The format of the response.
+enum ResponseFormat {
+    /// JSON.
+    Json,
+    /// An empty body. Used to respond to a PUT of raw bytes.
+    Raw,
+    /// JSON or raw bytes, depending on the request's `Accept` header and the stored content type. Holds the
+    /// value of the `Accept` header.
+    Negotiated(Box<str>),
+}
+
+/// Parses a request into an operation. Takes the request by value, because hyper cannot reuse the
+/// connection's read buffer until the request is dropped.
+async fn parse_request<B>(
+    edge: &HttpEdge,
+    reach: Routing,
+    key: Key,
+    (head, body): (Parts, B),
+) -> Result<(Operation, ResponseFormat, Option<Box<ReadConditions>>), ApiError>
+where
+    B: Body<Data = Bytes, Error: std::fmt::Display> + Unpin,
+{
+    match head.method {
+        Method::GET | Method::HEAD => {
+            check_query(head.uri.query())?;
+            let response_format = negotiation::accept_header(&head.headers)?
+                .map_or(ResponseFormat::Json, ResponseFormat::Negotiated);
+            Ok((Operation::Get(key), response_format, ReadConditions::from_headers(&head.headers)?))
+        }
+        Method::DELETE => {
+            check_query(head.uri.query())?;
+            Ok((Operation::Delete(key, condition::for_delete(&head.headers)?), ResponseFormat::Json, None))
+        }
+        Method::PUT => {
+            let format = request::format(&head.headers)?;
+            let (bytes_max, bodies) = (edge.value_bytes_max, &edge.bodies);
+            // Box the `new_value` future, so that it does not increase the size of the future for GET
+            // requests.
+            let query = head.uri.query();
+            let new = Box::pin(value::new_value(&key, format, &head.headers, query, body, bytes_max, bodies))
+                .await?;
+            let condition = condition::for_put(&head.headers)?;
+            Ok((
+                Operation::Put(key, new, condition),
+                if format == Format::Json { ResponseFormat::Json } else { ResponseFormat::Raw },
+                None,
+            ))
+        }
+        // Only a primary can execute a read-modify-write, so the local store endpoint does not support PATCH.
+        Method::PATCH if reach == Routing::Cluster => {
+            check_query(head.uri.query())?;
+            request::check_is_json(&head.headers)?;
+            let response_format = negotiation::accept_header(&head.headers)?
+                .map_or(ResponseFormat::Json, ResponseFormat::Negotiated);
+            let (body, _) =
+                Box::pin(bodies::read(&edge.bodies, &head.headers, body, rmw::BODY_BYTES_MAX)).await?;
+            let rmw = JsonRmw::parse(&body, condition::for_put(&head.headers)?)?;
+            Ok((Operation::Rmw(key, Box::new(rmw)), response_format, None))
+        }
+        other => {
+            let allowed = if reach == Routing::Cluster {
+                "GET, HEAD, PUT, PATCH, DELETE"
+            } else {
+                "GET, HEAD, PUT, DELETE"
+            };
+            Err(ApiError::method_not_allowed(
+                format!("method {} is not allowed for a key; use {allowed}", excerpt(other.as_str())),
+                Some(allowed),
+            ))
+        }
+    }
+}
+
+/// Rejects a `ttl` query parameter, which only PUT supports. All other parameters are ignored, because some
+/// clients add a parameter for cache busting.
+fn check_query(query: Option<&str>) -> Result<(), ApiError> {
+    let is_ttl = |parameter: &str| parameter.split('=').next() == Some("ttl");
+    if query.is_some_and(|query| query.split('&').any(is_ttl)) {
+        return Err(ApiError::invalid(
+            "the ttl parameter is only valid for PUT; to change a key's TTL, use PATCH with \"ttl\" in the body",
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,121 @@
+//! Builds the HTTP responses for key operations. The responses include security headers that stop browsers
+//! from executing stored values.
+
+use bytes::Bytes;
+use http_body_util::Either;
+use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, HeaderMap, HeaderName, HeaderValue, VARY};
+use hyper::{Response, StatusCode};
+
+use super::json::{StreamingJson, body_bytes, ceil_seconds, is_large, value, write_body};
+use crate::http::shared::response::{HttpResponse, JSON, TEXT, add_security_headers, buffered, json};
+use crate::node::{Done, Operation, Outcome};
+use crate::runtime::SMALL_VALUE_BYTES;
+use crate::types::{ContentType, Entry, UptimeMs, Version};
+
+thread_local! {
+    /// The header template for responses that contain an entry. Cloning the template is twice as fast as
+    /// inserting the headers one by one.
+    static ENTRY_HEADERS: HeaderMap = {
+        let mut headers = HeaderMap::new();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
+        headers.insert(ETAG, HeaderValue::from_static(""));
+        // Entries are access-controlled and can change at any time, so forbid shared HTTP caches and require
+        // ETag revalidation on every use.
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
+        // Without `Vary: accept`, an HTTP cache could serve JSON to a client that requested raw bytes.
+        headers.insert(VARY, HeaderValue::from_static("accept"));
+        add_security_headers(&mut headers);
+        headers
+    };
+}
+
+/// The header that marks a degraded write in a response without a body. JSON responses use `"degraded": true`
+/// instead.
+const DEGRADED: HeaderName = HeaderName::from_static("shoal-degraded");
+
+/// Builds the JSON response for a single operation outside a batch.
+pub(crate) fn to_response(operation: &Operation, done: &Done, now: UptimeMs) -> HttpResponse {
+    let value = value(operation, done).filter(|value| is_large(value));
+    let mut gap = 0;
+    let bytes = if value.is_some() { SMALL_VALUE_BYTES } else { body_bytes(operation, done) };
+    let mut body = Vec::with_capacity(bytes);
+    write_body(&mut body, operation, done, now, None, value.map(|_| &mut gap));
+    let response = match &done.outcome {
+        Outcome::Hit(entry) => with_headers(body.into(), entry, now),
+        outcome => {
+            let mut response = json(status(outcome), body);
+            if let Some(version) = outcome.version() {
+                response.headers_mut().insert(ETAG, etag(version));
+            }
+            response
+        }
+    };
+    response.map(|body| match value {
+        Some(value) => Either::Right(axum::body::Body::new(StreamingJson::new(&body, gap, value.clone()))),
+        None => buffered(body),
+    })
+}
+
+/// Builds a response that contains the entry's raw bytes.
+pub(crate) fn raw(entry: &Entry, now: UptimeMs) -> Response<Bytes> {
+    let mut response = with_headers(entry.value.clone(), entry, now);
+    // A value written over the Redis protocol has no content type. Serve it as text if it is valid UTF-8, and
+    // as binary otherwise.
+    let untyped = || if str::from_utf8(&entry.value).is_ok() { TEXT } else { ContentType::OCTETS };
+    let content_type = entry.content_type.as_ref().map_or_else(untyped, ContentType::as_str);
+    // A replicated entry can carry a content type that this node has not validated. Fall back to
+    // `application/octet-stream` if it is not a valid header value.
+    let content_type =
+        HeaderValue::from_str(content_type).unwrap_or(HeaderValue::from_static(ContentType::OCTETS));
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
+    response
+}
+
+/// Builds the response to a PUT of raw bytes.
+pub(crate) fn stored_raw(version: Version, degraded: bool) -> Response<Bytes> {
+    let mut response = Response::new(Bytes::new());
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    response.headers_mut().insert(ETAG, etag(version));
+    if degraded {
+        response.headers_mut().insert(DEGRADED, HeaderValue::from_static("true"));
+    }
+    response
+}
+
+/// Builds a 304 response.
+pub(crate) fn not_modified(entry: &Entry, now: UptimeMs) -> Response<Bytes> {
+    let mut response = with_headers(Bytes::new(), entry, now);
+    *response.status_mut() = StatusCode::NOT_MODIFIED;
+    response.headers_mut().remove(CONTENT_TYPE);
+    response
+}
+
+pub(crate) fn status(outcome: &Outcome) -> StatusCode {
+    match outcome {
+        Outcome::Miss(_) | Outcome::Gone => StatusCode::NOT_FOUND,
+        Outcome::Hit(_) | Outcome::Stored { .. } | Outcome::Deleted { .. } | Outcome::Rmw(_) => {
+            StatusCode::OK
+        }
+    }
+}
+
+/// Builds a response with the entry's `ETag` and caching headers.
+pub(crate) fn with_headers(body: Bytes, entry: &Entry, now: UptimeMs) -> Response<Bytes> {
+    let mut response = Response::new(body);
+    let headers = response.headers_mut();
+    *headers = ENTRY_HEADERS.with(Clone::clone);
+    headers.insert(ETAG, etag(entry.version));
+    if let Some(left) = entry.ttl_left(now) {
+        // Report the remaining TTL in `max-age`. HTTP caches must still revalidate, because `no-cache` is
+        // set.
+        let control = HeaderValue::from_str(&format!("private, no-cache, max-age={}", ceil_seconds(left)));
+        headers.insert(CACHE_CONTROL, control.unwrap_or(HeaderValue::from_static("no-store")));
+    }
+    response
+}
+
+fn etag(version: Version) -> HeaderValue {
+    let mut quoted = [b'"'; Version::TEXT_BYTES + 2];
+    quoted[1..=Version::TEXT_BYTES].copy_from_slice(&version.to_ascii());
+    HeaderValue::from_bytes(&quoted).unwrap_or(HeaderValue::from_static("\"\""))
+}

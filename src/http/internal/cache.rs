@@ -1,0 +1,22 @@
+//! `/internal/cache/{key}`: GET, HEAD, PUT and DELETE on this node's own store, without routing to the key's
+//! owners.
+
+use std::fmt::Display;
+
+use bytes::Bytes;
+use hyper::Request;
+use hyper::body::Body;
+
+use crate::edge::{Principal, Routing};
+use crate::http::client::keys;
+use crate::http::shared::response::HttpResponse;
+use crate::http::shared::state::HttpEdge;
+
+/// Serves the request with the client API's handler, restricted to the local store.
+pub(crate) async fn serve<B>(edge: &HttpEdge, principal: &Principal, request: Request<B>) -> HttpResponse
+where
+    B: Body<Data = Bytes, Error: Display> + Unpin,
+{
+    let (head, body) = request.into_parts();
+    keys::serve(edge, Routing::Local, principal, head, body).await
+}

@@ -1,0 +1,162 @@
+//! `GET /internal/link`: upgrades an HTTP connection to a node-to-node link.
+
+use std::mem::discriminant;
+use std::sync::Arc;
+
+use axum::extract::{Extension, State};
+use axum::response::{IntoResponse, Response};
+use bytes::BytesMut;
+use hyper::header::{CONNECTION, HeaderMap, HeaderValue, UPGRADE};
+use hyper::{StatusCode, Version};
+use hyper_util::rt::TokioIo;
+use tracing::warn;
+
+use crate::edge::Caller;
+use crate::http::shared::error::ApiError;
+use crate::http::shared::state::{HttpEdge, LogKind};
+use crate::http::shared::stream::HttpStream;
+use crate::link::{self, ConnectionKind, LinkRejection, Responder};
+use crate::runtime::{set_dead_peer_timeout, spawn_critical};
+
+/// `GET /internal/link`: upgrades the connection to a link.
+///
+/// If the request carries the correct cluster name, a rejection echoes the name in a response header. The
+/// peer uses that header to distinguish a node of its own cluster from an unrelated server.
+pub(crate) async fn upgrade(
+    State(edge): State<HttpEdge>,
+    Extension(caller): Extension<Caller>,
+    request: axum::extract::Request,
+) -> Response {
+    let name = request.headers().get(link::CLUSTER_HEADER).cloned();
+    let name = name.filter(|name| *name == *edge.link.cluster && request.headers().contains_key(UPGRADE));
+    let mut response = try_upgrade(edge, caller, request).into_response();
+    if let Some(name) = name.filter(|_| response.status() != StatusCode::SWITCHING_PROTOCOLS) {
+        response.headers_mut().insert(link::CLUSTER_HEADER, name);
+    }
+    response
+}
+
+fn try_upgrade(
+    edge: HttpEdge,
+    caller: Caller,
+    request: axum::extract::Request,
+) -> Result<Response, ApiError> {
+    let headers = request.headers();
+    let protocol = header(headers, UPGRADE.as_str());
+    if protocol != Some(link::PROTOCOL) || request.version() != Version::HTTP_11 {
+        let mut reason = format!("this path requires a protocol upgrade (Upgrade: {})", link::PROTOCOL);
+        if let Some(other) = protocol.filter(|protocol| protocol.starts_with(link::PROTOCOL_FAMILY)) {
+            reason = format!(
+                "link protocol mismatch: this node uses {}, but the connecting node uses {other}; all nodes in a cluster must run compatible versions",
+                link::PROTOCOL
+            );
+            log_rejected_link(&edge, &caller, LogKind::Protocol, &reason);
+        }
+        return Err(ApiError::invalid(reason));
+    }
+    let line = ConnectionKind::parse(header(headers, ConnectionKind::HEADER));
+    let frame_bytes = edge.link.peer_frame_bytes_max(header(headers, link::FRAME_HEADER));
+    let channel = caller.session.as_ref().map(|session| session.channel_binding());
+    let handshake = link::respond(&edge.link, line, channel, |name| header(headers, name));
+    let handshake = match handshake {
+        Ok(handshake) => handshake,
+        Err(refused) => return Ok(rejection_response(&edge, &caller, &refused)),
+    };
+    let mut response = StatusCode::SWITCHING_PROTOCOLS.into_response();
+    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("upgrade"));
+    response.headers_mut().insert(UPGRADE, HeaderValue::from_static(link::PROTOCOL));
+    response.headers_mut().insert(link::FRAME_HEADER, HeaderValue::from(edge.link.frame_bytes_max()));
+    for (name, value) in &handshake.headers {
+        let value = HeaderValue::from_str(value).map_err(|error| ApiError::invalid(error.to_string()))?;
+        response.headers_mut().insert(*name, value);
+    }
+    caller.exempt_from_eviction();
+    spawn_critical(
+        "link",
+        run_link(edge, caller, hyper::upgrade::on(request), (line, frame_bytes), handshake),
+    );
+    Ok(response)
+}
+
+/// Builds the response for a failed link handshake.
+fn rejection_response(edge: &HttpEdge, caller: &Caller, refused: &LinkRejection) -> Response {
+    // A node connects to itself if its own address is in the seed list. That is normal, so don't log it.
+    if *refused != LinkRejection::SelfConnection {
+        log_rejected_link(edge, caller, LogKind::Refused(discriminant(refused)), refused);
+    }
+    let error = match refused {
+        LinkRejection::NoSecret | LinkRejection::UnknownSecret(_) => ApiError::unauthorized,
+        LinkRejection::MissingIdentity | LinkRejection::Protocols(_) => ApiError::invalid,
+        LinkRejection::ClusterMismatch(_)
+        | LinkRejection::RingMismatch { .. }
+        | LinkRejection::UnexpectedSecret
+        | LinkRejection::WrongTarget { .. }
+        | LinkRejection::SelfConnection => ApiError::forbidden,
+    };
+    let mut response = error(refused.to_string()).into_response();
+    if let LinkRejection::RingMismatch { .. } = refused {
+        let state = if edge.node.lifecycle.is_admitted() { link::RING_MEMBER } else { "joining" };
+        response.headers_mut().insert(link::RING_HEADER, HeaderValue::from_static(state));
+    }
+    response
+}
+
+/// Counts and logs a rejected link. Logging is rate-limited, because unauthenticated peers can retry
+/// indefinitely.
+fn log_rejected_link(edge: &HttpEdge, caller: &Caller, kind: LogKind, reason: &impl std::fmt::Display) {
+    edge.node.metrics.link_rejected.inc();
+    if edge.log_limiter.should_log(kind) {
+        warn!(peer = %caller.address, %reason, log_rate_limited = true, "link rejected");
+    }
+}
+
+async fn run_link(
+    edge: HttpEdge,
+    caller: Caller,
+    upgrade: hyper::upgrade::OnUpgrade,
+    (line, frame_bytes): (ConnectionKind, usize),
+    handshake: Responder,
+) {
+    // Recover the underlying stream from the HTTP wrappers.
+    let parts = match upgrade.await.map(hyper::upgrade::Upgraded::downcast::<TokioIo<HttpStream>>) {
+        Ok(Ok(parts)) => parts,
+        Ok(Err(_)) => return warn!("internal error: upgraded connection has an unexpected stream type"),
+        Err(error) => return log_rejected_link(&edge, &caller, LogKind::Upgrade, &error),
+    };
+    let Some(mut stream) = parts.io.into_inner().into_inner() else { return };
+    // Ignore the error. Setting the timeout fails only if the connection is already closed, which the first
+    // read will detect.
+    let _ = set_dead_peer_timeout(stream.tcp(), link::LOSS_TIMEOUT);
+    let mut buffered = BytesMut::from(&parts.read_buf[..]);
+    let ciphers = match handshake.authenticate(&mut stream, &mut buffered).await {
+        Ok(ciphers) => ciphers,
+        Err(reason) => {
+            return log_rejected_link(&edge, &caller, LogKind::AuthFailed(discriminant(&reason)), &reason);
+        }
+    };
+    let close = |reason: String| {
+        edge.node.metrics.link_rejected.inc();
+        warn!(peer = %caller.address, reason, "link closed");
+    };
+    let (node, lane) = (&edge.node, (line.lane, frame_bytes));
+    let serving = async {
+        if line.is_reversed {
+            node.links.use_reversed(stream, buffered, lane, &handshake, ciphers).await;
+            return Ok(());
+        }
+        link::serve(stream, &buffered, lane, Arc::new(node.clone()), ciphers, &edge.link, &node.metrics).await
+    };
+    tokio::select! {
+        biased;
+        () = edge.stopping.cancelled() => {}
+        () = link::until_revoked(&edge.link, handshake.key) => close("the cluster secret used by the link was removed".into()),
+        () = edge.until_untrusted(&caller) => close("the certificate authority that signed the peer's certificate was removed".into()),
+        served = serving => if let Err(reason) = served {
+            close(reason.to_string());
+        },
+    }
+}
+
+fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name)?.to_str().ok()
+}

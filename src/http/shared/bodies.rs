@@ -1,0 +1,178 @@
+//! Reads a request body into one buffer, enforcing limits on size, time and memory.
+//!
+//! Invariant: an oversized body is discarded, and a large `Content-Length` does not cause a large allocation
+//! until the client actually sends data.
+
+use std::fmt;
+use std::pin::pin;
+
+use bytes::{Bytes, BytesMut};
+use http_body_util::BodyExt;
+use hyper::HeaderMap;
+use hyper::body::Body;
+use hyper::header::CONTENT_LENGTH;
+
+use super::error::ApiError;
+use crate::edge::{BodyLimiter, BodyPermit};
+use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
+
+/// How many bytes of a large body must arrive before its buffer is grown to the full `Content-Length`.
+const PREALLOCATE_AFTER_BYTES: usize = 512 << 10;
+
+/// Returns the maximum number of bytes to drain from an oversized body before rejecting the request.
+fn drain_bytes_max(bytes_max: usize) -> usize {
+    bytes_max.saturating_mul(4)
+}
+
+/// Reads a body of at most `bytes_max` bytes. The body counts against the memory limit until the returned
+/// permit is dropped.
+///
+/// A moderately oversized body is drained before it is rejected, so that the client can read the error
+/// response. A much larger body is rejected immediately.
+///
+/// # Errors
+/// 413 if the body is too large, 408 if it times out, 503 if the body memory limit is reached, 400 if it is
+/// truncated.
+pub(crate) async fn read<B>(
+    bodies: &BodyLimiter,
+    headers: &HeaderMap,
+    body: B,
+    bytes_max: usize,
+) -> Result<(Bytes, MemoryPermit), ApiError>
+where
+    B: Body<Data = Bytes> + Unpin,
+    B::Error: fmt::Display,
+{
+    let content_length =
+        headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse::<usize>().ok());
+    if let Some(bytes) = content_length.filter(|bytes| *bytes > drain_bytes_max(bytes_max)) {
+        bodies.count_too_large();
+        return Err(too_large(bytes, bytes_max));
+    }
+    let reading = pin!(collect(bodies, content_length, body, bytes_max));
+    bodies.with_timeout(reading).await.unwrap_or_else(|| Err(ApiError::timeout("the request body")))
+}
+
+async fn collect<B>(
+    bodies: &BodyLimiter,
+    content_length: Option<usize>,
+    mut body: B,
+    bytes_max: usize,
+) -> Result<(Bytes, MemoryPermit), ApiError>
+where
+    B: Body<Data = Bytes> + Unpin,
+    B::Error: fmt::Display,
+{
+    let mut first: Option<Bytes> = None;
+    let mut rest = BytesMut::new();
+    let mut bytes = 0;
+    let mut permit = BodyPermit::default();
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| ApiError::invalid(format!("incomplete request body: {error}")))?;
+        let Ok(data) = frame.into_data() else { continue };
+        bytes += data.len();
+        if bytes > drain_bytes_max(bytes_max) {
+            break;
+        }
+        if bytes > bytes_max {
+            (first, rest, permit) = (None, BytesMut::new(), BodyPermit::default());
+            continue;
+        }
+        bodies.count(&mut permit, bytes, body.is_end_stream()).await?;
+        if rest.is_empty() && first.is_none() {
+            first = Some(data);
+            continue;
+        }
+        if let Some(start) = first.take() {
+            // If the body is small, allocate its full `Content-Length` now. If it is large, allocate space
+            // only for the bytes that have arrived.
+            rest.reserve(
+                content_length.filter(|all| *all <= SMALL_VALUE_BYTES).unwrap_or(start.len() + data.len()),
+            );
+            rest.extend_from_slice(&start);
+        }
+        if let Some(whole) =
+            content_length.filter(|whole| bytes >= PREALLOCATE_AFTER_BYTES && *whole <= bytes_max)
+        {
+            // Allocate the full `Content-Length` now. If the buffer grew by repeated doubling, it could end
+            // up twice as large as the body.
+            rest.reserve(whole.saturating_sub(rest.len()));
+        }
+        rest.extend_from_slice(&data);
+    }
+    if bytes > bytes_max {
+        bodies.count_too_large();
+        return Err(too_large(content_length.unwrap_or(bytes), bytes_max));
+    }
+    let whole = if rest.is_empty() { first.unwrap_or_default() } else { rest.freeze() };
+    Ok((whole, permit.complete(bytes)))
+}
+
+pub(crate) fn too_large(bytes: usize, bytes_max: usize) -> ApiError {
+    ApiError::too_large(format!("payload too large: {bytes} bytes, limit is {bytes_max}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use futures_util::{FutureExt, StreamExt};
+    use http_body_util::{Full, StreamBody};
+    use hyper::body::Frame;
+
+    use super::*;
+    use crate::edge::MemoryBudgets;
+    use crate::telemetry::Metrics;
+    use crate::types::NodeId;
+
+    const LARGE: usize = 20 << 10;
+
+    fn bodies() -> (Arc<MemoryBudgets>, BodyLimiter) {
+        let metrics = Metrics::new(&NodeId::parse("test").unwrap());
+        let account = Arc::new(MemoryBudgets::new(2 * LARGE, 12 << 10, &metrics));
+        (account.clone(), BodyLimiter::new(Duration::from_secs(10), account, metrics))
+    }
+
+    async fn read_whole<B>(bodies: &BodyLimiter, body: B) -> Result<Bytes, ApiError>
+    where
+        B: Body<Data = Bytes> + Unpin,
+        B::Error: fmt::Display,
+    {
+        let (bytes, held) = read(bodies, &HeaderMap::new(), body, 10 * LARGE).await?;
+        Ok(held.attach_to(bytes))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_body_is_counted_only_while_incomplete() {
+        let (account, bodies) = bodies();
+        let chunk = |bytes: usize| Ok::<_, std::io::Error>(Frame::data(Bytes::from(vec![1; bytes])));
+        let slow = || {
+            let pending = futures_util::stream::iter([chunk(12 << 10)]);
+            StreamBody::new(pending.chain(futures_util::stream::pending()))
+        };
+        // Start four incomplete bodies. The first fills the small-body budget, and the other three are
+        // charged to the large-body budget.
+        let mut pending = Vec::from_iter((0..4).map(|_| Box::pin(read_whole(&bodies, slow()))));
+        assert!(
+            pending.iter_mut().all(|body| body.now_or_never().is_none()),
+            "incomplete bodies should be pending"
+        );
+        let held = || [account.small_bodies.reserved_bytes() >> 10, account.bodies.reserved_bytes() >> 10];
+        assert_eq!(held(), [12, 36]);
+        let whole = read_whole(&bodies, Full::new(Bytes::from(vec![1; 12 << 10]))).await;
+        assert!(whole.is_ok(), "a fully received body should need no reservation");
+        // The budget allows one body to go over the limit. The next body waits briefly and is then rejected.
+        let mut over_limit = Box::pin(read_whole(&bodies, slow()));
+        assert!((&mut over_limit).now_or_never().is_none());
+        assert_eq!(read_whole(&bodies, slow()).await.unwrap_err().code, "overloaded");
+        // Free some of the budget, then read a small chunked body. Its reservation should be released once
+        // the stream ends.
+        pending.pop();
+        let chunked = StreamBody::new(futures_util::stream::iter([chunk(12 << 10)]));
+        let whole = read(&bodies, &HeaderMap::new(), chunked, LARGE).await.unwrap();
+        assert_eq!(held(), [12, 24], "a complete small body should not be counted");
+        drop((pending, over_limit, whole));
+        assert_eq!(held(), [0, 0]);
+    }
+}

@@ -1,0 +1,135 @@
+//! Parses keys from request paths and values from request bodies, and enforces their size limits.
+
+use std::borrow::Cow;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use hyper::HeaderMap;
+use hyper::header::{ACCEPT, CONTENT_TYPE};
+use percent_encoding::percent_decode_str;
+use response::JSON;
+
+use super::error::{ApiError, excerpt};
+use super::response;
+use crate::types::{ContentType, ContentTypeError, Key};
+
+/// Maximum length of a JSON parser error, which may quote client input.
+const REASON_CHARS_MAX: usize = 300;
+/// The `charset` values accepted for JSON.
+const UTF8: [&str; 3] = ["utf-8", "utf8", "us-ascii"];
+
+/// Parses a percent-encoded key from the end of a path.
+pub(crate) fn key(encoded: &str) -> Result<Key, ApiError> {
+    let key = match encoded.contains('%') {
+        false => Key::parse(encoded),
+        true => Key::from_bytes(&percent_decode_str(encoded).collect::<Vec<_>>()),
+    };
+    key.map_err(|error| ApiError::invalid(error.to_string()))
+}
+
+/// Parses the key of a batch operation.
+pub(crate) fn json_key(text: String, encoding: Option<&str>) -> Result<Key, ApiError> {
+    let key = match encoding {
+        None => Key::parse(text),
+        Some(encoding) => Key::from_bytes(&decode(("key", &text), ("key_encoding", encoding))?),
+    };
+    key.map_err(|error| ApiError::invalid(error.to_string()))
+}
+
+/// Encodes a key for a JSON response. Returns the text and the value of the `"key_encoding"` field, which is
+/// set only if the key is not UTF-8.
+pub(crate) fn key_text(key: &[u8]) -> (Cow<'_, str>, Option<&'static str>) {
+    str::from_utf8(key)
+        .map_or_else(|_| (BASE64.encode(key).into(), Some("base64")), |text| (text.into(), None))
+}
+
+/// Decodes a base64 field of a JSON body. Takes the data field and its encoding field as (name, value) pairs,
+/// for example `("value", "aGk=")` and `("encoding", "base64")`.
+pub(crate) fn decode(
+    (name, text): (&str, &str),
+    (field, encoding): (&str, &str),
+) -> Result<Vec<u8>, ApiError> {
+    if encoding != "base64" {
+        return Err(ApiError::invalid(format!(
+            "invalid value {} for \"{field}\": only \"base64\" is supported",
+            excerpt(encoding)
+        )));
+    }
+    BASE64.decode(text).map_err(|error| ApiError::invalid(format!("\"{name}\" is not valid base64: {error}")))
+}
+
+/// Returns the maximum size of a JSON body that holds a value of up to `value_bytes_max` bytes. Assumes that
+/// escaping at most doubles the size of typical text.
+pub(crate) const fn json_bytes_max(value_bytes_max: usize) -> usize {
+    2 * value_bytes_max + 4096
+}
+
+/// The format of a request body, according to its `Content-Type`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Format {
+    Json,
+    /// URL-encoded form data, the default for `curl -d`.
+    Form,
+    /// The request has no `Content-Type` header.
+    Unspecified,
+    Other,
+}
+
+/// Determines the body format. Media types and parameters are case-insensitive (RFC 9110, section 8.3.1).
+///
+/// # Errors
+/// 400 if `Content-Type` is not ASCII or is too long, 415 for JSON in a charset other than UTF-8.
+pub(crate) fn format(headers: &HeaderMap) -> Result<Format, ApiError> {
+    let Some(value) = headers.get(CONTENT_TYPE) else { return Ok(Format::Unspecified) };
+    let text = value.to_str().map_err(|_| ApiError::invalid("the Content-Type header is not ASCII"))?;
+    ContentType::check(text).map_err(|error| invalid_content_type(&error))?;
+    let mut parts = text.split(';').map(str::trim);
+    let essence = parts.next().unwrap_or_default();
+    if essence.eq_ignore_ascii_case("application/x-www-form-urlencoded") {
+        return Ok(Format::Form);
+    }
+    if !essence.eq_ignore_ascii_case(JSON) {
+        return Ok(Format::Other);
+    }
+    let charset = parts.filter_map(|parameter| parameter.split_once('=')).find_map(|(name, value)| {
+        name.trim().eq_ignore_ascii_case("charset").then(|| value.trim().trim_matches('"'))
+    });
+    match charset {
+        Some(other) if !UTF8.iter().any(|name| other.eq_ignore_ascii_case(name)) => {
+            let message = format!("unsupported charset {}: JSON must be UTF-8", excerpt(other));
+            Err(ApiError::unsupported(message, Some((ACCEPT, JSON))))
+        }
+        _ => Ok(Format::Json),
+    }
+}
+
+pub(crate) fn invalid_content_type(error: &ContentTypeError) -> ApiError {
+    ApiError::invalid(error.to_string())
+}
+
+/// Validates the `Content-Type` of a body that must be JSON. For backward compatibility, a missing header is
+/// accepted, as are the default content types of curl and browsers.
+pub(crate) fn check_is_json(headers: &HeaderMap) -> Result<(), ApiError> {
+    let text = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let essence = text.split(';').next().unwrap_or_default().trim();
+    match format(headers)? {
+        Format::Other if !essence.eq_ignore_ascii_case("text/plain") => {
+            let message = format!("unsupported Content-Type {}: expected {JSON}", excerpt(essence));
+            Err(ApiError::unsupported(message, Some((ACCEPT, JSON))))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Parses a JSON body. `expected` describes the expected shape, for the error message.
+pub(crate) fn parse_json<T: serde::de::DeserializeOwned>(body: &[u8], expected: &str) -> Result<T, ApiError> {
+    let invalid = |reason| ApiError::invalid(format!("invalid JSON body (expected {expected}): {reason}"));
+    // Reject a JSON array explicitly. Otherwise, serde would accept it and assign its elements to the
+    // struct's fields in order.
+    if body.trim_ascii_start().starts_with(b"[") {
+        return Err(invalid("got an array".into()));
+    }
+    // Truncate the error message, because it may quote an arbitrarily long field name from the body.
+    serde_json::from_slice(body)
+        .map_err(|error| invalid(error.to_string().chars().take(REASON_CHARS_MAX).collect::<String>()))
+}

@@ -1,0 +1,84 @@
+//! The HTTP server's configuration and the state shared by its handlers.
+//!
+//! State shared by all protocols is in [`Edge`].
+
+use std::mem::Discriminant;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+
+use crate::edge::Edge;
+use crate::link::{InitiatorAuthError, LinkConfig, LinkRejection};
+use crate::telemetry::LogLimiter;
+
+/// Configuration of the HTTP server.
+#[derive(Clone, Debug)]
+pub struct HttpConfig {
+    /// Maximum value size, in bytes.
+    pub value_bytes_max: usize,
+    /// The names allowed in the `Host` header, in addition to IP addresses and `localhost`. The header is
+    /// checked only for requests that need no credential.
+    pub hosts: Vec<String>,
+    /// The memory budget of the whole process, in bytes.
+    pub process_bytes_max: usize,
+}
+
+/// An [`Edge`] plus the HTTP-specific state that handlers need. Clones share the same state.
+#[derive(Clone)]
+pub(crate) struct HttpEdge {
+    edge: Edge,
+    pub(crate) value_bytes_max: usize,
+    pub(crate) process_bytes_max: usize,
+    /// Configuration for connections that are upgraded to links.
+    pub(crate) link: Arc<LinkConfig>,
+    pub(crate) event_streams: Arc<Semaphore>,
+    /// The semaphore that limits concurrent batch operations. Each operation holds one permit.
+    pub(crate) batches: Arc<Semaphore>,
+    pub(crate) log_limiter: Arc<LogLimiter<LogKind>>,
+}
+
+/// The kinds of warnings that a client can trigger. Each kind is rate-limited separately.
+#[derive(PartialEq, Eq, Hash)]
+pub(crate) enum LogKind {
+    /// A link handshake was rejected. Each rejection reason is rate-limited separately.
+    Refused(Discriminant<LinkRejection>),
+    /// A peer requested a different link protocol.
+    Protocol,
+    /// A link failed authentication. Each failure reason is rate-limited separately.
+    AuthFailed(Discriminant<InitiatorAuthError>),
+    /// A connection closed during the upgrade to a link.
+    Upgrade,
+    /// A request had missing or invalid credentials.
+    Credential,
+}
+
+impl HttpEdge {
+    /// Creates the handler state. `batch_operations` is the maximum number of in-flight operations across all
+    /// batches.
+    pub(crate) fn new(
+        edge: Edge,
+        config: &HttpConfig,
+        link: LinkConfig,
+        batch_operations: usize,
+    ) -> HttpEdge {
+        let streams = edge.limits.event_streams;
+        HttpEdge {
+            edge,
+            value_bytes_max: config.value_bytes_max,
+            process_bytes_max: config.process_bytes_max,
+            link: Arc::new(link),
+            event_streams: Arc::new(Semaphore::new(streams)),
+            batches: Arc::new(Semaphore::new(batch_operations)),
+            log_limiter: Arc::default(),
+        }
+    }
+}
+
+impl Deref for HttpEdge {
+    type Target = Edge;
+
+    fn deref(&self) -> &Edge {
+        &self.edge
+    }
+}

@@ -1,0 +1,126 @@
+//! Protocol constants, limits and configuration for links.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_ring::RingSettings;
+use shoal_runtime::NodeClock;
+use shoal_security::{SharedKeyring, Tls};
+use tokio::sync::watch;
+
+use super::identity::{Nonces, PeerIdentity};
+use super::protocols::Protocols;
+
+/// The protocol name in the `Upgrade` header. Increment its version number after a change that no earlier
+/// build can interoperate with. Changes that allow a rolling upgrade are versioned by [`Protocols`].
+pub const PROTOCOL: &str = "shoal-link/10";
+/// The prefix shared by all versions of the protocol name.
+pub const PROTOCOL_FAMILY: &str = "shoal-link/";
+/// The path of the upgrade request.
+pub const PATH: &str = "/internal/link";
+/// The header that carries the cluster name. It prevents links between nodes of different clusters.
+pub const CLUSTER_HEADER: &str = "shoal-cluster";
+/// The header in which the connecting node sends its ring settings. The header also appears in rejections;
+/// see [`RING_MEMBER`].
+pub const RING_HEADER: &str = "shoal-ring";
+/// The value of [`RING_HEADER`] in a rejection from a node that has already joined a cluster.
+pub const RING_MEMBER: &str = "member";
+/// The header in which each end advertises its maximum frame size.
+pub const FRAME_HEADER: &str = "shoal-frame";
+
+/// Maximum total size of the values in one batch, in either direction.
+pub const BATCH_BYTES_MAX: usize = 32 << 20;
+/// Frames larger than this use the bulk lane, so that they do not delay small frames.
+pub const BULK_BYTES: usize = 64 << 10;
+/// The frame size that every node accepts, regardless of its configuration. A frame of this size can hold a
+/// full batch.
+pub const FRAME_BYTES_MIN: usize = BATCH_BYTES_MAX + (1 << 20);
+/// Maximum number of in-flight requests per connection.
+pub(super) const OUTSTANDING_MAX: usize = 8192;
+/// The request ID of one-way requests, which get no reply.
+pub(super) const ONE_WAY_ID: u32 = 0;
+/// New requests are rejected once this many bytes are waiting to be written.
+pub(super) const QUEUED_BYTES_MAX: usize = 64 << 20;
+
+/// A peer is considered silent (stalled or partitioned) if nothing is received from it for this long while a
+/// request is pending.
+pub const SILENCE_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long requests fail fast after a peer is marked as silent. The period ends early if the peer sends any
+/// data. For the requests that are exempt, see
+/// [`Message::waits_for_deadline`](super::Message::waits_for_deadline).
+pub(super) const SILENT_BACKOFF: Duration = Duration::from_secs(1);
+/// How long the kernel waits for an unresponsive peer before it closes a link's connection. Kept short so
+/// that links recover quickly after a network outage.
+pub const LOSS_TIMEOUT: Duration = Duration::from_secs(5);
+/// If a timer fires at least this long after its deadline, assume that this process stalled, and do not count
+/// the delay against the peer.
+pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(30);
+/// Timeout for connecting to a peer, including the HTTP upgrade.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The configuration of a node's links.
+#[derive(Clone)]
+pub struct LinkConfig {
+    /// The cluster name. Both ends of a link must use the same name.
+    pub cluster: String,
+    /// This node's ring settings. Both ends of a link must use the same settings.
+    pub ring: RingSettings,
+    /// The identity that this process presents to peers in the handshake.
+    pub me: PeerIdentity,
+    /// The cluster secrets. If any are configured, both ends of a link must share one of them.
+    pub keyring: SharedKeyring,
+    /// The nonces of the handshakes that this node has initiated and not yet finished.
+    pub nonces: Arc<Nonces>,
+    /// If set, links use TLS. Otherwise they use plain TCP.
+    pub tls: Option<Arc<Tls>>,
+    /// The protocol versions that this node supports.
+    pub protocols: Protocols,
+    /// Maximum size of a value, in bytes.
+    pub value_bytes_max: usize,
+    /// The node's clock. Links use it to timestamp frames, and to convert expiration times to and from the
+    /// remaining TTLs sent in messages.
+    pub clock: NodeClock,
+    /// A random seed for backoff jitter.
+    pub seed: u64,
+}
+
+impl LinkConfig {
+    /// Returns the maximum frame size that this node accepts: enough for the largest value plus a full batch.
+    #[must_use]
+    pub fn frame_bytes_max(&self) -> usize {
+        self.value_bytes_max + FRAME_BYTES_MIN
+    }
+
+    /// Parses a peer's maximum frame size from the value of its [`FRAME_HEADER`]. Falls back to this node's
+    /// own limit if the header is missing.
+    #[must_use]
+    pub fn peer_frame_bytes_max(&self, advertised: Option<&str>) -> usize {
+        let advertised = advertised.and_then(|text| text.parse().ok());
+        advertised.map_or(self.frame_bytes_max(), |bytes: usize| bytes.max(FRAME_BYTES_MIN))
+    }
+
+    /// Returns a future that completes the next time the secrets or certificates change.
+    pub(super) fn security_change(&self) -> impl Future<Output = ()> + Send + use<> {
+        let keyring = self.keyring.clone().map(|mut keyring| {
+            keyring.mark_unchanged();
+            keyring
+        });
+        let reloads = self.tls.as_ref().map(|tls| tls.reloads());
+        async {
+            tokio::select! {
+                biased;
+                () = change(keyring) => {}
+                () = change(reloads) => {}
+            }
+        }
+    }
+}
+
+/// Waits for the watched value to change. Never completes if `watched` is `None`.
+async fn change<T>(watched: Option<watch::Receiver<T>>) {
+    let Some(mut watched) = watched else { return std::future::pending().await };
+    if watched.changed().await.is_err() {
+        // The sender was dropped because the node is shutting down. Do not report that as a change.
+        std::future::pending::<()>().await;
+    }
+}

@@ -1,0 +1,254 @@
+//! A multiplexed connection to a peer.
+//!
+//! A writer task sends all queued requests in one write. A reader task dispatches each reply to its caller by
+//! request ID, or drops the reply if the caller has given up. Invariant: no two outstanding requests share an
+//! ID.
+
+mod tasks;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use shoal_runtime::{NodeClock, spawn_critical};
+use shoal_security::{KeyId, Session, Stream, Tls};
+use shoal_telemetry::{Metrics, traces};
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Duration, Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::buffers::{Inbox, Outbox};
+use super::config::{LinkConfig, ONE_WAY_ID, OUTSTANDING_MAX, QUEUED_BYTES_MAX};
+use super::error::LinkError;
+use super::frame::Tag;
+use super::identity::{PeerIdentity, Target};
+use super::liveness::Liveness;
+use super::message::Message;
+use super::upgrade::Upgraded;
+
+/// How often a retired connection checks whether its in-flight requests have finished. The connection closes
+/// after at most `RETIRE_ROUNDS_MAX` checks, by which time every request has timed out.
+const RETIRE_INTERVAL: Duration = Duration::from_secs(1);
+const RETIRE_ROUNDS_MAX: usize = 65;
+
+/// An open connection. When either side closes it, pending calls fail with [`LinkError::Broken`].
+pub(super) struct Connection<M: Message> {
+    address: SocketAddr,
+    /// The ID of the secret used for authentication, and the peer's identity. `None` if the cluster has no
+    /// secret.
+    authenticated: Option<(KeyId, PeerIdentity)>,
+    /// The underlying TLS session, if any.
+    session: Option<Session>,
+    queue: Mutex<Queue<M>>,
+    /// Notifies the writer task.
+    writer_wakeup: Notify,
+    closed: CancellationToken,
+    liveness: Arc<Liveness>,
+    sent_bytes_max: usize,
+    clock: NodeClock,
+    /// The negotiated protocol version; see [`Protocols`](super::protocols::Protocols).
+    protocol: u16,
+    /// Receives the reply to the last probe.
+    probe: Mutex<Option<oneshot::Receiver<M::Reply>>>,
+}
+
+struct Queue<M: Message> {
+    out: Outbox,
+    last_id: u32,
+    outstanding: BTreeMap<u32, oneshot::Sender<M::Reply>>,
+}
+
+impl<M: Message> Connection<M> {
+    pub(super) fn start(
+        address: SocketAddr,
+        upgraded: Upgraded,
+        liveness: Arc<Liveness>,
+        sent_bytes_max: usize,
+        config: &LinkConfig,
+        metrics: &Arc<Metrics>,
+    ) -> Arc<Connection<M>> {
+        let Upgraded { stream, buffered, session, authenticated, ciphers, protocol, .. } = upgraded;
+        let (encryptor, decryptor) = ciphers.unzip();
+        let out = Outbox::new(encryptor.is_some());
+        let connection = Arc::new(Connection {
+            address,
+            authenticated,
+            session,
+            queue: Mutex::new(Queue { out, last_id: 0, outstanding: BTreeMap::new() }),
+            writer_wakeup: Notify::new(),
+            closed: CancellationToken::new(),
+            liveness,
+            sent_bytes_max,
+            clock: config.clock.clone(),
+            protocol,
+            probe: Mutex::default(),
+        });
+        let inbox = Inbox::new(decryptor, config.frame_bytes_max());
+        match stream {
+            Stream::Plain(stream) => {
+                let (reader, writer) = stream.into_split();
+                spawn_critical("link", connection.clone().read(reader, buffered, inbox, metrics.clone()));
+                spawn_critical("link", connection.clone().write(writer, encryptor, metrics.clone()));
+            }
+            Stream::Tls(stream) => {
+                let (reader, writer) = tokio::io::split(stream);
+                spawn_critical("link", connection.clone().read(reader, buffered, inbox, metrics.clone()));
+                spawn_critical("link", connection.clone().write(writer, encryptor, metrics.clone()));
+            }
+        }
+        connection
+    }
+
+    /// Returns whether the peer is the target node. If the cluster has no secret, the peer's identity cannot
+    /// be verified, so the peer is assumed to be the target.
+    pub(super) fn is_connected_to(&self, target: Target<'_>) -> bool {
+        self.authenticated.as_ref().is_none_or(|(_, peer)| peer.matches_target(target))
+    }
+
+    /// Returns the ID of the secret that authenticated this connection.
+    pub(super) fn key(&self) -> Option<KeyId> {
+        self.authenticated.as_ref().map(|(key, _)| *key)
+    }
+
+    /// Returns `true` if this connection's certificates are still trusted and have not been replaced.
+    pub(super) fn is_current(&self, tls: &Tls) -> bool {
+        self.session.as_ref().is_none_or(|session| tls.is_current(session))
+    }
+
+    /// Waits a limited time for the in-flight requests to finish, then closes the connection. After calling
+    /// this method, do not use the connection for new requests.
+    pub(super) async fn retire(self: Arc<Connection<M>>) {
+        for _ in 0..RETIRE_ROUNDS_MAX {
+            // Sleep first: a caller may have just obtained the connection and not sent its request yet.
+            sleep(RETIRE_INTERVAL).await;
+            if self.queue.lock().outstanding.is_empty() {
+                break;
+            }
+        }
+        self.close();
+    }
+
+    /// Waits until the connection is closed. Dropping the future closes the connection.
+    pub(super) async fn until_closed(&self) {
+        // If this future is dropped, the guard cancels `closed`, which makes the reader task fail the
+        // in-flight requests.
+        let _closing = self.closed.clone().drop_guard();
+        self.closed.cancelled().await;
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.closed.is_cancelled()
+    }
+
+    /// Sends a request. Dropping the returned [`Outstanding`] cancels the wait for its reply.
+    pub(super) fn send(&self, request: &M, deadline: Instant) -> Result<Outstanding<'_, M>, LinkError> {
+        let (reply_sender, reply) = oneshot::channel();
+        let id = self.enqueue(request, Some(deadline), Some(reply_sender))?;
+        Ok(Outstanding { connection: self, id, reply })
+    }
+
+    /// Sends a one-way request, which gets no reply.
+    pub(super) fn send_one_way(&self, request: &M) -> Result<(), LinkError> {
+        self.enqueue(request, None, None).map(drop)
+    }
+
+    /// Sends a liveness probe, unless the previous one is still pending.
+    pub(super) fn probe(&self) {
+        let mut probe = self.probe.lock();
+        if probe.as_mut().is_none_or(|pending| !matches!(pending.try_recv(), Err(TryRecvError::Empty))) {
+            let (reply_sender, reply) = oneshot::channel();
+            *probe = self.enqueue(&M::probe(), None, Some(reply_sender)).is_ok().then_some(reply);
+        }
+    }
+
+    fn enqueue(
+        &self,
+        request: &M,
+        deadline: Option<Instant>,
+        reply_sender: Option<oneshot::Sender<M::Reply>>,
+    ) -> Result<u32, LinkError> {
+        if request.protocol() > self.protocol {
+            return Err(LinkError::Unsupported(self.address));
+        }
+        let trace = request.span().and_then(|_| traces::current());
+        // Read the send time first. If the process is paused after that, the peer sees the pause as a delay.
+        let now = self.clock.now().ms();
+        let left_ms = deadline.map(|at| at.saturating_duration_since(Instant::now()).as_millis() as u32);
+        // In a frame, zero means that there is no deadline, so the peer would serve the request however late.
+        if left_ms == Some(0) {
+            return Err(LinkError::DeadlineExceeded(self.address));
+        }
+        let deadline_ms = left_ms.unwrap_or_default();
+        let mut queue = self.queue.lock();
+        // Check for a closed connection while holding the queue lock. Otherwise a concurrent `close` could
+        // miss this request and leave it pending.
+        if self.closed.is_cancelled() {
+            return Err(LinkError::Broken(self.address));
+        }
+        if queue.outstanding.len() >= OUTSTANDING_MAX || queue.out.len() >= QUEUED_BYTES_MAX {
+            return Err(LinkError::Overloaded(self.address));
+        }
+        let id = if reply_sender.is_some() { queue.free_id() } else { ONE_WAY_ID };
+        if !queue.out.push(Tag { id, deadline_ms, trace }, request, now, self.sent_bytes_max) {
+            return Err(LinkError::TooLarge);
+        }
+        if let Some(reply_sender) = reply_sender {
+            queue.outstanding.insert(id, reply_sender);
+        }
+        drop(queue);
+        self.writer_wakeup.notify_one();
+        Ok(id)
+    }
+
+    /// Fails all in-flight requests. The connection stays open, because the peer may just be slow.
+    pub(super) fn abandon(&self) {
+        self.queue.lock().outstanding.clear();
+    }
+
+    /// Closes the connection and fails all in-flight requests.
+    pub(super) fn close(&self) {
+        let mut queue = self.queue.lock();
+        self.closed.cancel();
+        queue.outstanding.clear();
+        queue.out.clear();
+        drop(queue);
+        self.writer_wakeup.notify_one();
+    }
+}
+
+/// A handle to an in-flight request. If the handle is dropped before the reply arrives, the reply is
+/// discarded.
+pub(super) struct Outstanding<'a, M: Message> {
+    connection: &'a Connection<M>,
+    id: u32,
+    reply: oneshot::Receiver<M::Reply>,
+}
+
+impl<M: Message> Outstanding<'_, M> {
+    pub(super) async fn reply(mut self) -> Result<M::Reply, LinkError> {
+        (&mut self.reply).await.map_err(|_| LinkError::Broken(self.connection.address))
+    }
+}
+
+impl<M: Message> Drop for Outstanding<'_, M> {
+    fn drop(&mut self) {
+        // Remove the request from `outstanding`, unless a reply or a disconnect has already removed it.
+        if !self.reply.is_terminated() {
+            self.connection.queue.lock().outstanding.remove(&self.id);
+        }
+    }
+}
+
+impl<M: Message> Queue<M> {
+    /// Returns the next ID that no outstanding request uses.
+    fn free_id(&mut self) -> u32 {
+        loop {
+            self.last_id = self.last_id.wrapping_add(1);
+            if self.last_id != ONE_WAY_ID && !self.outstanding.contains_key(&self.last_id) {
+                return self.last_id;
+            }
+        }
+    }
+}

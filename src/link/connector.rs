@@ -1,0 +1,157 @@
+//! Manages a single connection to a peer: connects on first use and reconnects after a failure.
+//!
+//! Invariant: at most one connection attempt is in progress at a time. Failed attempts are retried with
+//! exponential backoff.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use arc_swap::ArcSwapOption;
+use futures_util::FutureExt;
+use shoal_runtime::spawn;
+use shoal_telemetry::Metrics;
+use shoal_types::{NodeId, splitmix};
+use tokio::task::unconstrained;
+use tokio::time::{Duration, Instant, timeout};
+
+use super::config::{BULK_BYTES, CONNECT_TIMEOUT, LinkConfig};
+use super::connection::Connection;
+use super::error::LinkError;
+use super::identity::Target;
+use super::liveness::Liveness;
+use super::message::{Lane, Message};
+use super::upgrade::{Upgraded, upgrade};
+
+/// Minimum and maximum backoff after a failed connection attempt. Jitter shortens each delay by up to half.
+const BACKOFF: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
+
+/// The state of one of the two lanes to a peer. Holds the open connection, or the backoff state if connecting
+/// failed.
+pub(super) struct Connector<M: Message> {
+    current: ArcSwapOption<Connection<M>>,
+    backoff: tokio::sync::Mutex<Option<Backoff>>,
+}
+
+struct Backoff {
+    until: Instant,
+    delay: Duration,
+    error: LinkError,
+}
+
+impl<M: Message> Default for Connector<M> {
+    fn default() -> Connector<M> {
+        Connector { current: ArcSwapOption::default(), backoff: tokio::sync::Mutex::default() }
+    }
+}
+
+impl<M: Message> Connector<M> {
+    pub(super) fn open(&self) -> Option<Arc<Connection<M>>> {
+        self.current.load_full().filter(|connection| !connection.is_closed())
+    }
+
+    /// Retires the current connection if it is outdated. In-flight requests finish on the old connection, and
+    /// the next request opens a new one.
+    pub(super) fn retire_if(&self, is_outdated: impl Fn(&Connection<M>) -> bool) {
+        if let Some(connection) = self.open().filter(|connection| is_outdated(connection)) {
+            // Use compare-and-swap, because another task may have just installed a new connection. Clearing
+            // `current` unconditionally would leak that connection.
+            self.current.compare_and_swap(&connection, None);
+            spawn(connection.retire());
+        }
+    }
+
+    /// Resets the backoff, so that the next request connects immediately.
+    pub(super) fn reset_backoff(&self) {
+        // If the lock is held, a connection attempt is already in progress, so there is nothing to reset.
+        if let Ok(mut backoff) = self.backoff.try_lock() {
+            *backoff = None;
+        }
+    }
+
+    pub(super) fn close(&self) {
+        if let Some(connection) = self.current.swap(None) {
+            connection.close();
+        }
+    }
+
+    /// Starts a new connection and makes it the current one.
+    pub(super) fn start(
+        &self,
+        address: SocketAddr,
+        lane: Lane,
+        upgraded: Upgraded,
+        liveness: &Arc<Liveness>,
+        config: &LinkConfig,
+        metrics: &Arc<Metrics>,
+    ) -> Arc<Connection<M>> {
+        let sent_bytes_max = if lane == Lane::Requests { BULK_BYTES } else { upgraded.peer_frame_bytes_max };
+        let connection =
+            Connection::start(address, upgraded, liveness.clone(), sent_bytes_max, config, metrics);
+        if let Some(previous) = self.current.swap(Some(connection.clone())) {
+            // It is safe to close the previous connection. Either it is already closed, or its peer is no
+            // longer at this address.
+            previous.close();
+        }
+        connection
+    }
+
+    /// Returns the open connection, or opens a new one. During backoff, returns the error of the last
+    /// attempt.
+    pub(super) async fn connect(
+        self: Arc<Self>,
+        address: SocketAddr,
+        node_id: Option<NodeId>,
+        lane: Lane,
+        liveness: Arc<Liveness>,
+        config: Arc<LinkConfig>,
+        metrics: Arc<Metrics>,
+    ) -> Result<Arc<Connection<M>>, LinkError> {
+        let target = Target { address, node_id: node_id.as_ref() };
+        let mut backoff = self.backoff.lock().await;
+        if let Some(connection) = self.open().filter(|connection| connection.is_connected_to(target)) {
+            return Ok(connection);
+        }
+        if let Some(failed) = backoff.as_ref().filter(|failed| Instant::now() < failed.until) {
+            return Err(failed.error.clone());
+        }
+        let change = config.security_change();
+        let upgraded = match timeout(CONNECT_TIMEOUT, upgrade(target, lane.into(), &config)).await {
+            Ok(upgraded) => upgraded,
+            Err(_) => Err(LinkError::unreachable(
+                address,
+                format!("connection timed out after {} s", CONNECT_TIMEOUT.as_secs()),
+            )),
+        };
+        match upgraded {
+            Ok(upgraded) => {
+                metrics.link_connects.inc();
+                liveness.record_contact();
+                let connection = self.start(address, lane, upgraded, &liveness, &config, &metrics);
+                // If the secrets or certificates changed during the handshake, retire the new connection
+                // here. The pool missed it, because it was not yet open at the time of the change.
+                if unconstrained(change).now_or_never().is_some() {
+                    self.retire_if(|open| std::ptr::eq(open, &*connection));
+                }
+                *backoff = None;
+                Ok(connection)
+            }
+            Err(error) => {
+                let delay = backoff.as_ref().map_or(BACKOFF[0], |failed| (failed.delay * 2).min(BACKOFF[1]));
+                let jitter =
+                    splitmix::mix(config.seed ^ u64::from(address.port()) ^ delay.as_millis() as u64);
+                let until = Instant::now() + delay.mul_f64(0.5 + (jitter % 512) as f64 / 1024.0);
+                *backoff = Some(Backoff { until, delay, error: error.clone() });
+                Err(error)
+            }
+        }
+    }
+}
+
+/// Closes the connection on drop. If a connection attempt completes after the pool has removed the peer, the
+/// pool does not track the connection. It would otherwise stay open even if its certificate or secret were
+/// revoked.
+impl<M: Message> Drop for Connector<M> {
+    fn drop(&mut self) {
+        self.close();
+    }
+}

@@ -1,0 +1,51 @@
+//! Node-to-node links, which carry framed, multiplexed requests and replies. Each link has two TCP
+//! connections, called lanes.
+//!
+//! A connection starts as an HTTP upgrade on the peer's HTTP port, then carries frames in both directions.
+//! Links are generic over the request type: they use only the [`Message`] trait, and pass received requests
+//! to a [`Service`]. They do not depend on cluster membership or on the contents of a request.
+//!
+//! Invariant: a request passes through at most one relay. A node that receives a relayed request must serve
+//! or reject it.
+
+#![forbid(unsafe_code)]
+
+mod batch;
+mod buffers;
+mod config;
+mod connection;
+mod connector;
+mod error;
+mod frame;
+#[cfg(feature = "testing")]
+pub mod fuzz;
+mod handshake;
+mod identity;
+mod liveness;
+mod message;
+mod peer;
+mod pool;
+mod protocols;
+mod relay;
+mod reversed;
+mod server;
+#[cfg(test)]
+mod tests;
+mod transit;
+mod upgrade;
+
+pub use self::batch::{Batch, BatchLimits, FrameBudget, ItemSize, into_batches};
+pub use self::config::{
+    BATCH_BYTES_MAX, BULK_BYTES, CLUSTER_HEADER, FRAME_BYTES_MIN, FRAME_HEADER, LOSS_TIMEOUT, LinkConfig,
+    PATH, PROTOCOL, PROTOCOL_FAMILY, RING_HEADER, RING_MEMBER, SILENCE_TIMEOUT,
+};
+pub use self::error::LinkError;
+
+#[cfg(feature = "testing")]
+pub use self::frame::round_trip;
+pub use self::handshake::{Ciphers, InitiatorAuthError, LinkRejection, Responder, respond, until_revoked};
+pub use self::identity::{Nonces, PeerIdentity, Target};
+pub use self::message::{ConnectionKind, Lane, LinkReply, Message};
+pub use self::pool::Pool;
+pub use self::protocols::{NoCommonProtocol, Protocols};
+pub use self::server::{Service, ServiceReply, serve};

@@ -1,0 +1,136 @@
+//! Tracks when data was last received from a peer, on any connection, and whether the peer responds in time.
+//!
+//! This state does not affect membership. Gossip decides membership; it reacts more slowly and also consults
+//! other members.
+//!
+//! Invariant: a peer is no longer marked as silent once this node receives any data directly from it.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::config::SILENT_BACKOFF;
+
+/// Liveness state shared by all connections to one peer.
+#[derive(Debug)]
+pub(super) struct Liveness {
+    epoch: Instant,
+    /// The time of the last direct contact. Like the fields below, it is in milliseconds since `epoch`.
+    direct_contact_ms: AtomicU64,
+    relayed_contact_ms: AtomicU64,
+    silent_until_ms: AtomicU64,
+    /// The last time that a response from the peer was late or missing.
+    last_late_ms: AtomicU64,
+    /// When the current streak of late responses started. A gap longer than [`LATE_STREAK_GAP`] ends a
+    /// streak.
+    streak_start_ms: AtomicU64,
+}
+
+/// A streak of late responses ends after this long without another late response.
+const LATE_STREAK_GAP: Duration = Duration::from_millis(2500);
+
+impl Default for Liveness {
+    fn default() -> Liveness {
+        Liveness {
+            epoch: Instant::now(),
+            direct_contact_ms: AtomicU64::new(0),
+            relayed_contact_ms: AtomicU64::new(0),
+            silent_until_ms: AtomicU64::new(0),
+            last_late_ms: AtomicU64::new(0),
+            streak_start_ms: AtomicU64::new(0),
+        }
+    }
+}
+
+impl Liveness {
+    /// Records that data was received directly from the peer.
+    pub(super) fn record_contact(&self) {
+        self.direct_contact_ms.store(self.since_epoch(Instant::now()), Ordering::Relaxed);
+        self.silent_until_ms.store(0, Ordering::Relaxed);
+    }
+
+    /// Records that data was received through a relay.
+    pub(super) fn record_relayed_contact(&self) {
+        self.relayed_contact_ms.store(self.since_epoch(Instant::now()), Ordering::Relaxed);
+    }
+
+    /// Returns when data was last received, directly or through a relay.
+    pub(super) fn last_contact(&self) -> Instant {
+        let relayed_ms = self.relayed_contact_ms.load(Ordering::Relaxed);
+        self.last_direct_contact().max(self.epoch + Duration::from_millis(relayed_ms))
+    }
+
+    pub(super) fn last_direct_contact(&self) -> Instant {
+        self.epoch + Duration::from_millis(self.direct_contact_ms.load(Ordering::Relaxed))
+    }
+
+    /// Marks the peer as silent because a request got no response. Further requests to the peer fail fast for
+    /// up to `SILENT_BACKOFF`.
+    pub(super) fn mark_silent(&self, now: Instant) {
+        self.record_late_response(now);
+        self.silent_until_ms.store(self.since_epoch(now + SILENT_BACKOFF), Ordering::Relaxed);
+    }
+
+    pub(super) fn is_silent(&self) -> bool {
+        let until = self.silent_until_ms.load(Ordering::Relaxed);
+        until > 0 && self.since_epoch(Instant::now()) < until
+    }
+
+    /// Records that a response from the peer arrived late.
+    pub(super) fn record_late_response(&self, now: Instant) {
+        if self.has_recovered(now) {
+            self.streak_start_ms.store(self.since_epoch(now), Ordering::Relaxed);
+        }
+        self.last_late_ms.store(self.since_epoch(now), Ordering::Relaxed);
+    }
+
+    /// Shortens the current streak of late responses so that it started at most `max` ago.
+    pub(super) fn cap_late_streak(&self, max: Duration) {
+        let since_ms = self.since_epoch(Instant::now()).saturating_sub(max.as_millis() as u64);
+        self.streak_start_ms.fetch_max(since_ms, Ordering::Relaxed);
+    }
+
+    /// Returns the duration of the current streak of late responses, or `None` if the peer has recovered.
+    pub(super) fn late_streak(&self) -> Option<Duration> {
+        let since_ms = self.streak_start_ms.load(Ordering::Relaxed);
+        let streak_ms = self.last_late_ms.load(Ordering::Relaxed).saturating_sub(since_ms);
+        (!self.has_recovered(Instant::now())).then(|| Duration::from_millis(streak_ms))
+    }
+
+    fn has_recovered(&self, now: Instant) -> bool {
+        let last_late_ms = self.last_late_ms.load(Ordering::Relaxed);
+        last_late_ms == 0 || self.since_epoch(now) > last_late_ms + LATE_STREAK_GAP.as_millis() as u64
+    }
+
+    fn since_epoch(&self, at: Instant) -> u64 {
+        at.duration_since(self.epoch).as_millis() as u64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn late_responses_every_second_form_one_streak() {
+        let (peer, second) = (Liveness::default(), Duration::from_secs(1));
+        advance(second).await;
+        assert_eq!(peer.late_streak(), None);
+        for _ in 0..4 {
+            peer.record_late_response(Instant::now());
+            advance(second).await;
+        }
+        assert_eq!(peer.late_streak(), Some(3 * second));
+        advance(LATE_STREAK_GAP).await;
+        assert_eq!(peer.late_streak(), None);
+        peer.record_late_response(Instant::now());
+        assert_eq!(
+            peer.late_streak(),
+            Some(Duration::ZERO),
+            "a single late response is a streak of zero duration"
+        );
+    }
+}

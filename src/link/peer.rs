@@ -1,0 +1,91 @@
+//! Per-peer state: the two lanes, and the timeouts for calls to the peer.
+
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+
+use shoal_runtime::stalled_for;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+use super::config::{SILENCE_TIMEOUT, STALL_THRESHOLD};
+use super::connector::Connector;
+use super::error::LinkError;
+use super::liveness::Liveness;
+use super::message::{Lane, Message};
+
+/// The pool's state for one peer.
+pub(super) struct Peer<M: Message> {
+    pub(super) address: SocketAddr,
+    pub(super) liveness: Arc<Liveness>,
+    /// Held while this node serves the peer's requests over reversed connections.
+    pub(super) serving_reversed: tokio::sync::Mutex<()>,
+    /// Indexed by [`Lane`].
+    pub(super) lanes: [Arc<Connector<M>>; 2],
+    /// Wakes the calls that are waiting for a new connection and makes them fail.
+    pub(super) abandoned: Notify,
+}
+
+impl<M: Message> Peer<M> {
+    pub(super) fn new(address: SocketAddr) -> Peer<M> {
+        Peer {
+            address,
+            liveness: Arc::default(),
+            serving_reversed: tokio::sync::Mutex::default(),
+            lanes: Default::default(),
+            abandoned: Notify::new(),
+        }
+    }
+
+    /// Waits for `response` until the deadline. Unless `waits_for_deadline` is set, fails as soon as the peer
+    /// goes silent.
+    ///
+    /// While it waits, this method probes the peer to distinguish a silent peer from one that is still
+    /// working on the request.
+    pub(super) async fn wait_for<F: Future>(
+        &self,
+        response: F,
+        waits_for_deadline: bool,
+        deadline: Instant,
+    ) -> Result<F::Output, LinkError> {
+        let mut response = pin!(response);
+        let mut alive_at = Instant::now();
+        let mut now = alive_at;
+        loop {
+            let until = if waits_for_deadline { deadline } else { deadline.min(now + SILENCE_TIMEOUT / 2) };
+            if let Ok(output) = timeout_at(until, &mut response).await {
+                return Ok(output);
+            }
+            now = Instant::now();
+            alive_at = if stalled_for(until, now, STALL_THRESHOLD).is_some() {
+                now
+            } else {
+                alive_at.max(self.liveness.last_direct_contact())
+            };
+            let is_silent = now.duration_since(alive_at) >= SILENCE_TIMEOUT;
+            if is_silent {
+                self.liveness.mark_silent(now);
+            }
+            if now >= deadline {
+                return Err(LinkError::DeadlineExceeded(self.address));
+            }
+            if is_silent {
+                return Err(LinkError::Silent(self.address));
+            }
+            if let Some(connection) = self.lanes[Lane::Requests as usize].open() {
+                connection.probe();
+            }
+        }
+    }
+
+    /// Fails all calls that are waiting for a connection or a reply. Open connections and connection attempts
+    /// are not affected.
+    pub(super) fn abandon(&self) {
+        self.abandoned.notify_waiters();
+        self.lanes.iter().filter_map(|lane| lane.open()).for_each(|connection| connection.abandon());
+    }
+
+    pub(super) fn close(&self) {
+        self.lanes.iter().for_each(|connector| connector.close());
+    }
+}

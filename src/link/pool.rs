@@ -1,0 +1,328 @@
+//! The client side of links: a pool with two connections per peer, which are opened on first use and reopened
+//! after a failure.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use arc_swap::ArcSwap;
+use parking_lot::RwLock;
+use shoal_runtime::spawn;
+use shoal_telemetry::Metrics;
+use shoal_types::NodeId;
+use tokio::sync::watch;
+use tokio::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+use super::config::LinkConfig;
+use super::connection::Connection;
+use super::error::LinkError;
+use super::identity::Target;
+use super::message::{Lane, LinkReply, Message};
+use super::peer::Peer;
+use super::relay::Relays;
+
+/// The timeout multiplier increases by 1 for every `LATE_PER_STEP` members that respond late. With fewer late
+/// members than this, the timeouts are unchanged.
+const LATE_PER_STEP: usize = 8;
+/// The maximum timeout multiplier. At this value, a silence timeout of 0.5 s becomes 4 s.
+const TIMEOUT_MULTIPLIER_MAX: usize = 8;
+
+/// A node's links to all of its peers.
+pub struct Pool<M: Message> {
+    pub(super) config: Arc<LinkConfig>,
+    pub(super) metrics: Arc<Metrics>,
+    pub(super) peers: RwLock<BTreeMap<SocketAddr, Arc<Peer<M>>>>,
+    pub(super) relays: ArcSwap<Relays>,
+    /// The factor by which silence timeouts are extended; see [`Pool::set_late_members`].
+    timeout_multiplier: AtomicU32,
+    /// Canceled when the node shuts down.
+    pub(super) stopped: CancellationToken,
+}
+
+impl<M: Message> Pool<M> {
+    /// Creates an empty pool.
+    #[must_use]
+    pub fn new(config: LinkConfig, metrics: Arc<Metrics>) -> Pool<M> {
+        let (peers, relays, stopped) = Default::default();
+        Pool {
+            config: Arc::new(config),
+            metrics,
+            peers,
+            relays,
+            timeout_multiplier: AtomicU32::new(1),
+            stopped,
+        }
+    }
+
+    /// Sends a request to `target` and waits for the reply until `deadline`. The target is either a specific
+    /// member or just an address.
+    ///
+    /// If the peer stops responding, the call fails without waiting for `deadline`. A request can opt out of
+    /// this with [`Message::waits_for_deadline`]. If a relay is set for the member, the request is sent
+    /// through the relay.
+    ///
+    /// # Errors
+    /// See [`LinkError`]. Each variant documents whether the request may have been executed.
+    pub fn call<'a>(
+        &self,
+        target: impl Into<Target<'a>>,
+        request: &M,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<M::Reply, LinkError>> + Send {
+        let target = target.into();
+        let relay = self.relays.load().get(&target.address).filter(|_| target.node_id.is_some()).cloned();
+        self.call_via(relay, target, request, deadline)
+    }
+
+    /// Like [`Pool::call`], but never uses a relay.
+    ///
+    /// # Errors
+    /// See [`LinkError`].
+    pub fn call_directly<'a>(
+        &self,
+        target: impl Into<Target<'a>>,
+        request: &M,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<M::Reply, LinkError>> + Send {
+        self.call_via(None, target.into(), request, deadline)
+    }
+
+    async fn call_via(
+        &self,
+        relay: Option<(NodeId, SocketAddr)>,
+        target: Target<'_>,
+        request: &M,
+        deadline: Instant,
+    ) -> Result<M::Reply, LinkError> {
+        if let Some(relay) = relay {
+            // Box the future, because `call_via_relay` calls this function recursively. Relaying is rare, so
+            // the allocation does not matter.
+            return Box::pin(self.call_via_relay(&relay, target, request, deadline)).await;
+        }
+        let peer = self.peer(target.address);
+        if request.lane() == Lane::Requests {
+            match self.call_on_lane(&peer, target, Lane::Requests, request, deadline).await {
+                Ok(reply) if M::link_reply(&reply) == Some(LinkReply::RetryOnBulk) => {}
+                Err(LinkError::TooLarge) => {}
+                result => return result,
+            }
+        }
+        self.call_on_lane(&peer, target, Lane::Bulk, request, deadline).await
+    }
+
+    /// Sends a one-way request over an existing connection.
+    ///
+    /// # Errors
+    /// Fails without sending anything if no connection is open or the send queue is full.
+    pub fn send_one_way<'a>(&self, target: impl Into<Target<'a>>, request: &M) -> Result<(), LinkError> {
+        let target = target.into();
+        let open = self.peer(target.address).lanes[Lane::Requests as usize].open();
+        let connection = open.filter(|connection| connection.is_connected_to(target));
+        let connection = connection.ok_or(LinkError::Broken(target.address))?;
+        connection.send_one_way(request)
+    }
+
+    /// Resets the silence timer of the peer at `address`, as if the peer had just sent data. Call this when
+    /// past silence should be ignored, for example when the peer joins the cluster.
+    pub fn record_contact(&self, address: SocketAddr) {
+        self.peer(address).liveness.record_contact();
+    }
+
+    /// Records that the peer at `address` responded to a request sent with [`Pool::send_one_way`]. Such a
+    /// response arrives as a separate request.
+    ///
+    /// The response counts as direct contact, except in two cases where it may have passed through a relay:
+    ///
+    /// - This node reaches the peer through a relay.
+    /// - `may_be_relayed` is set, and the peer's recent responses were late or missing.
+    pub fn record_response(&self, address: SocketAddr, may_be_relayed: bool) {
+        let is_doubtful = may_be_relayed && self.late_streak(address).is_some();
+        if is_doubtful || self.has_relay(address) {
+            self.record_relayed_contact(address);
+        } else {
+            self.record_contact(address);
+        }
+    }
+
+    /// Closes the connections to all peers for which `wanted` returns `false`. `wanted` receives the peer's
+    /// address and whether a call to the peer is in flight.
+    pub fn retain(&self, wanted: impl Fn(&SocketAddr, bool) -> bool) {
+        self.peers.write().retain(|address, peer| {
+            // Each in-flight call holds a clone of the `Arc`, so a count above 1 means that the peer is in
+            // use.
+            let keep = wanted(address, Arc::strong_count(peer) > 1);
+            if !keep {
+                peer.close();
+            }
+            keep
+        });
+    }
+
+    /// Watches the keyring and the certificates. When they change, retires outdated connections so that links
+    /// reconnect with the keyring's first secret and the current certificates.
+    ///
+    /// Runs for the lifetime of the node. Dropping the future also stops the pool from serving reversed
+    /// connections.
+    pub async fn watch_credentials(&self) {
+        let _stopped = self.stopped.clone().drop_guard();
+        tokio::join!(self.watch_keyring(), self.watch_tls());
+    }
+
+    async fn watch_keyring(&self) {
+        let Some(keyring) = self.config.keyring.clone() else { return std::future::pending().await };
+        let uses_first_secret =
+            |connection: &Connection<M>| connection.key() == Some(keyring.borrow().first().id);
+        self.retire_on_change(keyring.clone(), |connection| !uses_first_secret(connection)).await;
+    }
+
+    /// Replaces connections whenever the certificates change, even if only this node's certificate was
+    /// renewed. A connection that kept using the old certificate would break when the old CA is removed.
+    async fn watch_tls(&self) {
+        let Some(tls) = &self.config.tls else { return std::future::pending().await };
+        self.retire_on_change(tls.reloads(), |connection| !connection.is_current(tls)).await;
+    }
+
+    /// Retires outdated connections whenever `changes` is updated. Connections that are still in their
+    /// handshake are checked separately, in `Connector::connect`.
+    async fn retire_on_change<T>(
+        &self,
+        mut changes: watch::Receiver<T>,
+        is_outdated: impl Fn(&Connection<M>) -> bool,
+    ) {
+        // `changed` fails only when the node is shutting down.
+        while changes.changed().await.is_ok() {
+            self.retire(&is_outdated);
+        }
+    }
+
+    fn retire(&self, is_outdated: impl Fn(&Connection<M>) -> bool) {
+        let peers: Vec<_> = self.peers.read().values().cloned().collect();
+        for connector in peers.iter().flat_map(|peer| &peer.lanes) {
+            connector.retire_if(&is_outdated);
+        }
+    }
+
+    /// Resets the reconnect backoff for the node at `address`. Call this when the node is known to be up.
+    pub fn reset_backoff(&self, address: SocketAddr) {
+        let Some(peer) = self.peers.read().get(&address).cloned() else { return };
+        peer.lanes.iter().for_each(|connector| connector.reset_backoff());
+    }
+
+    /// Records that the node at `address` responded through a relay.
+    pub(super) fn record_relayed_contact(&self, address: SocketAddr) {
+        self.peer(address).liveness.record_relayed_contact();
+    }
+
+    /// Updates the timeout multiplier, given the number of members that respond late.
+    ///
+    /// If many members respond late, the cluster is overloaded. Timing them out would add more load by
+    /// triggering relays, probes and ring changes. The multiplier extends the timeouts by scaling down the
+    /// elapsed time in [`Pool::has_contact_within`], [`Pool::silent_for`] and [`Pool::is_linked`].
+    ///
+    /// This is Lifeguard's local health multiplier (Dadgar, Phillips and Currey 2018).
+    pub fn set_late_members(&self, members: usize) {
+        self.timeout_multiplier
+            .store((1 + members / LATE_PER_STEP).min(TIMEOUT_MULTIPLIER_MAX) as u32, Ordering::Relaxed);
+    }
+
+    /// Divides `silence` by the timeout multiplier. This is equivalent to multiplying the caller's timeout.
+    pub fn scale_silence(&self, silence: Duration) -> Duration {
+        silence / self.timeout_multiplier.load(Ordering::Relaxed)
+    }
+
+    /// Returns `true` if the node at `address` has sent data recently, directly or through a relay. The time
+    /// limit is `within` times the timeout multiplier. An unknown node is added to the pool and counts as
+    /// just contacted.
+    pub fn has_contact_within(&self, address: SocketAddr, within: Duration) -> bool {
+        self.scale_silence(self.time_since_contact(address)) < within
+    }
+
+    /// Returns the time since data was last received from the node at `address`, directly or through a relay.
+    /// The timeout multiplier is not applied.
+    pub fn time_since_contact(&self, address: SocketAddr) -> Duration {
+        self.peer(address).liveness.last_contact().elapsed()
+    }
+
+    /// Returns the time since the last direct contact with the node at `address`, divided by the timeout
+    /// multiplier. If there has been no contact, the time is measured from the first request to that node.
+    pub fn silent_for(&self, address: SocketAddr) -> Duration {
+        self.scale_silence(self.peer(address).liveness.last_direct_contact().elapsed())
+    }
+
+    /// Records that a response from the node at `address` arrived late.
+    pub fn record_late_response(&self, address: SocketAddr) {
+        self.peer(address).liveness.record_late_response(Instant::now());
+    }
+
+    /// Caps the [`Pool::late_streak`] of the node at `address` so that it is no longer than `max`.
+    pub fn cap_late_streak(&self, address: SocketAddr, max: Duration) {
+        self.peer(address).liveness.cap_late_streak(max);
+    }
+
+    /// Returns how long the node at `address` has been responding late or not at all. Returns `None` if the
+    /// node has had no late or missing responses recently. An occasional timely response does not end the
+    /// streak.
+    pub fn late_streak(&self, address: SocketAddr) -> Option<Duration> {
+        self.peer(address).liveness.late_streak()
+    }
+
+    /// Returns whether a connection to the node at `address` is open, and data was received directly from the
+    /// node within the given time.
+    pub fn is_linked(&self, address: SocketAddr, within: Duration) -> bool {
+        let Some(peer) = self.peers.read().get(&address).cloned() else { return false };
+        peer.lanes[Lane::Requests as usize].open().is_some()
+            && self.scale_silence(peer.liveness.last_direct_contact().elapsed()) < within
+    }
+
+    pub(super) fn peer(&self, address: SocketAddr) -> Arc<Peer<M>> {
+        if let Some(peer) = self.peers.read().get(&address) {
+            return peer.clone();
+        }
+        self.peers.write().entry(address).or_insert_with(|| Arc::new(Peer::new(address))).clone()
+    }
+
+    async fn call_on_lane(
+        &self,
+        peer: &Peer<M>,
+        target: Target<'_>,
+        lane: Lane,
+        request: &M,
+        deadline: Instant,
+    ) -> Result<M::Reply, LinkError> {
+        let waits_for_deadline = request.waits_for_deadline();
+        if !waits_for_deadline && peer.liveness.is_silent() {
+            return Err(LinkError::unreachable(peer.address, "peer recently stopped responding"));
+        }
+        let connection = match peer.lanes[lane as usize].open() {
+            Some(connection) if connection.is_connected_to(target) => connection,
+            _ => {
+                // Connect in a separate task, so that the attempt continues for other callers if this call
+                // times out.
+                let connecting = spawn(self.connect(peer, target, lane));
+                let connected = tokio::select! {
+                    biased;
+                    connected = peer.wait_for(connecting, waits_for_deadline, deadline) => connected?,
+                    () = peer.abandoned.notified() => {
+                        return Err(LinkError::unreachable(peer.address, "connection attempt abandoned because requests to this peer now use a relay"));
+                    }
+                };
+                connected.map_err(|_| LinkError::Broken(peer.address))??
+            }
+        };
+        let outstanding = connection.send(request, deadline)?;
+        peer.wait_for(outstanding.reply(), waits_for_deadline, deadline).await?
+    }
+
+    fn connect(
+        &self,
+        peer: &Peer<M>,
+        target: Target<'_>,
+        lane: Lane,
+    ) -> impl Future<Output = Result<Arc<Connection<M>>, LinkError>> + Send + use<M> {
+        let (connector, liveness) = (peer.lanes[lane as usize].clone(), peer.liveness.clone());
+        let (node_id, config, metrics) = (target.node_id.cloned(), self.config.clone(), self.metrics.clone());
+        connector.connect(target.address, node_id, lane, liveness, config, metrics)
+    }
+}

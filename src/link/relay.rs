@@ -1,0 +1,101 @@
+//! Sends requests through a relay if this node cannot reach the target directly.
+//!
+//! [`Pool::set_relays`] assigns relays to peers. A relay does not change the request's deadline or its sender
+//! information.
+//!
+//! Invariant: a relayed request is never relayed again. A relay failure is never reported as
+//! [`LinkError::Refused`], because that error would make callers conclude that the target process has exited.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use shoal_types::NodeId;
+use tokio::time::Instant;
+
+use super::error::LinkError;
+use super::frame;
+use super::identity::Target;
+use super::message::{LinkReply, Message};
+use super::pool::Pool;
+
+/// Maps a target's address to the node ID and address of its relay.
+pub(super) type Relays = BTreeMap<SocketAddr, (NodeId, SocketAddr)>;
+
+impl<M: Message> Pool<M> {
+    /// Replaces the relay table. Requests to the addresses in `relays` go through the assigned relay, and all
+    /// other requests are sent directly.
+    ///
+    /// When a member is first assigned a relay, in-flight direct requests to that member fail immediately.
+    /// Callers can then retry through the relay instead of waiting for a timeout.
+    pub fn set_relays(&self, relays: BTreeMap<SocketAddr, (NodeId, SocketAddr)>) {
+        let previous = self.relays.load_full();
+        if *previous != relays {
+            let added: Vec<SocketAddr> =
+                relays.keys().filter(|address| !previous.contains_key(address)).copied().collect();
+            self.relays.store(Arc::new(relays));
+            let peers = self.peers.read();
+            added.iter().filter_map(|address| peers.get(address)).for_each(|peer| peer.abandon());
+        }
+    }
+
+    /// Returns whether requests to `address` go through a relay.
+    pub fn has_relay(&self, address: SocketAddr) -> bool {
+        self.relays.load().contains_key(&address)
+    }
+
+    pub(super) async fn call_via_relay(
+        &self,
+        (relay, relay_address): &(NodeId, SocketAddr),
+        target: Target<'_>,
+        request: &M,
+        deadline: Instant,
+    ) -> Result<M::Reply, LinkError> {
+        let encoded = frame::encode_head(request, self.config.clock.now().ms());
+        let (Some(to), Some((head, values))) = (target.node_id, encoded) else {
+            return Err(LinkError::TooLarge);
+        };
+        let values = if let [value] = &values[..] { value.clone() } else { values.concat().into() };
+        self.metrics.link_relayed.inc();
+        match self.call_directly((relay, *relay_address), &request.relay(to, head, values), deadline).await {
+            Ok(reply) => match M::link_reply(&reply) {
+                Some(LinkReply::NotRelayed { is_ambiguous: true }) => Err(LinkError::Silent(target.address)),
+                Some(LinkReply::NotRelayed { is_ambiguous: false }) => Err(LinkError::unreachable(
+                    target.address,
+                    format!("also unreachable from relay {relay}"),
+                )),
+                _ => {
+                    self.record_relayed_contact(target.address);
+                    Ok(reply)
+                }
+            },
+            Err(
+                error @ (LinkError::Refused(_)
+                | LinkError::Rejected { .. }
+                | LinkError::Foreign { .. }
+                | LinkError::SelfConnection(_)),
+            ) => Err(LinkError::unreachable(target.address, error.to_string())),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Forwards an encoded request to a member, on behalf of a node that cannot call that member directly.
+    pub async fn relay(
+        &self,
+        target: (&NodeId, SocketAddr),
+        head: &[u8],
+        values: Bytes,
+        deadline: Instant,
+    ) -> M::Reply {
+        let request = match frame::decode_head::<M>(head, Some(values), self.config.clock.now().ms()) {
+            Ok(request) if request.is_relayable() => request,
+            _ => return LinkReply::NotRelayable.into(),
+        };
+        match self.call_directly(target, &request, deadline).await {
+            Ok(reply) => reply,
+            Err(LinkError::Overloaded(_)) => LinkReply::Overloaded.into(),
+            Err(error) => LinkReply::NotRelayed { is_ambiguous: error.is_ambiguous() }.into(),
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Reversed connections, which work around firewalls that allow connections in only one direction.
+//!
+//! After a normal handshake, the client and server roles are swapped: the node that opened the connection
+//! serves the requests. Invariant: a node sends requests over a reversed connection only while it has no
+//! working outgoing connection to the peer.
+
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use shoal_security::Stream;
+use tokio::time::{Duration, Instant, sleep, timeout};
+
+use super::config::{CONNECT_TIMEOUT, SILENCE_TIMEOUT};
+use super::error::LinkError;
+use super::handshake::{Ciphers, Responder};
+use super::identity::Target;
+use super::message::{ConnectionKind, Lane, Message};
+use super::pool::Pool;
+use super::server::{Service, serve};
+use super::upgrade::{Upgraded, upgrade};
+
+/// An outgoing connection that has received nothing for this long is considered dead.
+const SILENT_AFTER: Duration = SILENCE_TIMEOUT.saturating_mul(3);
+/// The delay before each attempt to open the bulk lane.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The delay before reopening a reversed bulk lane that closed quickly. The peer closes such a lane if it
+/// does not need it.
+const UNNEEDED_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+impl<M: Message> Pool<M> {
+    /// Opens reversed connections to the target and serves the target's requests until the connections close.
+    /// Does nothing if this node is already serving that peer.
+    pub async fn serve_reversed<S: Service<Request = M>>(&self, target: Target<'_>, service: Arc<S>) {
+        let peer = self.peer(target.address);
+        let Ok(_guard) = peer.serving_reversed.try_lock() else { return };
+        let bulk = async {
+            let mut delay = RETRY_DELAY;
+            loop {
+                sleep(delay).await;
+                let started = Instant::now();
+                // Ignore errors. If the bulk lane cannot be opened, the peer's requests for large values
+                // fail, and the peer reports those failures.
+                let _ = self.serve_reversed_lane(Lane::Bulk, target, service.clone()).await;
+                // If the lane closed quickly, the peer probably closed it because it already has a bulk lane.
+                // In that case, wait longer before retrying.
+                delay =
+                    if started.elapsed() < UNNEEDED_RETRY_DELAY { UNNEEDED_RETRY_DELAY } else { RETRY_DELAY };
+            }
+        };
+        tokio::select! {
+            biased;
+            // Stop when the request lane closes or cannot be opened.
+            _ = self.serve_reversed_lane(Lane::Requests, target, service.clone()) => {}
+            () = bulk => {}
+            () = self.stopped.cancelled() => {}
+        }
+    }
+
+    async fn serve_reversed_lane<S: Service<Request = M>>(
+        &self,
+        lane: Lane,
+        target: Target<'_>,
+        service: Arc<S>,
+    ) -> Result<(), LinkError> {
+        let change = self.config.security_change();
+        let upgrading = upgrade(target, ConnectionKind { lane, is_reversed: true }, &self.config);
+        let timed_out = |_| LinkError::DeadlineExceeded(target.address);
+        let Upgraded { stream, buffered, ciphers, peer_frame_bytes_max, .. } =
+            timeout(CONNECT_TIMEOUT, upgrading).await.map_err(timed_out)??;
+        tokio::select! {
+            biased;
+            // The secrets or certificates changed. Close the connection, so that its replacement uses the new
+            // ones.
+            () = change => {}
+            // Ignore errors from `serve`. The peer sees its requests fail and reports the failures.
+            _ = serve(stream, &buffered, (lane, peer_frame_bytes_max), service, ciphers, &self.config, &self.metrics) => {}
+        }
+        Ok(())
+    }
+
+    /// Sends this node's requests to the peer over a connection that the peer opened. Returns when that
+    /// connection closes. If this node already has a working connection to the peer, this method closes the
+    /// new connection immediately.
+    pub async fn use_reversed(
+        &self,
+        stream: Stream,
+        buffered: BytesMut,
+        (lane, peer_frame_bytes_max): (Lane, usize),
+        responder: &Responder,
+        ciphers: Ciphers,
+    ) {
+        let Responder { key, initiator: Some(initiator), protocol, .. } = responder else { return };
+        let Some(peer) = self.peers.read().get(&initiator.address).cloned() else { return };
+        match lane {
+            Lane::Requests if self.is_linked(initiator.address, SILENT_AFTER) => return,
+            // This node's outgoing request lane is dead. Close the outgoing bulk lane too. Otherwise, this
+            // node would reject the reversed bulk lane that the peer opens next.
+            Lane::Requests => peer.close(),
+            Lane::Bulk if peer.lanes[lane as usize].open().is_some() => return,
+            Lane::Bulk => {}
+        }
+        let authenticated = key.map(|key| (key, initiator.clone()));
+        let upgraded = Upgraded {
+            stream,
+            buffered,
+            session: None,
+            authenticated,
+            ciphers,
+            peer_frame_bytes_max,
+            protocol: *protocol,
+        };
+        let connector = &peer.lanes[lane as usize];
+        let connection =
+            connector.start(initiator.address, lane, upgraded, &peer.liveness, &self.config, &self.metrics);
+        // Probe the peer now, so that it is marked as directly reachable again as soon as it replies.
+        connection.probe();
+        connection.until_closed().await;
+    }
+}

@@ -1,0 +1,98 @@
+//! The message types used in link tests. Each request type exercises a different code path in the link.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{Lane, LinkReply, Message, NodeId};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum TestRequest {
+    /// An idempotent request that fails fast if the peer is silent.
+    Get(String),
+    /// A non-idempotent request.
+    Write,
+    /// A request that uses the bulk lane and does not fail fast if the peer is silent.
+    Replicate(#[serde(with = "shoal_types::wire::value")] Bytes),
+    /// A request that does not fail fast if the peer is silent.
+    Ping,
+    /// A one-way request, which gets no reply.
+    Notification,
+    /// Wraps a request for a relay.
+    Relay {
+        to: NodeId,
+        head: Vec<u8>,
+        #[serde(with = "shoal_types::wire::value")]
+        values: Bytes,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum TestReply {
+    Done(#[serde(with = "shoal_types::wire::value")] Bytes),
+    Count(usize),
+    RetryOnBulk,
+    Refused(String),
+    NotRelayed { is_ambiguous: bool },
+}
+
+impl TestReply {
+    pub(super) fn value(self) -> Bytes {
+        if let TestReply::Done(value) = self { value } else { panic!("{self:?}") }
+    }
+}
+
+pub(super) fn get(text: &str) -> TestRequest {
+    TestRequest::Get(text.into())
+}
+
+impl Message for TestRequest {
+    type Reply = TestReply;
+
+    fn lane(&self) -> Lane {
+        if matches!(self, TestRequest::Replicate(_)) { Lane::Bulk } else { Lane::Requests }
+    }
+
+    fn waits_for_deadline(&self) -> bool {
+        matches!(self, TestRequest::Ping | TestRequest::Replicate(_))
+    }
+
+    fn is_idempotent(&self) -> bool {
+        *self != TestRequest::Write
+    }
+
+    fn is_relayable(&self) -> bool {
+        !matches!(self, TestRequest::Relay { .. })
+    }
+
+    fn span(&self) -> Option<&'static str> {
+        None
+    }
+
+    fn probe() -> TestRequest {
+        TestRequest::Ping
+    }
+
+    fn relay(&self, to: &NodeId, head: Vec<u8>, values: Bytes) -> TestRequest {
+        TestRequest::Relay { to: to.clone(), head, values }
+    }
+
+    fn link_reply(reply: &TestReply) -> Option<LinkReply> {
+        match reply {
+            TestReply::RetryOnBulk => Some(LinkReply::RetryOnBulk),
+            TestReply::NotRelayed { is_ambiguous } => {
+                Some(LinkReply::NotRelayed { is_ambiguous: *is_ambiguous })
+            }
+            _ => None,
+        }
+    }
+}
+
+impl From<LinkReply> for TestReply {
+    fn from(reply: LinkReply) -> TestReply {
+        match reply {
+            LinkReply::RetryOnBulk => TestReply::RetryOnBulk,
+            LinkReply::NotRelayed { is_ambiguous } => TestReply::NotRelayed { is_ambiguous },
+            refused => TestReply::Refused(format!("{refused:?}")),
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Opens an outgoing link: connects over TCP (with TLS if configured), sends the HTTP upgrade request, and
+//! performs the handshake.
+//!
+//! Redirects are not followed. Any response other than `101 Switching Protocols` is treated as a rejection,
+//! and the returned error includes the peer's reason.
+
+use std::io;
+use std::net::SocketAddr;
+
+use bytes::BytesMut;
+use shoal_runtime::{TcpStream, set_dead_peer_timeout};
+use shoal_security::{KeyId, Session, Stream};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::config::{
+    CLUSTER_HEADER, FRAME_HEADER, LOSS_TIMEOUT, LinkConfig, PATH, PROTOCOL, RING_HEADER, RING_MEMBER,
+};
+use super::error::LinkError;
+use super::handshake::{Ciphers, Initiator, PlainInitiator};
+use super::identity::{PeerIdentity, Target};
+use super::message::ConnectionKind;
+use super::protocols::Protocols;
+
+/// Maximum size of the response to an upgrade request.
+const RESPONSE_BYTES_MAX: usize = 8 << 10;
+
+/// An upgraded connection.
+pub(super) struct Upgraded {
+    pub(super) stream: Stream,
+    /// Bytes that were read past the end of the upgrade response.
+    pub(super) buffered: BytesMut,
+    /// The underlying TLS session, if any.
+    pub(super) session: Option<Session>,
+    /// The key ID of the cluster secret used in the handshake, and the peer's identity. `None` if the cluster
+    /// has no secret.
+    pub(super) authenticated: Option<(KeyId, PeerIdentity)>,
+    pub(super) ciphers: Ciphers,
+    /// The largest frame that the peer accepts.
+    pub(super) peer_frame_bytes_max: usize,
+    /// The negotiated protocol version; see [`Protocols`].
+    pub(super) protocol: u16,
+}
+
+/// Connects to a peer and upgrades the connection to a link.
+pub(super) async fn upgrade(
+    target: Target<'_>,
+    kind: ConnectionKind,
+    config: &LinkConfig,
+) -> Result<Upgraded, LinkError> {
+    let address = target.address;
+    let io_error = |error: io::Error| LinkError::unreachable(address, error.to_string());
+    let (mut stream, session) = connect(address, config).await?;
+    let initiator = Initiator::new(config, target).ok_or_else(|| PlainInitiator::new(config));
+    let request = format!(
+        "GET {PATH} HTTP/1.1\r\nhost: {address}\r\nconnection: upgrade\r\nupgrade: {PROTOCOL}\r\n\
+         {CLUSTER_HEADER}: {}\r\n{RING_HEADER}: {}\r\n{FRAME_HEADER}: {}\r\n{}: {}\r\n{}: {}\r\n{}\r\n",
+        config.cluster,
+        config.ring,
+        config.frame_bytes_max(),
+        Protocols::HEADER,
+        config.protocols,
+        ConnectionKind::HEADER,
+        kind.as_str(),
+        initiator.as_ref().map_or_else(|plain| plain.headers(config), |initiator| initiator.headers(config)),
+    );
+    stream.write_all(request.as_bytes()).await.map_err(io_error)?;
+    stream.flush().await.map_err(io_error)?;
+    let (head, buffered) = read_head(&mut stream, address).await?;
+    if !head.starts_with("HTTP/1.1 101 ") {
+        if initiator.as_ref().map_or_else(PlainInitiator::looped_back, Initiator::looped_back) {
+            return Err(LinkError::SelfConnection(address));
+        }
+        let status = head.lines().next().unwrap_or_default();
+        let reason = read_reason(&mut stream, buffered, &head).await;
+        let reason = format!("link rejected: {}", reason.as_deref().unwrap_or(status));
+        if let Some(state) = header(&head, RING_HEADER) {
+            return Err(LinkError::Incompatible { address, reason, is_member: state == RING_MEMBER });
+        }
+        // If the response echoes this cluster's name, the peer is a node of the same cluster. Otherwise, it
+        // belongs to another cluster or is not a shoal node.
+        return Err(match header(&head, CLUSTER_HEADER) {
+            Some(name) if name == config.cluster => LinkError::rejected(address, reason),
+            _ => LinkError::Foreign { address, reason },
+        });
+    }
+    let protocol = config.protocols.negotiate(header(&head, Protocols::HEADER));
+    let protocol = protocol.map_err(|error| LinkError::rejected(address, error.to_string()))?;
+    let channel = session.as_ref().map(Session::channel_binding);
+    let authenticated =
+        initiator.ok().map(|initiator| initiator.verify(config, kind, channel, |name| header(&head, name)));
+    let authenticated =
+        authenticated.transpose().map_err(|error| LinkError::rejected(address, error.to_string()))?;
+    if let Some(authenticated) = &authenticated {
+        stream.write_all(&authenticated.signature).await.map_err(io_error)?;
+        stream.flush().await.map_err(io_error)?;
+    }
+    let peer_frame_bytes_max = config.peer_frame_bytes_max(header(&head, FRAME_HEADER));
+    let (authenticated, ciphers) = authenticated
+        .map(|authenticated| ((authenticated.key, authenticated.peer), authenticated.ciphers))
+        .unzip();
+    Ok(Upgraded {
+        stream,
+        buffered,
+        session,
+        authenticated,
+        ciphers: ciphers.flatten(),
+        peer_frame_bytes_max,
+        protocol,
+    })
+}
+
+/// Connects to `address`, with TLS if it is configured.
+async fn connect(address: SocketAddr, config: &LinkConfig) -> Result<(Stream, Option<Session>), LinkError> {
+    let io_error = |error: io::Error| LinkError::unreachable(address, error.to_string());
+    let stream = TcpStream::connect(address).await.map_err(|error| match error.kind() {
+        io::ErrorKind::ConnectionRefused => LinkError::Refused(address),
+        _ => io_error(error),
+    })?;
+    stream.set_nodelay(true).map_err(io_error)?;
+    set_dead_peer_timeout(&stream, LOSS_TIMEOUT).map_err(io_error)?;
+    let Some(tls) = &config.tls else { return Ok((Stream::Plain(stream), None)) };
+    let (stream, session) = tls
+        .connect(stream, address)
+        .await
+        .map_err(|error| LinkError::rejected(address, format!("TLS error: {error}")))?;
+    Ok((stream, Some(session)))
+}
+
+/// Reads the status line and headers of the HTTP response. Also returns any bytes that were read past the
+/// headers.
+async fn read_head(stream: &mut Stream, address: SocketAddr) -> Result<(String, BytesMut), LinkError> {
+    let mut response = BytesMut::with_capacity(1 << 10);
+    loop {
+        if let Some(end) = response.windows(4).position(|window| window == b"\r\n\r\n") {
+            let head = response.split_to(end + 4);
+            return Ok((String::from_utf8_lossy(&head).into_owned(), response));
+        }
+        if response.len() > RESPONSE_BYTES_MAX {
+            return Err(LinkError::Foreign { address, reason: "response is not valid HTTP".into() });
+        }
+        let read = stream.read_buf(&mut response).await;
+        if read.map_err(|error| LinkError::unreachable(address, error.to_string()))? == 0 {
+            return Err(LinkError::unreachable(address, "connection closed during the upgrade"));
+        }
+    }
+}
+
+/// Reads the body of an error response and returns its `message` field. Returns `None` if the body is not a
+/// JSON error from the HTTP API.
+async fn read_reason(stream: &mut Stream, mut body: BytesMut, head: &str) -> Option<String> {
+    let bytes: usize = header(head, "content-length")?.parse().ok()?;
+    while body.len() < bytes.min(RESPONSE_BYTES_MAX) {
+        if stream.read_buf(&mut body).await.ok()? == 0 {
+            return None;
+        }
+    }
+    let error: serde_json::Value = serde_json::from_slice(&body).ok()?;
+    Some(error.get("message")?.as_str()?.to_string())
+}
+
+pub(super) fn header<'a>(head: &'a str, name: &str) -> Option<&'a str> {
+    let fields = head.lines().skip(1).filter_map(|line| line.split_once(':'));
+    fields.filter(|(field, _)| field.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim()).next()
+}

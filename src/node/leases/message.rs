@@ -1,0 +1,66 @@
+//! Message types for requesting and granting leases.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::node::members::message::{Admission, Endpoints, Readiness};
+use crate::node::members::reachability::Unreachable;
+use crate::ring::Fingerprint;
+use crate::types::{Flush, NodeId, SlotSet, UnixMs};
+
+/// The state of the sending node, included in every lease frame.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SenderState {
+    /// The sender's node ID.
+    pub node_id: NodeId,
+    /// The sender's boot ID.
+    pub boot_id: u64,
+    /// The timestamp of the latest version that the sender has seen.
+    pub clock: u64,
+    /// The sender's wall clock, in Unix milliseconds.
+    pub wall: UnixMs,
+    /// Whether the sender has been admitted to the cluster.
+    pub admission: Admission,
+    /// Whether the sender is serving clients.
+    pub readiness: Readiness,
+    /// The members that the sender cannot reach directly. A member stays in the list for a while after it
+    /// becomes reachable again.
+    pub unreachable: Vec<Unreachable>,
+    /// The sender's Redis endpoints, if any.
+    pub endpoints: Option<Arc<Endpoints>>,
+    /// The slots in which the sender has no memory for more entries, because it may not evict any.
+    pub full: SlotSet,
+}
+
+/// A request for a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseRequest {
+    /// The requester's ring.
+    pub ring: Fingerprint,
+    /// The requester's uptime in microseconds. Strictly increases from one request to the next.
+    pub requested_us: u64,
+    /// A digest of the requester's flush list.
+    pub flushes: u64,
+}
+
+/// The response to a lease request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseResponse {
+    /// The requester's boot ID.
+    pub boot_id: u64,
+    /// Echoes [`LeaseRequest::requested_us`].
+    pub requested_us: u64,
+    /// How long the request was queued at the responder, in microseconds.
+    pub queued_us: u64,
+    /// The ring that the response applies to.
+    pub ring: Fingerprint,
+    /// The sync report: the slots in which the requester may be missing writes. `None` if the lease was not
+    /// granted; a later request may succeed.
+    pub out_of_sync: Option<SlotSet>,
+    /// The out-of-sync slots in which the responder has applied writes without the requester.
+    pub missed: SlotSet,
+    /// The responder's flush list. Empty if the digests show that the requester already has the same list.
+    /// The requester must apply these flushes before it uses the lease.
+    pub flushes: Vec<Flush>,
+}

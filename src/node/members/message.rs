@@ -1,0 +1,83 @@
+//! The membership state that nodes report to each other.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+/// A node's progress in joining the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Admission {
+    /// The node is contacting its seeds.
+    Joining,
+    /// The node found no member among its seeds and is ready to start a new cluster.
+    Bootstrapping,
+    /// The node is a member and serves clients.
+    Admitted,
+}
+
+/// A node's readiness, as reported to load balancers and clients. A node never returns to an earlier state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Readiness {
+    /// The node has not been admitted to a cluster yet, or its ring has never met the quorum.
+    #[default]
+    Joining,
+    /// The node serves clients.
+    Serving,
+    /// The node is shutting down. It still serves requests, but clients should move to other nodes.
+    Stopping,
+}
+
+/// The host and port that a node advertises for each of its Redis listeners. Members exchange them so that
+/// any node can list the endpoints of the whole cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Endpoints {
+    /// The endpoint for standalone Redis clients.
+    pub plain: (String, u16),
+    /// The endpoint for Sentinel clients.
+    pub sentinel: Option<(String, u16)>,
+    /// The endpoint for Redis Cluster clients.
+    pub cluster: Option<(String, u16)>,
+}
+
+/// The result of a join attempt at one address.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JoinResult {
+    /// The seed accepted the join. Holds the seed's advertised address, which may differ from the address
+    /// that was contacted.
+    Accepted(SocketAddr),
+    /// A node responded, but this node cannot join through it.
+    Rejected(String),
+    /// A node responded over TCP, but UDP between the two nodes is blocked.
+    UdpBlocked(String),
+    /// The seed rejected the connection, or the seed has not joined a cluster yet and cannot reach this node.
+    ///
+    /// Either node could be misconfigured, so this node may still start a new cluster, but only if it has
+    /// peers.
+    Isolated(String),
+    /// Nothing responds at the address, or the responder is not a node of this cluster.
+    Absent(String),
+    /// The address is one of this node's own addresses.
+    Itself,
+    /// The other node has different ring settings, so the two nodes can never be in the same cluster.
+    Incompatible {
+        /// Describes the settings of both nodes.
+        reason: String,
+        /// Whether the other node is already a cluster member, rather than still joining.
+        is_member: bool,
+    },
+}
+
+impl JoinResult {
+    /// Returns the reason why the join attempt failed, or `None` if it did not fail.
+    pub(super) fn reason(&self) -> Option<&str> {
+        match self {
+            JoinResult::Rejected(reason)
+            | JoinResult::UdpBlocked(reason)
+            | JoinResult::Isolated(reason)
+            | JoinResult::Incompatible { reason, .. }
+            | JoinResult::Absent(reason) => Some(reason),
+            JoinResult::Accepted(_) | JoinResult::Itself => None,
+        }
+    }
+}

@@ -1,0 +1,488 @@
+//! Decides which members are reachable over TCP, which ones need a relay, and which ones are excluded from
+//! the ring.
+//!
+//! Gossip uses UDP, so it can work where TCP does not. If two nodes cannot connect to each other, they use a
+//! third member as a relay (see [`crate::link`]).
+//!
+//! Every lease message carries the sender's *reachability report*, which lists the members that the sender
+//! cannot reach directly. Once a member has been silent for [`REPORT_AFTER`], it is *reported as
+//! unreachable*, and the failed link counts toward exclusion from the ring. To dampen flapping, the member
+//! must then stay reachable for a hold-down time before it is removed from the report. The hold-down time
+//! doubles with each repeated failure.
+//!
+//! A member is excluded from the ring if its links to more than half of the other members have failed. It
+//! then hands off its records like a leaving node. If the failed links partition the cluster, each side
+//! excludes the other.
+//!
+//! This is a state machine without I/O or a clock; [`super::probe`] drives it.
+//!
+//! Invariants:
+//! - Nodes that can reach each other, directly or through relays, exclude the same members.
+//! - A single node cannot cause the exclusion of a member that the other nodes still reach.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::gossip::{Member, Members, Status};
+use crate::node::leases::placement::{Placement, SILENT_AFTER};
+use crate::types::{NodeId, UptimeMs, splitmix};
+
+/// How long a member may go without responding directly before requests to it are sent through a relay.
+const RELAY_AFTER: Duration = SILENT_AFTER;
+/// How long a member must be silent before this node reports it as unreachable.
+///
+/// The value is chosen so that a failed member is excluded from the ring before a conditional write times out
+/// (2 s). With a heartbeat every 200 ms, exclusion takes up to 1.4 s:
+/// - The member's last response can arrive up to 200 ms after the failure.
+/// - This node reports the member 1 s later, on the first heartbeat after `REPORT_AFTER` has elapsed.
+/// - The ring changes on the next heartbeat, another 200 ms later.
+pub(super) const REPORT_AFTER: Duration = Duration::from_millis(900);
+/// How long a member must keep responding late before this node reports it as unreachable.
+pub(super) const SLOW_AFTER: Duration = Duration::from_millis(2500);
+/// The grace period after this process resumes from a stall. During this period, silent members are not
+/// treated as unreachable, because an overloaded machine is likely to stall again soon.
+const STALL_GRACE: Duration = Duration::from_secs(1);
+/// The initial hold-down time: how long a member must stay reachable before this node stops reporting it as
+/// unreachable.
+const HOLD_DOWN_MIN: Duration = Duration::from_secs(5);
+/// The maximum hold-down time. The hold-down time doubles each time the same member is reported as
+/// unreachable again.
+const HOLD_DOWN_MAX: Duration = Duration::from_secs(300);
+/// How long a member must stay reachable before its hold-down time is reset to the initial value.
+const HOLD_DOWN_RESET_AFTER: Duration = Duration::from_secs(3600);
+/// How long another member's reachability report stays valid.
+const REPORT_TTL: Duration = Duration::from_secs(1);
+/// The minimum interval between two probes of one member.
+pub(super) const PROBE_PERIOD: Duration = Duration::from_millis(500);
+
+/// This node's view of the TCP paths between all members.
+#[derive(Debug)]
+pub(crate) struct Reachability {
+    me: NodeId,
+    /// This node's own reachability report, as of the last tick.
+    unreachable: Vec<Unreachable>,
+    paths: BTreeMap<NodeId, Path>,
+    reports: BTreeMap<NodeId, PeerReport>,
+}
+
+/// An entry in a reachability report. It identifies a member that the sender cannot reach directly, or was
+/// recently unable to reach.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unreachable {
+    /// The member's [`NodeId::hash64`]. Sending a hash instead of the ID keeps the report small, even when an
+    /// overloaded cluster has many unreachable members.
+    pub member: u64,
+    /// Whether this entry counts toward excluding a node from the ring. The sender sets this once the member
+    /// has been unreachable for long enough.
+    pub is_reported: bool,
+}
+
+/// The liveness statistics that the link layer keeps for each peer address.
+pub(crate) trait LinkStats {
+    /// Returns the time since this node last received anything directly from the peer, adjusted for overload
+    /// by [`LinkStats::scale`].
+    fn silence(&self, address: SocketAddr) -> Duration;
+    /// Returns `true` if the peer has sent anything recently, directly or through a relay. `within` is the
+    /// time limit.
+    fn is_alive(&self, address: SocketAddr, within: Duration) -> bool;
+    /// How long the peer has been responding late, or `None` if it responds on time.
+    fn lateness(&self, address: SocketAddr) -> Option<Duration>;
+    /// Scales down the measured `silence` while the cluster is overloaded, which effectively extends the
+    /// timeout for members.
+    fn scale(&self, silence: Duration) -> Duration;
+    /// Restarts [`LinkStats::silence`] from zero.
+    fn reset_silence(&self, address: SocketAddr);
+    /// Shortens the peer's streak of late responses, so that [`LinkStats::lateness`] is at most `age`.
+    fn truncate_lateness(&self, address: SocketAddr, age: Duration);
+}
+
+/// The input to one tick of the state machine: a snapshot of the node's state at a heartbeat.
+pub(crate) struct Tick<'a> {
+    pub(crate) now: UptimeMs,
+    /// When this process last resumed from a stall; zero if it has never stalled.
+    pub(crate) resumed_at: UptimeMs,
+    /// The number of members contacted in the current heartbeat.
+    pub(crate) contacted: usize,
+    pub(crate) is_leaving: bool,
+    pub(crate) members: &'a Members,
+    pub(crate) placement: &'a Placement,
+}
+
+/// The output of one tick of the state machine. The caller must apply it.
+#[derive(Debug, Default)]
+pub(crate) struct Output {
+    pub(crate) actions: Vec<(NodeId, SocketAddr, Action)>,
+    /// The relay to use for each address that cannot be reached directly.
+    pub(crate) relays: Vec<(SocketAddr, (NodeId, SocketAddr))>,
+    /// The members to exclude from the ring. This node can be one of them.
+    pub(crate) excluded: BTreeSet<NodeId>,
+    /// The number of members that are listed in this node's reachability report or are suspected by gossip.
+    pub(crate) unreachable_members: usize,
+}
+
+/// An action that the caller of `tick` must perform for one member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    /// Log that this node now reports the member as unreachable. `is_slow` is `true` if the member responds
+    /// late, and `false` if it is silent.
+    Reported { is_slow: bool },
+    /// Log that the member is no longer reported as unreachable.
+    Withdrawn,
+    /// Ping the member directly. If `is_continuous` is set, keep pinging for a whole [`PROBE_PERIOD`] to
+    /// detect short stalls.
+    Probe { is_continuous: bool },
+}
+
+impl Reachability {
+    pub(crate) fn new(me: NodeId) -> Reachability {
+        Reachability { me, unreachable: Vec::new(), paths: BTreeMap::new(), reports: BTreeMap::new() }
+    }
+
+    /// The reachability report that this node sends to other members.
+    pub(crate) fn report(&self) -> &[Unreachable] {
+        &self.unreachable
+    }
+
+    /// Stores another member's reachability report.
+    pub(crate) fn receive(&mut self, member: &NodeId, unreachable: &[Unreachable], now: UptimeMs) {
+        self.reports.insert(member.clone(), PeerReport { unreachable: unreachable.to_vec(), at: now });
+    }
+
+    /// Returns `true` if this node has recently received a reachability report from the member. This does not
+    /// imply that this node can reach the member.
+    pub(crate) fn is_sending(&self, member: &NodeId, now: UptimeMs) -> bool {
+        self.report_age(member, now) <= RELAY_AFTER
+    }
+
+    /// Whether the member's last reachability report is still valid.
+    pub(crate) fn has_valid_report(&self, member: &NodeId, now: UptimeMs) -> bool {
+        self.reports.get(member).is_some_and(|report| report.is_valid(now))
+    }
+
+    /// Returns the members that this node must contact on every heartbeat while a link is down.
+    ///
+    /// Normally these are the members at both ends of each failed link. If this node itself reports a member
+    /// as unreachable, returns all members, because they all need that report to decide which members to
+    /// exclude.
+    pub(crate) fn disputed(&self, now: UptimeMs) -> BTreeSet<NodeId> {
+        let is_reporting = self.unreachable.iter().any(|entry| entry.is_reported);
+        let entries = self.valid_reports(now).flat_map(|(_, entries)| entries);
+        let named: BTreeSet<u64> = entries.map(|entry| entry.member).collect();
+        let disputed = self.reports.iter().filter(|(member, report)| {
+            is_reporting || !report.unreachable.is_empty() || named.contains(&member.hash64())
+        });
+        disputed.map(|(member, _)| member.clone()).collect()
+    }
+
+    /// Returns the nodes that report `member` as unreachable. The result may include this node.
+    pub(crate) fn reporters_of(&self, member: &NodeId, now: UptimeMs) -> BTreeSet<NodeId> {
+        let reporters = self.all_reports(now).filter(|(_, entries)| is_reported(entries, member));
+        reporters.map(|(reporter, _)| reporter.clone()).collect()
+    }
+
+    /// Updates the reachability of every member. Must be called on each heartbeat.
+    pub(crate) fn tick(&mut self, tick: &Tick<'_>, links: &impl LinkStats) -> Output {
+        self.forget_non_members(tick);
+        let conditions = Conditions::new(tick, links);
+        let mut output = Output::default();
+        let (mut reachable, mut cut_off) = (Vec::new(), Vec::new());
+        self.unreachable.clear();
+        for (member, address) in tick.placement.others() {
+            let known = tick.members.get(member).filter(|known| known.address == address);
+            if known.is_none() && tick.placement.is_removed(member) {
+                continue;
+            }
+            let cannot_connect_here = self.cannot_connect_here(member, &conditions, links);
+            let path = self.paths.entry(member.clone()).or_default();
+            let change = path.measure(known, address, &conditions, links);
+            let probe = path.probe(links.lateness(address).is_some(), cannot_connect_here, &conditions);
+            let actions = change.into_iter().chain(probe);
+            output.actions.extend(actions.map(|action| (member.clone(), address, action)));
+            match path.reachable_since {
+                Some(_) => reachable.push((member, address)),
+                None => cut_off.push((member, address)),
+            }
+            if path.reachable_since.is_none() || path.is_reported {
+                self.unreachable.push(Unreachable { member: member.hash64(), is_reported: path.is_reported });
+            }
+        }
+        let relay = |(member, address)| Some((address, self.relay(member, &reachable, tick.now)?));
+        output.relays = cut_off.into_iter().filter_map(relay).collect();
+        output.excluded = self.excluded(tick, links);
+        let suspects = tick.members.peers().filter(|member| member.status == Status::Suspect);
+        let unlisted = suspects.filter(|member| !is_listed(&self.unreachable, &member.node_id));
+        output.unreachable_members = self.unreachable.len() + unlisted.count();
+        output
+    }
+
+    /// Removes the state of former members, so that the maps do not grow without bound.
+    fn forget_non_members(&mut self, tick: &Tick<'_>) {
+        let is_placed = |member: &NodeId| tick.placement.addresses.contains_key(member);
+        self.paths.retain(|member, _| is_placed(member));
+        self.reports.retain(|member, report| {
+            is_placed(member) || tick.members.get(member).is_some() || report.is_valid(tick.now)
+        });
+    }
+
+    /// Returns `true` if the member appears unable to connect to this node. Either of two signs is enough:
+    /// the member has stopped sending requests, or it reports this node as unreachable.
+    fn cannot_connect_here(&self, member: &NodeId, conditions: &Conditions, links: &impl LinkStats) -> bool {
+        let is_quiet = links.scale(self.report_age(member, conditions.now)) > RELAY_AFTER;
+        conditions.running_for >= RELAY_AFTER && is_quiet
+            || self.reports.get(member).is_some_and(|report| is_reported(&report.unreachable, &self.me))
+    }
+
+    /// Picks a relay from the `reachable` members. The relay must have a working link to the destination,
+    /// `to`. Rendezvous hashing keeps the choice stable.
+    fn relay(
+        &self,
+        to: &NodeId,
+        reachable: &[(&NodeId, SocketAddr)],
+        now: UptimeMs,
+    ) -> Option<(NodeId, SocketAddr)> {
+        let can_relay = |member: &NodeId| {
+            let report = self.reports.get(member).filter(|report| report.is_valid(now));
+            member != to && report.is_some_and(|report| !is_listed(&report.unreachable, to))
+        };
+        let candidates = reachable.iter().filter(|(member, _)| can_relay(member));
+        let best =
+            candidates.max_by_key(|(member, _)| splitmix::mix(to.hash64() ^ member.hash64().rotate_left(1)));
+        best.map(|&(member, address)| (member.clone(), address))
+    }
+
+    /// The members to exclude from the ring, according to all valid reachability reports.
+    fn excluded(&self, tick: &Tick<'_>, links: &impl LinkStats) -> BTreeSet<NodeId> {
+        let me = self.me.hash64();
+        let failed =
+            failed_links(self.all_reports(tick.now).map(|(member, entries)| (member.hash64(), entries)));
+        if failed.is_empty() {
+            return BTreeSet::new();
+        }
+        // If this node is leaving, do not count it as a member, because the other members no longer count it
+        // either.
+        let live = tick.members.live().map(|member| (member.node_id.hash64(), &member.node_id));
+        let live: BTreeMap<u64, &NodeId> =
+            live.filter(|(member, _)| *member != me || !tick.is_leaving).collect();
+        let members = live.keys().copied().collect();
+        let mut excluded = isolated_minority(&members, &failed);
+        let is_silent = |member: &u64| {
+            let address = live.get(member).and_then(|member| tick.placement.addresses.get(member));
+            *member != me && address.is_none_or(|address| !links.is_alive(*address, REPORT_AFTER))
+        };
+        // Assume a network partition if there is no isolated minority, or if this node is in that minority
+        // and the whole majority is silent. In a partition, exclude a member only if it is silent and no
+        // chain of working links leads to it.
+        if excluded.is_empty() || excluded.contains(&me) && members.difference(&excluded).all(is_silent) {
+            excluded = disconnected_from(me, &members, &failed);
+            excluded.retain(is_silent);
+        }
+        excluded.iter().filter_map(|member| live.get(member).copied().cloned()).collect()
+    }
+
+    fn report_age(&self, member: &NodeId, now: UptimeMs) -> Duration {
+        self.reports.get(member).map_or(Duration::MAX, |report| report.age(now))
+    }
+
+    fn valid_reports(&self, now: UptimeMs) -> impl Iterator<Item = (&NodeId, &[Unreachable])> {
+        let valid = self.reports.iter().filter(move |(_, report)| report.is_valid(now));
+        valid.map(|(member, report)| (member, &report.unreachable[..]))
+    }
+
+    /// The unexpired reachability reports of the other members, plus this node's own.
+    fn all_reports(&self, now: UptimeMs) -> impl Iterator<Item = (&NodeId, &[Unreachable])> {
+        self.valid_reports(now).chain([(&self.me, self.report())])
+    }
+}
+
+/// The latest reachability report from another member.
+#[derive(Debug)]
+struct PeerReport {
+    unreachable: Vec<Unreachable>,
+    at: UptimeMs,
+}
+
+impl PeerReport {
+    fn is_valid(&self, now: UptimeMs) -> bool {
+        self.age(now) <= REPORT_TTL
+    }
+
+    fn age(&self, now: UptimeMs) -> Duration {
+        elapsed(self.at, now)
+    }
+}
+
+/// Context for interpreting the link measurements of one tick. It prevents a local stall or cluster-wide
+/// overload from causing a member to be reported as unreachable.
+struct Conditions {
+    now: UptimeMs,
+    /// How long this process has run since its last stall, minus `STALL_GRACE`. Each member's measured
+    /// silence is capped at this value, so that a local stall does not make the member look unreachable.
+    running_for: Duration,
+    /// `false` if many members are responding late, which indicates a problem with this node or the network.
+    /// While this is `false`, this node does not start reporting any member as unreachable.
+    is_reliable: bool,
+    /// Late responses older than this are ignored when deciding whether a member is slow.
+    lateness_window: Duration,
+}
+
+impl Conditions {
+    fn new(tick: &Tick<'_>, links: &impl LinkStats) -> Conditions {
+        let grace = if tick.resumed_at > UptimeMs(0) { STALL_GRACE } else { Duration::ZERO };
+        let is_late = |address| links.lateness(address).is_some() && links.silence(address) < RELAY_AFTER;
+        let late = tick.placement.others().filter(|(_, address)| is_late(*address)).count();
+        let is_reliable = late <= (tick.contacted / 10).max(1);
+        // Ignore late responses from before the last ring change, because the sync that follows a ring change
+        // slows down even healthy members.
+        //
+        // While many members are responding late, also ignore late responses older than `SLOW_AFTER`. A
+        // member is then reported as unreachable only if it is still late after the others have recovered.
+        let ring_age = elapsed(tick.placement.since, tick.now);
+        Conditions {
+            now: tick.now,
+            running_for: elapsed(tick.resumed_at, tick.now).saturating_sub(grace),
+            is_reliable,
+            lateness_window: if is_reliable { ring_age } else { ring_age.min(SLOW_AFTER) },
+        }
+    }
+}
+
+/// The state of this node's direct connection to one member.
+#[derive(Debug, Default)]
+struct Path {
+    boot_id: u64,
+    /// When the member last became reachable, or `None` while it is unreachable.
+    reachable_since: Option<UptimeMs>,
+    is_reported: bool,
+    /// How many times the member has been reported as unreachable. This determines the hold-down time.
+    reports: u32,
+    probed_at: UptimeMs,
+}
+
+impl Path {
+    /// Updates the state of the path to a member, using the statistics of the member's link. `known` is the
+    /// member's gossip state, or `None` if the member has left.
+    fn measure(
+        &mut self,
+        known: Option<&Member>,
+        address: SocketAddr,
+        conditions: &Conditions,
+        links: &impl LinkStats,
+    ) -> Option<Action> {
+        let boot_id = known.map_or(self.boot_id, |known| known.boot_id);
+        if self.boot_id != boot_id {
+            // The member has restarted, so reset the silence timer for the new process.
+            links.reset_silence(address);
+        }
+        if !self.is_reported {
+            links.truncate_lateness(address, conditions.lateness_window);
+        }
+        let is_slow = conditions.is_reliable && links.lateness(address) >= Some(SLOW_AFTER);
+        let silence = if is_slow { SLOW_AFTER } else { links.silence(address) }.min(conditions.running_for);
+        // Do not report suspects or members that have left, because gossip already handles them. Requests to
+        // those members can still use a relay.
+        let may_report = conditions.is_reliable && known.is_some_and(|known| known.status == Status::Healthy);
+        let has_changed = self.update(boot_id, silence, may_report, conditions.now);
+        has_changed.then_some(if self.is_reported { Action::Reported { is_slow } } else { Action::Withdrawn })
+    }
+
+    /// Updates the state of this path. `silence` is how long the member has been silent. Returns true if this
+    /// node starts or stops reporting the member as unreachable.
+    fn update(&mut self, boot_id: u64, silence: Duration, may_report: bool, now: UptimeMs) -> bool {
+        if self.boot_id != boot_id {
+            *self = Path { boot_id, ..Path::default() };
+        }
+        if silence < RELAY_AFTER {
+            let reachable_for = elapsed(*self.reachable_since.get_or_insert(now), now);
+            let withdraws = self.is_reported && reachable_for >= self.hold_down();
+            self.is_reported &= !withdraws;
+            if !self.is_reported && reachable_for >= HOLD_DOWN_RESET_AFTER {
+                self.reports = 0;
+            }
+            return withdraws;
+        }
+        self.reachable_since = None;
+        let reports = may_report && !self.is_reported && silence >= REPORT_AFTER;
+        if reports {
+            (self.is_reported, self.reports) = (true, self.reports + 1);
+        }
+        reports
+    }
+
+    /// Decides whether to probe the member. A probe is needed in two cases:
+    /// - The member is unreachable, responds late, or is still reported as unreachable. The probe checks
+    ///   whether it has recovered.
+    /// - The member responds, but cannot open connections to this node. The probe opens reversed connections
+    ///   for it.
+    fn probe(&mut self, is_late: bool, cannot_connect_here: bool, conditions: &Conditions) -> Option<Action> {
+        let now = conditions.now;
+        let is_continuous = conditions.is_reliable && (is_late || self.is_reported);
+        let needs_connection = self
+            .reachable_since
+            .is_none_or(|since| cannot_connect_here && elapsed(since, now) >= RELAY_AFTER);
+        if !(is_continuous || needs_connection) || elapsed(self.probed_at, now) < PROBE_PERIOD {
+            return None;
+        }
+        self.probed_at = now;
+        Some(Action::Probe { is_continuous })
+    }
+
+    fn hold_down(&self) -> Duration {
+        let doublings = self.reports.saturating_sub(1).min(10);
+        (HOLD_DOWN_MIN * 2_u32.pow(doublings)).min(HOLD_DOWN_MAX)
+    }
+}
+
+fn elapsed(since: UptimeMs, now: UptimeMs) -> Duration {
+    Duration::from_millis(now.since(since))
+}
+
+fn is_listed(report: &[Unreachable], member: &NodeId) -> bool {
+    report.iter().any(|entry| entry.member == member.hash64())
+}
+
+fn is_reported(report: &[Unreachable], member: &NodeId) -> bool {
+    report.iter().any(|entry| entry.is_reported && entry.member == member.hash64())
+}
+
+/// Returns the failed links. A link has failed if either end reports the other as unreachable. The list is
+/// sorted and contains each link in both directions.
+fn failed_links<'a>(reports: impl Iterator<Item = (u64, &'a [Unreachable])>) -> Vec<(u64, u64)> {
+    let reported = |(reporter, entries): (u64, &'a [Unreachable])| {
+        entries.iter().filter(|entry| entry.is_reported).map(move |entry| (reporter, entry.member))
+    };
+    let pairs = reports.flat_map(reported).filter(|(a, b)| a != b);
+    let mut failed: Vec<_> = pairs.flat_map(|(a, b)| [(a, b), (b, a)]).collect();
+    failed.sort_unstable();
+    failed.dedup();
+    failed
+}
+
+/// Returns the members that `me` cannot reach through any chain of working links.
+fn disconnected_from(me: u64, members: &BTreeSet<u64>, failed: &[(u64, u64)]) -> BTreeSet<u64> {
+    let (mut disconnected, mut frontier) = (members.clone(), vec![me]);
+    while let Some(from) = frontier.pop() {
+        let has_failed = |to: &u64| failed.binary_search(&(from, *to)).is_ok();
+        frontier.extend(disconnected.iter().filter(|to| !has_failed(to)));
+        disconnected.retain(has_failed);
+    }
+    disconnected
+}
+
+/// Returns the isolated members if they are a minority of the cluster, and an empty set otherwise. A member
+/// is isolated if it has at least two failed links and more than half of its links have failed.
+fn isolated_minority(members: &BTreeSet<u64>, failed: &[(u64, u64)]) -> BTreeSet<u64> {
+    let is_isolated = |links: &&[(u64, u64)]| {
+        let count = links.iter().filter(|(_, other)| members.contains(other)).count();
+        count >= 2 && 2 * count > members.len() - 1
+    };
+    let by_member = failed.chunk_by(|a, b| a.0 == b.0).filter(is_isolated);
+    let isolated: BTreeSet<u64> =
+        by_member.map(|links| links[0].0).filter(|member| members.contains(member)).collect();
+    if 2 * isolated.len() < members.len() { isolated } else { BTreeSet::new() }
+}
+
+#[cfg(test)]
+mod tests;

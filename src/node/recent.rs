@@ -1,0 +1,304 @@
+//! A fixed-size table of the arrival times of recent writes and the outcomes of conditional writes.
+//!
+//! A coordinator retries a write when it gets no response, so this node may receive the same write twice. The
+//! table lets it recognize the duplicate. Writes are indexed by version or by key hash.
+//!
+//! Invariant: a lookup never returns data for a different write. A lookup can miss even for a recent write,
+//! because newer writes may have evicted it; see [`Recent::may_have_forgotten`].
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::types::rmw::RmwResult;
+use crate::types::{Key, UptimeMs, Version, splitmix};
+
+/// The number of writes to track (1.5 MiB of memory). A write must still be tracked when the coordinator
+/// retries it, which happens within 150 ms. At 16,000 writes per second, each write is tracked for 500 ms.
+const CAPACITY: usize = 8192;
+/// The number of entries per cache set. With one entry per set, an entry would have a 2% chance of being
+/// evicted within the next 150 writes. With four, the chance is about one in a million.
+const WAYS: usize = 4;
+
+/// The memory budget for cached read-modify-write results. It is enough for `CAPACITY` results if none of
+/// them contains a value.
+const RESULTS_BYTES_MAX: usize = 2 << 20;
+/// The overhead of a cached result in bytes, including its share of a B-tree node.
+const RESULT_OVERHEAD_BYTES: usize = 256;
+
+/// The outcome of a conditional write on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Decision {
+    /// The write is in progress and its outcome is not known yet.
+    Open,
+    /// The write was applied locally, but at least one owner is missing it. The write will be committed once
+    /// all owners have it.
+    Incomplete,
+    /// The write is committed.
+    Granted,
+    /// The write was not applied and never will be.
+    Refused,
+    /// The write may have been applied locally, but this node cannot commit it. The client gets an ambiguous
+    /// result.
+    Indeterminate,
+}
+
+/// The version that a key had when a write's condition was evaluated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BaseVersion {
+    /// The write was unconditional.
+    Unconditional,
+    /// The condition was evaluated when the key had no version.
+    Absent,
+    /// The condition was evaluated against this version.
+    Version(Version),
+}
+
+impl BaseVersion {
+    /// Creates the base version for a condition that was evaluated against `version`. Pass `None` if the key
+    /// had no version.
+    pub fn evaluated_against(version: Option<Version>) -> BaseVersion {
+        version.map_or(BaseVersion::Absent, BaseVersion::Version)
+    }
+
+    /// Returns the version that the condition was evaluated against, if any.
+    pub fn version(self) -> Option<Version> {
+        if let BaseVersion::Version(version) = self { Some(version) } else { None }
+    }
+}
+
+/// The error returned when a write is not among the recent writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Unknown;
+
+/// A cache of recent writes.
+#[derive(Debug, Default)]
+pub(crate) struct Recent {
+    arrived: VersionCache<Arrival>,
+    decided: VersionCache<Decision>,
+    /// For each key, the newest write that the key's primary may not have seen. Indexed by [`cache_key`].
+    unseen: VersionCache<Version>,
+    /// The results of recent read-modify-writes, and their total size in bytes.
+    results: Mutex<(BTreeMap<Version, RmwResult>, usize)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Arrival {
+    at: UptimeMs,
+    base_version: BaseVersion,
+}
+
+impl Recent {
+    /// Starts an attempt at a conditional write and returns the previous decision, if any. Marks the write as
+    /// `Open` if the previous decision is `None` or `Incomplete`.
+    pub(crate) fn begin(&self, write: Version) -> Option<Decision> {
+        let is_final = |earlier: &Decision| *earlier != Decision::Incomplete;
+        self.decided.change(write, |earlier| earlier.filter(is_final).unwrap_or(Decision::Open))
+    }
+
+    /// Returns `Some` if the decision for `write` may have been evicted. The returned version is an upper
+    /// bound on `write` and on all versions evicted from the same cache set.
+    pub(crate) fn may_have_forgotten(&self, write: Version) -> Option<Version> {
+        let forgotten = self.decided.set(write).lock().1;
+        (write.time() <= forgotten).then_some(Version::new(forgotten, u32::MAX))
+    }
+
+    /// Caches the result of a read-modify-write in case the coordinator retries. Results with large values
+    /// are not cached, because they would evict too many others.
+    pub(crate) fn record_result(&self, rmw: Version, result: &RmwResult) {
+        let bytes_of = |result: &RmwResult| {
+            RESULT_OVERHEAD_BYTES + result.entry.as_ref().map_or(0, |entry| entry.value.len())
+        };
+        if bytes_of(result) > RESULTS_BYTES_MAX / 4 {
+            return;
+        }
+        let (results, bytes) = &mut *self.results.lock();
+        *bytes += bytes_of(result);
+        *bytes -= results.insert(rmw, result.clone()).as_ref().map_or(0, bytes_of);
+        while *bytes > RESULTS_BYTES_MAX
+            && let Some((_, oldest)) = results.pop_first()
+        {
+            *bytes -= bytes_of(&oldest);
+        }
+    }
+
+    /// Returns the result stored by [`Recent::record_result`], if it is still cached.
+    pub(crate) fn result(&self, rmw: Version) -> Option<RmwResult> {
+        self.results.lock().0.get(&rmw).cloned()
+    }
+
+    /// Records the outcome of a conditional write.
+    pub(crate) fn record_decision(&self, write: Version, decision: Decision) {
+        self.decided.change(write, |_| decision);
+    }
+
+    /// Records that a new write was stored at `now`.
+    pub(crate) fn record_write(&self, write: Version, base_version: BaseVersion, now: UptimeMs) {
+        self.arrived.change(write, |earlier| earlier.unwrap_or(Arrival { at: now, base_version }));
+    }
+
+    /// Records a write that the key's primary may not have seen, such as one applied here during a failover.
+    pub(crate) fn record_unseen(&self, key: &Key, write: Version) {
+        self.unseen.change(cache_key(key), |earlier| earlier.map_or(write, |earlier| earlier.max(write)));
+    }
+
+    /// Returns the version of the newest write to `key` that the primary may not have seen; see
+    /// [`Recent::record_unseen`]. The store may already hold a newer version.
+    pub(crate) fn unseen(&self, key: &Key) -> Option<Version> {
+        self.unseen.find(cache_key(key))
+    }
+
+    /// Returns the base version of a recent write, if it is still cached.
+    pub(crate) fn base_version(&self, write: Version) -> Option<BaseVersion> {
+        self.arrived.find(write).map(|arrival| arrival.base_version)
+    }
+
+    /// Tries to order `write` before the newer write `greater`, so that `write` counts as applied and then
+    /// overwritten. `since` is the time at which the client sent `write`.
+    ///
+    /// On success, returns the version with which to acknowledge `write`. Returns `None` in either of these
+    /// cases:
+    /// - `greater` arrived before `since`, so the two writes are not concurrent.
+    /// - `greater` is a conditional write that may still be committed, and its condition may have been
+    ///   evaluated without seeing `write`.
+    ///
+    /// # Errors
+    /// Returns [`Unknown`] if `greater` is not among the recent writes.
+    pub(crate) fn before(
+        &self,
+        greater: Version,
+        write: Version,
+        since: UptimeMs,
+    ) -> Result<Option<Version>, Unknown> {
+        let (mut version, mut arrival) = (greater, self.arrived.find(greater).ok_or(Unknown)?);
+        loop {
+            match arrival.base_version {
+                _ if arrival.at < since => return Ok(None),
+                // The conditional write `version` was evaluated without seeing `write`, but will never be
+                // committed. It is therefore safe to order `write` before `version`. This avoids reapplying
+                // `write`, which readers may already have seen.
+                base_version
+                    if base_version.version() < Some(write)
+                        && self.decided.find(version) == Some(Decision::Indeterminate) =>
+                {
+                    return Ok(Some(version.previous(write)));
+                }
+                // `version` is an unconditional write, so order `write` immediately before it. `write` is
+                // then overwritten at once and cannot affect any conditional write.
+                BaseVersion::Unconditional => return Ok(Some(version.previous(write))),
+                // `version` is a conditional write whose base version (`on`) is newer than `write`. This
+                // means that `write` must also precede the base version, so repeat the check for that
+                // version.
+                BaseVersion::Version(on) if on > write && on < version => match self.arrived.find(on) {
+                    Some(earlier) => (version, arrival) = (on, earlier),
+                    None => return Ok(None),
+                },
+                BaseVersion::Version(on) => return Ok((on == write).then_some(write)),
+                BaseVersion::Absent => return Ok(None),
+            }
+        }
+    }
+}
+
+/// Converts a key to a `VersionCache` index. The index must be a `Version`, so this wraps the key's hash in
+/// one.
+fn cache_key(key: &Key) -> Version {
+    Version::new(splitmix::hash(0, key.as_bytes()), 0)
+}
+
+/// A set-associative cache keyed by version. A new entry evicts the oldest one in its set.
+#[derive(Debug)]
+struct VersionCache<T>(Box<[CacheSet<T>]>);
+
+/// One set of the set-associative cache. Holds the entries, most recent first, and the highest
+/// [`Version::time`] of any entry evicted from the set.
+type CacheSet<T> = Mutex<([Option<(Version, T)>; WAYS], u64)>;
+
+impl<T> Default for VersionCache<T> {
+    fn default() -> VersionCache<T> {
+        VersionCache((0..CAPACITY / WAYS).map(|_| Mutex::default()).collect())
+    }
+}
+
+impl<T: Copy> VersionCache<T> {
+    fn change(&self, version: Version, change: impl FnOnce(Option<T>) -> T) -> Option<T> {
+        let (entries, forgotten) = &mut *self.set(version).lock();
+        let own = entries.iter().flatten().position(|(of, _)| *of == version);
+        entries[..=own.unwrap_or(WAYS - 1)].rotate_right(1);
+        let earlier = entries[0].filter(|(of, _)| *of == version).map(|(_, note)| note);
+        let replaced = entries[0].replace((version, change(earlier))).filter(|(of, _)| *of != version);
+        *forgotten = replaced.map_or(0, |(of, _)| of.time()).max(*forgotten);
+        earlier
+    }
+
+    fn find(&self, version: Version) -> Option<T> {
+        self.set(version).lock().0.iter().flatten().find(|(of, _)| *of == version).map(|(_, note)| *note)
+    }
+
+    fn set(&self, version: Version) -> &CacheSet<T> {
+        &self.0[version.hash64() as usize % self.0.len()]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::UptimeMs as Ms;
+
+    #[test]
+    fn decision_is_found_only_for_its_write() {
+        let recent = Recent::default();
+        let (mine, other) = (Version::new(5, 1), Version::new(5, 2));
+        assert_eq!([recent.begin(mine), recent.begin(mine)], [None, Some(Decision::Open)]);
+        recent.record_decision(mine, Decision::Incomplete);
+        assert_eq!(
+            [recent.begin(mine), recent.begin(mine)],
+            [Some(Decision::Incomplete), Some(Decision::Open)]
+        );
+        recent.record_decision(mine, Decision::Granted);
+        assert_eq!(recent.begin(mine), Some(Decision::Granted));
+        assert_eq!(recent.begin(other), None);
+    }
+
+    #[test]
+    fn evicted_decision_is_reported_as_forgotten() {
+        let (recent, first) = (Recent::default(), Version::new(5, 1));
+        let collides = |other: &Version| std::ptr::eq(recent.decided.set(*other), recent.decided.set(first));
+        let mut colliding = (1..100 * CAPACITY).map(|number| first.nth(number)).filter(collides);
+        recent.begin(first);
+        recent.record_decision(first, Decision::Granted);
+        colliding.by_ref().take(WAYS - 1).for_each(|collision| assert_eq!(recent.begin(collision), None));
+        assert_eq!(recent.decided.find(first), Some(Decision::Granted));
+        assert_eq!(recent.may_have_forgotten(first), None);
+        let collision = colliding.next().unwrap();
+        recent.begin(collision);
+        assert_eq!([first, collision].map(|write| recent.may_have_forgotten(write).is_some()), [true, false]);
+    }
+
+    #[test]
+    fn write_is_ordered_before_later_compatible_writes() {
+        let recent = Recent::default();
+        let [seen, unseen, put, create, update, next, last] =
+            [1, 5, 6, 7, 8, 9, 10].map(|time| Version::new(time, 1));
+        recent.record_write(put, BaseVersion::Unconditional, Ms(100));
+        recent.record_write(create, BaseVersion::evaluated_against(None), Ms(100));
+        recent.record_write(update, BaseVersion::evaluated_against(Some(seen)), Ms(100));
+        recent.record_write(put, BaseVersion::Unconditional, Ms(200));
+        recent.record_write(next, BaseVersion::evaluated_against(Some(update)), Ms(100));
+        recent.record_write(last, BaseVersion::evaluated_against(Some(put)), Ms(100));
+        let before = |greater| [seen, unseen].map(|write| recent.before(greater, write, Ms(100)).unwrap());
+        assert!(before(put).iter().all(|version| version.is_some_and(|version| version < put)));
+        assert_eq!((before(create), before(update)), ([None, None], [Some(seen), None]));
+        assert_eq!(before(next), before(update), "its base version was committed without seeing the write");
+        assert_eq!(before(last), before(put));
+        assert_eq!(recent.before(put, seen, Ms(101)), Ok(None), "the newer version arrived first");
+        assert_eq!(recent.before(unseen, seen, Ms(0)), Err(Unknown));
+        recent.record_decision(update, Decision::Indeterminate);
+        assert_eq!(
+            before(next),
+            [Some(seen), Some(update.previous(unseen))],
+            "the conditional write was never granted"
+        );
+    }
+}

@@ -1,0 +1,181 @@
+//! Removes the entries that a forgotten write may have superseded.
+//!
+//! Sync sends a member the records that it has missed. It cannot send an entry that was evicted, or a
+//! tombstone that was dropped. Sync therefore ends by sending each slot's *low-water mark*, the time of the
+//! newest record that the sender has forgotten.
+//!
+//! If the member was last in sync before that time, any of its entries may be stale. It keeps only those that
+//! the sender or an up-to-date owner also has. The others were deleted, expired or evicted there, so removing
+//! them loses nothing that a client can rely on.
+//!
+//! Invariant: the sender lists a slot as out of sync until the member has finished this check.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::transfer::{BATCH_LIMITS, BATCH_TIMEOUT};
+use crate::link::{ItemSize, into_batches};
+use crate::node::error::unexpected;
+use crate::node::message::{Refusal, Reply, Request};
+use crate::node::request::route::Backoff;
+use crate::node::{Node, NodeError};
+use crate::ring::Fingerprint;
+use crate::store::Summary;
+use crate::types::{Key, Moment, NodeId, Slot, SlotSet, Version};
+
+/// The maximum number of slots in one message, which bounds the work that the receiver does before it
+/// replies.
+const SLOTS_MAX: usize = 256;
+
+/// A node's low-water marks for some slots.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct LowWaterMarks {
+    sender: NodeId,
+    ring: Fingerprint,
+    /// Each slot with the age of its mark in milliseconds, and whether the receiver may have missed writes.
+    marks: Vec<(Slot, u64, bool)>,
+}
+
+/// Sends `member` this node's low-water marks for `slots`, and waits until it has acted on them.
+///
+/// # Errors
+/// Fails if the member cannot be reached, or cannot check its entries yet.
+pub(super) async fn send(node: &Node, member: &NodeId, slots: &SlotSet) -> Result<(), NodeError> {
+    let missed = node.ownership.inspect(|state| state.out_of_sync.missed(member));
+    let states = node.local.store.slot_states(slots).into_iter();
+    let marks: Vec<_> = states.filter_map(|(slot, state)| Some((slot, state.low_water_mark()?))).collect();
+    for marks in marks.chunks(SLOTS_MAX) {
+        let now = node.clock.uptime_ms();
+        let marks =
+            marks.iter().map(|(slot, mark)| (*slot, mark.age_ms(now), missed.contains(*slot))).collect();
+        let marks = LowWaterMarks { sender: node.id().clone(), ring: node.ring().fingerprint(), marks };
+        match node.sync_call(member, &Request::LowWaterMarks(marks)).await? {
+            Reply::Ack => {}
+            Reply::Refused(refusal) => return Err(refusal.into()),
+            other => return Err(unexpected(member, &other)),
+        }
+    }
+    Ok(())
+}
+
+/// Handles a member's low-water marks: removes the entries that may be stale, and then adopts the marks.
+pub(crate) async fn receive(node: &Node, theirs: LowWaterMarks, deadline: Instant) -> Reply {
+    let now = Moment::from(node.clock.uptime_ms());
+    let mut backoff = Backoff::until(deadline.min(Instant::now() + BATCH_TIMEOUT / 2));
+    // A check fails until the owners have agreed on a ring, which usually takes less than a second.
+    while remove_stale(node, &theirs, now).await.is_err() {
+        if !backoff.wait().await {
+            return Reply::Refused(Refusal::NotSynced);
+        }
+    }
+    for (slot, age_ms, _) in theirs.marks {
+        node.local.store.raise_low_water_mark(slot, now - age_ms);
+    }
+    Reply::Ack
+}
+
+async fn remove_stale(node: &Node, theirs: &LowWaterMarks, received: Moment) -> Result<(), NodeError> {
+    let (placement, now) = (node.ownership.placement_full(), node.clock.uptime_ms());
+    let doubtful: SlotSet = node.ownership.inspect(|state| {
+        let missed = theirs.marks.iter().filter(|(.., missed)| *missed);
+        let is_doubtful = |(slot, age_ms, _): &&(Slot, u64, bool)| {
+            received - *age_ms >= state.synced_at.get(&placement, *slot, now)
+                && !state.synced_at.is_outvoted(&theirs.sender)
+        };
+        missed.filter(is_doubtful).map(|(slot, ..)| *slot).collect()
+    });
+    // The time of a slot is turned back when the ring changes, so it is reliable only under the sender's ring.
+    let has_missed = theirs.marks.iter().any(|(.., missed)| *missed);
+    if has_missed && theirs.ring != placement.ring.fingerprint() {
+        return Err(Refusal::NotSynced.into());
+    }
+    for slots in node.local.chunks(&doubtful) {
+        let mut entries = node.local.summaries(&slots, node.clock.uptime_ms());
+        entries.retain(|entry| entry.is_live);
+        let mut by_owner: BTreeMap<&NodeId, SlotSet> = BTreeMap::new();
+        for slot in slots.iter() {
+            let others =
+                placement.ring.owners(slot).filter(|owner| ![node.id(), &theirs.sender].contains(owner));
+            others.for_each(|owner| by_owner.entry(owner).or_default().insert(slot));
+        }
+        // An entry that the sender holds is not among those that it has forgotten.
+        entries = without_held(node, &theirs.sender, None, entries).await?;
+        for (owner, shared) in by_owner {
+            let (asked, others) = entries.into_iter().partition(|entry| shared.contains(entry.key.slot()));
+            entries = without_held(node, owner, Some(theirs.ring), asked).await?;
+            entries.extend(others);
+        }
+        let removed = entries.iter().filter(|entry| node.local.store.discard(&entry.key, entry.version));
+        node.metrics.discarded_entries.inc_by(removed.count() as u64);
+    }
+    Ok(())
+}
+
+/// Returns the entries that `member` does not hold, or holds in a newer version; see [`Request::Holds`] for `current_in`.
+async fn without_held(
+    node: &Node,
+    member: &NodeId,
+    current_in: Option<Fingerprint>,
+    entries: Vec<Summary>,
+) -> Result<Vec<Summary>, NodeError> {
+    let mut rest = Vec::new();
+    for batch in into_batches(entries, BATCH_LIMITS, |entry| ItemSize::of(&entry.key)) {
+        let keys = batch.iter().map(|entry| entry.key.clone()).collect();
+        let held = ask_held(node, member, keys, current_in, Instant::now() + BATCH_TIMEOUT).await?;
+        let is_confirmed = |index: u32, entry: &Summary| {
+            held.binary_search_by_key(&index, |(index, _)| *index).is_ok_and(|at| held[at].1 <= entry.version)
+        };
+        let missing = (0..).zip(batch).filter(|(index, entry)| !is_confirmed(*index, entry));
+        rest.extend(missing.map(|(_, entry)| entry));
+    }
+    Ok(rest)
+}
+
+/// Asks `member`, which may be this node, which of `keys` have a value there. Returns their indexes in
+/// order, with their versions.
+///
+/// # Errors
+/// Fails if the member cannot be reached or refuses; see [`Request::Holds`].
+pub(crate) async fn ask_held(
+    node: &Node,
+    member: &NodeId,
+    keys: Vec<Key>,
+    current_in: Option<Fingerprint>,
+    deadline: Instant,
+) -> Result<Vec<(u32, Version)>, NodeError> {
+    let reply = match member == node.id() {
+        true => held(node, &keys, current_in),
+        false => node.call(member, &Request::Holds { keys, current_in }, deadline).await?,
+    };
+    match reply {
+        Reply::Held(indexes) => Ok(indexes),
+        Reply::Refused(refusal) => Err(refusal.into()),
+        other => Err(unexpected(member, &other)),
+    }
+}
+
+/// Handles [`Request::Holds`].
+pub(crate) fn held(node: &Node, keys: &[Key], current_in: Option<Fingerprint>) -> Reply {
+    let (placement, now) = (node.ownership.placement(), node.clock.uptime_ms());
+    let mut held = Vec::new();
+    for (index, key) in (0..).zip(keys) {
+        let Some(current) = node.local.store.current(key, now).filter(|current| current.is_live()) else {
+            continue;
+        };
+        match current_in {
+            Some(ring) if ring == placement.ring.fingerprint() && placement.has_missed(key.slot()) => {
+                // The requester will remove the entry. Send it again if it turns out to be current.
+                node.mark_out_of_sync(key.slot());
+            }
+            Some(ring)
+                if ring != placement.ring.fingerprint() || node.ownership.lag_ms(key.slot(), now) > 0 =>
+            {
+                return Reply::Refused(Refusal::NotSynced);
+            }
+            _ => held.push((index, current.version)),
+        }
+    }
+    Reply::Held(held)
+}

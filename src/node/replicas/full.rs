@@ -1,0 +1,78 @@
+//! Tracks the slots in which another owner is out of memory, so that this node rejects the writes that the
+//! owner could not store. Only an owner with `--eviction-policy volatile-lru` can run out of memory.
+//!
+//! Owners report their full slots in every lease frame, and when they acknowledge a write. Small writes
+//! that are accepted in the meantime fit in the headroom of the store. Before a large write, this node asks.
+
+use std::collections::BTreeMap;
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::link::{ItemSize, SILENCE_TIMEOUT};
+use crate::node::Node;
+use crate::node::message::{Refusal, Reply, Request};
+use crate::node::request::owner::Versioned;
+use crate::ring::Ring;
+use crate::store::EvictionPolicy;
+use crate::types::{NodeId, Slot, SlotSet};
+
+#[derive(Debug, Default)]
+pub(crate) struct FullReplicas {
+    /// The members that have full slots, including slots that they do not own.
+    reported: Mutex<BTreeMap<NodeId, SlotSet>>,
+    /// The slots that are full on one of their owners. Every write reads this.
+    slots: ArcSwap<SlotSet>,
+}
+
+impl FullReplicas {
+    pub(crate) fn contains(&self, slot: Slot) -> bool {
+        self.slots.load().contains(slot)
+    }
+
+    /// Records the slots in which `member` is out of memory.
+    pub(crate) fn set(&self, member: &NodeId, full: &SlotSet, ring: &Ring) {
+        let mut reported = self.reported.lock();
+        if reported.get(member).map_or(!full.is_empty(), |before| before != full) {
+            reported.insert(member.clone(), full.clone());
+            drop(reported);
+            self.update(ring);
+        }
+    }
+
+    /// Recomputes the full slots for a ring.
+    pub(crate) fn update(&self, ring: &Ring) {
+        let (mut reported, mut slots) = (self.reported.lock(), SlotSet::empty());
+        reported.retain(|member, full| ring.has_member(member) && !full.is_empty());
+        reported.iter().for_each(|(member, full)| slots.add(&full.intersection(&ring.slots_owned(member))));
+        self.slots.store(slots.into());
+    }
+}
+
+/// Returns the indexes of the large writes for which another owner has no memory. An owner that does not
+/// respond is assumed to have it.
+pub(crate) async fn without_space(
+    node: &Node,
+    operations: &[Versioned<'_>],
+    deadline: Instant,
+) -> Vec<usize> {
+    let mut rejected = Vec::new();
+    if node.local.store.policy() == EvictionPolicy::AllKeysLru {
+        return rejected;
+    }
+    for (index, (_, operation)) in operations.iter().enumerate().filter(|(_, write)| write.1.is_write()) {
+        let (key, value_bytes) = (operation.key(), ItemSize::of(operation).value_bytes());
+        if !node.local.store.may_overfill(value_bytes) {
+            continue;
+        }
+        let (ring, request) = (node.ring(), Request::HasSpace(key.clone(), value_bytes));
+        for owner in ring.owners(key.slot()).filter(|owner| *owner != node.id()) {
+            // Boxed to keep the write path's future small.
+            let reply =
+                Box::pin(node.call(owner, &request, deadline.min(Instant::now() + SILENCE_TIMEOUT))).await;
+            rejected.extend(matches!(reply, Ok(Reply::Refused(Refusal::OutOfMemory))).then_some(index));
+        }
+    }
+    rejected
+}

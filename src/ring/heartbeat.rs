@@ -1,0 +1,115 @@
+//! Selects the members that a node polls for a lease on each heartbeat.
+//!
+//! A node needs leases only from its *co-owners* (the members that share a slot with it), so it polls every
+//! co-owner on every heartbeat. This scales well: with a replication factor of 2, a node has at most about
+//! 115 co-owners at any cluster size.
+//!
+//! The other members are polled in round-robin order. They are also polled on demand, for example while they
+//! are suspect, unreachable or out of sync. Invariant: once a member is due to be polled, it is polled on
+//! every heartbeat until it responds.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_types::NodeId;
+
+use crate::Ring;
+
+/// The minimum length of a round-robin cycle, in heartbeats. 15 heartbeats take three seconds.
+const ROUND_HEARTBEATS_MIN: usize = 15;
+
+/// A node's heartbeat schedule for one ring.
+#[derive(Debug)]
+pub struct Heartbeat {
+    /// The members that share no slot with this node. Each value is the time when a lease request to that
+    /// member was last due, in microseconds of uptime.
+    non_co_owners: BTreeMap<NodeId, u64>,
+    turn: usize,
+}
+
+impl Heartbeat {
+    /// Creates the schedule for node `me`. The node polls all members on every heartbeat in two cases:
+    ///
+    /// - The replication factor is 1, so an owner needs leases from all members.
+    /// - The node is not in the ring, so it hands off records to all members.
+    pub fn new(me: &NodeId, ring: &Ring) -> Heartbeat {
+        let mut non_co_owners = BTreeMap::new();
+        if ring.copies().get() > 1 && ring.has_member(me) {
+            non_co_owners.extend(ring.members().iter().map(|member| (member.clone(), 0)));
+            for owner in ring.slots_owned(me).iter().flat_map(|slot| ring.owners(slot)) {
+                non_co_owners.remove(owner);
+            }
+        }
+        // Start each node's round-robin cycle at a different member, to spread the load.
+        Heartbeat { non_co_owners, turn: ring.members().partition_point(|member| member < me) }
+    }
+
+    /// Returns whether this node and `member` request leases from each other on every heartbeat. If they do,
+    /// `member` can piggyback each response on its next lease request instead of responding immediately.
+    pub fn is_mutual(&self, member: &NodeId) -> bool {
+        !self.non_co_owners.contains_key(member)
+    }
+
+    /// Advances the schedule and returns the members to skip on this heartbeat.
+    ///
+    /// `granted_us(member)` returns the send time of the latest lease request that `member` granted. If it
+    /// returns `None`, the member is not skipped.
+    pub fn tick(&mut self, now_us: u64, granted_us: impl Fn(&NodeId) -> Option<u64>) -> BTreeSet<NodeId> {
+        self.turn = (self.turn + 1) % self.non_co_owners.len().max(ROUND_HEARTBEATS_MIN);
+        let mut skipped = BTreeSet::new();
+        for (index, (member, due_us)) in self.non_co_owners.iter_mut().enumerate() {
+            match granted_us(member).filter(|_| index != self.turn) {
+                None => *due_us = now_us,
+                Some(granted_us) => skipped.extend((granted_us >= *due_us).then(|| member.clone())),
+            }
+        }
+        skipped
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(number: usize) -> NodeId {
+        NodeId::parse(&format!("n{number}")).unwrap()
+    }
+
+    fn ring(members: usize, copies: u8) -> Ring {
+        Ring::build((0..members).map(id), copies.try_into().unwrap())
+    }
+
+    #[test]
+    fn heartbeat_polls_co_owners_and_one_other_member() {
+        let (ring, me) = (ring(300, 2), id(0));
+        let (mut heartbeat, shares) = (Heartbeat::new(&me, &ring), ring.slots_by_member());
+        let is_non_co_owner = |member: &&NodeId| shares[*member].intersection(&shares[&me]).is_empty();
+        let non_co_owners: BTreeSet<NodeId> =
+            ring.members().iter().filter(is_non_co_owner).cloned().collect();
+        assert!(non_co_owners.len() > 180);
+        let mut polled = BTreeSet::new();
+        for now_us in 0..non_co_owners.len() as u64 {
+            let skipped = heartbeat.tick(now_us, |_| Some(now_us));
+            assert!(skipped.is_subset(&non_co_owners) && skipped.len() == non_co_owners.len() - 1);
+            polled.extend(&non_co_owners - &skipped);
+        }
+        assert_eq!(polled, non_co_owners);
+    }
+
+    #[test]
+    fn doubtful_member_is_polled_until_it_responds() {
+        let mut heartbeat = Heartbeat::new(&id(0), &ring(300, 2));
+        assert!(heartbeat.tick(10, |_| None).is_empty());
+        assert!(
+            heartbeat.tick(20, |_| Some(9)).is_empty(),
+            "responses that predate the doubt should not count"
+        );
+        assert!(!heartbeat.tick(30, |_| Some(10)).is_empty());
+    }
+
+    #[test]
+    fn sole_owner_and_node_outside_ring_poll_all_members() {
+        for (me, copies) in [(0, 1), (300, 2)] {
+            assert!(Heartbeat::new(&id(me), &ring(300, copies)).tick(1, |_| Some(1)).is_empty());
+        }
+    }
+}

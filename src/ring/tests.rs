@@ -1,0 +1,250 @@
+use std::collections::{BTreeMap, BTreeSet};
+
+use proptest::prelude::*;
+
+use super::*;
+
+fn nodes(count: usize) -> Vec<NodeId> {
+    (1..=count).map(|number| NodeId::parse(&format!("node{number}")).unwrap()).collect()
+}
+
+fn ring(members: &[NodeId], copies: u8) -> Ring {
+    Ring::build(members.iter().cloned(), NonZeroU8::new(copies).unwrap())
+}
+
+/// Returns the largest number of slots that any node owns at position `rank` in the owner list (0 is the
+/// primary).
+fn max_slots(ring: &Ring, rank: usize) -> usize {
+    let mut slots = BTreeMap::<&NodeId, usize>::new();
+    for slot in Slot::all() {
+        *slots.entry(ring.owners(slot).nth(rank).unwrap()).or_default() += 1;
+    }
+    slots.into_values().max().unwrap()
+}
+
+fn cap(count: usize) -> usize {
+    SLOTS.div_ceil(count).max(SLOTS * 105 / (count * 100))
+}
+
+fn moved(before: &Ring, after: &Ring) -> usize {
+    Slot::all().filter(|slot| before.primary(*slot) != after.primary(*slot)).count()
+}
+
+#[test]
+fn empty_ring_has_no_owners() {
+    let ring = ring(&[], 2);
+    let slot = Slot::of(b"foo");
+    assert_eq!(ring.owners(slot).len(), 0);
+    assert_eq!(ring.primary(slot), None);
+}
+
+#[test]
+fn a_single_member_owns_every_slot_once() {
+    let members = nodes(1);
+    let ring = ring(&members, 3);
+    assert!(Slot::all().all(|slot| ring.owners(slot).eq(&members)));
+    assert_eq!(ring.primary_slot_count(&members[0]), 16384);
+}
+
+#[test]
+fn every_slot_has_distinct_owners() {
+    for (count, copies) in [(2, 2), (3, 3), (5, 5), (8, 8), (9, 8), (4, 8), (30, 3)] {
+        let ring = ring(&nodes(count), copies);
+        for slot in Slot::all() {
+            let owners: BTreeSet<_> = ring.owners(slot).collect();
+            assert_eq!(
+                owners.len(),
+                count.min(usize::from(copies)),
+                "{count} nodes, {copies} replicas, slot {slot}"
+            );
+        }
+    }
+}
+
+#[test]
+fn primary_slots_are_capped_at_105_percent_of_mean() {
+    for count in 1..=100 {
+        let ring = ring(&nodes(count), 1);
+        assert!(max_slots(&ring, 0) <= cap(count), "{count} nodes: {}", max_slots(&ring, 0));
+    }
+}
+
+#[test]
+fn second_and_third_replicas_are_balanced() {
+    for count in [6, 10, 25, 50, 100] {
+        let ring = ring(&nodes(count), 3);
+        for rank in 0..3 {
+            assert!(
+                max_slots(&ring, rank) <= cap(count),
+                "{count} nodes, rank {rank}: {}",
+                max_slots(&ring, rank)
+            );
+        }
+    }
+}
+
+#[test]
+fn membership_change_moves_near_minimum_of_slots() {
+    // `bound` is the maximum ratio of moved slots to the theoretical minimum. The 100-node case needs a
+    // higher bound, because its expected ratio is about 1.17.
+    for (count, bound) in [(2, 1.10), (3, 1.10), (5, 1.10), (10, 1.10), (20, 1.10), (50, 1.10), (100, 1.25)] {
+        let all = nodes(count + 1);
+        let (fewer, more) = (ring(&all[..count], 2), ring(&all, 2));
+        let unavoidable = more.primary_slot_count(&all[count]);
+        let ratio = moved(&fewer, &more) as f64 / unavoidable as f64;
+        println!("adding a node to {count}: moved {ratio:.3} times the minimum");
+        assert!(ratio <= bound, "{count} nodes: {ratio}");
+    }
+}
+
+#[test]
+fn replica_usually_succeeds_dead_primary() {
+    for count in [3, 5, 10, 50, 100] {
+        let members = nodes(count);
+        let (before, after) = (ring(&members, 2), ring(&members[1..], 2));
+        let orphans: Vec<Slot> =
+            Slot::all().filter(|slot| before.primary(*slot) == Some(&members[0])).collect();
+        let followed =
+            orphans.iter().filter(|slot| before.owners(**slot).nth(1) == after.primary(**slot)).count()
+                as f64;
+        let share = followed / orphans.len() as f64;
+        println!("{count} nodes: {share:.3} of a dead primary's slots go to their replica");
+        assert!(share > 0.85, "{count} nodes: {share}");
+    }
+}
+
+/// If this test fails, the ring has changed and `RingSettings::ALGORITHM` must be incremented.
+#[test]
+fn the_ring_never_changes_between_releases() {
+    let ring = ring(&nodes(5), 2);
+    assert_eq!(ring.fingerprint().to_string(), "8acf95a5cb6c6e49");
+    let all: Vec<u8> = Slot::all()
+        .flat_map(|slot| ring.owners(slot).flat_map(|id| id.as_str().bytes()).collect::<Vec<_>>())
+        .collect();
+    assert_eq!(splitmix::hash(0, &all), 0xe774_ebfe_b323_c1e8);
+}
+
+#[test]
+fn fingerprint_identifies_ring_and_round_trips_as_text() {
+    let of = |count, copies| ring(&nodes(count), copies).fingerprint();
+    assert_ne!(of(3, 2), of(4, 2));
+    assert_ne!(of(3, 2), of(3, 1));
+    let text = serde_json::to_string(&of(3, 2)).unwrap();
+    assert_eq!(text.len(), 18);
+    assert_eq!(serde_json::from_str::<Fingerprint>(&text).unwrap(), of(3, 2));
+    assert!("+00000000000000f".parse::<Fingerprint>().is_err());
+}
+
+#[test]
+#[ignore = "measurement only; run with --release and --nocapture"]
+fn print_rebuild_time_for_100_nodes_and_3_replicas() {
+    let members = nodes(100);
+    let mut times: Vec<_> = (0..21)
+        .map(|_| {
+            let start = std::time::Instant::now();
+            std::hint::black_box(ring(&members, 3));
+            start.elapsed()
+        })
+        .collect();
+    times.sort();
+    println!("rebuild, 100 nodes, 3 replicas: median {:?}, slowest {:?}", times[10], times[20]);
+}
+
+/// The maximum number of slots that may lose all of their owners in one membership change. This is an
+/// empirical bound for clusters of up to 21 members.
+const LOST_MAX: usize = 4;
+
+/// Counts the slots that keep none of their owners when the ring changes from `before` to `after`.
+fn without_an_old_owner(before: &Ring, after: &Ring) -> usize {
+    let keeps_one = |slot| before.owners(slot).any(|owner| after.owns(owner, slot));
+    Slot::all().filter(|slot| !keeps_one(*slot)).count()
+}
+
+#[test]
+#[ignore = "measurement only; run with --release and --nocapture"]
+fn print_how_many_slots_a_change_leaves_without_an_old_owner() {
+    for (count, rounds) in [
+        (3, 500),
+        (4, 500),
+        (5, 500),
+        (6, 500),
+        (7, 500),
+        (8, 500),
+        (9, 500),
+        (10, 500),
+        (12, 300),
+        (15, 200),
+        (20, 100),
+        (30, 50),
+        (50, 20),
+        (100, 20),
+        (200, 10),
+    ] {
+        for copies in [2, 3] {
+            let mut slots = [0; 3];
+            for round in 0..rounds {
+                let name = |number| NodeId::parse(&format!("cluster{round}-node{number}")).unwrap();
+                let all: Vec<NodeId> = (0..=count).map(name).collect();
+                let before = ring(&all[..count], copies);
+                for (sum, after) in slots.iter_mut().zip([&all[..], &all[1..count], &all[2..count]]) {
+                    *sum += without_an_old_owner(&before, &ring(after, copies));
+                }
+            }
+            let [join, death, two] = slots;
+            println!(
+                "{count} nodes, {copies} replicas, {rounds} clusters: {join} slots after a join, {death} after one failure, {two} after two failures"
+            );
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    #[test]
+    fn ring_is_independent_of_member_order(
+        (members, shuffled) in
+            (1..=40_usize).prop_flat_map(|count| (Just(nodes(count)), Just(nodes(count)).prop_shuffle())),
+        copies in 1..=8_u8,
+        again in any::<prop::sample::Index>(),
+    ) {
+        let twice = [shuffled.clone(), vec![again.get(&shuffled).clone()]].concat();
+        let (one, other) = (ring(&members, copies), ring(&twice, copies));
+        prop_assert_eq!(one.fingerprint(), other.fingerprint());
+        prop_assert!(Slot::all().all(|slot| one.owners(slot).eq(other.owners(slot))));
+    }
+
+    /// Checks that nearly every slot keeps at least one of its owners when a member joins or fails. The
+    /// change also alters the limit on slots per node, so a few slots may move to entirely new owners.
+    ///
+    /// Such a slot stays consistent as long as one former owner is still a member. That member withholds
+    /// leases under the new ring until the other former owners have stopped serving reads under the old ring.
+    #[test]
+    fn single_member_change_keeps_an_owner_for_nearly_every_slot(
+        names in prop::collection::btree_set(any::<u32>(), 4..=21),
+        copies in 2..=3_u8,
+        changed in any::<prop::sample::Index>(),
+    ) {
+        let more: Vec<NodeId> = names.iter().map(|name| NodeId::parse(&format!("n{name}")).unwrap()).collect();
+        let mut fewer = more.clone();
+        fewer.remove(changed.index(more.len()));
+        let (more, fewer) = (ring(&more, copies), ring(&fewer, copies));
+        prop_assert!(without_an_old_owner(&fewer, &more) <= LOST_MAX, "after a join");
+        prop_assert!(without_an_old_owner(&more, &fewer) <= LOST_MAX, "after a failure");
+    }
+
+    #[test]
+    fn majority_replication_always_keeps_an_old_owner(
+        names in prop::collection::btree_set(any::<u32>(), 3..=7),
+        changed in any::<prop::sample::Index>(),
+    ) {
+        let more: Vec<NodeId> = names.iter().map(|name| NodeId::parse(&format!("n{name}")).unwrap()).collect();
+        let mut fewer = more.clone();
+        fewer.remove(changed.index(more.len()));
+        // Set the replication factor to more than half the number of nodes, so that each slot's old and new
+        // owners must overlap.
+        let copies = more.len() as u8 / 2 + 1;
+        let (more, fewer) = (ring(&more, copies), ring(&fewer, copies));
+        prop_assert_eq!(without_an_old_owner(&fewer, &more) + without_an_old_owner(&more, &fewer), 0);
+    }
+}

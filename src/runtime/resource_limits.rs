@@ -1,0 +1,93 @@
+//! The process's resource limits: memory and open files.
+
+use std::fmt;
+use std::fs;
+use std::path::Path;
+
+use rustix::process::{Resource, getrlimit};
+
+/// Returns the limit on open file descriptors, or `None` if there is no limit.
+#[must_use]
+pub fn open_files_max() -> Option<u64> {
+    getrlimit(Resource::Nofile).current
+}
+
+/// The memory available to this process, according to the kernel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AvailableMemory {
+    /// The available memory, in bytes.
+    pub bytes: usize,
+    /// Whether a cgroup limits the process to less than the machine's total memory.
+    pub is_limited: bool,
+}
+
+impl AvailableMemory {
+    /// Reads the cgroup memory limits and the machine's total memory.
+    #[must_use]
+    pub fn read() -> AvailableMemory {
+        let system = rustix::system::sysinfo();
+        let machine = (system.totalram as usize).saturating_mul(system.mem_unit as usize);
+        let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        match cgroup_limit(&groups, Path::new("/sys/fs/cgroup")).filter(|limit| *limit < machine) {
+            Some(bytes) => AvailableMemory { bytes, is_limited: true },
+            None => AvailableMemory { bytes: machine, is_limited: false },
+        }
+    }
+}
+
+impl fmt::Display for AvailableMemory {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let source = if self.is_limited { "the container allows" } else { "the machine has" };
+        write!(out, "{source} {}MiB", self.bytes >> 20)
+    }
+}
+
+/// Returns the lowest memory limit among a process's cgroups. `groups` is the content of `/proc/PID/cgroup`,
+/// and `mount_point` is where the cgroup filesystem is mounted.
+///
+/// Inside a container, `groups` may list host paths that do not exist under `mount_point`. In that case, the
+/// container's limit is read from the root cgroup.
+fn cgroup_limit(groups: &str, mount_point: &Path) -> Option<usize> {
+    let files = groups.lines().filter_map(|line| {
+        let (_, rest) = line.split_once(':')?;
+        match rest.split_once(':')? {
+            ("", path) => Some(("", "memory.max", path)),
+            ("memory", path) => Some(("memory", "memory.limit_in_bytes", path)),
+            _ => None,
+        }
+    });
+    let limits = files.flat_map(|(hierarchy, file, path)| {
+        let groups = Path::new(path.trim_start_matches('/')).ancestors();
+        groups.filter_map(move |group| {
+            // An unlimited cgroup needs no special case: v2 reports `max`, which fails to parse, and v1
+            // reports a number larger than any machine's memory.
+            fs::read_to_string(mount_point.join(hierarchy).join(group).join(file)).ok()?.trim().parse().ok()
+        })
+    });
+    limits.min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lowest_cgroup_limit_applies() {
+        let mount_point = std::env::temp_dir().join(format!("shoal-groups-{}", std::process::id()));
+        let write = |file: &str, text: &str| {
+            let file = mount_point.join(file);
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(file, text).unwrap();
+        };
+        write("pod/memory.max", "1000\n");
+        write("pod/node/memory.max", "max\n");
+        write("memory/memory.limit_in_bytes", "500\n");
+        write("memory/docker/memory.limit_in_bytes", "9223372036854771712\n");
+        let limit = |groups| cgroup_limit(groups, &mount_point);
+        assert_eq!(limit("0::/pod/node\n"), Some(1000));
+        assert_eq!(limit("0::/elsewhere\n"), None);
+        assert_eq!(limit("5:cpu,cpuacct:/docker\n4:memory:/docker/of-the-host\n"), Some(500));
+        assert_eq!(limit("4:memory:/\n0::/pod\n"), Some(500));
+        fs::remove_dir_all(mount_point).unwrap();
+    }
+}

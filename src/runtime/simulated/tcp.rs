@@ -1,0 +1,211 @@
+//! TCP types that wrap either real sockets or turmoil's, with support for injecting connection resets.
+//!
+//! Invariant: when a host is set to refuse connections, only its incoming connections are reset. Its outgoing
+//! connections are unaffected.
+
+use std::io::{self, IoSlice};
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net;
+use tokio_util::either::Either;
+
+use super::{CURRENT, Process};
+
+/// A TCP listener. In a simulation, it listens on the current simulated host.
+pub struct TcpListener(Either<net::TcpListener, turmoil::net::TcpListener>);
+
+impl TcpListener {
+    /// Binds a listener to `address`.
+    ///
+    /// # Errors
+    /// Fails if the port is in use.
+    pub async fn bind(address: impl net::ToSocketAddrs + turmoil::ToSocketAddrs) -> io::Result<TcpListener> {
+        Ok(TcpListener(if turmoil::in_simulation() {
+            Either::Right(turmoil::net::TcpListener::bind(address).await?)
+        } else {
+            Either::Left(net::TcpListener::bind(address).await?)
+        }))
+    }
+
+    /// Accepts an incoming connection.
+    ///
+    /// # Errors
+    /// Returns any I/O error from the socket.
+    pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
+        Ok(match &self.0 {
+            Either::Left(listener) => {
+                let (stream, from) = listener.accept().await?;
+                (TcpStream(Either::Left(stream)), from)
+            }
+            Either::Right(listener) => {
+                let (half, from) = listener.accept().await?;
+                (TcpStream(Either::Right(Refusable { half, dialed: Dialed(None) })), from)
+            }
+        })
+    }
+
+    /// Returns the local address that the listener is bound to.
+    ///
+    /// # Errors
+    /// Returns any I/O error from the socket.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        match &self.0 {
+            Either::Left(listener) => listener.local_addr(),
+            Either::Right(listener) => listener.local_addr(),
+        }
+    }
+}
+
+/// A real or simulated TCP connection.
+pub struct TcpStream(Either<net::TcpStream, Refusable<turmoil::net::TcpStream>>);
+
+/// Wraps a simulated connection, or its read or write half. The connection is reset if the host that accepted
+/// it starts refusing connections.
+struct Refusable<T> {
+    half: T,
+    dialed: Dialed,
+}
+
+/// The process that opened a connection and the host that it connected to. Holds `None` on the accepting
+/// side.
+#[derive(Clone)]
+struct Dialed(Option<(Process, IpAddr)>);
+
+impl Dialed {
+    fn check(&self, kind: io::ErrorKind) -> io::Result<()> {
+        match &self.0 {
+            Some((process, host)) if process.is_refused_by(*host) => Err(kind.into()),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl TcpStream {
+    /// Opens a connection to `address`.
+    ///
+    /// # Errors
+    /// Fails if nothing is listening or the host refuses the connection.
+    pub async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+        if !turmoil::in_simulation() {
+            return Ok(TcpStream(Either::Left(net::TcpStream::connect(address).await?)));
+        }
+        let half = turmoil::net::TcpStream::connect(address).await?;
+        let dialed = Dialed(CURRENT.try_with(|process| (process.clone(), address.ip())).ok());
+        dialed.check(io::ErrorKind::ConnectionRefused)?;
+        Ok(TcpStream(Either::Right(Refusable { half, dialed })))
+    }
+
+    /// Returns the real socket, or `None` if the connection is simulated.
+    pub(crate) fn as_real(&self) -> Option<&net::TcpStream> {
+        if let Either::Left(stream) = &self.0 { Some(stream) } else { None }
+    }
+
+    /// Reads available data into `buffer` without consuming it.
+    ///
+    /// # Errors
+    /// Fails on a connection error.
+    pub async fn peek(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match &mut self.0 {
+            Either::Left(stream) => stream.peek(buffer).await,
+            Either::Right(stream) => stream.half.peek(buffer).await,
+        }
+    }
+
+    /// Sets `TCP_NODELAY`. This is a no-op for simulated connections, which never delay segments.
+    ///
+    /// # Errors
+    /// Fails if the connection is closed.
+    pub fn set_nodelay(&self, nodelay: bool) -> io::Result<()> {
+        self.as_real().map_or(Ok(()), |stream| stream.set_nodelay(nodelay))
+    }
+
+    /// Splits the connection into read and write halves.
+    #[must_use]
+    pub fn into_split(self) -> (impl AsyncRead + Unpin + Send, impl AsyncWrite + Unpin + Send) {
+        match self.0 {
+            Either::Left(stream) => {
+                let (reader, writer) = stream.into_split();
+                (Either::Left(reader), Either::Left(writer))
+            }
+            Either::Right(Refusable { half, dialed }) => {
+                let (reader, writer) = half.into_split();
+                let reader = Refusable { half: reader, dialed: dialed.clone() };
+                (Either::Right(reader), Either::Right(Refusable { half: writer, dialed }))
+            }
+        }
+    }
+}
+
+impl AsyncRead for TcpStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for TcpStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write_vectored(context, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.0.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(context)
+    }
+}
+
+impl<T: AsyncRead + Unpin> AsyncRead for Refusable<T> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.dialed.check(io::ErrorKind::ConnectionReset)?;
+        Pin::new(&mut self.half).poll_read(context, buffer)
+    }
+}
+
+impl<T: AsyncWrite + Unpin> AsyncWrite for Refusable<T> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.dialed.check(io::ErrorKind::ConnectionReset)?;
+        Pin::new(&mut self.half).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.dialed.check(io::ErrorKind::ConnectionReset)?;
+        Pin::new(&mut self.half).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.half).poll_shutdown(context)
+    }
+}

@@ -1,0 +1,394 @@
+//! The compact in-memory layout of a key and its record.
+//!
+//! An item is stored in its LRU list node, together with the fields that scans need: the slot, the expiration
+//! time and the time of the last use. A scan therefore reads only the nodes of the items that it skips.
+//!
+//! The rest of a small item is a single allocation that contains the following fields, in order:
+//!
+//! - The version (12 bytes).
+//! - The key length and flags (2 bytes).
+//! - The absolute expiration time, if the client specified one (8 bytes).
+//! - The Content-Type, if any, prefixed with a one-byte length.
+//! - The key and the value.
+//!
+//! Invariant: items are hashed and compared by key only.
+
+use std::borrow::Borrow;
+use std::cell::Cell;
+use std::hash::{Hash, Hasher};
+
+use bytes::Bytes;
+use shoal_types::{
+    Cause, ContentType, Entry, Expiry, Key, Moment, Position, Record, Slot, Tombstone, UnixMs, UptimeMs,
+    Version,
+};
+
+use super::cost;
+
+/// The maximum size of a value that is copied on read, in bytes. Larger values are reference-counted, so a
+/// read never copies much data while it holds the shard's lock.
+const SMALL_VALUE_BYTES_MAX: usize = 4096;
+
+/// A key and its entry or tombstone.
+pub(super) struct Item {
+    data: Data,
+    /// [`UptimeMs::NEVER`] if the item has no TTL.
+    expires_at: UptimeMs,
+    /// From the highest bit: the time of the last use, the slot, and the period in which a use was last
+    /// reported. It is a `Cell` because the `lru` crate gives only shared access to its keys.
+    usage: Cell<i64>,
+}
+
+enum Data {
+    Small(Box<[u8]>),
+    Large(Box<Large>),
+}
+
+const _: () = assert!(size_of::<Item>() == 32, "a list node must fit in the allocator's 48-byte size class");
+
+const USED_AT_SHIFT: u32 = i64::BITS - Moment::BITS;
+const SLOT_SHIFT: u32 = u8::BITS;
+
+const _: () = assert!(1 << (USED_AT_SHIFT - SLOT_SHIFT) == Slot::COUNT);
+
+/// An entry that is too large for the packed layout. The value has its own allocation, which is shared with
+/// readers instead of being copied.
+struct Large {
+    key: Box<[u8]>,
+    entry: Entry,
+}
+
+// Field offsets and flag bits for the header of a packed item. The key length (1 to 1024) is stored as
+// `length - 1` so that it fits in ten bits.
+const TIME: usize = 0;
+const NODE: usize = 8;
+const TAG: usize = 12;
+const HEADER: usize = 14;
+const KEY_LENGTH: u16 = 0x03ff;
+const UNIX_TIME: usize = 8;
+const HAS_EXPIRY: u16 = 0x0400;
+const HAS_CONTENT_TYPE: u16 = 0x0800;
+const HAS_UNIX_TIME: u16 = 0x1000;
+/// The two bits from this position hold an index into [`CAUSES`].
+const CAUSE_SHIFT: u32 = 13;
+const CAUSES: [Option<Cause>; 4] = [None, Some(Cause::Deleted), Some(Cause::Expired), Some(Cause::Evicted)];
+
+const _: () = assert!(Key::BYTES_MAX - 1 == KEY_LENGTH as usize);
+
+impl Item {
+    /// Creates an item. The key and value are copied, so that a slice of a network buffer does not keep the
+    /// whole buffer alive.
+    pub(super) fn new(key: &Key, record: &Record, used_at: Moment) -> Item {
+        let (slot, key) = (key.slot(), key.as_bytes());
+        let entry = match record {
+            Record::Tombstone(tombstone) => return Item::tombstone(slot, key, *tombstone, used_at),
+            Record::Entry(entry) => entry,
+        };
+        let content_type_bytes = entry.content_type.as_ref().map_or(0, |text| text.as_str().len());
+        let data = if entry.value.len() <= SMALL_VALUE_BYTES_MAX && content_type_bytes <= u8::MAX.into() {
+            Data::Small(pack(key, entry, None))
+        } else {
+            let entry = Entry { value: Bytes::copy_from_slice(&entry.value), ..entry.clone() };
+            Data::Large(Box::new(Large { key: key.into(), entry }))
+        };
+        Item::of(data, entry.expiry.map_or(UptimeMs::NEVER, |expiry| expiry.at), slot, used_at)
+    }
+
+    /// Returns a tombstone with this item's version and time of use.
+    pub(super) fn to_tombstone(&self, cause: Cause) -> Item {
+        let tombstone = Tombstone { version: self.version(), cause };
+        Item::tombstone(self.slot(), self.key(), tombstone, self.used_at())
+    }
+
+    fn tombstone(slot: Slot, key: &[u8], Tombstone { version, cause }: Tombstone, used_at: Moment) -> Item {
+        let empty = Entry { value: Bytes::new(), content_type: None, version, expiry: None };
+        Item::of(Data::Small(pack(key, &empty, Some(cause))), UptimeMs::NEVER, slot, used_at)
+    }
+
+    fn of(data: Data, expires_at: UptimeMs, slot: Slot, used_at: Moment) -> Item {
+        let usage = used_at.as_ms() << USED_AT_SHIFT | i64::from(u16::from(slot)) << SLOT_SHIFT;
+        Item { data, expires_at, usage: Cell::new(usage) }
+    }
+
+    pub(super) fn key(&self) -> &[u8] {
+        match &self.data {
+            Data::Small(packed) => Packed(packed).key(),
+            Data::Large(large) => &large.key,
+        }
+    }
+
+    pub(super) fn slot(&self) -> Slot {
+        let number = (self.usage.get() >> SLOT_SHIFT) as u16 % Slot::COUNT;
+        Slot::new(number).expect("a remainder should be less than its divisor")
+    }
+
+    /// Computes the key's position, which requires hashing the key.
+    pub(super) fn position(&self) -> Position {
+        Position::of(self.slot(), self.key())
+    }
+
+    /// Returns when the key was last written or read, on any owner as far as this node knows.
+    pub(super) fn used_at(&self) -> Moment {
+        Moment::from_ms(self.usage.get() >> USED_AT_SHIFT)
+    }
+
+    pub(super) fn set_used_at(&self, used_at: Moment) {
+        let others = self.usage.get() & ((1 << USED_AT_SHIFT) - 1);
+        self.usage.set(used_at.as_ms() << USED_AT_SHIFT | others);
+    }
+
+    /// Returns the last period in which the other owners learned of a use; see [`super::reads`].
+    pub(super) fn reported_in(&self) -> u8 {
+        self.usage.get() as u8
+    }
+
+    pub(super) fn set_reported_in(&self, period: u8) {
+        self.usage.set(self.usage.get() & !i64::from(u8::MAX) | i64::from(period));
+    }
+
+    pub(super) fn value_bytes(&self) -> usize {
+        match &self.data {
+            Data::Small(packed) => Packed(packed).key_and_value().1.len(),
+            Data::Large(large) => large.entry.value.len(),
+        }
+    }
+
+    pub(super) fn is_hash(&self) -> bool {
+        match &self.data {
+            Data::Small(packed) => {
+                Packed(packed).content_type_and_rest().0 == Some(ContentType::HASH.as_bytes())
+            }
+            Data::Large(large) => large.entry.is_hash(),
+        }
+    }
+
+    pub(super) fn version(&self) -> Version {
+        match &self.data {
+            Data::Small(packed) => Packed(packed).version(),
+            Data::Large(large) => large.entry.version,
+        }
+    }
+
+    pub(super) fn has_ttl(&self) -> bool {
+        match &self.data {
+            Data::Small(packed) => Packed(packed).tag() & HAS_EXPIRY != 0,
+            Data::Large(large) => large.entry.expiry.is_some(),
+        }
+    }
+
+    pub(super) fn expires_at(&self) -> UptimeMs {
+        self.expires_at
+    }
+
+    pub(super) fn is_expired(&self, now: UptimeMs) -> bool {
+        self.expires_at <= now
+    }
+
+    /// Returns the cause if the item is stored as a tombstone.
+    pub(super) fn stored_cause(&self) -> Option<Cause> {
+        let Data::Small(packed) = &self.data else { return None };
+        CAUSES[usize::from(Packed(packed).tag() >> CAUSE_SHIFT) % CAUSES.len()]
+    }
+
+    /// Returns why the key has no value, or `None` if the item is a live entry.
+    pub(super) fn cause(&self, now: UptimeMs) -> Option<Cause> {
+        if self.is_expired(now) { Some(Cause::Expired) } else { self.stored_cause() }
+    }
+
+    /// Returns the item's record. An expired entry is returned as a tombstone.
+    pub(super) fn to_record(&self, now: UptimeMs) -> Record {
+        match self.cause(now) {
+            Some(cause) => Record::Tombstone(Tombstone { version: self.version(), cause }),
+            None => Record::Entry(self.to_entry()),
+        }
+    }
+
+    pub(super) fn to_entry(&self) -> Entry {
+        match &self.data {
+            Data::Small(packed) => Packed(packed).to_entry(self.expires_at),
+            Data::Large(large) => large.entry.clone(),
+        }
+    }
+
+    /// Returns the item's memory cost in bytes, excluding its table bucket.
+    pub(super) fn cost(&self) -> usize {
+        LIST_NODE
+            + match &self.data {
+                Data::Small(packed) => cost::allocated(packed.len()),
+                Data::Large(large) => large.cost(),
+            }
+    }
+}
+
+/// The size in bytes of an LRU list node, which holds an item and two pointers.
+const LIST_NODE: usize = cost::allocated(size_of::<Item>() + 2 * size_of::<usize>());
+
+impl Large {
+    fn cost(&self) -> usize {
+        // Add the overhead of reference counting: three words for the value's `Bytes`, and two for the
+        // Content-Type's `Arc`.
+        let value = cost::allocated(self.entry.value.len()) + cost::allocated(3 * size_of::<usize>());
+        let content_type = self
+            .entry
+            .content_type
+            .as_ref()
+            .map_or(0, |text| cost::allocated(text.as_str().len() + 2 * size_of::<usize>()));
+        cost::allocated(size_of::<Large>()) + cost::allocated(self.key.len()) + value + content_type
+    }
+}
+
+fn pack(key: &[u8], entry: &Entry, cause: Option<Cause>) -> Box<[u8]> {
+    let content_type = entry.content_type.as_ref().map(ContentType::as_str);
+    let cause = CAUSES.iter().position(|listed| *listed == cause).unwrap_or_default();
+    let mut tag = (key.len() - 1) as u16 | (cause as u16) << CAUSE_SHIFT;
+    let mut length = HEADER + key.len() + entry.value.len();
+    if entry.expiry.is_some() {
+        tag |= HAS_EXPIRY;
+    }
+    if entry.unix_expiry().is_some() {
+        tag |= HAS_UNIX_TIME;
+        length += UNIX_TIME;
+    }
+    if let Some(text) = content_type {
+        tag |= HAS_CONTENT_TYPE;
+        length += 1 + text.len();
+    }
+    let mut packed = Vec::with_capacity(length);
+    packed.extend_from_slice(&entry.version.time().to_le_bytes());
+    packed.extend_from_slice(&entry.version.node().to_le_bytes());
+    packed.extend_from_slice(&tag.to_le_bytes());
+    if let Some(unix_time) = entry.unix_expiry() {
+        packed.extend_from_slice(&unix_time.0.to_le_bytes());
+    }
+    if let Some(text) = content_type {
+        packed.push(text.len() as u8);
+        packed.extend_from_slice(text.as_bytes());
+    }
+    packed.extend_from_slice(key);
+    packed.extend_from_slice(&entry.value);
+    debug_assert_eq!(packed.len(), length);
+    // The length equals the capacity, so this does not reallocate.
+    packed.into_boxed_slice()
+}
+
+/// A read-only view of the packed layout.
+#[derive(Clone, Copy)]
+struct Packed<'a>(&'a [u8]);
+
+impl<'a> Packed<'a> {
+    fn array<const N: usize>(self, at: usize) -> [u8; N] {
+        let mut array = [0; N];
+        array.copy_from_slice(&self.0[at..at + N]);
+        array
+    }
+
+    fn tag(self) -> u16 {
+        u16::from_le_bytes(self.array(TAG))
+    }
+
+    fn version(self) -> Version {
+        Version::new(u64::from_le_bytes(self.array(TIME)), u32::from_le_bytes(self.array(NODE)))
+    }
+
+    fn expiry(self, at: UptimeMs) -> Option<Expiry> {
+        let unix_time = || UnixMs(u64::from_le_bytes(self.array(HEADER)));
+        let unix_time = (self.tag() & HAS_UNIX_TIME != 0).then(unix_time);
+        (self.tag() & HAS_EXPIRY != 0).then_some(Expiry { at, unix_time })
+    }
+
+    /// Returns the Content-Type, if any, and the remaining bytes, which hold the key and the value.
+    fn content_type_and_rest(self) -> (Option<&'a [u8]>, &'a [u8]) {
+        let tag = self.tag();
+        let rest = &self.0[HEADER + if tag & HAS_UNIX_TIME == 0 { 0 } else { UNIX_TIME }..];
+        if tag & HAS_CONTENT_TYPE == 0 {
+            return (None, rest);
+        }
+        let (text, rest) = rest[1..].split_at(usize::from(rest[0]));
+        (Some(text), rest)
+    }
+
+    fn key_and_value(self) -> (&'a [u8], &'a [u8]) {
+        self.content_type_and_rest().1.split_at(usize::from(self.tag() & KEY_LENGTH) + 1)
+    }
+
+    fn key(self) -> &'a [u8] {
+        self.key_and_value().0
+    }
+
+    fn to_entry(self, expires_at: UptimeMs) -> Entry {
+        Entry {
+            value: Bytes::copy_from_slice(self.key_and_value().1),
+            content_type: self.content_type_and_rest().0.map(ContentType::from_stored),
+            version: self.version(),
+            expiry: self.expiry(expires_at),
+        }
+    }
+}
+
+impl Borrow<[u8]> for Item {
+    fn borrow(&self) -> &[u8] {
+        self.key()
+    }
+}
+
+impl Hash for Item {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.key().hash(state);
+    }
+}
+
+impl PartialEq for Item {
+    fn eq(&self, other: &Item) -> bool {
+        self.key() == other.key()
+    }
+}
+
+impl Eq for Item {}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn ttl_adds_no_memory() {
+        let key = Key::parse("0123456789abcdef").unwrap();
+        for expiry in [None, Some(Expiry { at: UptimeMs(5), unix_time: None })] {
+            let version = Version::new(1, 1);
+            let entry = Entry { value: vec![0; 64].into(), content_type: None, version, expiry };
+            assert_eq!(Item::new(&key, &Record::Entry(entry), Moment::EARLIEST).cost(), 96 + 48);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn item_round_trips_key_and_entry(
+            key in "\\PC{1,255}",
+            value in prop::collection::vec(any::<u8>(), 0..6000),
+            content_type in prop::option::of("[ -~]{0,256}"),
+            version: (u64, u32),
+            expiry: Option<(u64, Option<u64>)>,
+            used_ms: i64,
+            period: u8,
+        ) {
+            let key = Key::parse(key).unwrap();
+            let expiry = expiry.map(|(at, unix_time)| Expiry { at: UptimeMs(at), unix_time: unix_time.map(UnixMs) });
+            let entry = Entry {
+                value: value.into(),
+                content_type: content_type.map(|text| ContentType::parse(text).unwrap()),
+                version: Version::new(version.0, version.1),
+                expiry,
+            };
+            let item = Item::new(&key, &Record::Entry(entry.clone()), Moment::EARLIEST);
+            let used_at = Moment::from_ms(used_ms >> 22);
+            item.set_reported_in(period);
+            item.set_used_at(used_at);
+            prop_assert_eq!((item.slot(), item.used_at(), item.reported_in()), (key.slot(), used_at, period));
+            prop_assert_eq!(item.key(), key.as_bytes());
+            prop_assert_eq!(item.version(), entry.version);
+            prop_assert!(item.cost() > key.as_bytes().len() + entry.value.len());
+            prop_assert_eq!(item.to_entry(), entry);
+        }
+    }
+}

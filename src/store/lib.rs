@@ -1,0 +1,416 @@
+//! The node's in-memory record store, with a memory budget and LRU eviction.
+//!
+//! The store takes the current time as an argument and is independent of slot ownership. It keeps no metrics;
+//! callers derive them from the return values.
+//!
+//! Invariants:
+//!
+//! - [`Store::bytes`] never exceeds the budget.
+//! - A key's version never decreases while the store has an entry or a tombstone for the key.
+//! - The store remembers every write after a slot's *low-water mark*. It accepts a transferred record for an
+//!   unknown key only if the record was still current after that mark.
+//!
+//! A tombstone holds the version of a delete or of an expired entry, and is replicated like an entry.
+//! Tombstones have a separate budget, 1/32 of the total, so entries and tombstones never evict each other.
+//! When the store evicts an entry or drops a tombstone, it raises the slot's low-water mark to the time at
+//! which that record was last used. Forgetting a write can therefore cause a miss, but it cannot bring back
+//! an older value.
+//!
+//! A flush acts as a tombstone for every key it covers; see [`Store::flush`].
+//!
+//! The store is sharded by slot, with one lock per shard. Memory accounting includes allocator overhead, so
+//! that resident memory stays close to the budget; see `store/cost.rs`.
+
+#![forbid(unsafe_code)]
+
+mod cost;
+mod flush;
+mod hasher;
+mod item;
+mod peek;
+mod reads;
+mod results;
+mod scan;
+mod shard;
+mod slots;
+mod table;
+
+use std::convert::Infallible;
+use std::fmt;
+use std::str::FromStr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+use shoal_types::{
+    Cause, Key, Moment, Record, Slot, SlotSet, Tombstone, UptimeMs, Version, is_injected, splitmix,
+};
+
+use self::flush::Flushing;
+use self::item::Item;
+use self::reads::Reads;
+pub use self::results::{Current, Evicted, Held, Lookup, Put, Source, StoreError, Summary};
+use self::shard::{ENTRIES, Shard, TOMBSTONES};
+pub use self::slots::SlotState;
+use self::slots::Slots;
+pub use self::table::Sweep;
+
+/// Which entries a full store evicts. The names and meanings are those of Redis' `maxmemory-policy`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum EvictionPolicy {
+    /// The least recently used entries.
+    #[default]
+    AllKeysLru,
+    /// The least recently used entries that have a TTL.
+    VolatileLru,
+}
+
+impl fmt::Display for EvictionPolicy {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(match self {
+            EvictionPolicy::AllKeysLru => "allkeys-lru",
+            EvictionPolicy::VolatileLru => "volatile-lru",
+        })
+    }
+}
+
+impl FromStr for EvictionPolicy {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<EvictionPolicy, &'static str> {
+        let mut policies = [EvictionPolicy::AllKeysLru, EvictionPolicy::VolatileLru].into_iter();
+        policies.find(|policy| policy.to_string() == text).ok_or("expected allkeys-lru or volatile-lru")
+    }
+}
+
+/// The configuration of a [`Store`].
+#[derive(Clone, Copy, Debug)]
+pub struct StoreConfig {
+    /// The memory budget in bytes. It covers keys, values, hash tables and allocator overhead, but not the
+    /// rest of the process. 1/32 of the budget is reserved for tombstones.
+    pub memory_bytes_max: usize,
+    /// The maximum value size in bytes. A higher limit results in fewer shards, because each shard must fit
+    /// five maximum-size entries.
+    pub value_bytes_max: usize,
+    /// The random seed for the hash tables. It is secret, so that untrusted clients cannot choose keys that
+    /// collide. Each process uses a new seed.
+    pub hash_seed: u64,
+    /// Which entries the store evicts when it is full.
+    pub policy: EvictionPolicy,
+}
+
+impl StoreConfig {
+    /// Returns a configuration that keeps the store's *resident* memory near `resident_bytes_max`.
+    ///
+    /// The store's budget is 15/16 of `resident_bytes_max`. The rest allows for heap fragmentation caused by
+    /// short-lived request buffers. The ratio was measured with `benches/memory.rs`, which fills real nodes
+    /// over HTTP.
+    #[must_use]
+    pub fn for_resident(resident_bytes_max: usize, value_bytes_max: usize, hash_seed: u64) -> StoreConfig {
+        let (memory_bytes_max, policy) = (resident_bytes_max / 16 * 15, EvictionPolicy::default());
+        StoreConfig { memory_bytes_max, value_bytes_max, hash_seed, policy }
+    }
+}
+
+/// A thread-safe, in-memory store for a node's records.
+pub struct Store {
+    shards: Box<[Mutex<Shard>]>,
+    shard_bytes_max: usize,
+    value_bytes_max: usize,
+    policy: EvictionPolicy,
+    /// The shard at which the last sweep stopped.
+    sweep_cursor: AtomicUsize,
+    /// Lock order: acquire this lock before any shard lock.
+    flushing: Mutex<Flushing>,
+}
+
+/// The store limits the number of shards so that each shard can hold at least this many entries of the
+/// maximum size.
+const ENTRIES_PER_SHARD_MIN: usize = 5;
+
+/// The maximum number of shards. More shards would barely reduce lock contention, and each shard adds a hash
+/// table that may be half empty.
+const SHARDS_MAX: usize = 36;
+
+/// The memory in bytes for reads that have not been reported to the other owners yet.
+const QUEUED_READS_BYTES_MAX: usize = 1 << 20;
+
+impl Store {
+    /// Creates an empty store.
+    pub fn new(config: StoreConfig) -> Store {
+        let StoreConfig { memory_bytes_max, value_bytes_max, hash_seed, policy } = config;
+        let wanted = value_bytes_max.saturating_add(Key::BYTES_MAX).saturating_mul(ENTRIES_PER_SHARD_MIN);
+        let shards = (memory_bytes_max / wanted).clamp(1, SHARDS_MAX);
+        let shard_bytes_max = memory_bytes_max / shards;
+        let first_slot = |number: usize| (number * usize::from(Slot::COUNT)).div_ceil(shards);
+        // Each shard gets its own hash seed, which it uses for all of its hash tables.
+        let shard = |number| {
+            let seed = splitmix::mix(hash_seed.wrapping_add(number as u64));
+            let slots = Slots::new(first_slot(number)..first_slot(number + 1));
+            let reads = Reads::new(QUEUED_READS_BYTES_MAX / shards);
+            Mutex::new(Shard::new(slots, reads, shard_bytes_max, policy, seed))
+        };
+        Store {
+            shards: (0..shards).map(shard).collect(),
+            shard_bytes_max,
+            value_bytes_max,
+            policy,
+            sweep_cursor: AtomicUsize::new(0),
+            flushing: Mutex::default(),
+        }
+    }
+
+    /// Looks up a key for a client, and marks its entry as most recently used.
+    pub fn get(&self, key: &Key, now: UptimeMs) -> Lookup {
+        self.shard(key).lock().get(key, now)
+    }
+
+    /// Marks a key's record as most recently used, for a read that all owners take part in.
+    pub fn touch(&self, key: &Key, now: UptimeMs) {
+        self.shard(key).lock().touch(key, now.into(), now);
+    }
+
+    /// Returns what the store knows about a key, without changing the LRU order. An expired entry is returned
+    /// as a tombstone.
+    pub fn held(&self, key: &Key, now: UptimeMs) -> Held {
+        self.shard(key).lock().held(key, now)
+    }
+
+    /// Returns a key's record, or the tombstone of the flush that covers the key; see [`Store::held`].
+    pub fn peek(&self, key: &Key, now: UptimeMs) -> Option<Record> {
+        match self.held(key, now) {
+            Held::Record(record, _) => Some(record),
+            Held::Nothing { flush, .. } => flush,
+        }
+    }
+
+    /// Returns a summary of the key's record without copying its value. Ignores flushed records.
+    pub fn current(&self, key: &Key, now: UptimeMs) -> Option<Current> {
+        self.shard(key).lock().own(key, now)
+    }
+
+    /// Returns whether the key is absent and may have been evicted.
+    pub fn may_have_evicted(&self, key: &Key, now: UptimeMs) -> bool {
+        self.shard(key).lock().may_have_evicted(key, now)
+    }
+
+    /// Stores a record unless the store already has the same or a newer version. The newest record therefore
+    /// wins even if writes are reordered or duplicated.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::TooLarge`] if the entry exceeds a size limit. Only for [`Source::Client`],
+    /// returns [`StoreError::OutOfMemory`] if the eviction policy leaves no space for the entry.
+    pub fn put_if_newer(
+        &self,
+        key: &Key,
+        record: &Record,
+        source: Source,
+        now: UptimeMs,
+    ) -> Result<Put, StoreError> {
+        let Ok(put) = self.put_if(key, record, source, now, |_| Ok::<_, Infallible>(()))?;
+        Ok(put)
+    }
+
+    /// Like [`Store::put_if_newer`], but first calls `precondition` with the current record. The check and
+    /// the write are atomic. If `precondition` returns `Err`, the store is unchanged.
+    ///
+    /// # Errors
+    /// Same as [`Store::put_if_newer`]. In these cases, `precondition` is not called.
+    pub fn put_if<E>(
+        &self,
+        key: &Key,
+        record: &Record,
+        source: Source,
+        now: UptimeMs,
+        precondition: impl FnOnce(Option<Current>) -> Result<(), E>,
+    ) -> Result<Result<Put, E>, StoreError> {
+        check(record.value_bytes(), self.value_bytes_max)?;
+        let used_at = match source {
+            Source::Transfer { used_at, .. } => Shard::reported_use(used_at, now),
+            Source::Client { .. } | Source::Replica | Source::InUse { .. } => now.into(),
+        };
+        // This copies the value, so it happens before the shard is locked.
+        let item = Item::new(key, record, used_at);
+        check(item.cost(), Shard::item_bytes_max(self.shard_bytes_max))?;
+        let mut shard = self.shard(key).lock();
+        if matches!(source, Source::Client { is_replica_full } if !shard.has_space_for(key, &item, is_replica_full))
+        {
+            return Err(StoreError::OutOfMemory);
+        }
+        let evicted = Current { version: record.version(), cause: Some(Cause::Evicted) };
+        let restores_evicted = |current: &Current| matches!(record, Record::Entry(_)) && *current == evicted;
+        let current = shard.current(key, now).filter(|current| !restores_evicted(current));
+        Ok(precondition(current).map(|()| match current {
+            Some(current) if current.version >= record.version() => Put::Stale { held: current.version },
+            _ => shard.put(key, item, source, current, now),
+        }))
+    }
+
+    /// Removes a key's entry or tombstone if it has exactly this version. Returns whether a record was
+    /// removed. The low-water mark does not change.
+    pub fn remove_version(&self, key: &Key, version: Version) -> bool {
+        self.shard(key).lock().remove_version(key, version)
+    }
+
+    /// Evicts a key's record if it has exactly this version. Returns whether a record was removed.
+    pub fn discard(&self, key: &Key, version: Version) -> bool {
+        self.shard(key).lock().discard(key, version)
+    }
+
+    /// Makes the store remember that the key has had `version`, as if that write had just arrived. If the
+    /// store has neither that version nor a newer one, it adds an eviction tombstone.
+    pub fn remember(&self, key: &Key, version: Version, now: UptimeMs) {
+        let mut shard = self.shard(key).lock();
+        if shard.current(key, now).is_some_and(|current| current.version >= version) {
+            shard.touch(key, now.into(), now);
+        } else {
+            let item = Item::new(key, &Record::Tombstone(Tombstone::for_evicted(version)), now.into());
+            shard.put(key, item, Source::Replica, None, now);
+        }
+    }
+
+    /// Handles another node's offer of a record, and returns whether this store wants the record. If the
+    /// store already has it, the store adopts the later time of use.
+    ///
+    /// The store wants a record if it has an older version. Unless `only_older` is set, it also wants a
+    /// missing record, if that would not be the first to be evicted.
+    pub fn consider(&self, offered: &Summary, only_older: bool, now: UptimeMs) -> bool {
+        self.shard(&offered.key).lock().consider(offered, only_older, now) || is_injected("no-versions")
+    }
+
+    /// Returns whether [`Store::take_reads`] would return any reads.
+    pub fn has_reads(&self) -> bool {
+        self.shards.iter().any(|shard| !shard.lock().reads.is_empty())
+    }
+
+    /// Removes and returns the reads that should be reported to the other owners. They include each key at
+    /// most once per eighth of the cache's turnover.
+    pub fn take_reads(&self) -> Vec<Summary> {
+        self.shards.iter().flat_map(|shard| shard.lock().reads.take()).collect()
+    }
+
+    /// Returns the latest low-water mark of any slot, or `None` if the store has forgotten nothing.
+    ///
+    /// A slot's low-water mark is the time of the last use of the newest record that the store has evicted or
+    /// dropped. The store has a record of every key that was written after that time.
+    pub fn low_water_mark(&self) -> Option<Moment> {
+        self.shards.iter().filter_map(|shard| shard.lock().slots.latest_mark()).max()
+    }
+
+    /// Raises a slot's low-water mark. A store that receives another node's records must also adopt that
+    /// node's marks, because the records lack whatever that node has forgotten.
+    pub fn raise_low_water_mark(&self, slot: Slot, mark: Moment) {
+        self.shards[self.shard_of(slot)].lock().slots.forget(slot, mark);
+    }
+
+    /// Returns the slots in which entries that may not be evicted have filled the memory.
+    pub fn full_slots(&self) -> SlotSet {
+        if self.policy == EvictionPolicy::AllKeysLru {
+            return SlotSet::empty();
+        }
+        let full: Vec<bool> = self.shards.iter().map(|shard| shard.lock().is_full()).collect();
+        if !full.contains(&true) {
+            return SlotSet::empty();
+        }
+        Slot::all().filter(|slot| full[self.shard_of(*slot)]).collect()
+    }
+
+    /// Returns whether the key's slot is one of [`Store::full_slots`].
+    pub fn is_full_at(&self, key: &Key) -> bool {
+        self.policy != EvictionPolicy::AllKeysLru && self.shard(key).lock().is_full()
+    }
+
+    /// Returns whether the store has memory for a value of `value_bytes` under `key`, without counting
+    /// entries that it may evict.
+    pub fn has_space_for(&self, key: &Key, value_bytes: usize) -> bool {
+        let shard = self.shard(key).lock();
+        let replaced = shard.tables[ENTRIES].iter().find_map(|table| table.peek(key, Item::value_bytes));
+        replaced >= Some(value_bytes) || shard.fits(value_bytes)
+    }
+
+    /// Returns whether a value is so large that it may not fit on an owner that has not reported itself full.
+    pub fn may_overfill(&self, value_bytes: usize) -> bool {
+        self.policy == EvictionPolicy::VolatileLru && value_bytes > self.shard_bytes_max / 256
+    }
+
+    /// Frees expired entries, one LRU list per lock acquisition, until it has visited `visits_max` entries.
+    /// Returns `false` if it stopped early. The next call then starts at the next shard.
+    pub fn sweep(&self, sweep: Sweep, visits_max: usize, now: UptimeMs) -> bool {
+        let (start, mut visited) = (self.sweep_cursor.load(Ordering::Relaxed), 0);
+        for number in (start..start + self.shards.len()).map(|turn| turn % self.shards.len()) {
+            while let Some(visits) = { self.shards[number].lock().sweep(sweep, now) } {
+                visited += visits;
+                if visited >= visits_max {
+                    self.sweep_cursor.store(number + 1, Ordering::Relaxed);
+                    return false;
+                }
+            }
+        }
+        true
+    }
+
+    /// Forgets the tombstones of expired entries that were last used before `before`, up to about `limit` of
+    /// them. Returns `false` if it stopped early.
+    ///
+    /// `clock` is the [`Version::time`] that new writes exceed. A tombstone with a later version comes from a
+    /// skewed clock. It is kept like that of a delete, so that the key's next version is still greater.
+    pub fn forget_expired(&self, before: Moment, clock: u64, limit: usize) -> bool {
+        let limit = limit.div_ceil(self.shards.len());
+        let stopped =
+            self.shards.iter().filter(|shard| shard.lock().forget_expired(before, clock, limit) == limit);
+        stopped.count() == 0
+    }
+
+    /// Runs the store's timers, which must happen every few seconds. Returns the number of expired entries
+    /// that sweeps and writes have freed since the last call.
+    pub fn tick(&self, now: UptimeMs) -> usize {
+        self.flush(&[], now);
+        self.shards.iter().map(|shard| shard.lock().tick(now)).sum()
+    }
+
+    /// Returns the eviction policy.
+    pub fn policy(&self) -> EvictionPolicy {
+        self.policy
+    }
+
+    /// Returns the number of entries, including expired ones that have not been freed yet.
+    pub fn len(&self) -> usize {
+        self.shards.iter().map(|shard| shard.lock().len(ENTRIES)).sum()
+    }
+
+    /// Returns the number of tombstones.
+    pub fn tombstones(&self) -> usize {
+        self.shards.iter().map(|shard| shard.lock().len(TOMBSTONES)).sum()
+    }
+
+    /// Returns the maximum value size in bytes.
+    pub fn value_bytes_max(&self) -> usize {
+        self.value_bytes_max
+    }
+
+    /// Returns whether the store has no entries.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the memory used by records in bytes, including keys, values and all overhead.
+    pub fn bytes(&self) -> usize {
+        self.shards.iter().map(|shard| shard.lock().bytes(ENTRIES.start..TOMBSTONES.end)).sum()
+    }
+
+    /// Returns the upper limit of [`Store::bytes`]: the configured budget, rounded down to a multiple of the
+    /// shard count.
+    pub fn bytes_max(&self) -> usize {
+        self.shard_bytes_max * self.shards.len()
+    }
+
+    fn shard(&self, key: &Key) -> &Mutex<Shard> {
+        &self.shards[self.shard_of(key.slot())]
+    }
+}
+
+fn check(bytes: usize, bytes_max: usize) -> Result<(), StoreError> {
+    if bytes > bytes_max { Err(StoreError::TooLarge { bytes, bytes_max }) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,196 @@
+//! Reads the store by slot, for key listings, counts, sync and handoff.
+//!
+//! A scan is not a snapshot: it releases the shard's lock after each LRU list, to keep lock hold times under
+//! a millisecond. Invariant: a key that has a value throughout a scan is visited exactly once.
+
+use std::ops::Range;
+
+use shoal_types::{Database, Filter, Key, Position, Slot, SlotSet, UptimeMs, shard_of};
+
+use super::item::Item;
+use super::shard::{ENTRIES, Shard, TOMBSTONES};
+use super::table::Table;
+use super::{SlotState, Store, Summary};
+
+impl Store {
+    /// Returns the number of shards. A slot never spans multiple shards.
+    pub fn shards(&self) -> usize {
+        self.shards.len()
+    }
+
+    /// Returns the index of the shard that holds `slot`.
+    pub(super) fn shard_of(&self, slot: Slot) -> usize {
+        shard_of(slot.index(), self.shards.len())
+    }
+
+    /// Returns the statistics of each of `slots`.
+    pub fn slot_states(&self, slots: &SlotSet) -> Vec<(Slot, SlotState)> {
+        self.map_slots(slots.iter(), |shard, slot| (slot, *shard.slots.get(slot))).collect()
+    }
+
+    /// Returns the slots in which the store has ever evicted or declined an entry. In the other slots, it has
+    /// all entries that the other owners have, once it is in sync.
+    pub fn evicted_slots(&self) -> SlotSet {
+        let mut slots = SlotSet::empty();
+        self.shards.iter().for_each(|shard| slots.add(&shard.lock().slots.evicted));
+        slots
+    }
+
+    /// Returns the number of entries that `database` has in each of `slots`, from counters. The numbers
+    /// include expired entries that have not been freed. Returns `None` while they include flushed ones.
+    pub fn count(&self, database: Database, slots: &SlotSet) -> Option<Vec<u32>> {
+        let counts = || self.map_slots(slots.iter(), |shard, slot| shard.slots.entries(database, slot));
+        (!self.is_freeing()).then(|| counts().collect())
+    }
+
+    /// Reads a value for each slot. Consecutive slots of a shard share one lock acquisition, and the iterator
+    /// holds that lock until it is advanced or dropped.
+    fn map_slots<T>(
+        &self,
+        slots: impl Iterator<Item = Slot>,
+        read: impl Fn(&Shard, Slot) -> T,
+    ) -> impl Iterator<Item = T> {
+        let mut locked = None;
+        slots.map(move |slot| {
+            let number = self.shard_of(slot);
+            locked.take_if(|(held, _)| *held != number);
+            read(&locked.get_or_insert_with(|| (number, self.shards[number].lock())).1, slot)
+        })
+    }
+
+    /// Splits `slots` into groups of consecutive slots. A group ends once it has `records` records.
+    pub fn parts(&self, slots: &SlotSet, records: usize) -> Vec<SlotSet> {
+        let (mut parts, mut counted): (Vec<SlotSet>, _) = (Vec::new(), records);
+        for (slot, state) in self.slot_states(slots) {
+            if counted >= records {
+                parts.push(SlotSet::empty());
+                counted = 0;
+            }
+            parts.last_mut().into_iter().for_each(|part| part.insert(slot));
+            counted += state.records as usize;
+        }
+        parts
+    }
+
+    /// Returns the start of the first slot after the `records` records in `slots` that follow `first`, or
+    /// `None` if there are not that many.
+    pub fn position_after(&self, first: Position, slots: &SlotSet, records: usize) -> Option<Position> {
+        let (slots, mut counted) = (slots.within(first.slot()..Slot::COUNT.into()), 0);
+        let mut sizes = self.map_slots(slots, |shard, slot| (slot, shard.slots.get(slot).records));
+        let (last, _) = sizes.find(|(_, size)| {
+            counted += *size as usize;
+            counted >= records
+        })?;
+        Position::first_of(last.index() + 1)
+    }
+
+    /// Lists the records in `slots`, including tombstones, most recently used first.
+    pub fn summaries(&self, slots: &SlotSet, now: UptimeMs) -> Vec<Summary> {
+        // Entries come first, because an entry can turn into a tombstone without a write.
+        self.summarize(&[ENTRIES, TOMBSTONES], slots, 1, now)
+    }
+
+    /// Lists about the most recently used `1 / share` of the entries in `slots`, most recently used first.
+    pub fn recent_summaries(&self, slots: &SlotSet, share: usize, now: UptimeMs) -> Vec<Summary> {
+        self.summarize(&[ENTRIES], slots, share, now)
+    }
+
+    fn summarize(
+        &self,
+        kinds: &[Range<usize>],
+        slots: &SlotSet,
+        share: usize,
+        now: UptimeMs,
+    ) -> Vec<Summary> {
+        let mut listed = Vec::new();
+        for tables in kinds {
+            let mut at = Position::START.next_in(slots);
+            while let Some(first) = at {
+                let selection = Selection { tables: tables.clone(), slots, first, end: None, share };
+                at = self.visit(selection, |item| {
+                    let (version, used_at, is_live) =
+                        (item.version(), item.used_at(), item.cause(now).is_none());
+                    let key = Key::from_bytes(item.key()).ok();
+                    listed.extend(key.map(|key| Summary { key, version, used_at, is_live }));
+                });
+            }
+        }
+        listed.sort_unstable_by_key(|summary| std::cmp::Reverse(summary.used_at));
+        listed
+    }
+
+    /// Runs one step of a key scan, from `first` up to at most `end`, and returns the position for the next
+    /// step. Each step scans one LRU list.
+    ///
+    /// Calls `visitor` with the position and key of each live entry that matches `filter`. The filter's
+    /// pattern is left to the caller, because `visitor` runs under the shard's lock.
+    pub fn keys_at(
+        &self,
+        (first, end): (Position, Option<Position>),
+        filter: &Filter,
+        now: UptimeMs,
+        mut visitor: impl FnMut(Position, &[u8]),
+    ) -> Option<Position> {
+        self.visit(Selection { tables: ENTRIES, slots: &filter.slots, first, end, share: 1 }, |item| {
+            let has_type = filter.is_hash.is_none_or(|is_hash| is_hash == item.is_hash());
+            if !item.is_expired(now) && filter.scope.covers(item.key()) && has_type {
+                visitor(item.position(), item.key());
+            }
+        })
+    }
+
+    /// Visits the selected items up to the end of an LRU list, except flushed ones. Returns the next selected
+    /// position.
+    fn visit(&self, selection: Selection<'_>, mut visitor: impl FnMut(&Item)) -> Option<Position> {
+        let Selection { tables, slots, first, end, share } = selection;
+        let (number, after_shard) = first.shard(self.shards.len());
+        let shard = self.shards[number].lock();
+        let end = [end, after_shard, shard.list_after(tables.clone(), first)].into_iter().flatten().min();
+        let (first_slot, last_slot) = (first.slot(), end.map_or(usize::MAX, Position::slot));
+        // Only the two slots at the ends of the range require a key's exact position.
+        let is_in_range = |item: &Item| match item.slot().index() {
+            slot if slot == first_slot || slot == last_slot => {
+                let position = item.position();
+                first <= position && end.is_none_or(|end| position < end)
+            }
+            slot => (first_slot..last_slot).contains(&slot),
+        };
+        for items in shard.tables[tables].iter().map(|table| table.iter_at(first)) {
+            let recent = items.len().div_ceil(share);
+            let selected = items.take(recent).filter(|item| slots.contains(item.slot()) && is_in_range(item));
+            selected.filter(|item| !shard.is_flushed(item)).for_each(&mut visitor);
+        }
+        end?.next_in(slots)
+    }
+
+    /// Returns the `count` keys with the largest values, and their value lengths. This scans every shard in
+    /// turn.
+    pub fn largest(&self, count: usize, now: UptimeMs) -> Vec<(Key, usize)> {
+        let mut largest: Vec<(usize, Box<[u8]>)> = Vec::new();
+        for shard in &self.shards {
+            let shard = shard.lock();
+            let items = shard.tables[ENTRIES].iter().flat_map(Table::iter);
+            for item in items.filter(|item| !item.is_expired(now) && !shard.is_flushed(item)) {
+                let bytes = item.value_bytes();
+                if largest.len() == count && largest.last().is_none_or(|(least, _)| bytes <= *least) {
+                    continue;
+                }
+                let index = largest.partition_point(|(other, _)| *other >= bytes);
+                largest.insert(index, (bytes, item.key().into()));
+                largest.truncate(count);
+            }
+        }
+        let parse = |(bytes, key): (usize, Box<[u8]>)| Some((Key::from_bytes(&key).ok()?, bytes));
+        largest.into_iter().filter_map(parse).collect()
+    }
+}
+
+/// The items that one step of a scan visits.
+struct Selection<'a> {
+    tables: Range<usize>,
+    slots: &'a SlotSet,
+    first: Position,
+    end: Option<Position>,
+    /// Only the most recently used `1 / share` of each list is visited.
+    share: usize,
+}

@@ -1,0 +1,446 @@
+//! One shard of the store. A shard holds the entries and tombstones for a range of slots, keeps them within
+//! its budget, and applies flushes to them. Locking is left to the caller.
+//!
+//! Invariants:
+//!
+//! - A key has at most one record.
+//! - Expired entries and flushed records are treated as tombstones even before they are freed, so freeing
+//!   them does not affect lookups.
+//! - A record that is removed without a replacement raises the low-water mark of its slot, unless a flush
+//!   covers it or it was handed off.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use shoal_types::{Cause, Flushes, Key, Moment, Position, Record, UptimeMs, Version, is_injected};
+
+use super::item::Item;
+use super::reads::Reads;
+use super::slots::Slots;
+use super::table::{Sweep, Table};
+use super::{Current, Evicted, EvictionPolicy, Held, Lookup, Put, Source, Summary};
+
+/// Each shard reserves `1 / TOMBSTONES_SHARE` of its budget for tombstones. With 16-byte keys, that is enough
+/// for about 300 tombstones per MiB of store memory.
+const TOMBSTONES_SHARE: usize = 32;
+/// Clients cannot fill the last `1 / HEADROOM_SHARE` of a shard with entries that may not be evicted. It
+/// holds the writes that other owners accept before they learn that the shard is full.
+const HEADROOM_SHARE: usize = 16;
+/// A use that another node reports within this many milliseconds counts as happening now. That keeps the LRU
+/// lists sorted while owners report their reads to each other.
+const RECENT_MS: u64 = 250;
+
+// The indexes of a shard's tables.
+const EVICTABLE: usize = 0;
+/// The entries that the eviction policy protects.
+const PROTECTED: usize = 1;
+const DELETED: usize = 2;
+const EXPIRED: usize = 3;
+pub(super) const ENTRIES: Range<usize> = EVICTABLE..DELETED;
+pub(super) const TOMBSTONES: Range<usize> = DELETED..EXPIRED + 1;
+
+pub(super) struct Shard {
+    pub(super) tables: [Table; 4],
+    pub(super) slots: Slots,
+    pub(super) reads: Reads,
+    pub(super) flushes: Arc<Flushes>,
+    policy: EvictionPolicy,
+    entries_budget: usize,
+    tombstones_budget: usize,
+    /// The highest version ever stored.
+    newest: Option<Version>,
+    /// The number of expired entries that were freed since the last sweep reported them.
+    expirations: usize,
+}
+
+impl Shard {
+    pub(super) fn new(slots: Slots, reads: Reads, budget: usize, policy: EvictionPolicy, seed: u64) -> Shard {
+        Shard {
+            tables: std::array::from_fn(|_| Table::new(seed)),
+            slots,
+            reads,
+            flushes: Arc::default(),
+            policy,
+            entries_budget: budget - budget / TOMBSTONES_SHARE,
+            tombstones_budget: budget / TOMBSTONES_SHARE,
+            newest: None,
+            expirations: 0,
+        }
+    }
+
+    /// Returns the memory cost of the largest item that fits in a shard with the given budget.
+    pub(super) fn item_bytes_max(budget: usize) -> usize {
+        Table::item_bytes_max(budget - budget / TOMBSTONES_SHARE)
+    }
+
+    pub(super) fn len(&self, tables: Range<usize>) -> usize {
+        self.tables[tables].iter().map(Table::len).sum()
+    }
+
+    pub(super) fn bytes(&self, tables: Range<usize>) -> usize {
+        self.tables[tables].iter().map(Table::bytes).sum()
+    }
+
+    /// Returns the highest version of any record or flush that the shard has held.
+    pub(super) fn newest(&self) -> Option<Version> {
+        self.newest.max(self.flushes.newest())
+    }
+
+    pub(super) fn get(&mut self, key: &Key, now: UptimeMs) -> Lookup {
+        let found = self.tables[ENTRIES].iter_mut().find_map(|table| table.get(key, now));
+        match found.filter(|item| !self.flushes.hides(key.as_bytes(), item.version())) {
+            Some(item) if !item.is_expired(now) => {
+                self.reads.record_read(key, item);
+                Lookup::Hit(item.to_entry())
+            }
+            Some(_) => {
+                if let Some(item) = self.take(key) {
+                    self.insert_tombstone(key.position(), item.to_tombstone(Cause::Expired));
+                }
+                Lookup::Expired
+            }
+            None if !self.slots.evicted.contains(key.slot()) => Lookup::Absent,
+            None => {
+                let tombstone =
+                    |item: &Item| (!self.is_flushed(item)).then(|| (item.version(), item.stored_cause()));
+                match self.tables[TOMBSTONES].iter().find_map(|table| table.peek(key, tombstone)).flatten() {
+                    Some((version, Some(Cause::Evicted))) => Lookup::Miss(Some(version)),
+                    Some(_) => Lookup::Absent,
+                    None => {
+                        Lookup::Miss(self.flushes.tombstone(key.as_bytes(), None).map(|flush| flush.version))
+                    }
+                }
+            }
+        }
+    }
+
+    /// Reads the key's item, unless a flush hides it.
+    fn read<R>(&self, key: &Key, read: impl Fn(&Item) -> R) -> Option<R> {
+        let visible = |item: &Item| (!self.is_flushed(item)).then(|| read(item));
+        self.tables.iter().find_map(|table| table.peek(key, visible)).flatten()
+    }
+
+    pub(super) fn held(&self, key: &Key, now: UptimeMs) -> Held {
+        self.read(key, |item| Held::Record(item.to_record(now), item.used_at())).unwrap_or_else(|| {
+            let flush = self.flushes.tombstone(key.as_bytes(), None).map(Record::Tombstone);
+            Held::Nothing { flush, low_water_mark: self.slots.get(key.slot()).low_water_mark() }
+        })
+    }
+
+    /// Returns a summary of the key's own record. A flush is not a record of the key.
+    pub(super) fn own(&self, key: &Key, now: UptimeMs) -> Option<Current> {
+        self.read(key, |item| Current { version: item.version(), cause: item.cause(now) })
+    }
+
+    /// Returns a summary of the key's record, or of the flush that covers the key.
+    pub(super) fn current(&self, key: &Key, now: UptimeMs) -> Option<Current> {
+        self.own(key, now).or_else(|| {
+            let flush = self.flushes.tombstone(key.as_bytes(), None)?;
+            Some(Current { version: flush.version, cause: Some(flush.cause) })
+        })
+    }
+
+    pub(super) fn is_flushed(&self, item: &Item) -> bool {
+        self.flushes.hides(item.key(), item.version())
+    }
+
+    pub(super) fn may_have_evicted(&self, key: &Key, now: UptimeMs) -> bool {
+        self.slots.evicted.contains(key.slot())
+            && self.current(key, now).is_none_or(|current| current.cause == Some(Cause::Evicted))
+    }
+
+    /// Returns whether the shard rejects client writes that need more memory.
+    pub(super) fn is_full(&self) -> bool {
+        self.tables[PROTECTED].bytes() > self.protected_bytes_max()
+    }
+
+    /// Returns whether `bytes` more of entries that may not be evicted would leave half of the headroom.
+    pub(super) fn fits(&self, bytes: usize) -> bool {
+        self.tables[PROTECTED].bytes().saturating_add(bytes)
+            <= self.entries_budget - self.entries_budget / HEADROOM_SHARE / 2
+    }
+
+    fn protected_bytes_max(&self) -> usize {
+        self.entries_budget - self.entries_budget / HEADROOM_SHARE
+    }
+
+    /// Returns whether a client may write `item`. A write that needs no more memory than the entry that it
+    /// replaces is always allowed, so clients can still delete keys, set TTLs and update counters.
+    pub(super) fn has_space_for(&self, key: &Key, item: &Item, is_replica_full: bool) -> bool {
+        if self.policy == EvictionPolicy::AllKeysLru && !is_replica_full || item.stored_cause().is_some() {
+            return true;
+        }
+        let [evictable, protected] =
+            [EVICTABLE, PROTECTED].map(|table| self.tables[table].peek(key, Item::cost));
+        let kept = self.tables[PROTECTED].bytes() - protected.unwrap_or_default();
+        let grows_protected = evictable.is_some() && !item.has_ttl();
+        let needs_no_more = Some(item.cost()) <= evictable.or(protected) && !grows_protected;
+        // An absolute expiration time takes a few bytes, but makes the entry evictable.
+        let had_bytes = || self.tables[PROTECTED].peek(key, Item::value_bytes);
+        let gains_ttl = item.has_ttl() && Some(item.value_bytes()) <= had_bytes();
+        needs_no_more || gains_ttl || !is_replica_full && kept + item.cost() <= self.protected_bytes_max()
+    }
+
+    /// Returns when a use that another node reports took place, for the purposes of this shard's LRU order.
+    pub(super) fn reported_use(used_at: Moment, now: UptimeMs) -> Moment {
+        if used_at.age_ms(now) <= RECENT_MS || is_injected("transfer-is-use") { now.into() } else { used_at }
+    }
+
+    /// Records that the key was used at `used_at`, unless the shard knows of a later use.
+    pub(super) fn touch(&mut self, key: &Key, used_at: Moment, now: UptimeMs) {
+        if used_at == now.into() {
+            if let Some(item) = self.tables.iter_mut().find_map(|table| table.get(key, now)) {
+                self.reads.record_shared(item);
+            }
+        } else if self.read(key, |item| item.used_at() < used_at - RECENT_MS) == Some(true)
+            && let Some(item) = self.take(key)
+        {
+            item.set_used_at(used_at);
+            if !matches!(self.insert(key, item, now), Put::Stored { .. }) {
+                self.record_lost_entry(key, used_at);
+            }
+        }
+    }
+
+    /// Handles another node's offer of a record. Returns whether the shard wants the record.
+    pub(super) fn consider(&mut self, offered: &Summary, only_older: bool, now: UptimeMs) -> bool {
+        let (key, used_at) = (&offered.key, Shard::reported_use(offered.used_at, now));
+        if let Some(own) = self.own(key, now) {
+            let restores = offered.is_live && own.cause == Some(Cause::Evicted) && !only_older;
+            if own.version == offered.version && own.is_live() {
+                self.touch(key, used_at, now);
+            }
+            return own.version < offered.version || restores && own.version == offered.version;
+        }
+        if only_older || self.flushes.hides(key.as_bytes(), offered.version) {
+            return false;
+        }
+        if !offered.is_live {
+            // The low-water mark already rejects everything that an older tombstone would.
+            return Some(offered.used_at) > self.slots.get(key.slot()).low_water_mark();
+        }
+        // The entry's size and TTL are unknown here, so decline only what certainly has no place.
+        let is_nearly_full = self.bytes(ENTRIES) > self.entries_budget - self.entries_budget / 256;
+        let is_declined = self.policy == EvictionPolicy::AllKeysLru
+            && is_nearly_full
+            && self.tables[EVICTABLE].oldest() > Some(used_at);
+        if is_declined {
+            self.record_lost_entry(key, used_at);
+        }
+        !is_declined
+    }
+
+    /// Stores a record that is newer than `current`, the key's record or flush.
+    pub(super) fn put(
+        &mut self,
+        key: &Key,
+        item: Item,
+        source: Source,
+        current: Option<Current>,
+        now: UptimeMs,
+    ) -> Put {
+        let (used_at, is_entry, mut is_lost) = (item.used_at(), item.cause(now).is_none(), true);
+        let mut is_doubtful = false;
+        if let Source::Transfer { current_at, .. } | Source::InUse { current_at } = source {
+            is_lost = matches!(source, Source::Transfer { .. });
+            is_doubtful = self.slots.get(key.slot()).low_water_mark() >= Some(current_at)
+                && self.own(key, now).is_none();
+            self.reads.record_unshared(&item);
+        } else {
+            self.reads.record_shared(&item);
+        }
+        let put = if is_doubtful {
+            Put::Doubtful
+        } else {
+            self.newest = self.newest.max(Some(item.version()));
+            if let Some(older) = self.take(key) {
+                item.set_used_at(used_at.max(older.used_at()));
+                is_lost = true;
+            }
+            self.insert(key, item, now)
+        };
+        if let Put::Stored { evicted, .. } = put {
+            return Put::Stored { evicted, replaced: current };
+        }
+        if is_entry {
+            self.slots.evicted.insert(key.slot());
+        }
+        if is_lost {
+            self.slots.forget(key.slot(), used_at);
+        }
+        put
+    }
+
+    /// Inserts the item for a key that has no record, and evicts other entries if necessary.
+    fn insert(&mut self, key: &Key, item: Item, now: UptimeMs) -> Put {
+        let mut evicted = Evicted::default();
+        if item.cause(now).is_some() {
+            if item.stored_cause() == Some(Cause::Evicted) {
+                self.slots.evicted.insert(key.slot());
+            }
+            self.insert_tombstone(
+                key.position(),
+                if item.is_expired(now) { item.to_tombstone(Cause::Expired) } else { item },
+            );
+            return Put::Stored { evicted, replaced: None };
+        }
+        let is_protected = self.policy == EvictionPolicy::VolatileLru && !item.has_ttl();
+        let (table, cost, used_at) =
+            (if is_protected { PROTECTED } else { EVICTABLE }, item.cost(), item.used_at());
+        let needed = |shard: &Shard| cost + shard.tables[table].growth_at(key.position());
+        let capacity = self.entries_budget.saturating_sub(self.tables[PROTECTED].bytes());
+        // Evicting frees the evictable table's buckets too, so its growth does not count here.
+        if capacity < if is_protected { needed(self) } else { cost } {
+            return Put::Dropped;
+        }
+        while self.bytes(ENTRIES) + needed(self) > self.entries_budget {
+            if !is_protected && used_at < now.into() && self.tables[EVICTABLE].oldest() > Some(used_at) {
+                if evicted.entries == 0 {
+                    return Put::TooOld;
+                }
+                // The entry took part in the eviction, and came last.
+                self.record_lost_entry(key, used_at);
+                return Put::Stored { evicted, replaced: None };
+            }
+            if !self.make_space(&mut evicted, now) {
+                break;
+            }
+        }
+        self.slots.add(&item);
+        self.tables[table].insert(key.position(), item);
+        self.reads.advance(cost, capacity, now);
+        // Check the budget again, because a hash table may have grown unexpectedly. hashbrown marks the
+        // buckets of removed items as deleted, and these markers can force a table to grow before it is full.
+        while self.bytes(ENTRIES) > self.entries_budget {
+            if !self.make_space(&mut evicted, now) {
+                self.tables[table].compact(key.position());
+                break;
+            }
+        }
+        Put::Stored { evicted, replaced: None }
+    }
+
+    /// Frees expired entries, or else evicts one entry. Returns `false` if nothing may be evicted.
+    fn make_space(&mut self, evicted: &mut Evicted, now: UptimeMs) -> bool {
+        self.tables[EVICTABLE].is_between_evictions() && self.sweep(Sweep::Dense, now).is_some()
+            || self.evict(evicted, now)
+    }
+
+    fn evict(&mut self, evicted: &mut Evicted, now: UptimeMs) -> bool {
+        let Some(item) = self.tables[EVICTABLE].take_oldest() else { return false };
+        self.slots.remove(&item);
+        if !self.is_flushed(&item) {
+            self.slots.forget(item.slot(), item.used_at());
+        }
+        if item.is_expired(now) {
+            self.expirations += 1;
+        } else if !self.is_flushed(&item) {
+            self.slots.evicted.insert(item.slot());
+            evicted.entries += 1;
+            evicted.bytes += item.cost();
+        }
+        true
+    }
+
+    /// Records that another owner may have an entry that this shard does not keep.
+    fn record_lost_entry(&mut self, key: &Key, used_at: Moment) {
+        self.slots.forget(key.slot(), used_at);
+        self.slots.evicted.insert(key.slot());
+    }
+
+    /// Inserts a tombstone. Deletes and expirations each have a right to half of the budget, and may use the
+    /// other half while it is free.
+    fn insert_tombstone(&mut self, position: Position, item: Item) {
+        if is_injected("no-tombstones") {
+            return;
+        }
+        self.slots.add(&item);
+        let table = if item.stored_cause() == Some(Cause::Expired) { EXPIRED } else { DELETED };
+        self.tables[table].insert(position, item);
+        while self.bytes(TOMBSTONES) > self.tombstones_budget {
+            let is_over = self.tables[EXPIRED].bytes() > self.tombstones_budget / 2;
+            self.forget_tombstone(if is_over { EXPIRED } else { DELETED });
+        }
+    }
+
+    fn forget_tombstone(&mut self, table: usize) {
+        if let Some(item) = self.tables[table].take_oldest() {
+            self.slots.remove(&item);
+            self.slots.forget(item.slot(), item.used_at());
+        }
+    }
+
+    /// Frees up to `limit` tombstones of expired entries; see [`Store::forget_expired`]. Returns how many it
+    /// examined.
+    ///
+    /// [`Store::forget_expired`]: super::Store::forget_expired
+    pub(super) fn forget_expired(&mut self, before: Moment, clock: u64, limit: usize) -> usize {
+        let mut examined = 0;
+        while examined < limit
+            && self.tables[EXPIRED].oldest().is_some_and(|oldest| oldest < before)
+            && let Some(item) = self.tables[EXPIRED].take_oldest()
+        {
+            self.slots.remove(&item);
+            if item.version().time() > clock {
+                self.insert_tombstone(item.position(), item.to_tombstone(Cause::Deleted));
+            } else {
+                self.slots.forget(item.slot(), item.used_at());
+            }
+            examined += 1;
+        }
+        examined
+    }
+
+    fn take(&mut self, key: &Key) -> Option<Item> {
+        let item = self.tables.iter_mut().find_map(|table| table.take(key))?;
+        self.slots.remove(&item);
+        Some(item)
+    }
+
+    pub(super) fn remove_version(&mut self, key: &Key, version: Version) -> bool {
+        let held = self.tables.iter().find_map(|table| table.peek(key, Item::version));
+        held == Some(version) && self.take(key).is_some()
+    }
+
+    pub(super) fn discard(&mut self, key: &Key, version: Version) -> bool {
+        let used_at = self.read(key, Item::used_at).filter(|_| self.remove_version(key, version));
+        used_at.inspect(|used_at| self.record_lost_entry(key, *used_at)).is_some()
+    }
+
+    /// Frees the expired entries of one LRU list. Returns the number of entries visited, or `None` if `sweep`
+    /// selects no list.
+    pub(super) fn sweep(&mut self, sweep: Sweep, now: UptimeMs) -> Option<usize> {
+        let (expired, visited) = self.tables[EVICTABLE].take_expired(sweep, now)?;
+        self.expirations += expired.len();
+        let mut oldest_first = expired;
+        oldest_first.sort_by_key(Item::used_at);
+        for item in oldest_first {
+            self.slots.remove(&item);
+            self.insert_tombstone(item.position(), item.to_tombstone(Cause::Expired));
+        }
+        Some(visited)
+    }
+
+    /// Runs the shard's timers. Returns the number of expired entries that were freed since the last call.
+    pub(super) fn tick(&mut self, now: UptimeMs) -> usize {
+        self.reads.advance(0, self.entries_budget, now);
+        std::mem::take(&mut self.expirations)
+    }
+
+    /// Frees the flushed entries in the LRU lists that cover `position`. Returns the number of entries freed
+    /// and the position at which to continue.
+    pub(super) fn free_flushed(&mut self, position: Position) -> (usize, Option<Position>) {
+        let (mut freed, next) = (0, self.list_after(ENTRIES, position));
+        for table in &mut self.tables[ENTRIES] {
+            let flushed = table.take_where(position, |item| self.flushes.hides(item.key(), item.version()));
+            flushed.iter().for_each(|item| self.slots.remove(item));
+            freed += flushed.len();
+        }
+        (freed, next)
+    }
+
+    /// Returns the first position after `position` at which a list of one of `tables` starts.
+    pub(super) fn list_after(&self, tables: Range<usize>, position: Position) -> Option<Position> {
+        self.tables[tables].iter().filter_map(|table| table.list_after(position)).min()
+    }
+}

@@ -1,0 +1,120 @@
+//! A shard's statistics for each of its slots. They are updated on every change, so that counting keys and
+//! comparing replicas read no records.
+
+use std::ops::Range;
+
+use shoal_types::{Database, Moment, Slot, SlotSet, is_injected, splitmix};
+
+use super::item::Item;
+
+pub(super) struct Slots {
+    /// The number of the shard's first slot.
+    first: usize,
+    states: Box<[SlotState]>,
+    /// See [`Store::evicted_slots`](super::Store::evicted_slots). Every miss reads this, so it is a bitmap that
+    /// stays in the CPU cache.
+    pub(super) evicted: SlotSet,
+    /// For each database, the number of entries in each slot. A database that was never used has no row.
+    entries: [Vec<u32>; Database::COUNT as usize],
+    /// The latest low-water mark of any slot.
+    latest_mark: Option<Moment>,
+}
+
+/// The statistics of one slot.
+#[derive(Clone, Copy, Debug)]
+pub struct SlotState {
+    /// The sum of the hashes of all keys with their versions, including tombstones. It does not depend on the
+    /// order of the records.
+    pub digest: u64,
+    /// The number of entries and tombstones.
+    pub records: u32,
+    /// The time of the latest write that the store holds or has forgotten.
+    pub changed_at: Moment,
+    low_water_mark: Moment,
+}
+
+impl SlotState {
+    /// Returns the slot's low-water mark; see [`Store::low_water_mark`](super::Store::low_water_mark).
+    pub fn low_water_mark(&self) -> Option<Moment> {
+        Some(self.low_water_mark).filter(|mark| *mark > Moment::EARLIEST)
+    }
+}
+
+impl Slots {
+    pub(super) fn new(slots: Range<usize>) -> Slots {
+        let (changed_at, low_water_mark) = (Moment::EARLIEST, Moment::EARLIEST);
+        let empty = SlotState { digest: 0, records: 0, changed_at, low_water_mark };
+        let states = vec![empty; slots.len()].into();
+        Slots {
+            first: slots.start,
+            states,
+            evicted: SlotSet::empty(),
+            entries: Default::default(),
+            latest_mark: None,
+        }
+    }
+
+    pub(super) fn get(&self, slot: Slot) -> &SlotState {
+        &self.states[slot.index() - self.first]
+    }
+
+    fn get_mut(&mut self, slot: Slot) -> &mut SlotState {
+        &mut self.states[slot.index() - self.first]
+    }
+
+    pub(super) fn entries(&self, database: Database, slot: Slot) -> u32 {
+        self.entries[database.index()].get(slot.index() - self.first).copied().unwrap_or_default()
+    }
+
+    pub(super) fn latest_mark(&self) -> Option<Moment> {
+        self.latest_mark
+    }
+
+    pub(super) fn add(&mut self, item: &Item) {
+        let state = self.get_mut(item.slot());
+        state.digest = state.digest.wrapping_add(hash(item));
+        state.records += 1;
+        state.changed_at = state.changed_at.max(item.used_at());
+        if let Some(entries) = self.counter(item) {
+            *entries += 1;
+        }
+    }
+
+    pub(super) fn remove(&mut self, item: &Item) {
+        let state = self.get_mut(item.slot());
+        state.digest = state.digest.wrapping_sub(hash(item));
+        state.records -= 1;
+        if let Some(entries) = self.counter(item) {
+            *entries -= 1;
+        }
+    }
+
+    /// Records that the slot no longer has a record that was last used at `used_at`.
+    pub(super) fn forget(&mut self, slot: Slot, used_at: Moment) {
+        if is_injected("no-low-water-mark") {
+            return;
+        }
+        let state = self.get_mut(slot);
+        state.low_water_mark = state.low_water_mark.max(used_at);
+        state.changed_at = state.changed_at.max(used_at);
+        self.latest_mark = self.latest_mark.max(Some(used_at));
+    }
+
+    pub(super) fn forget_in_all(&mut self, used_at: Moment) {
+        Slot::all().skip(self.first).take(self.states.len()).for_each(|slot| self.forget(slot, used_at));
+    }
+
+    /// Returns the counter for an entry's database and slot, or `None` for a tombstone.
+    fn counter(&mut self, item: &Item) -> Option<&mut u32> {
+        if item.stored_cause().is_some() {
+            return None;
+        }
+        let row = &mut self.entries[Database::of(item.key()).index()];
+        row.resize(self.states.len(), 0);
+        row.get_mut(item.slot().index() - self.first)
+    }
+}
+
+fn hash(item: &Item) -> u64 {
+    splitmix::hash(item.version().hash64(), item.key())
+}

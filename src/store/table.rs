@@ -1,0 +1,479 @@
+//! A set of items in LRU order, kept in several LRU lists that each have their own hash table.
+//!
+//! A key's slot and hash determine its [`Position`], and each list covers a range of positions. A list is
+//! split when it grows too long. Short lists keep scans, sorts and table resizes fast, and make it possible
+//! to scan a few slots without visiting the others.
+//!
+//! Items are ordered by the time of their last use. An item from another node arrives with a time in the
+//! past, but an LRU list can only insert at its ends. Such a list is sorted before its next eviction.
+//!
+//! There is no index of expiration times. Each list tracks its few earliest ones, which tell when a scan of
+//! the list is worth its cost.
+//!
+//! This module does not compare versions or enforce a budget. Invariant: any two adjacent lists hold more
+//! than [`MERGED_MAX`] items in total.
+
+use std::collections::BinaryHeap;
+use std::num::NonZeroUsize;
+
+use lru::LruCache;
+use shoal_types::{Key, Moment, Position, UptimeMs};
+
+use super::cost::{self, buckets_for, capacity};
+use super::hasher::{Count, Seeded};
+use super::item::Item;
+use super::peek::peek;
+
+/// An LRU list is split when its length reaches a multiple of this value. A list of `SPLIT_AT` items fills a
+/// 2048-bucket hash table and can be sorted in under half a millisecond.
+const SPLIT_AT: usize = capacity(2048);
+/// Adjacent LRU lists are merged when their combined length is at most this value.
+const MERGED_MAX: usize = SPLIT_AT / 8;
+/// Eviction finds the list with the least recently used item, and then removes `1 / EVICTED_SHARE` of that
+/// list before it searches again.
+const EVICTED_SHARE: usize = 64;
+/// Times of use that are out of order by at most this many milliseconds count as sorted.
+const JITTER_MS: u64 = 20;
+/// The number of expiration times that a list tracks.
+const TRACKED_EXPIRIES: usize = 64;
+/// A scan for expired items is worthwhile if it visits at most this many items for each one that it frees.
+const VISITS_PER_EXPIRY: usize = 2 * SPLIT_AT / TRACKED_EXPIRIES;
+
+pub(super) struct Table {
+    /// The LRU lists, ordered by the range of key positions that they cover. There is always at least one
+    /// list.
+    lists: Vec<List>,
+    /// The first position of each list. It is separate from `lists`, so that a search reads few cache lines.
+    starts: Vec<Position>,
+    hash_seed: u64,
+    /// The eviction cursor: the index of the current list, and the number of items still to evict from it.
+    evicting: (usize, usize),
+    /// Eviction leaves the current list early at an item that was used after this time. The items of a hash
+    /// tag share a list, so a list can be much more recently used than the others.
+    evicting_until: Moment,
+    len: usize,
+    /// The size of the items and the hash tables in bytes.
+    bytes: usize,
+}
+
+/// Selects the LRU lists in which a sweep looks for expired entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sweep {
+    /// Only lists in which so many entries have expired that the scan costs little for each of them.
+    Dense,
+    /// All lists with an expired entry.
+    All,
+}
+
+/// An LRU list and its hash table, covering one range of key positions.
+struct List {
+    lru: LruCache<Item, (), Seeded>,
+    hashed: Count,
+    /// The number of buckets in the hash table. It is tracked here because the `lru` crate does not expose
+    /// it.
+    buckets: usize,
+    /// The earliest time of use among the items. If the list is not sorted, this is only a lower bound.
+    oldest: Option<Moment>,
+    is_sorted: bool,
+    /// The earliest expiration times since the last scan, including those of items that have been removed.
+    expiries: BinaryHeap<UptimeMs>,
+    first_expiry: UptimeMs,
+}
+
+impl Table {
+    pub(super) fn new(hash_seed: u64) -> Table {
+        let (lists, starts) = (vec![List::new(hash_seed)], vec![Position::START]);
+        Table {
+            lists,
+            starts,
+            hash_seed,
+            evicting: (0, 0),
+            evicting_until: Moment::EARLIEST,
+            len: 0,
+            bytes: 0,
+        }
+    }
+
+    /// Returns the size in bytes of the largest item that fits in `budget`, including the item's overhead.
+    /// Part of the budget is reserved for the hash table, which needs at most 8 buckets to hold a single
+    /// item.
+    pub(super) fn item_bytes_max(budget: usize) -> usize {
+        budget.saturating_sub(cost::table(8))
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the bytes by which the hash tables would grow if an item were inserted at `position`.
+    pub(super) fn growth_at(&self, position: Position) -> usize {
+        let list = &self.lists[self.list_at(position)];
+        cost::table(list.buckets.max(buckets_for(list.lru.len() + 1))) - cost::table(list.buckets)
+    }
+
+    /// Returns the index of the list that covers `position`.
+    fn list_at(&self, position: Position) -> usize {
+        self.starts.partition_point(|start| *start <= position).saturating_sub(1)
+    }
+
+    /// Finds an item and records that it was used at `now`.
+    pub(super) fn get(&mut self, key: &Key, now: UptimeMs) -> Option<&Item> {
+        let list = self.list_at(key.position());
+        self.lists[list].get(key.as_bytes(), now.into())
+    }
+
+    /// Reads an item without recording a use.
+    pub(super) fn peek<R>(&self, key: &Key, read: impl Fn(&Item) -> R) -> Option<R> {
+        if self.len == 0 {
+            return None;
+        }
+        peek(&self.lists[self.list_at(key.position())].lru, key.as_bytes(), read)
+    }
+
+    /// Iterates over all items.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Item> {
+        self.lists.iter().flat_map(List::iter)
+    }
+
+    /// Returns the items in the list that covers `position`, most recently used first.
+    pub(super) fn iter_at(&self, position: Position) -> impl ExactSizeIterator<Item = &Item> {
+        self.lists[self.list_at(position)].iter()
+    }
+
+    /// Returns the position at which the list after the one that covers `position` starts.
+    pub(super) fn list_after(&self, position: Position) -> Option<Position> {
+        self.starts.get(self.list_at(position) + 1).copied()
+    }
+
+    /// Inserts an item. The key must not already be present.
+    pub(super) fn insert(&mut self, position: Position, item: Item) {
+        self.bytes += item.cost();
+        self.len += 1;
+        let list = self.list_at(position);
+        self.change(list, |list| list.push(item));
+        if self.lists[list].lru.len().is_multiple_of(SPLIT_AT) {
+            let hash_seed = self.hash_seed;
+            if let Some((start, upper)) = self.change(list, |list| list.split(hash_seed)) {
+                self.bytes += cost::table(upper.buckets);
+                self.lists.insert(list + 1, upper);
+                self.starts.insert(list + 1, start);
+                self.evicting.1 = 0;
+            }
+        }
+    }
+
+    /// Removes and returns an item.
+    pub(super) fn take(&mut self, key: &Key) -> Option<Item> {
+        if self.len == 0 {
+            return None;
+        }
+        let list = self.list_at(key.position());
+        let item = self.lists[list].take(key.as_bytes())?;
+        self.account_removal(list, std::slice::from_ref(&item));
+        Some(item)
+    }
+
+    /// Returns when the item that [`Table::take_oldest`] would remove was last used.
+    pub(super) fn oldest(&mut self) -> Option<Moment> {
+        self.list_to_evict().and_then(|list| self.lists[list].oldest)
+    }
+
+    /// Removes and returns one of the least recently used items.
+    pub(super) fn take_oldest(&mut self) -> Option<Item> {
+        let list = self.list_to_evict()?;
+        self.evicting.1 -= 1;
+        let (item, ()) = self.lists[list].lru.pop_lru()?;
+        self.lists[list].update_oldest(item.used_at());
+        self.account_removal(list, std::slice::from_ref(&item));
+        Some(item)
+    }
+
+    /// Shrinks the hash table of the list that covers `position` to the minimum size.
+    pub(super) fn compact(&mut self, position: Position) {
+        self.change(self.list_at(position), List::shrink_table);
+    }
+
+    /// Returns whether the next eviction has to search the lists. Checks that cost as much as that search
+    /// are amortized if they run only then.
+    pub(super) fn is_between_evictions(&self) -> bool {
+        self.evicting.1 == 0
+    }
+
+    fn list_to_evict(&mut self) -> Option<usize> {
+        let (last, left) = self.evicting;
+        if left > 0 && self.lists[last].oldest.is_some_and(|oldest| oldest <= self.evicting_until) {
+            return Some(last);
+        }
+        // Start after the last list, so that lists with equally old items take turns.
+        let (count, lists) = (self.lists.len(), &self.lists);
+        let turns = (last + 1..count).chain(0..count.min(last + 1));
+        let (list, _) =
+            turns.filter_map(|list| Some((list, lists[list].oldest?))).min_by_key(|pair| pair.1)?;
+        let hash_seed = self.hash_seed;
+        if !self.lists[list].is_sorted {
+            self.change(list, |list| *list = List::of(list.drain().collect(), hash_seed));
+        }
+        self.evicting = (list, self.lists[list].lru.len().div_ceil(EVICTED_SHARE));
+        let List { lru, oldest, .. } = &self.lists[list];
+        let (oldest, newest) = ((*oldest)?.as_ms(), lru.peek_mru()?.0.used_at().as_ms());
+        self.evicting_until = Moment::from_ms(oldest + (newest - oldest).max(0) / (EVICTED_SHARE as i64 / 2));
+        Some(list)
+    }
+
+    /// Scans one list and removes its expired items. Returns them and the number of items visited, or `None`
+    /// if `sweep` selects no list.
+    pub(super) fn take_expired(&mut self, sweep: Sweep, now: UptimeMs) -> Option<(Vec<Item>, usize)> {
+        let due = self.lists.iter().enumerate().filter(|(_, list)| list.is_due(sweep, now));
+        let (list, _) = due.min_by_key(|(_, list)| list.first_expiry)?;
+        let visited = self.lists[list].lru.len();
+        Some((self.take_where(self.starts[list], |item| item.is_expired(now)), visited))
+    }
+
+    /// Removes and returns the matching items of the list that covers `position`.
+    pub(super) fn take_where(&mut self, position: Position, matches: impl Fn(&Item) -> bool) -> Vec<Item> {
+        let list = self.list_at(position);
+        let taken = self.lists[list].take_where(matches);
+        self.account_removal(list, &taken);
+        taken
+    }
+
+    /// Updates the counters after `items` have been removed from a list, and releases unused memory.
+    fn account_removal(&mut self, list: usize, items: &[Item]) {
+        self.bytes -= items.iter().map(Item::cost).sum::<usize>();
+        self.len -= items.len();
+        self.change(list, List::shrink);
+        if self.lists[list].lru.len() <= MERGED_MAX {
+            self.merge_around(list);
+        }
+    }
+
+    fn merge_around(&mut self, list: usize) {
+        let are_short = |first: &usize| {
+            let both = self.lists.get(*first..first + 2);
+            both.is_some_and(|both| both.iter().map(|list| list.lru.len()).sum::<usize>() <= MERGED_MAX)
+        };
+        let Some(first) = [Some(list), list.checked_sub(1)].into_iter().flatten().find(are_short) else {
+            return;
+        };
+        let (mut other, hash_seed) = (self.lists.remove(first + 1), self.hash_seed);
+        self.starts.remove(first + 1);
+        self.bytes -= cost::table(other.buckets);
+        self.change(first, |list| *list = List::of(list.drain().chain(other.drain()).collect(), hash_seed));
+        self.evicting = (first, 0);
+        self.merge_around(first);
+    }
+
+    /// Applies `change` to a list, and updates `bytes` if the list's hash table was resized.
+    fn change<R>(&mut self, list: usize, change: impl FnOnce(&mut List) -> R) -> R {
+        let list = &mut self.lists[list];
+        let before = list.buckets;
+        let result = change(list);
+        if list.buckets != before {
+            self.bytes = self.bytes - cost::table(before) + cost::table(list.buckets);
+        }
+        result
+    }
+}
+
+impl List {
+    fn new(hash_seed: u64) -> List {
+        let hashed = Count::default();
+        let lru = LruCache::unbounded_with_hasher(Seeded::new(hash_seed, hashed.clone()));
+        let (expiries, first_expiry) = (BinaryHeap::new(), UptimeMs::NEVER);
+        List { lru, hashed, buckets: 0, oldest: None, is_sorted: true, expiries, first_expiry }
+    }
+
+    /// Builds a sorted list. Items that were used in the same millisecond keep their order.
+    fn of(mut items: Vec<Item>, hash_seed: u64) -> List {
+        items.sort_by_key(Item::used_at);
+        let mut list = List::new(hash_seed);
+        items.into_iter().for_each(|item| list.push(item));
+        list
+    }
+
+    /// Removes all items, least recently used first.
+    fn drain(&mut self) -> impl Iterator<Item = Item> {
+        std::iter::from_fn(|| self.lru.pop_lru().map(|(item, ())| item))
+    }
+
+    /// Iterates over the items from most to least recently used.
+    fn iter(&self) -> impl ExactSizeIterator<Item = &Item> {
+        self.lru.iter().map(|(item, ())| item)
+    }
+
+    fn get(&mut self, key: &[u8], now: Moment) -> Option<&Item> {
+        let (item, ()) = self.lru.get_key_value(key)?;
+        let before = item.used_at();
+        item.set_used_at(now.max(before));
+        self.update_oldest(before);
+        self.lru.peek_mru().map(|(item, ())| item)
+    }
+
+    fn take(&mut self, key: &[u8]) -> Option<Item> {
+        let (item, ()) = self.lru.pop_entry(key)?;
+        self.update_oldest(item.used_at());
+        Some(item)
+    }
+
+    fn take_where(&mut self, matches: impl Fn(&Item) -> bool) -> Vec<Item> {
+        let mut keys: Vec<Box<[u8]>> = Vec::new();
+        let (mut expiries, mut first_expiry) = (BinaryHeap::new(), UptimeMs::NEVER);
+        for item in self.iter() {
+            if matches(item) {
+                keys.push(item.key().into());
+            } else {
+                track(&mut expiries, &mut first_expiry, item.expires_at());
+            }
+        }
+        (self.expiries, self.first_expiry) = (expiries, first_expiry);
+        keys.iter().filter_map(|key| self.take(key)).collect()
+    }
+
+    /// Updates `oldest` after an item that was last used at `moved` has left its place. Most calls return
+    /// without reading the end of the list, which is rarely in the CPU cache.
+    fn update_oldest(&mut self, moved: Moment) {
+        if self.is_sorted && Some(moved - JITTER_MS) <= self.oldest || self.lru.is_empty() {
+            self.oldest = self.lru.peek_lru().map(|(item, ())| item.used_at());
+        }
+    }
+
+    fn is_due(&self, sweep: Sweep, now: UptimeMs) -> bool {
+        let is_dense = || {
+            self.expiries.len() * VISITS_PER_EXPIRY >= self.lru.len() && self.expiries.peek() <= Some(&now)
+        };
+        self.first_expiry <= now && (sweep == Sweep::All || is_dense())
+    }
+
+    fn push(&mut self, item: Item) {
+        let used_at = item.used_at();
+        // Threads read the clock before they take the shard's lock, so their times can be slightly out of
+        // order. That is not worth a sort.
+        let is_newest =
+            self.lru.peek_mru().is_none_or(|(newest, ())| newest.used_at() - JITTER_MS <= used_at);
+        self.is_sorted &= is_newest;
+        self.oldest = Some(self.oldest.map_or(used_at, |oldest| oldest.min(used_at)));
+        track(&mut self.expiries, &mut self.first_expiry, item.expires_at());
+        let hashed = self.hashed.get();
+        self.lru.put(item, ());
+        // Detect a rehash by counting hash computations. A normal `put` computes only two hashes: one for the
+        // lookup and one for the insertion.
+        let rebuilt = self.hashed.get().wrapping_sub(hashed) > 2;
+        let len = self.lru.len();
+        if self.buckets == 0 {
+            self.buckets = buckets_for(len);
+        } else if rebuilt && len > capacity(self.buckets) / 2 {
+            // The table has grown: hashbrown grows a table during a rehash if it is more than half full. See
+            // `reserve_rehash_inner` in hashbrown.
+            self.buckets = buckets_for(len.max(capacity(self.buckets) + 1));
+            // Shrink the table back if it grew only because of deletion markers. Do not shrink it if it would
+            // end up over 75% full, because new markers would soon force it to grow again.
+            if len <= capacity(self.buckets / 2) / 4 * 3 {
+                self.shrink_table();
+            }
+        }
+    }
+
+    /// Shrinks the hash table if it is less than 1/8 full. The threshold is low so that the table does not
+    /// repeatedly shrink and grow.
+    fn shrink(&mut self) {
+        if self.lru.len() < self.buckets / 8 || self.lru.is_empty() {
+            self.shrink_table();
+        }
+    }
+
+    fn shrink_table(&mut self) {
+        // The `lru` crate shrinks its hash table only when `resize` changes the capacity. To force a shrink
+        // without evicting anything, alternate between two effectively unlimited capacities.
+        let unbounded = NonZeroUsize::MAX;
+        let other = NonZeroUsize::MIN.saturating_add(usize::MAX - 2);
+        self.lru.resize(if self.lru.cap() == unbounded { other } else { unbounded });
+        self.buckets = self.buckets.min(buckets_for(self.lru.len()));
+    }
+
+    /// Splits the list in two. Returns the upper part and its first position, or `None` if too many items have
+    /// the same position.
+    ///
+    /// The parts are unequal, so that the lists do not all grow and split at the same time. Their hash tables
+    /// then take at most 30 bytes per item, instead of up to 41.
+    fn split(&mut self, hash_seed: u64) -> Option<(Position, List)> {
+        let mut positions: Vec<Position> = self.iter().map(Item::position).collect();
+        let (lower, middle, _) = positions.select_nth_unstable(self.lru.len() * 3 / 10);
+        let middle = *middle;
+        if lower.iter().all(|position| *position == middle) {
+            return None;
+        }
+        let (lower, upper) = self.drain().partition(|item| item.position() < middle);
+        *self = List::of(lower, hash_seed);
+        Some((middle, List::of(upper, hash_seed)))
+    }
+}
+
+/// Adds `at` to the earliest expiration times of a list, unless it is later than all of them.
+fn track(expiries: &mut BinaryHeap<UptimeMs>, first: &mut UptimeMs, at: UptimeMs) {
+    if at == UptimeMs::NEVER {
+        return;
+    }
+    *first = at.min(*first);
+    if expiries.len() < TRACKED_EXPIRIES {
+        expiries.push(at);
+    } else if let Some(mut latest) = expiries.peek_mut().filter(|latest| at < **latest) {
+        *latest = at;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+
+    use super::*;
+    use shoal_types::{Entry, Record, Version};
+
+    /// Compares the tracked capacity with the capacity of a standard `HashMap`, which grows by the same
+    /// rules. The `HashMap` may report less, because it does not count buckets that hold deletion markers.
+    #[test]
+    fn tracked_table_size_matches_hash_map() {
+        let mut list = List::new(7);
+        let mut reference = HashMap::<Box<[u8]>, (), Seeded>::with_hasher(Seeded::new(7, Count::default()));
+        let mut grown_by_markers = false;
+        let mut step = |list: &mut List, insert: Option<u64>, remove: Option<u64>| {
+            if let Some(key) = remove.map(|number| Key::parse(number.to_string()).unwrap()) {
+                list.lru.pop_entry(key.as_bytes()).unwrap();
+                reference.remove(key.as_bytes()).unwrap();
+            }
+            if let Some(number) = insert {
+                let key = Key::parse(number.to_string()).unwrap();
+                let entry = Entry {
+                    value: Default::default(),
+                    content_type: None,
+                    version: Version::new(1, 1),
+                    expiry: None,
+                };
+                list.push(Item::new(&key, &Record::Entry(entry), Moment::EARLIEST));
+                reference.insert(key.as_bytes().into(), ());
+            }
+            let (tracked, real) = (capacity(list.buckets), reference.capacity());
+            assert!(
+                (tracked / 2 + 1..=tracked).contains(&real),
+                "tracked capacity {tracked}, actual capacity {real}"
+            );
+            grown_by_markers |= list.buckets > buckets_for(list.lru.len());
+        };
+        for number in 0..28_000 {
+            step(&mut list, Some(number), None);
+        }
+        for number in 28_000..100_000 {
+            step(&mut list, Some(number), Some(number - 28_000));
+        }
+        assert!(grown_by_markers);
+
+        for number in 72_000..99_000 {
+            list.lru.pop_entry(number.to_string().as_bytes()).unwrap();
+        }
+        list.shrink();
+        assert_eq!(list.buckets, buckets_for(1000));
+    }
+}

@@ -1,0 +1,160 @@
+//! Tests for the order of eviction, the reports of reads, and the eviction policies.
+
+use super::*;
+
+/// Returns a full store with one shard and many LRU lists, and the number of keys written. Key `n` was written
+/// `n` milliseconds after [`NOW`].
+fn full() -> (Store, usize) {
+    let store = Store::new(config(4 << 20, 4 << 20));
+    (0..30_000).for_each(|number| _ = put_at(&store, number, entry(1, 100), NOW + number as u64));
+    assert!((15_000..25_000).contains(&store.len()));
+    (store, 30_000)
+}
+
+fn holds(store: &Store, mut numbers: std::ops::Range<usize>) -> bool {
+    numbers.all(|number| peek(store, number, NOW).is_some())
+}
+
+fn offer(number: usize, used_at: UptimeMs) -> Summary {
+    Summary { key: key(number), version: Version::new(1, 1), used_at: used_at.into(), is_live: true }
+}
+
+#[test]
+fn recently_used_entries_survive_eviction() {
+    let store = store(16 << 20);
+    let mut writes = 0;
+    let mut fill = |entries: usize, bytes: usize| {
+        for _ in 0..entries {
+            // Read the first 100 keys in rotation, often enough to keep them from being evicted.
+            let (used, now) = (writes * 2000 / entries % 100, NOW + writes as u64);
+            let is_hit = matches!(store.get(&key(used), now), Lookup::Hit(_));
+            assert!(writes < 100 || is_hit, "key {used} was evicted after {writes} writes of {bytes} bytes");
+            put_at(&store, writes, entry(1, bytes), now);
+            writes += 1;
+        }
+        assert!(store.bytes() > 15 << 20 && store.bytes() <= 16 << 20, "{}", store.bytes());
+    };
+    fill(200_000, 100);
+    // Switch to large entries. The store can hold only about 1000 of them.
+    fill(4000, 16_000);
+    fill(200_000, 100);
+}
+
+#[test]
+fn hot_keys_of_one_hash_tag_outlive_the_cold_keys_in_their_list() {
+    let store = Store::new(config(4 << 20, 4 << 20));
+    let tagged = |number: usize| Key::parse(format!("{{tag}}{number}")).unwrap();
+    for number in 0..100_000 {
+        let now = NOW + number as u64;
+        let new = if number < 3000 || number % 2000 == 0 { tagged(number) } else { key(number) };
+        store.put_if_newer(&new, &Record::Entry(entry(1, 100)), CLIENT, now).unwrap();
+        assert!(matches!(store.get(&tagged(number % 3000), now), Lookup::Hit(_)), "{number}");
+    }
+}
+
+#[test]
+fn transferred_entries_are_evicted_by_the_time_of_their_last_use() {
+    let (store, written) = full();
+    let now = NOW + written as u64;
+    let send = |number, used_at| transfer(&store, number, entry(1, 100), [used_at, now], now);
+    assert_eq!(send(100_000, NOW), Put::TooOld);
+    assert!(!store.consider(&offer(100_000, NOW), false, now));
+    // Twice the store's capacity arrives, of which only the first thousand entries were used recently.
+    (100_000..101_000).for_each(|number| _ = send(number, NOW + 28_000));
+    (101_000..140_000).for_each(|number| _ = send(number, NOW + 20_000 + number as u64 % 1000));
+    assert!(holds(&store, 22_000..written) && holds(&store, 100_000..101_000));
+    (200_000..208_000).for_each(|number| _ = put_at(&store, number, entry(1, 100), now));
+    assert!(holds(&store, 27_000..written) && holds(&store, 100_000..101_000));
+}
+
+#[test]
+fn offer_renews_a_held_entry_and_restores_an_evicted_one() {
+    let (store, written) = full();
+    let now = NOW + written as u64;
+    assert!(store.consider(&offer(0, now), false, now) && !store.consider(&offer(0, now), true, now));
+    for (number, used_at) in [(16_000, now), (16_001, now - 1000)] {
+        assert!(!store.consider(&offer(number, used_at), false, now));
+    }
+    (200_000..210_000).for_each(|number| _ = put_at(&store, number, entry(1, 100), now));
+    assert!(holds(&store, 16_000..16_002) && !holds(&store, 16_002..16_003));
+}
+
+#[test]
+fn read_is_reported_about_eight_times_per_turnover() {
+    let (store, written) = full();
+    let (hot, mut reports) = (written - 1, 0);
+    for number in 100_000..100_000 + store.len() {
+        let now = NOW + written as u64;
+        put_at(&store, number, entry(1, 100), now);
+        assert!(matches!(store.get(&key(hot), now), Lookup::Hit(_)));
+        reports += store.take_reads().len();
+    }
+    assert!((6..=9).contains(&reports), "{reports}");
+}
+
+#[test]
+fn reads_beyond_the_queue_limit_are_reported_later() {
+    let (store, written) = full();
+    let (later, mut reported) = (NOW + 1_000_000, Vec::new());
+    store.tick(later);
+    for _ in 0..3 {
+        (0..written).for_each(|number| _ = store.get(&key(number), later));
+        reported.push(store.take_reads().len());
+    }
+    assert!(reported[0] < store.len() && reported[2] == 0, "{reported:?}");
+    assert_eq!(reported[0] + reported[1], store.len());
+}
+
+#[test]
+fn miss_is_final_only_in_slots_without_evictions() {
+    let store = store(64 << 10);
+    (0..10).for_each(|number| _ = put_at(&store, number, entry(1, 16_000), NOW + number as u64));
+    assert_eq!([0, 100].map(|number| store.get(&key(number), NOW)), [Lookup::Miss(None), Lookup::Absent]);
+}
+
+#[test]
+fn expired_entries_are_freed_before_live_ones_are_evicted() {
+    let store = store(400_000);
+    (0..100).for_each(|number| _ = put(&store, number, entry(1, 100)));
+    (1000..2400).for_each(|number| _ = put_at(&store, number, until(NOW + 2, entry(1, 100)), NOW + 1));
+    (100..1000).for_each(|number| _ = put_at(&store, number, entry(1, 100), NOW + 2));
+    assert!(holds(&store, 0..1000));
+}
+
+fn volatile() -> Store {
+    Store::new(StoreConfig { policy: EvictionPolicy::VolatileLru, ..config(1 << 20, 1 << 20) })
+}
+
+#[test]
+fn volatile_lru_evicts_only_entries_with_a_ttl() {
+    let store = volatile();
+    (0..1000).for_each(|number| _ = put(&store, number, entry(1, 100)));
+    (1000..20_000).for_each(|number| _ = put_at(&store, number, until(NOW + 99, entry(1, 100)), NOW + 1));
+    assert!(holds(&store, 0..1000) && !holds(&store, 1000..1001) && store.bytes() <= store.bytes_max());
+}
+
+#[test]
+fn full_volatile_store_rejects_growth_and_never_evicts_protected_entries() {
+    let store = volatile();
+    let write = |number, entry, source| store.put_if_newer(&key(number), &Record::Entry(entry), source, NOW);
+    let stored = (0..).take_while(|number| write(*number, entry(1, 100), CLIENT).is_ok()).count();
+    assert_eq!(write(0, entry(2, 5000), CLIENT), Err(StoreError::OutOfMemory));
+    assert_eq!(peek(&store, 0, NOW), Some(entry(1, 100)));
+    assert!(
+        write(0, entry(2, 100), CLIENT).is_ok() && write(1, until(NOW + 9, entry(2, 100)), CLIENT).is_ok()
+    );
+    assert!(write(1, entry(3, 100), CLIENT).is_ok());
+    let replicated =
+        (stored..).take_while(|number| write(*number, entry(1, 100), Source::Replica) != Ok(Put::Dropped));
+    let replicated = replicated.count();
+    assert!(replicated > stored / 32, "writes that other owners have accepted should still fit");
+    assert!(holds(&store, 0..stored + replicated) && store.bytes() <= store.bytes_max());
+    assert_eq!(store.full_slots(), SlotSet::full());
+    (0..1000).for_each(|number| _ = delete(&store, number, NOW));
+    assert!(store.full_slots().is_empty() && write(100_000, entry(1, 100), CLIENT).is_ok());
+    let is_replica_full = true;
+    assert_eq!(
+        write(100_001, entry(1, 100), Source::Client { is_replica_full }),
+        Err(StoreError::OutOfMemory)
+    );
+}

@@ -1,0 +1,55 @@
+//! Preconditions for conditional writes. This module does not parse HTTP headers.
+//!
+//! Invariant: the result of evaluating a condition depends only on the stored version.
+
+use serde::{Deserialize, Serialize};
+
+use super::version::Version;
+
+/// The precondition of a write. The primary evaluates the condition and applies the write atomically.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Condition {
+    /// The write is unconditional.
+    #[default]
+    Always,
+    /// The key has no live entry.
+    Absent,
+    /// The key has a live entry, of any version.
+    Present,
+    /// The key has a live entry with one of these versions. An empty list never matches.
+    Versions(Vec<Version>),
+}
+
+impl Condition {
+    /// Evaluates the condition. `live` is the version of the key's live entry, or `None` if there is no live
+    /// entry.
+    pub fn holds(&self, live: Option<Version>) -> bool {
+        match (self, live) {
+            (Condition::Always, _) | (Condition::Absent, None) | (Condition::Present, Some(_)) => true,
+            (Condition::Versions(wanted), Some(version)) => wanted.contains(&version),
+            (Condition::Absent, Some(_)) | (Condition::Present | Condition::Versions(_), None) => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn condition_depends_only_on_live_version() {
+        let [old, new] = [1, 2].map(|time| Version::new(time, 1));
+        let only_old = Condition::Versions(vec![old]);
+        for (condition, when_absent, at_old, at_new) in [
+            (Condition::Always, true, true, true),
+            (Condition::Absent, true, false, false),
+            (Condition::Present, false, true, true),
+            (only_old, false, true, false),
+            (Condition::Versions(Vec::new()), false, false, false),
+        ] {
+            assert_eq!(condition.holds(None), when_absent, "{condition:?}");
+            assert_eq!(condition.holds(Some(old)), at_old, "{condition:?}");
+            assert_eq!(condition.holds(Some(new)), at_new, "{condition:?}");
+        }
+    }
+}

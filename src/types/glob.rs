@@ -1,0 +1,88 @@
+//! Glob patterns for `KEYS` and `SCAN`: `*`, `?`, character classes such as `[^a-c]`, and backslash escapes.
+//!
+//! Invariant: matching takes O(pattern length × key length) time, because it only backtracks to the most
+//! recent `*`.
+
+/// Maximum pattern length: enough for the longest key with every byte escaped.
+pub const BYTES_MAX: usize = 2 * crate::Key::BYTES_MAX;
+
+/// Returns the pattern's literal prefix. Every matching key starts with this prefix.
+pub fn prefix(pattern: &[u8]) -> &[u8] {
+    pattern.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default()
+}
+
+/// Whether the pattern matches the entire key.
+pub fn matches(mut pattern: &[u8], mut key: &[u8]) -> bool {
+    // The position to backtrack to on a mismatch. Holds the rest of the pattern after the most recent `*`,
+    // and the rest of the key after the bytes that this `*` has matched so far.
+    let mut star = None;
+    loop {
+        if let [b'*', rest @ ..] = pattern {
+            (pattern, star) = (rest, Some((rest, key)));
+            continue;
+        }
+        let Some((byte, key_rest)) = key.split_first() else { return pattern.is_empty() };
+        match (step(pattern, *byte), star) {
+            (Some(rest), _) => (pattern, key) = (rest, key_rest),
+            (None, Some((after, [_, shorter @ ..]))) => {
+                (pattern, key, star) = (after, shorter, Some((after, shorter)));
+            }
+            (None, _) => return false,
+        }
+    }
+}
+
+/// Matches the pattern's first element against `byte`. On a match, returns the rest of the pattern.
+fn step(pattern: &[u8], byte: u8) -> Option<&[u8]> {
+    match pattern {
+        [] => None,
+        [b'?', rest @ ..] => Some(rest),
+        [b'[', b'^', class @ ..] => {
+            Some(in_class(class, byte)).filter(|(is_in, _)| !is_in).map(|(_, rest)| rest)
+        }
+        [b'[', class @ ..] => Some(in_class(class, byte)).filter(|(is_in, _)| *is_in).map(|(_, rest)| rest),
+        [b'\\', literal, rest @ ..] | [literal, rest @ ..] => (*literal == byte).then_some(rest),
+    }
+}
+
+/// Matches `byte` against a character class. Returns whether it matched, and the rest of the pattern after
+/// the class.
+fn in_class(mut class: &[u8], byte: u8) -> (bool, &[u8]) {
+    let mut is_in = false;
+    loop {
+        let (from, to, rest) = match class {
+            [] => return (is_in, class),
+            [b']', rest @ ..] => return (is_in, rest),
+            [b'\\', literal, rest @ ..] => (literal, literal, rest),
+            [start, b'-', end, rest @ ..] => (start.min(end), start.max(end), rest),
+            [literal, rest @ ..] => (literal, literal, rest),
+        };
+        is_in |= (from..=to).contains(&&byte);
+        class = rest;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pattern_must_match_the_entire_key() {
+        for (pattern, matching, other) in [
+            ("*", "", None),
+            ("u?er:*", "user:", Some("usr:7")),
+            ("*a*b", "xaxbab", Some("xaxba")),
+            ("[a-c][^a-c]", "bd", Some("bb")),
+            ("[c-a\\]]", "]", Some("d")),
+            ("a\\*", "a*", Some("ab")),
+        ] {
+            assert!(matches(pattern.as_bytes(), matching.as_bytes()), "{pattern}");
+            assert!(!other.is_some_and(|other| matches(pattern.as_bytes(), other.as_bytes())), "{pattern}");
+        }
+    }
+
+    #[test]
+    fn many_stars_do_not_take_exponential_time() {
+        assert!(!matches(("a*".repeat(500) + "b").as_bytes(), &[b'a'; 1024]));
+    }
+}

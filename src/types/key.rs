@@ -1,0 +1,346 @@
+//! Validated identifiers: keys, slots and node IDs.
+//!
+//! Invariants: these types are validated on construction, so other code does not need to validate them again.
+//! A key maps to the same slot as in Redis Cluster.
+
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use crc::{CRC_16_XMODEM, Crc, Table};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
+use crate::{Position, splitmix};
+
+/// The CRC implementation. It uses an 8 KiB lookup table to process 16 bytes per step.
+static CRC: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
+
+/// One of the 16384 hash slots of the keyspace. The ring and sync operate on slots rather than on keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "u16", into = "u16")]
+pub struct Slot(u16);
+
+impl Slot {
+    /// The number of slots, a power of two.
+    pub const COUNT: u16 = 16384;
+
+    /// Returns a key's slot: the CRC-16/XMODEM of its `{tag}`, modulo 16384. If the tag is missing or empty,
+    /// the whole key is hashed.
+    ///
+    /// This follows the hash tag rule of the Redis Cluster specification exactly, so Redis Cluster clients
+    /// compute the same slot for every key.
+    ///
+    /// ```
+    /// use shoal_types::Slot;
+    ///
+    /// assert_eq!(Slot::of(b"123456789").index(), 0x31C3);
+    /// assert_eq!(Slot::of(b"{user1000}.following"), Slot::of(b"user1000"));
+    /// ```
+    pub fn of(key: &[u8]) -> Slot {
+        Slot(CRC.checksum(hash_tag(key)) % Slot::COUNT)
+    }
+
+    /// Returns the slot with this number, or `None` if it is out of range.
+    pub fn new(number: u16) -> Option<Slot> {
+        (number < Slot::COUNT).then_some(Slot(number))
+    }
+
+    /// Returns the slot number as an index into a table of [`Slot::COUNT`] rows.
+    pub fn index(self) -> usize {
+        usize::from(self.0)
+    }
+
+    /// Returns all slots, in order.
+    pub fn all() -> impl ExactSizeIterator<Item = Slot> {
+        (0..Slot::COUNT).map(Slot)
+    }
+}
+
+/// Returns the part of the key that determines its slot. This is the hash tag (the bytes between the first
+/// `{` and the next `}`), or the whole key if the tag is missing or empty.
+fn hash_tag(key: &[u8]) -> &[u8] {
+    let Some(open) = key.iter().position(|byte| *byte == b'{') else { return key };
+    let inside = &key[open + 1..];
+    match inside.iter().position(|byte| *byte == b'}') {
+        Some(close) if close > 0 => &inside[..close],
+        _ => key,
+    }
+}
+
+impl fmt::Display for Slot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl From<Slot> for u16 {
+    fn from(slot: Slot) -> u16 {
+        slot.0
+    }
+}
+
+impl TryFrom<u16> for Slot {
+    type Error = &'static str;
+
+    fn try_from(number: u16) -> Result<Slot, &'static str> {
+        Slot::new(number).ok_or("invalid slot: must be between 0 and 16383")
+    }
+}
+
+/// A key of 1 to 1024 arbitrary bytes. Its slot and listing position are computed once and cached.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub struct Key {
+    bytes: Box<[u8]>,
+    slot: Slot,
+    position: Position,
+}
+
+impl Key {
+    /// The maximum key length in bytes.
+    pub const BYTES_MAX: usize = 1024;
+
+    /// Creates a key from a string.
+    ///
+    /// # Errors
+    /// Same as [`Key::from_bytes`].
+    pub fn parse(text: impl Into<Box<str>>) -> Result<Key, KeyError> {
+        let bytes = text.into().into_boxed_bytes();
+        check_length(bytes.len()).map(|()| Key::of(bytes))
+    }
+
+    /// Creates a key from untrusted bytes, checking the length before allocating.
+    ///
+    /// # Errors
+    /// Returns [`KeyError::Empty`] or [`KeyError::TooLong`] if the length is out of range.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Key, KeyError> {
+        check_length(bytes.len())?;
+        Ok(Key::of(bytes.into()))
+    }
+
+    fn of(bytes: Box<[u8]>) -> Key {
+        let slot = Slot::of(&bytes);
+        Key { position: Position::of(slot, &bytes), bytes, slot }
+    }
+
+    /// Returns the key as a byte slice.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Returns the key's hash slot.
+    pub fn slot(&self) -> Slot {
+        self.slot
+    }
+
+    /// Returns the key's position in the order in which keys are listed.
+    pub fn position(&self) -> Position {
+        self.position
+    }
+}
+
+impl Serialize for Key {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&self.bytes)
+    }
+}
+
+impl<'de> Deserialize<'de> for Key {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Key, D::Error> {
+        deserializer.deserialize_bytes(KeyVisitor)
+    }
+}
+
+/// Deserializes a key as one byte slice. By default serde would read it as a sequence, byte by byte.
+struct KeyVisitor;
+
+impl de::Visitor<'_> for KeyVisitor {
+    type Value = Key;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a key as a byte string")
+    }
+
+    fn visit_bytes<E: de::Error>(self, bytes: &[u8]) -> Result<Key, E> {
+        Key::from_bytes(bytes).map_err(E::custom)
+    }
+}
+
+fn check_length(bytes: usize) -> Result<(), KeyError> {
+    match bytes {
+        0 => Err(KeyError::Empty),
+        1..=Key::BYTES_MAX => Ok(()),
+        bytes => Err(KeyError::TooLong { bytes }),
+    }
+}
+
+impl fmt::Debug for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.to_string().fmt(f)
+    }
+}
+
+/// Bytes that are not valid UTF-8 are displayed as `\xNN`.
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.bytes
+            .utf8_chunks()
+            .try_for_each(|chunk| write!(f, "{}{}", chunk.valid(), chunk.invalid().escape_ascii()))
+    }
+}
+
+impl FromStr for Key {
+    type Err = KeyError;
+
+    fn from_str(text: &str) -> Result<Key, KeyError> {
+        Key::parse(text)
+    }
+}
+
+/// The reason a key is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum KeyError {
+    /// The key is empty.
+    #[error("empty key: must be 1 to 1024 bytes")]
+    Empty,
+    /// The key is longer than [`Key::BYTES_MAX`].
+    #[error("key too long: {bytes} bytes (limit 1024)")]
+    TooLong {
+        /// The length of the key.
+        bytes: usize,
+    },
+    /// The key is in database 0, but starts with a prefix that is reserved for another database.
+    #[error(
+        "reserved key prefix: keys in database 0 must not start with <NUL>N<NUL>, where N is a number from 1 to 15"
+    )]
+    Reserved,
+}
+
+/// A node's ID, unique within its cluster: 1 to 64 letters, digits, `.`, `_` or `-`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct NodeId(Arc<str>);
+
+impl NodeId {
+    /// The maximum ID length in bytes. IDs are short so that many of them fit in one datagram.
+    pub const BYTES_MAX: usize = 64;
+
+    /// Validates a string and converts it to a node ID.
+    ///
+    /// # Errors
+    /// Returns [`NodeIdError`] if the length or a character is invalid.
+    pub fn parse(text: &str) -> Result<NodeId, NodeIdError> {
+        let length_fits = (1..=NodeId::BYTES_MAX).contains(&text.len());
+        let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+        if length_fits && text.bytes().all(allowed) {
+            Ok(NodeId(text.into()))
+        } else {
+            Err(NodeIdError { text: text.into() })
+        }
+    }
+
+    /// Returns the ID as a string slice.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns a 64-bit hash for use as a compact form of the ID. Two IDs collide with probability 2^-64.
+    pub fn hash64(&self) -> u64 {
+        splitmix::hash(0, self.0.as_bytes())
+    }
+}
+
+impl fmt::Debug for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl fmt::Display for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl FromStr for NodeId {
+    type Err = NodeIdError;
+
+    fn from_str(text: &str) -> Result<NodeId, NodeIdError> {
+        NodeId::parse(text)
+    }
+}
+
+impl TryFrom<String> for NodeId {
+    type Error = NodeIdError;
+
+    fn try_from(text: String) -> Result<NodeId, NodeIdError> {
+        NodeId::parse(&text)
+    }
+}
+
+impl From<NodeId> for String {
+    fn from(id: NodeId) -> String {
+        id.as_str().to_owned()
+    }
+}
+
+/// The error returned for an invalid node ID.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid node ID {text:?}: must be 1 to 64 letters, digits, '.', '_' or '-'")]
+pub struct NodeIdError {
+    text: Box<str>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checksum_matches_redis_cluster_specification() {
+        assert_eq!(CRC.checksum(b"123456789"), 0x31c3);
+        assert_eq!(Slot::of(b"foo").index(), 12182);
+        assert_eq!(Slot::of(b"bar").index(), 5061);
+    }
+
+    #[test]
+    fn hash_tag_determines_the_slot() {
+        assert_eq!(Slot::of(b"{user1000}.following"), Slot::of(b"{user1000}.followers"));
+        assert_eq!(hash_tag(b"{user1000}.following"), b"user1000");
+        assert_eq!(hash_tag(b"foo{bar}{zap}"), b"bar");
+        assert_eq!(hash_tag(b"foo{{bar}}zap"), b"{bar");
+    }
+
+    #[test]
+    fn empty_or_unclosed_hash_tag_is_ignored() {
+        for key in ["foo{}{bar}", "foo{bar", "foo}bar{", "{}", "plain"] {
+            assert_eq!(hash_tag(key.as_bytes()), key.as_bytes());
+        }
+    }
+
+    #[test]
+    fn key_length_is_1_to_1024_bytes() {
+        assert_eq!(Key::parse(""), Err(KeyError::Empty));
+        assert!(Key::parse("k".repeat(1024)).is_ok());
+        assert_eq!(Key::parse("k".repeat(1025)), Err(KeyError::TooLong { bytes: 1025 }));
+        assert_eq!(Key::from_bytes(b"a\xff").unwrap().to_string(), "a\\xff");
+        assert_eq!(Key::from_bytes("schön".as_bytes()), Key::parse("schön"));
+    }
+
+    #[test]
+    fn there_are_16384_slots() {
+        assert_eq!(Slot::new(16383).map(Slot::index), Some(16383));
+        assert_eq!(Slot::new(16384), None);
+        assert!(serde_json::from_str::<Slot>("16384").is_err());
+        assert_eq!(Slot::all().count(), 16384);
+    }
+
+    #[test]
+    fn node_id_length_and_characters_are_validated() {
+        for good in ["node1", "a", "cache-7.example_x", &"n".repeat(64)] {
+            assert_eq!(NodeId::parse(good).unwrap().as_str(), good);
+        }
+        for bad in ["", "two words", "ä", "a:1", &"n".repeat(65)] {
+            assert!(NodeId::parse(bad).is_err(), "{bad:?}");
+            assert!(serde_json::from_value::<NodeId>(bad.into()).is_err(), "{bad:?}");
+        }
+    }
+}

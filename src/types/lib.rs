@@ -1,0 +1,38 @@
+//! The data types shared by all shoal crates: keys, slots, node IDs, versions and records.
+//!
+//! This crate performs no I/O, reads no clock and generates no random numbers. Callers pass the time and
+//! seeds as arguments. Invariant: all functions are deterministic, except [`is_injected`], which reads an
+//! environment variable in test builds.
+
+#![forbid(unsafe_code)]
+
+mod address;
+mod condition;
+mod content_type;
+mod flushes;
+pub mod glob;
+pub mod hash;
+mod injected;
+mod key;
+mod listing;
+mod record;
+pub mod rmw;
+mod scope;
+mod slot_set;
+pub mod splitmix;
+mod time;
+mod version;
+pub mod wire;
+
+pub use address::host_port;
+pub use condition::Condition;
+pub use content_type::{ContentType, ContentTypeError};
+pub use flushes::{Flush, Flushes};
+pub use injected::is_injected;
+pub use key::{Key, KeyError, NodeId, NodeIdError, Slot};
+pub use listing::{Filter, Listing, Position, shard_of};
+pub use record::{Cause, Entry, Expiry, Record, Tombstone, is_past};
+pub use scope::{Database, Scope};
+pub use slot_set::SlotSet;
+pub use time::{Moment, UnixMs, UptimeMs};
+pub use version::{Clock, Version, VersionError};

@@ -1,0 +1,173 @@
+//! The record stored for a key: either an entry with a value, or a tombstone. The `store` module defines the
+//! memory layout.
+//!
+//! A record is written atomically and carries the version of that write. Expiration times are based on the
+//! local node's uptime, so changes to the wall clock do not affect them. When a record is sent to another
+//! node, its expiration time is converted to a remaining TTL.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::content_type::ContentType;
+use super::time::{UnixMs, UptimeMs};
+use super::version::Version;
+use super::wire;
+
+/// A value and its metadata.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Entry {
+    /// The value, exactly as it was written.
+    #[serde(with = "wire::value")]
+    pub value: Bytes,
+    /// The Content-Type of a value that was uploaded as raw bytes. `None` for strings written through the
+    /// JSON API or the Redis protocol.
+    pub content_type: Option<ContentType>,
+    /// The version of the write that created this entry.
+    pub version: Version,
+    /// When the entry expires. An entry without an expiry is kept until it is evicted.
+    pub expiry: Option<Expiry>,
+}
+
+/// An entry's expiration time, expressed as this node's uptime in milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expiry {
+    /// The uptime at which the entry expires.
+    #[serde(with = "wire::time_left")]
+    pub at: UptimeMs,
+    /// The absolute expiration time, if the client specified one instead of a TTL. It is stored only so that
+    /// it can be returned to clients; `at` determines when the entry expires.
+    pub unix_time: Option<UnixMs>,
+}
+
+/// Marks a key as deleted at a version, so that a stale replica cannot resurrect it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tombstone {
+    /// The version of the delete, or of the entry that expired or was evicted.
+    pub version: Version,
+    /// Why the key has no value.
+    pub cause: Cause,
+}
+
+/// The reason for a [`Tombstone`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Cause {
+    /// A client deleted the key.
+    Deleted,
+    /// The entry's TTL elapsed.
+    Expired,
+    /// This node could not keep the record, or a flush covers the key. Such a tombstone does not prove that
+    /// the key is absent, because another node may still hold an entry for the key.
+    Evicted,
+}
+
+impl Tombstone {
+    /// Creates the tombstone for a delete.
+    pub fn for_delete(version: Version) -> Tombstone {
+        Tombstone { version, cause: Cause::Deleted }
+    }
+
+    /// Creates the tombstone for a record that a node cannot keep. It hides older versions of the key.
+    pub fn for_evicted(version: Version) -> Tombstone {
+        Tombstone { version, cause: Cause::Evicted }
+    }
+}
+
+/// The data stored for a key.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Record {
+    /// A key with a value.
+    Entry(Entry),
+    /// A key that was deleted, expired or evicted.
+    Tombstone(Tombstone),
+}
+
+impl Record {
+    /// Returns the version of the write that created the record.
+    pub fn version(&self) -> Version {
+        match self {
+            Record::Entry(entry) => entry.version,
+            Record::Tombstone(tombstone) => tombstone.version,
+        }
+    }
+
+    /// Returns the value's length in bytes, or 0 for a tombstone.
+    pub fn value_bytes(&self) -> usize {
+        if let Record::Entry(entry) = self { entry.value.len() } else { 0 }
+    }
+}
+
+impl Entry {
+    /// Whether the entry has expired.
+    pub fn is_expired(&self, now: UptimeMs) -> bool {
+        is_past(self.expiry.map(|expiry| expiry.at), now)
+    }
+
+    /// Whether the value is a hash; see [`crate::hash`].
+    pub fn is_hash(&self) -> bool {
+        self.content_type.as_ref().is_some_and(|content_type| content_type.as_str() == ContentType::HASH)
+    }
+
+    /// Returns the remaining TTL: `None` if the entry has no TTL, and zero if it has expired.
+    pub fn ttl_left(&self, now: UptimeMs) -> Option<Duration> {
+        self.expiry.map(|expiry| Duration::from_millis(expiry.at.since(now)))
+    }
+
+    /// Returns the absolute expiration time, if the client specified one.
+    pub fn unix_expiry(&self) -> Option<UnixMs> {
+        self.expiry?.unix_time
+    }
+}
+
+impl Expiry {
+    /// Returns the expiry of an entry written at `now` (local uptime) with the given `ttl`.
+    #[must_use]
+    pub fn from_ttl(ttl: Duration, now: UptimeMs) -> Expiry {
+        let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+        Expiry { at: now + ttl_ms, unix_time: None }
+    }
+}
+
+/// Returns `true` if `now` is at or after `expires_at`. All expiry checks use this function.
+pub fn is_past(expires_at: Option<UptimeMs>, now: UptimeMs) -> bool {
+    expires_at.is_some_and(|at| at <= now)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(at: Option<UptimeMs>) -> Entry {
+        let expiry = at.map(|at| Expiry { at, unix_time: None });
+        Entry { value: Bytes::new(), content_type: None, version: Version::new(1, 1), expiry }
+    }
+
+    #[test]
+    fn entry_expires_at_exact_millisecond() {
+        assert!(!entry(Some(UptimeMs(1000))).is_expired(UptimeMs(999)));
+        assert_eq!(entry(Some(UptimeMs(1000))).ttl_left(UptimeMs(999)), Some(Duration::from_millis(1)));
+        assert!(entry(Some(UptimeMs(1000))).is_expired(UptimeMs(1000)));
+        assert_eq!(entry(Some(UptimeMs(1000))).ttl_left(UptimeMs(2000)), Some(Duration::ZERO));
+    }
+
+    #[test]
+    fn entry_without_ttl_never_expires() {
+        assert!(!entry(None).is_expired(UptimeMs::NEVER));
+        assert_eq!(entry(None).ttl_left(UptimeMs(0)), None);
+    }
+
+    #[test]
+    fn remaining_ttl_survives_replication() {
+        let sent = |expiry: Expiry, at, then| {
+            let (message, _) = wire::write(at, || serde_json::to_string(&expiry).unwrap());
+            wire::read(then, None, || serde_json::from_str::<Expiry>(&message).unwrap()).0
+        };
+        let local = Expiry::from_ttl(Duration::from_secs(15), UptimeMs(1_000_000));
+        let remote = sent(local, UptimeMs(1_010_000), UptimeMs(77_000));
+        assert_eq!(remote.at, UptimeMs(82_000));
+        let long = Expiry::from_ttl(Duration::MAX, UptimeMs(5));
+        assert_eq!(long, Expiry { at: UptimeMs::NEVER, unix_time: None });
+        assert_eq!(sent(long, UptimeMs(7), UptimeMs(9)), long);
+    }
+}

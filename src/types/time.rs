@@ -1,0 +1,97 @@
+//! Timestamp types for the monotonic clock and the wall clock. The types are distinct so that they cannot be
+//! mixed up.
+//!
+//! Arithmetic on timestamps saturates instead of overflowing. The `runtime` module reads the clocks.
+
+use std::ops::{Add, Sub};
+
+use serde::{Deserialize, Serialize};
+
+/// A monotonic timestamp in milliseconds since process start. Timestamps from different processes are not
+/// comparable.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct UptimeMs(pub u64);
+
+/// A wall-clock timestamp in Unix milliseconds. The wall clock can be adjusted, so do not use it to measure
+/// durations.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct UnixMs(pub u64);
+
+macro_rules! timestamp {
+    ($name:ident) => {
+        impl $name {
+            /// A timestamp later than any other.
+            pub const NEVER: $name = $name(u64::MAX);
+
+            /// Returns the milliseconds elapsed since `earlier`, or zero if `earlier` is later than `self`.
+            #[must_use]
+            pub const fn since(self, earlier: $name) -> u64 {
+                self.0.saturating_sub(earlier.0)
+            }
+        }
+
+        impl Add<u64> for $name {
+            type Output = $name;
+
+            fn add(self, ms: u64) -> $name {
+                $name(self.0.saturating_add(ms))
+            }
+        }
+
+        impl Sub<u64> for $name {
+            type Output = $name;
+
+            fn sub(self, ms: u64) -> $name {
+                $name(self.0.saturating_sub(ms))
+            }
+        }
+    };
+}
+
+timestamp!(UptimeMs);
+timestamp!(UnixMs);
+
+/// A point on the same clock as [`UptimeMs`] that may precede the start of the process. Events on other
+/// nodes need this: an entry may have been used long before the node that now holds it was started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Moment(i64);
+
+impl Moment {
+    /// The number of bits that represent a moment, including the sign. They cover 69 years in each direction.
+    pub const BITS: u32 = 42;
+    /// The earliest moment. Subtraction saturates here.
+    pub const EARLIEST: Moment = Moment(-1 << (Moment::BITS - 1));
+
+    /// Returns the moment `ms` milliseconds after process start, clamped to the representable range.
+    #[must_use]
+    pub fn from_ms(ms: i64) -> Moment {
+        Moment(ms.clamp(Moment::EARLIEST.0, !Moment::EARLIEST.0))
+    }
+
+    /// Returns the milliseconds since process start, which are negative for an earlier moment.
+    #[must_use]
+    pub fn as_ms(self) -> i64 {
+        self.0
+    }
+
+    /// Returns the milliseconds from this moment to `now`, or zero if this moment is later. Nodes share no
+    /// clock, so they exchange such ages.
+    #[must_use]
+    pub fn age_ms(self, now: UptimeMs) -> u64 {
+        Moment::from(now).0.saturating_sub(self.0).max(0).unsigned_abs()
+    }
+}
+
+impl From<UptimeMs> for Moment {
+    fn from(uptime: UptimeMs) -> Moment {
+        Moment::from_ms(uptime.0.try_into().unwrap_or(i64::MAX))
+    }
+}
+
+impl Sub<u64> for Moment {
+    type Output = Moment;
+
+    fn sub(self, ms: u64) -> Moment {
+        Moment::from_ms(self.0.saturating_sub_unsigned(ms))
+    }
+}

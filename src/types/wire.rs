@@ -1,0 +1,166 @@
+//! Thread-local state for serializing and deserializing peer messages.
+//!
+//! The state holds the message's values and the current time. Values are sent out of band to avoid copying:
+//! the message contains only their lengths, and their bytes follow the message. Nodes do not share a clock,
+//! so expiration times are sent as durations relative to the current time.
+//!
+//! Fields that use this state must be serialized inside [`write()`] and deserialized inside [`read`].
+
+use std::cell::{Cell, RefCell};
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use crate::UptimeMs;
+
+/// The out-of-band values of one message. Most messages have at most one.
+pub type Values = SmallVec<[Bytes; 1]>;
+
+struct Message {
+    now: Cell<UptimeMs>,
+    /// When encoding, the number of value bytes written so far. When decoding, the number of value bytes left
+    /// to read.
+    bytes: Cell<usize>,
+    values: RefCell<Values>,
+}
+
+thread_local! {
+    static MESSAGE: Message = const {
+        Message { now: Cell::new(UptimeMs(0)), bytes: Cell::new(0), values: RefCell::new(SmallVec::new_const()) }
+    };
+}
+
+/// The sentinel stored in `Message::bytes` when decoding a message without its out-of-band values.
+const ANY: usize = usize::MAX;
+
+/// Calls the `write` closure to encode a message at local time `now`. Returns the closure's result and the
+/// out-of-band values to send after the message.
+pub fn write<T>(now: UptimeMs, write: impl FnOnce() -> T) -> (T, Values) {
+    MESSAGE.with(|message| {
+        message.now.set(now);
+        message.bytes.set(0);
+        let written = write();
+        let has_values = message.bytes.get() > 0;
+        (written, if has_values { message.values.take() } else { Values::new() })
+    })
+}
+
+/// Decodes a message by calling the `read` closure. `then` is the time at which the sender encoded the
+/// message, on this node's clock. Returns the closure's result and the number of bytes left unread in
+/// `values`.
+///
+/// Pass `None` for `values` to validate a message without its out-of-band values. Each of those values
+/// decodes as empty.
+pub fn read<T>(then: UptimeMs, values: Option<Bytes>, read: impl FnOnce() -> T) -> (T, usize) {
+    MESSAGE.with(|message| {
+        message.now.set(then);
+        message.bytes.set(values.as_ref().map_or(ANY, Bytes::len));
+        if let Some(values) = values.filter(|values| !values.is_empty()) {
+            message.values.replace([values].into());
+        }
+        let read = read();
+        let left = message.bytes.get();
+        if left > 0 {
+            message.values.take();
+        }
+        (read, if left == ANY { 0 } else { left })
+    })
+}
+
+/// A serde adapter for a value that is sent out of band, after its message.
+pub mod value {
+    use bytes::Bytes;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
+
+    use super::{ANY, MESSAGE};
+
+    /// Serializes the value's length and queues the value to be sent.
+    pub fn serialize<S: Serializer>(value: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
+        if !value.is_empty() {
+            MESSAGE.with(|message| {
+                message.bytes.set(message.bytes.get() + value.len());
+                message.values.borrow_mut().push(value.clone());
+            });
+        }
+        (value.len() as u32).serialize(serializer)
+    }
+
+    /// Deserializes a value. The message contains only the value's length, so this function takes the next
+    /// bytes from the out-of-band data that follows the message.
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
+        let bytes = u32::deserialize(deserializer)? as usize;
+        MESSAGE.with(|message| {
+            let left = message.bytes.get();
+            if bytes == 0 || left == ANY {
+                return Ok(Bytes::new());
+            }
+            if bytes > left {
+                let reason = format!("truncated value: expected {bytes} bytes, got {left}");
+                return Err(D::Error::custom(reason));
+            }
+            message.bytes.set(left - bytes);
+            let mut values = message.values.borrow_mut();
+            let value = if bytes == left {
+                values.pop()
+            } else {
+                values.first_mut().map(|unread| unread.split_to(bytes))
+            };
+            Ok(value.unwrap_or_default())
+        })
+    }
+}
+
+/// A serde adapter that encodes a deadline as the remaining time.
+pub(crate) mod time_left {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::MESSAGE;
+    use crate::UptimeMs;
+
+    pub(crate) fn serialize<S: Serializer>(at: &UptimeMs, serializer: S) -> Result<S::Ok, S::Error> {
+        at.since(MESSAGE.with(|message| message.now.get())).serialize(serializer)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<UptimeMs, D::Error> {
+        Ok(MESSAGE.with(|message| message.now.get()) + u64::deserialize(deserializer)?)
+    }
+}
+
+/// A serde adapter that encodes a time in the past as its age.
+pub mod age {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::MESSAGE;
+    use crate::UptimeMs;
+
+    /// Serializes the milliseconds from `at` until the message is encoded.
+    pub fn serialize<S: Serializer>(at: &UptimeMs, serializer: S) -> Result<S::Ok, S::Error> {
+        MESSAGE.with(|message| message.now.get()).since(*at).serialize(serializer)
+    }
+
+    /// Deserializes the time on this node's clock.
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<UptimeMs, D::Error> {
+        Ok(MESSAGE.with(|message| message.now.get()) - u64::deserialize(deserializer)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+
+    #[derive(Serialize, Deserialize)]
+    struct Message(#[serde(with = "value")] Bytes);
+
+    #[test]
+    fn decoded_value_does_not_leak_into_next_message() {
+        let message = Message(Bytes::from_static(b"value"));
+        let written = || write(UptimeMs(0), || serde_json::to_string(&message).unwrap());
+        let (text, values) = written();
+        let decode = || serde_json::from_str::<Message>(&text).unwrap();
+        let (back, left) = read(UptimeMs(0), values.first().cloned(), decode);
+        assert_eq!((back.0, left), (message.0.clone(), 0));
+        assert_eq!(written().1, values);
+    }
+}

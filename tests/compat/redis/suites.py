@@ -1,0 +1,189 @@
+#!/usr/bin/env python3
+"""Runs the upstream test suites of Redis and its clients, unmodified, against three nodes.
+
+    suites.py [SUITE...]            every test in lists/ must pass, except those in differences.txt
+    suites.py --oracle [SUITE...]   regenerates lists/: the tests that Redis 7 passes when restricted to shoal's commands
+    suites.py --fetch               only downloads the suites
+
+The suites are fetched into target/redis, and their output is kept there.
+"""
+
+import contextlib
+import os
+import re
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from nodes import PORTS, PYTHON, WORK, Nodes, in_namespace
+
+HERE = Path(__file__).resolve().parent
+# The source packages include the tests.
+SOURCES = ["redis==8.2.1", "django==5.2.19", "cachelib==0.17.2", "django-redis==7.0.0"]
+TOOLS = ["pytest==9.*", "pytest-asyncio", "pytest-timeout", "pytest-xprocess", "pytest-xdist", "pytest-mock", "packaging", "numpy"]
+TOOLS += ["pybreaker", "lz4", "msgpack", "pyzstd"]
+
+# The commands that the oracle allows. docs/redis.md lists the same commands.
+COMMANDS = """get set setex psetex setnx getset getdel getex mget mset msetnx del unlink exists touch type strlen append getrange substr
+    setrange incr decr incrby decrby incrbyfloat ttl pttl expiretime pexpiretime expire pexpire expireat pexpireat persist dbsize scan
+    keys randomkey flushdb flushall hello auth ping echo quit reset select client|id client|info client|list client|setname
+    client|getname client|no-evict client|reply command info time role readonly readwrite asking config|get object function|flush
+    multi exec discard watch unwatch hset hmset hget hmget hgetall hdel hexists hlen hkeys hvals hincrby""".split()
+SCRIPTS = ["eval", "evalsha", "script|load", "script|exists", "script|flush"]
+
+
+def tcl(*units):
+    tags = "-needs:debug -needs:repl -needs:save -needs:reset -needs:config-maxmemory -slow"
+    flags = ["--host", "127.0.0.1", "--port", str(PORTS[0]), "--singledb", "--ignore-encoding", "--ignore-digest", "--durable"]
+    singles = [word for unit in units for word in ("--single", f"unit/{unit}")]
+    skipped = ["--skipfile", HERE / "never-end.txt"]
+    return "redis-7", ["tclsh", "tests/test_helper.tcl", *flags, *skipped, "--timeout", "60", "--tags", tags, *singles]
+
+
+def pytest(directory, *arguments):
+    return directory, [PYTHON, "-m", "pytest", "-p", "listed", "-o", "addopts=", "-q", "--tb=line", "--timeout=60", *arguments]
+
+
+def redis_py(protocol, *files):
+    urls = [f"--redis-url=redis://127.0.0.1:{PORTS[0]}/0", "--redis-mod-url=redis://127.0.0.1:1"]
+    marks = "not redismod and not ssl and not replica and not onlycluster"
+    return pytest("redis-8", *urls, f"--protocol={protocol}", "-m", marks, *(f"tests/test_{file}.py" for file in files))
+
+
+CLIENT = ["commands", "pipeline", "encoding", "connection", "connection_pool", "scripting"]
+DJANGO = "django-5", [PYTHON, "tests/runtests.py", "cache.tests.RedisCacheTests", "cache.tests_async"]
+DJANGO[1].extend(["--settings=django_settings", "--parallel=1", "--verbosity=2"])
+CACHELIB = pytest("cachelib", "-p", "no:asyncio", "tests/test_redis_cache.py")
+# Slowest first. A suite named "base+variant" uses the test list of "base".
+SUITES = {
+    "tcl": tcl("type/string", "expire", "type/incr", "protocol", "quit", "keyspace", "scan"),
+    "django-redis": pytest("django_redis", "tests", "-k", "[sqlite] or not sqlite"),
+    "django+kills": DJANGO,
+    "django": DJANGO,
+    "cachelib+kills": CACHELIB,
+    "cachelib": CACHELIB,
+    "redis-py+resp3": redis_py(3, *CLIENT),
+    "redis-py": redis_py(2, *CLIENT),
+    "redis-py-lock": redis_py(3, "lock"),
+    "tcl-multi": tcl("multi"),
+}
+# These send only scripts that shoal supports, so the oracle runs them, too.
+WITH_SCRIPTS = ["django-redis", "redis-py-lock"]
+
+
+def fetch():
+    """Downloads the suites. The Redis tests come from Debian 12's source package, 7.0.15, which is BSD-licensed."""
+    done, wanted = WORK / "fetched", " ".join(SOURCES + TOOLS)
+    if done.exists() and done.read_text() == wanted:
+        return
+    (WORK / "apt/partial").mkdir(parents=True, exist_ok=True)
+    run = lambda *command: subprocess.run(command, check=True, cwd=WORK, stdout=subprocess.DEVNULL)
+    key = "[signed-by=/usr/share/keyrings/debian-archive-keyring.gpg]"
+    (WORK / "sources.list").write_text(f"deb-src {key} http://deb.debian.org/debian bookworm main\n")
+    places = {"Etc::sourcelist": WORK / "sources.list", "Etc::sourceparts": WORK / "apt/partial", "State::lists": WORK / "apt", "Cache": WORK / "apt"}
+    apt = ["apt-get", "-qq", "-oAPT::Sandbox::User=root", *(f"-oDir::{name}={place}" for name, place in places.items())]
+    run(*apt, "update")
+    run(*apt, "source", "--download-only", "redis")
+    run(sys.executable, "-m", "venv", "venv")
+    pip = [PYTHON, "-m", "pip", "--quiet", "--disable-pip-version-check"]
+    run(*pip, "install", *SOURCES, *TOOLS)
+    run(*pip, "download", "--no-deps", "--no-binary=" + ",".join(source.split("=")[0] for source in SOURCES), *SOURCES)
+    for archive in WORK.glob("*.tar.gz"):
+        run("tar", "xf", archive)
+    done.write_text(wanted)
+
+
+@contextlib.contextmanager
+def oracle(log, name):
+    rules = [f"+{command}" for command in COMMANDS + SCRIPTS * (name in WITH_SCRIPTS)]
+    user = ["--user", "default", "on", "nopass", "~*", "&*", "-@all", *rules]
+    servers = [subprocess.Popen(["redis-server", "--port", str(port), "--save", "", *user], stdout=log, cwd=WORK) for port in PORTS[:2]]
+    for port in PORTS[:2]:
+        while subprocess.run(["redis-cli", "-p", str(port), "ping"], capture_output=True).returncode:
+            time.sleep(0.05)
+    try:
+        yield
+    finally:
+        for server in servers:
+            server.kill()
+
+
+def kill_in_turn(nodes, ports, stop):
+    """Kills a node every ten seconds, and restarts it after the others have excluded it from the ring."""
+    for port in ports * 100:
+        if stop.wait(4):
+            return
+        nodes.kill(port)
+        print(f"killed the node at {port}", file=nodes.log, flush=True)
+        stop.wait(3)
+        nodes.start(port)
+        stop.wait(3)
+
+
+def run_suite(name, is_oracle):
+    """Runs a suite in its own network namespace and passes its output through."""
+    directory, command = SUITES[name]
+    variables = {**os.environ, "PYTHONPATH": str(HERE), "PYTHONDONTWRITEBYTECODE": "1", "CI": "true", "TERM": "dumb"}
+    if not is_oracle:
+        variables["LISTED"] = str(listing(name))
+    with open(WORK / f"{name}.servers.log", "w") as log, oracle(log, name) if is_oracle else Nodes(log) as nodes:
+        stop, client_port = threading.Event(), PORTS[name.startswith("cachelib")]
+        killing = threading.Thread(target=kill_in_turn, args=(nodes, [port for port in PORTS[:3] if port != client_port], stop))
+        if name.endswith("+kills"):
+            killing.start()
+        directory = next(path for path in WORK.glob(f"{directory}*") if path.is_dir())
+        subprocess.run(command, cwd=directory, env=variables, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT, timeout=420)
+        stop.set()
+        if killing.is_alive():
+            killing.join()
+
+
+def listing(name):
+    return HERE / "lists" / f"{name.split('+')[0]}.txt"
+
+
+def passed_in(output):
+    of_django = re.findall(r"^test\w+ \((cache\.[\w.]+)\)(?:\n.*)? \.\.\. ok$", output, re.M)
+    return Counter(of_django + re.findall(r"^\[ok\]: (.*?)(?: \(\d+ ms\))?$", output, re.M))
+
+
+def check(name, is_oracle):
+    """Runs a suite and returns whether every listed test passed or is a known difference."""
+    started, flags = time.time(), ["--oracle"] * is_oracle
+    output = subprocess.run(in_namespace("--inside", *flags, name), stdout=subprocess.PIPE, text=True, errors="replace").stdout
+    (WORK / f"{name}.log").write_text(output)
+    passed = passed_in(output)
+    if is_oracle:
+        listing(name).write_text("".join(f"{test}\n" for test in sorted(passed.elements())))
+    listed = listing(name).read_text().splitlines()
+    rows = [line.split(" | ") for line in (HERE / "differences.txt").read_text().splitlines() if " | " in line]
+    reasons = {test: reason for suite, test, reason in rows if suite == listing(name).stem}
+    # Two tests may have the same name.
+    failed = list((Counter(listed) - passed).elements())
+    lines = [f"{name}: {len(listed) - len(failed)} of {len(listed)} pass, in {time.time() - started:.0f} s"]
+    lines += [f"  {test}: {reasons.get(test, f'FAILS; see target/redis/{name}.log')}" for test in failed]
+    is_ok = bool(listed) and all(test in reasons for test in failed)
+    # CI does not keep the log file, so print the failures.
+    lines += [] if is_ok else re.findall(r"^(?:\[(?:err|exception)\]|Expected |E  |FAIL|ERROR|\S*Error).*", output, re.M)[:40]
+    print("\n".join(lines), flush=True)
+    return is_ok
+
+
+def main():
+    is_oracle, names = "--oracle" in sys.argv, [word for word in sys.argv[1:] if not word.startswith("--")]
+    if "--inside" in sys.argv:
+        return run_suite(names[0], is_oracle)
+    fetch()
+    if "--fetch" in sys.argv:
+        return
+    names = [name for name in names or SUITES if not (is_oracle and "+" in name)]
+    # Most tests wait for a TTL to expire.
+    with ThreadPoolExecutor(3) as threads:
+        sys.exit(not all(list(threads.map(lambda name: check(name, is_oracle), names))))
+
+
+main()

@@ -1,0 +1,131 @@
+//! Tests the console in a real browser: the cluster overview, node failures, and key operations. Run with
+//! `make test-console`, which requires the Debian packages `chromium` and `chromium-driver`. Screenshots of
+//! each step are saved in `target/tmp/console`.
+
+mod browser;
+
+use std::fs;
+
+use browser::Browser;
+use shoal_kit::cluster::Cluster;
+use shoal_kit::files::TempDir;
+use shoal_kit::node::Node;
+use shoal_kit::process::run;
+
+const WINDOW: (u32, u32) = (1280, 1400);
+
+fn open(cluster: &Cluster, node: usize) -> Browser {
+    let browser = Browser::open(&format!("http://{}/", cluster[node].address), WINDOW);
+    browser.wait_for("#health", "All 3 nodes are healthy");
+    browser
+}
+
+#[test]
+fn console_shows_node_failure_and_fails_over() {
+    let mut cluster = Cluster::start(3);
+    (0..100).for_each(|number| cluster[1].put(&format!("key-{number}"), "value"));
+    let page = open(&cluster, 1);
+    page.wait_for("#members", "n3");
+    page.screenshot("1-healthy");
+    assert_eq!(page.accessibility_violations(), [""; 0]);
+    assert_eq!(page.console_errors(), [""; 0]);
+
+    cluster.kill(3);
+    page.wait_for("#events", "n3 is not responding and is suspect");
+    page.screenshot("2-suspected");
+    page.wait_for("#health", "n3 is dead");
+    page.wait_for("#events", "New ring of 2 nodes");
+    page.wait_for("#agreement", "All nodes agree on key ownership, ");
+    page.wait_for("#events", "n1 synced ");
+    page.wait_for("#events", "Repaired, ");
+    page.screenshot("3-dead");
+
+    cluster.restart(3);
+    page.wait_for("#health", "All 3 nodes are healthy");
+    let late = open(&cluster, 2);
+    late.wait_for("#events", "n3 is dead");
+    late.screenshot("3-opened-later");
+    drop(late);
+    cluster.kill(1);
+    page.wait_for("#events", "Lost connection to n1; switched to");
+    page.wait_for("#health", "n1 is dead");
+    page.screenshot("4-other-node");
+    assert_eq!(page.console_errors(), [""; 0]);
+    let is_member = |url: &String| cluster_addresses(&cluster).iter().any(|member| url.starts_with(member));
+    let external: Vec<String> = page.requested_urls().into_iter().filter(|url| !is_member(url)).collect();
+    assert_eq!(external, [""; 0], "the page should only contact cluster members");
+}
+
+fn cluster_addresses(cluster: &Cluster) -> Vec<String> {
+    (1..=3).map(|number| format!("http://{}/", cluster[number].address)).collect()
+}
+
+#[test]
+fn key_can_be_written_read_and_deleted_by_keyboard() {
+    let cluster = Cluster::start(3);
+    let page = open(&cluster, 2);
+    page.tab_to("#key");
+    page.press("user:7\u{e007}");
+    page.wait_for("#found", "Key user:7 not found.");
+    page.tab_to("#value");
+    page.press("Alice");
+    page.tab_to("#found form button");
+    page.press("\u{e007}");
+    page.wait_for("#found", "Stored.");
+    assert_eq!(cluster[1].value("user:7").as_deref(), Some("Alice"));
+    page.wait_for("#found", "5 B");
+    page.screenshot("5-key");
+    assert_eq!(page.accessibility_violations(), [""; 0]);
+    page.tab_to("#found .danger");
+    page.press("\u{e007}");
+    page.wait_for("#dialog", "This deletes user:7 on all nodes.");
+    page.screenshot("6-confirmation");
+    assert_eq!(page.accessibility_violations(), [""; 0]);
+    page.tab_to("#dialog .danger");
+    page.press("\u{e007}");
+    page.wait_for("#found", "user:7 was deleted.");
+    assert_eq!(cluster[1].value("user:7"), None);
+    assert_eq!(page.console_errors(), [""; 0]);
+}
+
+#[test]
+fn binary_key_is_listed_as_base64_without_a_link() {
+    let cluster = Cluster::start(3);
+    (0..10).for_each(|_| drop(cluster[1].get("/api/v1/cache/%FF%FE")));
+    let page = open(&cluster, 1);
+    page.wait_for("#hot", "//4= (base64)");
+    assert_eq!(page.run("return document.querySelectorAll('#hot button').length"), 0);
+    page.screenshot("9-binary-key");
+}
+
+#[test]
+fn console_prompts_for_api_key_and_rejects_a_wrong_one() {
+    let dir = TempDir::new();
+    let access = |name: &str| dir.path(name).display().to_string();
+    assert_eq!(run(&["init", &access("")]).code, 0);
+    let flags = ["--cluster-secret-file", &access("cluster-secret"), "--api-keys-file", &access("api-keys")];
+    let node = Node::start("n1", &flags);
+    let [metrics, admin] = ["metrics-key", "admin-key"]
+        .map(|name| fs::read_to_string(access(name)).expect("key file should be readable"));
+    let page = Browser::open(&format!("http://{}/console", node.address), (400, 800));
+    page.wait_for("#dialog", "This cluster requires an API key");
+    // Enter the metrics-only API key, which the console must reject.
+    page.press(&format!("{}\u{e007}", metrics.trim()));
+    page.wait_for("#dialog", "The API key is invalid");
+    page.screenshot("7-key");
+    page.press(&format!("{}\u{e007}", admin.trim()));
+    page.wait_for("#health", "The node is healthy");
+    assert_eq!(
+        page.run("return document.querySelector('#dialog').open"),
+        false,
+        "the API key dialog should be closed"
+    );
+    page.screenshot("8-narrow");
+    assert_eq!(page.accessibility_violations(), [""; 0]);
+    assert_eq!(page.run("return innerWidth"), 400);
+    let width = page.run("return document.documentElement.scrollWidth - innerWidth");
+    assert!(
+        width.as_f64().is_some_and(|width| width <= 0.0),
+        "the page overflows a phone screen by {width} pixels"
+    );
+}

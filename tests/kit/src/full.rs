@@ -1,0 +1,211 @@
+//! Helpers that fill a cluster, and fault scenarios that overflow its tombstones.
+//!
+//! The system tests run the scenarios with small stores, and `make bench-full` runs them at production sizes.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread::{self, sleep};
+use std::time::{Duration, Instant};
+
+use crate::cluster::Cluster;
+use crate::resp::{Client, PIPELINE_DEPTH, Reply};
+
+/// A generous timeout for repair under load, which is reached only if something is broken.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
+/// Long enough for the other nodes to declare the paused node dead.
+const PAUSE: Duration = Duration::from_secs(3);
+/// The number of connections that send churn concurrently.
+const CLIENTS: usize = 4;
+/// The number of keys that a pause scenario changes.
+const CHANGED_KEYS: usize = 300;
+/// The size of the values that [`fill`] writes.
+pub const FILLER_BYTES: usize = 1000;
+
+/// Returns the nth command of a workload that creates tombstones.
+pub type Churn = fn(usize) -> String;
+
+pub const DELETES: Churn = |number| format!("DEL absent:{number}");
+pub const EXPIRIES: Churn = |number| format!("SET brief:{number} v PX 300");
+
+/// What clients observed in a scenario.
+#[derive(Debug, Default)]
+pub struct Outcome {
+    /// The number of keys that were deleted or overwritten.
+    pub changed: usize,
+    /// The number of changed keys for which a node returned the old value.
+    pub stale: usize,
+    /// The number of keys that were not changed, and that the cluster had room for.
+    pub live: usize,
+    /// The number of live keys that a node did not find.
+    pub lost: usize,
+    /// The rate of churn commands, or of writes if the scenario has no churn.
+    pub per_second: f64,
+}
+
+pub fn keys(prefix: &str, numbers: Range<usize>) -> Vec<String> {
+    numbers.map(|number| format!("{prefix}:{number}")).collect()
+}
+
+/// Returns the sum of a metric over the running nodes.
+pub fn total(cluster: &Cluster, metric: &str) -> u64 {
+    cluster.running().map(|node| node.metric(metric)).sum()
+}
+
+/// Returns a number of values of `FILLER_BYTES` that overflows the cluster, at two replicas each.
+pub fn capacity(cluster: &Cluster) -> usize {
+    total(cluster, "shoal_store_max_bytes") as usize / 2 / FILLER_BYTES
+}
+
+/// Returns the arguments of a `SET` that follow the key: a value of `FILLER_BYTES`, and a long TTL.
+pub fn filler() -> String {
+    format!("{} EX 3600", "v".repeat(FILLER_BYTES))
+}
+
+/// Writes enough entries with a TTL to make every node evict.
+pub fn fill(cluster: &Cluster) {
+    Client::connect(cluster[1].address).set_all(&keys("filler", 0..capacity(cluster) * 5 / 4), &filler());
+    assert!(cluster.running().all(|node| node.metric("shoal_evictions_total") > 0), "cluster is not full");
+}
+
+#[track_caller]
+pub fn wait_until_replicated(cluster: &Cluster) {
+    cluster.wait_until("all keys are fully replicated", REPAIR_TIMEOUT, || cluster.is_replicated());
+}
+
+/// Pauses node 3, deletes some keys and overwrites others with values that expire, sends `commands` commands
+/// of churn, and resumes the node.
+pub fn delete_during_pause(cluster: &mut Cluster, churn: Churn, commands: usize) -> Outcome {
+    let (changed, live) = (keys("changed", 0..CHANGED_KEYS), keys("live", 0..CHANGED_KEYS));
+    let address = cluster[1].address;
+    let mut client = Client::connect(address);
+    client.set_all(&[&changed[..], &live].concat(), "old");
+    let per_second = while_paused(cluster, || {
+        let (deleted, overwritten) = changed.split_at(CHANGED_KEYS * 2 / 3);
+        client.retrying(deleted.iter().map(|key| format!("DEL {key}")));
+        client.set_all(overwritten, "new PX 300");
+        let per_second = send_churn(address, churn, |_, next| next < commands);
+        // Expired entries become tombstones only when the periodic sweep finds them.
+        sleep(Duration::from_secs(1));
+        per_second
+    });
+    Outcome { per_second, ..observe(cluster, &changed, &live) }
+}
+
+/// Lets `expiries` keys expire. Then pauses node 3, overwrites some keys, writes enough to evict the new
+/// values, and resumes the node.
+pub fn evict_during_pause(cluster: &mut Cluster, expiries: usize) -> Outcome {
+    let mut client = Client::connect(cluster[1].address);
+    client.retrying((0..expiries).map(EXPIRIES));
+    cluster
+        .wait_until("all keys have expired", REPAIR_TIMEOUT, || total(cluster, "shoal_store_entries") == 0);
+    let (changed, others) = (keys("changed", 0..CHANGED_KEYS), keys("filler", 0..capacity(cluster) * 3 / 2));
+    client.set_all(&changed, "old");
+    let per_second = while_paused(cluster, || {
+        client.set_all(&changed, "new");
+        let started = Instant::now();
+        client.set_all(&others, &filler());
+        others.len() as f64 / started.elapsed().as_secs_f64()
+    });
+    Outcome { per_second, ..observe(cluster, &changed, &[]) }
+}
+
+/// Stores `count` keys, and deletes up to half of them amid churn while `change` adds or removes a node other
+/// than node 1. The cluster must have room for all the keys.
+pub fn delete_during_ring_change(
+    cluster: &mut Cluster,
+    count: usize,
+    churn: Churn,
+    change: impl FnOnce(&mut Cluster),
+) -> Outcome {
+    /// The number of stored keys to delete for each pipeline of churn.
+    const STEP: usize = 8;
+    let (all, address) = (keys("key", 0..count), cluster[1].address);
+    Client::connect(address).set_all(&all, "old");
+    wait_until_replicated(cluster);
+    let (deleted, is_done) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let delete_some = |client: &mut Client| {
+        let claim = |next: usize| (next + STEP <= count / 2).then_some(next + STEP);
+        if let Ok(first) = deleted.fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim) {
+            client.retrying(all[first..first + STEP].iter().map(|key| format!("DEL {key}")));
+        }
+    };
+    let per_second = thread::scope(|scope| {
+        let _stop = SetOnDrop(&is_done);
+        let clients = scope.spawn(|| {
+            send_churn(address, churn, |client, _| {
+                delete_some(client);
+                !is_done.load(Ordering::Relaxed)
+            })
+        });
+        change(cluster);
+        wait_until_replicated(cluster);
+        is_done.store(true, Ordering::Relaxed);
+        clients.join().expect("clients should not panic")
+    });
+    let (changed, live) = all.split_at(deleted.into_inner());
+    Outcome { per_second, ..observe(cluster, changed, live) }
+}
+
+/// Stops scoped threads after a panic. The scope would otherwise wait for them forever.
+struct SetOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Runs `work` while node 3 is paused. The pause lasts at least `PAUSE`.
+fn while_paused<T>(cluster: &mut Cluster, work: impl FnOnce() -> T) -> T {
+    wait_until_replicated(cluster);
+    cluster.stop(3);
+    let started = Instant::now();
+    let result = work();
+    sleep(PAUSE.saturating_sub(started.elapsed()));
+    cluster.resume(3);
+    result
+}
+
+/// Sends churn as fast as the node accepts it, and returns the commands per second. Before each pipeline,
+/// calls `proceed` with the connection and the number of the next command, and stops if it returns `false`.
+fn send_churn(address: SocketAddr, churn: Churn, proceed: impl Fn(&mut Client, usize) -> bool + Sync) -> f64 {
+    let (next, started) = (AtomicUsize::new(0), Instant::now());
+    let send = || {
+        let mut client = Client::connect(address);
+        while proceed(&mut client, next.load(Ordering::Relaxed)) {
+            let first = next.fetch_add(PIPELINE_DEPTH, Ordering::Relaxed);
+            client.retrying((first..first + PIPELINE_DEPTH).map(churn));
+        }
+    };
+    thread::scope(|scope| (0..CLIENTS).for_each(|_| drop(scope.spawn(send))));
+    next.into_inner() as f64 / started.elapsed().as_secs_f64()
+}
+
+/// Reads the changed keys at every node until repair ends, because an old value may be visible only briefly.
+/// Then reads all the keys at every node.
+fn observe(cluster: &Cluster, changed: &[String], live: &[String]) -> Outcome {
+    let (mut stale, mut lost) = (BTreeSet::new(), BTreeSet::new());
+    let read = |keys: &[String], wrong: Reply, found: &mut BTreeSet<String>| {
+        // Start with the highest number, which is the node that has just resumed or joined.
+        for address in cluster.addresses().into_iter().rev() {
+            let replies = Client::connect(address).retrying(keys.iter().map(|key| format!("GET {key}")));
+            let keys = keys.iter().zip(replies).filter(|(_, reply)| *reply == wrong);
+            found.extend(keys.map(|(key, _)| key.clone()));
+        }
+    };
+    cluster.wait_until("all keys are fully replicated", REPAIR_TIMEOUT, || {
+        let is_replicated = cluster.is_replicated();
+        read(changed, Reply::Text("old".into()), &mut stale);
+        is_replicated
+    });
+    read(live, Reply::Nil, &mut lost);
+    Outcome {
+        changed: changed.len(),
+        stale: stale.len(),
+        live: live.len(),
+        lost: lost.len(),
+        per_second: 0.0,
+    }
+}

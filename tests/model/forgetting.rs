@@ -1,0 +1,228 @@
+//! A model of rule 11: forgetting a write causes a miss, never a stale read.
+//!
+//! The main model shows that leases tell an owner when it has missed a write. This model takes that for
+//! granted, and adds what the main model leaves out: nodes forget records at any time, and transfers are
+//! delayed. It has three nodes and one key. Time is the number of writes so far, and a write's version is its
+//! time. A delete is a write like any other.
+
+use std::collections::{HashSet, VecDeque};
+
+use crate::world::{Set, each, has, only};
+
+const ALL: Set = 0b111;
+
+/// The parts of rule 11. Each can be disabled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Part {
+    /// A node rejects a record for an unknown key unless the record was current after its low-water mark.
+    RejectTransfers,
+    /// A node that accepts such a record is only as up to date as the record.
+    AdoptTime,
+    /// At the end of a sync, a node that was last in sync before the sender's mark discards its record, unless
+    /// the sender or an up-to-date owner has the key, and no newer version of it.
+    Discard,
+    /// At the end of a sync, the receiver adopts the sender's mark.
+    AdoptMark,
+    /// A failover ignores records whose holders were last in sync before another responder's mark.
+    IgnoreInFailover,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    Write,
+    Forget { node: usize },
+    Pause { node: usize },
+    Resume,
+    ReplaceOwner { former: usize },
+    Send { from: usize, to: usize },
+    Deliver,
+    FinishSync { from: usize, to: usize },
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct Node {
+    record: Option<u8>,
+    low_water_mark: u8,
+    synced_at: u8,
+    /// The owners that may have missed a write that this node applied.
+    behind: Set,
+}
+
+impl Node {
+    fn forget(&mut self) {
+        self.low_water_mark = self.low_water_mark.max(self.record.take().unwrap_or_default());
+    }
+}
+
+/// A record in flight, and the time at which its sender was last in sync.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Transfer {
+    to: usize,
+    version: u8,
+    current_at: u8,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct World {
+    nodes: [Node; 3],
+    owners: Set,
+    running: Set,
+    now: u8,
+    writes_max: u8,
+    in_flight: Option<Transfer>,
+}
+
+impl World {
+    /// Returns whether the node holds the read leases.
+    fn is_current(&self, node: usize) -> bool {
+        has(self.owners & self.running, node) && !self.nodes.iter().any(|other| has(other.behind, node))
+    }
+
+    /// Returns the successor states. `disabled` is the part of the rule that the nodes do not follow.
+    fn next(&self, disabled: Option<Part>) -> Vec<(Event, World)> {
+        let mut events = vec![Event::Write, Event::Resume, Event::Deliver];
+        for node in each(ALL) {
+            events.extend([
+                Event::Forget { node },
+                Event::Pause { node },
+                Event::ReplaceOwner { former: node },
+            ]);
+            for to in each(self.owners & self.running & !only(node)).filter(|_| has(self.running, node)) {
+                events.extend([Event::Send { from: node, to }, Event::FinishSync { from: node, to }]);
+            }
+        }
+        events.into_iter().filter_map(|event| Some((event, self.after(event, disabled)?))).collect()
+    }
+
+    /// Applies an event. Returns `None` if the event is not enabled.
+    fn after(mut self, event: Event, disabled: Option<Part>) -> Option<World> {
+        match event {
+            Event::Write => {
+                self.now = Some(self.now + 1).filter(|now| *now <= self.writes_max)?;
+                for owner in each(self.owners & self.running) {
+                    self.nodes[owner].record = Some(self.now);
+                    self.nodes[owner].behind |= self.owners & !self.running;
+                }
+            }
+            Event::Forget { node } => self.nodes[node].forget(),
+            Event::Pause { node } => {
+                // One failure at a time: the cluster has recovered from the previous one.
+                (self.running == ALL && self.nodes.iter().all(|node| node.behind == 0)).then_some(())?;
+                self.running &= !only(node);
+            }
+            Event::Resume => self.running = ALL,
+            Event::ReplaceOwner { former } => {
+                let new = ALL & !self.owners;
+                (has(self.owners, former) && self.owners & !only(former) & self.running != 0).then_some(())?;
+                self.owners = ALL & !only(former);
+                for node in each(ALL) {
+                    self.nodes[node].behind = (self.nodes[node].behind | new) & self.owners & !only(node);
+                }
+            }
+            Event::Send { from, to } => self.in_flight = Some(self.transfer(from, to)?),
+            Event::Deliver => {
+                let transfer = self.in_flight.take()?;
+                self.receive(transfer, disabled);
+            }
+            Event::FinishSync { from, to } => self.finish_sync(from, to, disabled)?,
+        }
+        for node in each(ALL) {
+            // An empty slot has no record that could be stale.
+            if self.is_current(node) || self.nodes[node].record.is_none() && has(self.running, node) {
+                self.nodes[node].synced_at = self.now;
+            }
+        }
+        Some(self)
+    }
+
+    fn transfer(&self, from: usize, to: usize) -> Option<Transfer> {
+        Some(Transfer { to, version: self.nodes[from].record?, current_at: self.nodes[from].synced_at })
+    }
+
+    fn receive(&mut self, Transfer { to, version, current_at }: Transfer, disabled: Option<Part>) {
+        let node = &mut self.nodes[to];
+        if node.record.is_none() {
+            if node.low_water_mark > current_at && disabled != Some(Part::RejectTransfers) {
+                node.low_water_mark = node.low_water_mark.max(version);
+                return;
+            }
+            if disabled != Some(Part::AdoptTime) {
+                node.synced_at = node.synced_at.min(current_at);
+            }
+        }
+        node.record = node.record.max(Some(version));
+    }
+
+    fn finish_sync(&mut self, from: usize, to: usize, disabled: Option<Part>) -> Option<()> {
+        has(self.nodes[from].behind, to).then_some(())?;
+        if let Some(transfer) = self.transfer(from, to) {
+            self.receive(transfer, disabled);
+        }
+        let mark = self.nodes[from].low_water_mark;
+        let is_not_newer =
+            |node: usize| self.nodes[node].record.is_some_and(|held| Some(held) <= self.nodes[to].record);
+        let confirms = |node: usize| is_not_newer(node) && (node == from || self.is_current(node));
+        if mark > self.nodes[to].synced_at
+            && !each(ALL & !only(to)).any(confirms)
+            && disabled != Some(Part::Discard)
+        {
+            self.nodes[to].forget();
+        }
+        if disabled != Some(Part::AdoptMark) {
+            self.nodes[to].low_water_mark = self.nodes[to].low_water_mark.max(mark);
+        }
+        self.nodes[from].behind &= !only(to);
+        Some(())
+    }
+
+    /// Returns whether a local read or a failover would return a value that is not the latest.
+    fn has_stale_read(&self, disabled: Option<Part>) -> bool {
+        let responders = || each(self.running).map(|node| self.nodes[node]);
+        let synced_at = responders().filter(|node| node.record.is_some()).map(|node| node.synced_at).max();
+        let mark = responders().filter(|node| node.record.is_none()).map(|node| node.low_water_mark).max();
+        let is_ignored = mark > synced_at && disabled != Some(Part::IgnoreInFailover);
+        let in_failover = responders().filter_map(|node| node.record).max().filter(|_| !is_ignored);
+        let local =
+            each(ALL).filter(|node| self.is_current(*node)).filter_map(|node| self.nodes[node].record);
+        local.chain(in_failover).any(|version| version < self.now)
+    }
+}
+
+/// Searches all states, breadth first. Returns a shortest schedule that ends in a stale read.
+fn stale_read(writes_max: u8, disabled: Option<Part>) -> Option<Vec<Event>> {
+    let start =
+        World { nodes: Default::default(), owners: 0b011, running: ALL, now: 0, writes_max, in_flight: None };
+    let (mut seen, mut queue) = (HashSet::from([start]), VecDeque::from([(start, Vec::new())]));
+    while let Some((world, schedule)) = queue.pop_front() {
+        if world.has_stale_read(disabled) {
+            return Some(schedule);
+        }
+        let unseen = world.next(disabled).into_iter().filter(|(_, next)| seen.insert(*next));
+        queue.extend(unseen.map(|(event, next)| (next, [&schedule[..], &[event]].concat())));
+    }
+    None
+}
+
+#[test]
+fn forgotten_write_never_causes_a_stale_read() {
+    let schedule = stale_read(2, None);
+    assert!(schedule.is_none(), "{schedule:?}");
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn three_forgotten_writes_never_cause_a_stale_read() {
+    let schedule = stale_read(3, None);
+    assert!(schedule.is_none(), "{schedule:?}");
+}
+
+#[test]
+fn every_part_of_the_low_water_rule_is_needed() {
+    for part in
+        [Part::RejectTransfers, Part::AdoptTime, Part::Discard, Part::AdoptMark, Part::IgnoreInFailover]
+    {
+        let schedule = stale_read(2, Some(part));
+        assert!(schedule.is_some(), "no stale read without {part:?}");
+        println!("without {part:?}: {schedule:?}");
+    }
+}

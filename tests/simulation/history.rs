@@ -1,0 +1,196 @@
+//! The history of client operations, and the checker that finds consistency violations in it.
+//!
+//! All clients run on one host, so a single counter gives their events a total order. An operation precedes
+//! another if it ended before the other started. The `order` module checks the operations on each key.
+//!
+//! Invariant: the checker never inspects the state of the cluster.
+
+mod order;
+mod recency;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::ops::AddAssign;
+
+use self::recency::{Recency, WrittenBytes};
+use crate::operation::{Action, EventTime, Operation, Outcome};
+use crate::schedule::{AllowedAnomalies, Anomaly, AnomalyCounts, Schedule, Verdict, allow_all};
+
+/// Maximum response time: the node's request deadline plus a margin for the network.
+pub(crate) const RESPONSE_MS_MAX: u64 = 2_500;
+
+/// A pending write is assumed to be in transit from the coordinator to the owner while its age, in
+/// milliseconds, is in this range. `is_forwarded` searches only the last `FORWARDED_MAX` operations.
+const FORWARDED_MS: std::ops::RangeInclusive<u64> = 2..=5;
+const FORWARDED_MAX: usize = 32;
+
+/// A violation of a consistency or availability guarantee.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Violation {
+    pub(crate) key: usize,
+    pub(crate) message: String,
+}
+
+/// Operation counts for a history.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct OpCounts {
+    pub(crate) operations: usize,
+    pub(crate) reads: usize,
+    /// The number of reads that were required to return a specific write or a newer one.
+    pub(crate) strict_reads: usize,
+    /// The number of errors returned by nodes that were up for the whole operation.
+    pub(crate) errors: usize,
+}
+
+impl AddAssign for OpCounts {
+    fn add_assign(&mut self, other: OpCounts) {
+        self.operations += other.operations;
+        self.reads += other.reads;
+        self.strict_reads += other.strict_reads;
+        self.errors += other.errors;
+    }
+}
+
+/// All operations, ordered by start time.
+#[derive(Debug, Default)]
+pub(crate) struct History {
+    pub(crate) operations: Vec<Operation>,
+    /// The size of all writes, including those to keys that have no operations here.
+    pub(crate) written: WrittenBytes,
+    events: u64,
+}
+
+impl History {
+    /// Returns the timestamp for a new event at time `ms`, and advances the event counter.
+    pub(crate) fn next_time(&mut self, ms: u64) -> EventTime {
+        self.events += 1;
+        EventTime { order: self.events, ms }
+    }
+
+    /// Records the start of an operation. Returns its index, to be passed to [`History::end`].
+    pub(crate) fn begin(&mut self, ms: u64, client: usize, node: usize, key: usize, action: Action) -> usize {
+        let start = self.next_time(ms);
+        if let Some(value) = action.value() {
+            self.written.record(ms, 1, value.len());
+        }
+        self.operations.push(Operation { client, node, key, action, start, end: None });
+        self.operations.len() - 1
+    }
+
+    /// Records the outcome of an operation.
+    pub(crate) fn end(&mut self, operation: usize, ms: u64, outcome: Outcome) {
+        let at = self.next_time(ms);
+        self.operations[operation].end = Some((at, outcome));
+    }
+
+    /// Whether a write to `key` is in transit from another node to one of `nodes`.
+    pub(crate) fn is_forwarded(&self, key: usize, nodes: &[usize], now_ms: u64) -> bool {
+        let latest = self.operations.iter().rev().take(FORWARDED_MAX);
+        let mut writes = latest.filter(|op| op.is_write_of(key) && op.end.is_none());
+        writes.any(|op| {
+            !nodes.contains(&op.node) && (FORWARDED_MS.contains(&now_ms.saturating_sub(op.start.ms)))
+        })
+    }
+
+    /// Formats the history of one key.
+    pub(crate) fn format_key(&self, key: usize) -> String {
+        self.operations.iter().filter(|operation| operation.key == key).fold(String::new(), |mut text, op| {
+            // Writing to a `String` cannot fail.
+            let _ = writeln!(text, "  {op}");
+            text
+        })
+    }
+
+    fn operations_on(&self, key: usize) -> Vec<&Operation> {
+        self.operations.iter().filter(|operation| operation.key == key).collect()
+    }
+
+    fn operations_by_key(&self) -> BTreeMap<usize, Vec<&Operation>> {
+        let mut by_key = BTreeMap::<usize, Vec<&Operation>>::new();
+        self.operations.iter().for_each(|operation| by_key.entry(operation.key).or_default().push(operation));
+        by_key
+    }
+
+    /// Returns all violations in the history. Allowed anomalies are counted in `used`.
+    pub(crate) fn check(&self, schedule: &Schedule, used: &mut AnomalyCounts) -> Vec<Violation> {
+        let (mut consistency, mut availability) = (Vec::new(), Vec::new());
+        for (key, operations) in self.operations_by_key() {
+            let anomalies = schedule.allowed_anomalies(key);
+            let recency = Recency::new(&operations, &self.written, schedule);
+            consistency.extend(
+                order::check(&operations, &anomalies, &recency).into_iter().map(|verdict| (key, verdict)),
+            );
+            availability.extend(operations.iter().map(|op| (key, check_availability(op, &anomalies))));
+        }
+        let violation = |(key, verdict)| used.record(verdict).err().map(|message| Violation { key, message });
+        consistency.into_iter().chain(availability).filter_map(violation).collect()
+    }
+
+    /// Counts the operations, reads and errors in this history; see [`OpCounts`].
+    pub(crate) fn count(&self, schedule: &Schedule) -> OpCounts {
+        let mut count = OpCounts { operations: self.operations.len(), ..OpCounts::default() };
+        for (key, operations) in self.operations_by_key() {
+            let anomalies = schedule.allowed_anomalies(key);
+            let recency = Recency::new(&operations, &self.written, schedule);
+            let writes: Vec<_> = operations.iter().filter(|op| op.is_write_of(key)).collect();
+            for read in &operations {
+                let (start, end) = read.span();
+                let is_up = schedule.was_up(read.node, start, end);
+                count.errors += usize::from(is_up && matches!(read.outcome(), Some(Outcome::Unknown(_))));
+                if read.action == Action::Get {
+                    count.reads += 1;
+                    let must_see = |write: &&&Operation| {
+                        order::should_see(read, write)
+                            && anomalies.missed_write(write, read).is_none()
+                            && recency.evicted(write, read).is_none()
+                    };
+                    count.strict_reads += usize::from(writes.iter().any(must_see));
+                }
+            }
+        }
+        count
+    }
+
+    /// Returns [`Anomaly::Eviction`] if any replica of `key` may have been evicted by `now_ms`.
+    pub(crate) fn evicted(&self, key: usize, now_ms: u64, schedule: &Schedule) -> Option<Anomaly> {
+        Recency::new(&self.operations_on(key), &self.written, schedule).evicted_at(now_ms)
+    }
+
+    /// Checks that no acknowledged write to `key` is newer than `version`, the key's version at the end of
+    /// the run.
+    pub(crate) fn check_final_version(
+        &self,
+        key: usize,
+        version: &str,
+        now_ms: u64,
+        anomalies: &AllowedAnomalies<'_>,
+    ) -> Verdict {
+        let stored = self.operations.iter().filter(|operation| operation.key == key);
+        let stored = stored.filter_map(|op| Some((op.written_version()?, op.start.ms)));
+        let newer: BTreeSet<_> = stored.filter(|(written, _)| *written > version).collect();
+        allow_all(newer.into_iter().rev(), |(_, start_ms)| anomalies.lost_write(start_ms, now_ms)).map_err(
+            |(newest, _)| {
+                format!(
+                    "acknowledged version lost after recovery: k{key}: expected at least {newest}, found {version}"
+                )
+            },
+        )
+    }
+}
+
+/// Checks that a request succeeded within its deadline.
+pub(crate) fn check_availability(operation: &Operation, anomalies: &AllowedAnomalies<'_>) -> Verdict {
+    let (start, end) = operation.span();
+    let deadline = start + RESPONSE_MS_MAX;
+    let (anomaly, violation) = match operation.outcome() {
+        _ if end > deadline => (anomalies.late_response(operation, deadline), "response deadline exceeded"),
+        Some(Outcome::Unknown(_) | Outcome::NotSent | Outcome::Joining) => {
+            (anomalies.failed_request(operation), "unexpected error")
+        }
+        _ => return Ok(None),
+    };
+    anomaly.map(Some).ok_or_else(|| format!("{violation}: {operation}"))
+}
+
+#[cfg(test)]
+mod tests;

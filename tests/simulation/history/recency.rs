@@ -1,0 +1,91 @@
+//! Decides when a full cache may have evicted a key.
+//!
+//! The memory *turns over* once the clients have written as many bytes as the cluster holds at its smallest.
+//! A key is *recently used* for a quarter of a turnover after a write or a hit, and must then be present. The
+//! other three quarters are the margin for uneven shards, for reads that owners report late, and for the
+//! entries that reads keep alive.
+//!
+//! Invariant: the result depends only on the schedule and the history, never on the state of the cluster.
+
+use crate::operation::{EventTime, Operation, Outcome};
+use crate::schedule::{Anomaly, Schedule};
+
+/// The memory that an entry takes in addition to its value.
+const ENTRY_OVERHEAD_BYTES: usize = 170;
+/// How long it takes to restore a replica after a read has found the key on another owner only.
+const RESTORE_MS: u64 = 500;
+
+/// The running total of the bytes that all clients have written, with the time of each write.
+#[derive(Debug, Default)]
+pub(crate) struct WrittenBytes(Vec<(u64, usize)>);
+
+impl WrittenBytes {
+    /// Records that a client sends `entries` values of `value_bytes` each. Times must not decrease.
+    pub(crate) fn record(&mut self, ms: u64, entries: usize, value_bytes: usize) {
+        let total = self.before(u64::MAX) + entries * (ENTRY_OVERHEAD_BYTES + value_bytes);
+        self.0.push((ms, total));
+    }
+
+    fn before(&self, ms: u64) -> usize {
+        self.0[..self.0.partition_point(|(at_ms, _)| *at_ms < ms)].last().map_or(0, |(_, total)| *total)
+    }
+}
+
+/// The uses of one key.
+pub(crate) struct Recency<'a> {
+    written: &'a WrittenBytes,
+    /// A quarter of the turnover, or `None` if the cluster never evicts.
+    recent_bytes: Option<usize>,
+    /// The end of each use, and the latest start of all uses that have ended by then. Sorted by the end.
+    uses: Vec<(EventTime, u64)>,
+}
+
+impl<'a> Recency<'a> {
+    /// `operations` lists all operations on the key.
+    pub(super) fn new(
+        operations: &[&Operation],
+        written: &'a WrittenBytes,
+        schedule: &Schedule,
+    ) -> Recency<'a> {
+        let recent_bytes = schedule.smallest_capacity_bytes().map(|bytes| bytes / 4);
+        let mut recency = Recency { written, recent_bytes, uses: Vec::new() };
+        let mut ended: Vec<_> =
+            operations.iter().filter_map(|op| Some((op.end.as_ref()?, op.start))).collect();
+        ended.sort_by_key(|((end, _), _)| *end);
+        for ((end, outcome), start) in ended {
+            let last_ms = recency.uses.last().map_or(0, |(_, start_ms)| *start_ms);
+            let is_use = match outcome {
+                Outcome::Stored { .. } => true,
+                // A key that was not recently used may be down to one replica. The hit protects the key only
+                // if no fault interferes before the other replicas are restored.
+                Outcome::Found { .. } => {
+                    recency.is_recent(last_ms, end.ms) || schedule.is_steady(start.ms, end.ms + RESTORE_MS)
+                }
+                _ => false,
+            };
+            if is_use {
+                recency.uses.push((*end, last_ms.max(start.ms)));
+            }
+        }
+        recency
+    }
+
+    /// Returns [`Anomaly::Eviction`] if the value of `put` may have been evicted before `read` ended.
+    pub(super) fn evicted(&self, put: &Operation, read: &Operation) -> Option<Anomaly> {
+        let earlier = &self.uses[..self.uses.partition_point(|(end, _)| *end < read.start)];
+        let used_ms = earlier.last().map_or(0, |(_, start_ms)| *start_ms).max(put.start.ms);
+        (!self.is_recent(used_ms, read.span().1)).then_some(Anomaly::Eviction)
+    }
+
+    /// Returns [`Anomaly::Eviction`] if the key may be evicted at `now_ms`, after all of its operations.
+    pub(super) fn evicted_at(&self, now_ms: u64) -> Option<Anomaly> {
+        let used_ms = self.uses.last().map_or(0, |(_, start_ms)| *start_ms);
+        (!self.is_recent(used_ms, now_ms)).then_some(Anomaly::Eviction)
+    }
+
+    fn is_recent(&self, used_ms: u64, now_ms: u64) -> bool {
+        let since =
+            || self.written.before(now_ms.saturating_add(1)).saturating_sub(self.written.before(used_ms));
+        self.recent_bytes.is_none_or(|recent_bytes| since() <= recent_bytes)
+    }
+}

@@ -1,0 +1,137 @@
+//! The flush and read-modify-write workloads. One client flushes a prefix, and others append to a single
+//! value over the Redis protocol.
+//!
+//! A flush is recorded in the history as a delete of each key that it covers, so the regular checker
+//! validates it. Each appended token is unique, so the final value shows how often each append was applied.
+//! An append is judged by the same rules as a conditional write.
+
+use std::collections::BTreeMap;
+use std::iter::once;
+use std::rc::Rc;
+
+use rand::RngExt;
+use rand::rngs::StdRng;
+use tokio::time::{Duration, sleep};
+
+use super::{CLIENTS, WORKLOAD_MS, Workload, now_ms};
+use crate::client::{Client, Failure, redis};
+use crate::history::check_availability;
+use crate::operation::{Action, Operation, Outcome};
+use crate::schedule::Schedule;
+
+/// The flushed prefix. It covers one hot key and a quarter of the other keys.
+const FLUSH_PREFIX: &str = "k1";
+const FLUSH_PAUSE_MS: std::ops::Range<u64> = 500..3_000;
+const APPEND_PAUSE_MS: std::ops::Range<u64> = 5..40;
+
+/// The key that the clients append to. No other client uses it, and no flush covers it.
+const APPEND_KEY: usize = 3_000;
+
+/// Returns `true` if the flush and append workloads run for this seed. They do not run in a full cache, which
+/// may evict the appended value while all of its clients wait for a paused node.
+pub(super) fn is_enabled(seed: u64, schedule: &Schedule) -> bool {
+    seed.is_multiple_of(3) && !schedule.is_full_cache() || schedule.quorum > 0
+}
+
+/// An append, and whether it was applied (`None` if the outcome is unknown). The action is a create of the
+/// token, because an append commits in the same way.
+pub(super) type Append = (Operation, Option<bool>);
+
+impl Workload {
+    /// Picks a random node. Returns `None` if that node has not started yet.
+    fn random_node(&self, random: &mut StdRng) -> Option<usize> {
+        Some(random.random_range(0..self.schedule.total_nodes())).filter(|node| self.is_started(*node))
+    }
+
+    pub(super) async fn flush_periodically(self: Rc<Workload>, mut random: StdRng) {
+        let mut client = Client::new(self.access.clone());
+        let covered: Vec<usize> =
+            (0..self.keys()).filter(|key| format!("k{key}").starts_with(FLUSH_PREFIX)).collect();
+        loop {
+            sleep(Duration::from_millis(random.random_range(FLUSH_PAUSE_MS))).await;
+            if now_ms() >= WORKLOAD_MS {
+                return;
+            }
+            let Some(node) = self.random_node(&mut random) else { continue };
+            let begin = |key: &usize| {
+                self.history.borrow_mut().begin(now_ms(), CLIENTS + 1, node, *key, Action::Delete)
+            };
+            let deletes: Vec<usize> = covered.iter().map(begin).collect();
+            let outcome = client.flush(self.address(node), FLUSH_PREFIX).await;
+            deletes
+                .into_iter()
+                .for_each(|delete| self.history.borrow_mut().end(delete, now_ms(), outcome.clone()));
+        }
+    }
+
+    pub(super) async fn append(self: Rc<Workload>, number: usize, mut random: StdRng) -> Vec<Append> {
+        let mut appends = Vec::new();
+        while now_ms() < WORKLOAD_MS {
+            if let Some(node) = self.random_node(&mut random) {
+                let token = format!("{number}-{}", appends.len());
+                let mut append = self.begin_on_append_key(node, Action::Create(token.clone()));
+                let command = format!("APPEND k{APPEND_KEY} {token},");
+                let (outcome, is_applied) = to_outcome(redis(self.address(node), &command).await);
+                append.end = Some((self.history.borrow_mut().next_time(now_ms()), outcome));
+                appends.push((append, is_applied));
+            }
+            sleep(Duration::from_millis(random.random_range(APPEND_PAUSE_MS))).await;
+        }
+        appends
+    }
+
+    /// Checks the appends and the final value:
+    ///
+    /// - No append is applied twice.
+    /// - An append that failed with a retryable error is not applied.
+    /// - An acknowledged append is lost only if another append, or the final read, was allowed to miss it.
+    /// - An append fails only if a conditional write could have failed.
+    pub(super) async fn check_appends(&self, appends: &[Append]) {
+        let mut read = self.begin_on_append_key(0, Action::Get);
+        let value = redis(self.address(0), &format!("GET k{APPEND_KEY}")).await.unwrap_or_default();
+        read.end = Some((self.history.borrow_mut().next_time(now_ms()), Outcome::Missing));
+        let mut counts = BTreeMap::<&str, usize>::new();
+        value.split(',').for_each(|token| *counts.entry(token).or_default() += 1);
+        let count = |append: &Operation| *counts.get(append.action.value().unwrap_or_default()).unwrap_or(&0);
+        // Only the appends in the final value can have replaced a lost one.
+        let survivors = appends.iter().map(|(append, _)| append).filter(|append| count(append) > 0);
+        let survivors: Vec<_> = once(&read).chain(survivors).collect();
+        let anomalies = self.schedule.allowed_anomalies(APPEND_KEY);
+        for (append, is_applied) in appends {
+            let lost = || survivors.iter().find_map(|other| anomalies.lost_append(append, other));
+            let durability = match (count(append), is_applied) {
+                (2.., _) => Err("append applied twice"),
+                (1, Some(false)) => Err("rejected append was applied"),
+                (0, Some(true)) => lost().map(Some).ok_or("acknowledged append lost"),
+                _ => Ok(None),
+            };
+            let durability = durability.map_err(|violation| format!("{violation}: {append}"));
+            let availability =
+                check_availability(append, &anomalies).map_err(|reason| format!("append with {reason}"));
+            for verdict in [durability, availability] {
+                if let Err(violation) = self.anomalies.borrow_mut().record(verdict) {
+                    self.fail(violation);
+                }
+            }
+        }
+    }
+
+    /// Starts an operation that stays out of the history, whose checker cannot compare appended values.
+    fn begin_on_append_key(&self, node: usize, action: Action) -> Operation {
+        let start = self.history.borrow_mut().next_time(now_ms());
+        Operation { client: CLIENTS + 1, node, key: APPEND_KEY, action, start, end: None }
+    }
+}
+
+/// Returns the outcome of an append, and whether it was applied.
+fn to_outcome(reply: Result<String, Failure>) -> (Outcome, Option<bool>) {
+    match reply {
+        Ok(reply) if reply.starts_with(':') => (Outcome::Stored { version: String::new() }, Some(true)),
+        Ok(reply) if reply.starts_with("-TRYAGAIN this node has not joined") => {
+            (Outcome::Joining, Some(false))
+        }
+        Ok(reply) if reply.starts_with("-TRYAGAIN") => (Outcome::Unknown(reply), Some(false)),
+        Err(Failure::NotSent) => (Outcome::NotSent, Some(false)),
+        Ok(reason) | Err(Failure::Unknown(reason)) => (Outcome::Unknown(reason), None),
+    }
+}

@@ -1,0 +1,331 @@
+//! Scenarios in which the nodes evict entries or overflow their tombstone budget.
+//!
+//! Each node has 1 MiB of memory, which holds a few hundred tombstones.
+
+use std::ops::Range;
+
+use super::{Cluster, seeds};
+use crate::client::{NIL, redis_pipeline};
+use crate::schedule::{ADMISSION_MS, Direction, Fault, LEAVE_MS, RECOVERY_MS};
+use crate::world::{NetworkFaults, SMALL_NODE_BYTES};
+
+/// The keys whose values a scenario checks. Together, they take about 3% of a node's memory.
+const KEYS: Range<usize> = 0..150;
+/// More checked keys, which are never deleted or overwritten.
+const UNTOUCHED: Range<usize> = 1_000..1_150;
+/// Enough deletes or expirations to overflow the tombstone budget of every node several times.
+const OVERFLOW: usize = 2_000;
+const FILLER_BYTES: usize = 2_000;
+/// The capacity of three nodes that hold two replicas of each key.
+const TURNOVER_BYTES: usize = SMALL_NODE_BYTES * 3 / 2;
+
+#[test]
+fn key_deleted_during_a_pause_stays_deleted_after_many_expirations() {
+    for seed in seeds() {
+        let mut cluster = FullCluster::start(seed, 3);
+        cluster.set(KEYS, "old");
+        cluster.pause(2);
+        cluster.delete(KEYS);
+        cluster.expire_other_keys(OVERFLOW);
+        cluster.resume(2);
+        cluster.assert_values(0..3, KEYS, &[NIL]);
+    }
+}
+
+#[test]
+fn key_overwritten_and_evicted_during_a_pause_never_has_its_old_value() {
+    for seed in seeds() {
+        let mut cluster = FullCluster::start(seed, 3);
+        cluster.expire_other_keys(OVERFLOW);
+        cluster.set(KEYS, "old");
+        cluster.pause(2);
+        cluster.set(KEYS, "new");
+        cluster.fill(TURNOVER_BYTES);
+        cluster.resume(2);
+        cluster.assert_values(0..3, KEYS, &["new", NIL]);
+    }
+}
+
+#[test]
+fn resumed_node_of_a_pair_reads_the_writes_that_it_missed() {
+    for seed in seeds() {
+        let mut cluster = FullCluster::start(seed, 2);
+        cluster.delete_absent_keys(4 * OVERFLOW);
+        cluster.pause(1);
+        cluster.inner.wait(3_000);
+        cluster.set(KEYS, "new");
+        cluster.inner.world.pause(1, false);
+        cluster.assert_values(1..2, KEYS, &["new"]);
+    }
+}
+
+#[test]
+fn pause_with_many_deletes_leaves_two_replicas_of_every_live_key() {
+    for seed in seeds() {
+        let mut cluster = FullCluster::start(seed, 3);
+        cluster.set(UNTOUCHED, "kept");
+        cluster.pause(2);
+        cluster.set(KEYS, "new");
+        cluster.delete_absent_keys(OVERFLOW);
+        cluster.resume(2);
+        cluster.inner.wait(RECOVERY_MS);
+        cluster.assert_two_replicas(0..3, KEYS);
+        cluster.assert_two_replicas(0..3, UNTOUCHED);
+    }
+}
+
+#[test]
+fn key_deleted_during_a_join_stays_deleted_under_many_deletes() {
+    for seed in seeds() {
+        let mut cluster = FullCluster::start(seed, 3);
+        cluster.set(KEYS, "old");
+        cluster.inner.world.start(3, 2);
+        cluster.delete_among_absent_keys(KEYS);
+        cluster.assert_values(0..4, KEYS, &[NIL]);
+    }
+}
+
+#[test]
+fn key_deleted_during_a_leave_stays_deleted_under_many_deletes() {
+    for seed in seeds() {
+        let mut cluster = FullCluster::start(seed, 3);
+        cluster.set(KEYS, "old");
+        // A real handoff takes seconds. Delay this one, so that it is still running during the deletes.
+        cluster.inner.block_tcp(2, Direction::Both);
+        cluster.inner.world.leave(2);
+        cluster.inner.wait(300);
+        cluster.delete(KEYS);
+        cluster.delete_absent_keys(OVERFLOW);
+        cluster.inner.world.set_network_faults(NetworkFaults::default());
+        cluster.inner.wait(LEAVE_MS);
+        cluster.assert_values(0..2, KEYS, &[NIL]);
+    }
+}
+
+#[test]
+fn join_under_many_deletes_loses_no_live_key() {
+    for seed in seeds() {
+        let mut cluster = FullCluster::start(seed, 3);
+        cluster.set(UNTOUCHED, "kept");
+        cluster.inner.world.start(3, 2);
+        cluster.delete_among_absent_keys(KEYS);
+        cluster.assert_two_replicas(0..4, UNTOUCHED);
+        cluster.assert_values(0..4, UNTOUCHED, &["kept"]);
+    }
+}
+
+#[test]
+fn key_deleted_while_one_of_three_nodes_is_isolated_stays_deleted_after_many_deletes() {
+    delete_during_isolation(3);
+}
+
+#[test]
+fn key_deleted_while_one_of_two_nodes_is_isolated_stays_deleted_after_many_deletes() {
+    delete_during_isolation(2);
+}
+
+fn delete_during_isolation(nodes: usize) {
+    for seed in seeds() {
+        let mut cluster = FullCluster::start(seed, nodes);
+        cluster.set(KEYS, "old");
+        cluster.set(UNTOUCHED, "kept");
+        let pairs = Fault::Isolate { node: nodes - 1 }.blocked_links(nodes).into_iter().collect();
+        cluster.inner.world.set_network_faults(NetworkFaults { pairs, ..NetworkFaults::default() });
+        cluster.inner.wait(4_000);
+        cluster.delete(KEYS);
+        cluster.delete_absent_keys(OVERFLOW);
+        cluster.inner.world.set_network_faults(NetworkFaults::default());
+        cluster.inner.wait(RECOVERY_MS);
+        cluster.assert_values(0..nodes, KEYS, &[NIL]);
+        cluster.assert_values(0..nodes, UNTOUCHED, &["kept"]);
+    }
+}
+
+#[test]
+fn hot_keys_read_through_one_node_survive_its_crash() {
+    for seed in seeds() {
+        let mut cluster = FullCluster::start(seed, 3);
+        cluster.set(KEYS, "hot");
+        cluster.turn_over_while_reading(KEYS);
+        cluster.inner.world.kill(0);
+        cluster.inner.wait(3_000);
+        cluster.assert_values(1..3, KEYS, &["hot"]);
+    }
+}
+
+#[test]
+fn rolling_restart_of_a_full_cluster_keeps_fresh_locks() {
+    const LOCKS: Range<usize> = 0..300;
+    for seed in seeds() {
+        let mut cluster = FullCluster::start(seed, 3);
+        cluster.fill(TURNOVER_BYTES * 2);
+        assert_eq!(cluster.each(0, LOCKS, "SET", "held NX"), ["+OK"; LOCKS.end]);
+        for node in 0..3 {
+            cluster.inner.restart(node);
+        }
+        cluster.assert_two_replicas(0..3, LOCKS);
+        cluster.assert_values(0..3, LOCKS, &["held"]);
+    }
+}
+
+#[test]
+fn deleting_the_result_of_a_scan_leaves_no_matching_key() {
+    for seed in seeds() {
+        let mut cluster = FullCluster::start(seed, 3);
+        cluster.set(KEYS, "hot");
+        cluster.turn_over_while_reading(KEYS);
+        let found = cluster.scan("k*");
+        cluster.call(0, format!("DEL {}", found.join(" ")));
+        cluster.assert_values(0..3, KEYS, &[NIL]);
+    }
+}
+
+#[test]
+fn del_counts_every_key_that_get_finds() {
+    for seed in seeds() {
+        let mut cluster = FullCluster::start(seed, 3);
+        cluster.set(KEYS, "hot");
+        cluster.turn_over_while_reading(KEYS);
+        let removed = cluster.each(0, KEYS, "DEL", "").iter().filter(|reply| *reply == ":1").count();
+        assert_eq!(removed, KEYS.len(), "seed {seed}");
+    }
+}
+
+/// A cluster of small nodes with a Redis client. Unless a method takes a node, it uses the first one.
+struct FullCluster {
+    inner: Cluster,
+    /// The next key that no command has used yet.
+    unused_key: usize,
+}
+
+impl FullCluster {
+    /// Starts `nodes` nodes, and leaves a host for one more.
+    fn start(seed: u64, nodes: usize) -> FullCluster {
+        let mut inner = Cluster::new(seed, nodes + 1);
+        inner.world.shrink_memory();
+        inner.start(0..nodes);
+        FullCluster { inner, unused_key: 0 }
+    }
+
+    /// Pauses a node until the others have declared it dead.
+    fn pause(&mut self, node: usize) {
+        self.inner.world.pause(node, true);
+        self.inner.wait(2_500);
+    }
+
+    fn resume(&mut self, node: usize) {
+        self.inner.world.pause(node, false);
+        self.inner.wait(3_000);
+    }
+
+    fn set(&mut self, keys: Range<usize>, value: &str) {
+        let replies = self.each(0, keys, "SET", value);
+        assert!(replies.iter().all(|reply| reply == "+OK"), "seed {}: {replies:?}", self.inner.seed);
+    }
+
+    fn delete(&mut self, keys: Range<usize>) {
+        let replies = self.each(0, keys, "DEL", "");
+        assert!(replies.iter().all(|reply| reply.starts_with(':')), "seed {}: {replies:?}", self.inner.seed);
+    }
+
+    /// Writes `bytes` of values that are never read.
+    fn fill(&mut self, bytes: usize) {
+        self.set_other_keys(bytes / FILLER_BYTES, &"x".repeat(FILLER_BYTES));
+    }
+
+    fn expire_other_keys(&mut self, count: usize) {
+        self.set_other_keys(count, "x PX 300");
+        self.inner.wait(1_500);
+    }
+
+    fn set_other_keys(&mut self, count: usize, arguments: &str) {
+        for keys in self.unused_keys(count).chunks(100) {
+            self.pipeline(0, keys.iter().map(|key| format!("SET {key} {arguments}")).collect());
+        }
+    }
+
+    fn delete_absent_keys(&mut self, count: usize) {
+        let command = format!("DEL {}", self.unused_keys(count).join(" "));
+        self.call(0, command);
+    }
+
+    /// Deletes `keys` a few at a time during a ring change. Before the next few, deletes enough absent keys
+    /// to displace their tombstones. Then waits for the handoff to end.
+    fn delete_among_absent_keys(&mut self, keys: Range<usize>) {
+        const KEYS_PER_ROUND: usize = 5;
+        let started_ms = self.inner.world.now_ms();
+        let rounds = keys.len().div_ceil(KEYS_PER_ROUND) as u64;
+        for (first, round) in keys.clone().step_by(KEYS_PER_ROUND).zip(1..) {
+            self.delete(first..keys.end.min(first + KEYS_PER_ROUND));
+            self.delete_absent_keys(OVERFLOW / 2);
+            let next_ms = started_ms + ADMISSION_MS / 2 * round / rounds;
+            self.inner.wait(next_ms.saturating_sub(self.inner.world.now_ms()));
+        }
+        self.inner.wait(LEAVE_MS);
+    }
+
+    /// Replaces the contents of the memory twice, and reads `hot` sixteen times per turnover.
+    fn turn_over_while_reading(&mut self, hot: Range<usize>) {
+        for _ in 0..32 {
+            self.fill(TURNOVER_BYTES / 16);
+            self.assert_values(0..1, hot.clone(), &["hot"]);
+            self.inner.wait(300);
+        }
+    }
+
+    fn scan(&mut self, pattern: &str) -> Vec<String> {
+        let (mut cursor, mut keys) = ("0".to_string(), Vec::new());
+        loop {
+            let mut reply = self.call(0, format!("SCAN {cursor} MATCH {pattern} COUNT 100"));
+            cursor = reply.remove(0);
+            keys.extend(reply);
+            if cursor == "0" {
+                return keys;
+            }
+        }
+    }
+
+    /// Asserts that each of `nodes` returns one of the `expected` replies for each key.
+    fn assert_values(&mut self, nodes: Range<usize>, keys: Range<usize>, expected: &[&str]) {
+        for node in nodes {
+            let replies = keys.clone().zip(self.each(node, keys.clone(), "GET", ""));
+            let wrong: Vec<_> = replies.filter(|(_, reply)| !expected.contains(&reply.as_str())).collect();
+            let (seed, count, total) = (self.inner.seed, wrong.len(), keys.len());
+            assert!(wrong.is_empty(), "seed {seed}, node{}: {count} of {total} wrong: {wrong:?}", node + 1);
+        }
+    }
+
+    /// Asserts that exactly two of `nodes` store each key. Unlike a regular read, this repairs nothing.
+    fn assert_two_replicas(&mut self, nodes: Range<usize>, keys: Range<usize>) {
+        for key in keys {
+            let has_replica = |node: &usize| {
+                let (address, path) =
+                    (self.inner.world.addresses()[*node], format!("/internal/cache/k{key}"));
+                let response = self.inner.run(async move |client| client.get(address, &path).await);
+                response.expect("node should respond").status == 200
+            };
+            let holders: Vec<_> = nodes.clone().filter(has_replica).collect();
+            assert_eq!(holders.len(), 2, "seed {}: k{key} is on {holders:?}", self.inner.seed);
+        }
+    }
+
+    fn unused_keys(&mut self, count: usize) -> Vec<String> {
+        self.unused_key += count;
+        (self.unused_key - count..self.unused_key).map(|number| format!("other{number}")).collect()
+    }
+
+    /// Runs `command` on each key, in one pipeline.
+    fn each(&mut self, node: usize, keys: Range<usize>, command: &str, arguments: &str) -> Vec<String> {
+        let commands = keys.map(|key| format!("{command} k{key} {arguments}").trim_end().to_string());
+        self.pipeline(node, commands.collect()).concat()
+    }
+
+    fn call(&mut self, node: usize, command: String) -> Vec<String> {
+        self.pipeline(node, vec![command]).concat()
+    }
+
+    fn pipeline(&mut self, node: usize, commands: Vec<String>) -> Vec<Vec<String>> {
+        let address = self.inner.world.addresses()[node];
+        self.inner.run(async move |_| redis_pipeline(address, &commands).await).expect("node should respond")
+    }
+}

@@ -1,0 +1,133 @@
+//! Scenarios that run the standard workload and the full checker under a fixed schedule. They cover races
+//! that are too narrow to script one request at a time, so each keeps a hot key busy while its owners fail.
+
+use std::ops::Range;
+
+use super::seeds;
+use crate::run::run_schedule;
+use crate::schedule::{Event, Fault, LEAVE_MS, Schedule, Traffic};
+
+const HOT_KEY: usize = 0;
+
+#[test]
+fn resumed_sole_owner_serves_no_stale_value() {
+    let (schedule, owners) = cluster(3, 1);
+    check(schedule, [(Fault::Pause { node: owners[0] }, 2_000..6_000)]);
+}
+
+#[test]
+fn write_is_applied_once_when_its_primary_stalls() {
+    // The stalls end around the failover timeout, so the primary and another owner both receive the write.
+    let (schedule, owners) = cluster(3, 2);
+    check(schedule, repeated(Fault::Pause { node: owners[0] }, &[85, 100, 115]));
+}
+
+#[test]
+fn conditional_write_sees_the_writes_of_a_failover() {
+    // The stalls are shorter than a lease, so the primary resumes and commits without a ring change.
+    let (schedule, owners) = cluster(3, 2);
+    check(schedule, repeated(Fault::Pause { node: owners[0] }, &[150, 300, 550]));
+}
+
+#[test]
+fn two_owners_that_apply_writes_concurrently_lose_no_update() {
+    let (schedule, owners) = cluster(4, 2);
+    check(schedule, repeated(Fault::Unreachable { node: owners[0] }, &[150, 250, 390]));
+}
+
+#[test]
+fn conditional_writes_use_a_relay_before_their_deadline() {
+    let (schedule, owners) = cluster(4, 2);
+    check(
+        schedule,
+        [
+            (broken_tcp(owners[1], owners[0], false), 2_000..6_000),
+            (broken_tcp(owners[0], owners[1], true), 12_000..16_000),
+        ],
+    );
+}
+
+#[test]
+fn restarted_node_finds_a_relay_immediately() {
+    let (schedule, owners) = cluster(5, 2);
+    let broken_link = (broken_tcp(owners[0], owners[1], true), 2_000..14_000);
+    check(schedule, [broken_link, (Fault::Leave { node: owners[0] }, 3_000..3_000 + LEAVE_MS)]);
+}
+
+#[test]
+fn owner_that_refuses_connections_is_excluded_before_requests_time_out() {
+    let (schedule, owners) = cluster(3, 2);
+    check(schedule, [(Fault::Refuse { node: owners[0] }, 2_000..8_000)]);
+}
+
+#[test]
+fn one_way_delay_is_not_mistaken_for_clock_skew() {
+    let (schedule, owners) = cluster(3, 2);
+    check(schedule, [(Fault::OneWayPartition { from: owners[0], to: owners[1] }, 2_000..9_000)]);
+}
+
+#[test]
+fn writes_keep_distinct_versions_after_a_clock_was_far_ahead() {
+    let (schedule, owners) = cluster(3, 2);
+    check(schedule, [(Fault::Skew { node: owners[0], ms: 300_000 }, 2_000..5_000)]);
+}
+
+#[test]
+fn ttls_are_unaffected_by_messages_that_a_pause_delayed() {
+    let (schedule, owners) = cluster(3, 2);
+    let pause = Fault::Pause { node: owners[1] };
+    check(Schedule { target_key: None, ..schedule }, [(pause.clone(), 2_000..2_700), (pause, 6_000..10_000)]);
+}
+
+#[test]
+fn ttls_are_unaffected_by_messages_that_a_partition_delayed() {
+    let (schedule, owners) = cluster(4, 2);
+    check(Schedule { target_key: None, ..schedule }, [(Fault::Isolate { node: owners[0] }, 2_000..9_000)]);
+}
+
+#[test]
+fn resumed_node_reads_from_owners_that_joined_during_its_pause() {
+    let (schedule, owners) = cluster(3, 2);
+    let joins = [3, 4].map(|node| (Fault::Join { node }, 3_500..4_000));
+    let faults = [(Fault::Pause { node: owners[0] }, 2_000..7_000)].into_iter().chain(joins);
+    check(Schedule { target_key: None, ..schedule }, faults);
+}
+
+#[test]
+fn node_that_restarts_in_a_partition_waits_for_returning_members() {
+    let (schedule, _) = cluster(4, 2);
+    let faults = [(Fault::Isolate { node: 2 }, 1_000..7_000), (Fault::Crash { node: 0 }, 2_000..3_000)];
+    check(Schedule { target_key: None, ..schedule }, faults);
+}
+
+#[test]
+fn owners_that_pause_together_serve_no_stale_value_after_they_resume() {
+    let (schedule, owners) = cluster(4, 2);
+    check(schedule, owners.into_iter().map(|node| (Fault::Pause { node }, 2_000..3_500)));
+}
+
+/// Returns a schedule without faults, and the owners of its hot key, primary first.
+fn cluster(nodes: usize, copies: u8) -> (Schedule, Vec<usize>) {
+    let schedule = Schedule { nodes, copies, target_key: Some(HOT_KEY), ..Schedule::default() };
+    let owners = schedule.owners(HOT_KEY);
+    (schedule, owners)
+}
+
+fn broken_tcp(from: usize, to: usize, bidirectional: bool) -> Fault {
+    Fault::Pair { from, to, drops: Traffic::Tcp, bidirectional }
+}
+
+/// Injects `fault` once a second, and cycles through the given durations.
+fn repeated(fault: Fault, durations_ms: &[u64]) -> impl Iterator<Item = (Fault, Range<u64>)> {
+    let times = (1_000..20_000).step_by(1_000).zip(durations_ms.iter().cycle());
+    times.map(move |(start_ms, duration_ms)| (fault.clone(), start_ms..start_ms + duration_ms))
+}
+
+fn check(mut schedule: Schedule, faults: impl IntoIterator<Item = (Fault, Range<u64>)>) {
+    let events = faults.into_iter().map(|(fault, ms)| Event { fault, start_ms: ms.start, end_ms: ms.end });
+    schedule.events = events.collect();
+    for seed in seeds() {
+        let failures = run_schedule(seed, schedule.clone()).failures;
+        assert!(failures.is_empty(), "seed {seed}: {}", failures[0]);
+    }
+}

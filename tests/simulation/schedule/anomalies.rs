@@ -1,0 +1,706 @@
+//! Specifies the anomalies that the checker allows.
+//!
+//! [`Anomaly`] lists the anomalies, and [`AllowedAnomalies`] has the rules for when each is allowed. When the
+//! checker finds a result that would be a violation in a healthy cluster, it calls a rule. The rule returns
+//! the anomaly that allows the result, or `None` if the result is a violation. If several anomalies apply,
+//! the rule returns the first.
+//!
+//! Two behaviors are part of the consistency model and are not anomalies: a read may or may not see a write
+//! in flight, and a write with an unknown outcome may be applied at any later time.
+//!
+//! Terms:
+//!
+//! - A fault is *active* from its start until [`RECOVERY_MS`] after its end.
+//! - A node is *down* while it is crashed, paused, leaving or not accepting connections.
+//! - A *partition* separates two groups of nodes. Dropping only UDP does not count as a partition. A *broken
+//!   link* separates two individual nodes.
+//! - A fault *exceeds the tolerance* for a key if it occurs while a partition is active, or if both of these
+//!   hold:
+//!   - At least `--copies` nodes are unavailable. A node is unavailable if its link to the faulty node is
+//!     broken, or if it is down or was down within the last [`SYNC_MS`]. If the only faults are graceful
+//!     leaves and broken links, all nodes must be leaving or joining at once.
+//!   - The faults affect all owners of the key, or move the key away from the other owners.
+//! - A *hidden* write is an acknowledged write that a later operation does not see.
+//!
+//! Invariant: the rules depend only on the schedule and the history, never on the state of the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::ops::AddAssign;
+
+use super::{
+    ADMISSION_MS, Event, Fault, MOVE_ADMISSION_MS, RECOVERY_MS, RELAY_MS, SYNC_MS, Schedule, Traffic,
+};
+use crate::operation::{OpContext, Operation, Outcome};
+
+/// Declares [`Anomaly`] together with the list of its variants and their names.
+macro_rules! anomalies {
+    ($($(#[$doc:meta])+ $variant:ident = $name:literal,)+) => {
+        /// A result that the checker accepts although it would be a violation in a healthy cluster.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub(crate) enum Anomaly {
+            $($(#[$doc])+ $variant,)+
+        }
+
+        /// Every anomaly, with the name of its entry under "What is not promised" in `docs/guarantees.md`.
+        const ANOMALIES: &[(Anomaly, &str)] = &[$((Anomaly::$variant, $name),)+];
+    };
+}
+
+anomalies! {
+    /// A conditional write does not see a concurrent unconditional write. This is allowed only if two
+    /// different faults overlap, affect owners of the key, and are active during the conditional write:
+    ///
+    /// - A fault that changes the ring, because a node goes down or joins.
+    /// - A fault that can keep the unconditional write from reaching the primary. This is either a network
+    ///   fault, or a fault that takes a node down without losing its data.
+    RacingPlainWrite = "Unconditional write racing a conditional write",
+    /// Two reads return the value of the same unconditional write, but with different versions. This is
+    /// allowed only if that write raced with a conditional write, and the conditional write may have been
+    /// applied. See [`Anomaly::RacingPlainWrite`].
+    WriteAppliedTwice = "Write applied twice",
+    /// A conditional write or a read-modify-write fails with "may have been applied". This is allowed while a
+    /// fault that affects an owner of the key is active. It is never allowed for a join or a graceful leave.
+    AmbiguousWrite = "Ambiguous writes",
+
+    /// An acknowledged write is lost permanently. This is allowed if a fault erased a node's data and
+    /// exceeded the cluster's fault tolerance. For a read that misses the write, the fault must have occurred
+    /// between the start of the write and the end of the read.
+    ReplicaLoss = "Loss of all replicas",
+    /// A key or one of its replicas is missing from a full cache. This is allowed only if the key was not
+    /// recently used; `history/recency.rs` has the rule. Eviction must never cause a read to return an older
+    /// value.
+    Eviction = "Eviction",
+    /// A read misses a write because the owners are paused. This is allowed if the pause exceeds the
+    /// tolerance (see the module docs), is active during the read, and did not start before the write.
+    OwnersPaused = "All owners paused",
+    /// A read returns a value after its TTL has elapsed. This is allowed only if the same read could also
+    /// have missed the write entirely, under one of the other anomalies.
+    LateExpiration = "Late expiration",
+
+    /// A read or an unconditional write misses an earlier write because of a partition. This is allowed if
+    /// the partition is active during the later operation, and one of these holds:
+    ///
+    /// - The earlier write ended before the partition, and at least `--copies` nodes are down or on the other
+    ///   side.
+    /// - The earlier write ended before the partition, and the reader's node started near the end of the
+    ///   partition, so it may have joined either side.
+    /// - The earlier write was in flight when the partition started.
+    /// - The earlier write ran while the partition was active, and the two operations may have run on
+    ///   different sides.
+    ///
+    /// If `is_protected_by_quorum` returns `true`, the rule is stricter: the majority side must see its own
+    /// writes and all writes from before the partition. Conditional writes count as running on the majority
+    /// side.
+    PartitionedRead = "Stale reads in a partition",
+    /// A conditional write misses an earlier write because of a partition, and no quorum is configured. This
+    /// is allowed in the same cases as [`Anomaly::PartitionedRead`].
+    NoQuorum = "Locks and counters without a quorum",
+    /// Like [`Anomaly::NoQuorum`], but with a quorum configured. The anomaly can still occur if the minority
+    /// side holds all replicas of a key, if neither side has a quorum, or if a second fault occurs.
+    MinorityKeys = "Keys on the minority side",
+    /// A conditional write does not see an unconditional write that was made on the minority side of a
+    /// partition. This is allowed even with a quorum, because the quorum does not block unconditional writes.
+    MinorityWrites = "Unconditional writes on the minority side",
+    /// A delete, a flush, or a write with an unknown outcome wins over a later write. This is allowed only if
+    /// the schedule includes clock skew, and another anomaly would allow the later write to miss the earlier
+    /// operation.
+    SkewedDelete = "Deletes and flushes under clock skew",
+    /// An operation does not see a write, or a request fails. This is allowed if any of the operations
+    /// involved overlaps one of these combinations of faults:
+    ///
+    /// - A partition is active, together with either a second network fault or two pauses.
+    /// - One node stops accepting connections, and another node is down within [`RECOVERY_MS`] of that fault.
+    /// - A link is broken, and some node cannot reach a majority because its peers are disconnected or down.
+    OverlappingFaults = "Overlapping network faults",
+
+    /// A request fails or misses its deadline. This is allowed if the receiving node was not running at some
+    /// point during the request. Missed deadlines are not allowed in any other case.
+    NodeDown = "Requests to a failed node",
+    /// A node rejects a request with the `joining` error. This is allowed for [`ADMISSION_MS`] after the node
+    /// starts, or for [`MOVE_ADMISSION_MS`] if it restarted at a new address.
+    NodeJoining = "Requests to a joining node",
+    /// A request fails while at least `--copies` nodes are down. If the only active faults are graceful
+    /// leaves and broken links, this is allowed only while all nodes are down.
+    TooManyDown = "Errors with too many nodes down",
+    /// A request fails while a partition is active, and at least `--copies` nodes are down or on the other
+    /// side.
+    PartitionError = "Errors in a partition",
+    /// A request fails. This is allowed if the node that received the request has a broken link to another
+    /// node, and has no relay: either the link broke less than [`RELAY_MS`] ago, or a node is down.
+    BrokenLink = "Errors on a broken link",
+    /// A request fails with "no quorum". This is allowed during a partition if the receiving node's side has
+    /// fewer nodes than the quorum.
+    BelowQuorum = "Errors below the quorum",
+}
+
+/// The rules that decide which anomalies a schedule allows for one key.
+pub(crate) struct AllowedAnomalies<'a> {
+    schedule: &'a Schedule,
+    /// The faults that may destroy the last replica of the key or make it unreachable. The list is
+    /// precomputed because the checker needs it for every write/read pair.
+    exceeds_tolerance: Vec<&'a Event>,
+    /// The faults that affect an owner of the key.
+    on_owners: Vec<&'a Event>,
+}
+
+impl AllowedAnomalies<'_> {
+    /// Returns the anomaly, if any, that allows `read` to miss the earlier write `write`. The `read` argument
+    /// may be a read or a conditional write.
+    pub(crate) fn missed_write(&self, write: &Operation, read: &Operation) -> Option<Anomaly> {
+        self.hidden_write(write.context(), read.context()).or_else(|| self.racing_write(write, read))
+    }
+
+    /// Returns the anomaly, if any, that allows a later operation to miss an acknowledged write.
+    pub(crate) fn hidden_write(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
+        let schedule = self.schedule;
+        // A pause can hide a write only if the write started before the pause. A write that starts later is
+        // stored on a node that is still running.
+        let is_paused = |pause: &Event| write.start_ms <= pause.start_ms && pause.affects(read);
+        if let Some(anomaly) = self.lost_write(write.start_ms, read.end_ms) {
+            Some(anomaly)
+        } else if self.pauses().any(is_paused) {
+            Some(Anomaly::OwnersPaused)
+        } else if schedule.has_overlapping_partitions(write) || schedule.has_overlapping_partitions(read) {
+            Some(Anomaly::OverlappingFaults)
+        } else if schedule.is_hidden_by_partition(write, read) {
+            Some(if read.is_conditional { self.partitioned_condition() } else { Anomaly::PartitionedRead })
+        } else {
+            None
+        }
+    }
+
+    /// Returns the anomaly, if any, that allows a write that started at `from_ms` to be lost by `to_ms`.
+    pub(crate) fn lost_write(&self, from_ms: u64, to_ms: u64) -> Option<Anomaly> {
+        let is_between = |loss: &Event| loss.start_ms <= to_ms && from_ms <= loss.data_at_risk_until_ms();
+        self.losses().any(is_between).then_some(Anomaly::ReplicaLoss)
+    }
+
+    /// Returns the anomaly, if any, that allows a conditional write to miss the concurrent unconditional
+    /// write `plain`. After such a race, `plain` either has a lower version than `conditional`, or is applied
+    /// a second time with a higher version.
+    fn racing_write(&self, plain: &Operation, conditional: &Operation) -> Option<Anomaly> {
+        let is_allowed = conditional.action.is_conditional()
+            && !plain.action.is_conditional()
+            && !plain.precedes(conditional)
+            && plain.start.ms <= conditional.span().1
+            && self.blocks_write_during_ring_change(conditional.context());
+        is_allowed.then_some(Anomaly::RacingPlainWrite)
+    }
+
+    /// Returns the anomaly, if any, that allows different reads to report different versions for `write`.
+    /// `writes` lists all writes to the same key.
+    pub(crate) fn repeated_write(&self, write: &Operation, writes: &[&Operation]) -> Option<Anomaly> {
+        let mut applied = writes.iter().filter(|other| other.may_be_applied());
+        applied.find_map(|other| self.racing_write(write, other)).and(Some(Anomaly::WriteAppliedTwice))
+    }
+
+    /// Returns the anomaly, if any, that allows `read` to return the value of `write` after its TTL has
+    /// elapsed.
+    pub(crate) fn expired_value(&self, write: &Operation, read: &Operation) -> Option<Anomaly> {
+        self.hidden_write(write.context(), read.context()).and(Some(Anomaly::LateExpiration))
+    }
+
+    /// Returns the anomaly, if any, that allows the `earlier` write to win over the `later` write. This
+    /// applies only if `earlier` did not return a version, which is always the case for a delete.
+    pub(crate) fn reordered_delete(&self, earlier: &Operation, later: &Operation) -> Option<Anomaly> {
+        let is_allowed = earlier.written_version().is_none()
+            && self.schedule.has_skew()
+            && self.hidden_write(earlier.context(), later.context()).is_some();
+        is_allowed.then_some(Anomaly::SkewedDelete)
+    }
+
+    /// Returns the anomaly, if any, that allows the acknowledged `append` to be missing from the value that
+    /// `other` leaves behind. `other` is another append, or the final read.
+    pub(crate) fn lost_append(&self, append: &Operation, other: &Operation) -> Option<Anomaly> {
+        let (append, other) = (append.context(), other.context());
+        let missed = (append.start_ms <= other.end_ms).then(|| self.hidden_write(append, other)).flatten();
+        // With clock skew, an earlier append can have the higher version. It then wins if `append` missed it.
+        let may_win = other.start_ms <= append.end_ms && self.schedule.has_skew();
+        missed.or_else(|| may_win.then(|| self.hidden_write(other, append)).flatten())
+    }
+
+    /// Returns the anomaly, if any, that allows `request` to get no response by `deadline_ms`.
+    pub(crate) fn late_response(&self, request: &Operation, deadline_ms: u64) -> Option<Anomaly> {
+        (!self.schedule.was_up(request.node, request.start.ms, deadline_ms)).then_some(Anomaly::NodeDown)
+    }
+
+    /// Returns the anomaly, if any, that allows `request` to fail with an error before its deadline.
+    pub(crate) fn failed_request(&self, request: &Operation) -> Option<Anomaly> {
+        let (schedule, op) = (self.schedule, request.context());
+        let is_joining = request.outcome() == Some(&Outcome::Joining);
+        if !schedule.was_up(op.node, op.start_ms, op.end_ms) {
+            Some(Anomaly::NodeDown)
+        } else if is_joining && schedule.has_just_started(op.node, op.start_ms) {
+            Some(Anomaly::NodeJoining)
+        } else if request.is_quorum_error() && schedule.may_lose_quorum(op) {
+            Some(Anomaly::BelowQuorum)
+        } else if request.is_ambiguous() && self.may_interrupt_commit(op) {
+            Some(Anomaly::AmbiguousWrite)
+        } else {
+            self.any_error(op)
+        }
+    }
+
+    /// Returns the anomaly that allows `op` to fail with any kind of error, or `None` if there is no such
+    /// anomaly. Assumes that the node that received `op` was running.
+    fn any_error(&self, op: OpContext) -> Option<Anomaly> {
+        let schedule = self.schedule;
+        let active = || schedule.active_faults(op.start_ms, op.end_ms);
+        let may_lack_relay = |link: &Event| {
+            op.start_ms <= link.start_ms + RELAY_MS || active().any(|event| event.fault.down_node().is_some())
+        };
+        if schedule.has_overlapping_partitions(op) {
+            Some(Anomaly::OverlappingFaults)
+        } else if active().any(|event| event.fault.peer_of(op.node).is_some() && may_lack_relay(event)) {
+            Some(Anomaly::BrokenLink)
+        } else if active()
+            .any(|event| event.fault.is_partition() && schedule.replicas_may_be_cut_off(event, op))
+        {
+            Some(Anomaly::PartitionError)
+        } else if schedule.has_too_many_down(std::iter::empty(), op.start_ms, op.end_ms, RECOVERY_MS) {
+            Some(Anomaly::TooManyDown)
+        } else {
+            None
+        }
+    }
+
+    /// Returns `true` if an owner of the key may have become silent during `op`.
+    fn may_interrupt_commit(&self, op: OpContext) -> bool {
+        let is_planned = |fault: &Fault| matches!(fault, Fault::Join { .. } | Fault::Leave { .. });
+        self.on_owners.iter().any(|event| event.affects(op) && !is_planned(&event.fault))
+    }
+
+    /// Returns `true` if two overlapping faults affect owners of the key during `op`: a fault that changes
+    /// the ring, and a fault that can keep an unconditional write from reaching the primary.
+    fn blocks_write_during_ring_change(&self, op: OpContext) -> bool {
+        let faults = || self.on_owners.iter().filter(|event| event.affects(op));
+        let changes_ring = |fault: &Fault| fault.down_node().is_some() || matches!(fault, Fault::Join { .. });
+        let blocks_write = |fault: &Fault| {
+            fault.is_network_fault() || fault.down_node().is_some() && fault.loses_memory().is_none()
+        };
+        // The ring changes once more when a node returns, shortly after its fault has ended.
+        let overlap = |a: &Event, b: &Event| {
+            a.overlaps(b.start_ms.saturating_sub(ADMISSION_MS), b.end_ms + ADMISSION_MS)
+        };
+        faults().filter(|first| changes_ring(&first.fault)).any(|first| {
+            faults().any(|other| {
+                other.fault != first.fault && blocks_write(&other.fault) && overlap(first, other)
+            })
+        })
+    }
+
+    /// Returns the anomaly to report when a conditional write misses an earlier write because of a partition.
+    fn partitioned_condition(&self) -> Anomaly {
+        match self.schedule.quorum {
+            0 => Anomaly::NoQuorum,
+            _ if self.schedule.is_protected_by_quorum() => Anomaly::MinorityWrites,
+            _ => Anomaly::MinorityKeys,
+        }
+    }
+
+    /// Returns the faults that erase a node's data and exceed the cluster's fault tolerance.
+    fn losses(&self) -> impl Iterator<Item = &Event> {
+        self.exceeds_tolerance.iter().copied().filter(|event| event.fault.loses_memory().is_some())
+    }
+
+    /// Returns the pauses that exceed the cluster's fault tolerance.
+    fn pauses(&self) -> impl Iterator<Item = &Event> {
+        self.exceeds_tolerance.iter().copied().filter(|event| matches!(event.fault, Fault::Pause { .. }))
+    }
+}
+
+/// The result of one check: `Ok(None)` if it passed, `Ok(Some(_))` for an allowed anomaly, or `Err` for a
+/// violation.
+pub(crate) type Verdict<Violation = String> = Result<Option<Anomaly>, Violation>;
+
+/// Checks each conflict against `rule`. If all are allowed, returns the anomaly for the first conflict.
+/// Otherwise fails with the first conflict that is not allowed.
+pub(crate) fn allow_all<T: Copy>(
+    mut conflicts: impl Iterator<Item = T>,
+    rule: impl Fn(T) -> Option<Anomaly>,
+) -> Verdict<T> {
+    conflicts.try_fold(None, |first: Option<Anomaly>, conflict| {
+        let anomaly = rule(conflict).ok_or(conflict)?;
+        Ok(first.or(Some(anomaly)))
+    })
+}
+
+/// For each anomaly, the number of checks that would have failed if that anomaly were not allowed.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct AnomalyCounts(BTreeMap<Anomaly, usize>);
+
+impl AnomalyCounts {
+    /// Increments the count for the verdict's anomaly, if it has one. Returns an error if the verdict is a
+    /// violation.
+    pub(crate) fn record(&mut self, verdict: Verdict) -> Result<(), String> {
+        if let Some(anomaly) = verdict? {
+            *self.0.entry(anomaly).or_default() += 1;
+        }
+        Ok(())
+    }
+}
+
+impl AddAssign for AnomalyCounts {
+    fn add_assign(&mut self, other: AnomalyCounts) {
+        for (anomaly, count) in other.0 {
+            *self.0.entry(anomaly).or_default() += count;
+        }
+    }
+}
+
+impl fmt::Display for AnomalyCounts {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(out, "allowed anomalies used (see docs/guarantees.md):")?;
+        let count = |anomaly| self.0.get(anomaly).unwrap_or(&0);
+        ANOMALIES.iter().try_for_each(|(anomaly, name)| writeln!(out, "{:10}  {name}", count(anomaly)))
+    }
+}
+
+impl Schedule {
+    pub(crate) fn allowed_anomalies(&self, key: usize) -> AllowedAnomalies<'_> {
+        let exceeds_tolerance =
+            self.events.iter().filter(|event| self.exceeds_tolerance(event, key)).collect();
+        AllowedAnomalies { schedule: self, exceeds_tolerance, on_owners: self.faults_on_owners(key) }
+    }
+
+    /// Returns `true` if `event` exceeds the cluster's fault tolerance for `key`, between the event's start
+    /// and its `data_at_risk_until_ms`. The module docs have the rule.
+    fn exceeds_tolerance(&self, event: &Event, key: usize) -> bool {
+        let Some(node) = event.fault.down_node() else { return false };
+        let (start_ms, end_ms) = (event.start_ms, event.data_at_risk_until_ms());
+        // Ignore the broken links of a leaving node, because it hands off its records to any node that it can
+        // reach.
+        let leaves = matches!(event.fault, Fault::Leave { .. });
+        let active = || self.active_faults(start_ms, end_ms);
+        let unreachable = active().filter_map(|other| other.fault.peer_of(node)).filter(|_| !leaves);
+        active().any(|other| other.fault.is_partition())
+            || self.has_too_many_down(unreachable, start_ms, end_ms, SYNC_MS)
+                && !self.has_unaffected_owner(key, start_ms, end_ms)
+    }
+
+    /// Returns `true` if some node owns `key` throughout the interval, and no fault affects that node.
+    fn has_unaffected_owner(&self, key: usize, start_ms: u64, end_ms: u64) -> bool {
+        let faults = self.unrepaired_faults(start_ms, end_ms, SYNC_MS);
+        let affected: BTreeSet<_> =
+            faults.flat_map(|event| event.fault.affected_nodes(self.total_nodes())).collect();
+        let rings = self.possible_owners(key, &affected);
+        (0..self.nodes)
+            .any(|node| !affected.contains(&node) && rings.iter().all(|owners| owners.contains(&node)))
+    }
+
+    /// Returns `true` if a partition may prevent `read` from seeing `write`.
+    fn is_hidden_by_partition(&self, write: OpContext, read: OpContext) -> bool {
+        let mut partitions = self.events.iter().filter(|event| event.fault.is_partition());
+        partitions.any(|partition| {
+            if let Some(majority) = self.quorum_side(partition) {
+                // A conditional write commits on the majority side, regardless of which node received it.
+                let is_on_majority =
+                    |op: OpContext| op.is_conditional || partition.fault.side(op.node) == Some(majority);
+                let is_replicated = is_on_majority(write) || write.end_ms < partition.start_ms;
+                if is_replicated && is_on_majority(read) {
+                    return false;
+                }
+            }
+            // If a node has lost TCP connectivity, its requests may be executed on either side of the
+            // partition.
+            let has_lost_tcp = |op: OpContext| {
+                matches!(partition.fault, Fault::Filter { .. } | Fault::Partition { drops: Traffic::Tcp, .. })
+                    && partition.fault.side(op.node) == Some(true)
+            };
+            let is_on_either_side =
+                [write, read].into_iter().any(|op| has_lost_tcp(op) || self.may_join_either(partition, op));
+            let is_same_side =
+                partition.fault.side(write.node) == partition.fault.side(read.node) && !is_on_either_side;
+            if !partition.affects(read) {
+                false
+            } else if write.end_ms < partition.start_ms {
+                self.replicas_may_be_cut_off(partition, read) || self.may_join_either(partition, read)
+            } else {
+                write.start_ms < partition.start_ms || partition.affects(write) && !is_same_side
+            }
+        })
+    }
+
+    /// Returns which side of `partition` has the quorum. Returns `None` if the schedule has another fault, or
+    /// if the minority side is large enough to hold all replicas of a key.
+    ///
+    /// The returned side has every write from before the partition, and is the only side that commits
+    /// conditional writes.
+    fn quorum_side(&self, partition: &Event) -> Option<bool> {
+        if self.quorum == 0 || self.events.len() > 1 {
+            return None;
+        }
+        let size = |side| (0..self.nodes).filter(|node| partition.fault.side(*node) == Some(side)).count();
+        [true, false]
+            .into_iter()
+            .find(|side| size(*side) >= self.quorum && size(!side) < usize::from(self.copies))
+    }
+
+    /// Returns `true` if `--quorum` guarantees that locks and counters stay correct in this schedule. This is
+    /// the case if the only fault is a partition, and one side has a quorum and a replica of every key.
+    pub(crate) fn is_protected_by_quorum(&self) -> bool {
+        self.events.iter().any(|event| self.quorum_side(event).is_some())
+    }
+
+    /// Returns `true` if the node that received `op` is in a partition, and its side has fewer nodes than the
+    /// quorum. Such a node must reject conditional writes and flushes; see `docs/guarantees.md`.
+    fn may_lose_quorum(&self, op: OpContext) -> bool {
+        let mut partitions =
+            self.active_faults(op.start_ms, op.end_ms).filter(|event| event.fault.is_partition());
+        partitions.any(|Event { fault, .. }| {
+            (0..self.nodes).filter(|node| fault.side(*node) == fault.side(op.node)).count() < self.quorum
+        })
+    }
+
+    /// Returns `true` if the node that received `op` may be on either side of `partition`. This is the case
+    /// if the node started shortly before the partition healed, or while the two sides were still merging.
+    fn may_join_either(&self, partition: &Event, op: OpContext) -> bool {
+        self.starts().any(|(node, at_ms, within_ms)| {
+            let sees_both_sides =
+                partition.end_ms <= at_ms + within_ms && at_ms <= partition.end_ms + RECOVERY_MS;
+            node == op.node && at_ms <= op.end_ms && sees_both_sides
+        })
+    }
+
+    /// Returns `true` if all replicas of some key may be unreachable for `op`. This is the case if at least
+    /// `--copies` nodes are down or on the other side of `partition`.
+    fn replicas_may_be_cut_off(&self, partition: &Event, op: OpContext) -> bool {
+        let other_side = (0..self.total_nodes())
+            .filter(|node| partition.fault.side(*node) != partition.fault.side(op.node));
+        let down = self.active_faults(op.start_ms, op.end_ms).filter_map(|event| event.fault.down_node());
+        other_side.chain(down).collect::<BTreeSet<_>>().len() >= usize::from(self.copies)
+    }
+
+    /// Returns `true` if so many faults overlap during `op` that the checker cannot tell which nodes can
+    /// reach each other.
+    fn has_overlapping_partitions(&self, op: OpContext) -> bool {
+        // Avoid allocating here, because this function runs for every write/read pair.
+        let active = || self.active_faults(op.start_ms, op.end_ms);
+        let count = |predicate: fn(&Fault) -> bool| active().filter(|event| predicate(&event.fault)).count();
+        // Two pauses can act as a second partition. If two nodes on the same side of the first partition
+        // pause one after the other, each declares the other dead.
+        let has_second_partition =
+            || count(Fault::is_network_fault) > 1 || count(|fault| matches!(fault, Fault::Pause { .. })) > 1;
+        count(Fault::is_partition) > 0 && has_second_partition()
+            || active().any(|event| self.is_unreachable_with_another_down(event))
+            || active().any(|event| event.fault.broken_link().is_some()) && self.may_lose_majority(op)
+    }
+
+    /// Returns `true` if broken links and down nodes may prevent some node from reaching a majority during
+    /// `op`.
+    fn may_lose_majority(&self, op: OpContext) -> bool {
+        let (leave, gone): (Vec<_>, Vec<_>) = self
+            .active_faults(op.start_ms, op.end_ms)
+            .partition(|event| matches!(event.fault, Fault::Leave { .. }));
+        let nodes = |events: &[&Event]| -> BTreeSet<usize> {
+            events.iter().filter_map(|event| event.fault.down_node()).collect()
+        };
+        let (leave, down) = (nodes(&leave), nodes(&gone));
+        // A link that breaks repeatedly counts once.
+        let pairs: BTreeSet<_> = gone.iter().filter_map(|event| event.fault.broken_link()).collect();
+        let pairs = Vec::from_iter(pairs);
+        let has_no_majority = |pairs: &[(usize, usize)], members: usize| {
+            (0..self.nodes).any(|node| {
+                let broken_links = pairs.iter().filter(|(a, b)| *a == node || *b == node).count();
+                2 * (broken_links + down.iter().filter(|other| **other != node).count()) >= members
+            })
+        };
+        // A leaving node remains a member until its handoff completes, so check for a majority both with and
+        // without the leaving nodes.
+        let stays = |node: &usize| !leave.contains(node);
+        let staying: Vec<_> = pairs.iter().copied().filter(|(a, b)| stays(a) && stays(b)).collect();
+        has_no_majority(&pairs, self.nodes)
+            || has_no_majority(&staying, self.nodes.saturating_sub(leave.len()))
+    }
+
+    /// Returns `true` if `event` blocks inbound connections to one node, and another node is down within
+    /// `RECOVERY_MS` of the event.
+    fn is_unreachable_with_another_down(&self, event: &Event) -> bool {
+        let (from_ms, to_ms) = (event.start_ms.saturating_sub(RECOVERY_MS), event.end_ms + RECOVERY_MS);
+        let is_another =
+            |other: &Event| other.fault.down_node().is_some_and(|node| Some(node) != event.fault.down_node());
+        matches!(event.fault, Fault::Unreachable { .. } | Fault::Refuse { .. })
+            && self.events.iter().any(|other| is_another(other) && other.overlaps(from_ms, to_ms))
+    }
+
+    /// Returns `(node, start time, maximum time to join)` for every node that joins or restarts during the
+    /// run.
+    fn starts(&self) -> impl Iterator<Item = (usize, u64, u64)> {
+        self.events.iter().filter_map(|event| match event.fault {
+            Fault::Crash { node } | Fault::PowerLoss { node } | Fault::Leave { node } => {
+                Some((node, event.end_ms, ADMISSION_MS))
+            }
+            Fault::Move { node } => Some((node, event.end_ms, MOVE_ADMISSION_MS)),
+            Fault::Join { node } => Some((node, event.start_ms, ADMISSION_MS)),
+            _ => None,
+        })
+    }
+
+    /// Returns `true` if `node` may still be joining the cluster at time `ms`.
+    pub(crate) fn has_just_started(&self, node: usize, ms: u64) -> bool {
+        self.starts()
+            .any(|(started, at_ms, within_ms)| started == node && (at_ms..=at_ms + within_ms).contains(&ms))
+    }
+
+    /// Whether `node` was running and not paused for the whole interval.
+    pub(crate) fn was_up(&self, node: usize, start_ms: u64, end_ms: u64) -> bool {
+        self.events.iter().all(|event| match &event.fault {
+            Fault::Join { node: joined } => *joined != node || start_ms >= event.start_ms,
+            fault => fault.down_node() != Some(node) || !event.overlaps(start_ms, end_ms),
+        })
+    }
+
+    /// Whether the schedule has clock skew, which affects the versions that nodes assign.
+    pub(crate) fn has_skew(&self) -> bool {
+        self.has(|fault| matches!(fault, Fault::Skew { .. }))
+    }
+
+    /// Returns `true` if the schedule has a fault that breaks only the link between two nodes.
+    pub(crate) fn has_broken_link(&self) -> bool {
+        self.has(|fault| fault.broken_link().is_some())
+    }
+
+    pub(crate) fn has(&self, predicate: impl Fn(&Fault) -> bool) -> bool {
+        self.events.iter().any(|event| predicate(&event.fault))
+    }
+
+    /// Whether the schedule has a network partition.
+    pub(crate) fn has_partition(&self) -> bool {
+        self.has(Fault::is_partition)
+    }
+
+    /// Returns the number of distinct nodes that are down at some point.
+    pub(crate) fn down_node_count(&self) -> usize {
+        self.events.iter().filter_map(|event| event.fault.down_node()).collect::<BTreeSet<_>>().len()
+    }
+
+    fn active_faults(&self, start_ms: u64, end_ms: u64) -> impl Iterator<Item = &Event> {
+        self.events.iter().filter(move |event| event.affects_interval(start_ms, end_ms))
+    }
+
+    /// Like `active_faults`, but an outage counts for only `outage_ms` after it ends.
+    fn unrepaired_faults(&self, start_ms: u64, end_ms: u64, outage_ms: u64) -> impl Iterator<Item = &Event> {
+        self.active_faults(start_ms, end_ms).filter(move |event| match event.fault {
+            Fault::Move { .. } => start_ms <= event.end_ms + MOVE_ADMISSION_MS - ADMISSION_MS + outage_ms,
+            _ => event.fault.down_node().is_none() || start_ms <= event.end_ms + outage_ms,
+        })
+    }
+
+    /// Whether too many nodes are listed in `unreachable`, or are down during the interval or the `outage_ms`
+    /// before it. "Too many" normally means at least `--copies`.
+    ///
+    /// If the only faults are graceful leaves and broken links, it means all nodes. A restarted node then
+    /// counts only until it is a member, because it can accept a handoff from that time on.
+    fn has_too_many_down(
+        &self,
+        unreachable: impl Iterator<Item = usize>,
+        start_ms: u64,
+        end_ms: u64,
+        outage_ms: u64,
+    ) -> bool {
+        let all_leave = self
+            .unrepaired_faults(start_ms, end_ms, outage_ms)
+            .all(|event| matches!(event.fault, Fault::Leave { .. }) || event.fault.broken_link().is_some());
+        let (outage_ms, limit) =
+            if all_leave { (ADMISSION_MS, self.nodes) } else { (outage_ms, self.copies.into()) };
+        let down =
+            self.unrepaired_faults(start_ms, end_ms, outage_ms).filter_map(|event| event.fault.down_node());
+        unreachable.chain(down).collect::<BTreeSet<_>>().len() >= limit
+    }
+}
+
+impl Event {
+    pub(super) fn overlaps(&self, start_ms: u64, end_ms: u64) -> bool {
+        self.start_ms <= end_ms && start_ms <= self.end_ms
+    }
+
+    /// Whether the fault or its recovery period overlaps the interval.
+    fn affects_interval(&self, start_ms: u64, end_ms: u64) -> bool {
+        self.start_ms <= end_ms && start_ms <= self.end_ms + RECOVERY_MS
+    }
+
+    fn affects(&self, op: OpContext) -> bool {
+        self.affects_interval(op.start_ms, op.end_ms)
+    }
+
+    /// Returns the latest time at which the fault can cause a write to be lost or hidden. For a leave or a
+    /// pause, this is the fault's end time. For all other faults, it is the start time.
+    fn data_at_risk_until_ms(&self) -> u64 {
+        match self.fault {
+            Fault::Leave { .. } | Fault::Pause { .. } => self.end_ms,
+            _ => self.start_ms,
+        }
+    }
+}
+
+impl Fault {
+    /// Returns the node that is unavailable to its peers while the fault is active.
+    pub(crate) fn down_node(&self) -> Option<usize> {
+        match self {
+            Fault::Pause { node } | Fault::Unreachable { node } | Fault::Refuse { node } => Some(*node),
+            fault => fault.loses_memory(),
+        }
+    }
+
+    /// Returns the nodes that the fault takes down, adds or disconnects, in a cluster of `nodes` nodes.
+    pub(super) fn affected_nodes(&self, nodes: usize) -> Vec<usize> {
+        match (self, self.broken_link()) {
+            (Fault::Join { node }, _) => vec![*node],
+            (_, Some((a, b))) => vec![a, b],
+            _ if self.is_partition() => (0..nodes).collect(),
+            _ => self.down_node().into_iter().collect(),
+        }
+    }
+
+    /// Returns the node that loses its data in this fault.
+    fn loses_memory(&self) -> Option<usize> {
+        match self {
+            Fault::Crash { node }
+            | Fault::Move { node }
+            | Fault::PowerLoss { node }
+            | Fault::Leave { node } => Some(*node),
+            _ => None,
+        }
+    }
+
+    /// Returns the side of the partition that `node` is on, or `None` if the fault is not a partition.
+    fn side(&self, node: usize) -> Option<bool> {
+        match self {
+            // Losing only UDP does not partition the cluster, because a node that responds over TCP remains a
+            // member.
+            Fault::Partition { drops: Traffic::Udp, .. } | Fault::Filter { drops: Traffic::Udp, .. } => None,
+            Fault::Partition { left, .. } => Some(left.contains(&node)),
+            Fault::Isolate { node: isolated } | Fault::Filter { node: isolated, .. } => {
+                Some(*isolated == node)
+            }
+            _ => None,
+        }
+    }
+
+    fn is_partition(&self) -> bool {
+        self.side(0).is_some()
+    }
+
+    /// Returns the two nodes whose link this fault breaks.
+    fn broken_link(&self) -> Option<(usize, usize)> {
+        match self {
+            Fault::OneWayPartition { from, to } | Fault::Pair { from, to, .. } => Some((*from, *to)),
+            _ => None,
+        }
+    }
+
+    /// Whether the fault prevents running nodes from reaching each other.
+    pub(crate) fn is_network_fault(&self) -> bool {
+        self.is_partition() || self.broken_link().is_some()
+    }
+
+    /// If this fault breaks a link of `node`, returns the node at the other end.
+    fn peer_of(&self, node: usize) -> Option<usize> {
+        let (a, b) = self.broken_link()?;
+        (a == node || b == node).then_some(if a == node { b } else { a })
+    }
+}
+
+#[cfg(test)]
+mod tests;

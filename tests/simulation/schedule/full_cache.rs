@@ -1,0 +1,72 @@
+//! The schedule generator for full caches, whose nodes evict entries and overflow their tombstone budget.
+//!
+//! Invariant: all faults in these schedules are within the cluster's fault tolerance. They therefore allow no
+//! stale value, and no loss of a recently used key.
+
+use rand::RngExt;
+use rand::rngs::StdRng;
+
+use super::nemesis::broken_link;
+use super::{Fault, LEAVE_MS, Memory, Schedule};
+
+/// The earliest start of a fault. The workload fills the cache before then.
+const FIRST_FAULT_MS: u64 = 2_500;
+/// The time between the last fault and the end of the workload, in which reads can expose the fault's
+/// effects.
+const TAIL_MS: u64 = 3_000;
+
+/// Pauses one node repeatedly. Some schedules break one of its links instead.
+pub(super) fn pauses(random: &mut StdRng, end_ms: u64) -> Schedule {
+    const PAUSE_MS_MAX: u64 = 4_000;
+    let mut schedule = cluster(random, Memory::TurningOver);
+    let (nodes, start_ms) = (schedule.nodes, FIRST_FAULT_MS + random.random_range(0..2_000));
+    let node = random.random_range(0..nodes);
+    // With two nodes, a broken link would be a partition.
+    let link =
+        (nodes > 2 && random.random_bool(0.2)).then(|| broken_link(random, &[node, (node + 1) % nodes]));
+    schedule.repeat(start_ms, end_ms - TAIL_MS - PAUSE_MS_MAX, || {
+        // The node is declared dead during the longer pauses only.
+        let fault = link.clone().unwrap_or(Fault::Pause { node });
+        (fault, random.random_range(500..PAUSE_MS_MAX), random.random_range(3_000..5_000))
+    });
+    schedule
+}
+
+/// Crashes one node, late enough that the memory has turned over since the hot set was written.
+pub(super) fn crash(random: &mut StdRng, end_ms: u64) -> Schedule {
+    let mut schedule = cluster(random, Memory::TurningOver);
+    let node = schedule.hot_reader.unwrap_or_else(|| random.random_range(0..schedule.nodes));
+    let (fault, duration_ms) = match random.random_range(0..4) {
+        0 => (Fault::PowerLoss { node }, random.random_range(1_500..5_000)),
+        1 => (Fault::Crash { node }, random.random_range(20..600)),
+        _ => (Fault::Crash { node }, random.random_range(1_500..5_000)),
+    };
+    schedule.add(fault, random.random_range(8_000..end_ms - TAIL_MS - duration_ms), duration_ms);
+    schedule
+}
+
+/// Makes one node join, or leave and restart.
+pub(super) fn join_or_leave(random: &mut StdRng, end_ms: u64) -> Schedule {
+    let mut schedule = cluster(random, Memory::TurningOver);
+    let (fault, duration_ms) = match random.random() {
+        true => (Fault::Join { node: schedule.nodes }, 1_500),
+        false => (Fault::Leave { node: random.random_range(0..schedule.nodes) }, LEAVE_MS),
+    };
+    schedule.add(fault, random.random_range(FIRST_FAULT_MS..end_ms - TAIL_MS - duration_ms), duration_ms);
+    schedule
+}
+
+/// Restarts the nodes one after another. The cache is usually idle, so only transfers can evict an entry.
+pub(super) fn rolling_restart(random: &mut StdRng, end_ms: u64) -> Schedule {
+    let memory = if random.random_bool(0.75) { Memory::Full } else { Memory::TurningOver };
+    let mut schedule = cluster(random, memory);
+    schedule.add_rolling_restart(random, FIRST_FAULT_MS, end_ms);
+    schedule
+}
+
+fn cluster(random: &mut StdRng, memory: Memory) -> Schedule {
+    let nodes = [2, 3, 3, 4][random.random_range(0..4)];
+    let copies = if nodes > 3 && random.random_bool(0.2) { 3 } else { 2 };
+    let hot_reader = random.random_bool(0.7).then(|| random.random_range(0..nodes));
+    Schedule { nodes, copies, memory, hot_reader, ..Schedule::default() }
+}

@@ -1,0 +1,57 @@
+//! Computes which nodes own a key, from the node IDs alone.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU8;
+
+use shoal::ring::Ring;
+use shoal::types::{Key, NodeId};
+
+use super::{Event, Schedule};
+
+thread_local! {
+    /// Rings by members and replication factor. A ring is expensive to build, and all runs use the same few.
+    static RINGS: RefCell<BTreeMap<(Vec<usize>, u8), Ring>> = const { RefCell::new(BTreeMap::new()) };
+}
+
+impl Schedule {
+    /// Returns the owners of a key, primary first. Ignores nodes that join later.
+    pub(crate) fn owners(&self, key: usize) -> Vec<usize> {
+        self.owners_among(&Vec::from_iter(0..self.nodes), key)
+    }
+
+    /// Returns the owners of `key` in each ring that the cluster can form while the nodes in `absent` come
+    /// and go. A node that joins during the run can be absent, too.
+    pub(super) fn possible_owners(&self, key: usize, absent: &BTreeSet<usize>) -> Vec<Vec<usize>> {
+        let mut memberships = vec![Vec::new()];
+        for node in 0..self.total_nodes() {
+            let without =
+                if node >= self.nodes || absent.contains(&node) { memberships.clone() } else { Vec::new() };
+            memberships.iter_mut().for_each(|members| members.push(node));
+            memberships.extend(without);
+        }
+        let memberships = memberships.into_iter().filter(|members| !members.is_empty());
+        memberships.map(|members| self.owners_among(&members, key)).collect()
+    }
+
+    /// Returns the faults that affect a node that may own `key` at some time in the run.
+    pub(super) fn faults_on_owners(&self, key: usize) -> Vec<&Event> {
+        let affected = |event: &Event| event.fault.affected_nodes(self.total_nodes());
+        let absent = self.events.iter().flat_map(affected).collect();
+        let owners: BTreeSet<usize> = self.possible_owners(key, &absent).into_iter().flatten().collect();
+        self.events.iter().filter(|event| affected(event).iter().any(|node| owners.contains(node))).collect()
+    }
+
+    fn owners_among(&self, members: &[usize], key: usize) -> Vec<usize> {
+        let id = |node: usize| NodeId::parse(&format!("node{}", node + 1)).expect("ID should be valid");
+        let copies = NonZeroU8::new(self.copies).unwrap_or(NonZeroU8::MIN);
+        let slot = Key::parse(format!("k{key}")).expect("key should be valid").slot();
+        RINGS.with_borrow_mut(|rings| {
+            let ring = rings
+                .entry((members.to_vec(), self.copies))
+                .or_insert_with(|| Ring::build(members.iter().copied().map(id), copies));
+            let index_of = |owner: &NodeId| members.iter().copied().find(|node| id(*node) == *owner);
+            ring.owners(slot).filter_map(index_of).collect()
+        })
+    }
+}

@@ -1,0 +1,250 @@
+//! The guarantees of a cluster whose stores are full, or whose tombstones have overflowed.
+//!
+//! The stores are small, so that little traffic fills them. `make bench-full` uses production sizes.
+
+use std::collections::BTreeSet;
+
+use serde_json::json;
+use shoal_kit::full::{self, Churn, DELETES, EXPIRIES, Outcome, keys, total, wait_until_replicated};
+use shoal_kit::resp::{Client, Reply};
+
+use crate::cluster::Cluster;
+use crate::process::{self, WAIT_TIMEOUT};
+use crate::{http, run_exclusively};
+
+/// Each node has room for about 1600 filler values and 600 tombstones.
+const SMALL: &[&str] = &["--max-memory=2MiB", "--max-value-size=64KiB"];
+const VOLATILE: &[&str] = &["--max-memory=1MiB", "--max-value-size=64KiB", "--eviction-policy=volatile-lru"];
+
+#[test]
+fn deleted_keys_stay_deleted_after_a_pause_that_overflows_the_tombstones() {
+    let _exclusive = run_exclusively();
+    let both: Churn = |number| [DELETES, EXPIRIES][number % 2](number);
+    assert_intact(&full::delete_during_pause(&mut Cluster::start_with(3, SMALL), both, 4000));
+}
+
+#[test]
+fn old_values_stay_gone_when_new_ones_are_evicted_during_a_pause() {
+    let _exclusive = run_exclusively();
+    assert_intact(&full::evict_during_pause(&mut Cluster::start_with(3, SMALL), 2000));
+}
+
+#[test]
+fn join_under_heavy_deletes_revives_no_key_and_loses_none() {
+    let _exclusive = run_exclusively();
+    let join = |cluster: &mut Cluster| _ = cluster.add(SMALL);
+    assert_intact(&full::delete_during_ring_change(&mut Cluster::start_with(3, SMALL), 6000, DELETES, join));
+}
+
+#[test]
+fn leave_under_heavy_deletes_revives_no_key_and_loses_none() {
+    let _exclusive = run_exclusively();
+    let leave = |cluster: &mut Cluster| assert!(cluster.terminate(4).success());
+    // A leaving node hands off quickly, so it needs more keys for the handoff to outlast the tombstones.
+    let mut cluster = Cluster::start_with(4, &["--max-memory=4MiB", "--max-value-size=64KiB"]);
+    assert_intact(&full::delete_during_ring_change(&mut cluster, 20_000, DELETES, leave));
+}
+
+#[test]
+fn rolling_restart_of_a_full_cluster_keeps_fresh_locks_and_counters() {
+    let _exclusive = run_exclusively();
+    let mut cluster = Cluster::start_with(3, SMALL);
+    full::fill(&cluster);
+    let (locks, counters) = (keys("lock", 0..300), keys("counter", 0..300));
+    let take: Vec<_> = locks.iter().map(|key| format!("SET {key} held NX EX 600")).collect();
+    let increment: Vec<_> = counters.iter().map(|key| format!("INCR {key}")).collect();
+    let count = |replies: Vec<Reply>, wanted| replies.into_iter().filter(|reply| *reply == wanted).count();
+    let mut redis = client(&cluster, 1);
+    assert_eq!(count(redis.pipeline(&take), Reply::Text("OK".into())), 300);
+    assert_eq!(count(redis.pipeline(&increment), Reply::Integer(1)), 300);
+
+    // Two rounds, because repair that ignores recency pushes fresh entries out only gradually.
+    for number in [1, 2, 3, 1, 2, 3] {
+        cluster.terminate(number);
+        cluster.restart(number);
+        wait_until_replicated(&cluster);
+    }
+
+    let mut redis = client(&cluster, 1);
+    let held = count(redis.retrying(take), Reply::Nil);
+    let continued = count(redis.pipeline(&increment), Reply::Integer(2));
+    assert_eq!((held, continued), (300, 300), "locks still held, and counters that continued");
+}
+
+#[test]
+fn hot_keys_survive_the_crash_of_the_node_that_served_them() {
+    let _exclusive = run_exclusively();
+    let mut cluster = Cluster::start_with(3, SMALL);
+    let (hot, _) = read_hot_keys_amid_evictions(&cluster);
+    // Owners exchange recency asynchronously, and the stores of this test turn over in under a second.
+    process::poll(WAIT_TIMEOUT, || hot.iter().all(|key| replicas(&cluster, key) == 2));
+
+    cluster.kill(1);
+    wait_until_replicated(&cluster);
+
+    assert_eq!(client(&cluster, 2).existing(&hot).len(), hot.len());
+}
+
+#[test]
+fn scan_and_del_remove_every_matching_key_from_a_full_cluster() {
+    let _exclusive = run_exclusively();
+    let cluster = Cluster::start_with(3, SMALL);
+    let (hot, cold) = read_hot_keys_amid_evictions(&cluster);
+    let mut redis = client(&cluster, 1);
+    let mut invalidate = |pattern: &str| -> i64 {
+        let matching = BTreeSet::from_iter(redis.scan(&format!("MATCH {pattern} COUNT 100")));
+        redis.retrying(matching.iter().map(|key| format!("DEL {key}"))).iter().map(Reply::integer).sum()
+    };
+
+    let deleted = invalidate("hot:*");
+    invalidate("cold:*");
+
+    assert_eq!(
+        found_at_any_node(&cluster, &[&hot[..], &cold].concat()).len(),
+        0,
+        "keys that GET still finds"
+    );
+    assert_eq!(deleted, hot.len() as i64, "DEL should count every key that GET found");
+}
+
+#[test]
+fn listings_of_a_full_cluster_include_every_key_that_get_finds() {
+    let _exclusive = run_exclusively();
+    let cluster = Cluster::start_with(3, SMALL);
+    let (hot, cold) = read_hot_keys_amid_evictions(&cluster);
+
+    // List first, because a read can restore a replica and thereby evict another key.
+    let from_keys = client(&cluster, 2).query("KEYS *");
+    let from_keys: BTreeSet<&str> = from_keys.array().iter().map(Reply::text).collect();
+    let from_list = process::run(&["list", "--node", &cluster[3].address.to_string()]);
+    assert_eq!(from_list.code, 0, "{}", from_list.stderr);
+    let from_list: BTreeSet<&str> = from_list.stdout.lines().collect();
+
+    let found = found_at_any_node(&cluster, &[hot, cold].concat());
+    let missing = |listed: &BTreeSet<&str>| found.iter().filter(|key| !listed.contains(key.as_str())).count();
+    assert_eq!((missing(&from_keys), missing(&from_list)), (0, 0), "keys missing from KEYS and `shoal list`");
+}
+
+#[test]
+fn volatile_lru_evicts_only_keys_with_a_ttl() {
+    let cluster = Cluster::start_with(3, VOLATILE);
+    let mut redis = client(&cluster, 1);
+    assert_eq!(redis.info("maxmemory_policy"), "volatile-lru");
+    assert_eq!(redis.query("CONFIG GET maxmemory-policy").array()[1].text(), "volatile-lru");
+    let persistent = keys("persistent", 0..300);
+    redis.set_all(&persistent, "v");
+
+    full::fill(&cluster);
+
+    assert_replicated(&cluster, &persistent);
+}
+
+#[test]
+fn volatile_lru_rejects_writes_until_a_delete_makes_room() {
+    let _exclusive = run_exclusively();
+    let cluster = Cluster::start_with(3, VOLATILE);
+    let (stored, rejected) = fill_without_ttl(&cluster);
+    let mut redis = client(&cluster, 1);
+    let (before, large) = (redis.query(&format!("GET {}", stored[0])), "w".repeat(32 << 10));
+
+    let reply = redis.query(&format!("SET {} {large}", stored[0]));
+    assert!(reply.is_out_of_memory(), "{reply:?}");
+    cluster[2].put_json(&stored[0], &json!({"value": large})).expect_error(507, "out_of_memory");
+
+    for number in 1..=3 {
+        assert!(client(&cluster, number).query(&format!("GET {}", stored[0])) == before, "value changed");
+    }
+    assert_eq!(found_at_any_node(&cluster, &rejected), BTreeSet::new());
+    assert_replicated(&cluster, &stored);
+
+    redis.retrying(stored.iter().step_by(2).map(|key| format!("DEL {key}")));
+    // An owner learns from a heartbeat that its co-owner has room again.
+    let write = format!("SET {} {}", rejected[0], before.text());
+    cluster.wait_until("a write succeeds", WAIT_TIMEOUT, || redis.query(&write) == Reply::Text("OK".into()));
+    assert_replicated(&cluster, &rejected[..1]);
+}
+
+#[test]
+fn volatile_lru_rejects_a_large_value_that_fits_on_only_one_owner() {
+    let _exclusive = run_exclusively();
+    let cluster = Cluster::start_with(3, &["--max-memory=2MiB", "--eviction-policy=volatile-lru"]);
+    let value = json!({"value": "v".repeat(300_000)});
+    let is_stored = |key: &String| cluster[1].put_json(key, &value).status == 200;
+
+    let stored: Vec<_> = keys("large", 0..40).into_iter().filter(is_stored).collect();
+
+    assert!((6..12).contains(&stored.len()), "{} values were stored", stored.len());
+    assert_eq!(stored.iter().find(|key| replicas(&cluster, key) != 2), None, "key without two replicas");
+}
+
+#[test]
+fn volatile_lru_survivors_keep_their_keys_and_count_dropped_replicas() {
+    let _exclusive = run_exclusively();
+    let mut cluster = Cluster::start_with(3, VOLATILE);
+    let (stored, _) = fill_without_ttl(&cluster);
+
+    cluster.kill(3);
+    cluster.wait_until("every replica is stored or counted as dropped", WAIT_TIMEOUT, || {
+        for node in cluster.running() {
+            assert!(node.metric("shoal_store_bytes") <= node.metric("shoal_store_max_bytes"), "{}", node.id);
+        }
+        let dropped = total(&cluster, "shoal_dropped_entries_total");
+        dropped > 0 && dropped + total(&cluster, "shoal_store_entries") >= 2 * stored.len() as u64
+    });
+
+    for number in 1..=2 {
+        assert_eq!(client(&cluster, number).existing(&stored).len(), stored.len());
+    }
+}
+
+fn client(cluster: &Cluster, number: usize) -> Client {
+    Client::connect(cluster[number].address)
+}
+
+#[track_caller]
+fn assert_intact(outcome: &Outcome) {
+    assert!(outcome.changed > 0 && outcome.stale == 0 && outcome.lost == 0, "{outcome:?}");
+}
+
+/// Asserts that each key has two replicas and is readable.
+#[track_caller]
+fn assert_replicated(cluster: &Cluster, keys: &[String]) {
+    assert_eq!(keys.iter().find(|key| replicas(cluster, key) != 2), None, "key without two replicas");
+    assert_eq!(client(cluster, 3).existing(keys).len(), keys.len());
+}
+
+/// Returns the number of owners that store the key.
+fn replicas(cluster: &Cluster, key: &str) -> usize {
+    let located = cluster[1].get(&format!("/admin/locate/{}", http::encode(key))).expect(200);
+    let owners = located["owners"].as_array().expect("owners should be an array");
+    owners.iter().filter(|owner| owner["holds"] == true).count()
+}
+
+fn found_at_any_node(cluster: &Cluster, keys: &[String]) -> BTreeSet<String> {
+    cluster.running().flat_map(|node| Client::connect(node.address).existing(keys)).collect()
+}
+
+/// Reads the hot keys at node 1 repeatedly, while writes of cold keys turn the stores over twice. Returns the
+/// hot keys and the cold keys.
+fn read_hot_keys_amid_evictions(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
+    let (hot, cold) = (keys("hot", 0..200), keys("cold", 0..2 * full::capacity(cluster)));
+    let mut redis = client(cluster, 1);
+    redis.set_all(&hot, "v EX 3600");
+    for cold in cold.chunks(cold.len() / 30) {
+        redis.set_all(cold, &full::filler());
+        assert_eq!(redis.existing(&hot).len(), hot.len(), "a hot key was evicted");
+    }
+    (hot, cold)
+}
+
+/// Writes twice as many keys without a TTL as fit. Returns the acknowledged keys and those that got `OOM`.
+fn fill_without_ttl(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
+    let (all, value) = (keys("key", 0..full::capacity(cluster) / 2), "v".repeat(4 * full::FILLER_BYTES));
+    let replies = client(cluster, 1).retrying(all.iter().map(|key| format!("SET {key} {value}")));
+    let (mut stored, mut rejected) = (Vec::new(), Vec::new());
+    for (key, reply) in all.iter().zip(replies) {
+        if reply.is_out_of_memory() { &mut rejected } else { &mut stored }.push(key.clone());
+    }
+    assert!(stored.len() > all.len() / 4 && !rejected.is_empty(), "{} of {} stored", stored.len(), all.len());
+    (stored, rejected)
+}

@@ -1,0 +1,103 @@
+//! Network partitions and recovery from them. Proxies simulate the partitions.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use crate::cluster::Cluster;
+use crate::node::Node;
+use crate::ports::unused_address;
+use crate::process::WAIT_TIMEOUT;
+use crate::proxy::Proxy;
+
+/// Starts two nodes that reach each other only through their proxies.
+fn proxied_pair() -> (Cluster, [Proxy; 2]) {
+    let listen = [(); 2].map(|()| unused_address());
+    let proxies = listen.map(Proxy::start);
+    let advertised = [0, 1].map(|index: usize| proxies[index].address.to_string());
+    let mut cluster = Cluster::default();
+    let start = |index: usize, flags: &[&str]| {
+        let flags = [&["--advertise", &advertised[index]], flags].concat();
+        Node::start_at(&format!("n{}", index + 1), listen[index], &flags)
+    };
+    cluster.adopt(start(0, &[]));
+    cluster.adopt(start(1, &["--join", &advertised[0]]));
+    cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || cluster.is_converged());
+    (cluster, proxies)
+}
+
+#[test]
+fn member_with_blackholed_tcp_is_excluded_from_the_ring() {
+    let mut cluster = Cluster::start(3);
+    let listen = unused_address();
+    let proxy = Proxy::start(listen);
+    let (seed, advertised) = (cluster[1].address.to_string(), proxy.address.to_string());
+    let flags = ["--join", &seed, "--advertise", &advertised];
+    cluster.adopt(Node::start_at("n4", listen, &flags));
+    cluster.wait_until("n4 joins", WAIT_TIMEOUT, || cluster.is_converged());
+    let keys: Vec<_> = (0..100).map(|index| format!("kept-{index}")).collect();
+    keys.iter().for_each(|key| cluster[1].put(key, "before"));
+
+    let exclusive = crate::run_exclusively();
+    proxy.blackhole_tcp();
+    let read_all = |number: usize, value: &str| {
+        let slowest = keys.iter().map(|key| {
+            let sent_at = Instant::now();
+            assert_eq!(cluster[number].value(key).as_deref(), Some(value), "{key}");
+            sent_at.elapsed()
+        });
+        slowest.max().expect("key list should not be empty")
+    };
+    assert!(read_all(1, "before") < Duration::from_secs(1));
+    drop(exclusive);
+    let newcomer = Node::start("n5", &["--join", &seed]);
+    for number in 1..=3 {
+        cluster.wait_until("n5 joins", WAIT_TIMEOUT, || {
+            cluster[number].view().is_some_and(|view| view.members.contains_key("n5"))
+        });
+    }
+    // After the ring change, the nodes wait for a sync report from the silent member. Sleep until that wait
+    // has timed out.
+    sleep(Duration::from_secs(3));
+    keys.iter().for_each(|key| cluster[2].put(key, "after"));
+    let exclusive = crate::run_exclusively();
+    for number in 1..=3 {
+        let slowest = read_all(number, "after");
+        assert!(slowest < Duration::from_millis(400), "{slowest:?} at n{number}");
+    }
+    drop(exclusive);
+    proxy.heal();
+    cluster.adopt(newcomer);
+    cluster.wait_until("all nodes share one ring again", WAIT_TIMEOUT, || cluster.is_converged());
+    for node in cluster.running() {
+        keys.iter().for_each(|key| assert_eq!(node.value(key).as_deref(), Some("after"), "at {}", node.id));
+    }
+}
+
+#[test]
+fn partitioned_pair_serves_on_both_sides_and_heals() {
+    let (cluster, proxies) = proxied_pair();
+    cluster[1].put("before", "the split");
+    assert_eq!(cluster[2].value("before").as_deref(), Some("the split"));
+
+    proxies.iter().for_each(Proxy::partition);
+    let sees_as_dead = |observer: usize, peer: &str| {
+        cluster[observer].view().expect("node should still serve").members[peer].0 == "unhealthy"
+    };
+    cluster.wait_until("each node declares the other dead", WAIT_TIMEOUT, || {
+        sees_as_dead(1, "n2") && sees_as_dead(2, "n1")
+    });
+    for node in cluster.running() {
+        let key = format!("written at {}", node.id);
+        node.put(&key, "alone");
+        assert_eq!(node.value(&key).as_deref(), Some("alone"));
+    }
+
+    let _exclusive = crate::run_exclusively();
+    proxies.iter().for_each(Proxy::heal);
+    cluster.wait_until("both nodes share one ring again", Duration::from_secs(5), || cluster.is_converged());
+    for key in ["written at n1", "written at n2"] {
+        for node in cluster.running() {
+            assert_eq!(node.value(key).as_deref(), Some("alone"), "{key:?}, read at {}", node.id);
+        }
+    }
+}
