@@ -1,12 +1,13 @@
 //! The baseline: a Redis primary with one replica, without persistence.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
 use shoal_kit::files::TempDir;
 use shoal_kit::http::connect;
+use shoal_kit::ports::unused_address;
 use shoal_kit::process::{Process, WAIT_TIMEOUT, poll};
 use shoal_kit::resp::Client;
 
@@ -57,9 +58,8 @@ pub(super) struct Server {
 
 impl Server {
     pub(super) fn start() -> Server {
-        // Redis cannot listen on port 0, so find a free port for it.
-        let address = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
-        let (address, directory) = (address.expect("a port should be free"), TempDir::new());
+        // Redis cannot listen on port 0.
+        let (address, directory) = (unused_address(), TempDir::new());
         let mut command = Command::new("redis-server");
         command.args(["--bind", "127.0.0.1", "--port", &address.port().to_string(), "--save", ""]);
         command.args(["--logfile", "/dev/null", "--repl-diskless-sync-delay", "0"]);
