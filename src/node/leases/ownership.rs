@@ -5,15 +5,17 @@
 //! atomic step. A lease therefore always lists the out-of-sync slots for the ring under which it was granted.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
 
 use super::placement::{HEARTBEAT_PERIOD, Placement};
 use crate::node::leases::sync_state::SyncState;
 use crate::node::leases::synced_at::{LastContact, RingChange};
-use crate::ring::Fingerprint;
+use crate::ring::{Fingerprint, Ring};
 use crate::runtime::StallDetector;
 use crate::store::Store;
 use crate::types::{Moment, NodeId, Slot, SlotSet, UptimeMs, is_injected};
@@ -67,6 +69,13 @@ impl Ownership {
     /// Returns a receiver that is notified when the ring changes.
     pub(crate) fn watch_ring(&self) -> watch::Receiver<()> {
         self.rings.subscribe()
+    }
+
+    /// Waits until the current ring satisfies `condition`.
+    pub(crate) async fn wait_for_ring(&self, condition: impl Fn(&Ring) -> bool) {
+        let mut rings = self.watch_ring();
+        // `changed` cannot fail, because `self` owns the sender.
+        while !condition(&self.placement_full().ring) && rings.changed().await.is_ok() {}
     }
 
     /// Installs a new ring. `on_change` runs before any sync starts under the new ring. `last_contact` is as
@@ -187,6 +196,17 @@ impl Ownership {
     /// Returns a receiver that tracks whether all slots are in sync.
     pub(crate) fn watch_in_sync(&self) -> watch::Receiver<bool> {
         self.in_sync.subscribe()
+    }
+
+    /// Waits until all slots have been continuously in sync for the given duration.
+    pub(crate) async fn wait_until_quiet(&self, quiet: Duration) {
+        let mut in_sync = self.watch_in_sync();
+        // `wait_for` cannot fail, because `self` owns the sender.
+        while in_sync.wait_for(|in_sync| *in_sync).await.is_ok() {
+            if timeout(quiet, in_sync.wait_for(|in_sync| !in_sync)).await.is_err() {
+                return;
+            }
+        }
     }
 
     /// Wakes the sync task if any slot is out of sync.

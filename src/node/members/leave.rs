@@ -4,7 +4,8 @@
 //! After the announcement, all nodes rebuild their rings without the leaving node. The leaving node does the
 //! same, so the regular sync moves its records to their new owners.
 //!
-//! Invariant: the process does not exit until all slots are in sync or the handoff has timed out.
+//! Invariant: the process does not exit until all slots are in sync under a ring without this node, or the
+//! handoff has timed out.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use tracing::{info, warn};
 use crate::gossip::Status;
 use crate::link::LinkError;
 use crate::node::Node;
+use crate::node::leases::ownership::Ownership;
 use crate::types::{NodeId, is_injected};
 
 /// How long a leaving node keeps responding after its handoff is complete. Members that have not yet received
@@ -67,14 +69,7 @@ impl Node {
         // Wake the task that rebuilds the ring. The task watches `excluded`, so send a notification without
         // changing the value.
         self.health.excluded.send_modify(|_| ());
-        let handoff = async {
-            tokio::select! {
-                biased;
-                () = self.wait_until_quiet(LINGER) => true,
-                () = self.until_alone() => false,
-            }
-        };
-        let result = timeout(handoff_timeout, handoff).await;
+        let result = timeout(handoff_timeout, wait_for_handoff(&self.ownership, &self.id)).await;
         if result.is_err() {
             self.delegate_all().await;
         }
@@ -97,11 +92,53 @@ impl Node {
             ),
         }
     }
+}
 
-    /// Waits until the ring is empty, which means that no member is left to hand off records to.
-    async fn until_alone(&self) {
-        let mut rings = self.watch_ring();
-        // `changed` cannot fail, because this node owns the sender.
-        while !self.ring().members().is_empty() && rings.changed().await.is_ok() {}
+/// Waits until `me` is out of its ring and has handed off its records. Returns `false` if no member is left to
+/// take them.
+async fn wait_for_handoff(ownership: &Ownership, me: &NodeId) -> bool {
+    // Until the ring changes, all slots are in sync although the handoff has not started. On a busy machine,
+    // that can take longer than `LINGER`.
+    ownership.wait_for_ring(|ring| !ring.has_member(me)).await;
+    tokio::select! {
+        biased;
+        () = ownership.wait_until_quiet(LINGER) => true,
+        () = ownership.wait_for_ring(|ring| ring.members().is_empty()) => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::net::SocketAddr;
+    use std::num::NonZeroU8;
+    use std::pin::pin;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::node::leases::placement::Placement;
+    use crate::store::{Store, StoreConfig};
+    use crate::types::UptimeMs;
+
+    #[tokio::test(start_paused = true)]
+    async fn handoff_is_not_complete_before_a_late_ring_change() {
+        let [me, other] = ["a", "b"].map(|name| NodeId::parse(name).unwrap());
+        let placement = |member: &NodeId| {
+            let members = [(member.clone(), SocketAddr::from(([127, 0, 0, 1], 1)))].into();
+            Placement::new(&me, &members, &BTreeMap::new(), NonZeroU8::MIN, UptimeMs(0))
+        };
+        let store = Store::new(StoreConfig::for_resident(1 << 20, 1 << 10, 1));
+        let ownership = Ownership::new(&me, placement(&me));
+        let mut handoff = pin!(wait_for_handoff(&ownership, &me));
+        assert!(timeout(2 * LINGER, &mut handoff).await.is_err(), "the ring has not changed yet");
+
+        ownership.change_ring(&store, &Arc::new(placement(&other)), true, &|_| None, || {});
+        assert!(timeout(2 * LINGER, &mut handoff).await.is_err(), "the new owner has acknowledged nothing");
+
+        ownership.update(|state, _| {
+            let slots = state.out_of_sync.start_push(&other);
+            state.out_of_sync.acknowledge(&other, &slots);
+        });
+        assert_eq!(timeout(2 * LINGER, handoff).await, Ok(true));
     }
 }

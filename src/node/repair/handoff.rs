@@ -39,7 +39,7 @@ pub(crate) async fn run(node: Node) {
 /// slot goes out of sync before all of those records are dropped.
 async fn drop_foreign(node: &Node) -> bool {
     if !is_injected("early-drop") {
-        node.wait_until_quiet(GRACE).await;
+        node.ownership.wait_until_quiet(GRACE).await;
     }
     let mut in_sync = node.ownership.watch_in_sync();
     let placement = node.ownership.placement_full();

@@ -172,17 +172,6 @@ impl Node {
         self.ownership.trigger_sync();
     }
 
-    /// Waits until all slots have been continuously in sync for the given duration.
-    pub(crate) async fn wait_until_quiet(&self, quiet: Duration) {
-        let mut in_sync = self.ownership.watch_in_sync();
-        // `wait_for` returns an error only if the node has been dropped.
-        while in_sync.wait_for(|in_sync| *in_sync).await.is_ok() {
-            if timeout(quiet, in_sync.wait_for(|in_sync| !in_sync)).await.is_err() {
-                return;
-            }
-        }
-    }
-
     /// Returns the number of slots in which another owner may be missing some of this node's records.
     #[must_use]
     pub fn under_replicated_slots(&self) -> usize {
