@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tokio::sync::broadcast;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 use super::events::EventPayload;
@@ -25,10 +25,10 @@ use crate::types::{NodeId, Slot};
 /// The minimum delay between a membership change and the ring rebuild. The delay lets one rebuild cover a
 /// burst of changes. For example, such a burst occurs when a network partition heals.
 const DEBOUNCE: Duration = Duration::from_millis(50);
-/// The debounce delay is the duration of the last ring rebuild multiplied by this factor. Rebuilds take
-/// longer on an overloaded node, so such a node rebuilds its ring less often.
+/// The minimum interval after a ring rebuild is its duration multiplied by this factor. Rebuilds take longer
+/// on an overloaded node, so such a node rebuilds its ring less often.
 const DEBOUNCE_FACTOR: u32 = 10;
-/// The maximum debounce delay. Without this cap, a process pause during a rebuild could make the next delay
+/// The cap on that interval. Without it, a process pause during a rebuild could delay the next one for
 /// arbitrarily long.
 const DEBOUNCE_MAX: Duration = Duration::from_secs(1);
 
@@ -41,7 +41,8 @@ pub(crate) async fn watch_view(node: Node) {
         apply_view(&node, &members);
         update_member_metrics(&node, &members);
         node.observe_quorum();
-        let pause = (DEBOUNCE_FACTOR * started.elapsed()).clamp(DEBOUNCE, DEBOUNCE_MAX);
+        // Count from this rebuild, so that it does not delay a failover that happens much later.
+        let earliest = Instant::now() + (DEBOUNCE_FACTOR * started.elapsed()).min(DEBOUNCE_MAX);
         let is_open = tokio::select! {
             biased;
             changed = view.changed() => changed.is_ok(),
@@ -51,7 +52,7 @@ pub(crate) async fn watch_view(node: Node) {
         if !is_open {
             return;
         }
-        sleep(pause).await;
+        sleep_until(earliest.max(Instant::now() + DEBOUNCE)).await;
     }
 }
 
