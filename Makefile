@@ -167,7 +167,8 @@ soak-kubernetes: ## Install ten times and delete all pods ten times, checking th
 BUGS := 0:4:no-tombstones 0:4:early-drop 0:4:no-versions 0:4:restart-is-renewal 0:4:hasty-bootstrap \
   2:4:no-wait 2:4:no-wake 2:4:refused-is-gone 5:16:silent-is-dead 6:12:rmw-twice 6:12:leases-without-flushes \
   13:16:no-quorum 13:16:retry-with-old-version 3:16:no-low-water-mark 7:16:unshared-reads 15:16:transfer-is-use
-SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold past_a_flush:flush-without-all
+SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold past_a_flush:flush-without-all \
+  when_a_partition_heals:forget-at-heal clock_far_ahead_expires:forget-ahead
 
 model: ## Model-check leases and conditional writes, and find a counterexample for each disabled rule; takes a few minutes
 	$(CARGO) test --locked --package shoal-model-checker -- --include-ignored
@@ -187,7 +188,7 @@ prove: model ## Inject a bug for each rule, in the model or the node, and check 
 	done
 	@for entry in $(SCHEDULES); do \
 	  echo "$${entry#*:} (scripted scenario):"; \
-	  INJECTED_BUG=$${entry#*:} $(OPTIMIZED) $(TEST) --test simulation $${entry%%:*} 2>&1 | grep -a '^seed .*old' || exit 1; \
+	  INJECTED_BUG=$${entry#*:} $(OPTIMIZED) $(TEST) --test simulation $${entry%%:*} 2>&1 | grep -aE '^seed .*(old|wrong)' || exit 1; \
 	done
 
 # Runs sequentially, even with `make -j`, because some steps are timing-sensitive.

@@ -8,7 +8,7 @@ use tokio::time::{Instant, interval, sleep};
 use crate::gossip::Status;
 use crate::node::Node;
 use crate::store::Sweep;
-use crate::types::{Clock, Moment, UptimeMs, Version};
+use crate::types::{Clock, Moment, UptimeMs, Version, is_injected};
 
 /// How often expired records are freed.
 const PERIOD: Duration = Duration::from_millis(250);
@@ -19,6 +19,10 @@ const SPARSE_VISITS_PER_TICK: usize = 8192;
 /// How long after a key's last use a healthy cluster keeps the tombstone of its expired entry, in
 /// milliseconds. It exceeds a lease, so that dropping the tombstone raises no doubt about a lease holder.
 const EXPIRED_KEPT_MS: u64 = 2000;
+/// How long the cluster must stay in sync before such tombstones are freed, in milliseconds.
+const SETTLE_MS: u64 = 2000;
+/// The error that is allowed for a measured clock offset, in milliseconds.
+const OFFSET_ERROR_MS: u64 = 2000;
 
 /// If a step frees fewer flushed entries than this, the task sleeps longer before the next one to save CPU.
 const FEW_ENTRIES: usize = 100;
@@ -41,7 +45,8 @@ pub(crate) async fn run(node: Node) {
         }
         // When a partition heals, the other side is healthy for a moment before the ring changes and the sync
         // starts. A low-water mark from that moment would reject the writes that the other side brings.
-        if now >= unsettled_at + EXPIRED_KEPT_MS && is_clock_shared(&node) {
+        let settle_ms = if is_injected("forget-at-heal") { 1 } else { SETTLE_MS };
+        if now >= unsettled_at + settle_ms && (is_clock_shared(&node) || is_injected("forget-ahead")) {
             let before = Moment::from(now) - EXPIRED_KEPT_MS;
             repeat(|| (!store.forget_expired(before, node.local.latest(), STEP_RECORDS)).then_some(1)).await;
         }
@@ -85,5 +90,5 @@ fn is_clock_shared(node: &Node) -> bool {
     let members = node.members();
     let offsets = members.peers().filter_map(|member| node.clock_offset_ms(&member.node_id));
     let slowest = node.clock.wall() - offsets.fold(0, i64::min).unsigned_abs();
-    Version::new(node.local.latest(), 0).unix_ms() + EXPIRED_KEPT_MS <= slowest + Clock::AHEAD_MS_MAX
+    Version::new(node.local.latest(), 0).unix_ms() + OFFSET_ERROR_MS <= slowest + Clock::AHEAD_MS_MAX
 }

@@ -129,15 +129,43 @@ fn delete_during_isolation(nodes: usize) {
         let mut cluster = FullCluster::start(seed, nodes);
         cluster.set(KEYS, "old");
         cluster.set(UNTOUCHED, "kept");
-        let pairs = Fault::Isolate { node: nodes - 1 }.blocked_links(nodes).into_iter().collect();
-        cluster.inner.world.set_network_faults(NetworkFaults { pairs, ..NetworkFaults::default() });
-        cluster.inner.wait(4_000);
+        cluster.isolate(nodes - 1, nodes);
         cluster.delete(KEYS);
         cluster.delete_absent_keys(OVERFLOW);
-        cluster.inner.world.set_network_faults(NetworkFaults::default());
-        cluster.inner.wait(RECOVERY_MS);
+        cluster.heal();
         cluster.assert_values(0..nodes, KEYS, &[NIL]);
         cluster.assert_values(0..nodes, UNTOUCHED, &["kept"]);
+    }
+}
+
+/// The expired entries leave tombstones in the slots of the writes. If the node frees them in the moment when
+/// the partition heals, its low-water marks reject those writes.
+#[test]
+fn writes_from_the_other_side_survive_expirations_when_a_partition_heals() {
+    // Heal at each phase of the expiry task.
+    for (seed, phase_ms) in seeds().flat_map(|seed| (0..250).step_by(25).map(move |ms| (seed, ms))) {
+        let mut cluster = FullCluster::start(seed, 2);
+        cluster.isolate(1, 2);
+        cluster.each(1, KEYS, "SET", "new");
+        cluster.pipeline(0, KEYS.map(|key| format!("SET {{k{key}}}other x PX 300")).collect());
+        cluster.inner.wait(3_000 + phase_ms);
+        cluster.heal();
+        cluster.assert_values(0..2, KEYS, &["new"]);
+    }
+}
+
+/// The other node does not follow such a clock, so it keeps its tombstones. If the primary frees its own, it
+/// accepts a create whose version is older than the replica's tombstone.
+#[test]
+fn create_succeeds_after_an_entry_from_a_clock_far_ahead_expires() {
+    for seed in seeds() {
+        let mut cluster = FullCluster::start(seed, 2);
+        cluster.inner.world.set_skew(1, 600_000);
+        cluster.inner.wait(3_000);
+        cluster.each(1, KEYS, "SET", "x PX 300");
+        cluster.inner.wait(5_000);
+        let replies = cluster.each(0, KEYS, "SET", "held NX");
+        assert!(replies.iter().all(|reply| reply == "+OK"), "seed {seed}: wrong replies: {replies:?}");
     }
 }
 
@@ -216,6 +244,18 @@ impl FullCluster {
     fn resume(&mut self, node: usize) {
         self.inner.world.pause(node, false);
         self.inner.wait(3_000);
+    }
+
+    /// Cuts off one of `nodes` nodes until each side has its own ring.
+    fn isolate(&mut self, node: usize, nodes: usize) {
+        let pairs = Fault::Isolate { node }.blocked_links(nodes).into_iter().collect();
+        self.inner.world.set_network_faults(NetworkFaults { pairs, ..NetworkFaults::default() });
+        self.inner.wait(4_000);
+    }
+
+    fn heal(&mut self) {
+        self.inner.world.set_network_faults(NetworkFaults::default());
+        self.inner.wait(RECOVERY_MS);
     }
 
     fn set(&mut self, keys: Range<usize>, value: &str) {
