@@ -134,10 +134,10 @@ image: $(if $(PREBUILT),dist) ## Build the container image, shoal:latest. BUILDE
 deb: dist ## Build the Debian package, with systemd units, man pages and completions; needs dpkg-dev
 	deploy/debian/build.sh
 
-# Not part of `make test`, because it requires Docker, debootstrap, dpkg-dev, Prometheus and root. Both suites mostly wait, so they
-# run in parallel.
+# Not part of `make test`, because it requires Docker, debootstrap, dpkg-dev, Prometheus and root. The suites run one after the
+# other: pods get the CPU first, so starting them can stall the Compose nodes for seconds.
 test-deploy: prepare-deploy ## Test deploy/ end to end, including failures: the image, Compose file, Debian package and Kubernetes objects
-	DOCKER_IMAGE=shoal $(MAKE) --jobs=2 --output-sync=target test-containers test-kubernetes
+	DOCKER_IMAGE=shoal $(MAKE) --jobs=1 test-containers test-kubernetes
 
 test-containers:
 	$(TEST) --test containers -- --nocapture --test-threads=1
