@@ -539,8 +539,13 @@ impl Schedule {
 
     /// Returns `true` if `node` may still be joining the cluster at time `ms`.
     pub(crate) fn has_just_started(&self, node: usize, ms: u64) -> bool {
-        self.starts()
-            .any(|(started, at_ms, within_ms)| started == node && (at_ms..=at_ms + within_ms).contains(&ms))
+        self.starts().filter(|(started, ..)| *started == node).any(|(_, at_ms, within_ms)| {
+            // Members reject a node that they cannot connect to, so its join begins when that fault ends.
+            let is_blocking =
+                |event: &&Event| event.fault == Fault::Unreachable { node } && event.overlaps(at_ms, at_ms);
+            let reachable_ms = self.events.iter().find(is_blocking).map_or(at_ms, |event| event.end_ms);
+            (at_ms..=reachable_ms + within_ms).contains(&ms)
+        })
     }
 
     /// Whether `node` was running and not paused for the whole interval.

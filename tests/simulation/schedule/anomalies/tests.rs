@@ -292,3 +292,16 @@ fn with_a_quorum_a_partition_hides_nothing_between_conditional_writes() {
     assert!(two_isolated.may_lose_quorum(plain(1, 3_000)) && !two_isolated.may_lose_quorum(plain(2, 3_000)));
     assert!(!two_isolated.may_lose_quorum(plain(1, 500)), "before the partition");
 }
+
+#[test]
+fn unreachable_node_may_be_joining_until_shortly_after_it_becomes_reachable() {
+    let may_be_joining = |node, start_ms, at_ms| {
+        let events =
+            [(Fault::Join { node: 4 }, 2_000, 9_000), (Fault::Unreachable { node }, start_ms, 5_000)];
+        schedule(&events).has_just_started(4, at_ms)
+    };
+    assert!(may_be_joining(4, 1_000, 5_000 + ADMISSION_MS));
+    assert!(!may_be_joining(4, 1_000, 5_001 + ADMISSION_MS));
+    assert!(!may_be_joining(0, 1_000, 5_001), "another node was unreachable");
+    assert!(!may_be_joining(4, 4_000, 5_001), "the node had time to join before the fault");
+}
