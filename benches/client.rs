@@ -1,7 +1,7 @@
 //! Benchmarks for the Rust client. They measure:
 //!
 //! - One client shared by many callers.
-//! - Direct reads, compared with forwarded reads.
+//! - Reads sent directly to the key's owner, compared with reads forwarded by another node.
 //! - Batch reads, compared with Redis.
 //! - Failover.
 //!
@@ -25,8 +25,8 @@ const CALLERS: usize = 64;
 const VALUE: &str = "a value of one hundred bytes, as many are: names, numbers, a session, a small piece of a page, a count..";
 const KEYS: usize = 10_000;
 
-/// A setup being benchmarked, and its measurements. Each round records the elapsed time, the number of keys
-/// read, and the server and client CPU time. Times are in seconds.
+/// A benchmark setup and its measurements. Each element of `rounds` holds one round's elapsed time, number of
+/// keys read, server CPU time and client CPU time. Times are in seconds.
 struct Subject {
     name: &'static str,
     rounds: Vec<[f64; 4]>,

@@ -26,8 +26,8 @@ const BUDGET: usize = 128 * MIB;
 /// Maximum ratio of resident memory to the store's memory budget.
 const RATIO_MAX: f64 = 1.10;
 /// Maximum ratio of resident memory to the budget after large values have replaced all of the small values in
-/// a full store. Fragmentation makes this ratio higher than `RATIO_MAX`: the allocator cannot free the pages
-/// that held the small entries, because it places the new keys in them.
+/// a full store. It is higher than `RATIO_MAX` because of fragmentation: the allocator reuses the small
+/// entries' pages for the new keys, so it cannot return those pages to the OS.
 const RATIO_AFTER_SMALL_MAX: f64 = 1.35;
 
 type Outcome = Result<(), Box<dyn Error>>;
@@ -224,8 +224,8 @@ fn node(name: &str, size: fn(usize) -> usize) -> Outcome {
     if verdict.is_empty() && peak_verdict.is_empty() { Ok(()) } else { Err(name.into()) }
 }
 
-/// Reports resident memory immediately, and again after a few seconds of light write load. The delay gives
-/// the allocator time to return freed memory to the OS.
+/// Prints the ratio of resident memory to the budget twice: immediately, and after a few seconds of light
+/// write load. The delay gives the allocator time to return freed memory to the OS.
 fn report(name: &str, store: &Store, empty: usize, size: fn(usize) -> usize, ratio_max: f64) -> Outcome {
     let ratio = || resident("self").map(|bytes| bytes.saturating_sub(empty) as f64 / BUDGET as f64);
     let initial = ratio()?;

@@ -6,9 +6,9 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// jemalloc options; see "TUNING" in jemalloc(3).
 ///
-/// All threads share two arenas. Freed memory is returned to the OS immediately, because retaining it for
-/// even 10 ms gets nodes in 128 MiB containers OOM-killed. The tradeoff is more CPU time for large values.
-/// The measured CPU times for a 1 MiB value are:
+/// All threads share two arenas. Freed memory is returned to the OS immediately, because nodes in 128 MiB
+/// containers get OOM-killed if jemalloc retains it for even 10 ms. The tradeoff is more CPU time for large
+/// values. The measured CPU times for a 1 MiB value are:
 ///
 /// - Forwarded GET: 1.2 ms, compared with 0.6 ms if memory is retained.
 /// - PUT: 3.2 ms, compared with 0.8 ms if memory is retained.

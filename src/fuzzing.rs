@@ -1,13 +1,12 @@
 //! Fuzz targets for the parsers of untrusted input. They are run by cargo-fuzz (`tests/fuzz`, with the
 //! `fuzzing` feature) and by the seeded test below.
 //!
-//! Invariant: a target returns without panicking for any input. Other properties are checked by assertions in
-//! the target.
+//! Invariant: a target returns without panicking for any input. Each target may also assert other properties.
 
 /// One fuzz target.
 #[derive(Clone, Copy)]
 pub struct Target {
-    /// The name of its binary in `tests/fuzz`.
+    /// The name of the target's binary in `tests/fuzz`.
     pub name: &'static str,
     /// Runs the target on one input.
     pub run: fn(&[u8]),
@@ -25,7 +24,7 @@ pub const TARGETS: [Target; 6] = [
     Target { name: "config", run: crate::config::fuzz::config, corpus: crate::config::fuzz::corpus },
 ];
 
-/// Fuzzes link frames and the messages that they carry.
+/// Fuzzes the node-to-node RPC frames and the messages that they carry.
 fn link(bytes: &[u8]) {
     crate::link::fuzz::link(bytes);
     crate::node::fuzz::messages(bytes);

@@ -32,17 +32,17 @@
 //!
 //! `edge` accepts the connection, and `http/client/keys.rs` parses the path into a [`types::Key`].
 //! [`node::Node::perform`] looks up the key's slot in the ring ([`ring::Ring::owners`]). If this node owns
-//! the slot and holds its read leases, it reads its own [`store::Store`]. Otherwise it forwards the request
-//! to the primary over a `link`. If the primary does not respond or does not hold the read leases, the
-//! request fails over: the coordinator queries all owners, returns the newest record and repairs the stale
-//! replicas.
+//! the slot and holds the slot's read leases (time-limited permission to serve reads locally), it reads from
+//! the local [`store::Store`]. Otherwise it forwards the request to the primary over a `link`. If the primary
+//! does not respond or does not hold the read leases, the request fails over: the coordinator queries all
+//! owners, returns the newest record and repairs the stale replicas.
 //!
 //! `/internal/cache/{key}` skips the routing and uses the local store (`http/internal/cache.rs`).
 //!
 //! # A write
 //!
 //! The coordinator assigns a version, and the primary stores the value. If the store is full, it first evicts
-//! its least recently used entries (`store/entries.rs`). The primary then replicates the write to the other
+//! its least recently used entries (`store/shard.rs`). The primary then replicates the write to the other
 //! owners (`node/replicas/replicate.rs`). It acknowledges the write once every owner has applied it. If an
 //! owner misses the write, the primary first waits for that owner's lease to expire.
 //!

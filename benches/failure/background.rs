@@ -1,4 +1,5 @@
-//! Keeps a cluster full and expiring, as a production cache is, while a scenario runs.
+//! A background writer that simulates production traffic during a scenario: the cluster's memory stays full,
+//! and keys expire continuously.
 
 use std::net::SocketAddr;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -11,8 +12,8 @@ use shoal_kit::node::batch;
 const INTERVAL: Duration = Duration::from_millis(20);
 const WRITES_PER_INTERVAL: usize = 20;
 
-/// Writes up to 1000 new keys per second until it is dropped. Half of the keys expire after a second, and the
-/// others cause evictions.
+/// Writes up to 1000 new keys per second until the writer is dropped. Half of the keys expire after a second.
+/// The other half have a long TTL, so they fill the memory and cause evictions.
 pub(super) struct Writer {
     _stop: mpsc::Sender<()>,
 }
@@ -27,7 +28,7 @@ impl Writer {
         thread::spawn(move || {
             let mut numbers = 0..;
             while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                // Ignore errors: some scenarios stop this node.
+                // Ignore errors, because some scenarios stop the node that receives these writes.
                 let _ = batch(node, &numbers.by_ref().take(WRITES_PER_INTERVAL).map(put).collect::<Vec<_>>());
             }
         });

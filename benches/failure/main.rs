@@ -5,8 +5,9 @@
 //! named ones. The run fails if a check fails. `partition` requires iproute2, iptables and permission to
 //! create namespaces.
 //!
-//! Except in `copies-cost` and `partition`, the cluster is full and its entries keep expiring. `--not-full`
-//! stores only the verified keys instead. `make bench-full FLAGS=hot` measures the hit ratio across a kill.
+//! In every scenario except `copies-cost` and `partition`, the cluster's memory is full and keys expire
+//! continuously. With `--not-full`, the cluster holds only the keys that the scenario verifies. To measure
+//! the hit ratio before and after a node is killed, run `make bench-full FLAGS=hot`.
 
 mod background;
 mod cost;
@@ -32,7 +33,7 @@ const GETS_AND_PUTS: &[Kind] = &[Put, Get, Get, Get, Get];
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Duration of steady load before and after a fault.
 const STEADY_PERIOD: Duration = Duration::from_secs(4);
-/// Latency is reported separately for this period after each fault.
+/// The length of the window that starts at each fault. Latency in these windows is reported separately.
 const FAULT_WINDOW: Duration = Duration::from_secs(2);
 /// The pass/fail thresholds for the scenarios.
 const REPLICATED_WITHIN: Duration = Duration::from_secs(10);
@@ -113,7 +114,8 @@ impl Checks {
         self.check(steady.quantile(0.99) <= P99_MS_MAX, format!("p99 is at most {P99_MS_MAX} ms"));
     }
 
-    /// Checks that every key reads back at its newest version, and that each sampled key has two replicas.
+    /// Checks that a read of each key returns its latest version, and that a sample of the keys have two
+    /// replicas each.
     fn check_keys(&mut self, cluster: &Cluster, keys: &Keys) {
         const STEP: usize = 50;
         let node = cluster.running().next().expect("a node should be running");
@@ -125,7 +127,8 @@ impl Checks {
     }
 }
 
-/// Starts a full cluster of `nodes` nodes, whose most recently used entries are `keys` verified keys.
+/// Starts a cluster of `nodes` nodes and stores `keys` keys whose values the scenario verifies. Unless
+/// `--not-full` is set, fills the cluster first and also starts a background writer.
 fn preloaded_cluster(nodes: usize, keys: usize) -> (Cluster, Arc<Keys>, Option<Writer>) {
     let cluster = Cluster::start_with(nodes, &[&memory_flag(nodes, keys)]);
     if is_full() {
@@ -141,8 +144,8 @@ fn is_full() -> bool {
     !std::env::args().any(|argument| argument == "--not-full")
 }
 
-/// Sizes the nodes of a full cluster so that the verified keys take about half of the memory after one node
-/// fails. LRU then has no reason to evict them.
+/// Returns the `--max-memory` flag for each node. For a full cluster, the limit is about twice the size of
+/// the keys that the scenario verifies, even after one node fails. LRU should therefore not evict those keys.
 fn memory_flag(nodes: usize, keys: usize) -> String {
     const REPLICA_BYTES: usize = 300;
     let verified_bytes = 2 * keys * REPLICA_BYTES / (nodes - 1);
@@ -159,7 +162,7 @@ fn others(cluster: &Cluster, number: usize) -> Vec<SocketAddr> {
     cluster.addresses().into_iter().filter(|address| *address != cluster[number].address).collect()
 }
 
-/// The IDs of the owners that currently store the key.
+/// Returns the IDs of the nodes that both own the key and currently store it.
 fn holders(node: &Node, key: usize) -> BTreeSet<String> {
     let located = node.get(&format!("/admin/locate/{}", name(key))).expect(200);
     let owners = located["owners"].as_array().expect("owners").iter();

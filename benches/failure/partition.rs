@@ -80,7 +80,7 @@ fn etag(node: &Node, path: &str) -> Option<String> {
     node.get(path).header("etag").map(str::to_string)
 }
 
-/// Whether both owners of a key have the same version.
+/// Returns whether both owners of `key` store the same version of it.
 fn has_converged(net: &Net, key: usize) -> bool {
     let owners = net.cluster.owners_of(&name(key));
     let nodes = net.cluster.running().filter(|node| owners.contains(&node.id));

@@ -18,8 +18,8 @@ use shoal_kit::process::{Process, WAIT_TIMEOUT, poll};
 
 use super::{CannedResponse, Subject};
 
-/// The flag that makes this executable run as the bare server. It must be the first argument, followed by the
-/// ETag and the body to serve.
+/// The flag that makes this executable run as the bare hyper server. It must be the first argument, followed
+/// by the ETag and the body to serve.
 const BARE: &str = "--bare";
 
 /// Starts a minimal hyper server with the same runtime and allocator as a node.

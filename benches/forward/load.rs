@@ -9,7 +9,7 @@ use shoal_kit::process::cpu_seconds;
 
 use super::{Subject, value_bytes};
 
-/// Values of at least this size are sent as raw bytes.
+/// Values of at least this size are sent as raw bytes instead of JSON.
 const RAW_BYTES_MIN: usize = 64 << 10;
 
 /// The measurements from one round of load against one server setup.

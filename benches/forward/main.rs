@@ -119,7 +119,7 @@ struct Pair {
     response: CannedResponse,
 }
 
-/// A node's response to a GET for a key that it owns. The baseline servers return the same response.
+/// A GET response recorded from the node that owns the key. The baseline servers return the same response.
 pub(crate) struct CannedResponse {
     pub(crate) etag: String,
     pub(crate) body: String,

@@ -8,7 +8,7 @@ use shoal_kit::process::{WAIT_TIMEOUT, poll};
 
 use super::{CannedResponse, ONE_REPLICA, Pair, value_bytes};
 
-/// The secret and certificate files for the nodes.
+/// The cluster secret file and the TLS certificate files that the nodes use.
 pub(crate) struct Files {
     _dir: TempDir,
     secret: String,
@@ -43,8 +43,8 @@ impl Files {
     }
 }
 
-/// Starts a two-node cluster with a cluster secret and TLS, and writes `other.key` to it. The new cluster
-/// uses the same node IDs as `other`, so both have the same ring.
+/// Starts a two-node cluster with a cluster secret and TLS, and stores a value under the same key that
+/// `other` uses. The new cluster uses the same node IDs as `other`, so both have the same ring.
 #[tokio::main]
 pub(crate) async fn start_tls(files: &Files, other: &Pair) -> Pair {
     let [cert, key, ca] = &files.tls;

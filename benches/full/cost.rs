@@ -1,5 +1,5 @@
-//! Compares the CPU time of reads between a three-node cluster and a baseline, in interleaved rounds. Clients
-//! connect to one node, and the CPU time is that of all serving processes.
+//! Compares the CPU cost of reads on a three-node cluster and on a baseline, in interleaved rounds. Clients
+//! connect to one node, but CPU time is summed over all server processes.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ const KEYS: usize = 20_000;
 const VALUE_BYTES: usize = 100;
 const FLAGS: &[&str] = &["--max-memory=16MiB"];
 
-/// The address that clients connect to, and the serving processes.
+/// A system under test: the address that clients connect to, and the PIDs of its server processes.
 type Target = (SocketAddr, Vec<u32>);
 
 pub(super) fn misses(report: &mut Report) {
@@ -85,7 +85,8 @@ pub(super) fn hit(report: &mut Report) {
     }
 }
 
-/// Measures the two targets alternately, in microseconds, and checks the median of the ratios.
+/// Alternates between running `measure` on `own` (the system under test) and on `baseline`. `measure` returns
+/// a time in microseconds. Checks that the median of the `own / baseline` ratios is at most `limit`.
 fn compare(
     report: &mut Report,
     name: &str,
@@ -115,7 +116,7 @@ fn store(targets: &[Target], keys: &[String]) {
     }
 }
 
-/// Returns encoded pipelines of `depth` reads each.
+/// Splits `keys` into pipelines of `depth` `GET` commands, and returns each pipeline encoded as RESP.
 fn gets(keys: &[String], depth: usize) -> Vec<Vec<u8>> {
     keys.chunks_exact(depth).map(|keys| keys.iter().flat_map(|key| encode(&["GET", key])).collect()).collect()
 }

@@ -21,7 +21,8 @@ pub(super) fn run(report: &mut Report) {
     let outcome = evict_during_pause(&mut Cluster::start_with(3, &["--max-memory=16MiB"]), 6000);
     check(report, "pause, evictions", &outcome);
 
-    // Short-lived keys need room until they are swept. Without it, they would rightly evict the live keys.
+    // Expired keys use memory until a background sweep removes them. Give the expiry workload more memory, or
+    // its keys would evict the live keys and the check would report the live keys as lost.
     let churns = [("deletes", DELETES, "--max-memory=64MiB"), ("expiries", EXPIRIES, "--max-memory=256MiB")];
     for (name, churn, memory) in churns {
         let join = |cluster: &mut Cluster| _ = cluster.add(&[memory]);

@@ -1,5 +1,5 @@
-//! Runs a cache-aside application against a full cluster: it reads a key, and stores it with a TTL after a
-//! miss. Redis has the same total memory as the three nodes.
+//! Runs a cache-aside application against a full cluster. The application reads a key and, on a miss, stores
+//! it with a TTL. The Redis baseline has the same total memory as the three nodes.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -18,15 +18,16 @@ use super::Report;
 use super::redis::Pair;
 
 const MIB: usize = 1 << 20;
-/// The memory of each node, and the size of the values, under the Zipf workload.
+/// The memory limit of each node in the Zipf workload, in MiB.
 const NODE_MIB: usize = 32;
 const VALUE_BYTES: usize = 200;
-/// Enough reads to turn the stores over about twice.
+/// The number of warm-up reads. Each miss stores a value, so the warm-up writes about twice as much data as
+/// the cache can hold.
 const WARM_UP_READS: usize = 700_000;
 const MEASURED_READS: usize = 100_000;
 const HOT_KEYS: usize = 1000;
 
-/// Kills a node of a full cluster, and measures the hot keys that are lost and the hit ratio.
+/// Kills one node in a full cluster, then measures the hit ratio and the number of hot keys lost.
 pub(super) fn kill(report: &mut Report) {
     type Connect = fn(&Cluster) -> Application;
     let setups: [(&str, Connect); 3] = [
@@ -55,8 +56,9 @@ pub(super) fn kill(report: &mut Report) {
     println!("  Redis with a replica lost {lost} hot keys; {ratios}");
 }
 
-/// Warms the cache up and calls `fail`, which returns the addresses of the survivors. Returns the number of
-/// hot keys that are lost, and a description of the hit ratios.
+/// Warms up the cache, then calls `fail`, which must kill a server and return the addresses of the surviving
+/// servers. Returns the number of hot keys lost, and a summary of the hit ratios before and after the
+/// failure.
 fn across_failure(mut application: Application, fail: impl FnOnce() -> Vec<SocketAddr>) -> (usize, String) {
     let mut zipf = Zipf::new();
     application.replay(&zipf.sample(WARM_UP_READS));
@@ -64,7 +66,7 @@ fn across_failure(mut application: Application, fail: impl FnOnce() -> Vec<Socke
     let survivors = fail();
     let mut client = Client::connect(survivors[0]);
     let lost = HOT_KEYS - client.existing(&keys("key", 0..HOT_KEYS)).len();
-    // Misses are not stored yet, so this is the hit ratio of what has survived.
+    // The application has not refilled the cache yet, so this hit ratio reflects only the surviving entries.
     let sample = zipf.sample(MEASURED_READS / 5);
     let survived = 100.0 * client.existing(&sample).len() as f64 / sample.len() as f64;
     let after = Application::new(&survivors, VALUE_BYTES).replay(&zipf.sample(MEASURED_READS));
@@ -75,7 +77,8 @@ fn across_failure(mut application: Application, fail: impl FnOnce() -> Vec<Socke
     (lost, ratios)
 }
 
-/// Pauses a node of a full cluster under load, and counts the entries sent until repair ends.
+/// Pauses one node in a full cluster under load, then resumes it. Counts the entries that the nodes send to
+/// each other to repair the writes that the paused node missed.
 pub(super) fn pause(report: &mut Report) {
     const PAUSE: Duration = Duration::from_millis(2500);
     let (mut cluster, mut zipf) = (start(NODE_MIB), Zipf::new());
@@ -89,7 +92,7 @@ pub(super) fn pause(report: &mut Report) {
         application.replay(&zipf.sample(PIPELINE_DEPTH));
     }
     cluster.resume(3);
-    // The paused node owns two thirds of the slots.
+    // The paused node owns two thirds of the slots, so it missed about two thirds of the writes.
     let missed = (application.writes - writes_before) as f64 * 2.0 / 3.0;
     let sent = || total(&cluster, "shoal_sync_keys_total") - sent_before;
     cluster.wait_until("repair has ended", Duration::from_secs(120), || {
@@ -101,9 +104,10 @@ pub(super) fn pause(report: &mut Report) {
     report.at_most("entries sent per missed write", sent() as f64 / missed, 3.0, &details);
 }
 
-/// Replays each trace in a directory. A trace is an xz file of keys, each a 32-bit big-endian integer.
+/// Replays each access trace in the `--traces` directory. A trace is an xz-compressed sequence of keys. Each
+/// key is a 32-bit big-endian integer.
 pub(super) fn traces(report: &mut Report) {
-    // These sizes give room for about 5000 entries: between a twentieth and a third of a trace's keys.
+    // With these sizes, the cache holds about 5000 entries, which is 5% to 33% of the keys in a trace.
     const NODE_MIB: usize = 2;
     const VALUE_BYTES: usize = 500;
     let directory = flag("--traces", String::new());
@@ -144,9 +148,10 @@ fn start(node_mib: usize) -> Cluster {
 
 struct Application {
     clients: Vec<Client>,
-    /// The last slot that each client serves. If this is empty, the clients take turns.
+    /// The routing table: `last_slots[i]` is the last slot in the range that is routed to `clients[i]`. If
+    /// the table is empty, the clients are used round-robin.
     last_slots: Vec<usize>,
-    /// The arguments of a `SET` that follow the key.
+    /// The value and the TTL option that follow the key in each `SET` command.
     value: String,
     writes: usize,
 }
@@ -158,7 +163,8 @@ impl Application {
         Application { clients, last_slots: Vec::new(), value, writes: 0 }
     }
 
-    /// Routes each key by the slot table, as a Redis Cluster client does.
+    /// Creates an application that routes each key according to `CLUSTER SLOTS`, as a Redis Cluster client
+    /// does.
     fn at_cluster_port(cluster: &Cluster) -> Application {
         let listener = cluster[1].log().only("listening for Redis clients");
         let port = listener["address"].as_str().and_then(|address| address.parse().ok());
@@ -177,7 +183,7 @@ impl Application {
         Application { last_slots, ..Application::new(&addresses, VALUE_BYTES) }
     }
 
-    /// Reads the keys in pipelines, stores those that miss, and returns the hit ratio in percent.
+    /// Reads `keys` in pipelines, and stores a value after each miss. Returns the hit ratio as a percentage.
     fn replay(&mut self, keys: &[String]) -> f64 {
         let writes_before = self.writes;
         for (turn, keys) in keys.chunks(PIPELINE_DEPTH).enumerate() {
@@ -202,7 +208,8 @@ impl Application {
     }
 }
 
-/// A reproducible sequence of a million keys with Zipf 0.9 popularity. `key:0` is the most popular.
+/// A reproducible key generator. It draws from a million keys with a Zipf distribution (exponent 0.9).
+/// `key:0` is the most popular.
 struct Zipf {
     cumulative_weights: Vec<f64>,
     random: u64,

@@ -1,10 +1,12 @@
-//! Measures the guarantees and the costs of a full cache, beside Redis with one replica: `make bench-full`.
+//! Checks the guarantees of a cluster whose memory is full, and measures its performance. The baseline is a
+//! Redis primary with one replica. Run with `make bench-full`.
 //!
-//! Pass the names of rows to run only those. The run fails if a figure exceeds its limit.
+//! Each benchmark is a named row in `ROWS`. Pass row names to run only those rows. The run fails if a
+//! measurement exceeds its limit.
 //!
-//! - `--base BINARY`: the build that `hit` compares with. Without it, the row is skipped.
+//! - `--base BINARY`: the baseline binary for `hit`. Without it, the row is skipped.
 //! - `--traces DIR`: the `*.trace.xz` files that `traces` replays. Without it, the row is skipped.
-//! - `--keys N`: the size of `million`, `scan` and `join`, for a quick run.
+//! - `--keys N`: the number of keys in `million`, `scan` and `join`. Lower it for a quick run.
 //! - `--rounds N`: the number of interleaved rounds of `misses`, `scan` and `hit`.
 
 mod cost;

@@ -24,13 +24,15 @@ impl Pair {
         Pair { replica: primary.add_replica(), primary }
     }
 
-    /// Starts a pair with `allkeys-lru` and `total_bytes` for entries, half of it on each server.
+    /// Starts a primary and a replica that use `allkeys-lru`. Each server gets half of `total_bytes` for its
+    /// entries.
     pub(super) fn with_memory(total_bytes: usize) -> Pair {
         let pair = Pair::start();
         for server in [&pair.primary, &pair.replica] {
             let mut client = server.client();
-            // A small backlog, and the memory of an empty server on top: `maxmemory` includes both, whereas
-            // `--max-memory` covers only entries.
+            // Redis counts its replication backlog and its startup memory toward `maxmemory`, whereas shoal's
+            // `--max-memory` covers only entries. To compensate, shrink the backlog and add the empty
+            // server's memory usage to the limit.
             let empty: usize = client.info("used_memory").parse().expect("used_memory should be an integer");
             let limit = format!("maxmemory {} maxmemory-policy allkeys-lru", empty + total_bytes / 2);
             assert_eq!(client.query(&format!("CONFIG SET {limit} repl-backlog-size 16kb")).text(), "OK");
@@ -52,7 +54,7 @@ impl Pair {
 pub(super) struct Server {
     pub(super) address: SocketAddr,
     process: Process,
-    /// A replica saves the snapshot that it receives.
+    /// The working directory, where a replica saves the snapshot from its primary.
     _directory: TempDir,
 }
 
@@ -85,7 +87,7 @@ impl Server {
         Client::connect(self.address)
     }
 
-    /// Returns the CPU time so far, including that of the child processes that write snapshots.
+    /// Returns the total CPU time used by the server and by the child processes that write its snapshots.
     pub(super) fn cpu_seconds(&self) -> f64 {
         let mut client = self.client();
         let seconds = |field| client.info(field).parse::<f64>().expect("CPU time should be a number");

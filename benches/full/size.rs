@@ -1,5 +1,5 @@
-//! Measures the costs that grow with the number of keys: memory, `DBSIZE`, and a join. Each entry has a 16 B
-//! key, a 64 B value and a TTL.
+//! Measures the costs that grow with the number of keys: memory usage, `DBSIZE` latency, and the CPU time to
+//! add a node. Each entry has a 16 B key, a 64 B value and a TTL.
 
 use std::net::SocketAddr;
 use std::thread::{self, sleep};
@@ -16,11 +16,12 @@ use super::Report;
 use super::redis::Server;
 
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// Metrics are polled rarely, because serving them counts toward the measured CPU time.
+/// The interval between metrics requests. It is long because these requests add to the measured CPU time.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) fn million(report: &mut Report) {
-    /// Must outlast the writes and the measurements.
+    /// The TTL of each key. It is long enough that no key expires before the writes and the measurements
+    /// finish.
     const TTL_SECONDS: u64 = 30;
     const MIB: f64 = (1 << 20) as f64;
     let (count, cluster) = (flag("--keys", 1_000_000), Cluster::start(3));
@@ -59,14 +60,16 @@ pub(super) fn million(report: &mut Report) {
 pub(super) fn join(report: &mut Report) {
     const FEW: usize = 100_000;
     let many = flag("--keys", 5_000_000);
-    // The small join is repeated because it takes few clock ticks.
+    // Take the median of three runs. With so few keys, a join uses too little CPU time to measure precisely
+    // in one run.
     let few_us = (0..3).map(|_| join_us(FEW)).collect::<Measurements>().median();
     let (many_us, redis_us) = (join_us(many), new_replica_us(many));
     let details = format!("{many_us:.1} µs against {few_us:.1} µs; a new Redis replica {redis_us:.1} µs");
     report.at_most(&format!("CPU per moved key, {many} keys ÷ {FEW}"), many_us / few_us, 1.5, &details);
 }
 
-/// Adds a fourth node. Returns the CPU time of all nodes per replica that moved, in microseconds.
+/// Adds a node to a three-node cluster that holds `count` keys. Returns the total CPU time of all nodes in
+/// microseconds, divided by the number of entries moved to the new node.
 fn join_us(count: usize) -> f64 {
     const FLAGS: &[&str] = &["--max-memory=2GiB"];
     let mut cluster = Cluster::start_with(3, FLAGS);
@@ -86,7 +89,8 @@ fn join_us(count: usize) -> f64 {
     used * 1e6 / moved as f64
 }
 
-/// Adds a replica to a Redis server. Returns the CPU time of both per key, in microseconds.
+/// Adds a replica to a Redis primary that holds `count` keys. Returns the combined CPU time of both servers
+/// per key, in microseconds.
 fn new_replica_us(count: usize) -> f64 {
     let primary = Server::start();
     store(primary.address, count, 3600);

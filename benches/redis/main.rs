@@ -1,6 +1,7 @@
 //! Benchmarks the Redis API: CPU usage compared with Redis, a large flush, and the impact of abusive clients.
 //!
-//! Pass any of `cpu`, `flush` and `abuse` to run only those. The run fails if a limit is exceeded.
+//! To select benchmarks, pass one or more of `cpu`, `flush` and `abuse`. The run fails if a benchmark misses
+//! its performance target.
 
 mod abuse;
 mod cpu;
@@ -12,7 +13,7 @@ use std::net::{SocketAddr, TcpStream};
 use shoal_kit::namespace;
 use shoal_kit::resp::{connect, encode};
 
-/// Runs one benchmark, and returns whether it stayed within its limits.
+/// Runs one benchmark, and returns whether it met its performance targets.
 type Benchmark = fn() -> bool;
 
 const BENCHMARKS: [(&str, Benchmark); 3] = [("cpu", cpu::run), ("flush", flush::run), ("abuse", abuse::run)];

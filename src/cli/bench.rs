@@ -1,8 +1,8 @@
 //! `shoal bench`: a load generator that simulates many clients and reports throughput and latency.
 //!
-//! Latency is measured from the time a request was scheduled, even if an earlier request delayed it. This
-//! avoids coordinated omission, where a long stall shows up in only one sample (Gil Tene, "How NOT to Measure
-//! Latency").
+//! Latency is measured from a request's scheduled send time, even if a slow earlier request delayed the send.
+//! This avoids coordinated omission, where a long stall shows up in only one sample (Gil Tene, "How NOT to
+//! Measure Latency").
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -170,7 +170,7 @@ async fn preload(client: &Client, keys: usize, value: &Bytes, ttl: Duration) -> 
     Ok(())
 }
 
-/// Runs one caller, which keeps a single request in flight.
+/// Runs one caller: a simulated client that sends one request at a time.
 async fn run_caller(workload: Arc<Workload>, number: usize) -> Stats {
     let (mut stats, mut random) = (Stats::new(), StdRng::seed_from_u64(number as u64));
     let [start, measure_from, end] = workload.times;

@@ -99,7 +99,7 @@ impl Logs {
         }
     }
 
-    /// Returns the log location, to append to an error message.
+    /// Returns a hint that tells the user where to find the logs. It is appended to error messages.
     fn hint(&self) -> String {
         match self {
             Logs::Terminal => "see above".into(),
@@ -163,8 +163,8 @@ fn start(args: &DemoArgs, index: u16, logs: &Logs) -> Result<Node, Failure> {
     let start = || {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(args.arguments(index)).args(["--log-format", "text"]);
-        // Remove these variables, because inheriting them would make all nodes advertise the same address or
-        // join another cluster.
+        // If the nodes inherited these variables, they would all advertise the same address or join another
+        // cluster.
         command.env_remove("SHOAL_ADVERTISE").env_remove("SHOAL_JOIN");
         // Start each node in its own process group, so that Ctrl-C reaches only the demo process. The demo
         // then stops the nodes itself.

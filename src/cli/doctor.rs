@@ -7,8 +7,8 @@ use super::{Failure, Target, output};
 use crate::client::{Diagnosis, Member, NodeClient};
 use crate::security::RENEWAL_DAYS;
 
-/// Maximum tolerated clock skew. With more skew, an earlier write could get a greater version than a later
-/// write and overwrite it.
+/// Maximum tolerated clock skew. With more skew, an earlier write could get a higher version than a later
+/// write, and the later write would be lost.
 const CLOCK_OFFSET_MS_MAX: i64 = 1000;
 
 /// A problem and its suggested fix.
@@ -48,7 +48,7 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
         let _ = writeln!(text, "{problem}\n  -> {remedy}");
     }
     output::write(text).await?;
-    Err(Failure::Refused(format!("{} problem(s) found; nodes checked: {}", findings.len(), names.join(", "))))
+    Err(Failure::Refused(format!("found {} problem(s) after checking {}", findings.len(), names.join(", "))))
 }
 
 fn dead_member(member: &Member) -> Finding {

@@ -3,7 +3,8 @@
 //! Invariant: the command never overwrites an existing cluster secret or `api-keys` file.
 //!
 //! An interrupted run is safe to repeat. Each client's API key is saved to its own file before `api-keys` is
-//! written. If `api-keys` is missing, the next run generates new API keys and replaces those files.
+//! written. If `api-keys` is missing, the next run generates new API keys and overwrites the per-client key
+//! files.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write as _};

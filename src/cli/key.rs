@@ -35,7 +35,7 @@ pub(super) async fn run(args: KeyArgs) -> Result<(), Failure> {
         return output::line(&key).await;
     }
     // Print the key first, and then its entry for the API key file. The entry is useless without the key, so
-    // it must not be printed if printing the key fails.
+    // do not print the entry if printing the key fails.
     output::stderr_line(&format!(
         "API key for {} (save it now; it is not stored anywhere): {key}",
         grant.name

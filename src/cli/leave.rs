@@ -1,4 +1,4 @@
-//! `shoal leave`: makes a node leave the cluster, and waits for its handoff to finish.
+//! `shoal leave`: makes a node leave the cluster, and waits until it has handed off its entries.
 
 use std::time::Duration;
 

@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::{Failure, Target, output};
 
-/// Output is written whenever the buffer exceeds this size.
+/// The output buffer is flushed to stdout when it exceeds this size.
 const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
 
 #[derive(Args, Debug)]

@@ -45,8 +45,8 @@ use self::target::Target;
 use crate::client::ClientError;
 use crate::config::NodeArgs;
 
-/// Exit code for usage errors, and for other errors that persist until the flags or the environment are
-/// changed.
+/// Exit code for usage errors, and for other errors that the user must fix by changing the flags or the
+/// environment.
 const EXIT_USAGE: u8 = 2;
 
 /// A gossip-based peer-to-peer cache. Every node serves HTTP and Redis on a single address.

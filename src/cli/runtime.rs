@@ -25,8 +25,8 @@ const THREAD_REAP_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(super) struct NodeRuntime {
     pub(super) runtime: Runtime,
-    /// A message that explains why the runtime has fewer worker threads than requested. `None` if all of them
-    /// started.
+    /// A message that explains why the runtime has fewer worker threads than requested. `None` if all
+    /// requested threads started.
     pub(super) shortage: Option<String>,
 }
 
@@ -41,7 +41,7 @@ pub(super) fn for_node() -> Result<NodeRuntime, String> {
         Some(error) if workers == 0 => return Err(spawn_error_message(&error)),
         Some(error) => {
             builder.worker_threads(workers);
-            Some(format!("started {workers} of {wanted} worker threads: {error}; {HINT}"))
+            Some(format!("started only {workers} of {wanted} worker threads: {error}; {HINT}"))
         }
         None => None,
     };
@@ -64,8 +64,8 @@ pub(super) fn spawn_error_message(error: &io::Error) -> String {
 }
 
 fn build(mut builder: Builder) -> Result<Runtime, String> {
-    // If tokio fails to spawn a thread despite the earlier check, it panics and may hang while unwinding.
-    // Install a panic hook that exits the process instead.
+    // Spawning a thread can fail even after `probe_thread_limit` has succeeded. tokio then panics and may
+    // hang while unwinding, so install a panic hook that exits the process instead.
     std::panic::set_hook(Box::new(|_| {
         log_fatal(&spawn_error_message(&io::ErrorKind::WouldBlock.into()));
         std::process::exit(EXIT_USAGE.into());

@@ -29,7 +29,7 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    /// Parses this process's command line and the configuration file that it specifies.
+    /// Parses this process's command line and the configuration file, if one is specified.
     ///
     /// # Errors
     /// Fails if the command line or the file is invalid.

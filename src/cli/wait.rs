@@ -44,8 +44,8 @@ pub(super) async fn run(args: &WaitArgs) -> Result<(), Failure> {
     }
 }
 
-/// Checks that the node is ready and that at least `wanted` members are serving with the same ring. Returns a
-/// description of the failed check, or `None` if both checks pass.
+/// Checks two conditions: the node is ready, and at least `wanted` members are serving with the same ring as
+/// the node. Returns a description of the first unmet condition, or `None` if both are met.
 async fn unmet_condition(client: &NodeClient, wanted: usize) -> Result<Option<String>, ClientError> {
     let reasons = client.why_not_ready().await?;
     if !reasons.is_empty() {

@@ -1,7 +1,7 @@
 //! `shoal watch`: prints cluster events, one per line.
 //!
 //! The command learns the addresses of other nodes from the events. If its current node fails, the command
-//! reconnects to one of those addresses.
+//! reconnects to another node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

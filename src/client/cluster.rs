@@ -247,7 +247,8 @@ impl Client {
         let deadline = Instant::now() + router.config.call_timeout;
         let (mut tried, mut backoff, mut ambiguous_error, mut last_error) =
             (Vec::new(), BACKOFF[0], None, None);
-        // The shortest retry delay requested by the nodes tried so far.
+        // The shortest `Retry-After` delay among the nodes tried since the last backoff. Zero if any of them
+        // failed for a reason other than overload.
         let mut retry_delay = Duration::MAX;
         loop {
             let Some(node) = router.choose(call.slot, &tried) else {

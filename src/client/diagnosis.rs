@@ -17,13 +17,15 @@ pub struct Diagnosis {
     /// The reason the node could not join a cluster through its `--join` addresses. `None` if the node has
     /// peers or if `--join` is not set.
     pub alone: Option<String>,
-    /// If a node listed in `--join` is incompatible with this node, this field holds the reason.
+    /// The reason a node listed in `--join` is incompatible with this node. `None` if no incompatibility was
+    /// found.
     pub incompatible: Option<String>,
-    /// The minimum ring size for conditional writes (`--quorum`), or 0 if no quorum is configured.
+    /// The minimum number of members that the ring must have for the node to accept conditional writes
+    /// (`--quorum`), or 0 if no quorum is configured.
     pub quorum: usize,
     /// The number of members in the node's ring.
     pub ring_members: usize,
-    /// The fingerprint of the node's ring.
+    /// The fingerprint (hash) of the node's ring. Nodes with the same ring report the same fingerprint.
     pub ring: String,
     /// The replication factor (`--copies`).
     pub copies: u8,
@@ -34,7 +36,7 @@ pub struct Diagnosis {
     /// The expiry time of the node's certificate or its CA certificate, in Unix milliseconds. `None` if TLS
     /// is disabled.
     pub certificate_expiry_ms: Option<u64>,
-    /// The key IDs of the node's cluster secrets. The node encrypts with the first secret.
+    /// The IDs of the node's cluster secrets. The node encrypts with the first secret.
     pub secrets: Vec<String>,
     /// The clock offset of each peer in milliseconds, by node ID. An offset is positive if the peer's clock
     /// is ahead of this node's clock.

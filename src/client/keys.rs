@@ -64,8 +64,8 @@ impl Client {
 }
 
 impl Keys {
-    /// Returns the next key, or `None` at the end of the listing. Skips keys that are not valid UTF-8; only
-    /// other clients can create such keys.
+    /// Returns the next key, or `None` at the end of the listing. Skips keys that are not valid UTF-8, which
+    /// this SDK cannot create but other clients can.
     ///
     /// # Errors
     /// See [`ClientError`]. After an error, calling this method again retries the failed page request, so no

@@ -42,7 +42,7 @@ impl fmt::Display for Version {
 pub struct Cluster {
     /// The ID of the node that responded.
     pub current_node: String,
-    /// The fingerprint of the node's ring.
+    /// The fingerprint (hash) of the node's ring. Nodes with the same ring report the same fingerprint.
     pub ring: String,
     /// The members known to the node.
     pub cluster_status: ClusterStatus,

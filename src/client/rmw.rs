@@ -115,8 +115,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// See [`ClientError`]. A cluster retains up to 1000 flushes of distinct prefixes, each for a day.
-    /// Further flushes fail with `too_many_flushes`.
+    /// See [`ClientError`]. The cluster remembers each flushed prefix for a day, up to 1000 distinct
+    /// prefixes. Beyond that limit, a flush fails with `too_many_flushes`.
     pub async fn flush(&self, prefix: &str) -> Result<()> {
         let path = format!("/api/v1/flush?prefix={}", utf8_percent_encode(prefix, ESCAPED));
         let call = Call { is_idempotent: false, ..Call::new(Method::POST, path, JSON) };

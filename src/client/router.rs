@@ -26,8 +26,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const RING_WAIT: Duration = Duration::from_secs(20);
 /// The `Prefer` header (RFC 7240).
 const PREFER: HeaderName = HeaderName::from_static("prefer");
-/// The slowest upload rate that the client tolerates. The client extends each attempt's timeout by the time
-/// that the request body takes to send at this rate.
+/// The slowest upload rate that the client tolerates. Each attempt's timeout is extended by the request
+/// body's size divided by this rate.
 const BYTES_PER_SECOND_MIN: f64 = 1e6;
 
 /// A client's routing state for one cluster.
@@ -112,8 +112,8 @@ impl Router {
         result
     }
 
-    /// Returns `true` if `node` is not a seed and rejected this client for being remote. The caller should
-    /// then retry on another node.
+    /// Returns `true` if `node` rejected the request because the client is on another machine, unless `node`
+    /// is one of the configured seed nodes. On `true`, the caller should retry on another node.
     ///
     /// A node without API keys serves only local clients, but it still appears in the ring, so a remote
     /// client may route requests to it.
@@ -174,8 +174,8 @@ pub(super) async fn watch_ring(router: Arc<Router>) {
         let polled_at = Instant::now();
         let polled = tokio::select! {
             polled = router.poll_ring() => polled,
-            // A node has failed, possibly the one that is being polled. Poll a healthy node instead, so that
-            // the new ring arrives promptly.
+            // A node has failed, and it may be the node that this task is polling. Restart the poll on a
+            // healthy node, so that the new ring arrives promptly.
             () = router.node_failed.notified() => continue,
         };
         match polled {

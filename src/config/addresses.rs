@@ -68,7 +68,7 @@ fn with_defaults(listen: &str) -> String {
 /// The address that a node advertises to other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Advertise {
-    /// Use the local IP address from which this host reaches the seed nodes.
+    /// Advertise the local IP address that this host uses to reach the seed nodes.
     Auto,
     /// An explicit host and port.
     At(HostPort),
@@ -109,8 +109,8 @@ pub(super) fn advertised(
     }
 }
 
-/// Resolves an explicit `--advertise` address. Returns the first resolved address whose family (IPv4 or IPv6)
-/// is accepted by the listening socket.
+/// Resolves an explicit `--advertise` address. Returns the first result in an address family (IPv4 or IPv6)
+/// that the listening socket accepts.
 fn resolve_explicit(address: &HostPort, listen: SocketAddr) -> Result<SocketAddr, ConfigError> {
     let (all, text) = (address.resolve("advertise")?, address.as_str());
     let Some(usable) = all.iter().find(|candidate| listens_for(listen, candidate.ip())) else {
@@ -136,7 +136,7 @@ fn listens_for(listen: SocketAddr, ip: IpAddr) -> bool {
     listen.is_ipv4() == ip.is_ipv4() || listen.ip() == IpAddr::V6(Ipv6Addr::UNSPECIFIED)
 }
 
-/// Returns the local IP address from which this host reaches the seed nodes. If there is no route to a seed,
+/// Returns the local IP address that this host uses to reach the seed nodes. If there is no route to a seed,
 /// falls back to another usable local address.
 fn detect_address(listen: SocketAddr, seeds: &[String]) -> Result<IpAddr, ConfigError> {
     if !listen.ip().is_unspecified() {
@@ -144,7 +144,7 @@ fn detect_address(listen: SocketAddr, seeds: &[String]) -> Result<IpAddr, Config
     }
     let known = seeds.iter().filter_map(|seed| seed.to_socket_addrs().ok()).flatten();
     // A seed may resolve to a loopback address, for example if the seed is this node's own host name. Other
-    // machines cannot reach such an address, so use it only as a last resort.
+    // machines cannot reach a loopback address, so use it only as a last resort.
     let (loopback_seeds, seeds): (Vec<_>, Vec<_>) = known.partition(|seed| seed.ip().is_loopback());
     let route_probes = ROUTE_PROBES.map(|ip| SocketAddr::new(ip, DEFAULT_PORT));
     let mut own: Vec<_> =

@@ -18,11 +18,12 @@ pub(super) type MaxMemory = Size<MIB, { usize::MAX }>;
 const ENTRY_BYTES_WITHOUT_LIMIT: usize = 256 * MIB;
 /// Default percentage of the available memory to use for entries.
 const ENTRIES_PERCENT: usize = 67;
-/// The memory limit for entries is divided by this value to get the default budget for request bodies. The
-/// result is clamped to [`BODY_MEMORY_RANGE`]. Responses have a separate budget of the same size.
+/// The default budget for request bodies is the memory limit for entries divided by this value. The result is
+/// clamped to [`BODY_MEMORY_RANGE`]. Responses have a separate budget of the same size.
 const BODY_MEMORY_DIVISOR: usize = 12;
 const BODY_MEMORY_RANGE: [usize; 2] = [4 * MIB, 256 * MIB];
-/// The default connection limit is the available memory divided by this value.
+/// The memory allowance per connection. The default connection limit is the available memory divided by this
+/// value.
 ///
 /// A connection uses 17 to 39 KiB, so at the limit, connections use at most about 15% of the available
 /// memory. The worst case is a TLS connection whose HTTP parser still holds a buffer for 16 KiB of headers.
@@ -32,18 +33,19 @@ const CONNECTIONS_RANGE: [usize; 2] = [64, 8192];
 /// other nodes. Each budget allows `--max-body-memory` plus `--max-value-size` bytes. The memory for
 /// read-modify-write results is counted separately; see [`process`].
 const BUFFER_KINDS: usize = 3;
-/// Fixed memory overhead of the process. The process uses 7 MiB at startup, and the rest of this amount is
-/// for connections.
+/// Fixed memory overhead of the process. It covers the 7 MiB that the process uses at startup, plus an
+/// allowance for connections.
 const PROCESS_OVERHEAD_BYTES: usize = 16 * MIB;
 
 /// The memory limits for entries and for the process, and how they were derived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryMemory {
-    /// The limit for entries, in bytes.
+    /// The memory limit for entries, in bytes.
     pub bytes: usize,
     /// The maximum memory use of the whole process, in bytes.
     pub process_bytes: usize,
-    /// The available memory from which the default limit was computed, or `None` if `--max-memory` was set.
+    /// The available memory that was used to compute the default value of `bytes`, or `None` if
+    /// `--max-memory` was set.
     derived_from: Option<AvailableMemory>,
 }
 
@@ -58,8 +60,8 @@ pub(super) fn entries(available: AvailableMemory, given: Option<MaxMemory>) -> u
 ///
 /// # Errors
 /// Fails if the process could exceed the available memory and either `--max-memory` or `--max-body-memory` is
-/// above its default. The defaults are always accepted, because measured usage with them stayed within the
-/// available memory. However, no measurement filled all memory budgets at once.
+/// above its default. The defaults are always accepted, because nodes with default settings stayed within the
+/// available memory in tests. However, none of those tests filled all memory budgets at once.
 pub(super) fn process(
     available: AvailableMemory,
     entries: usize,

@@ -41,14 +41,15 @@ use crate::store::{EvictionPolicy, StoreConfig};
 use crate::telemetry::{LogFilter, LogFormat};
 use crate::types::{NodeId, splitmix};
 
-/// The value of `--request-timeout`. The minimum is 1 s, because a write may have to wait 0.6 s for the lease
-/// of an unresponsive owner to expire. The maximum is 60 s, because clients time out well before then.
+/// The value of `--request-timeout`. The minimum is 1 s, because a write may have to wait 0.6 s for an
+/// unresponsive replica's read lease to expire. The maximum is 60 s, because clients time out well before
+/// then.
 type RequestTimeout = Span<1000, 60_000>;
 /// The value of `--stop-delay` or `--drain-timeout`. The maximum is an hour, because service managers do not
 /// wait longer than that for a process to stop.
 type StopTime = Span<0, 3_600_000>;
-/// The replication factor. The maximum is 8, because with more replicas each write would wait for a large
-/// part of the cluster.
+/// The replication factor. The maximum is 8, because with more replicas, each write would have to wait for a
+/// large fraction of the nodes.
 type Copies = Count<1, 8>;
 /// The value of `--quorum`. It cannot exceed the maximum number of members in a ring.
 type QuorumSize = Count<0, 65_535>;
@@ -165,8 +166,8 @@ pub enum DetectionArg {
 pub struct Config {
     /// The address to listen on; port 0 lets the system choose.
     pub listen: SocketAddr,
-    /// The address advertised to other nodes, or `None` to use the listen address. Port 0 means the port that
-    /// was actually bound.
+    /// The address advertised to other nodes, or `None` to use the listen address. Port 0 is a placeholder
+    /// for the port that the node binds.
     pub advertise: Option<SocketAddr>,
     /// The node ID, or `None` to derive it from the host name and the bound port.
     pub id: Option<NodeId>,

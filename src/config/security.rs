@@ -78,7 +78,7 @@ impl SecurityArgs {
             return Err(invalid_flag("listen", &listen.to_string(), reason));
         }
         if let (Some(path), None) = (&api_keys, &secret) {
-            let reason = "API keys require a cluster secret, or /internal and node-to-node links would be unauthenticated: \
+            let reason = "API keys require a cluster secret to protect /internal and node-to-node links: \
                           generate one with `shoal secret` and pass it to every node with --cluster-secret-file";
             return Err(invalid_flag("api-keys-file", &path.display().to_string(), reason));
         }

@@ -15,8 +15,9 @@ use crate::node::NodeError;
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 use crate::telemetry::{Limit, Metrics};
 
-/// Up to this size, a partially received request head or body is not charged to a memory budget. Almost all
-/// heads (the request line and the headers) are smaller, even with a cache key of maximum length.
+/// A partially received request head or body is not charged to any memory budget until it exceeds this size.
+/// Almost all request heads (the request line and the headers) are smaller, even with a cache key of maximum
+/// length.
 pub(crate) const UNCOUNTED_BYTES: usize = 4 << 10;
 
 /// Enforces the memory and time limits for request bodies, across all connections.
@@ -54,8 +55,8 @@ impl BodyLimiter {
 
     /// Grows `permit` to cover `bytes`, the number of body bytes received so far.
     ///
-    /// A small body that has fully arrived is not charged to any budget, because `--max-requests` already
-    /// limits how many such bodies are in memory.
+    /// A small body (at most `SMALL_VALUE_BYTES`) is not charged to any budget once it has fully arrived,
+    /// because `--max-requests` already limits how many small bodies are in memory.
     ///
     /// An incomplete small body is charged to the small-body budget once it exceeds `UNCOUNTED_BYTES`. If
     /// that budget is exhausted, the body is charged to the large-body budget instead. Legitimate traffic

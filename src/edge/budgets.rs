@@ -10,7 +10,7 @@ use crate::telemetry::Metrics;
 
 /// The memory budgets for requests and responses.
 pub(crate) struct MemoryBudgets {
-    /// The budget for request heads (request line and headers). Clients send these before they are
+    /// The budget for request heads (request line and headers). A head arrives before the client is
     /// authenticated, so this budget is small and separate from the others.
     pub(super) heads: MemoryBudget,
     /// The budget for partially received small bodies. It is separate so that large bodies cannot starve

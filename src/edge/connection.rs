@@ -43,8 +43,8 @@ pub(crate) struct Caller {
     /// The reason for rejecting this client, or `None` if it was admitted. A rejected client may only send
     /// health probes.
     pub(crate) rejection: Option<Rejection>,
-    /// Holds the connection's permit. The connection counts toward the limits until all clones of this
-    /// `Caller` are dropped.
+    /// The permit that counts this connection toward the connection limits. It is held until all clones of
+    /// this `Caller` are dropped.
     admission: Arc<Admission>,
 }
 
@@ -66,8 +66,7 @@ impl Caller {
         }
     }
 
-    /// Exempts the connection from eviction. Called when the connection is upgraded to a link between
-    /// members.
+    /// Exempts the connection from eviction. Called when the connection is upgraded to a node-to-node link.
     pub(crate) fn exempt_from_eviction(&self) {
         if let Admission::Admitted(permit) = &*self.admission {
             permit.exempt_from_eviction();
@@ -170,8 +169,8 @@ async fn accept_tls<P: Protocol>(
     }
 }
 
-/// Sends `last`, then waits for the client to close the connection. If the server closed first, a TCP reset
-/// could discard the data before the client reads it.
+/// Sends `last` as the final message, then waits for the client to close the connection. If the server closed
+/// first, a TCP reset could discard the message before the client reads it.
 pub(crate) async fn send_and_close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), last: &[u8]) {
     let send = async {
         stream.write_all(last).await?;

@@ -2,8 +2,8 @@
 //!
 //! When the total limit is reached, the node makes room for a new client by evicting one connection from the
 //! client with the most connections. Invariant: a connection counts toward the limits until the last
-//! reference to its permit is dropped. A connection that is upgraded to a link still counts, because the link
-//! holds the permit.
+//! reference to its permit is dropped. A connection still counts after it is upgraded to a node-to-node link,
+//! because the link holds the permit.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,8 +17,8 @@ use super::protocol::Rejection;
 use crate::runtime::{limit_key, prefix};
 use crate::telemetry::Metrics;
 
-/// The number of connections that cluster members may open beyond the limits. This ensures that members can
-/// open links even when clients have reached a limit.
+/// The number of extra connections that cluster members may open beyond the connection limits, so that they
+/// can still open node-to-node links when clients have reached a limit.
 const RESERVED_FOR_MEMBERS: usize = 256;
 /// Maximum number of evicted connections that may stay open while they finish an in-flight request.
 const CLOSING_MAX: usize = 256;
@@ -34,7 +34,8 @@ pub(super) struct ConnectionLimiter(Arc<Inner>);
 struct Inner {
     total_max: usize,
     per_address_max: usize,
-    /// Canceled when the node shuts down. Every connection's token is a child of this token.
+    /// Canceled when the node shuts down. Each connection has a child token, so canceling this token closes
+    /// all connections.
     stopping: CancellationToken,
     metrics: Arc<Metrics>,
     open: Mutex<Open>,
@@ -46,13 +47,13 @@ struct Open {
     /// The number of connections in `total` that were evicted but are still open.
     closing: usize,
     last_number: u64,
-    /// The cancellation token that evicts each connection, keyed by address and then by connection number.
-    /// Eviction removes the connection from the map. A link's connections have no token, because they are
-    /// never evicted.
+    /// The open connections, keyed by address and then by connection number. Each value is the token to
+    /// cancel in order to evict the connection, or `None` for a node-to-node link, which is never evicted.
+    /// Evicted connections are removed from the map.
     by_address: BTreeMap<IpAddr, BTreeMap<u64, Option<CancellationToken>>>,
 }
 
-/// The permit for one open connection.
+/// Counts one open connection toward the connection limits until it is dropped.
 pub(super) struct ConnectionPermit {
     limiter: ConnectionLimiter,
     address: IpAddr,
@@ -231,8 +232,8 @@ mod tests {
         let _first = limiter.admit(ip("2001:db8:1:2::1"), false).ok().unwrap();
         assert!(limiter.admit(ip("2001:db8:1:2:ffff::2"), false).is_err());
         assert!(limiter.admit(ip("2001:db8:1:3::1"), false).is_ok());
-        // Each private address has its own limit. Otherwise, all pods on one machine would share a limit,
-        // because they are in the same /64.
+        // Private IPv6 addresses are not grouped by /64. Otherwise, all pods on one machine would share one
+        // connection limit.
         let _private = limiter.admit(ip("fd00::1"), false).ok().unwrap();
         assert!(limiter.admit(ip("fd00::2"), false).is_ok());
     }

@@ -9,8 +9,8 @@
 
 use crate::types::{Key, UptimeMs, splitmix};
 
-/// The maximum number of counters, and thus of tracked keys. `KEY_BYTES_MAX` limits the total size of those
-/// keys.
+/// The maximum number of counters. Each counter tracks one key, and `KEY_BYTES_MAX` limits the total size of
+/// the tracked keys.
 const COUNTERS_MAX: usize = 256;
 const KEY_BYTES_MAX: usize = 48 << 10;
 const _: () = assert!(COUNTERS_MAX * size_of::<Counter>() + KEY_BYTES_MAX <= 64 << 10);
@@ -20,8 +20,8 @@ const _: () = assert!(COUNTERS_MAX * size_of::<Counter>() + KEY_BYTES_MAX <= 64 
 pub(crate) struct HotKeys {
     counters: Vec<Counter>,
     key_bytes: usize,
-    /// The reference time for forward decay. A request at this time has weight 1, and later requests have
-    /// exponentially larger weights.
+    /// The reference time for request weights (the "landmark" in forward decay). A request at this time has
+    /// weight 1, and later requests have exponentially larger weights.
     landmark: UptimeMs,
 }
 
@@ -43,7 +43,7 @@ pub(crate) struct HotKey {
     pub(crate) key: Box<[u8]>,
     /// A lower bound on the requests per second.
     pub(crate) rate: f64,
-    /// The size of the value when it was last read or written.
+    /// The size of the key's value in bytes, as of the last recorded request.
     pub(crate) value_bytes: u32,
 }
 
@@ -75,8 +75,8 @@ impl HotKeys {
     /// Returns up to `count` of the most requested keys.
     pub(crate) fn top(&self, count: usize, now: UptimeMs) -> Vec<HotKey> {
         let window = HotKeys::WINDOW_MS as f64 / 1000.0;
-        // Shortly after startup, the counters cover less than a full window. Scale the rates up to
-        // compensate.
+        // Shortly after startup, the counters hold less than `WINDOW_MS` of history, so the rates would be
+        // too low. Scale them up to compensate.
         let full = 1.0 - (-(now.0 as f64) / HotKeys::WINDOW_MS as f64).exp();
         let scale = 1.0 / (self.weight_at(now) * window * full.max(f64::EPSILON));
         let rate = |counter: &Counter| (counter.weight - counter.inherited) * scale;

@@ -8,8 +8,8 @@ use std::time::Duration;
 /// small bodies have a separate budget of the same size.
 const PARTIAL_BUDGET_DIVISOR: usize = 16;
 
-/// The number of file descriptors reserved for links, listening sockets and stdout, in addition to those for
-/// client connections.
+/// The number of file descriptors reserved for node-to-node links, listening sockets and stdout. Client
+/// connections are counted separately.
 const OTHER_FILES: usize = 512;
 
 /// The limits that apply to clients. Each field corresponds to a `shoal node` flag.

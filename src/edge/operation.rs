@@ -37,8 +37,9 @@ pub(crate) struct Completed<'a> {
 }
 
 impl Edge {
-    /// Executes an operation for a request that arrived at `started`. Reserves response memory for a large
-    /// value only if `will_send` returns `true`, which means that the response will include the value.
+    /// Executes an operation for a request that arrived at `started`. If the operation reads a large value,
+    /// this method reserves response memory for it, unless `will_send` reports that the response will omit
+    /// the value.
     ///
     /// # Errors
     /// Returns the errors of [`crate::node::Node::perform`], and [`NodeError::Overloaded`] if too many
@@ -81,8 +82,9 @@ impl Edge {
         Ok(Completed { done, at, in_flight })
     }
 
-    /// Fast path that reads a key synchronously from the local store. It succeeds only if this node holds the
-    /// read leases. The read never waits, so it does not count toward `--max-requests`.
+    /// Fast path that reads a key synchronously from the local store. It succeeds only if this node holds
+    /// valid read leases, which allow it to serve the key without contacting other nodes. The read never
+    /// waits, so it does not count toward `--max-requests`.
     ///
     /// Returns `Some(Some(value))` for a small string value, and `Some(None)` for a deleted or expired key.
     /// Otherwise returns `None` without updating the metrics or the access log, and the caller falls back to
@@ -126,8 +128,8 @@ impl Edge {
         Ok(results)
     }
 
-    /// Flushes `scopes` and logs which client requested the flush. The client's write permission for every
-    /// scope must already have been checked.
+    /// Removes all keys in `scopes` and logs which client requested the flush. The caller must first check
+    /// that the client has write permission for every scope.
     ///
     /// # Errors
     /// Returns the errors of [`crate::node::Node::flush`], and [`NodeError::Overloaded`].
@@ -183,8 +185,8 @@ impl Edge {
     }
 }
 
-/// Returns the size of the value that was read. Returns `None` if there is no value, or if the value is small
-/// or will not be sent.
+/// Returns the size of the value that a read found, if the value is large and will be sent to the client.
+/// Otherwise returns `None`.
 fn large_hit_bytes(done: &Done, will_send: impl Fn(&Entry) -> bool) -> Option<usize> {
     match &done.outcome {
         Outcome::Hit(entry) if entry.value.len() > SMALL_VALUE_BYTES && will_send(entry) => {

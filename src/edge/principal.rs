@@ -83,8 +83,9 @@ impl Authorizer {
         principal.check_any(right).map(|()| principal)
     }
 
-    /// Authenticates a client. A client without an API key is accepted as anonymous if `self.open_to` is at
-    /// least as permissive as `required`, or if the client is local and no API keys are configured.
+    /// Authenticates a client. A client without an API key is accepted as anonymous in two cases: the node's
+    /// anonymous access level (`self.open_to`) is at least `required`, or the client is local and no API keys
+    /// are configured.
     fn identify(
         &self,
         api_key: Option<&str>,
@@ -122,8 +123,8 @@ impl Authorizer {
         }
     }
 
-    /// Returns a description of the clients that this node accepts. `shoal doctor` compares the descriptions
-    /// across nodes to detect differences in API keys or access settings.
+    /// Returns a text summary of this node's client authentication settings. `shoal doctor` compares the
+    /// summaries across nodes to detect differences in API keys or access settings.
     pub(super) fn describe(&self) -> String {
         let keys = self.api_keys.as_ref().map(|keys| format!("API keys {}", keys.load().fingerprint()));
         match (self.open_to, keys) {

@@ -11,9 +11,9 @@ use crate::telemetry::Limit;
 pub(crate) trait Protocol: Send + Sync + 'static {
     /// Serves one connection until it closes.
     ///
-    /// If [`Caller::rejection`] is set, every request except health probes must fail with that rejection.
-    /// Implementations must call [`ConnectionState::begin`] for each request, so that the timeout checks can
-    /// distinguish a busy connection from an idle one.
+    /// If [`Caller::rejection`] is set, the implementation must answer every request except health probes
+    /// with that error. Implementations must call [`ConnectionState::begin`] for each request, so that the
+    /// timeout checks can distinguish a busy connection from an idle one.
     fn serve(
         &self,
         stream: TimeoutStream,

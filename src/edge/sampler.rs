@@ -11,10 +11,11 @@ use super::hot_keys::{HotKey, HotKeys};
 use crate::node::{Operation, Outcome};
 use crate::types::{UptimeMs, splitmix};
 
-/// Under load, one in every `SAMPLE_INTERVAL` requests is recorded. Each sample then counts as that many
-/// requests.
+/// Under load, one in every `SAMPLE_INTERVAL` requests is recorded, and each recorded request counts as
+/// `SAMPLE_INTERVAL` requests.
 const SAMPLE_INTERVAL: u64 = 16;
-/// Sampling starts above this many requests per second. At lower rates, every request is recorded.
+/// Sampling starts when the load exceeds this many requests per second. At lower rates, every request is
+/// recorded.
 const SAMPLING_THRESHOLD: u64 = 100;
 
 #[derive(Default)]

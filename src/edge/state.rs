@@ -54,7 +54,8 @@ struct Reloads {
     receiver: Mutex<mpsc::Receiver<ReloadResult>>,
 }
 
-/// The kinds of log message that are rate-limited because a client could use them to flood the log.
+/// The kinds of log messages that a client can trigger. They are rate-limited so that clients cannot flood
+/// the log.
 #[derive(PartialEq, Eq, Hash)]
 pub(super) enum LogKind {
     /// A TLS handshake failed. Each kind of failure is rate-limited separately.
@@ -83,7 +84,8 @@ impl Deref for Edge {
 }
 
 impl Edge {
-    /// Creates the state shared by the client listeners. Clients are served until `stopping` is canceled.
+    /// Creates the state that all of the node's client listeners share. Canceling `stopping` shuts down the
+    /// listeners and their connections.
     pub(crate) fn new(
         node: Node,
         limits: Limits,
@@ -115,8 +117,8 @@ impl Edge {
     /// Counts a request as in flight until the returned guard is dropped.
     ///
     /// Call this after the request body has arrived, so that slow uploads do not count toward
-    /// `--max-requests`. Do not call it for requests that complete immediately. Those requests are exempt
-    /// from the limit, so that members and operators can still reach an overloaded node.
+    /// `--max-requests`. Handlers that respond immediately should not call this method, so that members and
+    /// operators can still use those handlers when the node is overloaded.
     ///
     /// # Errors
     /// Returns [`NodeError::Overloaded`] if `--max-requests` is reached.
@@ -129,7 +131,8 @@ impl Edge {
         })
     }
 
-    /// Describes which clients this node accepts. Nodes with the same access settings return the same text.
+    /// Returns a description of the node's authentication and TLS requirements. Nodes with the same settings
+    /// return the same text.
     pub(crate) fn open_to(&self) -> String {
         let callers = self.authorizer.describe();
         match &self.tls {
@@ -141,8 +144,8 @@ impl Edge {
         }
     }
 
-    /// Counts a request that was rejected because of overload. Rejections while the node is joining or
-    /// shutting down are not counted.
+    /// Counts a rejected request in the `overloaded` metric. Does nothing while the node is joining or
+    /// shutting down.
     pub(crate) fn count_unavailable(&self) {
         if self.node.lifecycle.readiness() == Readiness::Serving {
             self.node.metrics.overloaded.inc();
@@ -170,8 +173,7 @@ impl Edge {
         self.node.metrics.record_error(name);
     }
 
-    /// Returns the `count` keys that this node's clients request most often, or fewer if not enough keys are
-    /// tracked.
+    /// Returns up to `count` of the keys that this node's clients request most often.
     pub(crate) fn hot_keys(&self, count: usize) -> Vec<HotKey> {
         self.hot_key_sampler.top(count, self.node.clock.uptime_ms())
     }

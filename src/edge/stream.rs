@@ -76,8 +76,8 @@ impl TimeoutStream {
         self.head_bytes <= UNCOUNTED_BYTES || self.budgets.heads.try_charge(&mut self.head, self.head_bytes)
     }
 
-    /// Sends the error message for `rejection` and closes the stream. The write does not block, so a slow
-    /// client may not receive the message.
+    /// Sends the error message for `rejection` and marks the connection as closed. The write does not block,
+    /// so a slow client may not receive the message.
     fn reject(&mut self, cx: &mut Context<'_>, rejection: Rejection) {
         let last = (self.rejection)(rejection, self.first.unwrap_or_default());
         let _ = Pin::new(&mut self.stream).poll_write(cx, &last);

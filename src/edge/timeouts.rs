@@ -38,8 +38,8 @@ pub(crate) struct ConnectionState {
     phase: AtomicU8,
     /// An activity counter, incremented whenever the connection makes progress.
     events: AtomicU32,
-    /// A counter that is odd while writes are blocked. It is incremented when a write blocks, and again when
-    /// the output has been flushed.
+    /// A counter that is odd while writes are blocked. It becomes odd when a write blocks, and even again
+    /// when the output has been flushed.
     blocked: AtomicU32,
     /// Whether to close the connection after the in-flight request.
     is_closing: AtomicBool,
@@ -91,15 +91,15 @@ impl ConnectionState {
         self.may_have_large_head.store(true, Ordering::Relaxed);
     }
 
-    /// Returns `true` if the request head may be large. The caller needs to check the head's size only in
-    /// that case.
+    /// Returns `true` if the request head may be larger than `SMALL_VALUE_BYTES`. If this returns `false`,
+    /// the caller can skip measuring the head.
     pub(crate) fn may_have_large_head(&self) -> bool {
         self.may_have_large_head.load(Ordering::Relaxed)
     }
 
-    /// Keeps the memory reservation for a large request head, because the parser frees its buffer only when
-    /// the connection closes. Call this right after [`ConnectionState::begin`], and close the connection
-    /// after the request.
+    /// Keeps the memory for a large request head reserved until the connection closes, because the parser
+    /// does not free its buffer before then. Call this right after [`ConnectionState::begin`], and close the
+    /// connection after the request.
     pub(crate) fn keep_head(&self) {
         self.keeps_head.store(true, Ordering::Relaxed);
     }
@@ -145,8 +145,9 @@ impl ConnectionState {
         }
     }
 
-    /// Marks the connection as timed out if it has made no progress within the timeout for its current phase.
-    /// The stream sees the mark on its next read. `previous` holds the state from the last check.
+    /// Checks whether the connection has gone without progress for longer than its current phase allows. If
+    /// so, moves it to `Phase::HeadTimedOut` or `Phase::Closed`, which the stream detects on its next read or
+    /// write. `previous` holds the state from the last check.
     pub(super) fn check(&self, previous: &mut Snapshot, limits: &Limits) {
         let now = self.snapshot();
         // Transferring only part of a request head or response does not count as progress. Otherwise a client

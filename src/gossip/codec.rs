@@ -110,8 +110,8 @@ pub(super) fn decode_item<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecE
     decode(bytes)
 }
 
-/// Encodes a member list to be sent over a link. A list that exceeds the size limit is truncated; the peer
-/// learns about the remaining members through gossip.
+/// Encodes a member list to be sent to a peer over TCP. A list that exceeds the size limit is truncated; the
+/// peer learns about the remaining members through gossip.
 pub(super) fn encode_list(members: &[Member<Identity>]) -> Result<Vec<u8>, CodecError> {
     // Reserve nine bytes for the list's length prefix.
     let mut remaining = LIST_BYTES_MAX - size_of::<u64>() - 1;
@@ -185,8 +185,9 @@ mod tests {
     fn oversized_list_is_truncated_and_still_decodes() {
         for (name, count) in [("n", 100), (&*"n".repeat(64), 100), ("n", 60_000), (&*"n".repeat(64), 20_000)]
         {
-            // Test both extremes. Large integers maximize the encoded size. Small integers take one byte on
-            // the wire, but bincode counts their full decoded size against its limit.
+            // Test both large and small integers. Large integers maximize the encoded size. Small integers
+            // take one byte on the wire, but bincode counts their full in-memory size against its decoding
+            // limit.
             for (epoch, incarnation) in [(1, 0), (u64::MAX - 1, u16::MAX)] {
                 let member = Member::new(identity(name, epoch), incarnation, State::Alive);
                 let list = encode_list(&vec![member; count]).unwrap();

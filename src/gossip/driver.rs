@@ -30,7 +30,8 @@ const DATAGRAMS_PER_ITERATION: usize = 1024;
 /// Capacity of the event channel. A subscriber that lags further behind loses the oldest events.
 const EVENT_CAPACITY: usize = 1024;
 const COMMANDS_MAX: usize = 64;
-/// Number of times the leave notice is sent, since datagrams can be lost.
+/// How many times a node announces that it has left the cluster. It repeats the announcement because
+/// datagrams can be lost.
 const LEAVE_ROUNDS: usize = 3;
 const LEAVE_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -152,13 +153,13 @@ impl Driver {
         match command {
             Command::Announce(addresses) => self.machine.announce(&addresses, now),
             Command::Apply(list) => self.machine.apply(&list, now),
-            // The caller may have dropped the receiver.
+            // Ignore a send error, which only means that the caller has stopped waiting.
             Command::List(reply) => drop(reply.send(self.machine.list())),
             Command::Challenge(address) => {
                 self.machine.challenge(address, None, now);
                 self.machine.challenge(address, Some(PAYLOAD_BYTES_MAX), now);
             }
-            // The caller may have dropped the receiver.
+            // Ignore a send error, which only means that the caller has stopped waiting.
             Command::LargestChallenge(address, reply) => {
                 let _ = reply.send(self.machine.largest_challenge_from(address, now));
             }
@@ -166,7 +167,7 @@ impl Driver {
             Command::Withdraw => self.machine.withdraw(now),
             Command::Leave(done) => {
                 self.broadcast_leave().await;
-                // The caller may have dropped the receiver.
+                // Ignore a send error, which only means that the caller has stopped waiting.
                 let _ = done.send(());
             }
         }

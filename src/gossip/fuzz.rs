@@ -64,9 +64,9 @@ pub fn gossip(bytes: &[u8]) {
         machine.refresh(now);
         machine.outbox.clear();
     }
-    live_identities(&machine.list()).expect("own member list should decode");
+    live_identities(&machine.list()).expect("an encoded member list should decode");
     for (_, datagram) in &machine.outbox {
-        plain.decode(datagram, NOW, &mut out).expect("own datagram should decode");
+        plain.decode(datagram, NOW, &mut out).expect("an encoded datagram should decode");
     }
 }
 

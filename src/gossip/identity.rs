@@ -22,12 +22,12 @@ pub struct Identity {
     pub address: SocketAddr,
     /// The node ID.
     pub node_id: NodeId,
-    /// If two identities have the same address, the one with the higher epoch is newer. The epoch is
-    /// initially the process start time in Unix milliseconds, and is incremented each time the node renews
-    /// its identity.
+    /// The version number of this identity. It starts as the process start time in Unix milliseconds, and is
+    /// incremented each time the node rejoins after being declared dead. If two identities have the same
+    /// address, the one with the higher epoch is newer.
     pub epoch: u64,
-    /// The boot ID. The upper 48 bits hold the process start time in Unix milliseconds, and the lower 16 bits
-    /// are random.
+    /// Identifies one run of the node's process, and changes on every restart. The upper 48 bits hold the
+    /// process start time in Unix milliseconds, and the lower 16 bits are random.
     pub boot_id: u64,
     /// Whether the node is leaving. A leaving node owns no slots and is handing off its data.
     pub is_leaving: bool,
@@ -61,9 +61,8 @@ impl foca::Identity for Identity {
 
     /// Returns this identity with its epoch incremented, so that the new identity supersedes the old one.
     ///
-    /// A restarted process also supersedes its predecessor, because a process uses its start time in
-    /// milliseconds as its first epoch. This assumes that the predecessor renewed its identity at most once
-    /// per millisecond.
+    /// The initial epoch is the process start time in milliseconds. A restart therefore also yields a higher
+    /// epoch, provided that the old process renewed its identity at most once per millisecond.
     fn renew(&self) -> Option<Identity> {
         Some(self.superseding(self.epoch))
     }

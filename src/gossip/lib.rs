@@ -85,7 +85,7 @@ impl Detection {
             max_packet_size: NonZeroUsize::MIN.saturating_add(PAYLOAD_BYTES_MAX - 1),
             notify_down_members: true,
             periodic_announce: every(Duration::from_secs(30), 1),
-            // Keep announcing this node to dead members, so that the cluster merges after a network partition
+            // Keep trying to contact dead members, so that the cluster merges after a network partition
             // heals. Otherwise each side would continue to consider the other side dead.
             periodic_announce_to_down_members: every(Duration::from_secs(1), 2),
             periodic_gossip: every(gossip, 3),
@@ -123,7 +123,8 @@ pub enum GossipEvent {
     Stalled(Duration),
     /// A live member at the given address has the same node ID as this node.
     IdConflict(SocketAddr),
-    /// The node at the given address has different ring settings. Its datagram was dropped.
+    /// A datagram from the given address was dropped, because the sender's ring settings differ from this
+    /// node's.
     Incompatible(SocketAddr),
     /// No member responds over UDP, although some members are still reachable over TCP.
     UdpLost,
@@ -132,11 +133,12 @@ pub enum GossipEvent {
     /// The member at the given address does not respond over UDP, but is still reachable over TCP. It remains
     /// a suspect instead of being declared dead.
     Silent(SocketAddr),
-    /// The node at `address` echoed a path validation challenge, so UDP works in both directions.
+    /// The node at `address` echoed a challenge (a test datagram with a nonce), so UDP works in both
+    /// directions.
     Echoed {
         /// The node's advertised address.
         address: SocketAddr,
-        /// The payload size of the challenge, in bytes. The response has the same size.
+        /// The payload size of the test datagram, in bytes. The echo has the same size.
         bytes: usize,
     },
 }
@@ -180,8 +182,8 @@ impl Gossip {
         &self.identity
     }
 
-    /// Returns whether datagrams are encrypted. Encrypted datagrams are rejected if their timestamp is
-    /// outside the replay window.
+    /// Returns whether datagrams are encrypted. Encrypted datagrams are rejected if their timestamp is too
+    /// far from the receiver's clock, to prevent replay attacks.
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
         self.is_encrypted
@@ -199,8 +201,8 @@ impl Gossip {
         self.events.subscribe()
     }
 
-    /// Announces this node to the given addresses. The announcements are repeated as long as this node has no
-    /// peers.
+    /// Sends a join request (an *announcement*) to each of the given addresses. The requests are repeated as
+    /// long as this node has no peers.
     pub async fn announce(&self, addresses: Vec<SocketAddr>) {
         self.send(Command::Announce(addresses)).await;
     }
@@ -247,8 +249,8 @@ impl Gossip {
         status
     }
 
-    /// Returns the size in bytes of the largest path validation challenge recently received from `address`,
-    /// or zero if there was none.
+    /// Returns the size in bytes of the largest challenge recently received from `address`, or zero if there
+    /// was none. A challenge is a test datagram that the receiver must echo.
     pub async fn largest_challenge_from(&self, address: SocketAddr) -> usize {
         let (reply, bytes) = oneshot::channel();
         self.send(Command::LargestChallenge(address, reply)).await;

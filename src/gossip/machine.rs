@@ -42,17 +42,17 @@ use crate::Members;
 /// How early a timer may fire if the gossip task is already awake. Timers with nearby deadlines then fire
 /// together, instead of waking the task separately.
 const TIMER_SLACK: Duration = Duration::from_millis(5);
-/// How often this node announces itself to seeds and former members while foca is idle (for example, because
-/// this node has no peers).
+/// How often this node tries to contact seeds and former members while foca is idle, that is, not probing or
+/// gossiping. For example, foca is idle when this node has no peers.
 const WATCHDOG_PERIOD: Duration = Duration::from_secs(1);
-/// Maximum number of seeds that a node contacts in one round of announcements while foca is idle. The same
-/// limit applies separately to former members.
+/// Maximum number of seeds that this node contacts per `WATCHDOG_PERIOD` when it tries to join or rejoin the
+/// cluster. The same limit applies separately to former members.
 const WATCHDOG_TARGETS_MAX: usize = 16;
-/// The interval between announcements to the dead members in `Machine::lost`, which are tried one at a time.
-/// Foca also sends announcements to dead members, but stops after one hour.
+/// How often this node tries to contact one of the dead members in `Machine::lost`. Foca also tries to
+/// contact dead members, but gives up after one hour.
 const LOST_PERIOD: Duration = Duration::from_secs(30);
-/// Passed as `step` to `collect_output` when foca starts a probe, so that `collect_output` records the
-/// probe's ping.
+/// The `step` argument of `collect_output` for the start of a probe. It tells `collect_output` to record the
+/// outgoing ping.
 const PROBE: &str = "probe";
 /// If the gossip task wakes up at least this long after its deadline, assume that the process stalled.
 pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(150);
@@ -203,7 +203,7 @@ impl Machine {
                 step = PROBE;
             }
             Timer::SendIndirectProbe { .. } => self.challenge_other_members(now),
-            // The suspect passed the liveness check, so it is alive even though it has not refuted the
+            // The suspect still responds over TCP, so it is alive even though it has not refuted the
             // suspicion over UDP. Drop the timer, so that foca does not declare the suspect dead. If the
             // suspect dies later, the next failed probe starts a new timer.
             Timer::ChangeSuspectToDown { member_id, .. }
@@ -211,8 +211,8 @@ impl Machine {
             {
                 return self.events.push(GossipEvent::Silent(member_id.address));
             }
-            // Pass all other timers to foca unchanged. This includes the timers of suspects that fail the
-            // liveness check, so foca declares them dead.
+            // Pass all other timers to foca unchanged. In particular, if a suspect does not respond over TCP
+            // either, its timer fires and foca declares it dead.
             _ => {}
         }
         let result = self.foca.handle_timer(timer, &mut self.runtime);
@@ -246,9 +246,9 @@ impl Machine {
             .iter()
             .map(foca::Member::id)
             .filter(|id| id.address == me.address && id.boot_id != me.boot_id);
-        // A previous process at this address may have used a clock that ran ahead, so its epoch may be higher
-        // than the epoch of this process. In that case, switch to an even higher epoch, so that the other
-        // members replace the old identity with the new one.
+        // If a previous process at this address had a clock that ran ahead, its epoch (identity version) may
+        // be higher than this process's epoch. Switch to an even higher epoch, so that the other members
+        // replace the old identity with the new one.
         if let Some(epoch) = previous.map(|id| id.epoch).max().filter(|epoch| *epoch >= me.epoch) {
             let result = self.foca.change_identity(me.superseding(epoch), &mut self.runtime);
             self.collect_output("supersede previous identity", result, now);
@@ -298,8 +298,9 @@ impl Machine {
         self.has_left = true;
     }
 
-    /// Returns `true` if `timer` belongs to a suspicion that has already been refuted. The caller must skip
-    /// such a timer, or foca would wrongly notify the member that it was declared dead.
+    /// Returns `true` if `timer` is the suspicion timeout of a member that has since refuted the suspicion.
+    /// The caller must then skip the timer, or foca would wrongly notify the member that it was declared
+    /// dead.
     fn is_refuted(&self, timer: &Timer<Identity>) -> bool {
         let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
         !self.foca.iter_membership_state().any(|member| {
@@ -325,7 +326,7 @@ impl Machine {
         self.outbox.push((to, datagram));
     }
 
-    /// Collects the datagrams, timers and notifications produced by one foca step.
+    /// Collects the datagrams, timers and notifications produced by one call to foca. `step` names the call.
     fn collect_output(&mut self, step: &str, result: Result<(), foca::Error>, now: ClockReading) {
         if let Err(error) = result {
             debug!(%error, step, "gossip step failed");

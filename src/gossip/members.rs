@@ -49,7 +49,7 @@ pub struct Member {
     pub since: UptimeMs,
 }
 
-/// A member that the failure detector currently considers active.
+/// A member that the failure detector considers alive or suspect, but not dead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActiveMember {
     /// The member's node ID.
@@ -71,8 +71,8 @@ pub enum Absence {
     Left,
     /// The member was declared dead.
     Dead,
-    /// The member was reported dead, but still passes the liveness check. It keeps its previous status for a
-    /// grace period.
+    /// The member was reported dead, but still responds over TCP. It keeps its previous status for a grace
+    /// period.
     Unconfirmed,
 }
 

@@ -20,13 +20,14 @@ use super::codec::{decode_item, encode_item};
 /// with 0 or 1 (the address family tag).
 const MARKER: u8 = 0xFF;
 /// How long a challenge stays valid after it is sent. An address that echoes the nonce counts as validated
-/// until the challenge expires. This period is shorter than the time to detect a failure, so a member that is
-/// declared dead cannot rejoin without a new challenge.
+/// until the challenge expires. Detecting a failure takes longer than this, so a member that is declared dead
+/// must answer a new challenge to rejoin.
 const VALID_FOR: Duration = Duration::from_secs(1);
-/// How long the size of a received challenge is kept for `largest_challenge_from`.
+/// How long this node remembers the size of a challenge that it received. `largest_challenge_from` reports
+/// that size.
 const CHALLENGE_RETENTION: Duration = Duration::from_secs(3);
-/// For this long after an address is challenged, datagrams from that address do not trigger another
-/// challenge.
+/// The minimum interval between the challenges that are sent in reply to datagrams from one unvalidated
+/// address.
 const CHALLENGE_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of tracked addresses. The limit is needed because an attacker can spoof any number of
 /// addresses. The least recently used address is evicted first.
@@ -40,7 +41,7 @@ enum Kind {
     Response,
 }
 
-/// A challenge or a response.
+/// A challenge, which carries a nonce, or the response that echoes the nonce.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Message {
     kind: Kind,
@@ -74,7 +75,7 @@ pub(super) struct PathOutcome {
     pub(super) response: Option<(SocketAddr, Vec<u8>)>,
     /// The address that has just been validated.
     pub(super) valid: Option<SocketAddr>,
-    /// The datagrams that were buffered pending validation.
+    /// The datagrams that were buffered until the sender's address was validated. They can now be processed.
     pub(super) released: Vec<Vec<u8>>,
 }
 
@@ -111,8 +112,8 @@ impl Paths {
         Paths { paths: LruCache::new(PATHS_MAX), rng: StdRng::seed_from_u64(seed) }
     }
 
-    /// Builds a challenge for the node at `to`, with `me` as the reply address. The challenge is padded to
-    /// `bytes`, or has the minimum size if `bytes` is `None`.
+    /// Builds a challenge for the node at `to`, with `me` as the reply address. If `bytes` is set, the
+    /// challenge is padded to that size.
     pub(super) fn challenge(
         &mut self,
         to: SocketAddr,

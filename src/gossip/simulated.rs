@@ -48,7 +48,7 @@ struct World {
     sent: u64,
     /// Maximum delay of a datagram, as a multiple of the base latency.
     max_latency_factor: u64,
-    /// Blocked `(from, to)` port pairs. Datagrams in that direction are dropped.
+    /// Blocked `(from, to)` port pairs. Datagrams sent from the first port to the second are dropped.
     blocked: HashSet<(u16, u16)>,
     /// State of the TCP links between nodes, consulted by the liveness checks.
     links: Arc<Mutex<Links>>,

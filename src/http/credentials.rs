@@ -33,8 +33,8 @@ pub(super) struct AccessRules {
     hosts: AllowedHosts,
     keyring: SharedKeyring,
     replays: Mutex<ReplayGuard>,
-    /// Replay guards, indexed by the hash of the API key. Each API key has a separate guard, so that one
-    /// client cannot fill another client's nonce history.
+    /// The nonces recently used with each encrypted API key, for rejecting replayed requests. The map is
+    /// keyed by the API key's hash, so that one client cannot fill another client's nonce history.
     key_replays: Mutex<BTreeMap<Hash, ReplayGuard>>,
 }
 
@@ -43,7 +43,8 @@ pub(super) struct AccessRules {
 pub(super) enum Admitted {
     /// The request runs with the permissions of this principal.
     As(Principal),
-    /// A signed request from a member. The caller must still verify that the body has this hash.
+    /// The request was signed by a member. The signature includes this hash of the body. The caller must
+    /// still check that the actual body matches the hash.
     Signed(Hash),
 }
 

@@ -66,7 +66,7 @@ fn is_reg_name_char(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"-._~%!$&'()*+,;=".contains(&byte)
 }
 
-/// The host names that a request without credentials may send in its `Host` header or URI. IP addresses and
+/// The host names allowed in the `Host` header or URI of an unauthenticated request. IP addresses and
 /// `localhost` are always allowed.
 #[derive(Clone, Debug)]
 pub(super) struct AllowedHosts(Vec<String>);

@@ -66,8 +66,8 @@ impl Protocol for Http {
     async fn serve(&self, stream: TimeoutStream, caller: &Caller, state: &ConnectionState) -> io::Result<()> {
         let io = HttpStream::new(stream, self.edge.node.metrics.clone());
         if traces::is_enabled() {
-            // Box the traced variant, so that it does not increase the size of the connection future when
-            // tracing is disabled.
+            // Box the future that serves a connection with tracing, so that it does not enlarge this method's
+            // future when tracing is disabled.
             let service = service_fn(|request| self.handle_traced(caller, state, request));
             return Box::pin(self.serve_with(service, io, state)).await;
         }
@@ -92,7 +92,7 @@ fn parser(limits: &Limits) -> http1::Builder {
 }
 
 impl Http {
-    /// Creates the server. `link` is the configuration for connections that are upgraded to links.
+    /// Creates the server. `link` configures the connections that are upgraded to node-to-node links.
     pub(crate) fn new(edge: Edge, config: HttpConfig, link: LinkConfig, security: &Security) -> Http {
         let batch_operations = batch::max_concurrent_operations(edge.limits.body_memory_bytes);
         let edge = HttpEdge::new(edge, &config, link, batch_operations);
@@ -232,8 +232,8 @@ impl Http {
         }
     }
 
-    /// Serves the console's static files, and responds to CORS preflight requests from a console that was
-    /// loaded from another member.
+    /// Serves the console's static files. Also responds to CORS preflight requests, which a browser sends if
+    /// it loaded the console from another member.
     fn handle_console(
         &self,
         caller: &Caller,

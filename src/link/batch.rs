@@ -58,7 +58,7 @@ pub struct FrameBudget {
 }
 
 impl FrameBudget {
-    /// Creates the budget of an empty frame.
+    /// Creates a budget with the full capacity of one frame.
     #[must_use]
     pub fn new(limits: BatchLimits) -> FrameBudget {
         FrameBudget { remaining: limits, head_bytes_left: HEADS_BYTES_MAX }

@@ -34,8 +34,7 @@ const RECORD_BYTES: usize = 64 << 10;
 /// A queue of frames waiting to be written. Large values are queued by reference instead of being copied.
 #[derive(Debug)]
 pub(super) struct Outbox {
-    /// The queued large frames. Each element also holds the small frames that were queued before its large
-    /// frame.
+    /// The queued large frames, each stored with the small frames that precede it.
     large: Vec<LargeFrame>,
     large_bytes: usize,
     /// The frames that were queued after the last large frame.

@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use super::identity::{Nonces, PeerIdentity};
 use super::protocols::Protocols;
 
-/// The protocol name in the `Upgrade` header. Increment its version number after a change that no earlier
-/// build can interoperate with. Changes that allow a rolling upgrade are versioned by [`Protocols`].
+/// The protocol name in the `Upgrade` header. Increment its version number when a change breaks compatibility
+/// with all earlier builds. Changes that allow a rolling upgrade are versioned by [`Protocols`].
 pub const PROTOCOL: &str = "shoal-link/10";
 /// The prefix shared by all versions of the protocol name.
 pub const PROTOCOL_FAMILY: &str = "shoal-link/";
@@ -20,17 +20,18 @@ pub const PROTOCOL_FAMILY: &str = "shoal-link/";
 pub const PATH: &str = "/internal/link";
 /// The header that carries the cluster name. It prevents links between nodes of different clusters.
 pub const CLUSTER_HEADER: &str = "shoal-cluster";
-/// The header in which the connecting node sends its ring settings. The header also appears in rejections;
-/// see [`RING_MEMBER`].
+/// The header in which the connecting node sends its ring settings. A rejection can also carry this header,
+/// with the value [`RING_MEMBER`].
 pub const RING_HEADER: &str = "shoal-ring";
-/// The value of [`RING_HEADER`] in a rejection from a node that has already joined a cluster.
+/// A node that rejects a link sets [`RING_HEADER`] to this value to show that it has already joined a
+/// cluster.
 pub const RING_MEMBER: &str = "member";
 /// The header in which each end advertises its maximum frame size.
 pub const FRAME_HEADER: &str = "shoal-frame";
 
 /// Maximum total size of the values in one batch, in either direction.
 pub const BATCH_BYTES_MAX: usize = 32 << 20;
-/// Frames larger than this use the bulk lane, so that they do not delay small frames.
+/// Frames above this size use a separate connection, so that they do not delay small frames.
 pub const BULK_BYTES: usize = 64 << 10;
 /// The frame size that every node accepts, regardless of its configuration. A frame of this size can hold a
 /// full batch.
@@ -46,7 +47,7 @@ pub(super) const QUEUED_BYTES_MAX: usize = 64 << 20;
 /// request is pending.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long requests fail fast after a peer is marked as silent. The period ends early if the peer sends any
-/// data. For the requests that are exempt, see
+/// data. Some requests never fail fast; see
 /// [`Message::waits_for_deadline`](super::Message::waits_for_deadline).
 pub(super) const SILENT_BACKOFF: Duration = Duration::from_secs(1);
 /// How long the kernel waits for an unresponsive peer before it closes a link's connection. Kept short so
@@ -77,8 +78,8 @@ pub struct LinkConfig {
     pub protocols: Protocols,
     /// Maximum size of a value, in bytes.
     pub value_bytes_max: usize,
-    /// The node's clock. Links use it to timestamp frames, and to convert expiration times to and from the
-    /// remaining TTLs sent in messages.
+    /// The node's clock. Links use it to timestamp frames. Messages carry remaining TTLs, so links also use
+    /// it to convert between TTLs and expiration times.
     pub clock: NodeClock,
     /// A random seed for backoff jitter.
     pub seed: u64,

@@ -50,7 +50,7 @@ pub(super) struct Connection<M: Message> {
     clock: NodeClock,
     /// The negotiated protocol version; see [`Protocols`](super::protocols::Protocols).
     protocol: u16,
-    /// Receives the reply to the last probe.
+    /// The channel that receives the reply to the most recent liveness probe.
     probe: Mutex<Option<oneshot::Receiver<M::Reply>>>,
 }
 
@@ -173,10 +173,12 @@ impl<M: Message> Connection<M> {
             return Err(LinkError::Unsupported(self.address));
         }
         let trace = request.span().and_then(|_| traces::current());
-        // Read the send time first. If the process is paused after that, the peer sees the pause as a delay.
+        // Read the send time first, and only then compute the time left until the deadline. If this process
+        // is paused once the send time has been read, the peer counts the pause as transit delay.
         let now = self.clock.now().ms();
         let left_ms = deadline.map(|at| at.saturating_duration_since(Instant::now()).as_millis() as u32);
-        // In a frame, zero means that there is no deadline, so the peer would serve the request however late.
+        // Fail here instead of sending a deadline of zero. In a frame, zero means "no deadline", so the peer
+        // would serve the expired request.
         if left_ms == Some(0) {
             return Err(LinkError::DeadlineExceeded(self.address));
         }

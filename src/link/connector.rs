@@ -128,7 +128,7 @@ impl<M: Message> Connector<M> {
                 liveness.record_contact();
                 let connection = self.start(address, lane, upgraded, &liveness, &config, &metrics);
                 // If the secrets or certificates changed during the handshake, retire the new connection
-                // here. The pool missed it, because it was not yet open at the time of the change.
+                // here. The pool could not retire it, because it was not yet open at the time of the change.
                 if unconstrained(change).now_or_never().is_some() {
                     self.retire_if(|open| std::ptr::eq(open, &*connection));
                 }
@@ -147,9 +147,9 @@ impl<M: Message> Connector<M> {
     }
 }
 
-/// Closes the connection on drop. If a connection attempt completes after the pool has removed the peer, the
-/// pool does not track the connection. It would otherwise stay open even if its certificate or secret were
-/// revoked.
+/// Closes the connection on drop. A connection attempt can complete after the pool has removed the peer,
+/// which leaves a connection that the pool does not track. Without this `Drop` impl, that connection would
+/// stay open even if its certificate or secret were revoked.
 impl<M: Message> Drop for Connector<M> {
     fn drop(&mut self) {
         self.close();

@@ -41,7 +41,7 @@ pub enum LinkError {
         is_member: bool,
     },
     /// The server at the address is not a node in this cluster. Nothing was sent.
-    #[error("{address} is not a node of this cluster: {reason}")]
+    #[error("{address} is not a member of this cluster: {reason}")]
     Foreign {
         /// The address that was called.
         address: SocketAddr,

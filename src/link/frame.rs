@@ -43,9 +43,9 @@ const CONFIG: bincode::config::Configuration<
 pub enum FrameError {
     #[error("frame of {bytes} bytes exceeds the limit of {max}")]
     TooLarge { bytes: usize, max: usize },
-    #[error("head of {head} bytes exceeds the frame length of {bytes}")]
+    #[error("invalid frame header: message length {head} exceeds the frame length of {bytes}")]
     HeadLongerThanFrame { head: usize, bytes: usize },
-    #[error("malformed frame head: {0}")]
+    #[error("malformed message in frame: {0}")]
     Head(#[from] bincode::error::DecodeError),
     #[error("frame has {0} trailing bytes")]
     Trailing(usize),
@@ -154,7 +154,7 @@ pub(super) fn decode<T: DeserializeOwned>(
     frame
 }
 
-/// Grows `buffer` to hold a frame of `bytes` bytes. A peer could forge that length to trigger a large
+/// Grows `buffer` to hold a frame of `bytes` bytes. A peer could forge the frame length to trigger a large
 /// allocation, so the full size is reserved only after [`TRUST_LENGTH_AFTER_BYTES`] bytes have arrived.
 pub(super) fn reserve(buffer: &mut BytesMut, bytes: usize) {
     let missing = bytes - buffer.len();
@@ -191,8 +191,8 @@ pub(super) fn take<T: DeserializeOwned>(
     let delay_ms = transit.delay_ms(sent_ms);
     let sent_at = transit.now - u64::from(delay_ms);
     let (frame_bytes, value_bytes) = (HEADER_BYTES + bytes, bytes - head_end);
-    // Copy small values, so that they do not pin the receive buffer. A large value takes ownership of the
-    // buffer instead, and the connection gets a new, smaller one.
+    // Copy small values, so that they do not pin the receive buffer. A large value is not copied: it takes
+    // ownership of the buffer, and the connection gets a new, smaller buffer.
     let message = if value_bytes < BULK_BYTES || value_bytes < buffer.len() - frame_bytes {
         let values = Bytes::copy_from_slice(&frame[head_end..]);
         let message = decode_head(&frame[trace_bytes..head_end], Some(values), sent_at)?;

@@ -94,8 +94,8 @@ fn is_same_address(a: SocketAddr, b: SocketAddr) -> bool {
     (a.ip().to_canonical(), a.port()) == (b.ip().to_canonical(), b.port())
 }
 
-/// The nonces of this node's in-progress outgoing handshakes. Each has a flag that is set if an incoming
-/// request carries the nonce, which means that the node has connected to itself.
+/// The nonces of this node's in-progress outgoing handshakes, each with a "looped back" flag. The flag is set
+/// if an incoming request carries the nonce, which means that the node has connected to itself.
 #[derive(Debug, Default)]
 pub struct Nonces(Mutex<BTreeMap<Hash, bool>>);
 
@@ -124,7 +124,7 @@ impl OwnNonce {
         &self.nonce
     }
 
-    /// Returns whether this node has received a request with this nonce.
+    /// Returns whether this node received its own request with this nonce, and so has connected to itself.
     pub(super) fn looped_back(&self) -> bool {
         self.registry.0.lock().get(&self.nonce).is_some_and(|looped_back| *looped_back)
     }

@@ -16,7 +16,8 @@ use super::config::SILENT_BACKOFF;
 #[derive(Debug)]
 pub(super) struct Liveness {
     epoch: Instant,
-    /// The time of the last direct contact. Like the fields below, it is in milliseconds since `epoch`.
+    /// When data was last received directly from the peer. This field and the ones below are in milliseconds
+    /// since `epoch`.
     direct_contact_ms: AtomicU64,
     relayed_contact_ms: AtomicU64,
     silent_until_ms: AtomicU64,

@@ -13,7 +13,7 @@ use shoal_types::NodeId;
 pub enum Lane {
     /// Requests and small values.
     Requests,
-    /// Large values, and record transfers between nodes.
+    /// Large values, and transfers of cache records between nodes.
     Bulk,
 }
 
@@ -22,8 +22,8 @@ pub enum Lane {
 pub struct ConnectionKind {
     /// The lane that the connection serves.
     pub lane: Lane,
-    /// Whether the connection is reversed, meaning that the node that opened it serves the requests. A node
-    /// opens such a connection when its peer cannot connect to it.
+    /// Whether the client and server roles are swapped, so that the connecting node serves requests instead
+    /// of sending them. A node opens a reversed connection when its peer cannot connect to it.
     pub is_reversed: bool,
 }
 
@@ -65,8 +65,8 @@ pub trait Message: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Returns the preferred lane for this request. Requests with large values always use the bulk lane.
     fn lane(&self) -> Lane;
 
-    /// Returns `true` if the caller should wait until the deadline even if the peer is silent. If `false`,
-    /// the call fails as soon as the silence is detected.
+    /// Returns `true` if the caller should wait until the deadline even if the peer stops sending data. If
+    /// `false`, the call fails once the peer has sent nothing for `SILENCE_TIMEOUT`.
     fn waits_for_deadline(&self) -> bool;
 
     /// Returns the oldest protocol version that supports this request; see [`Protocols`](super::Protocols).

@@ -18,11 +18,11 @@ use super::message::{Lane, Message};
 pub(super) struct Peer<M: Message> {
     pub(super) address: SocketAddr,
     pub(super) liveness: Arc<Liveness>,
-    /// Held while this node serves the peer's requests over reversed connections.
+    /// A lock that is held while this node serves the peer's requests over reversed connections.
     pub(super) serving_reversed: tokio::sync::Mutex<()>,
-    /// Indexed by [`Lane`].
+    /// The connectors for the peer's two lanes, indexed by [`Lane`].
     pub(super) lanes: [Arc<Connector<M>>; 2],
-    /// Wakes the calls that are waiting for a new connection and makes them fail.
+    /// Notified to abort all calls that are waiting for a connection to the peer to open.
     pub(super) abandoned: Notify,
 }
 

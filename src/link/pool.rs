@@ -130,8 +130,8 @@ impl<M: Message> Pool<M> {
         self.peer(address).liveness.record_contact();
     }
 
-    /// Records that the peer at `address` responded to a request sent with [`Pool::send_one_way`]. Such a
-    /// response arrives as a separate request.
+    /// Records that the peer at `address` responded to a request sent with [`Pool::send_one_way`]. The peer
+    /// sends its response as a separate request.
     ///
     /// The response counts as direct contact, except in two cases where it may have passed through a relay:
     ///
@@ -160,8 +160,8 @@ impl<M: Message> Pool<M> {
         });
     }
 
-    /// Watches the keyring and the certificates. When they change, retires outdated connections so that links
-    /// reconnect with the keyring's first secret and the current certificates.
+    /// Watches the keyring and the certificates. When they change, gracefully closes outdated connections so
+    /// that links reconnect with the keyring's first secret and the current certificates.
     ///
     /// Runs for the lifetime of the node. Dropping the future also stops the pool from serving reversed
     /// connections.
@@ -184,8 +184,8 @@ impl<M: Message> Pool<M> {
         self.retire_on_change(tls.reloads(), |connection| !connection.is_current(tls)).await;
     }
 
-    /// Retires outdated connections whenever `changes` is updated. Connections that are still in their
-    /// handshake are checked separately, in `Connector::connect`.
+    /// Gracefully closes outdated connections whenever `changes` is updated. Connections that are still in
+    /// their handshake are checked separately, in `Connector::connect`.
     async fn retire_on_change<T>(
         &self,
         mut changes: watch::Receiver<T>,
@@ -233,8 +233,8 @@ impl<M: Message> Pool<M> {
     }
 
     /// Returns `true` if the node at `address` has sent data recently, directly or through a relay. The time
-    /// limit is `within` times the timeout multiplier. An unknown node is added to the pool and counts as
-    /// just contacted.
+    /// limit is `within` times the timeout multiplier. If the node is not in the pool yet, it is added and
+    /// treated as if it had just sent data.
     pub fn has_contact_within(&self, address: SocketAddr, within: Duration) -> bool {
         self.scale_silence(self.time_since_contact(address)) < within
     }
@@ -268,8 +268,8 @@ impl<M: Message> Pool<M> {
         self.peer(address).liveness.late_streak()
     }
 
-    /// Returns whether a connection to the node at `address` is open, and data was received directly from the
-    /// node within the given time.
+    /// Returns `true` if the request lane to the node at `address` is open and the node has recently sent
+    /// data without a relay. The time limit is `within` times the timeout multiplier.
     pub fn is_linked(&self, address: SocketAddr, within: Duration) -> bool {
         let Some(peer) = self.peers.read().get(&address).cloned() else { return false };
         peer.lanes[Lane::Requests as usize].open().is_some()

@@ -80,7 +80,7 @@ impl<M: Message> Pool<M> {
         }
     }
 
-    /// Forwards an encoded request to a member, on behalf of a node that cannot call that member directly.
+    /// Forwards an encoded request to `target`, on behalf of a node that cannot reach `target` directly.
     pub async fn relay(
         &self,
         target: (&NodeId, SocketAddr),

@@ -23,13 +23,13 @@ use super::upgrade::{Upgraded, upgrade};
 const SILENT_AFTER: Duration = SILENCE_TIMEOUT.saturating_mul(3);
 /// The delay before each attempt to open the bulk lane.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The delay before reopening a reversed bulk lane that closed quickly. The peer closes such a lane if it
-/// does not need it.
+/// The delay before reopening a reversed bulk lane that closed soon after it opened. A quick close usually
+/// means that the peer does not need the lane.
 const UNNEEDED_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 impl<M: Message> Pool<M> {
     /// Opens reversed connections to the target and serves the target's requests until the connections close.
-    /// Does nothing if this node is already serving that peer.
+    /// Does nothing if this node already serves the target over reversed connections.
     pub async fn serve_reversed<S: Service<Request = M>>(&self, target: Target<'_>, service: Arc<S>) {
         let peer = self.peer(target.address);
         let Ok(_guard) = peer.serving_reversed.try_lock() else { return };

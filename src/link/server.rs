@@ -26,8 +26,8 @@ use super::frame::{Frame, FrameError, Tag};
 use super::handshake::Ciphers;
 use super::message::{Lane, LinkReply, Message};
 
-/// Maximum number of deferred replies that can be pending on one connection. This equals the number of
-/// requests that the peer may have in flight on that connection.
+/// Maximum number of pending asynchronous replies per connection. Equals the peer's limit on in-flight
+/// requests per connection.
 const DEFERRED_MAX: usize = OUTSTANDING_MAX;
 /// The connection is closed if writing replies blocks for this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -64,8 +64,8 @@ struct RequestInfo {
     is_idempotent: bool,
 }
 
-/// The result of a request that was served asynchronously. The reply is `None` if the request's deadline
-/// passed first.
+/// The result of a request that was served asynchronously. The reply is `None` if the deadline passed before
+/// the request completed.
 type Finished<R> = (RequestInfo, Option<R>);
 
 /// The reason a peer's connection was closed.
@@ -161,7 +161,7 @@ struct ServerConnection<S: Service> {
     deferred_count: usize,
     encryptor: Option<Encryptor>,
     out: Outbox,
-    /// The cached time, refreshed after each read.
+    /// This node's uptime, cached after each socket read.
     now: UptimeMs,
 }
 

@@ -83,7 +83,8 @@ async fn call_out_of_order(pool: &Arc<Pool<TestRequest>>, peer: SocketAddr) {
     }
 }
 
-/// Returns the lane selected by `bulk`, and the maximum frame size of the test configuration.
+/// Returns the bulk lane if `bulk` is set, or else the request lane. Also returns the maximum frame size of
+/// the test configuration.
 fn lane(bulk: bool) -> (Lane, usize) {
     (if bulk { Lane::Bulk } else { Lane::Requests }, config().frame_bytes_max())
 }

@@ -6,12 +6,12 @@
 
 use shoal_types::UptimeMs;
 
-/// A delay that stays steady for this many milliseconds becomes the new baseline. Such a delay indicates a
+/// A delay that stays steady for this many milliseconds becomes the new baseline. A steady delay indicates a
 /// lasting change: one node's clock was paused, or the network latency increased.
 const STEADY_MS: u32 = 1000;
 /// The delay counts as steady while it varies by at most this many milliseconds.
 const STEADY_WITHIN_MS: u32 = 50;
-/// Two machines' clocks are assumed to drift apart by less than 1 ms every `DRIFT` ms.
+/// The assumed bound on clock drift: two machines' clocks diverge by less than 1 ms every `DRIFT` ms.
 const DRIFT: u32 = 1024;
 
 /// The delay estimator for one connection.
@@ -20,11 +20,10 @@ pub(super) struct Transit {
     /// The current time on the local clock.
     pub(super) now: UptimeMs,
     // The remaining fields are in milliseconds, modulo 2^32.
-    /// The clock offset and arrival time of the frame with the shortest transit time. Delays are measured
-    /// relative to this frame. A frame's clock offset is its arrival time on the local clock minus its send
-    /// time on the peer's clock.
+    /// The baseline for measuring delays: the clock offset and arrival time of the fastest frame. A frame's
+    /// clock offset is its arrival time on the local clock minus its send time on the peer's clock.
     fastest: Option<(u32, u32)>,
-    /// The time at which the delay last changed significantly, and the delay at that time.
+    /// The time when the delay last changed by more than `STEADY_WITHIN_MS`, and the new delay.
     steady: (u32, u32),
 }
 

@@ -29,8 +29,8 @@ use crate::types::{Key, NodeId, Record, splitmix};
 pub struct Location {
     /// The key's slot.
     pub slot: u16,
-    /// The key's owners, primary first. Each owner's flag indicates whether it has the key, and is `None` if
-    /// the owner did not respond.
+    /// The key's owners, primary first. Each is paired with whether it has the key, or with `None` if it did
+    /// not respond.
     pub owners: Vec<(NodeId, Option<bool>)>,
 }
 

@@ -15,7 +15,7 @@ use crate::store::StoreError;
 use crate::types::rmw::RmwError;
 use crate::types::{Flushes, NodeId, Version};
 
-const OUT_OF_MEMORY: &str = "out of memory: keys without a TTL fill this key's shard of --max-memory, \
+const OUT_OF_MEMORY: &str = "out of memory: this key's shard of the store (--max-memory) is full of keys without a TTL, \
     and --eviction-policy volatile-lru does not evict them; delete keys, set TTLs or add memory";
 
 /// The reason an operation failed.
@@ -32,11 +32,12 @@ pub enum NodeError {
     InvalidValue(RmwError),
     /// The cluster is already tracking the maximum number of flushes. Nothing changed.
     #[error(
-        "too many flushes: the limit is {} prefixes per day; flush a shorter prefix that covers several of the prefixes already flushed",
+        "too many flushes: the limit is {} prefixes per day; to make room, flush a shorter prefix that covers several earlier flushes",
         Flushes::COUNT_MAX
     )]
     TooManyFlushes,
-    /// An owner of the key is full of entries that its eviction policy protects. Nothing changed.
+    /// An owner of the key is out of memory, and its eviction policy does not let it evict enough entries.
+    /// Nothing changed.
     #[error("{OUT_OF_MEMORY}")]
     OutOfMemory,
     /// This node has not been admitted to the cluster. Nothing changed.
@@ -137,14 +138,14 @@ pub enum Refusal {
     /// - An earlier attempt of the same write already evaluated the condition.
     #[error("conditional write outcome unknown: another replica may have accepted a conflicting write")]
     Indeterminate,
-    /// The stored version of the key is greater than or equal to the write's version. The variant holds the
-    /// stored version, and the write must be retried with a greater one.
+    /// The key's stored version is greater than or equal to the write's version. Contains the stored version.
+    /// The write must be retried with a greater version.
     #[error("superseded by a concurrent write to the key")]
     Superseded(Version),
     /// The read-modify-write cannot be applied to the stored value.
     #[error("{0}")]
     InvalidValue(RmwError),
-    /// An owner of the key is full of entries that its eviction policy protects.
+    /// An owner of the key is out of memory, and its eviction policy does not let it evict enough entries.
     #[error("{OUT_OF_MEMORY}")]
     OutOfMemory,
 }
@@ -166,8 +167,8 @@ pub(crate) enum Failure {
     Retry(NodeError),
     /// Like [`Failure::Retry`], but the owner may have applied the operation, or may still apply it.
     Ambiguous(NodeError),
-    /// The owner already has the same or a newer version of the key. The variant holds that version, and the
-    /// write must be retried with a greater one.
+    /// The owner already has the same or a newer version of the key. Contains the owner's version. The write
+    /// must be retried with a greater version.
     Superseded(Version),
     /// The error is returned to the client without a retry.
     Permanent(NodeError),

@@ -42,25 +42,27 @@ pub(crate) struct Applied {
     pub(crate) record: Option<Record>,
     /// The version that the key had before the operation.
     pub(crate) base_version: Option<Version>,
-    /// Whether the key had no record here that shows whether it had a value on the other owners.
+    /// Whether the key was missing or evicted on this node before the operation. If so, another owner may
+    /// still have had a value for it.
     pub(crate) was_unknown: bool,
 }
 
-/// The effect of a record from another node on the store.
+/// The result of applying a record from another node to the store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Received {
-    /// A conflicting version. The candidates are checked in this order:
+    /// The version that conflicts with the received record, if any. In order of precedence, it is:
     /// - For a conditional write, a version on this node that the primary did not see when it evaluated the
     ///   condition.
     /// - The stored version, if it is newer than the record.
     pub(crate) conflict: Option<Version>,
-    /// Whether the record was stored for a key of which this node knew nothing.
+    /// Whether the record was stored for a key that was missing or evicted on this node.
     pub(crate) is_new_key: bool,
     /// Whether the record replaced a value.
     pub(crate) replaced_value: bool,
-    /// Whether the record was rejected because this node may have forgotten a newer one.
+    /// Whether the record was rejected because this node may have evicted or dropped a newer version of the
+    /// key.
     pub(crate) is_doubtful: bool,
-    /// Whether the store had no memory for the entry.
+    /// Whether the entry was dropped because the store is out of memory.
     pub(crate) is_dropped: bool,
 }
 
@@ -75,7 +77,7 @@ pub(crate) struct Local {
     pub(crate) flush_barriers: FlushBarriers,
     /// The slots in which another owner is out of memory.
     pub(crate) full_replicas: FullReplicas,
-    /// Notified when the store has reads to report to the other owners.
+    /// Notified when the store has queued recently read keys, which must be reported to their other owners.
     pub(crate) reads_queued: Notify,
     /// Limits the memory used by large read-modify-write results that have not been replicated yet. The limit
     /// is needed because a request of a few bytes can produce a value of several megabytes.
@@ -308,15 +310,15 @@ impl Local {
                 received.is_new_key = is_unknown(replaced);
                 received.replaced_value = replaced.is_some_and(Current::is_live);
                 // Each owner discards tombstones on its own schedule, so this node may still have a tombstone
-                // that the primary has discarded. Such a tombstone is not a conflict if the key was absent or
-                // flushed when the primary evaluated the condition.
+                // that the primary has discarded. The leftover tombstone is not a conflict if the key was
+                // absent or flushed when the primary evaluated the condition.
                 let was_empty = || base.and_then(BaseVersion::version) <= self.store.flushed_at(key);
                 let older = replaced.map(|replaced| replaced.version).filter(is_unseen);
                 received.conflict =
                     older.filter(|_| received.replaced_value || !was_empty()).inspect(record_unseen);
             }
-            // The store holds a newer write, or this same write if this is a retry. The previous version has
-            // been overwritten, so check `recent` for a conflict.
+            // The store already has a newer write, or has this same write if this is a retry. The store no
+            // longer has the version that preceded this write, so look for a conflict in `recent`.
             Ok(Put::Stale { held }) => {
                 let unseen = self.recent.unseen(key).filter(is_unseen).map(|unseen| unseen.min(version));
                 received.conflict = unseen.or((held > version).then_some(held));
@@ -325,7 +327,8 @@ impl Local {
             Ok(Put::TooOld) => {}
             Ok(Put::Dropped) => {
                 received.is_dropped = true;
-                // A replica that reads try to restore was already counted when it was first dropped.
+                // Do not count an entry that was resent because a client read it. It was already counted when
+                // it was first dropped.
                 self.metrics.dropped_entries.inc_by((!matches!(origin, Origin::Read { .. })).into());
             }
             // The record fit in the sender's store but is too large for this node's store. Treat the record
@@ -370,12 +373,15 @@ impl Local {
     }
 }
 
-/// Tells the store how to treat a record from another node.
+/// Converts the `Origin` of a record from another node into a `Source`, which tells the store how to treat
+/// the record.
 fn source_of(origin: Origin, record: &Record, now: UptimeMs) -> Source {
-    // A time after `now` can only come from this node's previous process.
+    // Clamp `current_at` to `now`. It can be in the future only if it was measured on this node's uptime
+    // clock before a restart.
     let clamped = |current_at: Moment| current_at.min(now.into());
     match origin {
-        // A write can be late because its sender was paused. Other nodes may have deleted the key since.
+        // A replicated write can arrive late if its sender was paused. Other nodes may have deleted the key
+        // in the meantime, so the write is not treated as a fresh one.
         Origin::Write(at) if now > at + IN_FLIGHT_MS && matches!(record, Record::Entry(_)) => {
             Source::InUse { current_at: at.into() }
         }
@@ -387,7 +393,8 @@ fn source_of(origin: Origin, record: &Record, now: UptimeMs) -> Source {
     }
 }
 
-/// Returns whether a key's record, if any, says nothing about the key's value on other nodes.
+/// Returns whether the key is missing or evicted on this node. If so, other nodes may still have a value for
+/// it.
 fn is_unknown(current: Option<Current>) -> bool {
     current.is_none_or(|current| current.cause == Some(Cause::Evicted))
 }

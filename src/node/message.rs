@@ -48,7 +48,7 @@ pub enum Request {
         key: Key,
         /// The fingerprint of the sender's ring.
         ring: Fingerprint,
-        /// Whether the request is made for a client, and therefore counts as a use of the key.
+        /// Whether the read is on behalf of a client. If so, it counts as a use of the key for LRU eviction.
         is_use: bool,
     },
     /// Requests a lease and a sync report from the receiver. The report lists the slots in which the sender
@@ -68,7 +68,8 @@ pub enum Request {
     /// own.
     Digests(Vec<(Slot, u64)>),
     /// Offers records to the receiver. The receiver replies with the indexes of the records that are missing
-    /// or outdated in its store. For the records that it has, it adopts the later time of use.
+    /// or outdated in its store. If it already has a record, it updates the record's last-use time if the
+    /// offered time is later.
     Versions {
         /// The offered records.
         offered: Vec<Offered>,
@@ -117,8 +118,9 @@ pub enum Request {
         first: Position,
         /// The maximum number of keys in the page.
         keys_max: u32,
-        /// If `true`, the receiver lists only its share of the page, and refuses unless it can serve the
-        /// slots locally.
+        /// `true` if the receiver is queried as the primary of the filter's slots. The receiver then returns
+        /// only about its share of `keys_max`, because the sender merges the keys from all primaries. It
+        /// refuses the request if it cannot serve the slots locally.
         is_primary: bool,
     },
     /// Runs a GET request against the receiver's admin API, as if an operator had sent it.
@@ -130,25 +132,29 @@ pub enum Request {
     Flush(Fingerprint, FlushRound),
     /// Counts the keys of a database in each slot.
     Count {
-        /// The scope of a whole database.
+        /// The database to count. The scope must cover a whole database.
         scope: Scope,
-        /// The slots.
+        /// The slots to count.
         slots: SlotSet,
         /// If `true`, the receiver refuses unless it can serve the slots locally.
         is_primary: bool,
     },
-    /// Asks which keys have a value on the receiver.
+    /// Asks which of the given keys exist on the receiver.
     Holds {
         /// The keys.
         keys: Vec<Key>,
-        /// If set, the receiver omits the slots in which it has missed writes. It refuses if it cannot tell,
-        /// because it holds no leases under this ring.
+        /// The fingerprint of the sender's ring, set if the receiver must report only up-to-date keys. The
+        /// receiver then omits keys in slots where it has missed writes. If the receiver uses a different
+        /// ring or lacks a slot's leases, it cannot tell whether a key is up to date, so it refuses the
+        /// request.
         current_in: Option<Fingerprint>,
     },
-    /// Ends the sync of some slots. The receiver replies once it has removed its stale entries.
+    /// Sends low-water marks as the last step of syncing a set of slots. The sender may have evicted or
+    /// dropped records in a slot, and the slot's low-water mark is the last time that any of them was used.
+    /// The receiver removes its stale entries and then replies.
     LowWaterMarks(LowWaterMarks),
-    /// Asks whether the receiver has memory for a value of this many bytes under the key. It replies with
-    /// `Reply::Ack` or refuses.
+    /// Asks whether the receiver has enough memory to store a value for the key. The `usize` is the value's
+    /// size in bytes. The receiver replies with `Reply::Ack` or refuses.
     HasSpace(Key, usize),
 }
 
@@ -168,7 +174,9 @@ pub enum Reply {
     Wanted {
         /// The indexes of the records that the responder needs.
         indexes: Vec<u32>,
-        /// The responder's uptime. The sender reads the records after this time.
+        /// The responder's uptime when it replied. The requester uses this to timestamp the records that it
+        /// sends next. Each timestamp is a time on the responder's clock when the record was known to be the
+        /// latest version.
         at: UptimeMs,
     },
     /// Reply to `Request::Ping`.
@@ -212,7 +220,7 @@ pub enum Reply {
         lengths: Vec<u16>,
         /// The position at which the next page starts, or `None` if this is the last page.
         end: Option<Position>,
-        /// The slots of this page in which the responder has evicted entries.
+        /// The slots in which the responder has evicted entries. Includes only slots covered by this page.
         evicted: SlotSet,
     },
     /// Reply to `Request::Admin`.
@@ -225,7 +233,8 @@ pub enum Reply {
     },
     /// Reply to `Request::Count`.
     Counted {
-        /// The number of keys in each requested slot, or `None` while the counters include flushed keys.
+        /// The number of keys in each requested slot, or `None` if the responder's counters still include
+        /// flushed keys.
         keys: Option<Vec<u32>>,
         /// The requested slots in which the responder has evicted entries.
         evicted: SlotSet,
@@ -234,10 +243,12 @@ pub enum Reply {
     Flushed {
         /// The greatest version that the responder has ever stored.
         newest: Option<Version>,
-        /// Same meaning as in [`ReplicaAck`].
+        /// `true` if the responder uses a different ring than the sender, or has granted an unexpired lease
+        /// under a different ring. See also [`ReplicaAck`].
         ring_mismatch: bool,
     },
-    /// Reply to `Request::Holds`: the index and version of each key that has a value, in ascending order.
+    /// Reply to `Request::Holds`: the index and version of each requested key that exists on the responder,
+    /// in index order.
     Held(Vec<(u32, Version)>),
 }
 

@@ -39,8 +39,8 @@ pub(crate) enum Decision {
     Granted,
     /// The write was not applied and never will be.
     Refused,
-    /// The write may have been applied locally, but this node cannot commit it. The client gets an ambiguous
-    /// result.
+    /// The write may have been applied locally, but this node cannot commit it. The client is told that the
+    /// outcome is unknown.
     Indeterminate,
 }
 
@@ -77,7 +77,8 @@ pub(crate) struct Unknown;
 pub(crate) struct Recent {
     arrived: VersionCache<Arrival>,
     decided: VersionCache<Decision>,
-    /// For each key, the newest write that the key's primary may not have seen. Indexed by [`cache_key`].
+    /// For each key, the version of the newest write that may have bypassed the primary. Indexed by
+    /// [`cache_key`].
     unseen: VersionCache<Version>,
     /// The results of recent read-modify-writes, and their total size in bytes.
     results: Mutex<(BTreeMap<Version, RmwResult>, usize)>,
@@ -90,15 +91,16 @@ struct Arrival {
 }
 
 impl Recent {
-    /// Starts an attempt at a conditional write and returns the previous decision, if any. Marks the write as
-    /// `Open` if the previous decision is `None` or `Incomplete`.
+    /// Starts an attempt to apply the conditional write `write`. Returns the outcome recorded for an earlier
+    /// attempt, or `None` if there is none. Sets the outcome to `Open` if it was `None` or `Incomplete`; any
+    /// other outcome is left unchanged.
     pub(crate) fn begin(&self, write: Version) -> Option<Decision> {
         let is_final = |earlier: &Decision| *earlier != Decision::Incomplete;
         self.decided.change(write, |earlier| earlier.filter(is_final).unwrap_or(Decision::Open))
     }
 
-    /// Returns `Some` if the decision for `write` may have been evicted. The returned version is an upper
-    /// bound on `write` and on all versions evicted from the same cache set.
+    /// Returns `Some` if the outcome of `write` may have been evicted from this cache. The returned version
+    /// is at least as new as `write` and every version evicted from the same cache set.
     pub(crate) fn may_have_forgotten(&self, write: Version) -> Option<Version> {
         let forgotten = self.decided.set(write).lock().1;
         (write.time() <= forgotten).then_some(Version::new(forgotten, u32::MAX))
@@ -133,7 +135,8 @@ impl Recent {
         self.decided.change(write, |_| decision);
     }
 
-    /// Records that a new write was stored at `now`.
+    /// Records the arrival time (`now`) and base version of `write`. Keeps the original values if the write
+    /// is already recorded.
     pub(crate) fn record_write(&self, write: Version, base_version: BaseVersion, now: UptimeMs) {
         self.arrived.change(write, |earlier| earlier.unwrap_or(Arrival { at: now, base_version }));
     }
@@ -143,8 +146,9 @@ impl Recent {
         self.unseen.change(cache_key(key), |earlier| earlier.map_or(write, |earlier| earlier.max(write)));
     }
 
-    /// Returns the version of the newest write to `key` that the primary may not have seen; see
-    /// [`Recent::record_unseen`]. The store may already hold a newer version.
+    /// Returns the highest version passed to [`Recent::record_unseen`] for `key`, if it is still cached. The
+    /// key's primary may not have seen that write. The key may since have been overwritten in the local
+    /// store.
     pub(crate) fn unseen(&self, key: &Key) -> Option<Version> {
         self.unseen.find(cache_key(key))
     }
@@ -187,9 +191,8 @@ impl Recent {
                 // `version` is an unconditional write, so order `write` immediately before it. `write` is
                 // then overwritten at once and cannot affect any conditional write.
                 BaseVersion::Unconditional => return Ok(Some(version.previous(write))),
-                // `version` is a conditional write whose base version (`on`) is newer than `write`. This
-                // means that `write` must also precede the base version, so repeat the check for that
-                // version.
+                // `version` is a conditional write whose base version (`on`) is newer than `write`. `write`
+                // must therefore also precede the base version, so repeat the check for `on`.
                 BaseVersion::Version(on) if on > write && on < version => match self.arrived.find(on) {
                     Some(earlier) => (version, arrival) = (on, earlier),
                     None => return Ok(None),

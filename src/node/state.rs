@@ -93,8 +93,8 @@ pub struct Components {
     pub(crate) rebalancing: tokio::sync::Mutex<()>,
     /// Delivers admin requests received from other members to the local HTTP API.
     pub(crate) admin_requests: mpsc::Sender<PeerAdminRequest>,
-    /// Held while a scan reads the store, so that only one scan runs at a time. Holds the CPU time that
-    /// scans have used since one of them last slept.
+    /// Held while a scan reads the store, so that only one scan runs at a time. Scans are throttled by
+    /// sleeping, and the value is the scanning time accumulated since the last sleep.
     pub(crate) scanning: tokio::sync::Mutex<Duration>,
     /// Rate-limits log messages that peers can trigger repeatedly. Each kind of message is limited
     /// separately.
@@ -169,7 +169,7 @@ impl Node {
         self.lifecycle.view.borrow().clone()
     }
 
-    /// Whether another member has this IP address.
+    /// Whether `address` is the IP address of another member.
     #[must_use]
     pub fn is_member(&self, address: IpAddr) -> bool {
         self.members().peers().any(|peer| peer.address.ip() == address)

@@ -28,8 +28,8 @@ use crate::telemetry::Limit;
 
 /// The number of commands that a connection processes before it yields to other tasks.
 const YIELD_AFTER_COMMANDS: usize = 512;
-/// Maximum number of replies that `EXEC` buffers. `EXEC` can abort a transaction only while it has sent no
-/// replies. If this limit is exceeded, `EXEC` sends the buffered replies and can no longer abort.
+/// Maximum number of replies that `EXEC` buffers. Past this limit, `EXEC` starts sending the replies, and can
+/// then no longer abort the transaction.
 const BUFFERED_REPLIES_MAX: usize = 16;
 
 pub(super) struct Connection<'a> {
@@ -90,8 +90,8 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Waits for more input while a command or a large transaction is incomplete. Closes the connection if
-    /// the deadline passes.
+    /// Waits for the rest of a partially received command or of a large transaction. Closes the connection if
+    /// `deadline` passes first.
     async fn read_more(&mut self, deadline: &mut Option<Instant>) -> io::Result<()> {
         let edge = &self.session.shared.edge;
         let (timeout, limit) = match self.session.requester {
@@ -135,7 +135,8 @@ impl<'a> Connection<'a> {
         Ok(())
     }
 
-    /// The fast path for `GET`. It avoids building a plan, which would cost more than the read itself.
+    /// The fast path for `GET`. It skips building an execution plan, which would cost more than the read
+    /// itself.
     ///
     /// Returns `None` and records no metrics if the command must take the normal path. This happens in these
     /// cases:
@@ -171,7 +172,8 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Adds a plan to the current batch. If the plan cannot be batched, executes the batch first.
+    /// Adds a command's execution plan to the current batch. If the plan cannot join that batch, executes the
+    /// batch first.
     async fn dispatch(&mut self, plan: Result<Plan, Error>, mode: ReplyMode) -> io::Result<()> {
         match plan {
             Ok(Plan::Keys(operations, finish)) => {
@@ -194,8 +196,8 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Sends a reply, preserving the order of the commands. A small reply may be queued behind pending
-    /// commands. For any other reply, the pending commands are executed first.
+    /// Sends a reply in command order. If earlier commands are still pending, queues a small reply behind
+    /// them. If the reply may be large or the batch is full, executes the pending commands first.
     async fn reply(&mut self, reply: CommandResult, mode: ReplyMode) -> io::Result<()> {
         let is_small = !matches!(reply, Ok(Reply::Array(_) | Reply::Map(_) | Reply::Text(_)));
         if is_small && !self.pipeline.is_empty() && self.pipeline.can_batch(&[]) {

@@ -102,7 +102,7 @@ impl Protocol for Resp {
 }
 
 impl Port {
-    /// The mode reported by `HELLO` and `INFO`.
+    /// Returns the server mode that `HELLO` and `INFO` report on this port.
     pub(crate) fn mode(self) -> &'static str {
         match self {
             Port::Plain => "standalone",

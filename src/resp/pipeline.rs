@@ -22,7 +22,7 @@ use crate::runtime::SMALL_VALUE_BYTES;
 /// for each batch would be expensive, because the allocator returns freed pages to the OS immediately.
 const RETAINED_CAPACITY: usize = 16;
 
-/// The settings for sending a command's reply, captured from the connection's state when the command arrived.
+/// How to send a command's reply. The settings are copied from the connection when the command arrives.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ReplyMode {
     pub(super) resp_version: RespVersion,
@@ -53,7 +53,8 @@ pub(super) struct Pipeline {
 enum Pending {
     /// The reply is ready, but must wait until the replies to earlier commands are sent.
     Ready(CommandResult),
-    /// The reply will be built from the results of the operations in this range.
+    /// The reply will be built from the results of the command's operations. The range gives their indices in
+    /// the batch.
     Effects(Range<usize>, Finish),
 }
 
@@ -69,9 +70,9 @@ impl Pipeline {
                 read.key().slot() == write.key().slot() && !read.is_write() && read.key() == write.key()
             })
         };
-        // A read-modify-write that returns a value must run in its own batch. Otherwise, other commands could
-        // use up the memory needed to return the value. Unlike a read, a read-modify-write cannot be retried
-        // when that happens.
+        // A read-modify-write that returns a value must run in a batch by itself. Otherwise, other commands
+        // could use up the memory needed to return the value. A read can be retried if memory runs out, but a
+        // read-modify-write cannot.
         let needs_own_batch =
             |operations: &[Operation]| operations.first().is_some_and(Operation::returns_entry);
         (self.operations.is_empty() || !needs_own_batch(new) && !needs_own_batch(&self.operations))

@@ -1,6 +1,7 @@
 //! The reply type and its RESP2 and RESP3 encodings.
 //!
-//! Invariant: large values are sent zero-copy, directly from the store's or the link's buffer.
+//! Invariant: large values are sent zero-copy, directly from the store or from the buffer that received them
+//! from another node.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -28,7 +29,7 @@ pub(super) enum Reply {
     /// Human-readable text: a verbatim string in RESP3.
     Text(String),
     Null,
-    /// The null array of RESP2.
+    /// A null array, which RESP2 encodes differently from a null string.
     NullArray,
     Array(Vec<Reply>),
     /// An array header. The array's elements are sent as separate replies after it.

@@ -45,8 +45,8 @@ pub(super) struct Effect {
 /// The result of each operation, in request order.
 pub(super) struct Effects {
     pub(super) results: SmallVec<[Result<Effect, NodeError>; 1]>,
-    /// The memory reservation for the values in `results`. `None` for a single operation, whose value holds
-    /// its own reservation.
+    /// The memory reservation for the values in `results`. `None` if there is only one operation, because the
+    /// reservation is then attached to the value itself.
     pub(super) memory: Option<Arc<ReadBudget>>,
 }
 
@@ -72,7 +72,7 @@ impl Requester {
         denial.into()
     }
 
-    /// Authorizes and executes the operations for one step of a command.
+    /// Checks the client's permissions for `operations`, then executes them. Fails if any operation fails.
     pub(super) async fn execute(&self, operations: Vec<Operation>) -> Result<Vec<Effect>, Error> {
         operations.iter().try_for_each(|operation| self.check(operation))?;
         let operations = Arc::new(operations);

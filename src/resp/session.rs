@@ -34,7 +34,8 @@ pub(super) struct Session<'a> {
     pub(super) resp_version: RespVersion,
     pub(super) replies: Replies,
     pub(super) transaction: Transaction,
-    /// The version of the slot table that the client is assumed to have; see `commands::cluster`.
+    /// The version of the Redis Cluster slot-to-node mapping that the client is assumed to have cached; see
+    /// `commands::cluster`.
     pub(super) table_version: u64,
     /// Whether to close the connection after this command.
     pub(super) is_closing: bool,

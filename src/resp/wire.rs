@@ -31,9 +31,10 @@ pub(super) struct Wire<'a> {
     output: Output,
     /// The memory reservation for `input`. A small input buffer does not need a reservation.
     permit: Option<BodyPermit>,
-    /// Whether the last read filled its buffer, in which case more data may be available.
+    /// Whether the last read returned as many bytes as requested. If so, more data may be available.
     is_filled: bool,
-    /// Whether the connection may reserve memory for read-ahead. `false` until the client has authenticated.
+    /// Whether the connection may reserve memory to read pipelined input in advance. `false` until the client
+    /// has authenticated.
     pub(super) may_read_ahead: bool,
 }
 

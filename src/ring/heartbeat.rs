@@ -20,8 +20,8 @@ const ROUND_HEARTBEATS_MIN: usize = 15;
 /// A node's heartbeat schedule for one ring.
 #[derive(Debug)]
 pub struct Heartbeat {
-    /// The members that share no slot with this node. Each value is the time when a lease request to that
-    /// member was last due, in microseconds of uptime.
+    /// The members that share no slot with this node. Each value is the last time that a poll of the member
+    /// was due, in microseconds since this node started.
     non_co_owners: BTreeMap<NodeId, u64>,
     turn: usize,
 }
@@ -51,8 +51,8 @@ impl Heartbeat {
 
     /// Advances the schedule and returns the members to skip on this heartbeat.
     ///
-    /// `granted_us(member)` returns the send time of the latest lease request that `member` granted. If it
-    /// returns `None`, the member is not skipped.
+    /// `granted_us(member)` returns the time when this node sent its last successful lease request to
+    /// `member`. If it returns `None`, the member is always polled.
     pub fn tick(&mut self, now_us: u64, granted_us: impl Fn(&NodeId) -> Option<u64>) -> BTreeSet<NodeId> {
         self.turn = (self.turn + 1) % self.non_co_owners.len().max(ROUND_HEARTBEATS_MIN);
         let mut skipped = BTreeSet::new();

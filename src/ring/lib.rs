@@ -38,7 +38,8 @@ pub struct Ring {
     /// The members, sorted and without duplicates.
     members: Box<[NodeId]>,
     copies: NonZeroU8,
-    /// The owners of each slot as indices into `members`: `width` entries per slot, primary first.
+    /// The owners of each slot, as indices into `members`. Each slot has `width` consecutive entries, primary
+    /// first.
     owners: Box<[u16]>,
     width: usize,
     fingerprint: Fingerprint,
@@ -297,8 +298,9 @@ impl Matching {
     /// All lower ranks must already be assigned.
     fn fill(&mut self, rank: usize) {
         let mut held: Vec<BinaryHeap<Reverse<(Score, Slot)>>> = vec![BinaryHeap::new(); self.seeds.len()];
-        // The loop below computes a stable matching between slots and nodes. Each slot proposes to nodes in
-        // descending order of score, and `last_proposal` holds the score of its latest proposal.
+        // The loop below computes a stable matching between slots and nodes (Gale-Shapley). Each slot tries
+        // the nodes in descending order of score. `last_proposal` holds the score of the last node that each
+        // slot tried.
         let mut last_proposal: Vec<Option<Score>> = vec![None; SLOTS];
         for start in Slot::all() {
             let mut next = Some(start);
@@ -319,8 +321,8 @@ impl Matching {
         }
     }
 
-    /// Returns the score of the next candidate owner for `slot`. The candidate is the highest-scoring node
-    /// that scores below `after` and does not already own the slot.
+    /// Returns the score of the next candidate owner for `slot`. This is the highest score below `after`,
+    /// ignoring nodes that already own the slot.
     fn next_choice(&self, slot: Slot, rank: usize, after: Option<Score>) -> Option<Score> {
         let taken = &self.owners[slot.index() * self.width..][..rank];
         let open = |score: &Score| after.is_none_or(|after| *score < after) && !taken.contains(&score.node());

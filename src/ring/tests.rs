@@ -217,8 +217,9 @@ proptest! {
     /// Checks that nearly every slot keeps at least one of its owners when a member joins or fails. The
     /// change also alters the limit on slots per node, so a few slots may move to entirely new owners.
     ///
-    /// Such a slot stays consistent as long as one former owner is still a member. That member withholds
-    /// leases under the new ring until the other former owners have stopped serving reads under the old ring.
+    /// A slot with entirely new owners stays consistent as long as one former owner is still a member. That
+    /// member waits until the other former owners have stopped serving reads from the old ring. Only then
+    /// does it grant leases for the new ring.
     #[test]
     fn single_member_change_keeps_an_owner_for_nearly_every_slot(
         names in prop::collection::btree_set(any::<u32>(), 4..=21),

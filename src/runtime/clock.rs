@@ -73,7 +73,7 @@ fn system_uptime() -> Duration {
 pub struct Now(Duration);
 
 impl Now {
-    /// Returns the process uptime at this reading, including time spent suspended.
+    /// Returns the process uptime at the time the clock was read, including time spent suspended.
     #[must_use]
     pub fn uptime(self) -> Duration {
         self.0

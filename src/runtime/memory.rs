@@ -27,8 +27,8 @@ pub struct MemoryBudget {
     semaphore: Arc<Semaphore>,
     permits: usize,
     /// A single permit that lets one reservation exceed the budget. Without it, a value larger than the
-    /// budget could never be transferred. Transfers could also deadlock, each holding part of the budget
-    /// while it waits for more.
+    /// budget could never be transferred. Concurrent transfers could also deadlock if each held part of the
+    /// budget and waited for more.
     overdraft: Arc<Semaphore>,
     metrics: Arc<Metrics>,
 }
@@ -140,7 +140,7 @@ impl MemoryPermit {
         }
     }
 
-    /// Returns whether this reservation holds the overdraft permit, which lets it grow without limit.
+    /// Returns whether this reservation may exceed the budget. Only one reservation at a time can do so.
     #[must_use]
     pub fn is_unbounded(&self) -> bool {
         self.overdraft.is_some()

@@ -24,7 +24,7 @@ use rand::{RngExt, SeedableRng};
 pub use self::tcp::{TcpListener, TcpStream};
 
 tokio::task_local! {
-    /// The process whose task is being polled.
+    /// The process that owns the currently running task.
     static CURRENT: Process;
 }
 
@@ -59,7 +59,7 @@ pub struct DatagramFaults {
     pub duplication: f64,
     /// Probability that one byte of a datagram is corrupted.
     pub corruption: f64,
-    /// Datagrams sent to these hosts are always dropped.
+    /// The hosts that this process cannot reach. All datagrams sent to them are dropped.
     pub unreachable: BTreeSet<IpAddr>,
 }
 
@@ -215,7 +215,7 @@ impl<F: Future> Future for Task<F> {
 }
 
 /// In a simulation, turns a fatal error into a panic that the test can catch. Exiting the process would stop
-/// every simulated node, because they all run in one process. Outside a simulation, returns the `panic`
+/// every simulated node, because they all share one OS process. Outside a simulation, returns the `panic`
 /// argument unchanged.
 pub(super) fn unwind(reason: &str, panic: Option<Box<dyn Any + Send>>) -> Option<Box<dyn Any + Send>> {
     match panic {

@@ -33,8 +33,8 @@ impl StallDetector {
         StallDetector { threshold_ms, last_tick_ms: AtomicU64::new(0), resumed_ms: AtomicU64::new(0) }
     }
 
-    /// Records that the process resumed from a stall at `now`. A node that may have been declared dead also
-    /// calls this, to invalidate its leases.
+    /// Records that the process resumed from a stall at `now`. A node also calls this to invalidate its
+    /// leases if other nodes may have declared it dead.
     pub fn mark_resumed(&self, now: UptimeMs) {
         self.resumed_ms.fetch_max(now.0, Ordering::AcqRel);
     }

@@ -37,7 +37,7 @@ pub enum ApiKeyError {
     #[error("invalid prefix {0:?}: must be non-empty and contain no whitespace")]
     Prefix(String),
     /// Two lines have the same client name or the same API key.
-    #[error("duplicate name or key for client {0}")]
+    #[error("client {0} has the same name or API key as an earlier client")]
     Duplicate(String),
     /// An error on the given line of the file.
     #[error("line {0}: {1}")]
@@ -322,10 +322,10 @@ mod tests {
                 "line 1: invalid hash: expected the key's SHA-256 as 64 hex digits",
             ),
             (line.replace("web", "w/b"), "line 1: invalid client name \"w/b\""),
-            (format!("{line}\n{line}"), "line 2: duplicate name or key for client web"),
+            (format!("{line}\n{line}"), "line 2: client web has the same name or API key"),
             (
                 format!("{line}\n{}", line.replace("web", "other")),
-                "line 2: duplicate name or key for client other",
+                "line 2: client other has the same name or API key as an earlier client",
             ),
         ] {
             let actual = ApiKeys::parse(&text).unwrap_err();

@@ -1,4 +1,5 @@
-//! Encryption for links: AES-256-GCM (NIST SP 800-38D), with separate keys for each direction.
+//! Encryption for links (connections between nodes): AES-256-GCM (NIST SP 800-38D), with separate keys for
+//! each direction.
 //!
 //! As in TLS, data is encrypted in units called records. Both ends use a record counter as the nonce, so
 //! nonces are never transmitted. Invariant: decryption fails if a record is out of sequence, or was not
@@ -24,7 +25,7 @@ const RECORD_EXTRA_BYTES: u64 = 32;
 /// Decryption failed: a TLS-style record was modified, dropped, injected, replayed, reordered or sent in
 /// plaintext. The link must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("record decryption failed: corrupted, forged or out of sequence")]
+#[error("decryption failed: link data is corrupted, forged or out of sequence")]
 pub struct CipherError;
 
 /// Encrypts the outgoing records of a link.

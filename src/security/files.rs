@@ -52,7 +52,7 @@ pub enum FileError {
         path: PathBuf,
         /// The file's permissions.
         mode: u32,
-        /// The action that other users must not be able to perform on the file: `read` or `modify`.
+        /// The access that must be denied to other users: `read` or `modify`.
         verb: &'static str,
         /// The command that fixes the permissions.
         remedy: String,
@@ -68,7 +68,7 @@ pub enum FileError {
         user: u32,
     },
     /// Other users can write to a directory on the path, so they could replace the file.
-    #[error("{dir} is a parent directory of {path} and has insecure permissions {mode:03o}: other users could replace the file; run: chmod go-w {dir}", dir = .dir.display(), path = .path.display())]
+    #[error("directory {dir} has insecure permissions {mode:03o}: other users could replace {path}; run: chmod go-w {dir}", dir = .dir.display(), path = .path.display())]
     InsecureDirectory {
         /// The offending directory.
         dir: PathBuf,
@@ -181,8 +181,8 @@ pub(super) fn read(path: &Path, access: Access) -> Result<String, FileError> {
     Ok(text)
 }
 
-/// Returns whether a mount is read-only. The owner and permissions of a file on such a mount cannot be
-/// changed from inside the container.
+/// Returns whether a mount is read-only. If it is, the owners and permissions of its files cannot be changed
+/// from inside the container.
 fn is_read_only(mount: rustix::io::Result<StatVfs>) -> bool {
     mount.is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
 }

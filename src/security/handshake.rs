@@ -1,5 +1,5 @@
-//! The link handshake, in which both ends authenticate with the cluster secret and derive the link's
-//! encryption keys.
+//! The handshake for a link (a TCP connection between two nodes). Both ends authenticate with the cluster
+//! secret and derive the link's encryption keys.
 //!
 //! All keys are derived with HKDF-SHA256 (RFC 5869) from the secret, a nonce from each end, and the
 //! [`HandshakeParams`]. These parameters identify both ends and, if the link uses TLS, the TLS connection.
@@ -39,11 +39,11 @@ pub struct HandshakeParams<'a> {
     pub cluster: &'a str,
     /// The protocol and purpose of the link.
     pub purpose: &'a str,
-    /// The node that opens the link.
+    /// The identity of the node that opens the link.
     pub initiator: &'a str,
     /// The node ID and address that the initiator dialed.
     pub target: &'a str,
-    /// The node that accepts the link.
+    /// The identity of the node that accepts the link.
     pub responder: &'a str,
     /// The initiator's nonce, followed by the responder's.
     pub nonces: [&'a Hash; 2],

@@ -1,8 +1,8 @@
 //! Access control: cluster secrets, TLS and client API keys.
 //!
 //! This module loads, reloads and verifies credentials. It is independent of the transport: `gossip` uses it
-//! for datagrams, `link` for links, and `edge` for client requests. Invariant: a reload is atomic, so if any
-//! file fails to load, nothing changes.
+//! for datagrams, `link` for connections between nodes, and `edge` for client requests. Invariant: a reload
+//! is atomic, so if any file fails to load, nothing changes.
 
 #![forbid(unsafe_code)]
 
@@ -40,8 +40,8 @@ pub use self::signature::{
 pub use self::stream::Stream;
 pub use self::tls::{FIRST_BYTE, RENEWAL_DAYS, Tls, TlsConfig, TlsFailure};
 
-/// A watch channel with the current cluster secrets, or `None` if the node was started without a secret. A
-/// reload cannot add a secret to such a node.
+/// A watch channel with the current cluster secrets. `None` if the node was started without a secret, in
+/// which case a reload cannot add one.
 pub type SharedKeyring = Option<watch::Receiver<Arc<Keyring>>>;
 
 /// Minimum length of an API key. Shorter keys could be guessed.

@@ -102,7 +102,7 @@ mod tests {
     }
 
     proptest! {
-        /// Generates arbitrary clock jumps and arbitrary message arrival orders.
+        /// Checks that no nonce is accepted twice, even if the clock jumps and messages arrive out of order.
         #[test]
         fn no_nonce_is_accepted_twice(steps in proptest::collection::vec((0..90_000_u64, 0..60_000_u64, 0..3_u128), 1..200)) {
             let (mut guard, mut admitted) = (ReplayGuard::default(), BTreeSet::new());

@@ -142,8 +142,8 @@ impl Tls {
         Ok((Stream::Tls(Box::new(stream.into())), session))
     }
 
-    /// Returns whether the CA that issued the remote end's certificate is still trusted. Returns `true` if
-    /// the remote end presented no certificate.
+    /// Returns whether the remote end's certificate is still trusted, based on the current CA certificates.
+    /// Returns `true` if the remote end presented no certificate.
     #[must_use]
     pub fn accepts(&self, session: &Session) -> bool {
         let state = self.state.load();
@@ -163,8 +163,8 @@ impl Tls {
         }
     }
 
-    /// Returns whether the local certificate is unchanged since the handshake and the remote one is still
-    /// trusted.
+    /// Returns whether the local certificate is unchanged since the handshake and the remote end's
+    /// certificate is still trusted.
     #[must_use]
     pub fn is_current(&self, session: &Session) -> bool {
         session.local_chain == self.state.load().chain && self.accepts(session)
@@ -274,7 +274,7 @@ fn peer_verifier(path: &Path) -> Result<Arc<WebPkiServerVerifier>, FileError> {
 fn client_verifier(path: &Path) -> Result<Arc<dyn ClientCertVerifier>, FileError> {
     let roots = Arc::new(load_root_store(path)?);
     // Allow the handshake to complete without a client certificate, because health probes do not present one.
-    // All other requests on such a connection are rejected later.
+    // If a client has no certificate, any request other than a health probe is rejected later.
     let verifier =
         WebPkiClientVerifier::builder_with_provider(roots, provider()).allow_unauthenticated().build();
     verifier.map_err(|error| FileError::contents(path, error))

@@ -65,7 +65,7 @@ pub enum StartError {
     PortInUse {
         /// The requested address.
         address: SocketAddr,
-        /// TCP or UDP.
+        /// The protocol of the socket that failed to bind: TCP or UDP.
         protocol: &'static str,
         /// The command-line flag that sets the address.
         flag: &'static str,
@@ -75,7 +75,7 @@ pub enum StartError {
     Listen {
         /// The requested address.
         address: SocketAddr,
-        /// TCP or UDP.
+        /// The protocol of the socket that failed to bind: TCP or UDP.
         protocol: &'static str,
         /// The OS error.
         source: io::Error,

@@ -1,7 +1,7 @@
-//! Applies flushes to the store's shards and frees the flushed entries.
+//! Applies flushes (prefix deletes) to the store's shards and frees the flushed entries.
 //!
-//! Invariant: a record becomes invisible as soon as a flush that covers it is applied to its shard. Freeing
-//! the record later only reclaims memory.
+//! Invariant: as soon as a flush is applied to a shard, the matching records in that shard become invisible.
+//! Freeing them later only reclaims memory.
 
 use std::sync::Arc;
 
@@ -25,8 +25,8 @@ impl Store {
         self.flushing.lock().flushes.clone()
     }
 
-    /// Applies the flushes in `more` and drops expired flushes. Each shard is locked only briefly, regardless
-    /// of how many records are flushed.
+    /// Adds `more` to the active flushes, and removes the flushes that have expired. Each shard is locked
+    /// only briefly, regardless of how many records are flushed.
     pub fn flush(&self, more: &[Flush], now: UptimeMs) {
         let mut flushing = self.flushing.lock();
         let Some(flushes) = flushing.flushes.with(more, now) else { return };
@@ -42,7 +42,7 @@ impl Store {
         }
     }
 
-    /// Returns the version of the newest flush that covers `key`.
+    /// Returns the version of the newest flush whose prefix matches `key`.
     pub fn flushed_at(&self, key: &Key) -> Option<Version> {
         self.shard(key).lock().flushes.tombstone(key.as_bytes(), None).map(|tombstone| tombstone.version)
     }

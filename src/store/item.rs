@@ -1,7 +1,8 @@
 //! The compact in-memory layout of a key and its record.
 //!
 //! An item is stored in its LRU list node, together with the fields that scans need: the slot, the expiration
-//! time and the time of the last use. A scan therefore reads only the nodes of the items that it skips.
+//! time and the time of the last use. A scan can therefore skip an item without reading more than its list
+//! node.
 //!
 //! The rest of a small item is a single allocation that contains the following fields, in order:
 //!
@@ -32,10 +33,12 @@ const SMALL_VALUE_BYTES_MAX: usize = 4096;
 /// A key and its entry or tombstone.
 pub(super) struct Item {
     data: Data,
-    /// [`UptimeMs::NEVER`] if the item has no TTL.
+    /// The expiration time, in milliseconds since this node started. [`UptimeMs::NEVER`] if the item has no
+    /// TTL.
     expires_at: UptimeMs,
-    /// From the highest bit: the time of the last use, the slot, and the period in which a use was last
-    /// reported. It is a `Cell` because the `lru` crate gives only shared access to its keys.
+    /// Three packed fields, from the highest bit to the lowest: the last-use time, the slot, and the
+    /// read-reporting period (see `reported_in`). It is a `Cell` because the `lru` crate gives only shared
+    /// access to its keys.
     usage: Cell<i64>,
 }
 
@@ -69,7 +72,8 @@ const UNIX_TIME: usize = 8;
 const HAS_EXPIRY: u16 = 0x0400;
 const HAS_CONTENT_TYPE: u16 = 0x0800;
 const HAS_UNIX_TIME: u16 = 0x1000;
-/// The two bits from this position hold an index into [`CAUSES`].
+/// The bit offset of the two-bit field that says why an item is a tombstone. The field is an index into
+/// [`CAUSES`].
 const CAUSE_SHIFT: u32 = 13;
 const CAUSES: [Option<Cause>; 4] = [None, Some(Cause::Deleted), Some(Cause::Expired), Some(Cause::Evicted)];
 
@@ -94,7 +98,7 @@ impl Item {
         Item::of(data, entry.expiry.map_or(UptimeMs::NEVER, |expiry| expiry.at), slot, used_at)
     }
 
-    /// Returns a tombstone with this item's version and time of use.
+    /// Returns a tombstone with this item's version and last-use time.
     pub(super) fn to_tombstone(&self, cause: Cause) -> Item {
         let tombstone = Tombstone { version: self.version(), cause };
         Item::tombstone(self.slot(), self.key(), tombstone, self.used_at())
@@ -122,12 +126,12 @@ impl Item {
         Slot::new(number).expect("a remainder should be less than its divisor")
     }
 
-    /// Computes the key's position, which requires hashing the key.
+    /// Computes the key's position in scan order from its slot and hash. This hashes the key on every call.
     pub(super) fn position(&self) -> Position {
         Position::of(self.slot(), self.key())
     }
 
-    /// Returns when the key was last written or read, on any owner as far as this node knows.
+    /// Returns when the key was last read or written on any owner, as far as this node knows.
     pub(super) fn used_at(&self) -> Moment {
         Moment::from_ms(self.usage.get() >> USED_AT_SHIFT)
     }
@@ -137,7 +141,8 @@ impl Item {
         self.usage.set(used_at.as_ms() << USED_AT_SHIFT | others);
     }
 
-    /// Returns the last period in which the other owners learned of a use; see [`super::reads`].
+    /// Returns the number of the reporting period in which the other owners were last told that this item was
+    /// used; see [`super::reads`].
     pub(super) fn reported_in(&self) -> u8 {
         self.usage.get() as u8
     }
@@ -184,7 +189,8 @@ impl Item {
         self.expires_at <= now
     }
 
-    /// Returns the cause if the item is stored as a tombstone.
+    /// Returns why the item is a tombstone (deleted, expired or evicted). Returns `None` if it is stored as
+    /// an entry, even if that entry has expired.
     pub(super) fn stored_cause(&self) -> Option<Cause> {
         let Data::Small(packed) = &self.data else { return None };
         CAUSES[usize::from(Packed(packed).tag() >> CAUSE_SHIFT) % CAUSES.len()]

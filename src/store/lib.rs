@@ -7,14 +7,14 @@
 //!
 //! - [`Store::bytes`] never exceeds the budget.
 //! - A key's version never decreases while the store has an entry or a tombstone for the key.
-//! - The store remembers every write after a slot's *low-water mark*. It accepts a transferred record for an
-//!   unknown key only if the record was still current after that mark.
+//! - The store remembers every write made after a slot's *low-water mark*. If it has no record of a key, it
+//!   accepts a record transferred from another node only if that record was still the latest version after
+//!   the mark.
 //!
 //! A tombstone holds the version of a delete or of an expired entry, and is replicated like an entry.
 //! Tombstones have a separate budget, 1/32 of the total, so entries and tombstones never evict each other.
-//! When the store evicts an entry or drops a tombstone, it raises the slot's low-water mark to the time at
-//! which that record was last used. Forgetting a write can therefore cause a miss, but it cannot bring back
-//! an older value.
+//! When the store evicts an entry or drops a tombstone, it raises the slot's low-water mark to that record's
+//! last-use time. Forgetting a write can therefore cause a miss, but it cannot bring back an older value.
 //!
 //! A flush acts as a tombstone for every key it covers; see [`Store::flush`].
 //!
@@ -117,9 +117,10 @@ pub struct Store {
     shard_bytes_max: usize,
     value_bytes_max: usize,
     policy: EvictionPolicy,
-    /// The shard at which the last sweep stopped.
+    /// The index of the shard at which the next sweep starts.
     sweep_cursor: AtomicUsize,
-    /// Lock order: acquire this lock before any shard lock.
+    /// The active flushes, and the progress of freeing flushed entries. Acquire this lock before any shard
+    /// lock.
     flushing: Mutex<Flushing>,
 }
 
@@ -131,7 +132,7 @@ const ENTRIES_PER_SHARD_MIN: usize = 5;
 /// table that may be half empty.
 const SHARDS_MAX: usize = 36;
 
-/// The memory in bytes for reads that have not been reported to the other owners yet.
+/// The memory limit, in bytes, for the queue of reads that are waiting to be reported to other owners.
 const QUEUED_READS_BYTES_MAX: usize = 1 << 20;
 
 impl Store {
@@ -164,7 +165,8 @@ impl Store {
         self.shard(key).lock().get(key, now)
     }
 
-    /// Marks a key's record as most recently used, for a read that all owners take part in.
+    /// Marks a key's record as most recently used, without reporting the read to the other owners. Use this
+    /// when every owner receives the read anyway.
     pub fn touch(&self, key: &Key, now: UptimeMs) {
         self.shard(key).lock().touch(key, now.into(), now);
     }
@@ -175,7 +177,8 @@ impl Store {
         self.shard(key).lock().held(key, now)
     }
 
-    /// Returns a key's record, or the tombstone of the flush that covers the key; see [`Store::held`].
+    /// Returns a key's record without changing the LRU order. If the key was flushed, returns a tombstone
+    /// with the flush's version; see [`Store::held`].
     pub fn peek(&self, key: &Key, now: UptimeMs) -> Option<Record> {
         match self.held(key, now) {
             Held::Record(record, _) => Some(record),
@@ -183,7 +186,7 @@ impl Store {
         }
     }
 
-    /// Returns a summary of the key's record without copying its value. Ignores flushed records.
+    /// Returns the version and state of the key's record without copying its value. Ignores flushed records.
     pub fn current(&self, key: &Key, now: UptimeMs) -> Option<Current> {
         self.shard(key).lock().own(key, now)
     }
@@ -256,8 +259,9 @@ impl Store {
         self.shard(key).lock().discard(key, version)
     }
 
-    /// Makes the store remember that the key has had `version`, as if that write had just arrived. If the
-    /// store has neither that version nor a newer one, it adds an eviction tombstone.
+    /// Records that the key was just written with `version`, without storing the value. If the store already
+    /// has that version or a newer one, it marks the record as used. Otherwise, it stores a tombstone that
+    /// marks the version as evicted.
     pub fn remember(&self, key: &Key, version: Version, now: UptimeMs) {
         let mut shard = self.shard(key).lock();
         if shard.current(key, now).is_some_and(|current| current.version >= version) {
@@ -268,11 +272,11 @@ impl Store {
         }
     }
 
-    /// Handles another node's offer of a record, and returns whether this store wants the record. If the
-    /// store already has it, the store adopts the later time of use.
+    /// Returns whether another node should send the record that `offered` describes. If this store already
+    /// has the same entry, it keeps the later of the two last-use times.
     ///
-    /// The store wants a record if it has an older version. Unless `only_older` is set, it also wants a
-    /// missing record, if that would not be the first to be evicted.
+    /// Returns `true` if the local copy is older. If there is no local copy, returns `true` only if
+    /// `only_older` is `false` and the record would not be the next one to be evicted.
     pub fn consider(&self, offered: &Summary, only_older: bool, now: UptimeMs) -> bool {
         self.shard(&offered.key).lock().consider(offered, only_older, now) || is_injected("no-versions")
     }
@@ -282,27 +286,28 @@ impl Store {
         self.shards.iter().any(|shard| !shard.lock().reads.is_empty())
     }
 
-    /// Removes and returns the reads that should be reported to the other owners. They include each key at
-    /// most once per eighth of the cache's turnover.
+    /// Drains the queue of keys that clients have recently read. The caller reports these reads to the keys'
+    /// other owners, so that all owners evict the same keys. Each key is queued at most once per reporting
+    /// period; see `store/reads.rs`.
     pub fn take_reads(&self) -> Vec<Summary> {
         self.shards.iter().flat_map(|shard| shard.lock().reads.take()).collect()
     }
 
-    /// Returns the latest low-water mark of any slot, or `None` if the store has forgotten nothing.
+    /// Returns the latest low-water mark of any slot, or `None` if no slot has one yet.
     ///
-    /// A slot's low-water mark is the time of the last use of the newest record that the store has evicted or
-    /// dropped. The store has a record of every key that was written after that time.
+    /// When the store evicts or drops a record, it raises the slot's low-water mark to the time when the
+    /// record was last used. So if a key was written after the mark, the store still has a record of it.
     pub fn low_water_mark(&self) -> Option<Moment> {
         self.shards.iter().filter_map(|shard| shard.lock().slots.latest_mark()).max()
     }
 
-    /// Raises a slot's low-water mark. A store that receives another node's records must also adopt that
-    /// node's marks, because the records lack whatever that node has forgotten.
+    /// Raises a slot's low-water mark to `mark`. A node that receives a transfer must also adopt the sender's
+    /// low-water marks, because the transfer omits any records that the sender has evicted or dropped.
     pub fn raise_low_water_mark(&self, slot: Slot, mark: Moment) {
         self.shards[self.shard_of(slot)].lock().slots.forget(slot, mark);
     }
 
-    /// Returns the slots in which entries that may not be evicted have filled the memory.
+    /// Returns the slots that are out of memory because their shard is full of non-evictable entries.
     pub fn full_slots(&self) -> SlotSet {
         if self.policy == EvictionPolicy::AllKeysLru {
             return SlotSet::empty();
@@ -319,15 +324,16 @@ impl Store {
         self.policy != EvictionPolicy::AllKeysLru && self.shard(key).lock().is_full()
     }
 
-    /// Returns whether the store has memory for a value of `value_bytes` under `key`, without counting
-    /// entries that it may evict.
+    /// Returns whether a value of `value_bytes` bytes can be stored under `key`. Memory used by evictable
+    /// entries counts as free.
     pub fn has_space_for(&self, key: &Key, value_bytes: usize) -> bool {
         let shard = self.shard(key).lock();
         let replaced = shard.tables[ENTRIES].iter().find_map(|table| table.peek(key, Item::value_bytes));
         replaced >= Some(value_bytes) || shard.fits(value_bytes)
     }
 
-    /// Returns whether a value is so large that it may not fit on an owner that has not reported itself full.
+    /// Returns whether a value is so large that it might not fit on an owner, even if that owner has not
+    /// reported being out of memory.
     pub fn may_overfill(&self, value_bytes: usize) -> bool {
         self.policy == EvictionPolicy::VolatileLru && value_bytes > self.shard_bytes_max / 256
     }
@@ -348,11 +354,12 @@ impl Store {
         true
     }
 
-    /// Forgets the tombstones of expired entries that were last used before `before`, up to about `limit` of
-    /// them. Returns `false` if it stopped early.
+    /// Drops the tombstones of expired entries that were last used before the time `before`. Stops after
+    /// about `limit` tombstones. Returns `false` if it stopped early.
     ///
-    /// `clock` is the [`Version::time`] that new writes exceed. A tombstone with a later version comes from a
-    /// skewed clock. It is kept like that of a delete, so that the key's next version is still greater.
+    /// `clock` is a lower bound on the [`Version::time`] of new writes. A tombstone with a later version was
+    /// written by a node with a skewed clock. It is converted to a delete tombstone instead of being dropped,
+    /// so that the key's next write still gets a greater version.
     pub fn forget_expired(&self, before: Moment, clock: u64, limit: usize) -> bool {
         let limit = limit.div_ceil(self.shards.len());
         let stopped =
@@ -360,8 +367,8 @@ impl Store {
         stopped.count() == 0
     }
 
-    /// Runs the store's timers, which must happen every few seconds. Returns the number of expired entries
-    /// that sweeps and writes have freed since the last call.
+    /// Runs the store's periodic maintenance. Call this every few seconds. Returns the number of expired
+    /// entries that sweeps and writes have freed since the last call.
     pub fn tick(&self, now: UptimeMs) -> usize {
         self.flush(&[], now);
         self.shards.iter().map(|shard| shard.lock().tick(now)).sum()

@@ -1,8 +1,9 @@
 //! Selects the reads that a shard reports to the other owners, so that all owners evict the same keys.
 //!
 //! Time is divided into periods, and only the first read of a key in each period is reported. A period ends
-//! when the shard has taken in an eighth of its capacity. Another owner therefore sees a key as older than it
-//! is by at most an eighth of the time that an unused key survives, however fast the cache turns over.
+//! when an eighth of the shard's capacity has been written. An unused key therefore stays cached for about
+//! eight periods, regardless of the write rate, and its last-use time on other owners lags by at most one
+//! period.
 //!
 //! Invariant: the queue is bounded. A read that does not fit is not marked as reported, so the key's next
 //! read is queued instead.
@@ -13,8 +14,9 @@ use super::Summary;
 use super::item::Item;
 
 const PERIODS_PER_TURNOVER: usize = 8;
-/// The maximum length of a period. A cache that takes no writes evicts nothing, but its owners must still
-/// agree on the order in case a failure leaves them with less memory.
+/// The maximum length of a read-reporting period. Periods must end even when there are no writes or
+/// evictions, so that the owners keep the same LRU order. The order matters if a node failure later forces
+/// them to evict.
 const PERIOD_MS_MAX: u64 = 60_000;
 
 pub(super) struct Reads {
@@ -46,18 +48,19 @@ impl Reads {
         self.queue.push(Summary { key: key.clone(), version, used_at, is_live: true });
     }
 
-    /// Records that all owners know of a use of `item` in this period, as they do after a write.
+    /// Marks `item` so that reads of it are not reported to the other owners for the rest of this period.
+    /// Also called after a write, because all owners see the write.
     pub(super) fn record_shared(&self, item: &Item) {
         item.set_reported_in(self.period);
     }
 
-    /// Makes the next read of `item` be reported.
+    /// Marks `item` as unreported, so that its next read is reported.
     pub(super) fn record_unshared(&self, item: &Item) {
         item.set_reported_in(self.period.wrapping_sub(1));
     }
 
-    /// Counts `bytes` of writes into a shard that has `capacity` bytes for evictable entries, and starts the
-    /// next period if it is due.
+    /// Adds `bytes` to the amount written in this period, and starts the next period if it is due. `capacity`
+    /// is the shard's memory for evictable entries, in bytes.
     pub(super) fn advance(&mut self, bytes: usize, capacity: usize, now: UptimeMs) {
         self.written_bytes += bytes;
         if self.written_bytes > capacity / PERIODS_PER_TURNOVER || now >= self.started + PERIOD_MS_MAX {

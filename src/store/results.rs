@@ -9,22 +9,25 @@ use shoal_types::{Cause, Entry, Key, Moment, Record, Version};
 pub enum Source {
     /// A client's write, which the store may reject with [`StoreError::OutOfMemory`].
     Client {
-        /// Whether another owner of the key is out of memory. The store then acts as if it were, too.
+        /// Whether another owner of the key is out of memory. If so, this store rejects the write as if it
+        /// were out of memory itself.
         is_replica_full: bool,
     },
     /// A new write that another owner has already applied.
     Replica,
-    /// A record that a client has just used on another node, but that may have been superseded. If the store
-    /// does not keep it, it has forgotten nothing: it either knew of that write already, or sync will send it.
+    /// A copy of a record that a client has just used on another node. A newer version may exist. If the
+    /// store rejects the copy, it does not raise the low-water mark, because it has already seen the original
+    /// write or will receive it through sync.
     InUse {
-        /// A time at which the record is known to have been the key's newest.
+        /// A time when this record was known to be the latest version of the key.
         current_at: Moment,
     },
-    /// An existing record from another node's store. If the store does not keep it, it counts as forgotten.
+    /// An existing record from another node's store. If this store rejects the record, it raises the slot's
+    /// low-water mark.
     Transfer {
         /// When the key was last written or read.
         used_at: Moment,
-        /// A time at which the record is known to have been the key's newest.
+        /// A time when this record was known to be the latest version of the key.
         current_at: Moment,
     },
 }
@@ -44,13 +47,14 @@ pub enum Put {
         /// The currently stored version.
         held: Version,
     },
-    /// The record was transferred, and a newer one may be among those that the store has forgotten. It was
-    /// not stored.
+    /// The transferred record was not stored, because the store may have evicted or dropped a newer version
+    /// of the key.
     Doubtful,
-    /// The record was transferred, and all entries that could make space for it were used more recently. It
-    /// was not stored.
+    /// The transferred record was not stored, because making space for it would evict entries that were used
+    /// more recently.
     TooOld,
-    /// The store is full of entries that it may not evict. The key now has no record.
+    /// The record was not stored, because the store is full of non-evictable entries. The key now has no
+    /// record.
     Dropped,
 }
 
@@ -70,7 +74,8 @@ impl Current {
     }
 }
 
-/// A record without its value, as one node offers it to another.
+/// A record's metadata, without the value. A node sends summaries to find out which records another node
+/// needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
     /// The record's key.
@@ -90,7 +95,7 @@ pub enum Held {
     Record(Record, Moment),
     /// The store has no record of the key.
     Nothing {
-        /// The tombstone of the newest flush that covers the key.
+        /// If the key was flushed, a tombstone with the version of the newest matching flush.
         flush: Option<Record>,
         /// The low-water mark of the key's slot; see [`Store::low_water_mark`](super::Store::low_water_mark).
         low_water_mark: Option<Moment>,
@@ -117,8 +122,8 @@ pub enum StoreError {
         /// The limit that was exceeded, in bytes.
         bytes_max: usize,
     },
-    /// The entries that the eviction policy protects have filled the memory.
-    #[error("out of memory: keys without a TTL fill the store")]
+    /// The store is full of entries that the eviction policy does not allow it to evict.
+    #[error("out of memory: the store is full of keys without a TTL")]
     OutOfMemory,
 }
 
@@ -129,9 +134,9 @@ pub enum Lookup {
     Hit(Entry),
     /// The entry had expired and has now been removed.
     Expired,
-    /// The key has no value, and no owner that is in sync with this store can have one.
+    /// The key has no value on this node or on any owner that is in sync with it.
     Absent,
-    /// The store has no value, but it may have evicted one that another owner still has. Holds the evicted
-    /// version if it is known, so that older versions can be recognized as stale.
+    /// The key was not found, but its value may have been evicted and may still exist on another owner. The
+    /// field is the version of the evicted value, if known. Any copy with an older version is stale.
     Miss(Option<Version>),
 }

@@ -28,23 +28,24 @@ impl Store {
         self.map_slots(slots.iter(), |shard, slot| (slot, *shard.slots.get(slot))).collect()
     }
 
-    /// Returns the slots in which the store has ever evicted or declined an entry. In the other slots, it has
-    /// all entries that the other owners have, once it is in sync.
+    /// Returns the slots in which the store has ever evicted an entry or rejected a transferred one. In all
+    /// other slots, this store has the same entries as the other owners, provided that it is in sync.
     pub fn evicted_slots(&self) -> SlotSet {
         let mut slots = SlotSet::empty();
         self.shards.iter().for_each(|shard| slots.add(&shard.lock().slots.evicted));
         slots
     }
 
-    /// Returns the number of entries that `database` has in each of `slots`, from counters. The numbers
-    /// include expired entries that have not been freed. Returns `None` while they include flushed ones.
+    /// Returns the number of entries that `database` has in each of `slots`, without scanning. The counts
+    /// include expired entries that have not been freed. Returns `None` while flushed entries are still being
+    /// freed, because the counts would include them.
     pub fn count(&self, database: Database, slots: &SlotSet) -> Option<Vec<u32>> {
         let counts = || self.map_slots(slots.iter(), |shard, slot| shard.slots.entries(database, slot));
         (!self.is_freeing()).then(|| counts().collect())
     }
 
-    /// Reads a value for each slot. Consecutive slots of a shard share one lock acquisition, and the iterator
-    /// holds that lock until it is advanced or dropped.
+    /// Calls `read` for each slot and yields the results. The iterator keeps a shard locked until it moves on
+    /// to another shard or is dropped.
     fn map_slots<T>(
         &self,
         slots: impl Iterator<Item = Slot>,
@@ -58,7 +59,8 @@ impl Store {
         })
     }
 
-    /// Splits `slots` into groups of consecutive slots. A group ends once it has `records` records.
+    /// Splits `slots` into groups of consecutive slots. Each group except the last holds at least `records`
+    /// records.
     pub fn parts(&self, slots: &SlotSet, records: usize) -> Vec<SlotSet> {
         let (mut parts, mut counted): (Vec<SlotSet>, _) = (Vec::new(), records);
         for (slot, state) in self.slot_states(slots) {
@@ -72,8 +74,9 @@ impl Store {
         parts
     }
 
-    /// Returns the start of the first slot after the `records` records in `slots` that follow `first`, or
-    /// `None` if there are not that many.
+    /// Returns the position at which a scan of `slots` from `first` has covered at least `records` records.
+    /// Only whole slots are counted, so the result is always the start of a slot. Returns `None` if there are
+    /// too few records or the count is reached in the very last slot.
     pub fn position_after(&self, first: Position, slots: &SlotSet, records: usize) -> Option<Position> {
         let (slots, mut counted) = (slots.within(first.slot()..Slot::COUNT.into()), 0);
         let mut sizes = self.map_slots(slots, |shard, slot| (slot, shard.slots.get(slot).records));
@@ -86,11 +89,12 @@ impl Store {
 
     /// Lists the records in `slots`, including tombstones, most recently used first.
     pub fn summaries(&self, slots: &SlotSet, now: UptimeMs) -> Vec<Summary> {
-        // Entries come first, because an entry can turn into a tombstone without a write.
+        // Scan entries first, so that an entry that turns into a tombstone during the scan is not missed.
         self.summarize(&[ENTRIES, TOMBSTONES], slots, 1, now)
     }
 
-    /// Lists about the most recently used `1 / share` of the entries in `slots`, most recently used first.
+    /// Lists the most recently used fraction (about `1 / share`) of the entries in `slots`, starting with the
+    /// most recent.
     pub fn recent_summaries(&self, slots: &SlotSet, share: usize, now: UptimeMs) -> Vec<Summary> {
         self.summarize(&[ENTRIES], slots, share, now)
     }
@@ -122,8 +126,9 @@ impl Store {
     /// Runs one step of a key scan, from `first` up to at most `end`, and returns the position for the next
     /// step. Each step scans one LRU list.
     ///
-    /// Calls `visitor` with the position and key of each live entry that matches `filter`. The filter's
-    /// pattern is left to the caller, because `visitor` runs under the shard's lock.
+    /// Calls `visitor` with the position and key of each live entry that matches `filter`. The caller must
+    /// match the filter's pattern afterwards, because matching can be slow and `visitor` runs under the
+    /// shard's lock.
     pub fn keys_at(
         &self,
         (first, end): (Position, Option<Position>),
@@ -139,15 +144,16 @@ impl Store {
         })
     }
 
-    /// Visits the selected items up to the end of an LRU list, except flushed ones. Returns the next selected
-    /// position.
+    /// Visits the selected items up to the end of an LRU list, skipping flushed items. Returns the position
+    /// at which the scan continues.
     fn visit(&self, selection: Selection<'_>, mut visitor: impl FnMut(&Item)) -> Option<Position> {
         let Selection { tables, slots, first, end, share } = selection;
         let (number, after_shard) = first.shard(self.shards.len());
         let shard = self.shards[number].lock();
         let end = [end, after_shard, shard.list_after(tables.clone(), first)].into_iter().flatten().min();
         let (first_slot, last_slot) = (first.slot(), end.map_or(usize::MAX, Position::slot));
-        // Only the two slots at the ends of the range require a key's exact position.
+        // Computing an item's position requires hashing its key, so do it only in the first and last slots of
+        // the range.
         let is_in_range = |item: &Item| match item.slot().index() {
             slot if slot == first_slot || slot == last_slot => {
                 let position = item.position();
@@ -191,6 +197,6 @@ struct Selection<'a> {
     slots: &'a SlotSet,
     first: Position,
     end: Option<Position>,
-    /// Only the most recently used `1 / share` of each list is visited.
+    /// Limits the scan to the most recently used fraction (`1 / share`) of each LRU list.
     share: usize,
 }

@@ -6,8 +6,8 @@
 //! - A key has at most one record.
 //! - Expired entries and flushed records are treated as tombstones even before they are freed, so freeing
 //!   them does not affect lookups.
-//! - A record that is removed without a replacement raises the low-water mark of its slot, unless a flush
-//!   covers it or it was handed off.
+//! - Removing a record without replacing it raises the slot's low-water mark, unless the record was flushed
+//!   or handed off.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,16 +23,16 @@ use super::{Current, Evicted, EvictionPolicy, Held, Lookup, Put, Source, Summary
 /// Each shard reserves `1 / TOMBSTONES_SHARE` of its budget for tombstones. With 16-byte keys, that is enough
 /// for about 300 tombstones per MiB of store memory.
 const TOMBSTONES_SHARE: usize = 32;
-/// Clients cannot fill the last `1 / HEADROOM_SHARE` of a shard with entries that may not be evicted. It
-/// holds the writes that other owners accept before they learn that the shard is full.
+/// Clients cannot fill the last `1 / HEADROOM_SHARE` of a shard with non-evictable entries. This headroom is
+/// for writes that other owners accept before they learn that the shard is full.
 const HEADROOM_SHARE: usize = 16;
-/// A use that another node reports within this many milliseconds counts as happening now. That keeps the LRU
-/// lists sorted while owners report their reads to each other.
+/// If another node reports that a key was used within this many milliseconds, the shard treats the key as
+/// used now. This keeps the LRU lists sorted when owners report their reads to each other.
 const RECENT_MS: u64 = 250;
 
 // The indexes of a shard's tables.
 const EVICTABLE: usize = 0;
-/// The entries that the eviction policy protects.
+/// The table of non-evictable entries: under `volatile-lru`, the entries without a TTL.
 const PROTECTED: usize = 1;
 const DELETED: usize = 2;
 const EXPIRED: usize = 3;
@@ -49,7 +49,7 @@ pub(super) struct Shard {
     tombstones_budget: usize,
     /// The highest version ever stored.
     newest: Option<Version>,
-    /// The number of expired entries that were freed since the last sweep reported them.
+    /// The number of expired entries freed since the last call to `tick`.
     expirations: usize,
 }
 
@@ -127,7 +127,8 @@ impl Shard {
         })
     }
 
-    /// Returns a summary of the key's own record. A flush is not a record of the key.
+    /// Returns a summary of the record stored for the key. Unlike `current`, this does not fall back to a
+    /// flush that covers the key.
     pub(super) fn own(&self, key: &Key, now: UptimeMs) -> Option<Current> {
         self.read(key, |item| Current { version: item.version(), cause: item.cause(now) })
     }
@@ -154,7 +155,8 @@ impl Shard {
         self.tables[PROTECTED].bytes() > self.protected_bytes_max()
     }
 
-    /// Returns whether `bytes` more of entries that may not be evicted would leave half of the headroom.
+    /// Returns whether `bytes` more bytes of non-evictable entries fit in the shard. They may use up to half
+    /// of the reserved headroom; see `HEADROOM_SHARE`.
     pub(super) fn fits(&self, bytes: usize) -> bool {
         self.tables[PROTECTED].bytes().saturating_add(bytes)
             <= self.entries_budget - self.entries_budget / HEADROOM_SHARE / 2
@@ -164,8 +166,8 @@ impl Shard {
         self.entries_budget - self.entries_budget / HEADROOM_SHARE
     }
 
-    /// Returns whether a client may write `item`. A write that needs no more memory than the entry that it
-    /// replaces is always allowed, so clients can still delete keys, set TTLs and update counters.
+    /// Returns whether a client may write `item`. A write is always allowed if it does not increase memory
+    /// usage, so clients can still delete keys, set TTLs and update counters.
     pub(super) fn has_space_for(&self, key: &Key, item: &Item, is_replica_full: bool) -> bool {
         if self.policy == EvictionPolicy::AllKeysLru && !is_replica_full || item.stored_cause().is_some() {
             return true;
@@ -175,13 +177,14 @@ impl Shard {
         let kept = self.tables[PROTECTED].bytes() - protected.unwrap_or_default();
         let grows_protected = evictable.is_some() && !item.has_ttl();
         let needs_no_more = Some(item.cost()) <= evictable.or(protected) && !grows_protected;
-        // An absolute expiration time takes a few bytes, but makes the entry evictable.
+        // Allow a client to add a TTL even if the shard is full. Storing the expiration time can take a few
+        // extra bytes, but the entry becomes evictable.
         let had_bytes = || self.tables[PROTECTED].peek(key, Item::value_bytes);
         let gains_ttl = item.has_ttl() && Some(item.value_bytes()) <= had_bytes();
         needs_no_more || gains_ttl || !is_replica_full && kept + item.cost() <= self.protected_bytes_max()
     }
 
-    /// Returns when a use that another node reports took place, for the purposes of this shard's LRU order.
+    /// Converts a last-use time reported by another node to the time to use in this shard's LRU order.
     pub(super) fn reported_use(used_at: Moment, now: UptimeMs) -> Moment {
         if used_at.age_ms(now) <= RECENT_MS || is_injected("transfer-is-use") { now.into() } else { used_at }
     }
@@ -202,7 +205,7 @@ impl Shard {
         }
     }
 
-    /// Handles another node's offer of a record. Returns whether the shard wants the record.
+    /// Returns whether another node should send the record that `offered` describes; see `Store::consider`.
     pub(super) fn consider(&mut self, offered: &Summary, only_older: bool, now: UptimeMs) -> bool {
         let (key, used_at) = (&offered.key, Shard::reported_use(offered.used_at, now));
         if let Some(own) = self.own(key, now) {
@@ -216,10 +219,12 @@ impl Shard {
             return false;
         }
         if !offered.is_live {
-            // The low-water mark already rejects everything that an older tombstone would.
+            // Skip a tombstone that is no newer than the slot's low-water mark. The mark already rejects
+            // every stale record that the tombstone would reject.
             return Some(offered.used_at) > self.slots.get(key.slot()).low_water_mark();
         }
-        // The entry's size and TTL are unknown here, so decline only what certainly has no place.
+        // The entry's size and TTL are unknown here, so decline it only if it would certainly be the first to
+        // be evicted.
         let is_nearly_full = self.bytes(ENTRIES) > self.entries_budget - self.entries_budget / 256;
         let is_declined = self.policy == EvictionPolicy::AllKeysLru
             && is_nearly_full
@@ -230,7 +235,8 @@ impl Shard {
         !is_declined
     }
 
-    /// Stores a record that is newer than `current`, the key's record or flush.
+    /// Stores a record. It must be newer than `current`, which describes the key's existing record or the
+    /// flush that covers the key.
     pub(super) fn put(
         &mut self,
         key: &Key,
@@ -289,7 +295,7 @@ impl Shard {
             (if is_protected { PROTECTED } else { EVICTABLE }, item.cost(), item.used_at());
         let needed = |shard: &Shard| cost + shard.tables[table].growth_at(key.position());
         let capacity = self.entries_budget.saturating_sub(self.tables[PROTECTED].bytes());
-        // Evicting frees the evictable table's buckets too, so its growth does not count here.
+        // Ignore the growth of the evictable table, because eviction also frees that table's buckets.
         if capacity < if is_protected { needed(self) } else { cost } {
             return Put::Dropped;
         }
@@ -298,7 +304,7 @@ impl Shard {
                 if evicted.entries == 0 {
                     return Put::TooOld;
                 }
-                // The entry took part in the eviction, and came last.
+                // The new entry is now the oldest, so treat it as stored and then immediately evicted.
                 self.record_lost_entry(key, used_at);
                 return Put::Stored { evicted, replaced: None };
             }
@@ -342,14 +348,15 @@ impl Shard {
         true
     }
 
-    /// Records that another owner may have an entry that this shard does not keep.
+    /// Records that this shard has dropped or rejected an entry for `key`. Another owner may still have the
+    /// entry.
     fn record_lost_entry(&mut self, key: &Key, used_at: Moment) {
         self.slots.forget(key.slot(), used_at);
         self.slots.evicted.insert(key.slot());
     }
 
-    /// Inserts a tombstone. Deletes and expirations each have a right to half of the budget, and may use the
-    /// other half while it is free.
+    /// Inserts a tombstone. Tombstones for deletes and for expirations are each guaranteed half of the
+    /// tombstone budget. Either kind may use the other half while it is free.
     fn insert_tombstone(&mut self, position: Position, item: Item) {
         if is_injected("no-tombstones") {
             return;
@@ -421,7 +428,8 @@ impl Shard {
         Some(visited)
     }
 
-    /// Runs the shard's timers. Returns the number of expired entries that were freed since the last call.
+    /// Runs the shard's periodic maintenance. Returns the number of expired entries that were freed since the
+    /// last call.
     pub(super) fn tick(&mut self, now: UptimeMs) -> usize {
         self.reads.advance(0, self.entries_budget, now);
         std::mem::take(&mut self.expirations)
@@ -439,7 +447,7 @@ impl Shard {
         (freed, next)
     }
 
-    /// Returns the first position after `position` at which a list of one of `tables` starts.
+    /// Returns the start position of the next LRU list after `position` in any of `tables`.
     pub(super) fn list_after(&self, tables: Range<usize>, position: Position) -> Option<Position> {
         self.tables[tables].iter().filter_map(|table| table.list_after(position)).min()
     }

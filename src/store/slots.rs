@@ -1,5 +1,5 @@
-//! A shard's statistics for each of its slots. They are updated on every change, so that counting keys and
-//! comparing replicas read no records.
+//! A shard's statistics for each of its slots. They are updated on every change, so that keys can be counted
+//! and replicas compared without reading any records.
 
 use std::ops::Range;
 
@@ -11,10 +11,12 @@ pub(super) struct Slots {
     /// The number of the shard's first slot.
     first: usize,
     states: Box<[SlotState]>,
-    /// See [`Store::evicted_slots`](super::Store::evicted_slots). Every miss reads this, so it is a bitmap that
-    /// stays in the CPU cache.
+    /// The slots in which an entry was evicted or rejected; see
+    /// [`Store::evicted_slots`](super::Store::evicted_slots). Every cache miss checks this set, so it is a
+    /// bitmap that is small enough to stay in the CPU cache.
     pub(super) evicted: SlotSet,
-    /// For each database, the number of entries in each slot. A database that was never used has no row.
+    /// For each database, the number of entries in each slot. The vector is empty if the database was never
+    /// used.
     entries: [Vec<u32>; Database::COUNT as usize],
     /// The latest low-water mark of any slot.
     latest_mark: Option<Moment>,
@@ -23,12 +25,12 @@ pub(super) struct Slots {
 /// The statistics of one slot.
 #[derive(Clone, Copy, Debug)]
 pub struct SlotState {
-    /// The sum of the hashes of all keys with their versions, including tombstones. It does not depend on the
-    /// order of the records.
+    /// A checksum of the slot: the sum of the hashes of each record's key and version, including tombstones.
+    /// It does not depend on the order of the records.
     pub digest: u64,
     /// The number of entries and tombstones.
     pub records: u32,
-    /// The time of the latest write that the store holds or has forgotten.
+    /// When the slot last changed: the time of its latest write, or its low-water mark if that is later.
     pub changed_at: Moment,
     low_water_mark: Moment,
 }
@@ -89,7 +91,8 @@ impl Slots {
         }
     }
 
-    /// Records that the slot no longer has a record that was last used at `used_at`.
+    /// Raises the slot's low-water mark to `used_at`, the last-use time of a record that was evicted or
+    /// dropped.
     pub(super) fn forget(&mut self, slot: Slot, used_at: Moment) {
         if is_injected("no-low-water-mark") {
             return;

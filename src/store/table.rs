@@ -4,11 +4,12 @@
 //! split when it grows too long. Short lists keep scans, sorts and table resizes fast, and make it possible
 //! to scan a few slots without visiting the others.
 //!
-//! Items are ordered by the time of their last use. An item from another node arrives with a time in the
-//! past, but an LRU list can only insert at its ends. Such a list is sorted before its next eviction.
+//! Items are ordered by last-use time. An item from another node arrives with a last-use time in the past,
+//! but an LRU list can only insert at its ends. The insert therefore leaves the list unsorted, and the list
+//! is sorted before its next eviction.
 //!
-//! There is no index of expiration times. Each list tracks its few earliest ones, which tell when a scan of
-//! the list is worth its cost.
+//! There is no index of expiration times. Instead, each list tracks its earliest few expiration times and
+//! uses them to decide when a scan for expired items is worthwhile.
 //!
 //! This module does not compare versions or enforce a budget. Invariant: any two adjacent lists hold more
 //! than [`MERGED_MAX`] items in total.
@@ -29,10 +30,10 @@ use super::peek::peek;
 const SPLIT_AT: usize = capacity(2048);
 /// Adjacent LRU lists are merged when their combined length is at most this value.
 const MERGED_MAX: usize = SPLIT_AT / 8;
-/// Eviction finds the list with the least recently used item, and then removes `1 / EVICTED_SHARE` of that
-/// list before it searches again.
+/// To amortize the search for the oldest item, eviction removes up to `1 / EVICTED_SHARE` of an LRU list
+/// before it searches the lists again.
 const EVICTED_SHARE: usize = 64;
-/// Times of use that are out of order by at most this many milliseconds count as sorted.
+/// Last-use times that are out of order by at most this many milliseconds count as sorted.
 const JITTER_MS: u64 = 20;
 /// The number of expiration times that a list tracks.
 const TRACKED_EXPIRIES: usize = 64;
@@ -40,16 +41,17 @@ const TRACKED_EXPIRIES: usize = 64;
 const VISITS_PER_EXPIRY: usize = 2 * SPLIT_AT / TRACKED_EXPIRIES;
 
 pub(super) struct Table {
-    /// The LRU lists, ordered by the range of key positions that they cover. There is always at least one
-    /// list.
+    /// The LRU lists, sorted by start position. Each covers one range of key positions. There is always at
+    /// least one list.
     lists: Vec<List>,
     /// The first position of each list. It is separate from `lists`, so that a search reads few cache lines.
     starts: Vec<Position>,
     hash_seed: u64,
     /// The eviction cursor: the index of the current list, and the number of items still to evict from it.
     evicting: (usize, usize),
-    /// Eviction leaves the current list early at an item that was used after this time. The items of a hash
-    /// tag share a list, so a list can be much more recently used than the others.
+    /// The last-use time cutoff for evicting from the current list. When only newer items remain, eviction
+    /// chooses a list again. This protects hot keys: keys with the same hash tag share a list, so one list
+    /// can be much hotter than the others.
     evicting_until: Moment,
     len: usize,
     /// The size of the items and the hash tables in bytes.
@@ -59,7 +61,7 @@ pub(super) struct Table {
 /// Selects the LRU lists in which a sweep looks for expired entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sweep {
-    /// Only lists in which so many entries have expired that the scan costs little for each of them.
+    /// Only lists with enough expired entries to keep the scan's cost per freed entry low.
     Dense,
     /// All lists with an expired entry.
     All,
@@ -72,10 +74,11 @@ struct List {
     /// The number of buckets in the hash table. It is tracked here because the `lru` crate does not expose
     /// it.
     buckets: usize,
-    /// The earliest time of use among the items. If the list is not sorted, this is only a lower bound.
+    /// The earliest last-use time among the items. If the list is not sorted, this is only a lower bound.
     oldest: Option<Moment>,
     is_sorted: bool,
-    /// The earliest expiration times since the last scan, including those of items that have been removed.
+    /// The earliest expiration times in the list. They may include the times of items that were removed since
+    /// the last scan.
     expiries: BinaryHeap<UptimeMs>,
     first_expiry: UptimeMs,
 }
@@ -144,7 +147,7 @@ impl Table {
         self.lists[self.list_at(position)].iter()
     }
 
-    /// Returns the position at which the list after the one that covers `position` starts.
+    /// Finds the list that covers `position`, and returns the start position of the next list.
     pub(super) fn list_after(&self, position: Position) -> Option<Position> {
         self.starts.get(self.list_at(position) + 1).copied()
     }
@@ -177,7 +180,7 @@ impl Table {
         Some(item)
     }
 
-    /// Returns when the item that [`Table::take_oldest`] would remove was last used.
+    /// Returns the last-use time of the item that [`Table::take_oldest`] would remove.
     pub(super) fn oldest(&mut self) -> Option<Moment> {
         self.list_to_evict().and_then(|list| self.lists[list].oldest)
     }
@@ -197,8 +200,8 @@ impl Table {
         self.change(self.list_at(position), List::shrink_table);
     }
 
-    /// Returns whether the next eviction has to search the lists. Checks that cost as much as that search
-    /// are amortized if they run only then.
+    /// Returns whether the current batch of evictions is finished, so that the next eviction must search all
+    /// lists. To amortize the cost, callers run their own checks of all lists only when this is `true`.
     pub(super) fn is_between_evictions(&self) -> bool {
         self.evicting.1 == 0
     }
@@ -208,7 +211,8 @@ impl Table {
         if left > 0 && self.lists[last].oldest.is_some_and(|oldest| oldest <= self.evicting_until) {
             return Some(last);
         }
-        // Start after the last list, so that lists with equally old items take turns.
+        // Start the search just after the previously chosen list, so that ties are broken in round-robin
+        // order.
         let (count, lists) = (self.lists.len(), &self.lists);
         let turns = (last + 1..count).chain(0..count.min(last + 1));
         let (list, _) =
@@ -333,8 +337,9 @@ impl List {
         keys.iter().filter_map(|key| self.take(key)).collect()
     }
 
-    /// Updates `oldest` after an item that was last used at `moved` has left its place. Most calls return
-    /// without reading the end of the list, which is rarely in the CPU cache.
+    /// Updates `oldest` after an item was removed or moved to the front. `moved` is the item's previous
+    /// last-use time. Most calls return without reading the end of the list, which is rarely in the CPU
+    /// cache.
     fn update_oldest(&mut self, moved: Moment) {
         if self.is_sorted && Some(moved - JITTER_MS) <= self.oldest || self.lru.is_empty() {
             self.oldest = self.lru.peek_lru().map(|(item, ())| item.used_at());
@@ -351,7 +356,7 @@ impl List {
     fn push(&mut self, item: Item) {
         let used_at = item.used_at();
         // Threads read the clock before they take the shard's lock, so their times can be slightly out of
-        // order. That is not worth a sort.
+        // order. Such small differences do not justify sorting the list.
         let is_newest =
             self.lru.peek_mru().is_none_or(|(newest, ())| newest.used_at() - JITTER_MS <= used_at);
         self.is_sorted &= is_newest;
@@ -369,8 +374,9 @@ impl List {
             // The table has grown: hashbrown grows a table during a rehash if it is more than half full. See
             // `reserve_rehash_inner` in hashbrown.
             self.buckets = buckets_for(len.max(capacity(self.buckets) + 1));
-            // Shrink the table back if it grew only because of deletion markers. Do not shrink it if it would
-            // end up over 75% full, because new markers would soon force it to grow again.
+            // Shrink the table again if it grew only because hashbrown had marked many buckets as deleted. Do
+            // not shrink it if it would end up over 75% full, because new markers would soon force it to grow
+            // again.
             if len <= capacity(self.buckets / 2) / 4 * 3 {
                 self.shrink_table();
             }
@@ -412,7 +418,7 @@ impl List {
     }
 }
 
-/// Adds `at` to the earliest expiration times of a list, unless it is later than all of them.
+/// Adds `at` to a list's earliest expiration times. If `expiries` is full, its latest time is discarded.
 fn track(expiries: &mut BinaryHeap<UptimeMs>, first: &mut UptimeMs, at: UptimeMs) {
     if at == UptimeMs::NEVER {
         return;

@@ -81,7 +81,7 @@ label! {
     Route {
         /// Served locally, because this node owns the key.
         Local = "local",
-        /// Forwarded to another node over a link.
+        /// Forwarded to another node.
         Forwarded = "forwarded",
     }
 }

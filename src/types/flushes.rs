@@ -80,8 +80,8 @@ impl Flushes {
         Some(merged)
     }
 
-    /// Returns whether the list has room for one new flush per scope in `scopes`. There is room if the
-    /// resulting list has at most [`Flushes::COUNT_MAX`] flushes, or is no longer than the current list.
+    /// Returns whether the list has room for one new flush per scope in `scopes`. There is room if the list
+    /// would stay within [`Flushes::COUNT_MAX`] or would not grow.
     pub fn has_capacity_for(&self, scopes: &[Scope]) -> bool {
         let is_kept = |flush: &&Flush| !scopes.iter().any(|scope| scope.contains(&flush.scope));
         self.list.iter().filter(is_kept).count() + scopes.len() <= Flushes::COUNT_MAX.max(self.list.len())
@@ -90,8 +90,8 @@ impl Flushes {
     /// Returns a tombstone for the newest flush that covers `key`, if that flush is newer than the stored
     /// version `held`.
     ///
-    /// Like an eviction, a flush does not prove that the key is absent: another owner may have a record that
-    /// was written after the flush.
+    /// The tombstone's cause is `Evicted` rather than `Deleted`, because a flush does not prove that the key
+    /// is absent: another owner may have a record that was written after the flush.
     pub fn tombstone(&self, key: &[u8], held: Option<Version>) -> Option<Tombstone> {
         if held >= self.newest {
             return None;

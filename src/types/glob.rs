@@ -13,8 +13,8 @@ pub fn prefix(pattern: &[u8]) -> &[u8] {
 
 /// Whether the pattern matches the entire key.
 pub fn matches(mut pattern: &[u8], mut key: &[u8]) -> bool {
-    // The position to backtrack to on a mismatch. Holds the rest of the pattern after the most recent `*`,
-    // and the rest of the key after the bytes that this `*` has matched so far.
+    // Where to resume after a mismatch, as `(pattern, key)`. The pattern resumes just after the most recent
+    // `*`, and the key resumes after the bytes that the `*` has consumed so far.
     let mut star = None;
     loop {
         if let [b'*', rest @ ..] = pattern {

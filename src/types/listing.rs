@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Database, Scope, Slot, SlotSet, glob, splitmix};
 
-/// The number of bits that a [`Position`] takes from the key's hash. Together with the 14-bit slot number,
-/// this makes 52 bits, which a JavaScript number can represent exactly.
+/// The number of key hash bits in a [`Position`]. Together with the 14-bit slot number, this makes 52 bits,
+/// which a JavaScript number can represent exactly.
 const HASH_BITS: u32 = 38;
 
 /// A key's position in the listing order.
@@ -149,9 +149,9 @@ impl Listing {
         while self.keys.len() > self.keys_max || self.bytes > Listing::BYTES_MAX {
             let Some((last, key)) = self.keys.pop_last() else { break };
             self.bytes -= key.len();
-            // A cursor cannot point between two keys with the same position, so move all keys at `last` to
-            // the next page. If that would leave this page empty, keep as many of them as fit. The rest are
-            // never listed.
+            // A cursor cannot point between two keys with the same position, so move all keys at position
+            // `last` to the next page. If that would leave this page empty, keep the keys that fit. The other
+            // keys at that position are then omitted from the listing.
             let is_first = self.keys.first().is_none_or(|(first, _)| *first == last);
             self.end_at(if is_first { Position(last.0 + 1) } else { last });
         }

@@ -33,7 +33,7 @@ pub struct Entry {
 /// An entry's expiration time, expressed as this node's uptime in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expiry {
-    /// The uptime at which the entry expires.
+    /// The expiration time, in milliseconds since this node started.
     #[serde(with = "wire::time_left")]
     pub at: UptimeMs,
     /// The absolute expiration time, if the client specified one instead of a TTL. It is stored only so that
@@ -57,8 +57,8 @@ pub enum Cause {
     Deleted,
     /// The entry's TTL elapsed.
     Expired,
-    /// This node could not keep the record, or a flush covers the key. Such a tombstone does not prove that
-    /// the key is absent, because another node may still hold an entry for the key.
+    /// This node evicted the record or could not store it, or a flush covers the key. The key may still
+    /// exist, because another node may hold an entry for it.
     Evicted,
 }
 

@@ -122,7 +122,7 @@ pub struct RmwResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RmwError {
     /// A hash operation was applied to a string, or vice versa.
-    #[error("operation against a key holding the wrong type of value (hash or string)")]
+    #[error("wrong type: cannot apply a string operation to a hash, or a hash operation to a string")]
     WrongType,
     /// The value is not an integer.
     #[error("value is not an integer or out of range")]
@@ -179,8 +179,9 @@ impl Rmw {
         }
         let unix_time = entry.as_ref().and_then(Entry::unix_expiry);
         let remaining = match (self.ttl, unix_time) {
-            // A guard may compare the current TTL with the new one, so measure both against the coordinator's
-            // clock to avoid clock skew. This is possible only if both expiry times are Unix times.
+            // A guard may compare the current TTL with the new one. If both expiration times are Unix times,
+            // compute the current TTL from the coordinator's clock, as was done for the new TTL. Clock skew
+            // then cannot affect the comparison.
             (Ttl::Until(end, remaining), Some(unix_time)) => {
                 Some(Duration::from_millis((unix_time + remaining.as_millis() as u64).since(end)))
             }
@@ -231,7 +232,8 @@ impl Guard {
 }
 
 impl Ttl {
-    /// Returns the updated values of `remaining` and `unix_time`. See [`Expiry::unix_time`].
+    /// Applies this update to an entry's remaining TTL and absolute expiration time ([`Expiry::unix_time`]),
+    /// and returns the new values of both.
     fn apply(
         self,
         remaining: Option<Duration>,

@@ -51,15 +51,16 @@ macro_rules! timestamp {
 timestamp!(UptimeMs);
 timestamp!(UnixMs);
 
-/// A point on the same clock as [`UptimeMs`] that may precede the start of the process. Events on other
-/// nodes need this: an entry may have been used long before the node that now holds it was started.
+/// A timestamp on the same clock as [`UptimeMs`] that can be earlier than process start. This is needed for
+/// events on other nodes: an entry may have been last used long before this node started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Moment(i64);
 
 impl Moment {
-    /// The number of bits that represent a moment, including the sign. They cover 69 years in each direction.
+    /// The number of bits needed to store a `Moment`, including the sign bit. This covers 69 years before and
+    /// after process start.
     pub const BITS: u32 = 42;
-    /// The earliest moment. Subtraction saturates here.
+    /// The earliest representable `Moment`. Subtraction saturates at this value.
     pub const EARLIEST: Moment = Moment(-1 << (Moment::BITS - 1));
 
     /// Returns the moment `ms` milliseconds after process start, clamped to the representable range.
@@ -68,14 +69,15 @@ impl Moment {
         Moment(ms.clamp(Moment::EARLIEST.0, !Moment::EARLIEST.0))
     }
 
-    /// Returns the milliseconds since process start, which are negative for an earlier moment.
+    /// Returns the milliseconds since process start, or a negative number if the moment is before process
+    /// start.
     #[must_use]
     pub fn as_ms(self) -> i64 {
         self.0
     }
 
-    /// Returns the milliseconds from this moment to `now`, or zero if this moment is later. Nodes share no
-    /// clock, so they exchange such ages.
+    /// Returns the milliseconds from this moment to `now`, or zero if this moment is later. Nodes do not
+    /// share a clock, so they send each other ages instead of timestamps.
     #[must_use]
     pub fn age_ms(self, now: UptimeMs) -> u64 {
         Moment::from(now).0.saturating_sub(self.0).max(0).unsigned_abs()

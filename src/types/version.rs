@@ -65,8 +65,9 @@ impl Version {
         Version { time: self.time.saturating_add(number as u64), ..self }
     }
 
-    /// Returns a version that sorts just before `self`, to use in place of `write`. The result is derived
-    /// from a hash of `write`, so that different writes get different versions.
+    /// Returns a version that sorts just before `self`, to replace the version `write`. The result has the
+    /// timestamp of `self` and a node part derived from a hash of `write`, so that different writes get
+    /// different versions.
     pub fn previous(self, write: Version) -> Version {
         Version { node: (write.hash64() as u32).checked_rem(self.node).unwrap_or_default(), ..self }
     }

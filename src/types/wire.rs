@@ -1,8 +1,9 @@
 //! Thread-local state for serializing and deserializing peer messages.
 //!
-//! The state holds the message's values and the current time. Values are sent out of band to avoid copying:
-//! the message contains only their lengths, and their bytes follow the message. Nodes do not share a clock,
-//! so expiration times are sent as durations relative to the current time.
+//! The state holds the current time and the message's values (byte strings, such as cached values). Values
+//! are sent out of band to avoid copying: the message contains only their lengths, and their bytes follow the
+//! message. Nodes do not share a clock, so expiration times are sent as durations relative to the current
+//! time.
 //!
 //! Fields that use this state must be serialized inside [`write()`] and deserialized inside [`read`].
 
@@ -133,12 +134,12 @@ pub mod age {
     use super::MESSAGE;
     use crate::UptimeMs;
 
-    /// Serializes the milliseconds from `at` until the message is encoded.
+    /// Serializes `at` as its age in milliseconds at the time the message is encoded.
     pub fn serialize<S: Serializer>(at: &UptimeMs, serializer: S) -> Result<S::Ok, S::Error> {
         MESSAGE.with(|message| message.now.get()).since(*at).serialize(serializer)
     }
 
-    /// Deserializes the time on this node's clock.
+    /// Deserializes an age and converts it to a time on this node's clock.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<UptimeMs, D::Error> {
         Ok(MESSAGE.with(|message| message.now.get()) - u64::deserialize(deserializer)?)
     }

@@ -23,8 +23,9 @@ impl Model {
         done.collect()
     }
 
-    /// Returns `true` if the two put-if-absent writes can no longer both succeed: one has failed, or every
-    /// node that could commit the second one already has the key. The search prunes such states.
+    /// Returns `true` if the search can prune this state, because the two put-if-absent writes can no longer
+    /// both succeed. Either one write has failed, or the key already exists on every node that could commit
+    /// the second write.
     fn is_finished(&self, world: &World) -> bool {
         let is_create = |op: &Op| op.kind == Kind::Create;
         let is_settled =
@@ -237,9 +238,9 @@ impl Model {
                     let successors =
                         each(world.owners(ring)).filter(|successor| world.reaches(node, *successor));
                     let successors: Vec<_> = successors.collect();
-                    // The leaving node must not exit while a lagging member holds a lease from a successor
-                    // (an owner in the new ring). Such a lease may not list the slot as out of sync, so the
-                    // member could serve stale reads.
+                    // The leaving node must not exit while an out-of-sync member holds a lease from an owner
+                    // in the new ring. The owner may have granted the lease without knowing that the member
+                    // is out of sync, so the member could serve stale reads.
                     let misleads = |successor: &usize| {
                         each(lagging).any(|member| world.nodes[*successor].granted[member].left > 0)
                     };

@@ -1,9 +1,12 @@
-//! A model of rule 11: forgetting a write causes a miss, never a stale read.
+//! A model of rule 11 in `docs/consistency.md`: forgetting a write causes a miss, never a stale read.
 //!
-//! The main model shows that leases tell an owner when it has missed a write. This model takes that for
-//! granted, and adds what the main model leaves out: nodes forget records at any time, and transfers are
-//! delayed. It has three nodes and one key. Time is the number of writes so far, and a write's version is its
-//! time. A delete is a write like any other.
+//! A node forgets a write when it drops the record, for example by eviction. Its low-water mark is the
+//! highest version that it may have forgotten.
+//!
+//! The main model shows that leases tell an owner when it has missed a write. This model assumes that result,
+//! and adds what the main model leaves out: nodes forget records at any time, and transfers are delayed. It
+//! has three nodes and one key. Time is the number of writes so far, and a write's version is the time of
+//! that write. Deletes are modeled as ordinary writes.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -14,16 +17,22 @@ const ALL: Set = 0b111;
 /// The parts of rule 11. Each can be disabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Part {
-    /// A node rejects a record for an unknown key unless the record was current after its low-water mark.
+    /// A node with no record of the key rejects an incoming record if the node's low-water mark is later than
+    /// the time when the sender was last in sync.
     RejectTransfers,
-    /// A node that accepts such a record is only as up to date as the record.
+    /// When a node with no record of the key accepts an incoming record, it counts as in sync only up to the
+    /// time when the sender was: it lowers its `synced_at` to the transfer's `current_at`.
     AdoptTime,
-    /// At the end of a sync, a node that was last in sync before the sender's mark discards its record, unless
-    /// the sender or an up-to-date owner has the key, and no newer version of it.
+    /// At the end of a sync, the receiver discards its record if the sender may have forgotten a newer write,
+    /// that is, if the sender's low-water mark is later than the time when the receiver was last in sync. The
+    /// receiver still keeps the record if the sender or an up-to-date owner holds the same or an older
+    /// version.
     Discard,
-    /// At the end of a sync, the receiver adopts the sender's mark.
+    /// At the end of a sync, the receiver raises its low-water mark to the sender's.
     AdoptMark,
-    /// A failover ignores records whose holders were last in sync before another responder's mark.
+    /// A read that queries all nodes (a failover read) returns a miss if one of them may have forgotten a
+    /// newer write. A node with no record may have done so if its low-water mark is later than the
+    /// `synced_at` of every node that returned a record.
     IgnoreInFailover,
 }
 
@@ -44,7 +53,7 @@ struct Node {
     record: Option<u8>,
     low_water_mark: u8,
     synced_at: u8,
-    /// The owners that may have missed a write that this node applied.
+    /// The owners that may have missed one of the writes applied by this node.
     behind: Set,
 }
 
@@ -73,12 +82,13 @@ struct World {
 }
 
 impl World {
-    /// Returns whether the node holds the read leases.
+    /// Returns whether the node may serve reads locally: it is a running owner, and it is not in any node's
+    /// `behind` set. In the real protocol, this corresponds to holding the read leases.
     fn is_current(&self, node: usize) -> bool {
         has(self.owners & self.running, node) && !self.nodes.iter().any(|other| has(other.behind, node))
     }
 
-    /// Returns the successor states. `disabled` is the part of the rule that the nodes do not follow.
+    /// Returns the successor states. `disabled` selects a part of rule 11 to turn off.
     fn next(&self, disabled: Option<Part>) -> Vec<(Event, World)> {
         let mut events = vec![Event::Write, Event::Resume, Event::Deliver];
         for node in each(ALL) {
@@ -106,7 +116,7 @@ impl World {
             }
             Event::Forget { node } => self.nodes[node].forget(),
             Event::Pause { node } => {
-                // One failure at a time: the cluster has recovered from the previous one.
+                // Allow only one failure at a time: the cluster must have recovered from the previous one.
                 (self.running == ALL && self.nodes.iter().all(|node| node.behind == 0)).then_some(())?;
                 self.running &= !only(node);
             }
@@ -127,7 +137,8 @@ impl World {
             Event::FinishSync { from, to } => self.finish_sync(from, to, disabled)?,
         }
         for node in each(ALL) {
-            // An empty slot has no record that could be stale.
+            // A running node without a record also counts as in sync, because it has nothing that could be
+            // stale.
             if self.is_current(node) || self.nodes[node].record.is_none() && has(self.running, node) {
                 self.nodes[node].synced_at = self.now;
             }
@@ -175,7 +186,8 @@ impl World {
         Some(())
     }
 
-    /// Returns whether a local read or a failover would return a value that is not the latest.
+    /// Returns whether a read could return a stale value, either from one owner's local store or by querying
+    /// all running nodes.
     fn has_stale_read(&self, disabled: Option<Part>) -> bool {
         let responders = || each(self.running).map(|node| self.nodes[node]);
         let synced_at = responders().filter(|node| node.record.is_some()).map(|node| node.synced_at).max();

@@ -177,10 +177,9 @@ fn skipping_drained_nodes_in_failover_never_hides_write() {
 #[ignore = "visits 12 million states (not exhaustive)"]
 fn write_acknowledged_under_old_ring_leases_stays_visible() {
     let stored = [Event::Send { op: 0, coordinator: 0 }, Event::Serve { op: 0 }];
-    // In these models, the leaving node never exits. This avoids a known limitation (see
-    // `docs/consistency.md`): if the node exited and the other owner were declared dead, no former owner
-    // would remain. The new owners would then serve reads without waiting for a handoff, and could miss the
-    // write.
+    // The leaving node never exits in these models, to avoid a known limitation (see `docs/consistency.md`).
+    // Two nodes own the key when it is written. If one of them exits and the other is declared dead, the
+    // nodes that replace them serve reads without waiting for a handoff, and can miss the write.
     for node in 0..3 {
         let after = [stored, [Event::Leave { node }, Event::Learn { node: 0, of: node }]].concat();
         let models = [Kind::Create, Kind::Put].map(|kind| model(2, &[kind], &[Fault::FalseDeath], 2));

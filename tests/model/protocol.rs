@@ -42,8 +42,8 @@ impl Model {
         let node = &world.nodes[owner];
         let unreported = each(world.others(owner) & !node.reported);
         let mut missing = unreported.filter(|member| world.reaches(owner, *member));
-        // With `--copies 1`, no other owner exists to reject the write, so sync reports are not enough. The
-        // owner also needs an active lease from every reachable member.
+        // With `--copies 1`, there is no second owner that could reject the write. The owner therefore needs
+        // an unexpired lease from every reachable member, in addition to the member's sync report.
         let is_stale = |member: usize| world.reaches(owner, member) && node.lease[member] == 0;
         let has_stale_lease = world.copies == 1 && each(world.others(owner)).any(is_stale);
         let has_reports =
@@ -160,8 +160,9 @@ impl Node {
 fn commit(world: &mut World, op: usize) {
     let Op { owner, kind, is_tried, .. } = world.ops[op];
     let held = world.nodes[owner].store;
-    // A put-if-absent fails if any record exists, even one written by its own earlier attempt. That attempt
-    // was never confirmed and may have overwritten another record, so it cannot count as a success.
+    // A put-if-absent fails if any record exists, even one written by an earlier attempt of the same
+    // operation. The earlier attempt cannot count as a success, because it was never confirmed and may have
+    // overwritten another record.
     if kind == Kind::Create && held != 0 {
         world.ops[op].phase = Phase::Failed;
         return;
@@ -225,8 +226,8 @@ pub(crate) fn learn(world: &mut World, me: usize, of: usize) -> Option<()> {
     Some(())
 }
 
-/// Discards the leases of node `me`, and restarts replication for each put-if-absent that `me` is
-/// replicating. Called when the other nodes may have declared `me` dead.
+/// Discards the leases of node `me`, and restarts any put-if-absent replication that it has in progress.
+/// Called when the other nodes may have declared `me` dead.
 pub(crate) fn resume(world: &mut World, me: usize) {
     world.nodes[me].discard_leases();
     let left = replication_targets(world, me);

@@ -4,7 +4,8 @@ use crate::world::{Kind, Op, World};
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Rule {
-    /// A node grants no lease until the leases that it granted under other rings have expired.
+    /// A node does not grant a new lease until the leases that it granted under a different ring have
+    /// expired.
     SingleRingLeases,
     /// If a write does not reach an owner, the acknowledgment is delayed until that owner's lease has
     /// expired.
@@ -12,23 +13,24 @@ pub(crate) enum Rule {
     /// After a node is paused or declared dead, it discards all its sync reports and leases, and requests new
     /// ones.
     DiscardLeasesOnResume,
-    /// During a failover, an owner applies a write only if it has a sync report from every reachable member.
-    /// If the owner pauses or switches rings, its earlier reports no longer count.
+    /// An owner applies a write that bypasses the normal path through the primary (a failover) only if it has
+    /// a sync report from every reachable member. Reports received before the owner paused or switched rings
+    /// do not count.
     ReportsBeforeFailover,
-    /// During a failover, an owner applies no write until the leases that it granted under previous rings
-    /// have expired.
+    /// An owner does not apply a `FailOver` write until the leases that it granted under a previous ring have
+    /// expired.
     NoOldLeasesInFailover,
     /// A member that refuses connections is not treated as dead, because it may still be running.
     RefusedIsNotGone,
-    /// If the sender of a replicated write uses a different ring, the write may not have reached the slot's
-    /// owners in the receiver's ring. The receiver therefore marks the slot as out of sync for those owners.
+    /// If a node receives a replicated write from a sender with a different ring, it marks the slot as out of
+    /// sync for the owners in its own ring. The sender may not have sent the write to those owners.
     MarkForeignWrites,
-    /// When an owner responds to a replicated write, it reports whether a lease that it granted under another
-    /// ring is still active. The holder of that lease may be serving reads that miss the write. If there is
-    /// such a lease, the sender must hold the read leases before it acknowledges the write.
+    /// When an owner responds to a replicated write, it reports whether a lease that it granted under a
+    /// different ring is still valid. If so, the lease holder may be serving reads that miss the write, and
+    /// the sender may acknowledge the write only if the sender itself holds the read leases.
     ReportConflictingLease,
-    /// If the sender of a sync has marked the slot as out of sync for other members, the receiver also marks
-    /// the slot as out of sync for those members.
+    /// A sync also tells the receiver which other members are out of sync for the slot, according to the
+    /// sender. The receiver then marks the slot as out of sync for those members too.
     HandOffMarks,
     /// A put-if-absent is acknowledged only after every owner has applied it. Until then, it stays pending,
     /// and the owner that executed it resends the write after the next ring change.
@@ -145,8 +147,8 @@ pub(crate) struct Model {
     pub(crate) fault_kinds: Vec<Fault>,
     pub(crate) faults: u8,
     pub(crate) changes: u8,
-    /// Whether a failover skips non-owners that have handed off all their records. Modeling this optimization
-    /// enlarges the state space.
+    /// Whether a query to all members skips the non-owners that have handed off all their records. Modeling
+    /// this optimization enlarges the state space.
     pub(crate) skips_drained: bool,
     pub(crate) disabled_rules: Vec<Rule>,
     /// Events to apply before the search starts, so that the search can reach deeper states.

@@ -31,8 +31,8 @@ pub(crate) fn tick(world: &mut World) -> Option<()> {
     for op in &mut world.ops {
         op.former_leases = op.former_leases.saturating_sub(1);
         match &mut op.phase {
-            // Failover responses expire on the next tick, because in the real protocol they are valid for
-            // only 100 ms.
+            // The coordinator chose the owner after querying all members. In the real protocol, the responses
+            // to that query are valid for only 100 ms, so here they expire on the next tick.
             Phase::FailingOver => op.phase = Phase::Idle,
             Phase::Replicating { wait, .. } => *wait = wait.saturating_sub(1),
             _ => {}
@@ -100,8 +100,8 @@ impl Model {
         renumber(world);
     }
 
-    /// Restarts the replication of a put-if-absent operation if the node that runs it has switched rings.
-    /// Does nothing while the operation can still succeed under the old ring.
+    /// Restarts the replication of a put-if-absent if the owner executing it has switched rings. Does nothing
+    /// while the operation can still succeed under the old ring.
     fn replicate_again(&self, world: &mut World, op: usize) {
         let Op { owner, phase, kind, ring, former_leases, .. } = world.ops[op];
         if matches!(phase, Phase::Replicating { degraded: false, .. }) && former_leases > 0 {

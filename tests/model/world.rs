@@ -58,14 +58,14 @@ pub(crate) struct Node {
     /// The members that have left the ring but are still handing off their records.
     pub(crate) departed: Set,
     /// The members that may be missing this node's record. This node has marked the slot as out of sync for
-    /// them.
+    /// each of these members.
     pub(crate) lagging: Set,
-    /// The non-owners known to have handed off all their records. This node's failovers skip them until the
-    /// next tick.
+    /// The non-owners that are known to have handed off all their records. Until the next tick, this node
+    /// skips them when it queries all members.
     pub(crate) drained: Set,
     pub(crate) complete: bool,
-    /// The members that have sent this node a sync report. `out_of_sync` is the subset whose report listed
-    /// the slot.
+    /// The members that have sent this node a sync report. `out_of_sync` holds the members that reported the
+    /// slot as out of sync.
     pub(crate) reported: Set,
     pub(crate) out_of_sync: Set,
     /// The number of ticks left on the lease that this node holds from each member.
@@ -88,8 +88,8 @@ pub(crate) enum Phase {
     Idle,
     /// The operation is in flight to the primary, or is waiting in the primary's socket buffer.
     Sent,
-    /// The coordinator has queried the owners, and has sent the operation and the newest record to one of
-    /// them.
+    /// The coordinator has queried the members. It has sent the operation to one owner, along with the newest
+    /// record that it found.
     FailingOver,
     /// The owner has stored the write and is replicating it. `left` is the set of remaining replication
     /// targets. `wait` is the number of ticks until the leases held by unreachable nodes expire.
@@ -121,13 +121,13 @@ pub(crate) struct Op {
     pub(crate) ring: Set,
     /// The version assigned by the coordinator. A retry reuses it if an owner may have applied the write.
     pub(crate) version: u8,
-    /// The number of ticks until the owner's old leases expire. Applies only if the owner switches rings
-    /// during this operation.
+    /// The number of ticks left on the leases that the owner held under its previous ring. This is 0 unless
+    /// the owner switched rings during this operation.
     pub(crate) former_leases: u8,
     /// Whether an owner may have applied the write.
     pub(crate) is_tried: bool,
-    /// Set if the coordinator has timed out but an owner may still apply or replicate the write. The owner
-    /// can do so at any later time.
+    /// An earlier attempt that timed out at the coordinator. The owner may still apply or replicate that
+    /// attempt at any later time.
     pub(crate) late: Option<Late>,
     /// Whether the write was acknowledged while all nodes could reach each other.
     pub(crate) acked_while_connected: bool,
@@ -145,14 +145,14 @@ pub(crate) struct World {
     /// fault started.
     pub(crate) blocked: [Set; NODES],
     pub(crate) blocked_for: u8,
-    /// The running nodes whose port rejects connections with a TCP reset.
+    /// The nodes that are running but reject connections with a TCP reset.
     pub(crate) refusing: Set,
     pub(crate) ops: Vec<Op>,
     pub(crate) faults_left: u8,
     pub(crate) changes_left: u8,
 }
 
-/// The combined responses to a failover query.
+/// The combined responses from querying all members for their record.
 pub(crate) struct Responses {
     pub(crate) responded: Set,
     pub(crate) newest: u8,
@@ -233,7 +233,7 @@ impl World {
     }
 
     /// Returns whether the node is an in-sync owner: it has received all sync reports, and none of them lists
-    /// the slot.
+    /// the slot as out of sync.
     pub(crate) fn is_synced(&self, me: usize) -> bool {
         let node = &self.nodes[me];
         self.is_owner(me) && node.complete && node.out_of_sync == 0
@@ -287,9 +287,9 @@ impl World {
         Responses { responded, newest, conclusive }
     }
 
-    /// Runs a failover query from node `me`, and returns the non-owners that have handed off all their
-    /// records. The result is empty unless the responses are conclusive and all responders use the same ring
-    /// as `me`.
+    /// Queries all members from node `me`, and returns the non-owners that have handed off all their records.
+    /// The result is empty unless the query is conclusive (its result counts as up to date) and all
+    /// responders use the same ring as `me`.
     pub(crate) fn drained(&self, me: usize) -> Set {
         let (ring, found) = (self.nodes[me].ring, self.query_all(me, false));
         let is_settled = found.conclusive && each(found.responded).all(|node| self.nodes[node].ring == ring);
@@ -302,9 +302,9 @@ impl World {
         self.blocked_for >= REPORT_TIMEOUT && self.blocked[node] == self.all() & !only(node)
     }
 
-    /// Returns `true` if a node holds a version newer than that of an acknowledged put-if-absent. Once the
-    /// newer version is replicated, the lock will pass to a different client. Always returns `false` if the
-    /// model includes other kinds of operation.
+    /// Returns `true` if a put-if-absent was acknowledged, but some node holds a newer version. If the key is
+    /// used as a lock, replicating the newer version would give the lock to a different client. Always
+    /// returns `false` if the model includes other kinds of operation.
     pub(crate) fn has_superseded_create(&self) -> bool {
         let mut granted = self.ops.iter().filter(|op| op.phase == Phase::Acknowledged);
         self.ops.iter().all(|op| op.kind == Kind::Create)
@@ -347,8 +347,8 @@ impl World {
     ///
     /// There are two special cases:
     ///
-    /// - If the only node that holds the write is falsely declared dead, the write may be lost. This applies
-    ///   only to writes that the node acknowledged before it was declared dead.
+    /// - The write may be lost if the only node that holds it acknowledges it and is then falsely declared
+    ///   dead.
     /// - During a network partition both sides serve requests, so a reader need not see the other side's
     ///   writes.
     fn must_see(&self, op: &Op, reader: usize) -> bool {

@@ -8,7 +8,7 @@ use shoal_kit::http::Response;
 use shoal_kit::net::{Net, NetOptions, is_in_private_network};
 use shoal_kit::process::{WAIT_TIMEOUT, run};
 
-/// The node whose wall clock can be changed.
+/// The number of the node that runs with a fake wall clock.
 const SKEWED_NODE: usize = 3;
 /// Number of keys in each batch.
 const KEYS: usize = 30;

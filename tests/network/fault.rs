@@ -23,8 +23,8 @@ pub(crate) struct Fault {
     pub(crate) steps: &'static [Step],
 }
 
-/// One part of a fault, applied at one node. In each variant, the first field is that node's number, and the
-/// slice, if any, lists the affected peers. Client traffic is never affected.
+/// One step of a fault, applied to one node. In each variant, the first field is the node's number. If the
+/// variant has a slice, the slice lists the affected peers. Client traffic is never affected.
 #[derive(Clone, Copy)]
 pub(crate) enum Step {
     /// Drops the matching packets.

@@ -75,7 +75,8 @@ struct Workload<'a> {
     limit_mib: Option<usize>,
     flags: &'a [&'a str],
     value_bytes: usize,
-    /// The target size of one request. Smaller values are batched until the request reaches this size.
+    /// The target size of one request. Values smaller than this are batched until the request reaches this
+    /// size.
     request_bytes: usize,
     writers: usize,
     /// The total amount of data written to the cluster.
@@ -87,8 +88,8 @@ struct Workload<'a> {
 struct Outcome {
     /// The highest peak memory usage of any node, as reported by its cgroup.
     peak_mib: usize,
-    /// The total size of the values on the node that holds the least data, excluding per-entry overhead.
-    /// `counted_mib` is the size reported by that node, including the overhead.
+    /// The total size of the values on the node that holds the fewest, excluding per-entry overhead.
+    /// `counted_mib` is the store size that the same node reports, which includes the overhead.
     held_bytes: usize,
     counted_mib: usize,
     refused: usize,

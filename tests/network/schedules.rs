@@ -57,7 +57,7 @@ fn peers_sync_an_owner_that_a_leaving_node_could_not_reach() {
         return;
     }
     // Use a short drain timeout, so that n1 exits while it is still trying to reach n2. With a longer
-    // timeout, n1 would give up on n2 and send the records meant for n2 to n4.
+    // timeout, n1 would give up on n2 and send n2's records to n4 instead.
     let mut net = Net::start(4, NetOptions { flags: &["--drain-timeout", "1s"], ..NetOptions::default() });
     let keys = keys_owned_by_n1_n2(&net.cluster, 10);
     keys.iter().for_each(|key| put(&net.cluster[3], key, "former"));
@@ -99,7 +99,7 @@ fn key_is_created_once_while_its_primary_drops_inbound_connections() {
     let mut net = Net::start(3, NetOptions::default());
     let keys = keys_owned_by_n1_n2(&net.cluster, 24);
     inject(&mut net, DropPackets(1, In, ToListener, &[2, 3]));
-    // This request makes n3 mark n1 as silent, so that n3 sends later requests directly to n2.
+    // This request makes n3 mark n1 as unresponsive, so that n3 sends later requests directly to n2.
     create(&net.cluster[3], "scheduled", "before");
     let cluster = &net.cluster;
     let mut attempts = 0;
@@ -134,7 +134,7 @@ fn key_is_created_once_while_its_primary_pauses_briefly() {
         assert!(poll(WAIT_TIMEOUT, || cluster.is_converged()), "{}", cluster[1].log().tail(5));
         cluster[1].signal(Signal::STOP);
         std::thread::scope(|scope| {
-            // Make n3 and n2 mark n1 as silent, so that they do not send the next write to n1.
+            // Make n3 and n2 mark n1 as unresponsive, so that they do not send the next write to n1.
             scope.spawn(|| create(&cluster[3], other, "before"));
             sleep(Duration::from_millis(230));
             let first = scope.spawn(|| create(&cluster[3], key, "first").status);

@@ -145,8 +145,7 @@ impl Measurement {
         ]
     }
 
-    /// Returns the samples of the requests that were scheduled in `from..until` and sent to a node in
-    /// `group`.
+    /// Returns the samples for the nodes in `group` that have a scheduled time in `from..until`.
     fn samples_in(
         &self,
         group: &Group,

@@ -162,7 +162,7 @@ pub(crate) async fn redis(node: SocketAddr, command: &str) -> Result<String, Fai
     Ok(redis_pipeline(node, &[command.into()]).await?.concat().concat())
 }
 
-/// Sends Redis commands, whose arguments are separated by spaces, in one pipeline on a new connection.
+/// Sends Redis commands in one pipeline on a new connection. Each command is split into arguments at spaces.
 /// Returns the elements of each reply, in the format of [`redis`]. Nested arrays are flattened.
 pub(crate) async fn redis_pipeline(
     node: SocketAddr,

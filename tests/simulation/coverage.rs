@@ -12,10 +12,10 @@ use std::fmt;
 use crate::history::OpCounts;
 use crate::schedule::Schedule;
 
-/// The kinds of fault schedule. A schedule has the first kind that applies.
+/// The kinds of fault schedule. A schedule is classified as the first kind that matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ScheduleKind {
-    /// The nodes evict entries.
+    /// The nodes have too little memory for the workload, so they must evict entries.
     FullCache,
     /// The schedule includes a network partition, or breaks the link in a cluster of two nodes.
     Partition,

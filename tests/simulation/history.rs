@@ -19,8 +19,8 @@ use crate::schedule::{AllowedAnomalies, Anomaly, AnomalyCounts, Schedule, Verdic
 /// Maximum response time: the node's request deadline plus a margin for the network.
 pub(crate) const RESPONSE_MS_MAX: u64 = 2_500;
 
-/// A pending write is assumed to be in transit from the coordinator to the owner while its age, in
-/// milliseconds, is in this range. `is_forwarded` searches only the last `FORWARDED_MAX` operations.
+/// The age range, in milliseconds, in which a pending write is assumed to be in transit from the coordinator
+/// to the owner. `is_forwarded` searches only the last `FORWARDED_MAX` operations.
 const FORWARDED_MS: std::ops::RangeInclusive<u64> = 2..=5;
 const FORWARDED_MAX: usize = 32;
 
@@ -55,7 +55,7 @@ impl AddAssign for OpCounts {
 #[derive(Debug, Default)]
 pub(crate) struct History {
     pub(crate) operations: Vec<Operation>,
-    /// The size of all writes, including those to keys that have no operations here.
+    /// The running total of bytes written. Includes filler writes, which are not recorded in `operations`.
     pub(crate) written: WrittenBytes,
     events: u64,
 }

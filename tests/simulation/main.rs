@@ -3,7 +3,8 @@
 //! to reproduce, probably because tokio's `watch` wakes its waiters in random order.
 //!
 //! `SEEDS=5000 make simulate` runs 5000 new seeds. `SEED=17 make simulate` replays one seed with logging.
-//! `FIRST=3 STEP=4 make simulate` runs only full caches; [`schedule::Schedule::generate`] lists all kinds.
+//! `FIRST=3 STEP=4 make simulate` runs only full-cache schedules. [`schedule::Schedule::generate`] lists all
+//! kinds of schedule.
 
 mod client;
 mod coverage;

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-/// The time of an event: its position in the total order of events, and the milliseconds since the workload
-/// started.
+/// When an event happened. `order` is the event's sequence number among all events, and `ms` is the time in
+/// milliseconds since the workload started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct EventTime {
     pub(crate) order: u64,

@@ -31,7 +31,8 @@ const QUIET_MS: u64 = 20_000;
 /// time, it is unaffected by other load on the machine.
 const CPU_SECONDS_MAX: i64 = 60;
 const CLIENTS: usize = 6;
-/// A full cache has fewer of the regular clients, because its own workload takes the remaining CPU time.
+/// The number of regular clients in a full-cache run. It is lower than `CLIENTS` to leave CPU time for the
+/// full-cache workload.
 const CLIENTS_FULL_CACHE: usize = 3;
 /// Number of keys. Half of all operations use the first [`HOT_KEYS`] keys, to create contention. The other
 /// keys are written only every few seconds, so that reads can detect a lost or stale value before it is

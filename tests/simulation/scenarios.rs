@@ -134,8 +134,8 @@ fn last_member_to_recover_from_overload_is_not_reported_unreachable() {
         cluster.world.set_latency(NODES - 1, 60);
         cluster.wait(1_000);
         cluster.world.set_latency(NODES - 1, 1);
-        // Wait long enough for a false unreachability report to appear, but not long enough for it to be
-        // withdrawn.
+        // If a node wrongly reports a member as unreachable, this wait is long enough for the report to
+        // appear, but too short for the node to withdraw it.
         cluster.wait(3_000);
         cluster.assert_none_reported_unreachable();
     }
@@ -211,7 +211,7 @@ fn excluded_node_serves_immediately_after_restart_at_new_address() {
         cluster.world.relocate(MOVING);
         cluster.world.start(MOVING, 2);
         // Wait just long enough for the old process to be declared dead. The write below must run within 5 s
-        // of the fault to catch a node that still uses the old address.
+        // of the fault, or the test would not detect a node that still uses the old address.
         cluster.wait(2_700);
         cluster.put(MOVING, KEYS, "moved");
     }
@@ -349,8 +349,8 @@ fn node_that_misses_an_acknowledged_flush_returns_no_stale_value() {
         let mut cluster = Cluster::new(seed, 3);
         cluster.start(0..3);
         cluster.put(0, KEYS, "old");
-        // Break only the link between `LATE` and the coordinator, so that `LATE` keeps its leases from the
-        // other node.
+        // Break only the link between `LATE` and the flush's coordinator (node 0), so that node 1 keeps
+        // renewing the leases that it granted to `LATE`.
         cluster.world.set_network_faults(NetworkFaults {
             tcp: [(0, LATE), (LATE, 0)].into(),
             ..NetworkFaults::default()
@@ -423,7 +423,7 @@ fn distant_increment_is_not_starved_on_a_hot_counter() {
     }
 }
 
-/// Returns the first key's primary, second owner and non-owner in a three-node cluster.
+/// Returns the nodes of a three-node cluster by their role for key 0: primary, second owner, non-owner.
 fn nodes_by_role() -> [usize; 3] {
     let ranked = Schedule { nodes: 3, copies: 3, ..Schedule::default() }.owners(0);
     ranked.try_into().expect("all three nodes should be owners")

@@ -105,9 +105,9 @@ pub(crate) enum Memory {
     /// The nodes never evict.
     #[default]
     Ample,
-    /// The workload fills the memory at the start, and writes little afterwards.
+    /// The workload fills the cache at the start, and writes little afterwards.
     Full,
-    /// The workload fills the memory, and replaces its contents every few seconds.
+    /// The workload fills the cache, and then writes enough to replace the cached data every few seconds.
     TurningOver,
 }
 
@@ -125,7 +125,8 @@ pub(crate) struct Schedule {
     /// this key is in transit to the affected node.
     pub(crate) target_key: Option<usize>,
     pub(crate) memory: Memory,
-    /// In a full cache, the node through which the hot set is read. `None` spreads the reads over all nodes.
+    /// The node that receives the requests for the hot keys of the full-cache workload. `None` spreads the
+    /// reads over all nodes.
     pub(crate) hot_reader: Option<usize>,
     /// Whether the nodes use a short drain timeout. If so, a leaving node may exit while it is still trying
     /// to contact an unreachable member.
@@ -184,7 +185,7 @@ impl Schedule {
     /// | --- | --- | --- |
     /// | 4 | 0 | random faults, concurrent leaves and rolling restarts |
     /// | 4 | 2 | faults aimed at the owners of a hot key |
-    /// | 4 | 3 | all full caches |
+    /// | 4 | 3 | all full-cache schedules |
     /// | 16 | 1, 5, 9, 13 | a short drain timeout, a TCP or UDP partition, a flapping primary, a quorum |
     /// | 16 | 3, 7, 11, 15 | a full cache with pauses, a crash, a join or a leave, a rolling restart |
     pub(crate) fn generate(seed: u64, end_ms: u64) -> Schedule {
@@ -212,21 +213,21 @@ impl Schedule {
         self.memory != Memory::Ample
     }
 
-    /// Returns how many bytes of distinct entries fit in a full cache with this many members.
+    /// Returns the capacity in bytes of a cluster of `members` small-memory nodes. Each entry counts once,
+    /// regardless of its number of replicas.
     pub(crate) fn capacity_bytes(&self, members: usize) -> usize {
         SMALL_NODE_BYTES * members / members.min(self.copies.into())
     }
 
-    /// Returns the capacity of a full cache while the most nodes are down, or `None` if the nodes never
-    /// evict.
+    /// Returns the cluster's capacity at the point in the run when the fewest nodes are up, or `None` if the
+    /// nodes never evict.
     pub(crate) fn smallest_capacity_bytes(&self) -> Option<usize> {
         let down_at = |ms| (0..self.nodes).filter(|node| !self.was_up(*node, ms, ms)).count();
         let down = self.events.iter().map(|event| down_at(event.start_ms)).max().unwrap_or(0);
         self.is_full_cache().then(|| self.capacity_bytes((self.nodes - down).max(1)))
     }
 
-    /// Returns `true` if no fault starts or ends in the interval, and the cluster has had time to adapt to
-    /// those that started or ended before it.
+    /// Returns `true` if no fault starts or ends in the interval, or in the `SYNC_MS` before it.
     pub(crate) fn is_steady(&self, start_ms: u64, end_ms: u64) -> bool {
         let mut changes = self.events.iter().flat_map(|event| [event.start_ms, event.end_ms]);
         changes.all(|at_ms| end_ms < at_ms || at_ms + SYNC_MS < start_ms)
@@ -247,8 +248,8 @@ impl Schedule {
         }
     }
 
-    /// Restarts one node after another until `end_ms`. Each node leaves as soon as the previous one serves
-    /// again, which may be before that one has all of its replicas.
+    /// Restarts one node after another until `end_ms`. Each node leaves as soon as the previous node is
+    /// serving again, even if the previous node has not received all of its replicas yet.
     fn add_rolling_restart(&mut self, random: &mut StdRng, start_ms: u64, end_ms: u64) {
         let (nodes, mut node) = (self.nodes, random.random_range(0..self.nodes));
         self.repeat(start_ms, end_ms - LEAVE_MS, || {

@@ -33,8 +33,8 @@ pub(crate) use self::access::Access;
 pub(crate) use self::network::NetworkFaults;
 
 const PORT: u16 = 8001;
-/// The memory for entries on a node after [`World::shrink_memory`]. The rest of its 1 MiB is reserved for
-/// fragmentation and tombstones.
+/// The number of bytes that a node can use for entries after [`World::shrink_memory`]. The rest of its 1 MiB
+/// is reserved for fragmentation and tombstones.
 pub(crate) const SMALL_NODE_BYTES: usize = (1 << 20) / 16 * 15 / 32 * 31;
 /// The name of every simulated cluster.
 pub(crate) const CLUSTER: &str = "simulated";
@@ -93,8 +93,7 @@ struct Launch {
     seed: u64,
     leave: CancellationToken,
     fatal_errors: Rc<RefCell<Vec<String>>>,
-    /// Whether this process is launched in the same millisecond in which the node's previous process was
-    /// killed.
+    /// Whether the node is restarting in the same millisecond that it was killed.
     is_immediate_restart: bool,
 }
 
@@ -266,7 +265,7 @@ impl Host {
     }
 }
 
-/// Runs a host's node processes, one after another.
+/// Runs the node processes of one host. Starts a new process for each `Launch` received.
 async fn supervise(launches: Option<mpsc::UnboundedReceiver<Launch>>) -> turmoil::Result {
     let mut launches = launches.ok_or("host was started twice")?;
     let mut previous: Option<JoinHandle<_>> = None;

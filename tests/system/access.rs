@@ -48,7 +48,7 @@ fn api_key_allows_only_granted_operations() {
     );
     let result = run(&["key", "web", "--file", flags[3]]);
     assert!(
-        result.code == 2 && result.stderr.contains("duplicate name or key for client web"),
+        result.code == 2 && result.stderr.contains("client web has the same name or API key"),
         "{}",
         result.stderr
     );
@@ -267,8 +267,8 @@ fn node_without_api_keys_serves_only_local_clients() {
         }
     }
     assert_eq!(cluster[1].get("/livez").status, 200);
-    // The remote node does not accept requests from the CLI, but the local node forwards them to it. The CLI
-    // can therefore access keys on both nodes.
+    // The CLI connects to the local node, which forwards requests to the remote node. The CLI can therefore
+    // access keys on both nodes, even though the remote node would reject a direct request.
     for key in ["a", "b", "c", "d", "e", "f"] {
         let result = run(&["put", key, "value"]);
         assert_eq!((result.code, run(&["get", key]).stdout), (0, "value".into()), "{}", result.stderr);
@@ -384,8 +384,8 @@ fn cross_site_requests_are_rejected_unless_authenticated() {
         assert_eq!(open.request("PUT", "/api/v1/cache/a", &[header], b"v").status, 204, "{header:?}");
     }
     assert_eq!(open.request("GET", "/api/v1/health", &[("origin", "null")], b"").status, 200);
-    // A cross-origin request is allowed if it has a valid API key. A malicious web page cannot forge such a
-    // request, because it does not know the API key.
+    // A cross-origin request is allowed if it has a valid API key, because a malicious web page does not know
+    // the API key.
     let (flags, [admin, _]) = init(&dir);
     let secured = Node::start("n2", &flags.each_ref().map(String::as_str));
     let headers = [("origin", "http://dashboard.example"), ("authorization", &bearer(&admin))];

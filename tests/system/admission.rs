@@ -12,7 +12,7 @@ use crate::ports::unused_address;
 use crate::process::{WAIT_TIMEOUT, poll};
 use crate::proxy::Proxy;
 
-/// Tries to acquire a lock and returns the HTTP status: 200 if it was acquired.
+/// Tries to acquire a lock. Returns the HTTP status, which is 200 on success.
 fn lock(address: SocketAddr, key: &str) -> u16 {
     let headers = [("if-none-match", "*"), ("content-type", "application/json")];
     let body = json!({"value": "second"}).to_string();
@@ -148,8 +148,8 @@ fn node_with_different_ring_settings_is_rejected() {
     assert_rejected(&cluster, &Node::start("n4", &flags));
     assert!(cluster.is_converged(), "the rejected node should not appear in the membership");
 
-    // Restart n1 with the mismatched settings but without `--join`. It should still be rejected, because the
-    // other members contact its address and detect the mismatch.
+    // Restart n1 with the mismatched settings but without `--join`. n1 should still be rejected, because the
+    // other members connect to it and detect the mismatch.
     cluster.kill(1);
     assert_rejected(&cluster, &Node::start_at("n1", cluster[1].address, &flags[..4]));
 }

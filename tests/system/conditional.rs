@@ -83,8 +83,8 @@ fn evicted_keys_are_found_on_the_other_owner_while_a_member_is_down() {
     cluster.wait_until("all nodes agree on the membership", WAIT_TIMEOUT, || cluster.is_converged());
     cluster.kill(3);
     cluster.wait_until("the survivors declare the node dead", WAIT_TIMEOUT, || cluster.is_replicated());
-    // n1 has a small memory limit. Write so many keys that n1 evicts more entries than it can keep tombstones
-    // for.
+    // n1 has a small memory limit. Write enough keys that n1 evicts entries and runs out of room for their
+    // tombstones.
     let put = |number| json!({"op": "put", "key": format!("key-{number}"), "value": "x".repeat(200)});
     for first in (0..6000).step_by(1000) {
         batch(cluster[2].address, &(first..first + 1000).map(put).collect::<Vec<_>>())

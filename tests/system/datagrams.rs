@@ -12,7 +12,7 @@ use crate::ports::unused_address;
 use crate::process::WAIT_TIMEOUT;
 use crate::proxy::Proxy;
 
-/// Returns the node's count of rejected datagrams per reason, omitting reasons that have not occurred.
+/// Returns the number of datagrams that the node has rejected for each reason. Omits zero counts.
 fn reasons(node: &Node) -> Vec<(String, u64)> {
     let text = node.get("/metrics").text();
     let rejected = text.lines().filter(|line| line.starts_with("shoal_gossip_rejected_total{"));

@@ -112,7 +112,7 @@ fn node_that_leaves_and_rejoins_is_not_reported_unreachable() {
     let any_unreachable =
         |cluster: &Cluster| cluster.running().any(|node| node.metric("shoal_unreachable_members") > 0);
     cluster.wait_until("no node counts n4 as unreachable", WAIT_TIMEOUT, || !any_unreachable(&cluster));
-    // Wait long enough that a silent member would have been reported as unreachable.
+    // Wait long enough for an unresponsive member to be reported as unreachable.
     std::thread::sleep(Duration::from_secs(3));
     cluster.restart(4);
     cluster.wait_until("the node rejoins", WAIT_TIMEOUT, || cluster.is_converged());

@@ -44,8 +44,8 @@ fn secret_another_user_could_replace_is_rejected_with_a_fix() {
     let owned = dir.write("owned", &secret());
     chown(&owned, Some(NOBODY), Some(NOBODY)).expect("chown should succeed");
     assert_rejected(&owned, &["owned is owned by user 65534", "chown 0 "]);
-    // Rejected: an ancestor directory is world-writable, or is writable by a group that the node's user is
-    // not in.
+    // Rejected: an ancestor directory is world-writable or group-writable. The node's user is not a member of
+    // the directory's group.
     chown(dir.path("open"), None, Some(NOBODY)).expect("chown should succeed");
     for mode in [0o777, 0o775, 0o757] {
         dir.set_mode("open", mode);
@@ -53,7 +53,7 @@ fn secret_another_user_could_replace_is_rejected_with_a_fix() {
             let file = dir.write(name, &secret());
             assert_rejected(
                 &file,
-                &["open is a parent directory of ", &format!("permissions {mode:o}"), "chmod go-w "],
+                &["open has insecure permissions ", &format!("permissions {mode:o}"), "chmod go-w "],
             );
         }
     }
@@ -69,7 +69,7 @@ fn secret_another_user_could_replace_is_rejected_with_a_fix() {
     for name in ["open/link", "to-open", "to-inner/secret", "to-inner/../../safe"] {
         assert_rejected(
             dir.path(name).to_str().expect("path should be UTF-8"),
-            &["open is a parent directory of "],
+            &["open has insecure permissions "],
         );
     }
     // The owner of a symlink is checked too, because that user can replace the symlink even in a sticky
@@ -143,8 +143,8 @@ fn secret_checks_consider_permissions_and_mount_options() {
         (&kubernetes, None),
         (&config_map, None),
         (&SecretMount { is_read_only: false, ..config_map }, Some("has insecure permissions 2777")),
-        // The node accepts another user's file on a read-only mount. Such a file typically belongs to an
-        // unprivileged host user, who cannot `chown` it.
+        // The node accepts a file owned by another user if the mount is read-only. Such a file typically
+        // belongs to an unprivileged user on the host, who cannot `chown` it to the node's user.
         (&SecretMount { owner: 1_000, ..docker }, None),
         (&SecretMount { owner: 1_000, is_read_only: false, ..docker }, Some("is owned by user 1000")),
         (&SecretMount { mode: 0o640, is_read_only: false, ..kubernetes }, None),

@@ -77,7 +77,7 @@ fn member_with_blocked_udp_stays_and_suspects_no_peer() {
     for number in 1..=4 {
         let log = cluster[number].log();
         assert_eq!(count(&cluster, number, "member down"), 0, "{}", log.tail(30));
-        assert_eq!(log.text().contains("member does not respond over UDP"), number != 3, "{}", log.tail(30));
+        assert_eq!(log.text().contains("is not responding over UDP"), number != 3, "{}", log.tail(30));
     }
     assert_eq!(count(&cluster, 3, "member suspect"), suspected_before, "{}", cluster[3].log().tail(30));
     namespace::unblock_udp_to(cluster[3].address);

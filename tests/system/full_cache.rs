@@ -12,7 +12,7 @@ use crate::cluster::Cluster;
 use crate::process::{self, WAIT_TIMEOUT};
 use crate::{http, run_exclusively};
 
-/// Each node has room for about 1600 filler values and 600 tombstones.
+/// Flags for a small store, with room for about 1600 filler values and 600 tombstones per node.
 const SMALL: &[&str] = &["--max-memory=2MiB", "--max-value-size=64KiB"];
 const VOLATILE: &[&str] = &["--max-memory=1MiB", "--max-value-size=64KiB", "--eviction-policy=volatile-lru"];
 
@@ -40,7 +40,8 @@ fn join_under_heavy_deletes_revives_no_key_and_loses_none() {
 fn leave_under_heavy_deletes_revives_no_key_and_loses_none() {
     let _exclusive = run_exclusively();
     let leave = |cluster: &mut Cluster| assert!(cluster.terminate(4).success());
-    // A leaving node hands off quickly, so it needs more keys for the handoff to outlast the tombstones.
+    // A leaving node hands off its keys quickly. Use many keys to prolong the handoff, so that tombstones are
+    // evicted before it ends.
     let mut cluster = Cluster::start_with(4, &["--max-memory=4MiB", "--max-value-size=64KiB"]);
     assert_intact(&full::delete_during_ring_change(&mut cluster, 20_000, DELETES, leave));
 }
@@ -58,7 +59,8 @@ fn rolling_restart_of_a_full_cluster_keeps_fresh_locks_and_counters() {
     assert_eq!(count(redis.pipeline(&take), Reply::Text("OK".into())), 300);
     assert_eq!(count(redis.pipeline(&increment), Reply::Integer(1)), 300);
 
-    // Two rounds, because repair that ignores recency pushes fresh entries out only gradually.
+    // Restart each node twice. If repair ignored recency, it would evict recently written entries only
+    // gradually, so one round might not reveal the bug.
     for number in [1, 2, 3, 1, 2, 3] {
         cluster.terminate(number);
         cluster.restart(number);
@@ -76,7 +78,8 @@ fn hot_keys_survive_the_crash_of_the_node_that_served_them() {
     let _exclusive = run_exclusively();
     let mut cluster = Cluster::start_with(3, SMALL);
     let (hot, _) = read_hot_keys_amid_evictions(&cluster);
-    // Owners exchange recency asynchronously, and the stores of this test turn over in under a second.
+    // Wait until each hot key has two replicas. Owners tell each other about recent reads asynchronously, and
+    // this test replaces a store's contents in under a second, so a replica may have been evicted.
     process::poll(WAIT_TIMEOUT, || hot.iter().all(|key| replicas(&cluster, key) == 2));
 
     cluster.kill(1);
@@ -113,7 +116,7 @@ fn listings_of_a_full_cluster_include_every_key_that_get_finds() {
     let cluster = Cluster::start_with(3, SMALL);
     let (hot, cold) = read_hot_keys_amid_evictions(&cluster);
 
-    // List first, because a read can restore a replica and thereby evict another key.
+    // List the keys before reading any, because a read can restore a replica and thereby evict another key.
     let from_keys = client(&cluster, 2).query("KEYS *");
     let from_keys: BTreeSet<&str> = from_keys.array().iter().map(Reply::text).collect();
     let from_list = process::run(&["list", "--node", &cluster[3].address.to_string()]);
@@ -158,7 +161,8 @@ fn volatile_lru_rejects_writes_until_a_delete_makes_room() {
     assert_replicated(&cluster, &stored);
 
     redis.retrying(stored.iter().step_by(2).map(|key| format!("DEL {key}")));
-    // An owner learns from a heartbeat that its co-owner has room again.
+    // Retry the write, because an owner does not know that the key's other owner has free memory again until
+    // the next heartbeat arrives.
     let write = format!("SET {} {}", rejected[0], before.text());
     cluster.wait_until("a write succeeds", WAIT_TIMEOUT, || redis.query(&write) == Reply::Text("OK".into()));
     assert_replicated(&cluster, &rejected[..1]);
@@ -224,8 +228,8 @@ fn found_at_any_node(cluster: &Cluster, keys: &[String]) -> BTreeSet<String> {
     cluster.running().flat_map(|node| Client::connect(node.address).existing(keys)).collect()
 }
 
-/// Reads the hot keys at node 1 repeatedly, while writes of cold keys turn the stores over twice. Returns the
-/// hot keys and the cold keys.
+/// Reads the hot keys through node 1 repeatedly, while writing enough cold keys to fill the cluster twice.
+/// Returns the hot keys and the cold keys.
 fn read_hot_keys_amid_evictions(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
     let (hot, cold) = (keys("hot", 0..200), keys("cold", 0..2 * full::capacity(cluster)));
     let mut redis = client(cluster, 1);
@@ -237,7 +241,8 @@ fn read_hot_keys_amid_evictions(cluster: &Cluster) -> (Vec<String>, Vec<String>)
     (hot, cold)
 }
 
-/// Writes twice as many keys without a TTL as fit. Returns the acknowledged keys and those that got `OOM`.
+/// Writes keys without a TTL, about twice as many as the cluster can hold. Returns the keys that were stored
+/// and the keys that were rejected with `OOM`.
 fn fill_without_ttl(cluster: &Cluster) -> (Vec<String>, Vec<String>) {
     let (all, value) = (keys("key", 0..full::capacity(cluster) / 2), "v".repeat(4 * full::FILLER_BYTES));
     let replies = client(cluster, 1).retrying(all.iter().map(|key| format!("SET {key} {value}")));

@@ -274,7 +274,7 @@ fn error_message_lists_accepted_values() {
             r#"{"value":"v","TTL":60}"#,
             "unknown field `TTL`, expected one of `value`, `ttl`, `encoding`",
         ),
-        ("PUT /api/v1/cache/a?tll=60", JSON, BODY, "supported parameter: ttl=SECONDS"),
+        ("PUT /api/v1/cache/a?tll=60", JSON, BODY, "only ttl=SECONDS is supported"),
         ("POST /api/v1/batch", "content-type: application/xml", "<x/>", "expected application/json"),
         ("BREW /api/v1/cache/a", "", "", "GET, HEAD, PUT, PATCH, DELETE"),
     ] {

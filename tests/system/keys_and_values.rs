@@ -8,12 +8,12 @@ use crate::cluster::Cluster;
 use crate::node::{Node, key_path};
 
 const MIB: usize = 1 << 20;
-/// The default of `--max-value-size`.
+/// The default value of `--max-value-size`.
 const VALUE_BYTES_MAX: usize = 8 * MIB;
 const OCTETS: &[(&str, &str)] = &[("accept", "application/octet-stream")];
 
-/// Starts two nodes and returns one key owned only by n1 and one owned only by n2. Tests access both through
-/// n1.
+/// Starts two nodes and returns two keys: one owned only by n1, and one owned only by n2. Tests send all
+/// requests to n1, which serves the first key locally and forwards requests for the second.
 fn local_and_forwarded() -> (Cluster, [String; 2]) {
     let cluster = Cluster::start_with(2, &["--copies", "1"]);
     let keys = [1, 2].map(|number| cluster.key_owned_by(number));

@@ -123,7 +123,7 @@ fn oversized_requests_are_rejected_before_buffering() {
     assert_eq!(&response, b"HTTP/1.1 413");
     assert!(started.elapsed() < Duration::from_secs(1));
 
-    // The same upload with chunked encoding, so the size is not known in advance.
+    // Repeat the upload with chunked encoding, so that the node does not know its size in advance.
     let mut stream = http::connect(cluster[1].address).expect("connect should succeed");
     stream
         .write_all(b"PUT /api/v1/cache/a HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\n")
@@ -164,7 +164,7 @@ fn oversized_requests_are_rejected_before_buffering() {
         }
     }
     assert_eq!(refused(&cluster[1], "batch_size"), 1);
-    // A small batch that requests a large value many times.
+    // Send a small batch that reads the same large value 500 times.
     let value = vec![b'x'; 8 << 20];
     assert_eq!(cluster[1].request("PUT", &key_path("long"), &[], &value).status, 204);
     let gets = json!({"operations": vec![json!({"op": "get", "key": "long"}); 500]});
@@ -268,8 +268,8 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
         &vec![b'y'; 16_000],
     ]
     .concat();
-    // Count rejections from both memory budgets, because body bytes that arrive with the request head are
-    // charged to the head budget.
+    // The node has one memory budget for request heads (the request line and headers) and one for bodies.
+    // Count rejections from both, because body bytes that arrive with the head count toward the head budget.
     let memory_rejections = |node: &Node| refused(node, "head_memory") + refused(node, "body_memory");
     for (bytes, what, memory, kept_at_least) in
         [(&head, "heads", "160MiB", 100), (&body, "bodies", "8MiB", 500)]
@@ -310,8 +310,8 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
 fn requests_waiting_for_an_owner_do_not_use_header_memory() {
     const CLIENTS: usize = 300;
     // `--max-body-memory 16MiB` also limits the memory for incomplete headers to 1 MiB, which is enough for
-    // only 128 large requests. If requests kept that memory while waiting for an owner, some of the 300
-    // clients would be rejected.
+    // only 128 large requests. A request must release its header memory before it waits for an owner.
+    // Otherwise, some of the 300 clients would be rejected.
     let mut cluster = Cluster::start_with(2, &["--max-body-memory", "16MiB"]);
     cluster.stop(2);
     let (node, value) = (&cluster[1], vec![b'x'; 20 << 10]);

@@ -57,8 +57,8 @@ fn malformed_frame_closes_only_its_link() {
     let cluster = Cluster::start(2);
     for (bytes, reason) in [
         (header(u32::MAX, 10), "frame of 4294967295 bytes"),
-        (header(10, 11), "head of 11 bytes exceeds the frame length of 10"),
-        ([header(4, 4), vec![0xfa; 4]].concat(), "malformed frame head"),
+        (header(10, 11), "invalid frame header: message length 11 exceeds the frame length of 10"),
+        ([header(4, 4), vec![0xfa; 4]].concat(), "malformed message in frame"),
         (
             replicate_frame(&[record(7, "key", 1, &"x".repeat(60_000))]),
             "Content-Type too long: 60000 bytes (limit 256)",
@@ -119,8 +119,8 @@ fn sync(stream: &mut TcpStream, records: &[Vec<u8>]) {
 
 #[test]
 fn write_supersedes_a_future_version_on_another_owner() {
-    // Store entries on n2 whose versions are an hour in the future. A real cluster can reach this state if
-    // all clocks are set back by an hour, the nodes restart, and n1 evicts its replicas.
+    // On n2, store entries with versions an hour in the future. A real cluster can reach this state if all
+    // clocks are set back by an hour, the nodes restart, and n1 evicts its replicas.
     let cluster = Cluster::start(2);
     let in_an_hour = SystemTime::now().duration_since(UNIX_EPOCH).expect("clock should be after 1970")
         + Duration::from_secs(3600);

@@ -126,8 +126,8 @@ fn dropped_log_lines_are_reported_when_the_reader_resumes() {
         requests += 100;
         cluster[1].metric(DROPPED_LINES) > 0
     });
-    // Add a node, so that n1 logs lines that are not part of the access log. n1 must write these lines even
-    // while it is dropping access log lines.
+    // Add a node, so that n1 has something to log besides requests. n1 must write those log lines even while
+    // it is dropping access log lines.
     let other = cluster.add(&[]);
     cluster.wait_until("the new node joins", WAIT_TIMEOUT, || cluster.is_converged());
     let dropped = cluster[1].metric(DROPPED_LINES);
@@ -184,8 +184,8 @@ fn fatal_error_uses_the_log_format() {
     assert!(line["message"].as_str().is_some_and(|text| text.contains("already in use")), "{line}");
 }
 
-/// Starts a node whose user is limited to `limit` processes and threads. When run as root, switches to an
-/// unused UID so that no other process counts toward the limit.
+/// Starts a node with `RLIMIT_NPROC` (processes and threads per user) set to `limit`. If the test runs as
+/// root, the node runs under an unused UID, so that no other process counts toward the limit.
 fn spawn_with_nproc_limit(limit: usize, dir: &TempDir) -> Process {
     let shoal = dir.path("shoal");
     let mut command = Command::new("prlimit");

@@ -216,8 +216,8 @@ fn authenticated_link_rejects_forged_and_replayed_frames() {
     for round in 0..3 {
         let (mut initiator, _) = listener.accept().expect("node should open a link");
         let (before, mut responder) = (rejected(), connect(cluster[1].address));
-        // Forward the handshake between the two nodes. It succeeds because a joining node accepts any node ID
-        // at a seed address.
+        // Forward the handshake between the two nodes. The handshake succeeds because a joining node does not
+        // know its seed's node ID in advance, and so accepts any ID.
         relay(&mut initiator, &mut responder, str::to_string).expect("handshake should succeed");
         let mut sent = [0; 1024];
         let length = initiator.read(&mut sent).expect("node should send a frame");

@@ -55,8 +55,8 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring() {
             cluster[number].view().is_some_and(|view| view.members.contains_key("n5"))
         });
     }
-    // After the ring change, the nodes wait for a sync report from the silent member. Sleep until that wait
-    // has timed out.
+    // After the ring change, the nodes wait for n4 to report that it has synced its data to them. n4 is
+    // unreachable over TCP, so sleep until they stop waiting.
     sleep(Duration::from_secs(3));
     keys.iter().for_each(|key| cluster[2].put(key, "after"));
     let exclusive = crate::run_exclusively();

@@ -14,7 +14,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use shoal_kit::ports::bind_unused;
 
-/// Forwards traffic to one address, except while a fault is injected.
+/// A proxy that forwards traffic to one address, except while a fault is injected.
 pub(crate) struct Proxy {
     pub(crate) address: SocketAddr,
     shared: Arc<Shared>,

@@ -50,8 +50,8 @@ fn below_quorum_only_plain_reads_and_writes_are_served_until_a_reload() {
         &["INCR counter", "SET lock me NX", "EXPIRE counter 1", "MSETNX a 1 b 2", "FLUSHALL"]
             .map(|command| (command, refused)),
     );
-    // Without a quorum, the whole transaction is rejected if it uses `WATCH` or contains a command that
-    // requires a quorum.
+    // While the node is below quorum, it rejects a whole transaction if the transaction uses `WATCH` or
+    // contains a command that requires a quorum.
     let (multi, set) = (("MULTI", "OK"), ("SET plain 1", "QUEUED"));
     redis.expect(&[multi, set, ("INCR counter", "QUEUED"), ("EXEC", refused)]);
     redis.expect(&[("WATCH plain", "OK"), multi, set, ("EXEC", refused), ("GET plain", "nil")]);

@@ -249,7 +249,7 @@ fn internal_api_requires_a_single_use_request_signature() {
     let good = sign("PUT", path, &ours);
     put(&[("shoal-proof", &good)], b"other").expect_error(401, "unauthorized");
     assert_eq!(cluster[1].value("key"), None);
-    // Signatures are single-use, and the rejected request above has already consumed this one.
+    // Signatures are single-use, and the rejected request above has already used the signature in `good`.
     put(&[("shoal-proof", &good)], b"value").expect_error(401, "unauthorized");
     let good = sign("PUT", path, &ours);
     assert_eq!(put(&[("shoal-proof", &good)], b"value").status, 204);

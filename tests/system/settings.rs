@@ -1,5 +1,5 @@
-//! Tests for the config file: which source of a setting takes precedence, how that source is reported, and
-//! how the file is reloaded.
+//! Tests for the config file: precedence among flags, environment variables and the file, how each setting's
+//! source is reported, and how the file is reloaded.
 
 use crate::files::{TempDir, secret};
 use crate::node::Node;

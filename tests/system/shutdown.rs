@@ -52,8 +52,8 @@ fn whole_cluster_shuts_down_within_three_seconds() {
         let log = |number: usize, message: &str| cluster[number].log().with_message(message).len();
         let outcomes: Vec<_> =
             (1..=nodes).map(|node| (log(node, NO_MEMBER_LEFT), log(node, "handoff complete"))).collect();
-        // Each node logs exactly one of the two messages. It logs "handoff complete" only if another member
-        // receives its records and then keeps running for at least a second.
+        // Each node logs either `NO_MEMBER_LEFT` or "handoff complete". It logs "handoff complete" only if
+        // another member receives its records and then keeps running for at least a second.
         assert!(outcomes.iter().all(|(lost, kept)| lost + kept == 1), "{outcomes:?}");
         assert_eq!(outcomes[nodes - 1], (1, 0), "{}", cluster[nodes].log().tail(20));
     }

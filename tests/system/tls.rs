@@ -198,7 +198,7 @@ fn tls_cluster_serves_any_key_from_any_node() {
             );
         }
     }
-    // This value is large enough to be sent over the bulk lane.
+    // This value is large enough to use the bulk lane, the separate peer connection for large transfers.
     let long = vec![7; 1 << 20];
     request(&client, nodes[0].address, "PUT", "/api/v1/cache/long", &long).expect("node should respond");
     for node in &nodes {

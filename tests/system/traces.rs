@@ -1,4 +1,4 @@
-//! Traces, as received by an OpenTelemetry collector.
+//! Tests the traces that a node exports to an OpenTelemetry collector.
 
 use std::sync::Arc;
 

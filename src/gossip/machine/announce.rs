@@ -1,5 +1,5 @@
-//! Announcements, which a node sends to discover members at startup and to reconnect to members after losing
-//! contact.
+//! Announcements, which are foca's join requests. A node sends them to discover members at startup and to
+//! reconnect to members after losing contact.
 
 use std::net::SocketAddr;
 
@@ -40,9 +40,9 @@ impl Machine {
         }
     }
 
-    /// Announces this node to the sender of a datagram that is addressed to one of this node's old
-    /// identities. Foca drops such a datagram without replying. The announcement prompts the sender to send
-    /// its member list.
+    /// If a datagram is addressed to one of this node's old identities, announces this node to the sender.
+    /// This is needed because foca drops the datagram without replying. The announcement prompts the sender
+    /// to send its member list.
     ///
     /// Does nothing unless foca is idle.
     pub(super) fn announce_if_misaddressed(&mut self, header: &foca::Header<Identity>, now: ClockReading) {

@@ -59,8 +59,8 @@ impl Machine {
         self.collect_output("datagram", result, now);
     }
 
-    /// Returns the sender's address if the sender needs path validation, or `None` if its datagrams can be
-    /// processed immediately.
+    /// Returns the sender's address if the sender must first echo a nonce (path validation), or `None` if its
+    /// datagrams can be processed immediately.
     fn unvalidated_sender(&self, src: &Identity, now: ClockReading) -> Option<SocketAddr> {
         let is_self = src.address == self.foca.identity().address;
         let is_validated = is_self
@@ -83,8 +83,8 @@ impl Machine {
         }
     }
 
-    /// Sends a path validation challenge to `address`. The challenge is padded to `bytes`, or has the minimum
-    /// size if `bytes` is `None`.
+    /// Sends a challenge, which asks the node at `address` to echo a nonce. If `bytes` is set, the challenge
+    /// is padded to that size.
     pub(in super::super) fn challenge(
         &mut self,
         address: SocketAddr,

@@ -3,8 +3,9 @@
 //!
 //! A missed ack means either that the probed member is dead or that this node cannot send or receive. Two
 //! signals distinguish these cases: whether any node has responded since the ping, and whether the member
-//! passes the [`LivenessCheck`]. Invariant: this node never declares a member dead if the member passes that
-//! check. While this node receives no responses at all, it does not mark such a member as suspect either.
+//! still responds over TCP (the [`LivenessCheck`]). Invariant: this node never declares a member dead if the
+//! member responds over TCP. If this node is receiving no UDP responses at all, it does not even mark that
+//! member as suspect.
 //!
 //! An isolated node may declare healthy members dead, and gossip these false reports when it reconnects. This
 //! node therefore waits for a grace period before it accepts a report that a member is dead. A healthy member
@@ -25,15 +26,15 @@ use super::{ClockReading, Machine};
 use crate::{Member, Status};
 
 /// The number of other members that this node contacts to test its own connectivity after an unacknowledged
-/// ping. Each of them receives a path validation challenge.
+/// ping. Each of them is asked to echo a nonce over UDP.
 const CHALLENGE_FANOUT: usize = 3;
 /// This node reports a UDP outage after this many consecutive probes (about one second) without a response
 /// from any node.
 const OUTAGE_AFTER_PROBES: u32 = 5;
 
 /// How long to wait before accepting a report that a member is dead. The delay applies only if the member was
-/// healthy and still passes the [`LivenessCheck`]. A live member refutes a false report within one or two
-/// probe periods.
+/// healthy and still responds over TCP (the [`LivenessCheck`]). A live member refutes a false report within
+/// one or two probe periods.
 const DEATH_GRACE_PERIOD: Duration = Duration::from_millis(600);
 
 /// Checks whether the member at an address is alive, using a signal other than gossip.
@@ -93,7 +94,7 @@ impl LocalHealth {
     }
 
     /// Returns whether the [`LivenessCheck`] reports that the member at `address` is still responding over
-    /// its link.
+    /// TCP.
     pub(super) fn is_alive(&self, address: SocketAddr) -> bool {
         self.liveness.is_alive(address)
     }
@@ -120,9 +121,10 @@ impl UnconfirmedDeaths {
         self.0.is_empty()
     }
 
-    /// Clears this set and returns a closure that refills it. Call the closure once for each member that foca
-    /// no longer lists as active. If the member's death is still unconfirmed, the closure adds the member to
-    /// the set and returns `true`.
+    /// Starts rebuilding the set of unconfirmed deaths: clears the set and returns a closure that refills it.
+    /// Call the closure once for each member that foca no longer lists as active. If the member was healthy,
+    /// still responds over TCP and is within its grace period, the closure adds it to the set and returns
+    /// `true`.
     pub(super) fn start_pass(&mut self, health: &LocalHealth, now: Instant) -> impl FnMut(&Member) -> bool {
         let reported_at = std::mem::take(&mut self.0);
         move |member| {
@@ -141,9 +143,9 @@ impl UnconfirmedDeaths {
 impl Machine {
     /// Ends the current probe.
     ///
-    /// If the probe got no response but the member passes the [`LivenessCheck`], this node's own connectivity
-    /// is probably at fault, so the member must not become a suspect. Foca cannot cancel a probe, so this
-    /// function passes it a synthetic ack from the member.
+    /// If the probe got no response but the member still responds over TCP (the [`LivenessCheck`]), this
+    /// node's own connectivity is probably at fault, so the member must not become a suspect. Foca cannot
+    /// cancel a probe, so this function passes it a synthetic ack from the member.
     pub(super) fn finish_probe(&mut self, now: ClockReading) {
         let Some(Ping { target, number, .. }) = self.health.finish_probe() else { return };
         if !self.health.is_alive(target.address) {
@@ -163,9 +165,9 @@ impl Machine {
 
     /// If `payload` is an outgoing ping, records it as the current probe.
     ///
-    /// If the pinged member is a suspect, also notifies it of the suspicion (Lifeguard's buddy system). The
-    /// member can then refute the suspicion as soon as it is reachable again. Regular gossip is not enough,
-    /// because it spreads a new suspicion only for a short time.
+    /// If the pinged member is a suspect, also tells it that it is suspected (the "buddy system" in the
+    /// Lifeguard paper). The member can then refute the suspicion as soon as it is reachable again. Regular
+    /// gossip is not enough, because it spreads a new suspicion only for a short time.
     pub(super) fn record_ping(&mut self, payload: &[u8], now: ClockReading) {
         let Ok(header) = codec::decode_item::<foca::Header<Identity>>(payload) else { return };
         let Message::Ping(number) = header.message else { return };
@@ -180,8 +182,8 @@ impl Machine {
     }
 
     /// Checks whether this node has lost its own connectivity. If no node has responded since the last ping,
-    /// sends path validation challenges to a few members other than the ping's target. If those members do
-    /// not respond either, the fault is probably local.
+    /// asks a few members other than the ping's target to echo a nonce over UDP. If they do not respond
+    /// either, the fault is probably local.
     pub(super) fn challenge_other_members(&mut self, now: ClockReading) {
         let Some(ping) = self.health.ping.as_ref().filter(|ping| self.health.is_silent(ping)) else { return };
         let others = self.foca.iter_members().map(foca::Member::id).filter(|id| **id != ping.target);

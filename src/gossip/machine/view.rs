@@ -11,9 +11,10 @@ use crate::{Absence, ActiveMember, Change, GossipEvent, Identity, Member};
 impl Machine {
     /// Updates the membership view. Returns `true` if it changed.
     pub(crate) fn refresh(&mut self, now: ClockReading) -> bool {
-        // The view is normally rebuilt only when `view_hash` changes, but `hash_members` covers only active
-        // members. Dead members must be removed after a few minutes, or when their leave notice arrives.
-        // While there are any, include the uptime in seconds and the number of leave notices in the hash.
+        // The view is normally rebuilt only when the hash of the active members changes. A dead member does
+        // not affect that hash, but must be removed after a few minutes or when its leave notice arrives. To
+        // force rebuilds while the view has dead members, add the uptime in seconds and the number of leave
+        // notices to the hash.
         let has_dead = self.members.counts().unhealthy > 0;
         let extra = if has_dead { now.uptime.0 / 1000 + self.leave_notices.count() as u64 } else { 0 };
         let view_hash = self.hash_members().wrapping_add(extra);

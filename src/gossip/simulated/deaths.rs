@@ -196,8 +196,8 @@ fn slower_profile_detects_later_and_tolerates_longer_pauses() {
     let [fast, lan, relaxed] =
         [Detection::Fast, Detection::Lan, Detection::Relaxed].map(median_detection_time);
     assert!(fast < Duration::from_millis(700) && fast < lan && lan < relaxed, "{fast:?} {lan:?} {relaxed:?}");
-    // With each profile, pause a node for the length of the suspicion timeout. The node must not be declared
-    // dead.
+    // For each failure detector profile, pause a node for the length of the suspicion timeout. The node must
+    // not be declared dead.
     for (detection, pause) in [(Detection::Fast, 300), (Detection::Lan, 600), (Detection::Relaxed, 1000)] {
         let mut world = World::formed_with(detection, 5, 1);
         world.pause(3);

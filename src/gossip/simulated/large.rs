@@ -4,8 +4,8 @@
 //! immediately if it uses the same ring as the requester. Sync traffic depends on the stored data and is not
 //! counted.
 //!
-//! A node occasionally misses a gossip update. To catch up, it pulls the member list from any member that
-//! uses a different ring, as a real node does.
+//! A node occasionally misses a gossip update. Like a real node, it catches up by pulling the member list
+//! from any member that uses a different ring.
 
 use std::num::NonZeroU8;
 
@@ -28,8 +28,8 @@ fn thousand_nodes_agree_on_deaths_with_bounded_traffic() {
     agree_on_deaths(1000, 250);
 }
 
-/// Starts `count` nodes, kills one, and then kills 10% of the nodes simultaneously. Checks that, before and
-/// after each failure, nodes send at most `messages_max` messages per second on average.
+/// Starts `count` nodes, kills one, and then kills 10% of the nodes simultaneously. Checks that the average
+/// node sends at most `messages_max` messages per second, both before and after each failure.
 fn agree_on_deaths(count: u16, messages_max: u64) {
     let mut cluster = Cluster { world: World::formed(count, 1), leases: BTreeMap::new(), frames: 0 };
     cluster.expect_ring();
@@ -50,8 +50,8 @@ fn agree_on_deaths(count: u16, messages_max: u64) {
         );
         assert!(before.max(after) <= messages_max);
         cluster.world.run(killed_at + Duration::from_secs(5) - cluster.world.now);
-        // A node immediately gossips each death to three peers, so the limit grows with the number of killed
-        // nodes.
+        // A node immediately gossips each death to three peers, so the allowed datagram rate grows with the
+        // number of killed nodes.
         let datagrams = (cluster.world.sent - datagrams) / u64::from(count) / 5;
         assert!(datagrams <= dead.len().max(50) as u64, "{datagrams} datagrams per second");
     }
@@ -63,10 +63,10 @@ struct Cluster {
     frames: u64,
 }
 
-/// Lease exchange state of one node.
+/// One node's state in the simulated exchange of leases between members.
 struct Exchange {
     heartbeat: Heartbeat,
-    /// The heartbeat schedule that this node switches to once it adopts the expected ring.
+    /// The heartbeat schedule that this node switches to once it adopts the ring built by `expect_ring`.
     next: Option<Heartbeat>,
     /// Hash of the members in this node's ring.
     ring: u64,
@@ -92,8 +92,8 @@ impl Cluster {
         }
     }
 
-    /// Advances the simulation by one heartbeat. Returns `true` once every node uses the expected ring and
-    /// has received a sync report from every member under that ring.
+    /// Advances the simulation by one heartbeat interval. Returns `true` once every node sees exactly the
+    /// running nodes as live members, so that all nodes use the same ring.
     fn run_heartbeat(&mut self) -> bool {
         self.world.run(HEARTBEAT_INTERVAL);
         let (hosts, now_us) = (&self.world.hosts, self.world.now.as_micros() as u64);

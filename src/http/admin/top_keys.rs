@@ -26,8 +26,8 @@ struct Params {
     /// Whether to rank keys across all members.
     #[serde(default)]
     cluster: bool,
-    /// The `node=` parameter. It is accepted but unused, because the request has already been proxied to that
-    /// node.
+    /// The `node=` parameter, which selects the target member. It is ignored here, because proxying happens
+    /// before this handler runs.
     #[serde(rename = "node")]
     _node: Option<String>,
 }
@@ -42,8 +42,8 @@ struct Ranked {
     #[serde(skip_serializing_if = "Option::is_none")]
     rate: Option<f64>,
     bytes: usize,
-    /// For a hot key, the node that received the most requests for it. For a large key, a node that stores
-    /// it.
+    /// The ID of the node that received the most requests for the key (in the hot key list), or of a node
+    /// that stores the key (in the largest key list).
     node_id: String,
 }
 

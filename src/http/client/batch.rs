@@ -27,8 +27,8 @@ use crate::security::Right;
 use crate::telemetry::{self, Limit, Route};
 use crate::types::Condition;
 
-/// Maximum size of a batch request body. The limit leaves room for values that total half of
-/// `BATCH_BYTES_MAX`, even if JSON escaping doubles their size.
+/// Maximum size of a batch request body. Values with a total size of `BATCH_BYTES_MAX / 2` fit within this
+/// limit, even if JSON escaping doubles their size.
 pub(crate) const BODY_BYTES_MAX: usize = request::json_bytes_max(BATCH_BYTES_MAX / 2);
 
 /// Upper bound on the memory that one operation uses while it executes.
@@ -37,7 +37,8 @@ const WORK_BYTES: usize = 4 << 10;
 const OPERATION_BYTES_MIN: usize = 20;
 /// Approximate size of one error in the response.
 const ERROR_BYTES: usize = 200;
-/// How long a batch waits for semaphore permits before it is rejected as overloaded.
+/// How long a batch waits for its turn under the limit on concurrent batch operations. After this timeout,
+/// the batch is rejected as overloaded.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns how many batch operations can execute concurrently within the body memory limit. The result is
@@ -265,8 +266,9 @@ async fn response_body(
     results: Vec<Result<(&Operation, Done), ApiError>>,
     budget: &ReadBudget,
 ) -> Result<Bytes, ApiError> {
-    // Clients retry a batch that fails with `overloaded`, which would apply its read-modify-writes twice. If
-    // the batch has any read-modify-writes, report an out-of-memory error as `forward_failed` instead.
+    // If there is no memory for the response, the error is normally `overloaded`, and clients retry the
+    // batch. A retry would apply read-modify-writes twice, so a batch that contains any fails with
+    // `forward_failed` instead.
     let has_rmw = results.iter().flatten().any(|(operation, _)| matches!(operation, Operation::Rmw(..)));
     let out_of_memory = |error: NodeError| {
         let reason = format!("the operations were executed, but the response could not be built: {error}");

@@ -1,9 +1,9 @@
 //! Conditional requests: `If-Match` and `If-None-Match` in headers and batch operations (RFC 9110, section
 //! 13).
 //!
-//! This module parses all preconditions, but evaluates only those of reads. The key's primary evaluates the
-//! preconditions of writes. Invariant: an entity tag that is not a valid shoal version never matches, and
-//! does not cause a parse error.
+//! This module parses the preconditions of both reads and writes, but evaluates them only for reads. For a
+//! write, the key's primary evaluates them. Invariant: if an entity tag is not a valid shoal version, it
+//! never matches, but it does not cause a parse error.
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};

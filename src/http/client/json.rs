@@ -56,9 +56,9 @@ pub(crate) fn json_bytes(value: &[u8]) -> usize {
 
 /// Appends the JSON response for one operation to `out`.
 ///
-/// If `status` is `Some`, as it is for an operation in a batch, the JSON also includes the status and the
-/// ETag. If `gap` is `Some`, the value is left out so that it can be streamed later, and `gap` is set to the
-/// offset in `out` where the value belongs.
+/// If `status` is `Some`, the JSON also includes the status and the ETag. Batch responses need these fields.
+/// If `gap` is `Some`, the value is left out so that it can be streamed later, and `gap` is set to the offset
+/// in `out` where the value belongs.
 pub(crate) fn write_body(
     out: &mut Vec<u8>,
     operation: &Operation,
@@ -285,8 +285,8 @@ pub(crate) struct StreamingJson {
 }
 
 impl StreamingJson {
-    /// Creates a streaming response from the JSON template `body`. The encoded `value` is inserted into the
-    /// template at byte offset `gap`, which must lie between a pair of quotes.
+    /// Creates a streaming response. `body` is the JSON response with an empty string in place of the value.
+    /// The encoded `value` is inserted at byte offset `gap`, between that string's quotes.
     pub(crate) fn new(body: &Bytes, gap: usize, value: Bytes) -> StreamingJson {
         let is_text = std::str::from_utf8(&value).is_ok();
         let remaining = body.len() + json_bytes(&value);

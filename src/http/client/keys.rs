@@ -189,8 +189,8 @@ where
         Method::PUT => {
             let format = request::format(&head.headers)?;
             let (bytes_max, bodies) = (edge.value_bytes_max, &edge.bodies);
-            // Box the `new_value` future, so that it does not increase the size of the future for GET
-            // requests.
+            // Box the `new_value` future. Otherwise it would enlarge this function's future, which GET
+            // requests also use.
             let query = head.uri.query();
             let new = Box::pin(value::new_value(&key, format, &head.headers, query, body, bytes_max, bodies))
                 .await?;

@@ -29,8 +29,8 @@ thread_local! {
     };
 }
 
-/// The header that marks a degraded write in a response without a body. JSON responses use `"degraded": true`
-/// instead.
+/// The header that marks a write as degraded, which means that some of the key's owners have not received it
+/// yet. Only responses without a body use this header. JSON responses use `"degraded": true` instead.
 const DEGRADED: HeaderName = HeaderName::from_static("shoal-degraded");
 
 /// Builds the JSON response for a single operation outside a batch.

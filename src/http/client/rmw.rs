@@ -16,7 +16,8 @@ pub(crate) const BODY_BYTES_MAX: usize = 4 << 10;
 /// The valid operation names, for error messages.
 pub(crate) const NAMES: &str = r#""increment", "expire", "persist" or "take""#;
 
-/// The JSON form of a read-modify-write.
+/// A read-modify-write request as parsed from JSON, before validation. For example:
+/// `{"op": "increment", "by": 2}`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct JsonRmw {
@@ -25,8 +26,8 @@ pub(crate) struct JsonRmw {
     pub(crate) ttl: Option<JsonTtl>,
 }
 
-/// The amount of an increment. A whole-number float such as `2.0` is accepted, because JSON does not
-/// distinguish integers from floats. The magnitude of a float must be below 10^14.
+/// The integer that an `increment` adds to the value. JSON does not distinguish integers from floats, so a
+/// float such as `2.0` is also accepted if it is a whole number and its absolute value is below 10^14.
 #[derive(Deserialize)]
 #[serde(try_from = "Number")]
 pub(crate) struct Delta(i64);
@@ -51,8 +52,8 @@ impl JsonRmw {
         rmw.into_rmw(condition, "")
     }
 
-    /// Validates the operation and converts it to an `Rmw`. If `op` is unknown, the error message includes
-    /// `others`, a list of the additional `op` names that the caller accepts.
+    /// Validates the operation and converts it to an `Rmw`. If `op` is unknown, the error message lists the
+    /// valid names, including the caller's additional names in `others`.
     pub(crate) fn into_rmw(self, condition: Condition, others: &str) -> Result<Rmw, ApiError> {
         let ttl = self.ttl.map(JsonTtl::into_duration).transpose()?;
         let invalid = |requirement: &str| Err(ApiError::invalid(format!("\"{}\" {requirement}", self.op)));

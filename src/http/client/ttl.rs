@@ -84,7 +84,7 @@ pub(crate) fn in_query(query: Option<&str>) -> Result<Option<Duration>, ApiError
         None | Some("") => Ok(None),
         Some(query) => match query.split_once('=') {
             Some(("ttl", text)) => duration(text.parse().map_err(|_| invalid_ttl(text))?, text).map(Some),
-            _ => Err(ApiError::invalid(format!("invalid query {query:?}; supported parameter: ttl=SECONDS"))),
+            _ => Err(ApiError::invalid(format!("invalid query {query:?}; only ttl=SECONDS is supported"))),
         },
     }
 }

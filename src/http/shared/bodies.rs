@@ -27,8 +27,8 @@ fn drain_bytes_max(bytes_max: usize) -> usize {
 /// Reads a body of at most `bytes_max` bytes. The body counts against the memory limit until the returned
 /// permit is dropped.
 ///
-/// A moderately oversized body is drained before it is rejected, so that the client can read the error
-/// response. A much larger body is rejected immediately.
+/// If an oversized body is at most four times `bytes_max`, it is drained before it is rejected, so that the
+/// client can read the error response. A larger body is rejected without being fully read.
 ///
 /// # Errors
 /// 413 if the body is too large, 408 if it times out, 503 if the body memory limit is reached, 400 if it is

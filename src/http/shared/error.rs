@@ -30,7 +30,7 @@ pub(crate) struct ApiError {
     pub(crate) status: StatusCode,
     pub(crate) code: &'static str,
     pub(crate) message: String,
-    /// A response header that lists the accepted alternatives, such as `Allow`.
+    /// An optional response header that tells the client which values are supported, such as `Allow`.
     hint: Option<(HeaderName, &'static str)>,
 }
 

@@ -3,8 +3,8 @@
 //! A key has two representations: a JSON document and the raw value. To request the raw value, a client lists
 //! the value's content type or `application/octet-stream` in `Accept`.
 //!
-//! Invariant: JSON is the default, and only `q=0` excludes a representation. For backward compatibility, a
-//! client that lists neither representation still gets JSON, as section 12.5.1 permits.
+//! Invariant: JSON is the default, and only `q=0` excludes a representation. For backward compatibility, the
+//! response is JSON even if `Accept` lists neither representation. RFC 9110 permits this in section 12.5.1.
 
 use hyper::HeaderMap;
 use hyper::header::{ACCEPT, HeaderName};
@@ -53,8 +53,8 @@ pub(crate) fn choose(accept: &str, stored: Option<&str>) -> Choice {
     let stored = essence(stored.unwrap_or(TEXT));
     let (mut raw, mut json) = (Weight::default(), Weight::default());
     for (range, weight) in elements(accept) {
-        // A wildcard range selects raw bytes only if it cannot match JSON. For example, `image/*` can select
-        // raw bytes, but `*/*` selects JSON.
+        // A wildcard in `Accept` selects raw bytes only if the wildcard does not also match JSON. For
+        // example, `image/*` can select raw bytes, but `*/*` selects JSON.
         let top_level = range.strip_suffix("/*");
         if range == ContentType::OCTETS || range == stored {
             // A client can request raw bytes with either the stored content type or

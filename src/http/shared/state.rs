@@ -30,7 +30,7 @@ pub(crate) struct HttpEdge {
     edge: Edge,
     pub(crate) value_bytes_max: usize,
     pub(crate) process_bytes_max: usize,
-    /// Configuration for connections that are upgraded to links.
+    /// Configuration for connections that are upgraded to node-to-node links.
     pub(crate) link: Arc<LinkConfig>,
     pub(crate) event_streams: Arc<Semaphore>,
     /// The semaphore that limits concurrent batch operations. Each operation holds one permit.
@@ -43,7 +43,7 @@ pub(crate) struct HttpEdge {
 pub(crate) enum LogKind {
     /// A link handshake was rejected. Each rejection reason is rate-limited separately.
     Refused(Discriminant<LinkRejection>),
-    /// A peer requested a different link protocol.
+    /// A peer requested an upgrade to an unsupported node-to-node link protocol.
     Protocol,
     /// A link failed authentication. Each failure reason is rate-limited separately.
     AuthFailed(Discriminant<InitiatorAuthError>),

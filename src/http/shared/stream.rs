@@ -25,7 +25,8 @@ use crate::telemetry::{Limit, Metrics};
 
 /// The capacity of the write buffer. Larger writes go directly to the socket.
 const BUFFER_BYTES_MAX: usize = 16 << 10;
-/// The prefix of an upgrade response. After such a response, the stream is handed to another protocol.
+/// The first bytes of a `101 Switching Protocols` response. After this response, the stream is handed to
+/// another protocol.
 const UPGRADE: &[u8] = b"HTTP/1.1 101";
 
 /// The stream that hyper reads requests from and writes responses to.
@@ -148,8 +149,8 @@ impl AsyncWrite for HttpStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let mut inner = self.0.lock();
         match inner.replacement(bytes) {
-            // Buffer the replacement response even if the buffer is full. The excess is bounded, because the
-            // response is small and no other response follows it on this connection.
+            // Buffer the replacement response even if the buffer is full. The buffer exceeds its limit only
+            // slightly, because this response is small and is the last one on the connection.
             Some(response) => {
                 inner.buffer.extend_from_slice(&response);
                 Poll::Ready(Ok(bytes.len()))

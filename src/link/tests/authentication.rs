@@ -189,9 +189,8 @@ fn node_rejects_a_link_to_itself() {
     let mut handshake = TestHandshake::new(&ours, theirs.me.address.into());
     assert_eq!(handshake.respond(&ours, None).err(), Some(LinkRejection::SelfConnection));
     assert!(handshake.initiator.looped_back());
-    // A node detects a self-connection when the request contains its own nonce or its own identity. Check
-    // that either is sufficient: send one request with the identity replaced, and another with the nonce
-    // replaced.
+    // A node detects a self-connection when the request contains its own nonce or its own identity. To test
+    // each condition separately, replace the identity in one request and the nonce in another.
     handshake.request = handshake.request.replace(&ours.me.to_string(), &theirs.me.to_string());
     assert_eq!(handshake.respond(&ours, None).err(), Some(LinkRejection::SelfConnection));
     let mut handshake = TestHandshake::new(&ours, theirs.me.address.into());

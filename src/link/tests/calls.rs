@@ -152,7 +152,7 @@ async fn request_is_not_sent_after_its_deadline() {
     let call = async |deadline| {
         let before = metrics.link_sent_bytes.get();
         let late = pool.call(peer, &get("late"), deadline).await;
-        // This request follows the first one on the connection.
+        // The connection preserves order, so once this call returns, any earlier request has been sent.
         pool.call(peer, &get("next"), test_deadline()).await.unwrap();
         (late.is_ok(), metrics.link_sent_bytes.get() - before)
     };

@@ -151,9 +151,9 @@ async fn garbage_closes_the_connection_with_a_reason() {
         (&[0xff; 20][..], "frame of 4294967295 bytes"),
         (
             &[8, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0],
-            "head of 9 bytes exceeds the frame length of 8",
+            "invalid frame header: message length 9 exceeds the frame length of 8",
         ),
-        (&[1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 250], "malformed frame head"),
+        (&[1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 250], "malformed message in frame"),
     ] {
         let (mut caller, server) = tokio::io::duplex(1 << 10);
         caller.write_all(garbage).await.unwrap();

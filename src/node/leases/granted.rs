@@ -60,9 +60,9 @@ impl Leases {
         if boot_id == lease.boot_id {
             return requested_us < lease.requested_us;
         }
-        // A request from the member's previous process is normally stale. But if two processes run at once
-        // with the same node ID, the newer one exits and the previous one keeps running. New requests from
-        // the previous process are therefore accepted once the newer process's lease has expired.
+        // A request from the member's previous process is normally stale. The exception is a second process
+        // that was started with the same node ID: it exits, and the previous process keeps running. So accept
+        // new requests from the previous process once the second process's lease has expired.
         let is_active = lease.last.is_some_and(|(_, at)| now <= at + Leases::LEASE_MS);
         lease
             .previous
@@ -109,8 +109,8 @@ impl Leases {
     /// Returns whether an active lease conflicts with `ring`. A lease conflicts if it was granted under a
     /// different ring and its holder has not switched to `ring` yet.
     ///
-    /// If the holder switches to a third ring, the conflict remains, because the holder may still rely on the
-    /// lease to acknowledge in-flight writes.
+    /// Switching to any ring other than `ring` does not end the conflict, because the holder may still rely
+    /// on the lease to acknowledge in-flight writes.
     pub(crate) fn has_conflicting_lease(&self, ring: Fingerprint, now: UptimeMs) -> bool {
         let conflicts = |(under, at): (Fingerprint, UptimeMs)| under != ring && now <= at + Leases::LEASE_MS;
         self.granted.values().any(|lease| lease.their_ring != ring && lease.last.is_some_and(conflicts))

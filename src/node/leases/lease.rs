@@ -116,7 +116,8 @@ impl Node {
         }
     }
 
-    /// Updates the version clock, the reachability state and the full slots from the `SenderState` of a lease frame.
+    /// Updates the version clock, the reachability state and the sender's out-of-memory slots from the
+    /// `SenderState` of a lease frame.
     pub(crate) fn observe_sender(&self, sender: &SenderState) {
         self.local.observe(sender.clock, self.clock.wall());
         self.reachability.lock().receive(&sender.node_id, &sender.unreachable, self.clock.uptime_ms());
@@ -221,8 +222,9 @@ impl Node {
         self.ownership.holds_all_leases(placement, slot, self.clock.uptime_ms())
     }
 
-    /// Returns `true` if this node may run an operation during a failover. `placement` must be current and
-    /// must allow failovers; see `Placement::may_act_in_failover`.
+    /// Returns `true` if this node may run an operation that a coordinator has rerouted to it from an owner
+    /// that could not serve the key (a *failover*). `placement` must be current and must allow failovers; see
+    /// `Placement::may_act_in_failover`.
     pub(crate) fn may_act_in_failover(&self, placement: &Placement) -> bool {
         let now = self.clock.uptime_ms();
         self.ownership.is_current(placement, now)
@@ -245,8 +247,8 @@ impl Node {
         silent.map(|(member, _)| member.clone()).collect()
     }
 
-    /// Updates the placement's out-of-sync slots from the sync reports, and marks the placement as complete
-    /// if all required reports have arrived.
+    /// Updates the placement's out-of-sync slots from the members' sync reports. Marks the placement as
+    /// complete once all required reports have arrived; see `Placement::refresh`.
     pub(crate) fn refresh_placement(&self, placement: &Placement) {
         let (ring, now) = (placement.ring.fingerprint(), self.clock.uptime_ms());
         let bound = self.ownership.is_bound_to_other_ring(ring, now);
@@ -274,10 +276,12 @@ impl Node {
         skipped
     }
 
-    /// Returns the members that must be contacted on this heartbeat, even if they are not co-owners.
+    /// Returns the members that must be contacted on this heartbeat, even if they share no slot with this
+    /// node.
     ///
-    /// Returns all members if `fails_over` is set, which means that a recent failover had to query all of
-    /// them. Holding a lease from every member lets later failovers skip some of those queries.
+    /// `fails_over` means that this node recently had to query every member to find a key's newest record. In
+    /// that case, all members are returned, because holding a lease from each of them lets later requests
+    /// skip some of those queries.
     fn members_to_contact(&self, placement: &Placement, fails_over: bool) -> BTreeSet<NodeId> {
         let (view, links) = (self.members(), &self.links);
         let needs_contact = |(member, address): &(&NodeId, SocketAddr)| {

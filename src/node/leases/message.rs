@@ -16,7 +16,7 @@ pub struct SenderState {
     pub node_id: NodeId,
     /// The sender's boot ID.
     pub boot_id: u64,
-    /// The timestamp of the latest version that the sender has seen.
+    /// The sender's version clock: the timestamp of the latest record version that it has seen.
     pub clock: u64,
     /// The sender's wall clock, in Unix milliseconds.
     pub wall: UnixMs,
@@ -29,18 +29,18 @@ pub struct SenderState {
     pub unreachable: Vec<Unreachable>,
     /// The sender's Redis endpoints, if any.
     pub endpoints: Option<Arc<Endpoints>>,
-    /// The slots in which the sender has no memory for more entries, because it may not evict any.
+    /// The slots in which the sender is out of memory and is not allowed to evict entries.
     pub full: SlotSet,
 }
 
 /// A request for a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseRequest {
-    /// The requester's ring.
+    /// The fingerprint of the requester's ring.
     pub ring: Fingerprint,
     /// The requester's uptime in microseconds. Strictly increases from one request to the next.
     pub requested_us: u64,
-    /// A digest of the requester's flush list.
+    /// A digest of the list of cache flushes that the requester knows about.
     pub flushes: u64,
 }
 
@@ -53,14 +53,15 @@ pub struct LeaseResponse {
     pub requested_us: u64,
     /// How long the request was queued at the responder, in microseconds.
     pub queued_us: u64,
-    /// The ring that the response applies to.
+    /// The fingerprint of the responder's ring. The lease is valid only for that ring.
     pub ring: Fingerprint,
     /// The sync report: the slots in which the requester may be missing writes. `None` if the lease was not
     /// granted; a later request may succeed.
     pub out_of_sync: Option<SlotSet>,
-    /// The out-of-sync slots in which the responder has applied writes without the requester.
+    /// The subset of `out_of_sync` in which the responder has applied writes that the requester may have
+    /// missed.
     pub missed: SlotSet,
-    /// The responder's flush list. Empty if the digests show that the requester already has the same list.
-    /// The requester must apply these flushes before it uses the lease.
+    /// The cache flushes that the responder knows about. Empty if the digest in the request shows that the
+    /// requester has the same list. The requester must apply these flushes before it uses the lease.
     pub flushes: Vec<Flush>,
 }

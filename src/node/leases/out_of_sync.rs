@@ -26,8 +26,9 @@ struct Pending {
     /// be missing the new writes, so these slots stay out of sync even after the member acknowledges the
     /// sync.
     marked: SlotSet,
-    /// The slots in which this node has applied writes without the member. In the other slots, the member
-    /// may lack records, but none of its own records was superseded on this node.
+    /// The subset of `slots` in which this node has applied writes that the member may have missed. In the
+    /// rest of `slots`, the member may lack records, but this node has not overwritten any record that the
+    /// member holds.
     missed: SlotSet,
 }
 
@@ -88,8 +89,8 @@ impl OutOfSync {
         }
     }
 
-    /// Returns the members that match `is_away` and may be missing writes in `slots`, excluding `member`.
-    /// Each is paired with the affected slots.
+    /// Finds the members, other than `member`, for which `is_away` returns `true`. Returns each one with the
+    /// subset of `slots` in which it is out of sync. Omits members that are in sync in all of `slots`.
     pub(crate) fn of_others(
         &self,
         member: &NodeId,
@@ -138,7 +139,8 @@ impl OutOfSync {
         self.members.retain(|_, pending| !pending.slots.is_empty());
     }
 
-    /// Records that `member` holds no stale record in `slots`, although it still lacks some records.
+    /// Records that `member` no longer holds stale records in `slots`. The slots stay out of sync, because
+    /// the member still lacks some records.
     pub(crate) fn acknowledge_missed(&mut self, member: &NodeId, slots: &SlotSet) {
         if let Some(pending) = self.members.get_mut(member) {
             let mut done = slots.clone();

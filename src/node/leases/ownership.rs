@@ -78,11 +78,11 @@ impl Ownership {
         while !condition(&self.placement_full().ring) && rings.changed().await.is_ok() {}
     }
 
-    /// Installs a new ring. `on_change` runs before any sync starts under the new ring. `last_contact` is as
-    /// in [`RingChange`].
+    /// Installs a new ring. `on_change` runs before any sync starts under the new ring. `last_contact`
+    /// returns this node's last contact with a given member; see [`RingChange`].
     ///
-    /// `is_admitted` tells whether this node has joined the cluster. If not, it has applied no writes that a
-    /// member could have missed.
+    /// `is_admitted` tells whether this node has joined the cluster. A node that has not joined has applied
+    /// no writes, so it does not mark any member as having missed writes.
     pub(crate) fn change_ring(
         &self,
         store: &Store,
@@ -133,8 +133,9 @@ impl Ownership {
         placement.renew(member, out_of_sync, missed, requested_us)
     }
 
-    /// Returns for how many milliseconds this node may have been missing writes in `slot`. Returns zero while
-    /// it holds leases, because no write can then be acknowledged without it.
+    /// Returns how long this node may have been missing writes in `slot`, in milliseconds. Returns zero if it
+    /// holds the slot's leases and no member has reported a missed write, because no write can then be
+    /// acknowledged without this node.
     pub(crate) fn lag_ms(&self, slot: Slot, now: UptimeMs) -> u64 {
         let placement = self.placement.load();
         let is_current = self.is_current(&placement, now) && placement.is_complete();
@@ -145,12 +146,14 @@ impl Ownership {
         state.synced_at.get(&self.placement.load(), slot, now).age_ms(now).max(1)
     }
 
-    /// Records that `slot` now has a record from another node, which was current at `current_at`.
+    /// Lowers the slot's sync time (when this node was last known to have missed no write in the slot) to at
+    /// most `current_at`. Call this after storing a record from another node for a key that was missing or
+    /// evicted here. `current_at` is a time when that record was known to be the latest version of its key.
     pub(crate) fn adopt(&self, slot: Slot, current_at: Moment) {
         self.sync_state.lock().synced_at.adopt(slot, current_at);
     }
 
-    /// Reads the sync state.
+    /// Calls `inspect` with the locked sync state and returns the result.
     pub(crate) fn inspect<T>(&self, inspect: impl FnOnce(&SyncState) -> T) -> T {
         inspect(&self.sync_state.lock())
     }
@@ -171,8 +174,8 @@ impl Ownership {
         self.sync_needed.notify_one();
     }
 
-    /// Notifies any waiting tasks of the current sync state. The caller must hold the
-    /// `sync_state` lock.
+    /// Updates the `in_sync` flag from `state`, and notifies waiting tasks if the flag changed. The caller
+    /// must hold the `sync_state` lock.
     fn publish(&self, state: &SyncState) {
         let now_in_sync = state.out_of_sync.is_empty();
         if self.in_sync.send_if_modified(|in_sync| std::mem::replace(in_sync, now_in_sync) != now_in_sync) {
@@ -218,8 +221,8 @@ impl Ownership {
 
     /// Handles a lease request from `member`. `requested_us` is the send time on the member's clock.
     ///
-    /// Returns the current ring's fingerprint and the member's out-of-sync slots with those among them in
-    /// which it has missed writes. The slots are `None` if the lease was not granted.
+    /// Returns the current ring's fingerprint and, if the lease was granted, two slot sets: the member's
+    /// out-of-sync slots, and the subset in which it may have missed writes that this node applied.
     pub(crate) fn grant(
         &self,
         member: &NodeId,

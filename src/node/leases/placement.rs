@@ -41,7 +41,7 @@ pub(crate) const SILENT_AFTER: Duration = HEARTBEAT_PERIOD
 /// blocked during the wait, so a longer timeout would make them miss their deadlines.
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_millis(1300);
 
-/// A ring, together with the leases and sync reports received under it.
+/// A ring, and the leases and sync reports received while it was the current ring.
 #[derive(Debug)]
 pub(crate) struct Placement {
     pub(crate) ring: Arc<Ring>,
@@ -73,12 +73,12 @@ pub(crate) type Addresses = BTreeMap<NodeId, SocketAddr>;
 /// yet.
 type Reports = BTreeMap<NodeId, Option<Report>>;
 
-/// A member's sync report, which lists the slots that are out of sync for this node. `requested_us` is the
-/// time at which this node requested the report.
+/// A member's sync report, which lists the slots in which this node may be missing writes. `requested_us`
+/// is the time at which this node requested the report.
 #[derive(Debug)]
 struct Report {
     out_of_sync: SlotSet,
-    /// The out-of-sync slots in which the member has applied writes without this node.
+    /// The subset of `out_of_sync` in which the member has applied writes that this node may have missed.
     missed: SlotSet,
     requested_us: u64,
 }
@@ -209,8 +209,9 @@ impl Placement {
         is_owner && all_granted
     }
 
-    /// Returns the latest time at which the slot's other owners are known to have acknowledged no write that
-    /// this node missed. Returns `None` if this placement confirms no such time.
+    /// Returns the latest time when this node was known to have every acknowledged write in `slot`. The time
+    /// is derived from the leases granted by the slot's other owners. Returns `None` if this placement cannot
+    /// confirm that the slot was in sync.
     pub(crate) fn confirmed_at(&self, slot: Slot, now: UptimeMs) -> Option<UptimeMs> {
         if !self.is_complete() || !self.owns(slot) || self.has_missed(slot) {
             return None;
@@ -221,13 +222,13 @@ impl Placement {
         expiry.checked_sub(Leases::LEASE_MS).map(|requested| now.min(UptimeMs(requested)))
     }
 
-    /// Returns whether a member has reported that it applied writes in `slot` without this node.
+    /// Returns whether any member has reported that this node missed writes in `slot`.
     pub(crate) fn has_missed(&self, slot: Slot) -> bool {
         !self.is_synced(slot)
             && self.reports.lock().values().flatten().any(|report| report.missed.contains(slot))
     }
 
-    /// Returns the slots in which `member` has reported that it applied writes without this node.
+    /// Returns the slots in which this node missed writes, according to the latest sync report from `member`.
     pub(crate) fn missed_from(&self, member: &NodeId) -> SlotSet {
         let reports = self.reports.lock();
         reports.get(member).and_then(Option::as_ref).map(|report| report.missed.clone()).unwrap_or_default()
@@ -240,8 +241,9 @@ impl Placement {
         index.is_some_and(|index| self.leases[index].load(Ordering::Acquire) > now.0)
     }
 
-    /// Returns `true` if this node may run an operation during a failover. Such an operation sees only the
-    /// records that the coordinator collected from the reachable owners.
+    /// Returns `true` if this node may run an operation that a coordinator has rerouted to it from an owner
+    /// that could not serve the key (a *failover*). A rerouted operation sees only the records that the
+    /// coordinator collected from the reachable owners.
     ///
     /// The result is always `true` once the placement is complete (see [`Placement::is_complete`]). Until
     /// then, other nodes may still be using the previous ring, so both of these conditions must hold:
@@ -369,11 +371,11 @@ impl Placement {
     }
 }
 
-/// Caches, for each slot, the members that may still hold records in that slot, so that failovers can skip
-/// the other members.
+/// Caches, for each slot, the members that may still hold records in that slot. A coordinator that is
+/// searching for a key's newest record can then skip the other members.
 ///
-/// A failover adds an entry after it has queried all members. The entry expires one lease duration after that
-/// failover started.
+/// The coordinator caches a slot's list after it has queried all members. The list expires one lease duration
+/// after that search started.
 #[derive(Debug, Default)]
 pub(crate) struct UndrainedCache(Mutex<BTreeMap<Slot, (Vec<NodeId>, UptimeMs)>>);
 
@@ -385,8 +387,8 @@ impl UndrainedCache {
         !slots.is_empty()
     }
 
-    /// Returns the members that may still hold records in `slot`, and the start time of the failover that
-    /// found them.
+    /// Returns the members that may still hold records in `slot`, and the time when this node started the
+    /// queries that produced the list.
     pub(crate) fn get(&self, slot: Slot) -> Option<(Vec<NodeId>, UptimeMs)> {
         self.0.lock().get(&slot).cloned()
     }

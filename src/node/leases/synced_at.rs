@@ -1,19 +1,20 @@
-//! Tracks, for each slot, the last time at which this node is known to have missed no acknowledged write.
+//! Tracks each slot's *sync time*: the last time when this node was known to have missed no acknowledged
+//! write in the slot.
 //!
-//! Another node compares that time with its low-water mark, which tells how far back it remembers writes. If
-//! the mark is later, it may have forgotten a write that supersedes one of this node's records; see
-//! [`low_water`](crate::node::repair::low_water).
+//! During sync, this node compares the sync time with the sender's low-water mark, which tells how far back
+//! the sender remembers writes. If the mark is later, the sender may have forgotten a write that supersedes
+//! one of this node's records; see [`low_water`](crate::node::repair::low_water).
 //!
-//! The time advances with each lease that the slot's other owners grant. It stops while this node has no
-//! leases, does not own the slot, or is reported to have missed writes.
+//! The sync time advances with each lease that the slot's other owners grant. It stops advancing while this
+//! node has no leases, does not own the slot, or is reported to have missed writes.
 //!
 //! # Partitions
-//! During a partition, the time advances on both sides. When the sides merge, a node that was not on a
-//! majority side turns it back to the start of the partition. A node that was on the majority side ignores
-//! the writes that it missed on the other side, so that one isolated node cannot empty the cluster.
+//! During a partition, sync times advance on both sides. When the partition heals, a node that was not in the
+//! majority resets its sync times to the start of the partition. A node that was in the majority ignores
+//! reports that it missed writes from the minority, so that one isolated node cannot empty the cluster.
 //!
-//! Invariant: no record in a slot was superseded by a write that was acknowledged before the slot's time,
-//! except on the minority side of a partition.
+//! Invariant: a write that was acknowledged before a slot's sync time never supersedes a record that this
+//! node holds in the slot. Writes on the minority side of a partition are exempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,19 +24,23 @@ use crate::ring::Ring;
 use crate::store::SlotState;
 use crate::types::{Moment, NodeId, Slot, SlotSet, UptimeMs};
 
-/// Members that leave the ring within this many milliseconds of each other count as lost in one partition.
+/// Members that leave the ring within this many milliseconds of each other are attributed to the same network
+/// partition.
 const SAME_PARTITION_MS: u64 = 10_000;
 /// The maximum number of absent members that a node remembers. Each takes 2 KiB.
 const ABSENT_MAX: usize = 512;
 
 #[derive(Debug)]
 pub(crate) struct SyncedAt {
-    /// Each slot's time as of the last event that stopped it. The current placement may know a later time.
+    /// Each slot's sync time, saved when it last stopped advancing. The actual sync time may be later, if
+    /// this node has received leases since then.
     stopped: Box<[Moment]>,
     absent: BTreeMap<NodeId, Absence>,
-    /// The members that have returned from a minority side and still report writes that they made there.
+    /// The members that have returned from the minority side of a partition and still report that this node
+    /// missed their writes. This node ignores those reports.
     outvoted: BTreeSet<NodeId>,
-    /// For each member that has returned, the last contact before its absence and the time of its return.
+    /// For each member that has rejoined the ring: the time of this node's last contact with the member
+    /// before it left, and the time when it rejoined.
     returned: BTreeMap<NodeId, (UptimeMs, UptimeMs)>,
 }
 
@@ -44,22 +49,23 @@ pub(crate) struct SyncedAt {
 struct Absence {
     last_contact: LastContact,
     removed_at: UptimeMs,
-    /// The slots that the member owned when it was removed, and in which it had missed no write.
+    /// The slots in which the member was up to date when it was removed from the ring: it owned them, and was
+    /// not marked as having missed writes in them.
     complete: SlotSet,
-    /// The size of the ring before the partition.
+    /// The number of members in the ring before the network partition that removed this member.
     members_before: usize,
-    /// The smallest size of this node's ring since then.
+    /// The smallest number of members that this node's ring has had since this member was removed.
     members_min: usize,
 }
 
-/// The last contact with a member's process.
+/// The time of this node's last contact with a member, and the member's boot ID.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LastContact {
     pub(crate) boot_id: u64,
     pub(crate) at: UptimeMs,
 }
 
-/// What a ring change needs to know about the rest of the node.
+/// The inputs for updating the sync times after a ring change.
 pub(crate) struct RingChange<'a> {
     pub(crate) old: &'a Placement,
     pub(crate) new: &'a Ring,
@@ -78,26 +84,31 @@ impl Default for SyncedAt {
 }
 
 impl SyncedAt {
-    /// Returns the time before which this node has missed no write in `slot`.
+    /// Returns the sync time of `slot`. This node has missed no write in the slot before that time.
     pub(crate) fn get(&self, placement: &Placement, slot: Slot, now: UptimeMs) -> Moment {
         let stopped = self.stopped[slot.index()];
         placement.confirmed_at(slot, now).map_or(stopped, |confirmed| stopped.max(confirmed.into()))
     }
 
-    /// Saves the times that `placement` knows, before it is replaced or stops confirming `slots`.
+    /// Saves the current sync times of `slots`, which are derived from the leases in `placement`. Call this
+    /// before `placement` is replaced, or before it records that this node missed writes in those slots.
     pub(crate) fn stop(&mut self, placement: &Placement, slots: impl Iterator<Item = Slot>, now: UptimeMs) {
         for slot in slots {
             self.stopped[slot.index()] = self.get(placement, slot, now);
         }
     }
 
-    /// Records that `slot` now has a record from another node, which was current at `current_at`.
+    /// Lowers the slot's sync time to at most `current_at`. Call this after storing a record from another
+    /// node for a key that was missing or evicted here. `current_at` is a time when that record was known to
+    /// be the latest version of its key.
     pub(crate) fn adopt(&mut self, slot: Slot, current_at: Moment) {
         let stopped = &mut self.stopped[slot.index()];
         *stopped = current_at.min(*stopped);
     }
 
-    /// Returns which of the `missed` slots in a member's sync report count, and stops their times.
+    /// Handles a report from `member` that this node missed writes in the `missed` slots. Stops the sync
+    /// times of those slots from advancing, and returns `missed`. If the member has returned from the
+    /// minority side of a partition, ignores the report and returns an empty set.
     pub(crate) fn receive(
         &mut self,
         placement: &Placement,
@@ -116,19 +127,21 @@ impl SyncedAt {
         missed
     }
 
-    /// Returns when this node lost contact with `member`, if the member is absent or has just returned.
+    /// Returns the time when this node lost contact with `member`. Returns `None` unless the member has
+    /// dropped out of the ring without announcing it, or has just rejoined after doing so.
     pub(crate) fn separated_at(&self, member: &NodeId, now: UptimeMs) -> Option<UptimeMs> {
         let returned = self.returned.get(member).filter(|(_, at)| now <= *at + SAME_PARTITION_MS);
         self.absent.get(member).map(|absence| absence.last_contact.at).or(returned.map(|(lost, _)| *lost))
     }
 
-    /// Returns whether this node ignores the writes that it missed on `member`.
+    /// Returns whether `member` has returned from the minority side of a partition. If so, this node ignores
+    /// the member's reports of missed writes.
     pub(crate) fn is_outvoted(&self, member: &NodeId) -> bool {
         self.outvoted.contains(member)
     }
 
-    /// Handles a ring change. Returns the slots that each member has gained and may have missed writes in.
-    /// `out_of_sync` must still describe the old ring.
+    /// Handles a ring change. Returns, for each member, the slots that it has just gained and in which it may
+    /// have missed writes. Call this before updating `out_of_sync` for the new ring.
     pub(crate) fn change_ring(
         &mut self,
         change: &RingChange<'_>,
@@ -182,7 +195,8 @@ impl SyncedAt {
         }
     }
 
-    /// Returns the absence of a member that is back in the ring, unless the member has restarted.
+    /// Removes and returns the `Absence` of a member that has rejoined the ring. Returns `None` if the member
+    /// was not absent or has restarted.
     fn end_absence(&mut self, member: &NodeId, change: &RingChange<'_>) -> Option<Absence> {
         let absence = self.absent.remove(member)?;
         (change.last_contact)(member).filter(|contact| contact.boot_id == absence.last_contact.boot_id)?;

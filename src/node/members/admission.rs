@@ -39,8 +39,8 @@ pub(crate) struct Progress {
     /// Set once the node is admitted.
     pub(super) admitted: SetOnce<()>,
     /// The address of a peer that sent gossip with incompatible ring settings. This node may have belonged to
-    /// the peer's cluster before restarting, so it uses the address as an extra seed to avoid starting a
-    /// second cluster.
+    /// that peer's cluster before it restarted. It therefore uses the address as an extra seed, to avoid
+    /// starting a second cluster.
     pub(super) incompatible: watch::Sender<Option<SocketAddr>>,
     state: Mutex<State>,
 }
@@ -103,8 +103,8 @@ struct Bootstrapper {
     /// When this node became ready to bootstrap.
     ready_at: Option<Instant>,
     /// The reason that an existing cluster rejected this node's ring settings. Once this field is set, this
-    /// node never starts a new cluster, even if the existing cluster stops responding. If that cluster came
-    /// back, the two could not merge, because their ring settings differ.
+    /// node never starts a new cluster, even if the existing cluster stops responding. If the existing
+    /// cluster came back, it could not merge with the new one, because their ring settings would differ.
     rejected: Option<String>,
 }
 
@@ -129,7 +129,7 @@ enum Verdict {
     Join(String),
     /// The node is ready to bootstrap, but is waiting for its peers to become ready too.
     AwaitPeers,
-    /// Start a new cluster, alone or together with the peers.
+    /// Start a new cluster, either alone or with the other nodes that are starting.
     Bootstrap,
 }
 
@@ -230,7 +230,8 @@ fn possible_member(observation: &Observation<'_>) -> Option<String> {
         None => Some(format!("{address} is a member according to gossip, but has not responded over TCP")),
         Some(Admission::Joining | Admission::Bootstrapping) => None,
     });
-    // When nodes with different ring settings start together, only the larger group bootstraps.
+    // When nodes with different ring settings start together, only the larger group may start a cluster. This
+    // node is outnumbered if it has more incompatible seeds than peers.
     let outnumbered = observation.round.and_then(|round| round.incompatible().nth(observation.peers.len()));
     rejection.or(peer_reason).or(outnumbered.map(|(reason, _)| reason.clone()))
 }

@@ -18,8 +18,9 @@ const SKEW_WARNING_MS: u64 = 1000;
 /// A clock is no longer considered skewed once its skew drops to this value or below.
 const SKEW_RECOVERED_MS: u64 = 500;
 
-/// The largest clock skew that this node compensates for when it assigns versions. The node ignores the clock
-/// of a member that is further ahead. With a cluster secret, such a member would fail authentication anyway.
+/// The largest clock skew that this node compensates for when it assigns versions. This node ignores the
+/// clock of any member that is further ahead. In a cluster with a secret, a member with that much skew fails
+/// authentication anyway.
 pub(crate) const FOLLOWED_SKEW_MAX_MS: i64 = 30_000;
 
 /// The offset of a member's clock from this node's clock.
@@ -82,8 +83,8 @@ impl Node {
     /// Returns the timestamp for a new version: this node's current time, plus the offset of the member whose
     /// clock is furthest ahead, if any.
     ///
-    /// Adding the offset lets a new write supersede that member's earlier writes, even after the member stops
-    /// responding.
+    /// The member whose clock is furthest ahead assigns the highest versions. Adding its offset lets a new
+    /// write on this node supersede that member's earlier writes, even after the member stops responding.
     pub(crate) fn version_time_ms(&self) -> UnixMs {
         self.clock.wall() + self.health.ahead_ms()
     }

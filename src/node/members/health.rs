@@ -30,7 +30,7 @@ pub(crate) struct Health {
     pub(crate) requested_us: AtomicU64,
     /// The members that are excluded from the ring and own no slots.
     pub(crate) excluded: watch::Sender<Arc<BTreeSet<NodeId>>>,
-    /// The member that this node most recently saw using a different ring.
+    /// The last member that reported a ring different from this node's ring.
     pub(crate) other_ring: watch::Sender<Option<NodeId>>,
 }
 
@@ -143,8 +143,9 @@ impl Health {
     /// Finds the member whose clock is furthest ahead, and stores its offset in `ahead_ms`. Called on every
     /// heartbeat.
     pub(crate) fn compare_clocks(&self, now: UptimeMs) {
-        // Ignore members that have been silent for longer than `FOLLOWED_SKEW_MAX_MS`. Even at the maximum
-        // skew, the timestamps of their writes are now in the past.
+        // Ignore members that have been silent for longer than `FOLLOWED_SKEW_MAX_MS`. Even if such a
+        // member's clock was ahead by the maximum skew, this node's clock has passed the timestamps of its
+        // writes by now.
         let is_recent = |contact: &&Contact| {
             contact.seen_at.is_some_and(|seen_at| now <= seen_at + FOLLOWED_SKEW_MAX_MS as u64)
         };

@@ -82,9 +82,9 @@ async fn pull_loop(node: &Node) {
             continue;
         }
         peers.shuffle(&mut random);
-        // If a member uses a different ring, pull its member list first, because the other peers may be as
-        // out of date as this node. Try that member even if it was declared dead. When UDP is blocked, only a
-        // pull can show that it is still alive.
+        // If a member uses a different ring, pull from that member first, because the other peers may be as
+        // out of date as this node. Do so even if the member was declared dead. When UDP is blocked, a pull
+        // over TCP is the only way to learn that the member is still alive.
         if let Some(differing) = differing.take().and_then(|member| node.members().get(&member).cloned()) {
             peers.retain(|peer| peer.node_id != differing.node_id);
             peers.insert(0, differing);
@@ -171,7 +171,8 @@ async fn pull(node: &Node, address: SocketAddr) -> Result<(), JoinResult> {
     let identities = live_identities(&list).map_err(|error| missing(error.to_string()))?;
     let duplicate = identities.iter().find(|id| id.node_id == node.id && id.address != node.address);
     if let Some(duplicate) = duplicate {
-        // Skip the duplicate check if the other node is leaving, because its ID will soon be free.
+        // Skip the duplicate ID check if the node that shares this node's ID is leaving, because the ID will
+        // soon be free.
         if !duplicate.is_leaving {
             check_duplicate_id(node, duplicate.address).await;
         }
@@ -325,7 +326,7 @@ async fn ping(node: &Node, node_id: &NodeId, address: SocketAddr, deadline: Inst
     match node.links.call((node_id, address), &Request::Ping, deadline).await {
         Ok(Reply::Pong { node_id: other, .. }) if other == *node_id => Ok(()),
         Ok(Reply::Pong { node_id: other, .. }) => {
-            Err(format!("a different node ({other}) responds at {address}"))
+            Err(format!("{address} belongs to a different node ({other})"))
         }
         Ok(_) => Err(format!("the process at {address} is not a shoal node")),
         Err(error) => Err(error.to_string()),

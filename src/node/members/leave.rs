@@ -24,7 +24,7 @@ use crate::types::{NodeId, is_injected};
 const LINGER: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Reclassifies `error` so that [`LinkError::Refused`] means that the member is known to be down. A
+    /// Reclassifies `error`, returning [`LinkError::Refused`] only if the member is known to be down. A
     /// refused connection alone does not prove this, because a firewall or load balancer can refuse
     /// connections while the member is still running.
     pub(crate) fn refused_if_gone(&self, member: &NodeId, error: LinkError) -> LinkError {
@@ -34,7 +34,7 @@ impl Node {
             LinkError::Refused(_) if is_injected("refused-is-gone") => error,
             LinkError::Refused(address) if !is_dead && !has_left => LinkError::Unreachable {
                 address,
-                reason: "connection refused, but the node is not known to be down".into(),
+                reason: "connection refused, but the node may still be running".into(),
             },
             // If the member has left the cluster, map any connection failure to `Refused`. Its machine may be
             // powered off, in which case connections time out instead of being refused.
@@ -94,11 +94,11 @@ impl Node {
     }
 }
 
-/// Waits until `me` is out of its ring and has handed off its records. Returns `false` if no member is left to
-/// take them.
+/// Waits until this node (`me`) has rebuilt its ring without itself and has handed off its records. Returns
+/// `false` if no member is left to take them.
 async fn wait_for_handoff(ownership: &Ownership, me: &NodeId) -> bool {
-    // Until the ring changes, all slots are in sync although the handoff has not started. On a busy machine,
-    // that can take longer than `LINGER`.
+    // Wait for the ring change first. Until then, all slots are in sync, so the handoff would look complete
+    // before it has started. On a busy machine, the ring change can take longer than `LINGER`.
     ownership.wait_for_ring(|ring| !ring.has_member(me)).await;
     tokio::select! {
         biased;

@@ -46,14 +46,15 @@ pub enum JoinResult {
     /// The seed accepted the join. Holds the seed's advertised address, which may differ from the address
     /// that was contacted.
     Accepted(SocketAddr),
-    /// A node responded, but this node cannot join through it.
+    /// A node responded at the address, but the join attempt failed. Holds the reason.
     Rejected(String),
     /// A node responded over TCP, but UDP between the two nodes is blocked.
     UdpBlocked(String),
-    /// The seed rejected the connection, or the seed has not joined a cluster yet and cannot reach this node.
+    /// Either the seed rejected the connection, or it cannot reach this node and has not joined a cluster
+    /// yet.
     ///
-    /// Either node could be misconfigured, so this node may still start a new cluster, but only if it has
-    /// peers.
+    /// Either of the two nodes could be the misconfigured one. This result therefore prevents this node from
+    /// starting a new cluster only if this node has no peers.
     Isolated(String),
     /// Nothing responds at the address, or the responder is not a node of this cluster.
     Absent(String),

@@ -1,10 +1,10 @@
 //! Detects an MTU black hole: a path that drops full-size TCP packets without sending an ICMP error (RFC
 //! 2923).
 //!
-//! On such a path, one large frame blocks the whole link, so the member appears unreachable. The check sends
-//! a large request and a small request, each on a new connection. The path is a black hole if only the small
-//! request gets a response. Any response, even an error or a connection reset, proves that a request was
-//! delivered, so the check needs neither TLS nor the cluster secret.
+//! With an MTU black hole, one large frame blocks the whole link, so the member appears unreachable. The
+//! check sends a large request and a small request, each on a new connection. The path is a black hole if
+//! only the small request gets a response. Any response, even an error or a connection reset, proves that a
+//! request was delivered, so the check needs neither TLS nor the cluster secret.
 //!
 //! Invariant: a slow or unreachable member is never mistaken for a black hole.
 

@@ -59,8 +59,8 @@ pub(crate) fn check_reachability(node: &Node, placement: &Placement, contacted: 
     }
 }
 
-/// Pings a member directly, bypassing any relay. Also opens reversed connections, in case the member cannot
-/// connect to this node.
+/// Pings a member directly, bypassing any relay. In case the member cannot connect to this node, also opens
+/// reversed connections: this node dials them, and the member sends its requests over them.
 async fn probe(node: Node, member: NodeId, address: SocketAddr, is_continuous: bool) {
     let started = Instant::now();
     let ping = async {
@@ -88,7 +88,8 @@ async fn log_cause(member: NodeId, address: SocketAddr, is_slow: bool) {
         warn!(%member, %address, cause = mtu_check::CAUSE, "full-size TCP packets are dropped");
     } else if is_slow {
         let hint = "check for an overloaded machine or a slow network; the member will be excluded from the ring if most members report it as unreachable";
-        warn!(%member, %address, late_for_ms = SLOW_AFTER.as_millis() as u64, hint, "member responds too slowly");
+        let late_for_ms = SLOW_AFTER.as_millis() as u64;
+        warn!(%member, %address, late_for_ms, hint, "member is responding too slowly");
     } else {
         let hint = "UDP is working, so check that the firewall allows TCP and that no certificate has expired; meanwhile, requests go through a relay if one is available";
         let silent_for_ms = REPORT_AFTER.as_millis() as u64;

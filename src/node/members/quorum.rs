@@ -1,6 +1,6 @@
 //! Split-brain protection: the minimum ring size for conditional writes, read-modify-writes and flushes.
 //!
-//! The operator sets the quorum. It is never derived from the observed cluster size, because nodes that
+//! The operator sets the quorum. It is never derived from the observed cluster size. Otherwise, nodes that
 //! restart on the minority side of a network partition would mistake that side for the whole cluster.
 //!
 //! On every attempt, the coordinator compares the size of its own ring with its own quorum setting. The
@@ -8,7 +8,7 @@
 //! therefore affects only that node's clients.
 //!
 //! Invariant: once a node's ring has met the quorum, the node stays ready even if the ring later shrinks
-//! below the quorum. Such a node can still serve reads and unconditional writes.
+//! below the quorum. Below the quorum, the node can still serve reads and unconditional writes.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 

@@ -85,13 +85,13 @@ pub(crate) trait LinkStats {
     /// Returns the time since this node last received anything directly from the peer, adjusted for overload
     /// by [`LinkStats::scale`].
     fn silence(&self, address: SocketAddr) -> Duration;
-    /// Returns `true` if the peer has sent anything recently, directly or through a relay. `within` is the
-    /// time limit.
+    /// Returns `true` if this node has received data from the peer, directly or through a relay, in the time
+    /// span given by `within`.
     fn is_alive(&self, address: SocketAddr, within: Duration) -> bool;
     /// How long the peer has been responding late, or `None` if it responds on time.
     fn lateness(&self, address: SocketAddr) -> Option<Duration>;
-    /// Scales down the measured `silence` while the cluster is overloaded, which effectively extends the
-    /// timeout for members.
+    /// Divides `silence` by the timeout multiplier, which grows when the cluster is overloaded. Under
+    /// overload, a peer must therefore be silent for longer before it counts as unreachable.
     fn scale(&self, silence: Duration) -> Duration;
     /// Restarts [`LinkStats::silence`] from zero.
     fn reset_silence(&self, address: SocketAddr);
@@ -165,8 +165,8 @@ impl Reachability {
     /// Returns the members that this node must contact on every heartbeat while a link is down.
     ///
     /// Normally these are the members at both ends of each failed link. If this node itself reports a member
-    /// as unreachable, returns all members, because they all need that report to decide which members to
-    /// exclude.
+    /// as unreachable, the result includes all members, because each of them needs this node's report to
+    /// decide which members to exclude.
     pub(crate) fn disputed(&self, now: UptimeMs) -> BTreeSet<NodeId> {
         let is_reporting = self.unreachable.iter().any(|entry| entry.is_reported);
         let entries = self.valid_reports(now).flat_map(|(_, entries)| entries);
@@ -272,9 +272,11 @@ impl Reachability {
             let address = live.get(member).and_then(|member| tick.placement.addresses.get(member));
             *member != me && address.is_none_or(|address| !links.is_alive(*address, REPORT_AFTER))
         };
-        // Assume a network partition if there is no isolated minority, or if this node is in that minority
-        // and the whole majority is silent. In a partition, exclude a member only if it is silent and no
-        // chain of working links leads to it.
+        // Assume a network partition in either of these cases:
+        // - The reports do not identify an isolated minority.
+        // - This node is in the isolated minority, and every member of the majority is silent.
+        //
+        // In a partition, exclude a member only if it is silent and no chain of working links leads to it.
         if excluded.is_empty() || excluded.contains(&me) && members.difference(&excluded).all(is_silent) {
             excluded = disconnected_from(me, &members, &failed);
             excluded.retain(is_silent);
@@ -414,8 +416,8 @@ impl Path {
     /// Decides whether to probe the member. A probe is needed in two cases:
     /// - The member is unreachable, responds late, or is still reported as unreachable. The probe checks
     ///   whether it has recovered.
-    /// - The member responds, but cannot open connections to this node. The probe opens reversed connections
-    ///   for it.
+    /// - The member responds, but cannot connect to this node. The probe opens connections from this node,
+    ///   and the member sends its requests over them.
     fn probe(&mut self, is_late: bool, cannot_connect_here: bool, conditions: &Conditions) -> Option<Action> {
         let now = conditions.now;
         let is_continuous = conditions.is_reliable && (is_late || self.is_reported);

@@ -23,13 +23,13 @@ use crate::ring::{Fingerprint, Ring};
 use crate::types::{NodeId, Slot};
 
 /// The minimum delay between a membership change and the ring rebuild. The delay lets one rebuild cover a
-/// burst of changes. For example, such a burst occurs when a network partition heals.
+/// burst of changes, for example when a network partition heals.
 const DEBOUNCE: Duration = Duration::from_millis(50);
-/// The minimum interval after a ring rebuild is its duration multiplied by this factor. Rebuilds take longer
-/// on an overloaded node, so such a node rebuilds its ring less often.
+/// The minimum interval between ring rebuilds, as a multiple of the last rebuild's duration. Rebuilds take
+/// longer on an overloaded node, so an overloaded node rebuilds its ring less often.
 const DEBOUNCE_FACTOR: u32 = 10;
-/// The cap on that interval. Without it, a process pause during a rebuild could delay the next one for
-/// arbitrarily long.
+/// The upper limit on the interval computed from `DEBOUNCE_FACTOR`. Without it, a process pause during a
+/// rebuild could delay the next rebuild for arbitrarily long.
 const DEBOUNCE_MAX: Duration = Duration::from_secs(1);
 
 /// Rebuilds the ring whenever the membership view changes.
@@ -41,7 +41,9 @@ pub(crate) async fn watch_view(node: Node) {
         apply_view(&node, &members);
         update_member_metrics(&node, &members);
         node.observe_quorum();
-        // Count from this rebuild, so that it does not delay a failover that happens much later.
+        // Measure the minimum interval between rebuilds from the end of this rebuild. If it were measured
+        // from the next membership change, one slow rebuild could delay the removal of a node that fails much
+        // later.
         let earliest = Instant::now() + (DEBOUNCE_FACTOR * started.elapsed()).min(DEBOUNCE_MAX);
         let is_open = tokio::select! {
             biased;
@@ -76,10 +78,10 @@ fn apply_view(node: &Node, members: &Members) {
     close_unused_links(node, &previous);
 }
 
-/// Closes the links to nodes that are not in the current placement.
+/// Closes the links to nodes that are neither in the ring nor still handing off records.
 ///
-/// A leaving node stays in the placement until its handoff finishes, so its link stays open. A joining node
-/// is not in the placement yet, but its link stays open while a call to it is in flight.
+/// A leaving node's link stays open until its handoff finishes. A joining node is not in the ring yet, but
+/// its link stays open while a call to it is in flight.
 fn close_unused_links(node: &Node, previous: &Placement) {
     let addresses_of = |placement: &Placement| placement.addresses.values().copied().collect::<BTreeSet<_>>();
     let (used, previous) = (addresses_of(&node.ownership.placement()), addresses_of(previous));
@@ -97,7 +99,7 @@ fn install(node: &Node, members: &Members, owners: &Addresses, departed: &Addres
     let new = Placement::new(&node.id, owners, departed, node.config.copies, node.clock.uptime_ms());
     let new = Arc::new(new);
     // Reset the last-contact time of each new member. Otherwise, calls that failed before the member joined
-    // would count as silence, and this node could stop waiting for the member's first sync report too early.
+    // would make it look silent, and this node could give up too early on the member's first sync report.
     let was_member = |member, address| old.is_member(member) && old.addresses.get(member) == Some(&address);
     for (member, address) in new.others().filter(|(member, _)| new.is_member(member)) {
         if !was_member(member, address) {
@@ -156,7 +158,12 @@ pub(crate) async fn watch_events(node: Node, mut events: broadcast::Receiver<Gos
             Ok(GossipEvent::UdpRestored) => info!("UDP responses resumed"),
             Ok(GossipEvent::Silent(address)) => {
                 if node.log_limiter.should_log("udp silent") {
-                    warn!(%address, hint = "TCP is working; check that the firewall allows UDP and that the node clocks are in sync", "member does not respond over UDP; keeping it as a suspect");
+                    warn!(
+                        %address,
+                        hint = "TCP is working; check that the firewall allows UDP and that the node clocks \
+                                are in sync",
+                        "member is not responding over UDP; it remains suspect"
+                    );
                 }
             }
             // Only the UDP path check uses this event.

@@ -14,14 +14,17 @@ use crate::types::{Clock, Moment, UptimeMs, Version, is_injected};
 const PERIOD: Duration = Duration::from_millis(250);
 /// The number of records that one step visits or frees, which takes about a millisecond.
 const STEP_RECORDS: usize = 2048;
-/// The number of entries visited per tick to find isolated expired ones. This takes about 0.2% of one CPU.
+/// The number of entries that each tick checks for expiry, even if few entries are expiring. This uses about
+/// 0.2% of one CPU.
 const SPARSE_VISITS_PER_TICK: usize = 8192;
-/// How long after a key's last use a healthy cluster keeps the tombstone of its expired entry, in
-/// milliseconds. It exceeds a lease, so that dropping the tombstone raises no doubt about a lease holder.
+/// How long a healthy cluster keeps the tombstone of an expired entry, in milliseconds since the key's last
+/// use. This must be longer than a lease. Otherwise, dropping the tombstone could raise the slot's low-water
+/// mark so far that entries on an up-to-date node would look stale.
 const EXPIRED_KEPT_MS: u64 = 2000;
-/// How long the cluster must stay in sync before such tombstones are freed, in milliseconds.
+/// How long the cluster must stay in sync before the tombstones of expired entries are freed, in
+/// milliseconds.
 const SETTLE_MS: u64 = 2000;
-/// The error that is allowed for a measured clock offset, in milliseconds.
+/// The safety margin for errors in a measured clock offset, in milliseconds.
 const OFFSET_ERROR_MS: u64 = 2000;
 
 /// If a step frees fewer flushed entries than this, the task sleeps longer before the next one to save CPU.
@@ -43,28 +46,30 @@ pub(crate) async fn run(node: Node) {
         if !is_settled(&node) {
             unsettled_at = now;
         }
-        // When a partition heals, the other side is healthy for a moment before the ring changes and the sync
-        // starts. A low-water mark from that moment would reject the writes that the other side brings.
+        // When a partition heals, the cluster briefly appears to be in sync, until the ring changes. Do not
+        // free tombstones during that window. Doing so would raise the low-water marks, and this node would
+        // reject the writes from the other side of the partition as possibly stale.
         let settle_ms = if is_injected("forget-at-heal") { 1 } else { SETTLE_MS };
         if now >= unsettled_at + settle_ms && (is_clock_shared(&node) || is_injected("forget-ahead")) {
             let before = Moment::from(now) - EXPIRED_KEPT_MS;
             repeat(|| (!store.forget_expired(before, node.local.latest(), STEP_RECORDS)).then_some(1)).await;
         }
-        // Even a small flush requires a scan of all entries, so frequent small flushes could keep CPU usage
-        // at 50%. To avoid that, the limit drops to 10% after a step that frees few entries.
+        // Even a small flush requires a scan of all entries, so frequent small flushes could keep this task
+        // at 50% of one CPU. To avoid that, throttle the task to 10% after a step that frees few entries.
         repeat(|| store.free_flushed().map(|freed| if freed < FEW_ENTRIES { 9 } else { 1 })).await;
     }
 }
 
-/// Runs `step` until it returns `None`, for at most half a [`PERIOD`]. Each step returns the factor by which
-/// to sleep longer than it took, so the task uses at most half of one CPU.
+/// Runs `step` until it returns `None`, for at most half a [`PERIOD`]. After each step, the task sleeps for
+/// the step's duration times the factor that the step returned, so it uses at most half of one CPU.
 async fn repeat(mut step: impl FnMut() -> Option<u32>) {
     let (started, mut owed) = (Instant::now(), Duration::ZERO);
     loop {
         let step_started = Instant::now();
         let Some(factor) = step() else { return };
         owed += step_started.elapsed() * factor;
-        // Timers have a resolution of one millisecond, so shorter sleeps would take far too long.
+        // Accumulate at least 2 ms before sleeping. Timers have a resolution of 1 ms, so a shorter sleep
+        // would last much longer than requested.
         if owed >= Duration::from_millis(2) {
             sleep(std::mem::take(&mut owed)).await;
         }
@@ -74,9 +79,9 @@ async fn repeat(mut step: impl FnMut() -> Option<u32>) {
     }
 }
 
-/// Returns whether every node is in sync, so that none has a value that an expired entry superseded. The
-/// tombstones of expired entries can then be freed. This is only an optimization: if a stale node does
-/// appear, the low-water marks reject its records.
+/// Returns whether every node is healthy and in sync. If so, no node still holds an older value of an expired
+/// key, and the tombstones of expired entries can be freed. This check is only an optimization: if a stale
+/// node does appear, the low-water marks reject its records.
 fn is_settled(node: &Node) -> bool {
     node.ownership.is_in_sync()
         && node.ownership.placement().out_of_sync_slots() == 0
@@ -84,8 +89,9 @@ fn is_settled(node: &Node) -> bool {
         && node.members().iter().all(|member| member.status != Status::Unhealthy)
 }
 
-/// Returns whether the version clocks of all members have followed this node's. They do not follow a clock that
-/// is far ahead, and would then assign versions below those of the tombstones that this node has forgotten.
+/// Returns `false` if this node's version clock is too far ahead of any member's wall clock. That member
+/// would not advance its own version clock to match. Its new writes could then get lower versions than the
+/// tombstones that this node has freed.
 fn is_clock_shared(node: &Node) -> bool {
     let members = node.members();
     let offsets = members.peers().filter_map(|member| node.clock_offset_ms(&member.node_id));

@@ -15,8 +15,8 @@ use tokio::time::timeout;
 use crate::node::Node;
 use crate::types::{Slot, SlotSet, is_injected};
 
-/// How long to keep foreign records after all slots are in sync. The delay lets nodes that still use the
-/// previous ring read those records.
+/// How long to keep foreign records (records in slots that this node does not own) after all slots are in
+/// sync. The delay lets nodes that still use the previous ring read them.
 const GRACE: Duration = Duration::from_secs(1);
 /// The delay between listing foreign records and dropping them.
 ///

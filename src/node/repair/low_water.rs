@@ -1,12 +1,12 @@
-//! Removes the entries that a forgotten write may have superseded.
+//! Removes entries that may be stale because another node has evicted or dropped a newer record.
 //!
 //! Sync sends a member the records that it has missed. It cannot send an entry that was evicted, or a
 //! tombstone that was dropped. Sync therefore ends by sending each slot's *low-water mark*, the time of the
 //! newest record that the sender has forgotten.
 //!
-//! If the member was last in sync before that time, any of its entries may be stale. It keeps only those that
-//! the sender or an up-to-date owner also has. The others were deleted, expired or evicted there, so removing
-//! them loses nothing that a client can rely on.
+//! If the member was last in sync before the mark, any of its entries in the slot may be stale. It keeps an
+//! entry only if the sender or an up-to-date owner also has it. Every other entry was deleted, expired or
+//! evicted on those nodes, so removing it loses nothing that a client can rely on.
 //!
 //! Invariant: the sender lists a slot as out of sync until the member has finished this check.
 
@@ -34,11 +34,13 @@ const SLOTS_MAX: usize = 256;
 pub struct LowWaterMarks {
     sender: NodeId,
     ring: Fingerprint,
-    /// Each slot with the age of its mark in milliseconds, and whether the receiver may have missed writes.
+    /// One tuple per slot: the slot, the age of its mark in milliseconds, and whether the receiver may have
+    /// missed writes in it.
     marks: Vec<(Slot, u64, bool)>,
 }
 
-/// Sends `member` this node's low-water marks for `slots`, and waits until it has acted on them.
+/// Sends this node's low-water marks for `slots` to `member`, and waits until the member has removed its
+/// stale entries.
 ///
 /// # Errors
 /// Fails if the member cannot be reached, or cannot check its entries yet.
@@ -60,11 +62,12 @@ pub(super) async fn send(node: &Node, member: &NodeId, slots: &SlotSet) -> Resul
     Ok(())
 }
 
-/// Handles a member's low-water marks: removes the entries that may be stale, and then adopts the marks.
+/// Handles a member's low-water marks. Removes the local entries that may be stale, and then raises this
+/// node's marks to at least the member's.
 pub(crate) async fn receive(node: &Node, theirs: LowWaterMarks, deadline: Instant) -> Reply {
     let now = Moment::from(node.clock.uptime_ms());
     let mut backoff = Backoff::until(deadline.min(Instant::now() + BATCH_TIMEOUT / 2));
-    // A check fails until the owners have agreed on a ring, which usually takes less than a second.
+    // `remove_stale` fails until the owners have agreed on a ring, which usually takes less than a second.
     while remove_stale(node, &theirs, now).await.is_err() {
         if !backoff.wait().await {
             return Reply::Refused(Refusal::NotSynced);
@@ -86,7 +89,8 @@ async fn remove_stale(node: &Node, theirs: &LowWaterMarks, received: Moment) -> 
         };
         missed.filter(is_doubtful).map(|(slot, ..)| *slot).collect()
     });
-    // The time of a slot is turned back when the ring changes, so it is reliable only under the sender's ring.
+    // A ring change can move a slot's `synced_at` time backward, so the comparison above is valid only if
+    // this node uses the same ring as the sender.
     let has_missed = theirs.marks.iter().any(|(.., missed)| *missed);
     if has_missed && theirs.ring != placement.ring.fingerprint() {
         return Err(Refusal::NotSynced.into());
@@ -100,7 +104,8 @@ async fn remove_stale(node: &Node, theirs: &LowWaterMarks, received: Moment) -> 
                 placement.ring.owners(slot).filter(|owner| ![node.id(), &theirs.sender].contains(owner));
             others.for_each(|owner| by_owner.entry(owner).or_default().insert(slot));
         }
-        // An entry that the sender holds is not among those that it has forgotten.
+        // Keep an entry if the sender also has it. In that case, the sender cannot have evicted or dropped a
+        // newer version of the key.
         entries = without_held(node, &theirs.sender, None, entries).await?;
         for (owner, shared) in by_owner {
             let (asked, others) = entries.into_iter().partition(|entry| shared.contains(entry.key.slot()));
@@ -113,7 +118,8 @@ async fn remove_stale(node: &Node, theirs: &LowWaterMarks, received: Moment) -> 
     Ok(())
 }
 
-/// Returns the entries that `member` does not hold, or holds in a newer version; see [`Request::Holds`] for `current_in`.
+/// Returns the entries for which `member` has either no value or a newer version. See [`Request::Holds`] for
+/// `current_in`.
 async fn without_held(
     node: &Node,
     member: &NodeId,
@@ -133,8 +139,8 @@ async fn without_held(
     Ok(rest)
 }
 
-/// Asks `member`, which may be this node, which of `keys` have a value there. Returns their indexes in
-/// order, with their versions.
+/// Returns the index and version of each key in `keys` that exists on `member`, in index order. `member` may
+/// be this node.
 ///
 /// # Errors
 /// Fails if the member cannot be reached or refuses; see [`Request::Holds`].
@@ -166,7 +172,9 @@ pub(crate) fn held(node: &Node, keys: &[Key], current_in: Option<Fingerprint>) -
         };
         match current_in {
             Some(ring) if ring == placement.ring.fingerprint() && placement.has_missed(key.slot()) => {
-                // The requester will remove the entry. Send it again if it turns out to be current.
+                // This node has missed writes in the slot, so it omits the key from the reply, and the
+                // requester may delete its own copy. Mark the slot as out of sync, so that sync resends the
+                // entry if it turns out to be the latest version.
                 node.mark_out_of_sync(key.slot());
             }
             Some(ring)

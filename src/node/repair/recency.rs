@@ -19,12 +19,13 @@ use crate::runtime::{critical, task};
 use crate::store::Summary;
 use crate::types::NodeId;
 
-/// How long reads are collected into one batch while there are any.
+/// The interval between batches while there are reads to report.
 const BATCH_PERIOD: Duration = Duration::from_millis(20);
-/// The maximum memory for the reads that wait for a slow member, in bytes. It is divided among the members.
+/// The memory limit for reads that are queued for slow members, in bytes. Each member gets an equal share.
 const BACKLOG_BYTES_MAX: usize = 4 << 20;
 
-/// Reports reads for the lifetime of the node. An idle node does not poll: the expiry task wakes this one.
+/// Reports this node's reads to the other owners until the node stops. When there is nothing to report, this
+/// task sleeps until the expiry task wakes it.
 pub(crate) async fn run(node: Node) {
     let (mut backlogs, mut busy) = (BTreeMap::<NodeId, Backlog>::new(), BTreeSet::new());
     let mut reporting = JoinSet::new();
@@ -61,20 +62,21 @@ pub(crate) async fn run(node: Node) {
     }
 }
 
-/// The reads that have not been sent to one member yet.
+/// The reads that are waiting to be reported to one member.
 #[derive(Default)]
 struct Backlog {
     reads: Vec<Summary>,
     bytes: usize,
 }
 
-/// Offers the records that were read to `member`. Returns the member's ID.
+/// Offers the recently read records to `member`. Returns the member's ID.
 async fn report(node: Node, member: NodeId, reads: Vec<Summary>) -> NodeId {
     let offered = node.offer(&member, &reads, Purpose::Recency).await;
     if let Some(error) = &offered.error {
-        debug!(%member, %error, "failed to report reads to a co-owner");
+        debug!(%member, %error, "failed to send recently read keys to another owner");
     }
-    // The member lacks keys that are in use. Leave them to sync, which also reports them as under-replicated.
+    // The member is missing keys that clients are reading. Mark their slots as out of sync, so that sync
+    // resends the keys and the slots are reported as under-replicated.
     let mut lacking = offered.undelivered;
     lacking.add(&offered.doubtful);
     if !lacking.is_empty() {

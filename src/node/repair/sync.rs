@@ -6,8 +6,8 @@
 //! target; see [`super::transfer`]. After each batch, the task sleeps for at least as long as the batch took.
 //! This leaves at least half of the link and CPU capacity for client requests.
 //!
-//! The most recently used entries of all slots move first, so that the keys that clients depend on soon have
-//! all their replicas. The sync of a slot ends with its low-water mark; see [`super::low_water`].
+//! The most recently used entries across all slots are transferred first, so that hot keys are fully
+//! replicated early. To finish a slot, the task sends the slot's low-water mark; see [`super::low_water`].
 //!
 //! # Delegation
 //! Suppose that node A holds a write that B and C are both missing, and that A can reach only B. If A just
@@ -19,7 +19,8 @@
 //! A slot stays out of sync for the target until all of these conditions hold:
 //! - The target has acknowledged every record that this node held in the slot when the sync attempt started.
 //!   Records that the target can never store are exempt.
-//! - The target has removed the entries that a write may have superseded which this node has forgotten.
+//! - The target has removed any entries that may be stale because this node has evicted or dropped a newer
+//!   record.
 //! - Any required delegation has finished. In the example, this means that B has marked the slot as out of
 //!   sync for C, and that the leases that B previously granted to C have expired. A slot that is empty on
 //!   this node needs no delegation.
@@ -50,10 +51,10 @@ use crate::types::{NodeId, Slot, SlotSet, UptimeMs, is_injected};
 
 /// The delay before retrying a failed or incomplete sync with a member.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The most recently used `1 / RECENT_SHARE` of the entries are transferred before all others.
+/// Sync transfers the most recently used entries first. They make up `1 / RECENT_SHARE` of all entries.
 const RECENT_SHARE: usize = 16;
-/// How long a large transfer waits for a member that was declared dead but may only be paused, in
-/// milliseconds. Replacing such a member would evict a third of a full cache for nothing.
+/// How long to delay a large transfer after a member is declared dead, in milliseconds. The member may only
+/// be paused, and re-replicating its slots would needlessly evict a third of a full cache.
 const RETURN_WAIT_MS: u64 = 3000;
 /// A transfer of fewer records than this is cheap enough to start at once.
 const LARGE_TRANSFER: usize = 2048;
@@ -161,7 +162,7 @@ impl Node {
         let (members, slots) = (self.ownership.inspect(members).join(", "), self.under_replicated_slots());
         let seconds = STALLED_AFTER.as_secs();
         NodeError::ForwardFailed(format!(
-            "rebalance timed out after {seconds} s without progress; sync will continue in the background (out-of-sync slots: {slots}, affected members: {members})"
+            "rebalance timed out after {seconds} s without progress; sync will continue in the background ({slots} slots are out of sync on {members})"
         ))
     }
 
@@ -192,7 +193,7 @@ async fn push(node: Node, member: NodeId) -> NodeId {
         let mut attempt =
             Attempt { node: &node, member: &member, to_delegate: SlotSet::empty(), is_done: true };
         let is_done = attempt.run(&slots).await.unwrap_or_else(|error| {
-            debug!(%member, %error, "failed to sync a member; retrying");
+            debug!(%member, %error, "failed to sync records to member; retrying");
             false
         });
         if !is_done {
@@ -204,11 +205,13 @@ async fn push(node: Node, member: NodeId) -> NodeId {
     }
 }
 
-/// If a member was just declared dead but may only be paused, removes from `slots` those that can wait for
-/// its return, and returns until when they wait.
+/// Defers a large transfer if another member was just declared dead but may only be paused. Removes the
+/// deferred slots from `slots` and returns the time at which to resume them, or `None` if nothing is
+/// deferred.
 ///
-/// A slot can wait if this node owns it and `member` is not its primary. Clients then do not notice that
-/// `member` is out of sync. There is no wait after a crash, which closes the member's port.
+/// A slot is deferred only if this node owns it and `member` is not its primary, so clients do not notice
+/// that `member` is out of sync. Nothing is deferred if the dead member refuses connections, which indicates
+/// a crash.
 async fn defer_for_paused(node: &Node, member: &NodeId, slots: &mut SlotSet) -> Option<Instant> {
     let (members, now) = (node.members(), node.clock.uptime_ms());
     let dead = members.iter().filter(|member| member.status == Status::Unhealthy);
@@ -248,8 +251,9 @@ impl Attempt<'_> {
         if node.local.chunks(&differing).len() > 1 {
             self.offer_recent(&differing).await?;
         }
-        // A former owner and a remaining owner both sync a new owner. They start at opposite ends, so that
-        // each finds the other's half complete.
+        // A new owner may receive the same slots from two nodes: a former owner and a node that is still an
+        // owner. The former owner sends the slots in reverse order, so each sender can skip the half that the
+        // other has already sent.
         let (mut kept, mut given_up) = (differing.clone(), differing);
         kept.retain(|slot| ring.owns(node.id(), slot));
         given_up.subtract(&kept);
@@ -272,7 +276,8 @@ impl Attempt<'_> {
         Ok(self.is_done)
     }
 
-    /// Finishes the slots in which the member has the same records as this node, and returns the others.
+    /// Finishes syncing the slots that need no transfer: either they are empty on this node, or their digests
+    /// match the member's. Returns the slots that differ.
     async fn finish_equal(&mut self, slots: &SlotSet) -> Result<SlotSet, NodeError> {
         let digests = self.node.local.digests(slots);
         let held: SlotSet = digests.iter().map(|(slot, _)| *slot).collect();
@@ -301,10 +306,11 @@ impl Attempt<'_> {
         Ok(differing)
     }
 
-    /// Offers the most recently used entries in those of `slots` that this node still owns.
+    /// Offers the most recently used entries in `slots`. Skips slots that this node no longer owns, unless it
+    /// is leaving or there is only one replica.
     async fn offer_recent(&self, slots: &SlotSet) -> Result<(), NodeError> {
         let (node, store, mut slots) = (self.node, &self.node.local.store, slots.clone());
-        // Leave the other slots to their remaining owners, if they have any.
+        // If this node has given up a slot, let the slot's remaining owners send the entries.
         if !node.lifecycle.is_leaving() && node.copies() > 1 {
             let placement = node.ownership.placement();
             slots.retain(|slot| placement.owns(slot));
@@ -317,7 +323,8 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Offers all records in `slots`, and finishes the slots in which the member acknowledges them.
+    /// Offers all records in `slots` to the member. Finishes syncing a slot if the member acknowledges every
+    /// record that it requested from that slot.
     async fn transfer(&mut self, mut slots: SlotSet) -> Result<(), NodeError> {
         let (node, member, count) = (self.node, self.member, slots.len());
         if count == 0 {
@@ -330,18 +337,20 @@ impl Attempt<'_> {
         slots.subtract(&unanswered);
         slots.subtract(&undelivered);
         low_water::send(node, member, &slots).await?;
-        // With more replicas, a remaining owner sends these entries instead.
+        // The member rejects an entry as doubtful if it may have evicted or dropped a newer version. With
+        // `--copies 1`, the entry is then lost. With more replicas, another owner sends it.
         if doubtful_entries > 0 && node.copies() == 1 {
             node.metrics.sync_skipped.inc_by(doubtful_entries as u64);
             if node.log_limiter.should_log("doubtful entries") {
                 warn!(
                     %member, entries = doubtful_entries, log_rate_limited = true,
-                    "handoff lost entries, because their new owner has dropped tombstones since it took over"
+                    "entries discarded during handoff: the new owner may have purged their tombstones"
                 );
             }
         }
-        // An owner soon removes a doubtful record or proves that it is current, so it tries again. A former
-        // owner can do neither, and the member has no older version that the record would replace.
+        // If the member rejected a record as doubtful (possibly stale), retry the slot only if this node owns
+        // it. An owner will soon either remove the record or confirm that it is the latest version, but a
+        // former owner can do neither. Giving up is safe, because the member has no older version of the key.
         let placement = node.ownership.placement_full();
         doubtful.retain(|slot| placement.owns(slot) && slots.contains(slot));
         node.update_sync(|state, _| state.out_of_sync.acknowledge_missed(member, &doubtful));
@@ -351,7 +360,9 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Marks `slots` as in sync for the member, except those that must be delegated first.
+    /// Marks `slots` as in sync for the member. If a slot is also out of sync for an unreachable node, adds
+    /// it to `to_delegate` instead. That slot stays out of sync until the member agrees to take over syncing
+    /// the unreachable node.
     fn acknowledge(&mut self, mut slots: SlotSet) {
         for (_, behind) in self.node.out_of_sync_for_unreachable(self.member, &slots) {
             slots.subtract(&behind);
@@ -465,7 +476,7 @@ impl Node {
             let owned = placement.ring.slots_owned(member);
             let slots = self.ownership.inspect(|state| state.out_of_sync.of_others(member, &owned, |_| true));
             if let Err(error) = self.delegate(member, slots).await {
-                debug!(%member, %error, "failed to delegate out-of-sync slots");
+                debug!(%member, %error, "failed to hand off pending slot syncs before shutdown");
             }
         });
         let _ = timeout(FINAL_DELEGATION_TIMEOUT, join_all(delegations)).await;

@@ -2,7 +2,7 @@
 //! keys and versions, and then sends the records that the member requests, in batches.
 //!
 //! Both steps carry the time of each key's last use, so the member evicts the keys in the same order as this
-//! node. It does not request an entry that it would have to evict first.
+//! node. If the member's store is full, it does not request an entry that would be next in line for eviction.
 //!
 //! Invariant: one bad record never blocks the rest of its batch. If the member rejects a batch, the batch is
 //! bisected and resent until the bad record is isolated and can be skipped. A failure to reach the member
@@ -35,7 +35,7 @@ const BYTES_PER_SECOND_MIN: f64 = (4 << 20) as f64;
 /// An upper bound on the encoded size of an [`Offered`], excluding the bytes of its key.
 const OFFERED_BYTES: usize = 32;
 
-/// A record without its value, as it is offered to a member.
+/// The key and metadata of a record that is offered to a member. The value is not included.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offered {
     key: Key,
@@ -50,9 +50,9 @@ pub struct Offered {
 pub(crate) enum Purpose {
     /// The member may be missing the records.
     Sync,
-    /// The member may have older versions. Missing records are not sent.
+    /// The member may have older versions of the records. Keys that it does not have are not sent.
     Scrub,
-    /// The records were read on this node.
+    /// Clients read the records on this node, so the member should treat them as recently used.
     Recency,
 }
 
@@ -61,13 +61,14 @@ pub(crate) enum Purpose {
 pub(crate) struct OfferResult {
     /// Why the transfer ended early, if the member could not be reached.
     pub(crate) error: Option<NodeError>,
-    /// The slots in which the member did not say which records it needs.
+    /// The slots for which the offer request failed, so it is unknown which records the member needs.
     pub(crate) unanswered: SlotSet,
     /// The slots in which the member requested a record, but did not acknowledge it.
     pub(crate) undelivered: SlotSet,
-    /// The slots in which the member rejected a record, because it may have forgotten a newer one.
+    /// The slots in which the member rejected a record as *doubtful*: the member may have evicted or dropped
+    /// a newer version of the key.
     pub(crate) doubtful: SlotSet,
-    /// The number of entries among those records.
+    /// The number of records rejected as doubtful, excluding tombstones.
     pub(crate) doubtful_entries: usize,
     /// The number of records that the member acknowledged.
     pub(crate) transferred: usize,
@@ -79,7 +80,7 @@ impl Node {
         self.call(member, request, Instant::now() + BATCH_TIMEOUT).await
     }
 
-    /// Sends the given records to a member if it needs them, in order.
+    /// Offers `records` to `member` in order, and sends the ones that it requests.
     pub(crate) async fn offer(&self, member: &NodeId, records: &[Summary], purpose: Purpose) -> OfferResult {
         let mut offer = Offer { node: self, member, purpose, result: OfferResult::default() };
         for records in chunk_summaries(records) {
@@ -125,7 +126,7 @@ impl Offer<'_> {
             Ok(Reply::Wanted { indexes, at }) => (indexes, at),
             Ok(other) => return Err(unexpected(self.member, &other)),
             Err(error) if error.is_request_specific() => {
-                debug!(member = %self.member, %error, "failed to offer records");
+                debug!(member = %self.member, %error, "failed to send key versions to member");
                 self.result.unanswered.add(&records.iter().map(|record| record.key.slot()).collect());
                 return Ok(());
             }
@@ -144,7 +145,9 @@ impl Offer<'_> {
     ) -> Result<(), NodeError> {
         let (mut batch, mut now) = (Batch::new(BATCH_LIMITS), self.node.clock.uptime_ms());
         for key in keys {
-            // Read the lag first. If this node caught up in between, an older record would look current.
+            // Read `lag_ms` (how long this node may have been missing writes) before reading the record.
+            // Otherwise, this node could catch up between the two reads, and a stale record would look
+            // current.
             let lag_ms = self.node.ownership.lag_ms(key.slot(), now).saturating_add(IN_FLIGHT_MS);
             // Skip the record if it was evicted after its version was listed.
             let Held::Record(record, used_at) = self.node.local.store.held(key, now) else { continue };

@@ -2,7 +2,8 @@
 //! owner could not store. Only an owner with `--eviction-policy volatile-lru` can run out of memory.
 //!
 //! Owners report their full slots in every lease frame, and when they acknowledge a write. Small writes
-//! that are accepted in the meantime fit in the headroom of the store. Before a large write, this node asks.
+//! accepted between reports fit in the store's headroom. Before a large write, this node asks the other
+//! owners whether they have space.
 
 use std::collections::BTreeMap;
 
@@ -20,9 +21,9 @@ use crate::types::{NodeId, Slot, SlotSet};
 
 #[derive(Debug, Default)]
 pub(crate) struct FullReplicas {
-    /// The members that have full slots, including slots that they do not own.
+    /// The slots that each member has reported as out of memory, including slots that it does not own.
     reported: Mutex<BTreeMap<NodeId, SlotSet>>,
-    /// The slots that are full on one of their owners. Every write reads this.
+    /// The slots in which at least one other owner is out of memory. Every write checks this set.
     slots: ArcSwap<SlotSet>,
 }
 
@@ -41,7 +42,7 @@ impl FullReplicas {
         }
     }
 
-    /// Recomputes the full slots for a ring.
+    /// Recomputes the full slots from the members' reports, using the slot ownership in `ring`.
     pub(crate) fn update(&self, ring: &Ring) {
         let (mut reported, mut slots) = (self.reported.lock(), SlotSet::empty());
         reported.retain(|member, full| ring.has_member(member) && !full.is_empty());
@@ -50,8 +51,8 @@ impl FullReplicas {
     }
 }
 
-/// Returns the indexes of the large writes for which another owner has no memory. An owner that does not
-/// respond is assumed to have it.
+/// Returns the indexes of the large writes that would not fit in another owner's memory. An owner that does
+/// not respond is assumed to have enough space.
 pub(crate) async fn without_space(
     node: &Node,
     operations: &[Versioned<'_>],

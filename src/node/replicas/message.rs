@@ -20,30 +20,31 @@ pub struct Item {
     pub origin: Origin,
 }
 
-/// Where a record comes from. It tells the receiver whether it may have forgotten a newer one.
+/// Where a record comes from. The receiver uses this to decide whether the record may be stale. That is
+/// possible if the receiver has *forgotten* a newer version, by evicting the entry or dropping the tombstone.
 ///
-/// `current_at` is a time at which the record was the key's newest, on the *receiver's* clock. A delay of the
-/// message therefore cannot make the record look more recent than it is.
+/// `current_at` is a time when the record was known to be the latest version of the key. It uses the
+/// *receiver's* clock, so a network delay cannot make the record look more recent than it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
     /// A new write, which the sender applied at the given time.
     Write(#[serde(with = "wire::age")] UptimeMs),
-    /// A record that a client has just read. The receiver is not required to keep it.
+    /// A record sent by read repair. The receiver is not required to keep it.
     Read {
-        /// When the record was known to be the newest.
+        /// A time when the record was known to be the latest version of the key.
         current_at: Moment,
     },
-    /// A record that sync sends. The receiver must keep it, or count it as forgotten.
+    /// A record sent by sync. The receiver must either store it or treat it as evicted.
     Sync {
-        /// When the record was known to be the newest.
+        /// A time when the record was known to be the latest version of the key.
         current_at: Moment,
         /// The milliseconds since the key was last written or read.
         idle_ms: u64,
     },
 }
 
-/// The response to replicated records. The responder now holds each record or a newer one, or has forgotten
-/// it, unless the record is listed in `doubtful` or `dropped`.
+/// The response to a replication request. Unless a record is listed in `doubtful` or `dropped`, the responder
+/// has stored it, already has the same or a newer version, or treats it as forgotten (evicted).
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ReplicaAck {
     /// `true` if the responder uses a different ring than the sender, or has granted an unexpired lease under
@@ -57,40 +58,44 @@ pub struct ReplicaAck {
     pub conflicts: Vec<(u32, Version)>,
     /// The indexes of the tombstones that removed a value, in ascending order.
     pub deleted: Vec<u32>,
-    /// The indexes of the records that the responder rejected, because it may have forgotten a
-    /// newer one.
+    /// The indexes of the records that were rejected as possibly stale. The responder may have evicted a
+    /// newer version of the key or dropped its tombstone.
     pub doubtful: Vec<u32>,
-    /// The indexes of the entries for which the responder had no memory.
+    /// The indexes of the entries that the responder dropped because it was out of memory.
     pub dropped: Vec<u32>,
-    /// If the records have filled the responder's memory, the slots in which it has no space for more.
+    /// All slots in which the responder is out of memory. Empty if it still has space for every key in the
+    /// request.
     pub full: SlotSet,
 }
 
-/// How far a node's answer about a key can be trusted.
+/// What a node knows about a key. The requester uses this to detect stale records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Knowledge {
-    /// The node has no record of the key, and has forgotten nothing in the key's slot.
+    /// The node has no record of the key, and has never evicted an entry or dropped a tombstone in the key's
+    /// slot.
     #[default]
     Nothing,
-    /// The node has no record of the key, but may have forgotten a write from this many milliseconds ago.
+    /// The node has no record of the key, but may have evicted its entry or dropped its tombstone.
     Forgotten {
-        /// The age of the slot's low-water mark.
+        /// The age of the slot's low-water mark, in milliseconds. The node still has a record of every write
+        /// that it received after the mark.
         age_ms: u64,
     },
     /// The node has a record of the key.
     Held {
-        /// For how many milliseconds the node may have been missing writes. Zero if it is up to date.
+        /// How long the node may have been missing writes, in milliseconds. Zero if it is up to date.
         lag_ms: u64,
     },
 }
 
-/// A node's response to a query sent during failover or read repair. It contains the node's record for the
-/// key, and reports how up to date the node's replica of the slot is.
+/// A node's response when a coordinator looks up a key on several nodes, for read repair or because the
+/// primary cannot serve the request. It contains the node's record for the key, and reports how up to date
+/// the node's replica of the slot is.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct PeekResponse {
     /// The responder's record for the key, or the tombstone of a flush that covers the key.
     pub record: Option<Record>,
-    /// How far `record` can be trusted.
+    /// What the responder knows about the key. Used to decide whether a record may be stale.
     pub knowledge: Knowledge,
     /// The base version of the write that created `record`: the version that the key had when the write's
     /// condition was checked. `None` if the responder does not know it.

@@ -11,8 +11,10 @@
 //! - The node recently reported that it is *drained*: it does not own the slot and has handed off all of its
 //!   records in the slot.
 //!
-//! A record is ignored if all nodes that hold the key have been out of sync for longer than another responder
-//! remembers. That responder may have forgotten a newer write.
+//! A responder may have *forgotten* a newer write to the key, by evicting the entry or dropping the
+//! tombstone. It is guaranteed to remember only the writes after its *low-water mark*. The coordinator
+//! therefore ignores a key's records if all of their holders have been out of sync since before another
+//! responder's mark.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -38,10 +40,11 @@ use crate::types::{Key, Moment, NodeId, Record, Tombstone, UptimeMs, Version};
 const CONCURRENT_FETCHES_MAX: usize = 128;
 
 impl Node {
-    /// Queries all owners of a key. If their responses are not conclusive, queries all other members too.
+    /// Queries all owners of a key. If their responses do not rule out a newer record on another node,
+    /// queries all other members too.
     ///
-    /// If a non-owner reports that it has handed off all of its records in the slot, later failovers in that
-    /// slot skip it for up to [`SILENT_AFTER`], provided that this node holds a lease from it.
+    /// A non-owner may report that it has handed off all of its records in the slot. Later queries for that
+    /// slot then skip the non-owner for up to [`SILENT_AFTER`], as long as this node holds a lease from it.
     pub(crate) async fn query_owners(&self, key: &Key, deadline: Instant) -> Replies {
         let started = Instant::now();
         self.collect_responses(key, deadline).await.judged(started.elapsed())
@@ -50,9 +53,9 @@ impl Node {
     async fn collect_responses(&self, key: &Key, deadline: Instant) -> Replies {
         let (placement, slot, started) =
             (self.ownership.placement_full(), key.slot(), self.clock.uptime_ms());
-        // Read the cached list of undrained members before querying the owners. A member may finish its
-        // handoff just after the owners respond. If the list were read later, it could omit that member, and
-        // this query would miss the member's records.
+        // Read the cached list of members that may still hold records in the slot before querying the owners.
+        // A member may finish its handoff just after the owners respond. If the list were read later, it
+        // could omit that member, and this query would miss the member's records.
         let (ring, cached) = (placement.ring.fingerprint(), placement.undrained.get(slot));
         let responses = self.peek_all(ring, placement.owners(slot).collect(), (key, true), deadline).await;
         let mut found = Replies::of_owners(responses);
@@ -63,7 +66,7 @@ impl Node {
         let mut others = placement.addresses.clone();
         if let Some((undrained, _)) = &cached {
             // A member that has handed off the slot can be skipped, but only while this node holds a lease
-            // from that member. Without the lease, the member could be serving the slot under another ring.
+            // from it. Otherwise, the member might have a different ring and still be serving the slot.
             others
                 .retain(|member, _| undrained.contains(member) || !placement.has_lease_from(member, started));
         }
@@ -98,8 +101,9 @@ impl Node {
         let record = evicted.map(|version| Record::Tombstone(Tombstone::for_evicted(version)));
         let mut known =
             Ok(PeekResponse { record, state: ReplicaState::LeaseHolder, ..PeekResponse::default() });
-        // Judging and repairing a record requires the known owner's low-water mark and clock. Most keys are
-        // absent on all owners, so request them only now.
+        // The response from `known_owner` must include its low-water mark and uptime, which are needed to
+        // detect and repair stale records. Query it for them only if another owner has an entry, because most
+        // keys that miss are absent on all owners.
         if peeked(&responses).any(|(_, peeked)| matches!(peeked.record, Some(Record::Entry(_))))
             && let Some(address) = placement.addresses.get(known_owner)
         {
@@ -170,7 +174,8 @@ impl Node {
             self.local.store.discard(key, *version);
         }
         self.store_newest(key, &found);
-        // The store rejects the record if it is out of memory, or has just forgotten a write in the slot.
+        // The store rejects the record if it is out of memory, or if it has just evicted an entry or dropped
+        // a tombstone in the slot and cannot rule out a newer version.
         let is_stored = match found.newest() {
             Some((_, Record::Entry(entry))) => {
                 self.local.has_version_or_newer(key, entry.version, self.clock.uptime_ms())
@@ -181,7 +186,7 @@ impl Node {
     }
 
     /// Queries each of `members` for its local record of `key`. The members do not have to be in this node's
-    /// ring. `is_use` tells whether the query counts as a use of the key.
+    /// ring. If `is_use` is set, the query counts as an access for LRU eviction.
     pub(crate) async fn peek_all(
         &self,
         ring: Fingerprint,
@@ -212,7 +217,8 @@ impl Node {
         } else {
             ReplicaState::Unknown
         };
-        // Read the lag first. If the node caught up in between, an older record would look current.
+        // Read `lag_ms` (how long this node may have been missing writes) before reading the record.
+        // Otherwise, the node could catch up between the two reads and report a stale record as up to date.
         let lag_ms = self.ownership.lag_ms(slot, now);
         let (record, knowledge) = match self.local.store.held(key, now) {
             Held::Record(record, _) => (Some(record), Knowledge::Held { lag_ms }),
@@ -244,8 +250,8 @@ impl Node {
         let reply = self.links.call((member, address), &request, deadline).await;
         match reply.map_err(|error| self.refused_if_gone(member, error))? {
             Reply::Peeked(mut peeked) => {
-                // A node that still uses the ring of a minority side has lagged since the partition began, whatever
-                // it reports.
+                // If the responder still uses the ring from the minority side of a network partition, assume
+                // that it has been missing writes since the partition began, even if it reports less lag.
                 let is_minority = (1..=self.ring().members().len() / 2).contains(&peeked.members.len());
                 if let (Knowledge::Held { lag_ms }, true) = (&mut peeked.knowledge, is_minority) {
                     let now = self.clock.uptime_ms();
@@ -322,7 +328,7 @@ pub(crate) struct Replies {
     pub(crate) responses: Vec<MemberResponse>,
     /// How long the queries took, in milliseconds.
     elapsed_ms: u64,
-    /// The records that were removed from the responses because they may be stale, with their holders.
+    /// The holder and version of each record that was removed from the responses as possibly stale.
     ignored: Vec<(NodeId, Version)>,
 }
 
@@ -331,8 +337,12 @@ impl Replies {
         Replies { owners: responses.len(), queried_all: false, responses, elapsed_ms: 0, ignored: Vec::new() }
     }
 
-    /// Removes the records from the responses if a responder may have forgotten a write that none of their
-    /// holders has seen. The queries took `elapsed`, so the responders' ages may be that far apart.
+    /// Removes the key's records from the responses if they may be stale. This is the case if a responder may
+    /// have evicted or dropped a newer write, and all nodes that returned a record may have missed that
+    /// write.
+    ///
+    /// `elapsed` is how long the queries took. It is added to the lag that the nodes reported, because they
+    /// may have responded that far apart.
     fn judged(mut self, elapsed: Duration) -> Replies {
         self.elapsed_ms = elapsed.as_millis() as u64 + 1;
         let lag_ms =
@@ -350,7 +360,8 @@ impl Replies {
         self
     }
 
-    /// Returns the smallest lag of the responders that have a record of the key.
+    /// Returns the smallest lag among the responders that have a record of the key. A node's lag is how long
+    /// it may have been missing writes, in milliseconds.
     fn lag_ms(&self) -> Option<u64> {
         let lag_ms = |(_, peeked): (_, &PeekResponse)| match peeked.knowledge {
             Knowledge::Held { lag_ms } => Some(lag_ms),
@@ -359,7 +370,8 @@ impl Replies {
         self.peeked().filter_map(lag_ms).min()
     }
 
-    /// Returns the newest record in the form in which it is sent to the responder `target`.
+    /// Builds the `Item` that sends the newest record to `target`. Returns `None` if there is no record or
+    /// `target` did not respond.
     fn newest_for(&self, key: &Key, target: &NodeId) -> Option<Item> {
         let ((_, newest), (_, peeked)) =
             self.newest().zip(self.peeked().find(|(member, _)| *member == target))?;
@@ -379,10 +391,11 @@ impl Replies {
                 && self.not_queried().next().is_none()
     }
 
-    /// Returns the members that later failovers in this slot must query: all queried members, except
+    /// Returns the members that later queries for this slot must include: all queried members, except
     /// non-owners that have finished handing off the slot.
     ///
-    /// Returns `None` if the responses are not conclusive, or if a responder uses a different ring.
+    /// Returns `None` if the responses do not rule out a newer record on another node, or if a responder uses
+    /// a different ring.
     fn undrained(&self) -> Option<Vec<NodeId>> {
         let is_settled = self.is_conclusive() && self.peeked().all(|(_, peeked)| peeked.members.is_empty());
         let is_undrained = |entry: &&MemberResponse| {
@@ -437,8 +450,8 @@ impl Replies {
         records.reduce(|best, next| if rank(next.1) > rank(best.1) { next } else { best })
     }
 
-    /// Returns `true` if a responder holds a conflicting write: one whose version is newer than
-    /// `base_version` and is not `own`.
+    /// Returns `true` if a responder holds a conflicting write. A write conflicts if its version is newer
+    /// than `base_version` and differs from `own`, the version of the caller's write.
     pub(crate) fn has_conflict(&self, own: Version, base_version: Option<Version>) -> bool {
         let mut held = self.peeked().filter_map(|(_, peeked)| Some(peeked.record.as_ref()?.version()));
         held.any(|held| held != own && Some(held) > base_version)

@@ -29,10 +29,10 @@ use crate::node::recent::BaseVersion;
 use crate::ring::Fingerprint;
 use crate::types::{Key, NodeId, Record, Slot, SlotSet, UptimeMs, Version, is_injected};
 
-/// The longest time for which a write may have reached some owners but not others, in milliseconds. A record
-/// that is read from one owner's store can be outdated by that much on another.
+/// The maximum time that a write is assumed to be in flight between owners, in milliseconds. A record read
+/// from one owner may have been overwritten on another owner up to this long ago.
 ///
-/// If replication takes longer, the writer makes its store remember the write as a new one.
+/// If replication takes longer, the sender refreshes the write in its own store, as if it had just arrived.
 pub(crate) const IN_FLIGHT_MS: u64 = SILENCE_TIMEOUT.as_millis() as u64;
 
 /// A write that this node has stored and still has to replicate.
@@ -47,7 +47,7 @@ pub(crate) struct PendingWrite<'a> {
     pub(crate) degraded: bool,
     /// Whether replication failed for any member that may still serve the key, including a former owner.
     missed: bool,
-    /// Whether this node cannot tell if the key had a value, because it may have evicted it.
+    /// Whether the key's previous state is unknown, because this node may have evicted its value.
     pub(crate) was_unknown: bool,
     /// Whether the write is a delete that removed a value on another owner.
     pub(crate) deleted_elsewhere: bool,
@@ -114,8 +114,9 @@ impl Node {
                 ReplicateResult::Applied(ack) if ack.doubtful.is_empty() => {
                     let ReplicaAck { ring_mismatch, conflicts, deleted, dropped, full, .. } = ack;
                     unacknowledged.slots.clear();
-                    // An owner that is known to be full keeps no replica of some keys. Updates to those must
-                    // still succeed. Any other write that it drops is missing a replica.
+                    // A write counts as degraded if an owner dropped it for lack of memory. The exception is
+                    // a slot in which an owner is already known to be out of memory. That owner has no
+                    // replica of some keys, and updates to those keys must still succeed.
                     for index in dropped.iter().filter_map(|position| indexes.get(*position as usize)) {
                         let slot = written[*index].key.slot();
                         written[*index].degraded |=
@@ -144,8 +145,9 @@ impl Node {
                         write.missed = true;
                         write.degraded |= placement.ring.owns(member, write.key.slot());
                     }
-                    // The member can get one more lease until the slot is marked, so the write must count as
-                    // later than the mark. Hold the lock, so that sync cannot start in between.
+                    // The member can renew its lease, and so appear up to date, until the slot is marked as
+                    // out of sync. Reset the writes' arrival time to now, so that they count as writes that
+                    // the member missed. Do both steps under one lock, so that sync cannot start in between.
                     let remember = || indexes.iter().for_each(|&index| self.remember(&written[index]));
                     lease_expiry = lease_expiry.max(unacknowledged.mark(remember));
                 }
@@ -172,8 +174,9 @@ impl Node {
         failed
     }
 
-    /// Makes the store remember a write as if it had just arrived, even if the store has already forgotten
-    /// it. Other nodes may have counted as up to date without the write until now.
+    /// Records a write in the store as if it had just arrived, even if the store has since evicted it. A node
+    /// that missed the write may have been considered up to date until now. With the original arrival time,
+    /// that node's older record would not be detected as stale.
     fn remember(&self, write: &PendingWrite<'_>) {
         self.local.store.remember(write.key, write.record.version(), self.clock.uptime_ms());
     }
@@ -221,8 +224,8 @@ impl Node {
     }
 }
 
-/// An owner's acknowledgment of a replicated write, plus the local state needed to decide whether this node
-/// may report success to the client.
+/// An owner's acknowledgment of a replicated write, plus some local state. Together they determine whether
+/// this node may report success to the client.
 #[derive(Clone, Copy)]
 struct Confirmation {
     /// Whether the owner uses a different ring, or a lease that it granted under a previous ring may still be
@@ -230,7 +233,7 @@ struct Confirmation {
     ring_mismatch: bool,
     /// The conflicting version that the owner reported; see [`ReplicaAck::conflicts`].
     conflict: Option<Version>,
-    /// This node has the conflicting version or a newer one.
+    /// Whether this node has the conflicting version or a newer one.
     is_conflict_known: bool,
     /// Whether this node holds the leases that the write requires. If it does, no other node can have taken
     /// over the slot.
@@ -321,8 +324,8 @@ struct Unacknowledged<'a> {
 
 impl Unacknowledged<'_> {
     /// Marks the slots as out of sync for the member. Returns the time at which the last lease granted to the
-    /// member expires. After that time, the member cannot serve the slots locally. `on_mark` runs under the
-    /// same lock.
+    /// member expires. After that time, the member cannot serve the slots locally. Calls `on_mark` after
+    /// marking the slots, while still holding the sync state lock.
     fn mark(&mut self, on_mark: impl FnOnce()) -> UptimeMs {
         let slots = std::mem::take(&mut self.slots);
         let lease_end = self.node.update_sync(|state, placement| {

@@ -1,8 +1,8 @@
 //! Executes batches of operations. Operations that have the same primary are sent together in one frame.
 //!
 //! If the primary does not complete an operation, the coordinator handles that operation individually; see
-//! [`super::route`]. If an owner may have evicted the keys that it misses, the coordinator asks the other
-//! owners about all of them in one frame each.
+//! [`super::route`]. A read may miss because one owner has evicted the key. The coordinator checks all such
+//! keys with the other owners, in one frame per owner.
 //!
 //! Invariants:
 //! - Operations on the same key run sequentially, in request order.
@@ -36,14 +36,14 @@ const FAILOVERS_MAX: usize = 64;
 /// The size limits of one batch frame.
 const FRAME_LIMITS: BatchLimits = BatchLimits { items: usize::MAX, value_bytes: BATCH_BYTES_MAX };
 
-/// An operation's index, its assigned version, and its result at the primary.
+/// An operation's index in the batch, the version assigned to its write, and its result at the primary.
 type PrimaryResult = (usize, Version, Result<Outcome, Failure>);
 
-/// The index of a read that missed, the owner that served it, and the version that this owner has evicted, if
-/// known. Another owner may still have the key.
+/// A read that missed on one owner, although another owner may still have the key. Holds the operation's
+/// index, the owner that served the read, and the evicted entry's version, if known.
 type Miss = (usize, NodeId, Option<Version>);
 
-/// The results of some operations of a batch, each with its index.
+/// The results of part of a batch, each with its operation's index.
 #[derive(Default)]
 struct Results {
     done: Vec<(usize, Result<Done, NodeError>)>,
@@ -153,8 +153,8 @@ impl Node {
         Ok(results.into_iter().map(|result| result.unwrap_or_else(failed)).collect())
     }
 
-    /// Asks the other owners whether they have the keys that one owner missed, with one request per owner.
-    /// Returns each result with its operation's index.
+    /// Checks whether another owner has the key for each read in `misses`, and fetches the value if so. The
+    /// checks are batched per owner. Returns each result with its operation's index.
     async fn confirm_misses(
         &self,
         operations: &[Operation],
@@ -178,7 +178,7 @@ impl Node {
         });
         let asked = join_all(frames.map(async |(owner, frame)| {
             let keys = frame.iter().map(|index| operations[*index].key().clone()).collect();
-            // As for a single read, the miss stands if another owner does not respond.
+            // If an owner does not respond, assume that it has none of the keys. Unbatched reads do the same.
             let held = low_water::ask_held(self, owner, keys, None, deadline).await.unwrap_or_default();
             held.into_iter().filter_map(move |(position, _)| frame.get(position as usize).copied())
         }));
@@ -328,8 +328,8 @@ impl RequestContext {
     }
 }
 
-/// Returns the indexes of `operations`, sorted so that operations on the same key are adjacent and remain in
-/// request order, if any of them is a write.
+/// Returns the indexes of `operations`. If the batch contains a write, the indexes are sorted so that
+/// operations on the same key are adjacent and remain in request order.
 fn by_key(operations: &[Operation]) -> Vec<usize> {
     let mut indexes: Vec<usize> = (0..operations.len()).collect();
     // The order of reads does not matter.

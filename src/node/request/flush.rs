@@ -97,8 +97,8 @@ impl Node {
     }
 
     /// Runs one flush round on every node that may hold records, and returns the greatest version stored on
-    /// any of them. Returns `None` if the ring has no quorum, or if any node that fails to confirm the round
-    /// could still serve keys locally.
+    /// any of them. Returns `None` if the ring has no quorum, or if a node did not confirm the round and
+    /// might still serve keys locally.
     async fn broadcast_round(&self, round: FlushRound, deadline: Instant) -> Option<Version> {
         let placement = self.ownership.placement_full();
         let (ring, mut greatest) = (placement.ring.fingerprint(), round.id);
@@ -119,9 +119,9 @@ impl Node {
                 {
                     greatest = greatest.max(newest.unwrap_or(greatest));
                 }
-                // Ignore failures on nodes outside the ring. This is safe because the round succeeds only if
-                // the placement is complete (checked below). By then, those nodes hold no read leases, so
-                // they cannot serve flushed keys locally.
+                // Ignore failures on nodes outside the ring. This is safe because the round succeeds only
+                // after every member has sent a sync report or timed out (checked below). By then, nodes
+                // outside the ring hold no read leases, so they cannot serve flushed keys locally.
                 _ if !placement.is_member(member) || is_injected("flush-without-all") => {}
                 _ => return None,
             }

@@ -10,11 +10,11 @@ use crate::types::{Scope, UptimeMs, Version};
 pub struct RequestContext {
     /// The fingerprint of the ring that the coordinator used to choose the receiver.
     pub ring: Fingerprint,
-    /// Set only in a failover, after the coordinator has queried all reachable owners and sent the newest
-    /// record to the receiver.
-    ///
-    /// Holds the receiver's uptime at the time it responded to the coordinator's query. The receiver rejects
+    /// The receiver's uptime when it responded to the coordinator's query for the key. The receiver rejects
     /// the request if too much time has passed since then.
+    ///
+    /// Set only in a request failover: the primary could not serve the request, so the coordinator has
+    /// queried all reachable owners and sent the newest record to the receiver.
     pub failover: Option<UptimeMs>,
     /// The version of the write, which is the same on every owner. In a batch, this is the first operation's
     /// version, and the remaining operations use consecutive versions; see [`Version::nth`].

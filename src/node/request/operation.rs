@@ -46,10 +46,10 @@ pub struct NewValue {
 pub enum Outcome {
     /// A read found this entry.
     Hit(Entry),
-    /// A read found no entry, but the node may have evicted one that another owner still has. If the version
-    /// of that entry is given, any older value on another node is stale.
+    /// A read found no entry, but the node may have evicted the key, and another owner may still have it.
+    /// Holds the evicted entry's version, if known. Any older value on another node is stale.
     Miss(Option<Version>),
-    /// A read found no entry, and no other owner has a current one.
+    /// A read found no entry, and no other owner has a valid entry for the key either.
     Gone,
     /// A write stored its value.
     Stored {
@@ -113,12 +113,12 @@ impl Outcome {
     }
 }
 
-/// The outcome of an operation, and the node that the outcome came from.
+/// The outcome of an operation, and the node that produced it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Done {
     /// The outcome of the operation.
     pub outcome: Outcome,
-    /// The node that the outcome came from.
+    /// The node that produced the outcome.
     pub node_id: NodeId,
 }
 

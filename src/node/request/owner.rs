@@ -28,8 +28,9 @@ use crate::ring::Fingerprint;
 use crate::runtime::MemoryPermit;
 use crate::types::{Condition, Key, Record, Slot, UptimeMs, Version};
 
-/// In a failover, an owner first responds to the coordinator's query and then executes the operation. This is
-/// the maximum time between the two steps. If it is exceeded, the owner rejects the operation.
+/// The maximum time between an owner's response to a query for a key and its execution of the operation.
+/// After this time, the owner rejects the operation. Applies when a request fails over, because the
+/// coordinator then queries all owners before it picks one.
 ///
 /// This value must not exceed the time that a coordinator waits for an unresponsive owner. Otherwise a
 /// stalled owner could apply the write after the coordinator has moved on to the next owner.
@@ -249,8 +250,8 @@ impl Node {
             let may_be_applied = self.local.store.peek(key, at).is_some_and(|held| held.version() == version)
                 || context.retry_age_ms.is_some() && is_unknown
                 || was_tried_before_start;
-            // If `forgotten` is set, do not record `Refused`. This request may be a delayed first attempt,
-            // and a retry may already have applied the write.
+            // If `recent` may have dropped this write's outcome, do not record `Refused`. This request may be
+            // a delayed first attempt, and a retry may already have applied the write.
             let is_refused = !may_be_applied && forgotten.is_none();
             recent.record_decision(
                 version,
@@ -320,8 +321,8 @@ impl Node {
         if !self.lifecycle.is_admitted() || !placement.owns(slot) {
             return Err(Refusal::NotOwner);
         }
-        // Reject the request if the coordinator uses a different ring, because read leases and failover
-        // responses are valid only within one ring.
+        // Reject the request if the coordinator uses a different ring. Read leases, and the owners' responses
+        // to the coordinator's query, are valid only within one ring.
         if context.ring != placement.ring.fingerprint() {
             return Err(Refusal::NotSynced);
         }

@@ -28,8 +28,8 @@ use crate::types::{NodeId, Record, is_injected};
 /// it, typically until the ring changes or a lease expires. Exponential backoff keeps these retries from
 /// overloading the nodes.
 const BACKOFF: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(100)];
-/// When less than this much time remains before the deadline, a read stops waiting for conclusive responses
-/// and returns the newest record found so far.
+/// When less than this much time remains before the deadline, a read returns the newest record found so far,
+/// even if a node that has not responded might have a newer one.
 const BEST_EFFORT_MARGIN: Duration = Duration::from_millis(400);
 
 pub(crate) type Routed = Result<(Done, Route), NodeError>;
@@ -254,9 +254,9 @@ impl Node {
             let (outcome, target, route) = tried.map_err(|error| after_retries(error, context))?;
             failure = match outcome {
                 Ok(outcome) => return Ok((Done::at(&target, outcome), route)),
-                // Return this error only if no earlier attempt can have applied the write on another primary,
-                // because such an attempt could itself have caused the error. Otherwise, the next arm reports
-                // the write as ambiguous.
+                // An earlier attempt may have applied the write on another primary, and so caused this error.
+                // Return the error only if that is ruled out. Otherwise, the next match arm reports that the
+                // write's outcome is unknown.
                 Err(Failure::Permanent(
                     error @ (NodeError::PreconditionFailed(_) | NodeError::InvalidValue(_)),
                 )) if !may_be_applied_elsewhere => {
@@ -281,8 +281,8 @@ impl Node {
         loop {
             let found = self.query_owners(operation.key(), deadline).await;
             let failure = match (operation, found.first()) {
-                // Wait for conclusive responses before completing a read. A silent member may have accepted
-                // newer writes while this node or an owner was stalled.
+                // Complete a read only when the responses rule out a newer record on another node. A silent
+                // member may have accepted newer writes while this node or an owner was stalled.
                 //
                 // Near the deadline, return the newest record found so far. If there is none, return an error
                 // rather than a miss, because a silent member may hold the only replica.
@@ -370,7 +370,7 @@ impl Node {
 }
 
 /// Returns the error to report after a write's last attempt has failed with `error`. If an earlier attempt
-/// may have applied the write, reports the write as ambiguous instead.
+/// may have applied the write, reports that the write's outcome is unknown instead.
 fn after_retries(error: NodeError, context: RequestContext) -> NodeError {
     if context.retry_age_ms.is_none() || error.may_be_applied() {
         error

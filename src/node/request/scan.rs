@@ -1,5 +1,6 @@
-//! Lists and counts keys. The primary answers for each slot. If it has evicted entries in the slot, the other
-//! owners are asked too, because a read would find the keys that only they still have.
+//! Lists and counts keys. The coordinator queries each slot's primary. If the primary has evicted entries in
+//! the slot, the coordinator also queries the other owners, because they may still have those keys and a read
+//! would find them.
 //!
 //! A scan keeps no state in the cluster: each page starts at a position that the caller supplies.
 //!
@@ -26,12 +27,13 @@ use crate::types::{Filter, Listing, NodeId, Position, Scope, Slot, SlotSet};
 const PAGE_TIME_MAX: Duration = Duration::from_millis(50);
 /// How long a scan runs before it yields to other tasks. The scan holds no store lock while it yields.
 const TIME_SLICE: Duration = Duration::from_millis(1);
-/// Merging a reply with more keys than this takes too long for an async task.
+/// The maximum number of keys in a reply that can be merged directly on the async task. A larger reply is
+/// merged in `block_in_place`, so that it does not stall other tasks.
 const INLINE_KEYS_MAX: usize = 2048;
-/// The page size for counting keys that have no counter.
+/// The page size for counting keys by scanning, when the per-database counters cannot be used.
 const COUNTED_KEYS_PER_PAGE: usize = 20_000;
-/// The number of entries that a count visits to free expired ones, which takes about a millisecond. A store
-/// of up to this size is therefore counted exactly.
+/// The maximum number of entries to check for expiry before counting. The check takes about a millisecond.
+/// The count is exact if the store has at most this many entries.
 const COUNT_VISITS_MAX: usize = 16_384;
 
 impl Node {
@@ -58,11 +60,11 @@ impl Node {
         }
     }
 
-    /// Counts the keys in a scope and in the given slots. A whole database is counted from the owners'
-    /// counters, and any other scope by a scan.
+    /// Counts the keys in `slots` that belong to `scope`. If the scope is a whole database, uses the owners'
+    /// key counters. Any other scope requires a scan.
     ///
-    /// Like Redis, the counters may include some expired keys. In a slot whose owners have evicted different
-    /// keys, the largest of their counts is used.
+    /// As in Redis, the counters may include some expired keys. If a slot's owners have evicted different
+    /// keys, the slot's count is the largest one that any of them reports.
     ///
     /// # Errors
     /// Same as [`Node::scan`].
@@ -87,7 +89,7 @@ impl Node {
     }
 }
 
-/// Fills `page` with the keys that the owners list.
+/// Queries the owners for their keys and merges the replies into `page`.
 async fn gather_page(
     node: &Node,
     filter: &Filter,
@@ -156,7 +158,8 @@ async fn gather_counts(
     Ok(Some(counts.into_iter().map(u64::from).sum()))
 }
 
-/// Groups the slots by their primary, or else by each of their other owners.
+/// Groups the slots by owner. If `is_primary` is set, each slot is listed under its primary. Otherwise, it is
+/// listed under each of its other owners.
 fn by_owner(ring: &Ring, slots: &SlotSet, is_primary: bool) -> Vec<(NodeId, SlotSet)> {
     let mut shares = vec![SlotSet::empty(); ring.members().len()];
     for slot in slots.iter() {
@@ -167,7 +170,7 @@ fn by_owner(ring: &Ring, slots: &SlotSet, is_primary: bool) -> Vec<(NodeId, Slot
     ring.members().iter().cloned().zip(shares).filter(|(_, slots)| !slots.is_empty()).collect()
 }
 
-/// Returns the numbers of the slots that have positions from `first` to `end`.
+/// Returns the range of slot numbers that overlap the scan positions `first..end`.
 fn slots_between(first: Position, end: Option<Position>) -> Range<usize> {
     let end = end.map(|end| end.slot() + usize::from(Position::first_of(end.slot()) != Some(end)));
     first.slot()..end.unwrap_or(Slot::COUNT.into())
@@ -203,7 +206,8 @@ pub(crate) async fn list(
     // request handler inline until the handler first yields.
     tokio::task::yield_now().await;
     // The coordinator merges the keys from all primaries into one page and discards any excess, which would
-    // have to be read again for the next page. The primaries therefore aim slightly below their share.
+    // have to be read again for the next page. Each primary therefore aims for slightly fewer keys than its
+    // share of the page.
     let (keys_max, members) = (keys_max as usize, node.ring().members().len().max(1));
     let wanted = if is_primary { (keys_max - keys_max / 8).div_ceil(members).max(1) } else { usize::MAX };
     let (at, page) = (first.next_in(&filter.slots), Listing::new(first, keys_max));
@@ -244,9 +248,9 @@ struct Scan<'a> {
     node: &'a Node,
     filter: &'a Filter,
     is_primary: bool,
-    /// The number of keys that the page should have.
+    /// The target number of keys for the page.
     wanted: usize,
-    /// The number of records in the next range to read. It doubles while too few keys match.
+    /// The number of records to read in the next range. It doubles with each range, until enough keys match.
     span: usize,
     /// The next position to read, or `None` at the end of the store.
     at: Option<Position>,
@@ -258,7 +262,8 @@ struct Scan<'a> {
 }
 
 impl Scan<'_> {
-    /// Matches one key or reads one LRU list. Returns `false` once the page is complete.
+    /// Matches one candidate key against the pattern, or reads more keys from one of the store's LRU lists if
+    /// no candidate is left. Returns `false` once the page is complete.
     fn step(&mut self, started: Instant) -> Result<bool, Refusal> {
         if let Some((position, key)) = self.candidates.pop() {
             if self.filter.matches_pattern(&key) {
@@ -317,7 +322,7 @@ fn merge_reply(member: &NodeId, reply: Reply, page: &mut Listing) -> Result<Slot
     let mut rest = &text[..];
     for length in lengths {
         let key = rest.split_off(..usize::from(length));
-        let key = key.ok_or_else(|| NodeError::DecodeFailed(format!("{member}: truncated list of keys")))?;
+        let key = key.ok_or_else(|| NodeError::DecodeFailed(format!("truncated key list from {member}")))?;
         page.add(Slot::of(key), key);
     }
     Ok(evicted)

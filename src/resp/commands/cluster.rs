@@ -26,9 +26,9 @@ use crate::types::{NodeId, Slot, UptimeMs, splitmix};
 
 /// How long a slot table is cached before it is rebuilt.
 const TABLE_TTL_MS: u64 = 50;
-/// Minimum interval between `MOVED` replies to the same client. The interval keeps the client's retry, which
-/// arrives on another connection, from being redirected too. Clients give up after a few consecutive
-/// redirects (three in go-redis).
+/// Minimum interval between `MOVED` replies to the same client. A client retries on another connection, and
+/// without this interval the retry would be redirected too. Clients give up after a few consecutive redirects
+/// (three in go-redis).
 const MOVED_INTERVAL_MS: u64 = 300;
 
 /// The cached slot table, and the time of the last `MOVED` reply to each client. A client is identified by
@@ -79,8 +79,8 @@ impl Table {
                 endpoints.cluster.clone().filter(|new| listed.iter().all(|(_, address)| address != new));
             listed.extend(address.map(|address| (member, address)));
         }
-        // If the table would be empty, list this node. It can forward requests even while it is excluded from
-        // the ring.
+        // If there are no other nodes to list, list this node. It can forward requests even while it is
+        // excluded from the ring.
         if listed.is_empty() && node.lifecycle.readiness() == Readiness::Serving {
             listed.extend(own.clone().map(|address| (node.id().clone(), address)));
         }

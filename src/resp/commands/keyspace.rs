@@ -66,7 +66,7 @@ pub(super) fn dbsize(call: &mut Call<'_, '_>) -> Planned {
     count(call, slots(call))
 }
 
-/// Counts the keys in these slots.
+/// Counts the selected database's keys in `slots`. Skips keys that the client is not authorized to read.
 pub(super) fn count(call: &Call<'_, '_>, slots: SlotSet) -> Planned {
     let requester = call.requester()?;
     let scopes = scopes(&requester, Right::Read, call.session.database)?;
@@ -152,8 +152,8 @@ fn flush(call: &Call<'_, '_>, scopes: Vec<Scope>) -> Planned {
     })
 }
 
-/// Returns the scopes (key prefixes) in `database` in which the client has the permission `right`. The scopes
-/// do not overlap.
+/// Returns the scopes (key prefixes) of `database` where the client has the permission `right`. The scopes do
+/// not overlap.
 fn scopes(requester: &Requester, right: Right, database: Database) -> Result<Vec<Scope>, Error> {
     requester.principal.check_any(right).map_err(|denial| requester.deny(&denial))?;
     let mut scopes: Vec<Scope> =
@@ -175,7 +175,8 @@ fn slots(call: &Call<'_, '_>) -> SlotSet {
 pub(super) struct Search {
     requester: Requester,
     database: Database,
-    /// The pattern, if this node has to match it rather than the owners.
+    /// The pattern that this node applies to each page of keys. `None` if the pattern is `*`, or if the nodes
+    /// that own the keys apply it instead.
     pattern: Option<Box<[u8]>>,
     filter: Filter,
     pub(super) found: Vec<Bytes>,
@@ -200,7 +201,8 @@ impl Search {
             [] if !granted.iter().any(|scope| scope.contains(&wanted)) => granted[0].clone(),
             _ => wanted,
         };
-        // For the same reason, the owners match the pattern only if the client can read all keys in the scope.
+        // Send the pattern to the owners only if the client can read all keys in the scope. Otherwise, the
+        // cursor could reveal whether any unreadable keys match.
         let pattern = (pattern != b"*").then(|| pattern.into());
         let is_readable = granted.iter().any(|granted| granted.contains(&scope));
         let (theirs, pattern) = if is_readable { (pattern, None) } else { (None, pattern) };

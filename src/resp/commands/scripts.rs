@@ -38,41 +38,41 @@ type Script = fn(&Run<'_, '_, '_>) -> Planned;
 /// The supported scripts. Each row holds the hash of the normalized script source, the minimum number of
 /// arguments, and the native implementation. See `docs/redis.md` for the supported libraries.
 const KNOWN: [(&str, usize, Script); 28] = [
-    // Lock release scripts of aiocache, Laravel, redis-py, valkey-py, coredis and redlock.
+    // Lock release scripts used by aiocache, Laravel, redis-py, valkey-py, coredis and redlock.
     ("588c09aae54753afd325984e748a4e18801f6735", 1, release),
     ("1179e693b29fda653472cdbc3d5eb3ba1316ffd4", 1, release),
     ("f61b2a53697bbfa6fc1bbafc1ddd82ceacf53870", 1, release),
-    // Lock extension scripts of redis-py, valkey-py and coredis.
+    // Lock extension scripts used by redis-py, valkey-py and coredis.
     ("b423531ab259d391967bd7d60e409cd38bbf6d55", 3, extend),
     ("f74f76b5b5a8290bbcc17f740b44fdbe5a56ff72", 3, extend),
     ("1ad88f93d9e384124d59e2bea166319592f76446", 2, extend),
-    // Lock renewal scripts of redis-py, valkey-py, and redlock 3 or earlier.
+    // Lock renewal scripts used by redis-py, valkey-py, and redlock 3 or earlier.
     ("bb65483f89683aae15c6bbadc31ea4d93ad1cce4", 2, reacquire),
     ("44f9927bdcb1e8eac2b677d9aff29ef04afdca7a", 2, |run| renew(run, PX)),
     ("54dbf8d5b825beba1c79c099bd30cabbb42c44b9", 2, |run| renew(run, PX)),
     ("6a0cc964ec938ab68f709cb8b32ae530c4b83d66", 2, |run| renew(run, EX)),
-    // Scripts of the `redlock` library. The first row is for version 3 or earlier, and the rest are for
+    // Scripts used by the `redlock` library. The first row is for version 3 or earlier, and the rest are for
     // version 4 or later.
     ("e6f41852fce27ea1a8c913b314390df2ab983e52", 2, |run| create(run, PX)),
     ("3ac9b1605ceec8f81ac9dda56b369bc7c885365c", 2, lock_all),
     ("f92e9d39dc77a5d4a8cd739dafe6b8f0f5389c49", 2, lock_all),
     ("6611a362bd9669e3efe3f4c6393171afca7eca3a", 2, |run| renew(run, PX)),
     ("e0272c455b4ba8ad5cf08b0aa8cd4775bb704d26", 2, |run| renew(run, PX)),
-    // The compare-and-set script of aiocache, and the `add` script of Laravel.
+    // The compare-and-set script used by aiocache, and the `add` script used by Laravel.
     ("918648e961b37c89c5d499ecd8462e35dc562689", 2, compare_and_set),
     ("1f48bc99f599ec436f59554fac670407787a8875", 2, |run| create(run, EX)),
-    // The `incr` scripts of django-redis.
+    // The `incr` scripts used by django-redis.
     ("280c81bd93d75c279dc0f3c5cb43208a5421dd76", 1, |run| increment(run, vec![Guard::Present])),
     ("67d4d606295e3ec2d0af09176074a741d7204446", 1, |run| increment(run, Vec::new())),
-    // Scripts of ASP.NET's `RedisCache`.
+    // Scripts used by ASP.NET's `RedisCache`.
     ("f630fde67e5faea236cdb55fe05fbc6fe8b743e4", 4, set_cache_entry),
     ("d58f536f21c39e4ef1853bdf1780c91464ffecd7", 4, set_cache_entry),
-    // Scripts of the `rate-limit-redis` library.
+    // Scripts used by the `rate-limit-redis` library.
     ("b88da7adc64517db254eef4e44d8276acf383620", 2, count_hit),
     ("a63d127e71d0604b8276910151b2e9f34d1c4dbd", 2, count_hit),
     ("4f19d59998f347d321a4be3612740a82f0d9e7ec", 2, count_hit),
     ("c673fc23a254cb6a0dca7ab4caff0c9b654b9517", 0, read_hits),
-    // Scripts of the `rate-limiter-flexible` and `limits` libraries.
+    // Scripts used by the `rate-limiter-flexible` and `limits` libraries.
     ("4e43312e6f9e5719667467b613d1292163dbb99e", 2, |run| count_in_window(run, [0, 1], with_time_left)),
     ("e3b9b3ba6c28ea89764b84866ec05a10e6fdc5fc", 2, |run| count_in_window(run, [1, 0], number)),
     ("dfc5d6aa506fc6cd244f5ab37f6d0dc707c4657f", 0, delete_matching),
@@ -115,8 +115,8 @@ pub(super) fn script(call: &mut Call<'_, '_>) -> Planned {
     }
 }
 
-/// Implements `FUNCTION`. The test suites of client libraries call `FUNCTION FLUSH` during setup, so that
-/// subcommand is accepted as a no-op. All other subcommands are rejected.
+/// Implements `FUNCTION`. Accepts `FUNCTION FLUSH` as a no-op, because the test suites of client libraries
+/// call it during setup. Rejects all other subcommands.
 pub(super) fn function(call: &mut Call<'_, '_>) -> Planned {
     if call.keyword(1) == "flush" { reply(Reply::OK) } else { Err(call.unknown_subcommand()) }
 }
@@ -169,7 +169,7 @@ fn run(call: &Call<'_, '_>, row: usize) -> Planned {
     match (call.len() - 3).checked_sub(keys) {
         None => Err(Error::new("Number of keys can't be greater than number of args")),
         Some(given) if keys == 0 || given < arguments => Err(Error::new(format!(
-            "too few keys or arguments for this script (minimum keys: 1, minimum arguments: {arguments})"
+            "too few keys or arguments: this script requires at least 1 key and {arguments} argument(s)"
         ))),
         Some(_) => script(&Run { call, first: 3 + keys }),
     }
@@ -178,7 +178,7 @@ fn run(call: &Call<'_, '_>, row: usize) -> Planned {
 /// A single script invocation. Keys and arguments are indexed from 0, not from 1 as in Lua.
 struct Run<'a, 'b, 'c> {
     call: &'a Call<'b, 'c>,
-    /// The index of the first script argument in the command.
+    /// The position of the script's first non-key argument (`ARGV[1]` in Lua) in the `EVAL` command.
     first: usize,
 }
 

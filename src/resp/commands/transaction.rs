@@ -143,8 +143,8 @@ pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
         Transaction { queued, watched, .. } => {
             let (queued, node) = (queued.unwrap_or_default(), &call.session.shared.edge.node);
             // If the cluster has no quorum and any queued command requires one, fail before executing
-            // anything. Executing the transaction would apply its unconditional writes but not its
-            // conditional ones.
+            // anything. Otherwise, the transaction's unconditional writes would succeed while its conditional
+            // writes failed.
             if let Err(error) = node.lifecycle.quorum.check(&node.ring())
                 && queued.iter().any(|command| needs_quorum(call, command, &watched))
             {

@@ -62,14 +62,14 @@ impl TcpListener {
 /// A real or simulated TCP connection.
 pub struct TcpStream(Either<net::TcpStream, Refusable<turmoil::net::TcpStream>>);
 
-/// Wraps a simulated connection, or its read or write half. The connection is reset if the host that accepted
-/// it starts refusing connections.
+/// Wraps a simulated connection, or its read or write half. The connection is reset if the server's host
+/// starts refusing connections from the client.
 struct Refusable<T> {
     half: T,
     dialed: Dialed,
 }
 
-/// The process that opened a connection and the host that it connected to. Holds `None` on the accepting
+/// The process that opened a connection, and the IP address that it connected to. Holds `None` on the server
 /// side.
 #[derive(Clone)]
 struct Dialed(Option<(Process, IpAddr)>);

@@ -1,4 +1,4 @@
-//! Tests for the order of eviction, the reports of reads, and the eviction policies.
+//! Tests for eviction order, read reporting and eviction policies.
 
 use super::*;
 
@@ -59,7 +59,7 @@ fn transferred_entries_are_evicted_by_the_time_of_their_last_use() {
     let send = |number, used_at| transfer(&store, number, entry(1, 100), [used_at, now], now);
     assert_eq!(send(100_000, NOW), Put::TooOld);
     assert!(!store.consider(&offer(100_000, NOW), false, now));
-    // Twice the store's capacity arrives, of which only the first thousand entries were used recently.
+    // Transfer twice as many entries as the store can hold. Only the first 1,000 were used recently.
     (100_000..101_000).for_each(|number| _ = send(number, NOW + 28_000));
     (101_000..140_000).for_each(|number| _ = send(number, NOW + 20_000 + number as u64 % 1000));
     assert!(holds(&store, 22_000..written) && holds(&store, 100_000..101_000));

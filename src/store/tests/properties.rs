@@ -55,7 +55,7 @@ proptest! {
         prop_assert_eq!(store.shards(), 1);
         let (mut model, mut now) = (Model::default(), NOW);
         for (turn, step) in (0..).zip(steps) {
-            // Give each use its own time, so that the order of use is known.
+            // Advance the clock on every step, so that the LRU order has no ties.
             now = now + 1;
             model.0.retain(|(_, entry)| !entry.is_expired(now));
             match step {
@@ -136,8 +136,9 @@ proptest! {
         }
     }
 
-    /// A store that evicts entries and drops tombstones receives new writes, and transfers of earlier writes
-    /// from nodes that missed the later ones. It may forget a key, but it never returns to an older version.
+    /// The store receives new writes mixed with stale transfers from nodes that missed those writes. It may
+    /// forget a key by evicting its entry or dropping its tombstone, but it never reverts to an older
+    /// version.
     #[test]
     fn transfers_never_bring_back_an_older_version(
         memory_bytes_max in 20_000..100_000_usize,
@@ -154,7 +155,8 @@ proptest! {
                 1 => _ = store.forget_expired(now.into(), u64::MAX, 5),
                 2 => _ = store.get(&key(number), now),
                 3 | 4 if !writes.is_empty() => {
-                    // The sender was in sync until just before the next write.
+                    // Simulate a transfer of an earlier write from a node that missed all later writes to the
+                    // key.
                     let index = earlier.index(writes.len());
                     let current_at = writes.get(index + 1).map_or(now, |(at, _)| *at).into();
                     let source = Source::Transfer { used_at: writes[index].0.into(), current_at };

@@ -1,4 +1,4 @@
-//! Tests for tombstones, and for the low-water marks that replace them.
+//! Tests for tombstones, and for the low-water marks that reject stale records after a tombstone is dropped.
 
 use super::*;
 
@@ -38,7 +38,7 @@ fn expired_entry_still_hides_older_versions() {
     assert!(is_stale(4), "already expired on arrival");
 }
 
-/// Each way in which the store can forget a write to key 0 that was made at `NOW`.
+/// Each function writes key 0 at `NOW`, then makes the store forget the write in a different way.
 const WAYS_TO_FORGET: [fn(&Store); 4] = [
     |store| (0..2000).for_each(|number| _ = delete(store, number, NOW + number as u64)),
     |store| (0..2000).for_each(|number| _ = put_at(store, number, entry(2, 1000), NOW + number as u64)),

@@ -27,7 +27,7 @@ const BYTES_MAX: usize = 2 << 20;
 /// Maximum size of a single write. Each write contains only whole lines. Pipe writes up to this size are
 /// atomic (`PIPE_BUF` on Linux), so lines from processes that share a pipe do not interleave.
 const WRITE_BYTES: usize = 4096;
-/// Buffer capacity retained by an empty queue.
+/// The buffer capacity that the queue keeps when it is empty, in bytes.
 const IDLE_BYTES: usize = 64 << 10;
 /// How often the writer thread retries after a failed write, if no new lines arrive.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -130,8 +130,8 @@ impl Queue {
     /// Waits for queued lines and returns them as a batch. `done` is the previous batch, whose buffer is
     /// reused.
     ///
-    /// If there are dropped lines that have not been reported yet, the wait times out after `RETRY_INTERVAL`
-    /// and returns an empty batch. This lets the writer retry the report.
+    /// If some dropped lines have not been reported yet, returns an empty batch after waiting for
+    /// `RETRY_INTERVAL`, so that the writer can try again to log the warning about them.
     fn take(&self, mut done: Batch) -> Batch {
         done.clear();
         let mut state = self.state.lock();

@@ -76,7 +76,7 @@ fn lost_at(node: SocketAddr) -> usize {
 struct Report(Vec<String>);
 
 impl Report {
-    /// Preloads the values and prints the table header.
+    /// Writes the `PRELOADED` values through `node`, and prints the header of the results table.
     fn begin(node: SocketAddr) -> Report {
         for number in 0..PRELOADED {
             let stored = http::request(node, "PUT", &preloaded_path(number), &[], b"value")

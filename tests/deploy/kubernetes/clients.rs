@@ -37,8 +37,8 @@ pub(crate) enum Error {
     Refused(String),
     /// The request timed out, or the error response indicates that the request may have been applied.
     Ambiguous(String),
-    /// The response was unexpected. For example, a value was missing or stale, or a counter was wrong, and no
-    /// earlier ambiguous write could have caused that result.
+    /// The response was wrong, and no earlier write with an unknown outcome can explain it. Examples are a
+    /// missing value, a stale value and an incorrect counter.
     Incorrect(String),
 }
 
@@ -202,7 +202,7 @@ struct Shared {
     password: String,
     stop: AtomicBool,
     tally: Mutex<Tally>,
-    /// The keys that clients have successfully set to 1 and will never write again. `audit` reads them to
+    /// The keys that were written once, with the value 1, and are never overwritten. `audit` reads them to
     /// detect data loss.
     write_once_keys: Mutex<Vec<String>>,
 }
@@ -346,8 +346,8 @@ impl Client {
             self.ambiguous_increments += u64::from(matches!(error, Error::Closed | Error::Ambiguous(_)));
         })?;
         let before = std::mem::replace(&mut self.count, count);
-        // This request added 1 to the counter. Each ambiguous increment since the last successful one may
-        // also have added 1.
+        // This request added 1 to the counter. Any increments with an unknown outcome since the last
+        // successful increment may also have added 1 each.
         let ambiguous = std::mem::take(&mut self.ambiguous_increments);
         if (before + 1..=before + 1 + ambiguous).contains(&count) {
             return Ok(());

@@ -8,9 +8,8 @@ use shoal_kit::process::{binary, poll};
 use crate::clients::{Error, Redis};
 use crate::namespace::{Namespace, SMALL};
 
-/// How long to wait for an updated Secret to reach a node. `docs/deploy.md` recommends an annotation that
-/// makes the kubelet sync immediately. To test that annotation, this timeout is shorter than the kubelet's
-/// normal sync period.
+/// How long to wait for an updated Secret to reach a node. This is shorter than the kubelet's normal sync
+/// period, in order to test the annotation that `docs/deploy.md` recommends for forcing an immediate sync.
 const KEY_DELIVERY: Duration = Duration::from_secs(45);
 
 /// The shell code blocks in the "Kubernetes" section of `docs/deploy.md`. This struct must have one field per
@@ -95,7 +94,7 @@ fn a_rollback_restores_no_revoked_key_with_server_side_apply() {
     revoke_and_roll_back("revoke-server", "--server-side=true");
 }
 
-/// Runs the same test with `--server-side=false`, because Helm 3 uses client-side apply.
+/// Repeats the revoke-and-rollback test with `--server-side=false`, because Helm 3 uses client-side apply.
 #[test]
 fn a_rollback_restores_no_revoked_key_with_client_side_apply() {
     revoke_and_roll_back("revoke-client", "--server-side=false");

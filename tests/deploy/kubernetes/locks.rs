@@ -100,9 +100,9 @@ fn contend_during(
 
 /// Tries to acquire `lock` over several connections and returns the number of attempts that succeeded.
 ///
-/// Opens all connections before the first attempt, so that they all reach nodes that were running at the same
-/// time. Otherwise, all pods could be replaced between two attempts. The lock would be lost with the old
-/// pods, and the new pods would correctly grant it again.
+/// Opens all connections before the first attempt, so that every attempt goes to the same generation of pods.
+/// Otherwise, all pods could be replaced between two attempts. The lock would be lost with the old pods, and
+/// the new pods would correctly grant it again.
 fn contend(service: SocketAddr, password: &str, lock: &str) -> usize {
     let mut connections: Vec<_> =
         (0..CONTENDERS).map_while(|_| Redis::connect(service, password).ok()).collect();

@@ -1,4 +1,4 @@
-//! Helpers that fill a cluster, and fault scenarios that overflow its tombstones.
+//! Helpers that fill a cluster, and fault scenarios that create more tombstones than the nodes can keep.
 //!
 //! The system tests run the scenarios with small stores, and `make bench-full` runs them at production sizes.
 
@@ -12,18 +12,18 @@ use std::time::{Duration, Instant};
 use crate::cluster::Cluster;
 use crate::resp::{Client, PIPELINE_DEPTH, Reply};
 
-/// A generous timeout for repair under load, which is reached only if something is broken.
+/// A generous timeout for repair under load. It is reached only if something is broken.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
-/// Long enough for the other nodes to declare the paused node dead.
+/// The minimum time that a node stays paused. This is long enough for the other nodes to declare it dead.
 const PAUSE: Duration = Duration::from_secs(3);
-/// The number of connections that send churn concurrently.
+/// The number of concurrent connections that run the background workload (`Churn`).
 const CLIENTS: usize = 4;
-/// The number of keys that a pause scenario changes.
+/// The number of keys that a scenario deletes or overwrites while a node is paused.
 const CHANGED_KEYS: usize = 300;
 /// The size of the values that [`fill`] writes.
 pub const FILLER_BYTES: usize = 1000;
 
-/// Returns the nth command of a workload that creates tombstones.
+/// A background workload that creates tombstones. The function returns the workload's nth command.
 pub type Churn = fn(usize) -> String;
 
 pub const DELETES: Churn = |number| format!("DEL absent:{number}");
@@ -36,11 +36,12 @@ pub struct Outcome {
     pub changed: usize,
     /// The number of changed keys for which a node returned the old value.
     pub stale: usize,
-    /// The number of keys that were not changed, and that the cluster had room for.
+    /// The number of unchanged keys. The cluster has room for them, so they should all still exist.
     pub live: usize,
-    /// The number of live keys that a node did not find.
+    /// The number of unchanged keys that at least one node did not find.
     pub lost: usize,
-    /// The rate of churn commands, or of writes if the scenario has no churn.
+    /// The throughput of the background workload (`Churn`) in commands per second. If the scenario has no
+    /// such workload, this is the number of writes per second.
     pub per_second: f64,
 }
 
@@ -53,17 +54,18 @@ pub fn total(cluster: &Cluster, metric: &str) -> u64 {
     cluster.running().map(|node| node.metric(metric)).sum()
 }
 
-/// Returns a number of values of `FILLER_BYTES` that overflows the cluster, at two replicas each.
+/// Returns how many values of `FILLER_BYTES` the cluster could hold with two replicas each. The result
+/// ignores per-entry overhead, so writing this many values causes evictions.
 pub fn capacity(cluster: &Cluster) -> usize {
     total(cluster, "shoal_store_max_bytes") as usize / 2 / FILLER_BYTES
 }
 
-/// Returns the arguments of a `SET` that follow the key: a value of `FILLER_BYTES`, and a long TTL.
+/// Returns the `SET` arguments that come after the key: a value of `FILLER_BYTES` bytes and a long TTL.
 pub fn filler() -> String {
     format!("{} EX 3600", "v".repeat(FILLER_BYTES))
 }
 
-/// Writes enough entries with a TTL to make every node evict.
+/// Fills the cluster until every node has to evict entries. All entries are written with a TTL.
 pub fn fill(cluster: &Cluster) {
     Client::connect(cluster[1].address).set_all(&keys("filler", 0..capacity(cluster) * 5 / 4), &filler());
     assert!(cluster.running().all(|node| node.metric("shoal_evictions_total") > 0), "cluster is not full");
@@ -74,8 +76,8 @@ pub fn wait_until_replicated(cluster: &Cluster) {
     cluster.wait_until("all keys are fully replicated", REPAIR_TIMEOUT, || cluster.is_replicated());
 }
 
-/// Pauses node 3, deletes some keys and overwrites others with values that expire, sends `commands` commands
-/// of churn, and resumes the node.
+/// Pauses node 3, deletes some keys, and overwrites others with short-lived values. Then runs the `churn`
+/// workload until it has sent at least `commands` commands, and resumes the node.
 pub fn delete_during_pause(cluster: &mut Cluster, churn: Churn, commands: usize) -> Outcome {
     let (changed, live) = (keys("changed", 0..CHANGED_KEYS), keys("live", 0..CHANGED_KEYS));
     let address = cluster[1].address;
@@ -93,8 +95,8 @@ pub fn delete_during_pause(cluster: &mut Cluster, churn: Churn, commands: usize)
     Outcome { per_second, ..observe(cluster, &changed, &live) }
 }
 
-/// Lets `expiries` keys expire. Then pauses node 3, overwrites some keys, writes enough to evict the new
-/// values, and resumes the node.
+/// Writes `expiries` short-lived keys and waits for them to expire. Then pauses node 3, overwrites some keys,
+/// writes enough to evict the new values, and resumes the node.
 pub fn evict_during_pause(cluster: &mut Cluster, expiries: usize) -> Outcome {
     let mut client = Client::connect(cluster[1].address);
     client.retrying((0..expiries).map(EXPIRIES));
@@ -111,15 +113,16 @@ pub fn evict_during_pause(cluster: &mut Cluster, expiries: usize) -> Outcome {
     Outcome { per_second, ..observe(cluster, &changed, &[]) }
 }
 
-/// Stores `count` keys, and deletes up to half of them amid churn while `change` adds or removes a node other
-/// than node 1. The cluster must have room for all the keys.
+/// Stores `count` keys, then calls `change`, which must add or remove a node other than node 1. During the
+/// ring change, runs the `churn` workload and deletes up to half of the keys. The cluster must have room for
+/// all the keys.
 pub fn delete_during_ring_change(
     cluster: &mut Cluster,
     count: usize,
     churn: Churn,
     change: impl FnOnce(&mut Cluster),
 ) -> Outcome {
-    /// The number of stored keys to delete for each pipeline of churn.
+    /// The number of stored keys to delete before each pipeline of `churn` commands.
     const STEP: usize = 8;
     let (all, address) = (keys("key", 0..count), cluster[1].address);
     Client::connect(address).set_all(&all, "old");
@@ -148,7 +151,8 @@ pub fn delete_during_ring_change(
     Outcome { per_second, ..observe(cluster, changed, live) }
 }
 
-/// Stops scoped threads after a panic. The scope would otherwise wait for them forever.
+/// Sets a stop flag on drop, so that scoped threads exit after a panic. The scope would otherwise wait for
+/// them forever.
 struct SetOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {
@@ -168,8 +172,9 @@ fn while_paused<T>(cluster: &mut Cluster, work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Sends churn as fast as the node accepts it, and returns the commands per second. Before each pipeline,
-/// calls `proceed` with the connection and the number of the next command, and stops if it returns `false`.
+/// Sends `churn` commands as fast as the node accepts them, and returns the rate per second. Before each
+/// pipeline, a client calls `proceed` with its connection and the next command number. The client stops if
+/// `proceed` returns `false`.
 fn send_churn(address: SocketAddr, churn: Churn, proceed: impl Fn(&mut Client, usize) -> bool + Sync) -> f64 {
     let (next, started) = (AtomicUsize::new(0), Instant::now());
     let send = || {
@@ -183,12 +188,14 @@ fn send_churn(address: SocketAddr, churn: Churn, proceed: impl Fn(&mut Client, u
     next.into_inner() as f64 / started.elapsed().as_secs_f64()
 }
 
-/// Reads the changed keys at every node until repair ends, because an old value may be visible only briefly.
-/// Then reads all the keys at every node.
+/// Counts stale and lost keys. Reads the `changed` keys from every node repeatedly until the cluster is fully
+/// replicated, because a stale value may be visible only briefly. Then reads the unchanged (`live`) keys from
+/// every node.
 fn observe(cluster: &Cluster, changed: &[String], live: &[String]) -> Outcome {
     let (mut stale, mut lost) = (BTreeSet::new(), BTreeSet::new());
     let read = |keys: &[String], wrong: Reply, found: &mut BTreeSet<String>| {
-        // Start with the highest number, which is the node that has just resumed or joined.
+        // Read from the highest-numbered node first. If a node has just resumed or joined, it has the highest
+        // number.
         for address in cluster.addresses().into_iter().rev() {
             let replies = Client::connect(address).retrying(keys.iter().map(|key| format!("GET {key}")));
             let keys = keys.iter().zip(replies).filter(|(_, reply)| *reply == wrong);

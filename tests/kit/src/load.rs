@@ -84,16 +84,16 @@ pub fn latencies<'a>(samples: impl IntoIterator<Item = &'a Sample>) -> Measureme
 /// The keys under load and their expected state.
 pub struct Keys {
     known: Mutex<Vec<Key>>,
-    /// The index of the key whose write was acknowledged most recently.
+    /// The index of the key with the most recently acknowledged write.
     newest: AtomicUsize,
 }
 
 #[derive(Default)]
 struct Key {
-    /// The newest value whose write was acknowledged. The `etag` field holds the version of that write.
+    /// The value of the latest acknowledged write. `etag` holds the version of that write.
     acknowledged: u32,
     etag: String,
-    /// The newest value that was sent in a write, whether or not the write was acknowledged.
+    /// The value of the latest write sent, whether or not it was acknowledged.
     sent: u32,
     is_being_written: bool,
     /// Values that were sent but not acknowledged, or were acknowledged only by an isolated node.

@@ -51,7 +51,7 @@ pub enum Direction {
 /// Additional options for starting the nodes.
 #[derive(Clone, Copy, Default)]
 pub struct NetOptions {
-    /// The node whose wall clock can be changed with `Net::set_clock`.
+    /// The number of the node that runs with a fake wall clock. Use `Net::set_clock` to change its time.
     pub clock: Option<usize>,
     /// Limits one node's accept backlog, as `(node number, backlog length)`.
     pub backlog: Option<(usize, usize)>,

@@ -110,7 +110,7 @@ impl Client {
             .collect()
     }
 
-    /// Runs a whole `SCAN` and returns its keys, including any duplicates.
+    /// Runs `SCAN` until the cursor returns to 0. Returns all keys, including any duplicates.
     #[track_caller]
     pub fn scan(&mut self, options: &str) -> Vec<String> {
         let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());
@@ -170,9 +170,9 @@ pub fn connect(address: SocketAddr) -> TcpStream {
     stream
 }
 
-/// Cycles through the encoded `pipelines` for `duration`, keeping one in flight on each of 50 connections.
-/// Each pipeline must return exactly `replies`. Returns the CPU time that the processes in `pids` used per
-/// pipeline, in microseconds.
+/// Measures the CPU time that the processes in `pids` use per pipeline, in microseconds. Sends the encoded
+/// `pipelines` in rotation for `duration` over 50 connections, each with one pipeline in flight. The response
+/// to each pipeline must be exactly `replies`.
 pub fn cpu_per_pipeline(
     address: SocketAddr,
     pids: &[u32],

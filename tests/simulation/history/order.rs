@@ -55,8 +55,8 @@ pub(super) fn check(
     verdicts
 }
 
-/// Returns `true` if `read` must see `write` or a newer write, ignoring allowed anomalies. If `read` is a
-/// conditional write, it sees the value that its condition is evaluated against.
+/// Returns `true` if `read` must see `write` or a newer write, ignoring allowed anomalies. `read` may also be
+/// a conditional write, which reads the current value to evaluate its condition.
 pub(super) fn should_see(read: &Operation, write: &Operation) -> bool {
     // With large clock skew, `is_before` can be true for a write that started after `read` ended, because it
     // also compares versions. `read` cannot have seen such a write, so exclude it.
@@ -104,7 +104,8 @@ fn check_unique_versions(
     verdicts
 }
 
-/// Whether `op` started after the earlier read ended and was acknowledged before the later read started.
+/// Whether the write `op` started after the read `earlier` ended, and was acknowledged before the read
+/// `later` started.
 fn is_write_between(earlier: &Operation, op: &Operation, later: &Operation) -> bool {
     let is_after = earlier.end.as_ref().is_some_and(|(end, _)| *end < op.start);
     is_after && op.precedes(later)
@@ -246,7 +247,7 @@ fn check_rejection(
     }))
 }
 
-/// Returns `true` if `write` may have taken effect after the write `acknowledged`.
+/// Returns `true` if `write` may have taken effect later than `acknowledged`, which is an acknowledged write.
 fn may_follow(write: &Operation, acknowledged: &Operation) -> bool {
     match write.written_version() {
         Some(version) => acknowledged.written_version() < Some(version),
@@ -254,8 +255,9 @@ fn may_follow(write: &Operation, acknowledged: &Operation) -> bool {
     }
 }
 
-/// Returns `true` if one write was stored under two versions: `rejected` expected the write's value at one
-/// version, and `seen` observed that value at another.
+/// Returns `true` if one write was stored under two versions. `rejected` is a failed replace that expected
+/// the write's original version. `seen` is an operation that may have observed the write's value with a
+/// different version.
 fn is_rewritten(seen: &Operation, rejected: &Operation, writes: &[&Operation]) -> bool {
     let Action::Replace(_, expected) = &rejected.action else { return false };
     let write = writes.iter().find(|write| write.written_version() == Some(expected));

@@ -1,9 +1,9 @@
 //! Decides when a full cache may have evicted a key.
 //!
-//! The memory *turns over* once the clients have written as many bytes as the cluster holds at its smallest.
-//! A key is *recently used* for a quarter of a turnover after a write or a hit, and must then be present. The
-//! other three quarters are the margin for uneven shards, for reads that owners report late, and for the
-//! entries that reads keep alive.
+//! A *turnover* is the time that the clients take to write as many bytes as the cluster can hold when the
+//! fewest nodes are up. A key is *recently used* for a quarter of a turnover after a write or a read hit, and
+//! must not be evicted during that time. The other three quarters are a safety margin: shards fill unevenly,
+//! owners report reads late, and frequently read entries take up part of the memory.
 //!
 //! Invariant: the result depends only on the schedule and the history, never on the state of the cluster.
 
@@ -12,7 +12,7 @@ use crate::schedule::{Anomaly, Schedule};
 
 /// The memory that an entry takes in addition to its value.
 const ENTRY_OVERHEAD_BYTES: usize = 170;
-/// How long it takes to restore a replica after a read has found the key on another owner only.
+/// The time allowed for restoring a missing replica after a read finds the key on another owner.
 const RESTORE_MS: u64 = 500;
 
 /// The running total of the bytes that all clients have written, with the time of each write.
@@ -20,7 +20,8 @@ const RESTORE_MS: u64 = 500;
 pub(crate) struct WrittenBytes(Vec<(u64, usize)>);
 
 impl WrittenBytes {
-    /// Records that a client sends `entries` values of `value_bytes` each. Times must not decrease.
+    /// Records that a client sent `entries` values of `value_bytes` bytes each at time `ms`. `ms` must not
+    /// decrease between calls.
     pub(crate) fn record(&mut self, ms: u64, entries: usize, value_bytes: usize) {
         let total = self.before(u64::MAX) + entries * (ENTRY_OVERHEAD_BYTES + value_bytes);
         self.0.push((ms, total));
@@ -31,17 +32,19 @@ impl WrittenBytes {
     }
 }
 
-/// The uses of one key.
+/// Tracks the times when one key was used. A use is a write or a read hit.
 pub(crate) struct Recency<'a> {
     written: &'a WrittenBytes,
-    /// A quarter of the turnover, or `None` if the cluster never evicts.
+    /// How many bytes can be written before the key stops counting as recently used: a quarter of the
+    /// cluster's smallest capacity. `None` if the cluster never evicts.
     recent_bytes: Option<usize>,
-    /// The end of each use, and the latest start of all uses that have ended by then. Sorted by the end.
+    /// One `(end, start_ms)` pair for each use of the key, sorted by end time. `start_ms` is a running
+    /// maximum: the latest start time in the list up to and including this use.
     uses: Vec<(EventTime, u64)>,
 }
 
 impl<'a> Recency<'a> {
-    /// `operations` lists all operations on the key.
+    /// Builds the list of uses from `operations`, which must contain all operations on the key.
     pub(super) fn new(
         operations: &[&Operation],
         written: &'a WrittenBytes,
@@ -56,8 +59,8 @@ impl<'a> Recency<'a> {
             let last_ms = recency.uses.last().map_or(0, |(_, start_ms)| *start_ms);
             let is_use = match outcome {
                 Outcome::Stored { .. } => true,
-                // A key that was not recently used may be down to one replica. The hit protects the key only
-                // if no fault interferes before the other replicas are restored.
+                // A key that was not recently used may have only one replica left. A read hit on such a key
+                // counts as a use only if no fault interrupts the restoration of the other replicas.
                 Outcome::Found { .. } => {
                     recency.is_recent(last_ms, end.ms) || schedule.is_steady(start.ms, end.ms + RESTORE_MS)
                 }
@@ -77,7 +80,8 @@ impl<'a> Recency<'a> {
         (!self.is_recent(used_ms, read.span().1)).then_some(Anomaly::Eviction)
     }
 
-    /// Returns [`Anomaly::Eviction`] if the key may be evicted at `now_ms`, after all of its operations.
+    /// Returns [`Anomaly::Eviction`] if the key may have been evicted by `now_ms`. All operations on the key
+    /// must have ended by then.
     pub(super) fn evicted_at(&self, now_ms: u64) -> Option<Anomaly> {
         let used_ms = self.uses.last().map_or(0, |(_, start_ms)| *start_ms);
         (!self.is_recent(used_ms, now_ms)).then_some(Anomaly::Eviction)

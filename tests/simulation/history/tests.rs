@@ -12,7 +12,8 @@ fn check_and_count(lines: &[Line], events: &[(Fault, u64, u64)], used: &mut Anom
     violations(&history(lines), &schedule(events), used)
 }
 
-/// Checks a history of a full cache, in which a third of the memory turns over at each time in `fills_ms`.
+/// Checks a history against a full-cache schedule. At each time in `fills_ms`, writes to other keys replace a
+/// third of the cache's contents.
 fn check_full(lines: &[Line], events: &[(Fault, u64, u64)], fills_ms: &[u64]) -> Vec<String> {
     let (mut history, schedule) = (history(lines), Schedule { memory: Memory::Full, ..schedule(events) });
     let bytes = schedule.smallest_capacity_bytes().unwrap() / 3;

@@ -38,7 +38,7 @@ impl Workload {
         let located = self.json(client, 0, &format!("/admin/locate/k{key}")).await?;
         let owners = located["owners"].as_array().cloned().unwrap_or_default();
         let owners: BTreeSet<&str> = owners.iter().filter_map(|owner| owner["node_id"].as_str()).collect();
-        // Decide this first, because the reads below are uses of the key.
+        // Check whether eviction is allowed first, because the reads below make the key recently used.
         let eviction = self.history.borrow().evicted(key, now_ms(), &self.schedule);
         let mut replicas = BTreeMap::new();
         let mut reads = BTreeSet::new();

@@ -1,7 +1,8 @@
 //! The full-cache workload: it fills the store, overflows the tombstone budget, and reads a hot set.
 //!
-//! The bulk of the traffic uses keys that are never read, and only its size is recorded. All other operations
-//! are part of the history, so the regular checker validates them.
+//! Most of the traffic writes *fillers*: keys that only take up memory and are never read. The history
+//! records only their size. All other operations are part of the history, so the regular checker validates
+//! them.
 
 use std::ops::Range;
 
@@ -15,20 +16,22 @@ use crate::client::{Client, redis_pipeline};
 use crate::operation::Action;
 use crate::schedule::{Event, Memory};
 
-/// The client number that the history shows for this workload.
+/// The client number under which this workload's operations are recorded in the history.
 const CLIENT: usize = CLIENTS + 2;
-/// The time by which the cache is full.
+/// The time allowed for the initial fill of the cache, from the start of the workload.
 const FILLED_MS: u64 = 800;
 
 const FILLER_BYTES: usize = 2_000;
-/// A batch is small compared with the memory, so it does not matter when exactly the nodes apply it.
+/// The number of fillers in one pipeline. A batch is small relative to a node's memory, so the checker does
+/// not need to know exactly when it is applied.
 const FILLERS_PER_BATCH: usize = 12;
-/// With this pause between batches, the memory of three nodes turns over in about three seconds.
+/// The pause between filler batches. At this rate, the contents of a three-node cluster are replaced about
+/// every three seconds.
 const FILLER_PAUSE_MS: u64 = 50;
 const SHORT_LIVED_PER_BATCH: usize = 8;
 
-/// Deletes arrive at several thousand per second for this long after a fault starts. That overflows the
-/// tombstone budget many times, also within the short time that a handoff takes.
+/// The duration of the burst of deletes that starts with each fault. At several thousand deletes per second,
+/// the burst overflows the tombstone budget many times, even during a short handoff.
 const DELETE_BURST_MS: u64 = 1_500;
 const DELETES_PER_BATCH: usize = 200;
 const DELETE_PAUSE_MS: u64 = 15;
@@ -38,7 +41,8 @@ const HOT_SET: Range<usize> = 4_000..4_016;
 const HOT_REWRITE_FRACTION: f64 = 0.002;
 /// Keys that are created once, and not read until the end of the run.
 const LOCKS: Range<usize> = 5_000..5_120;
-/// Each fault has its own range of keys that change while the fault starts, and are then only read.
+/// The first key used by `invalidate`. Each fault gets a separate range of keys. The keys are changed soon
+/// after the fault starts, and are not written again.
 const FIRST_INVALIDATED_KEY: usize = 6_000;
 const INVALIDATED_PER_FAULT: usize = 48;
 
@@ -67,9 +71,10 @@ impl Workload {
         HOT_SET.chain(locks).chain((0..self.schedule.events.len()).flat_map(keys_of)).collect()
     }
 
-    /// Fills the cache. If the memory keeps turning over, continues with more fillers and short-lived keys.
+    /// Fills the cache. With `Memory::TurningOver`, keeps writing fillers and keys with short TTLs until the
+    /// workload ends.
     async fn fill(&self, mut random: StdRng) {
-        // Write half as much again as fits, so that every shard is full.
+        // Write 1.5 times the capacity, so that every shard is full.
         let full_bytes = self.schedule.capacity_bytes(self.schedule.nodes) * 3 / 2;
         let batches = (0..full_bytes / FILLER_BYTES / FILLERS_PER_BATCH).map(|_| random.random());
         let batches = batches.collect::<Vec<u64>>().into_iter().zip((0..FILLED_MS).step_by(5));
@@ -129,8 +134,9 @@ impl Workload {
         }
     }
 
-    /// Writes `keys` just before `fault`, changes most of them as it starts, and reads them after it ends. No
-    /// other client writes these keys, so a stale value stays until a read finds it.
+    /// Writes `keys` just before `fault` starts, deletes or overwrites most of them early in the fault, and
+    /// reads them after the fault ends. No other client writes these keys, so a stale value stays until a
+    /// read finds it.
     async fn invalidate(&self, fault: &Event, keys: Range<usize>, mut random: StdRng) {
         let lifecycle = async |key: usize, mut random: StdRng| {
             let change = match random.random_range(0..8) {
@@ -159,7 +165,7 @@ impl Workload {
         join_all(keys.map(|key| lifecycle(key, StdRng::seed_from_u64(random.random())))).await;
     }
 
-    /// Sends commands whose keys are never read. Their outcome does not matter.
+    /// Sends commands for keys that are never read, and ignores the replies.
     async fn send_unchecked(&self, commands: &[String], random: &mut StdRng) {
         let _ = redis_pipeline(self.address(self.serving_node(random)), commands).await;
     }
@@ -170,8 +176,8 @@ impl Workload {
         if serving.is_empty() { 0 } else { serving[random.random_range(0..serving.len())] }
     }
 
-    /// Whether `node` responds now and in the near future. A client that waits for a paused node would
-    /// generate no load during the pause.
+    /// Whether `node` is serving requests now and will still be serving shortly. The workload avoids other
+    /// nodes, because a client that is waiting for a paused node generates no load.
     fn is_serving(&self, node: usize) -> bool {
         const LOOKAHEAD_MS: u64 = 30;
         let now_ms = now_ms();

@@ -20,7 +20,7 @@ const SPREAD_MS: u64 = 20;
 /// The index of the first lock key. No other client uses these keys, and no flush covers them.
 const FIRST_KEY: usize = 2000;
 
-/// The key of a lock, and the tokens of the requests that acquired it.
+/// The key of a lock, and the unique value (token) written by each request that acquired the lock.
 pub(super) type Lock = (usize, Vec<String>);
 
 impl Workload {

@@ -27,14 +27,16 @@ const APPEND_PAUSE_MS: std::ops::Range<u64> = 5..40;
 /// The key that the clients append to. No other client uses it, and no flush covers it.
 const APPEND_KEY: usize = 3_000;
 
-/// Returns `true` if the flush and append workloads run for this seed. They do not run in a full cache, which
-/// may evict the appended value while all of its clients wait for a paused node.
+/// Returns `true` if the flush and append workloads run for this seed. They do not run in full-cache
+/// schedules, because the appended value could be evicted while all appending clients are waiting for a
+/// paused node.
 pub(super) fn is_enabled(seed: u64, schedule: &Schedule) -> bool {
     seed.is_multiple_of(3) && !schedule.is_full_cache() || schedule.quorum > 0
 }
 
-/// An append, and whether it was applied (`None` if the outcome is unknown). The action is a create of the
-/// token, because an append commits in the same way.
+/// An append, and whether it was applied (`None` if the outcome is unknown). The operation's action is an
+/// `Action::Create` that holds the appended string, because appends commit in the same way as conditional
+/// writes.
 pub(super) type Append = (Operation, Option<bool>);
 
 impl Workload {
@@ -93,7 +95,7 @@ impl Workload {
         let mut counts = BTreeMap::<&str, usize>::new();
         value.split(',').for_each(|token| *counts.entry(token).or_default() += 1);
         let count = |append: &Operation| *counts.get(append.action.value().unwrap_or_default()).unwrap_or(&0);
-        // Only the appends in the final value can have replaced a lost one.
+        // Collect the appends that appear in the final value. Only these can have overwritten a lost append.
         let survivors = appends.iter().map(|(append, _)| append).filter(|append| count(append) > 0);
         let survivors: Vec<_> = once(&read).chain(survivors).collect();
         let anomalies = self.schedule.allowed_anomalies(APPEND_KEY);
@@ -116,7 +118,8 @@ impl Workload {
         }
     }
 
-    /// Starts an operation that stays out of the history, whose checker cannot compare appended values.
+    /// Starts an operation on `APPEND_KEY`. The operation is not added to the history, because the history
+    /// checker cannot compare appended values.
     fn begin_on_append_key(&self, node: usize, action: Action) -> Operation {
         let start = self.history.borrow_mut().next_time(now_ms());
         Operation { client: CLIENTS + 1, node, key: APPEND_KEY, action, start, end: None }

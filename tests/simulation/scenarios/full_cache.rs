@@ -11,12 +11,13 @@ use crate::world::{NetworkFaults, SMALL_NODE_BYTES};
 
 /// The keys whose values a scenario checks. Together, they take about 3% of a node's memory.
 const KEYS: Range<usize> = 0..150;
-/// More checked keys, which are never deleted or overwritten.
+/// A second set of keys that scenarios check. These keys are never deleted or overwritten.
 const UNTOUCHED: Range<usize> = 1_000..1_150;
 /// Enough deletes or expirations to overflow the tombstone budget of every node several times.
 const OVERFLOW: usize = 2_000;
 const FILLER_BYTES: usize = 2_000;
-/// The capacity of three nodes that hold two replicas of each key.
+/// The capacity of a three-node cluster with two replicas per key. Writing this many bytes replaces the
+/// cache's contents once (one *turnover*).
 const TURNOVER_BYTES: usize = SMALL_NODE_BYTES * 3 / 2;
 
 #[test]
@@ -138,11 +139,13 @@ fn delete_during_isolation(nodes: usize) {
     }
 }
 
-/// The expired entries leave tombstones in the slots of the writes. If the node frees them in the moment when
-/// the partition heals, its low-water marks reject those writes.
+/// Entries expire on node 0 and leave tombstones in the same slots that node 1 writes to during the
+/// partition. Freeing a tombstone raises its slot's low-water mark, the version below which writes are
+/// rejected as too old. If node 0 freed the tombstones just as the partition heals, it would therefore reject
+/// node 1's writes.
 #[test]
 fn writes_from_the_other_side_survive_expirations_when_a_partition_heals() {
-    // Heal at each phase of the expiry task.
+    // Heal the partition at different points in the expiry task's interval.
     for (seed, phase_ms) in seeds().flat_map(|seed| (0..250).step_by(25).map(move |ms| (seed, ms))) {
         let mut cluster = FullCluster::start(seed, 2);
         cluster.isolate(1, 2);
@@ -154,8 +157,9 @@ fn writes_from_the_other_side_survive_expirations_when_a_partition_heals() {
     }
 }
 
-/// The other node does not follow such a clock, so it keeps its tombstones. If the primary frees its own, it
-/// accepts a create whose version is older than the replica's tombstone.
+/// Node 1 writes entries with a short TTL while its clock is ten minutes ahead. Node 0 does not advance its
+/// own clock that far, so it must keep the entries' tombstones after they expire. If a key's primary freed
+/// its tombstone, it would accept a `SET NX` with a version older than the tombstone on the replica.
 #[test]
 fn create_succeeds_after_an_entry_from_a_clock_far_ahead_expires() {
     for seed in seeds() {
@@ -219,15 +223,16 @@ fn del_counts_every_key_that_get_finds() {
     }
 }
 
-/// A cluster of small nodes with a Redis client. Unless a method takes a node, it uses the first one.
+/// A cluster of small nodes with a Redis client. Methods without a node parameter send their commands to node
+/// 0.
 struct FullCluster {
     inner: Cluster,
-    /// The next key that no command has used yet.
+    /// The number that `unused_keys` puts in the next key name that it generates.
     unused_key: usize,
 }
 
 impl FullCluster {
-    /// Starts `nodes` nodes, and leaves a host for one more.
+    /// Starts `nodes` nodes, and reserves a spare host for a node that joins later.
     fn start(seed: u64, nodes: usize) -> FullCluster {
         let mut inner = Cluster::new(seed, nodes + 1);
         inner.world.shrink_memory();
@@ -235,7 +240,7 @@ impl FullCluster {
         FullCluster { inner, unused_key: 0 }
     }
 
-    /// Pauses a node until the others have declared it dead.
+    /// Pauses a node, and waits until the other nodes have declared it dead.
     fn pause(&mut self, node: usize) {
         self.inner.world.pause(node, true);
         self.inner.wait(2_500);
@@ -246,7 +251,7 @@ impl FullCluster {
         self.inner.wait(3_000);
     }
 
-    /// Cuts off one of `nodes` nodes until each side has its own ring.
+    /// Isolates `node` in a cluster of `nodes` nodes, and waits until each side has formed a separate ring.
     fn isolate(&mut self, node: usize, nodes: usize) {
         let pairs = Fault::Isolate { node }.blocked_links(nodes).into_iter().collect();
         self.inner.world.set_network_faults(NetworkFaults { pairs, ..NetworkFaults::default() });
@@ -289,8 +294,9 @@ impl FullCluster {
         self.call(0, command);
     }
 
-    /// Deletes `keys` a few at a time during a ring change. Before the next few, deletes enough absent keys
-    /// to displace their tombstones. Then waits for the handoff to end.
+    /// Deletes `keys` a few at a time during a ring change. After each batch, deletes so many nonexistent
+    /// keys that the tombstone budget overflows and the batch's tombstones are evicted. Finally, waits for
+    /// the handoff to end.
     fn delete_among_absent_keys(&mut self, keys: Range<usize>) {
         const KEYS_PER_ROUND: usize = 5;
         let started_ms = self.inner.world.now_ms();
@@ -304,7 +310,7 @@ impl FullCluster {
         self.inner.wait(LEAVE_MS);
     }
 
-    /// Replaces the contents of the memory twice, and reads `hot` sixteen times per turnover.
+    /// Writes twice the cluster's capacity in 32 batches, and reads the `hot` keys after each batch.
     fn turn_over_while_reading(&mut self, hot: Range<usize>) {
         for _ in 0..32 {
             self.fill(TURNOVER_BYTES / 16);
@@ -335,7 +341,8 @@ impl FullCluster {
         }
     }
 
-    /// Asserts that exactly two of `nodes` store each key. Unlike a regular read, this repairs nothing.
+    /// Asserts that exactly two of `nodes` store each key. Unlike a regular read, this check does not trigger
+    /// read repair.
     fn assert_two_replicas(&mut self, nodes: Range<usize>, keys: Range<usize>) {
         for key in keys {
             let has_replica = |node: &usize| {

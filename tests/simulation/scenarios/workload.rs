@@ -1,5 +1,6 @@
 //! Scenarios that run the standard workload and the full checker under a fixed schedule. They cover races
-//! that are too narrow to script one request at a time, so each keeps a hot key busy while its owners fail.
+//! that are too narrow to script one request at a time. Most of them keep a hot key busy while its owners
+//! fail.
 
 use std::ops::Range;
 
@@ -17,7 +18,8 @@ fn resumed_sole_owner_serves_no_stale_value() {
 
 #[test]
 fn write_is_applied_once_when_its_primary_stalls() {
-    // The stalls end around the failover timeout, so the primary and another owner both receive the write.
+    // Each stall lasts about as long as the failover timeout, so both the primary and another owner receive
+    // the write.
     let (schedule, owners) = cluster(3, 2);
     check(schedule, repeated(Fault::Pause { node: owners[0] }, &[85, 100, 115]));
 }
@@ -106,7 +108,8 @@ fn owners_that_pause_together_serve_no_stale_value_after_they_resume() {
     check(schedule, owners.into_iter().map(|node| (Fault::Pause { node }, 2_000..3_500)));
 }
 
-/// Returns a schedule without faults, and the owners of its hot key, primary first.
+/// Creates a fault-free schedule that targets `HOT_KEY`. Returns the schedule and the key's owners, primary
+/// first.
 fn cluster(nodes: usize, copies: u8) -> (Schedule, Vec<usize>) {
     let schedule = Schedule { nodes, copies, target_key: Some(HOT_KEY), ..Schedule::default() };
     let owners = schedule.owners(HOT_KEY);

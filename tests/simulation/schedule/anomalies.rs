@@ -74,8 +74,8 @@ anomalies! {
     /// A read misses a write because the owners are paused. This is allowed if the pause exceeds the
     /// tolerance (see the module docs), is active during the read, and did not start before the write.
     OwnersPaused = "All owners paused",
-    /// A read returns a value after its TTL has elapsed. This is allowed only if the same read could also
-    /// have missed the write entirely, under one of the other anomalies.
+    /// A read returns a value after its TTL has elapsed. This is allowed only if another anomaly would allow
+    /// the same read to miss the write entirely.
     LateExpiration = "Late expiration",
 
     /// A read or an unconditional write misses an earlier write because of a partition. This is allowed if
@@ -126,8 +126,8 @@ anomalies! {
     /// A request fails while a partition is active, and at least `--copies` nodes are down or on the other
     /// side.
     PartitionError = "Errors in a partition",
-    /// A request fails. This is allowed if the node that received the request has a broken link to another
-    /// node, and has no relay: either the link broke less than [`RELAY_MS`] ago, or a node is down.
+    /// A request fails because the receiving node has a broken link and no relay. Allowed within [`RELAY_MS`]
+    /// of the link failure, or while a node is down.
     BrokenLink = "Errors on a broken link",
     /// A request fails with "no quorum". This is allowed during a partition if the receiving node's side has
     /// fewer nodes than the quorum.
@@ -211,11 +211,12 @@ impl AllowedAnomalies<'_> {
     }
 
     /// Returns the anomaly, if any, that allows the acknowledged `append` to be missing from the value that
-    /// `other` leaves behind. `other` is another append, or the final read.
+    /// `other` wrote or read. `other` is another append, or the final read.
     pub(crate) fn lost_append(&self, append: &Operation, other: &Operation) -> Option<Anomaly> {
         let (append, other) = (append.context(), other.context());
         let missed = (append.start_ms <= other.end_ms).then(|| self.hidden_write(append, other)).flatten();
-        // With clock skew, an earlier append can have the higher version. It then wins if `append` missed it.
+        // With clock skew, `other` can have the higher version even if it ran first. In that case, `other`
+        // wins if `append` did not see it.
         let may_win = other.start_ms <= append.end_ms && self.schedule.has_skew();
         missed.or_else(|| may_win.then(|| self.hidden_write(other, append)).flatten())
     }
@@ -242,8 +243,8 @@ impl AllowedAnomalies<'_> {
         }
     }
 
-    /// Returns the anomaly that allows `op` to fail with any kind of error, or `None` if there is no such
-    /// anomaly. Assumes that the node that received `op` was running.
+    /// Returns the anomaly, if any, that allows `op` to fail with any kind of error. Assumes that the
+    /// receiving node was running.
     fn any_error(&self, op: OpContext) -> Option<Anomaly> {
         let schedule = self.schedule;
         let active = || schedule.active_faults(op.start_ms, op.end_ms);
@@ -265,7 +266,7 @@ impl AllowedAnomalies<'_> {
         }
     }
 
-    /// Returns `true` if an owner of the key may have become silent during `op`.
+    /// Returns `true` if an owner of the key may have stopped responding during `op`.
     fn may_interrupt_commit(&self, op: OpContext) -> bool {
         let is_planned = |fault: &Fault| matches!(fault, Fault::Join { .. } | Fault::Leave { .. });
         self.on_owners.iter().any(|event| event.affects(op) && !is_planned(&event.fault))
@@ -364,8 +365,8 @@ impl Schedule {
         AllowedAnomalies { schedule: self, exceeds_tolerance, on_owners: self.faults_on_owners(key) }
     }
 
-    /// Returns `true` if `event` exceeds the cluster's fault tolerance for `key`, between the event's start
-    /// and its `data_at_risk_until_ms`. The module docs have the rule.
+    /// Returns `true` if the fault `event` exceeds the cluster's fault tolerance for `key`, as defined in the
+    /// module docs. Considers the time from the start of the fault until `data_at_risk_until_ms`.
     fn exceeds_tolerance(&self, event: &Event, key: usize) -> bool {
         let Some(node) = event.fault.down_node() else { return false };
         let (start_ms, end_ms) = (event.start_ms, event.data_at_risk_until_ms());
@@ -584,7 +585,8 @@ impl Schedule {
         self.events.iter().filter(move |event| event.affects_interval(start_ms, end_ms))
     }
 
-    /// Like `active_faults`, but an outage counts for only `outage_ms` after it ends.
+    /// Like `active_faults`, but omits a fault that took a node down if it ended more than `outage_ms` before
+    /// the interval. A node that moves to a new address gets extra time to rejoin.
     fn unrepaired_faults(&self, start_ms: u64, end_ms: u64, outage_ms: u64) -> impl Iterator<Item = &Event> {
         self.active_faults(start_ms, end_ms).filter(move |event| match event.fault {
             Fault::Move { .. } => start_ms <= event.end_ms + MOVE_ADMISSION_MS - ADMISSION_MS + outage_ms,
@@ -592,11 +594,11 @@ impl Schedule {
         })
     }
 
-    /// Whether too many nodes are listed in `unreachable`, or are down during the interval or the `outage_ms`
-    /// before it. "Too many" normally means at least `--copies`.
+    /// Whether too many nodes are unavailable. A node is unavailable if it is listed in `unreachable`, or is
+    /// down during the interval or the `outage_ms` before it. "Too many" normally means at least `--copies`.
     ///
-    /// If the only faults are graceful leaves and broken links, it means all nodes. A restarted node then
-    /// counts only until it is a member, because it can accept a handoff from that time on.
+    /// If the only faults are graceful leaves and broken links, "too many" means all nodes. In that case, a
+    /// restarted node counts as unavailable only until it rejoins, because it can then accept a handoff.
     fn has_too_many_down(
         &self,
         unreachable: impl Iterator<Item = usize>,

@@ -9,9 +9,9 @@ use rand::rngs::StdRng;
 use super::nemesis::broken_link;
 use super::{Fault, LEAVE_MS, Memory, Schedule};
 
-/// The earliest start of a fault. The workload fills the cache before then.
+/// The earliest time at which a fault can start. This leaves time for the workload to fill the cache.
 const FIRST_FAULT_MS: u64 = 2_500;
-/// The time between the last fault and the end of the workload, in which reads can expose the fault's
+/// The time reserved between the last fault and the end of the workload, so that reads can expose the fault's
 /// effects.
 const TAIL_MS: u64 = 3_000;
 
@@ -25,14 +25,15 @@ pub(super) fn pauses(random: &mut StdRng, end_ms: u64) -> Schedule {
     let link =
         (nodes > 2 && random.random_bool(0.2)).then(|| broken_link(random, &[node, (node + 1) % nodes]));
     schedule.repeat(start_ms, end_ms - TAIL_MS - PAUSE_MS_MAX, || {
-        // The node is declared dead during the longer pauses only.
+        // Only the longer pauses last long enough for the node to be declared dead.
         let fault = link.clone().unwrap_or(Fault::Pause { node });
         (fault, random.random_range(500..PAUSE_MS_MAX), random.random_range(3_000..5_000))
     });
     schedule
 }
 
-/// Crashes one node, late enough that the memory has turned over since the hot set was written.
+/// Crashes one node late in the run. By then, the clients have written more than the cache's capacity since
+/// they first wrote the hot keys.
 pub(super) fn crash(random: &mut StdRng, end_ms: u64) -> Schedule {
     let mut schedule = cluster(random, Memory::TurningOver);
     let node = schedule.hot_reader.unwrap_or_else(|| random.random_range(0..schedule.nodes));
@@ -56,7 +57,8 @@ pub(super) fn join_or_leave(random: &mut StdRng, end_ms: u64) -> Schedule {
     schedule
 }
 
-/// Restarts the nodes one after another. The cache is usually idle, so only transfers can evict an entry.
+/// Restarts the nodes one after another. Most of these schedules write little after the initial fill, so
+/// evictions are caused mainly by data transfers between nodes.
 pub(super) fn rolling_restart(random: &mut StdRng, end_ms: u64) -> Schedule {
     let memory = if random.random_bool(0.75) { Memory::Full } else { Memory::TurningOver };
     let mut schedule = cluster(random, memory);

@@ -9,7 +9,8 @@ use super::{Direction, Event, Fault, LEAVE_MS, Schedule, Traffic};
 /// The keys that a schedule may target. They are all hot keys.
 const KEYS: std::ops::Range<usize> = 0..4;
 
-/// A schedule without faults, and the parameters for its first fault.
+/// The starting point for a targeted schedule: a schedule that has no faults yet, the owners of its target
+/// key, and a random start time and duration for the first fault.
 struct Target {
     schedule: Schedule,
     /// The owners of the target key, primary first.
@@ -29,7 +30,7 @@ impl Target {
     }
 }
 
-/// Partitions the cluster for either TCP or UDP only.
+/// Partitions the cluster, but drops only TCP traffic or only UDP traffic.
 pub(super) fn protocol_partition(random: &mut StdRng, _end_ms: u64) -> Schedule {
     let Target { mut schedule, start_ms, duration_ms, .. } = Target::new(random);
     let left = (0..random.random_range(1..=schedule.nodes / 2)).collect();
@@ -142,9 +143,8 @@ impl Schedule {
         self.target_key.is_some() && self.has(|fault| matches!(fault, Fault::Pause { .. }))
     }
 
-    /// Adds a 1 ms delay to the pauses that are due at `now_ms`, unless a write is in flight to one of the
-    /// nodes to be paused. Call this every millisecond to make the pauses start while such a write is in
-    /// flight.
+    /// Postpones the pauses that are due at `now_ms` by 1 ms, unless a write is in flight to one of the nodes
+    /// to be paused. Call this every millisecond, so that each pause starts while a write is in flight.
     pub(crate) fn delay_pauses_until_write(&mut self, now_ms: u64, is_forwarded: impl Fn(&[usize]) -> bool) {
         let is_due =
             |event: &&mut Event| matches!(event.fault, Fault::Pause { .. }) && event.start_ms == now_ms;

@@ -10,7 +10,8 @@ use shoal::types::{Key, NodeId};
 use super::{Event, Schedule};
 
 thread_local! {
-    /// Rings by members and replication factor. A ring is expensive to build, and all runs use the same few.
+    /// A cache of rings, keyed by member list and replication factor. Rings are expensive to build, and the
+    /// runs use only a few distinct rings.
     static RINGS: RefCell<BTreeMap<(Vec<usize>, u8), Ring>> = const { RefCell::new(BTreeMap::new()) };
 }
 
@@ -20,8 +21,8 @@ impl Schedule {
         self.owners_among(&Vec::from_iter(0..self.nodes), key)
     }
 
-    /// Returns the owners of `key` in each ring that the cluster can form while the nodes in `absent` come
-    /// and go. A node that joins during the run can be absent, too.
+    /// Returns the owners of `key` in every possible ring. Each node in `absent`, and each node that joins
+    /// during the run, may or may not be a member. All other nodes are always members.
     pub(super) fn possible_owners(&self, key: usize, absent: &BTreeSet<usize>) -> Vec<Vec<usize>> {
         let mut memberships = vec![Vec::new()];
         for node in 0..self.total_nodes() {
@@ -34,7 +35,7 @@ impl Schedule {
         memberships.map(|members| self.owners_among(&members, key)).collect()
     }
 
-    /// Returns the faults that affect a node that may own `key` at some time in the run.
+    /// Returns the faults that affect any possible owner of `key` during the run.
     pub(super) fn faults_on_owners(&self, key: usize) -> Vec<&Event> {
         let affected = |event: &Event| event.fault.affected_nodes(self.total_nodes());
         let absent = self.events.iter().flat_map(affected).collect();

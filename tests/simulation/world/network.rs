@@ -141,7 +141,8 @@ impl World {
         });
     }
 
-    /// Tells each process which hosts its datagrams cannot reach, and which hosts refuse its connections.
+    /// Updates each process with the hosts that it cannot reach over UDP and the hosts that refuse its
+    /// connections.
     pub(super) fn update_processes(&self) {
         let nodes = self.hosts.len();
         let ip = |host: usize| self.hosts[host].address.ip();

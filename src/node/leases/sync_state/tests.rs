@@ -159,8 +159,8 @@ proptest! {
         }
     }
 
-    /// The ring changes several times before a sync runs. A node must mark each of its original slots as out
-    /// of sync for each final owner, unless both nodes owned the slot in every ring.
+    /// Changes the ring several times without running a sync. Each original owner of a slot must mark the
+    /// slot as out of sync for each final owner, unless both nodes owned the slot in every ring.
     #[test]
     fn marks_follow_current_owners_across_ring_changes(
         memberships in prop::collection::vec(prop::collection::btree_set(0..7_u8, 1..6), 2..5),

@@ -18,7 +18,7 @@ struct Node {
 }
 
 impl Node {
-    /// Starts in a ring of `members`, in which "a" and "b" own the key.
+    /// Creates the node with a ring of `members`. Nodes "a" and "b" own the key in that ring.
     fn new(members: &[&str]) -> Node {
         let placement = placement(members, Ms(0));
         let is_shared = |key: &Key| ["a", "b"].iter().all(|name| placement.ring.owns(&id(name), key.slot()));
@@ -34,7 +34,8 @@ impl Node {
         self.store.put_if_newer(&self.key, &record, Source::Replica, now).unwrap();
     }
 
-    /// Receives a lease from every member. "b" reports whether this node has missed writes.
+    /// Simulates receiving a lease from every other member. If `has_missed` is set, node "b" reports that
+    /// this node has missed writes in the key's slot.
     fn renew(&mut self, has_missed: bool, now: Ms) {
         for member in self.placement.ring.members().iter().filter(|member| **member != id("a")) {
             let slots: SlotSet =

@@ -12,7 +12,7 @@ fn key_on(owners: [usize; 2]) -> usize {
     (0..).find(|key| schedule(&[]).owners(*key) == owners).unwrap()
 }
 
-/// Returns a key whose owners are the two nodes that most tests take down.
+/// Returns a key that is owned by the two nodes that most of these tests take down.
 fn exposed_key() -> usize {
     key_on([0, 1])
 }
