@@ -52,8 +52,17 @@ pub(super) async fn send(node: &Node, member: &NodeId, slots: &SlotSet) -> Resul
         let now = node.clock.uptime_ms();
         let marks =
             marks.iter().map(|(slot, mark)| (*slot, mark.age_ms(now), missed.contains(*slot))).collect();
-        let marks = LowWaterMarks { sender: node.id().clone(), ring: node.ring().fingerprint(), marks };
-        match node.sync_call(member, &Request::LowWaterMarks(marks)).await? {
+        let ring = node.ring().fingerprint();
+        let request = Request::LowWaterMarks(LowWaterMarks { sender: node.id().clone(), ring, marks });
+        // The member waits until it uses the same ring. Once this node's ring has changed, that may never
+        // happen, and conditional writes in these slots would time out in the meantime.
+        let is_outdated = node.ownership.wait_for_ring(|current| current.fingerprint() != ring);
+        let reply = tokio::select! {
+            biased;
+            reply = node.sync_call(member, &request) => reply?,
+            () = is_outdated => Reply::Refused(Refusal::NotSynced),
+        };
+        match reply {
             Reply::Ack => {}
             Reply::Refused(refusal) => return Err(refusal.into()),
             other => return Err(unexpected(member, &other)),
