@@ -170,7 +170,7 @@ BUGS := 0:4:no-tombstones 0:4:early-drop 0:4:no-versions 0:4:restart-is-renewal 
 SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold past_a_flush:flush-without-all \
   when_a_partition_heals:forget-at-heal clock_far_ahead_expires:forget-ahead
 
-model: ## Model-check leases and conditional writes, and find a counterexample for each disabled rule; takes a few minutes
+model: ## Model-check leases and conditional writes, and find a counterexample for each disabled rule; takes over ten minutes
 	$(CARGO) test --locked --package shoal-model-checker -- --include-ignored
 
 prove: model ## Inject a bug for each rule, in the model or the node, and check that the search detects it

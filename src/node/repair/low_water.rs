@@ -43,7 +43,8 @@ pub struct LowWaterMarks {
 /// stale entries.
 ///
 /// # Errors
-/// Fails if the member cannot be reached, or cannot check its entries yet.
+/// Fails if the member cannot be reached or cannot check its entries yet, or if this node's ring changes
+/// before the member replies.
 pub(super) async fn send(node: &Node, member: &NodeId, slots: &SlotSet) -> Result<(), NodeError> {
     let missed = node.ownership.inspect(|state| state.out_of_sync.missed(member));
     let states = node.local.store.slot_states(slots).into_iter();
