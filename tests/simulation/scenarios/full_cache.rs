@@ -173,6 +173,25 @@ fn create_succeeds_after_an_entry_from_a_clock_far_ahead_expires() {
     }
 }
 
+/// Two nodes leave in quick succession while node 1 is paused, so node 1 never uses the ring in between. Node
+/// 0 has already started to sync node 1 under that ring, and must start over instead of waiting.
+#[test]
+fn creates_succeed_when_an_owner_skips_a_ring() {
+    for seed in seeds() {
+        let mut cluster = FullCluster::start(seed, 4);
+        cluster.delete_absent_keys(4 * OVERFLOW);
+        cluster.inner.wait(1_000);
+        cluster.inner.world.pause(1, true);
+        for node in [2, 3] {
+            cluster.inner.world.leave(node);
+            cluster.inner.wait(150);
+        }
+        cluster.inner.world.pause(1, false);
+        let replies = cluster.each(0, KEYS, "SET", "held NX");
+        assert!(replies.iter().all(|reply| reply == "+OK"), "seed {seed}: wrong replies: {replies:?}");
+    }
+}
+
 #[test]
 fn hot_keys_read_through_one_node_survive_its_crash() {
     for seed in seeds() {
