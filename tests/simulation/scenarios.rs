@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::client::{Client, redis};
+use crate::client::{Client, NIL, redis};
 use crate::operation::{Action, Operation, Outcome};
 use crate::run::{FORM_MS, RunResult, WORKLOAD_MS, run_schedule};
 use crate::schedule::{Direction, Event, Fault, LEAVE_MS, Schedule, Traffic};
@@ -104,6 +104,30 @@ fn key_deleted_during_an_eleven_minute_pause_stays_deleted() {
     cluster.world.pause(2, false);
     cluster.wait(14_000);
     cluster.assert_value(0..3, None);
+}
+
+/// The other nodes close their connections to a node that they declare dead. When that node resumes, its
+/// first requests to them fail. It must not conclude that they are down and serve its own replicas.
+#[test]
+fn resumed_node_serves_no_stale_value_before_it_reconnects() {
+    for seed in seeds() {
+        let (mut cluster, [paused, other, _]) = (Cluster::new(seed, 3), nodes_by_role());
+        cluster.start(0..3);
+        cluster.put(other, 0..1, "old");
+        // Hold back TCP until shortly after the pause, which stands in for a slow reconnect.
+        cluster.block_tcp(paused, Direction::Both);
+        cluster.world.pause(paused, true);
+        cluster.wait(3_000);
+        assert_eq!(cluster.perform(other, 0, Action::Delete), Outcome::Deleted);
+        let address = cluster.world.addresses()[paused];
+        let read = cluster.run(async move |_| Box::new(tokio::task::spawn_local(redis(address, "GET k0"))));
+        cluster.world.pause(paused, false);
+        cluster.wait(300);
+        cluster.world.set_network_faults(NetworkFaults::default());
+        let reply = cluster.run(async move |_| read.await.expect("client should not panic"));
+        let reply = reply.expect("node should respond");
+        assert!(reply == NIL, "seed {seed}: wrong reply: {reply:.20}");
+    }
 }
 
 #[test]

@@ -234,7 +234,17 @@ impl Node {
     /// Returns `true` if the member at `address` is silent: no message has arrived from it, directly or
     /// through a relay, for [`SILENT_AFTER`].
     pub(crate) fn is_silent(&self, address: SocketAddr) -> bool {
-        !self.links.has_contact_within(address, SILENT_AFTER)
+        self.is_silent_for(address, SILENT_AFTER)
+    }
+
+    /// Returns `true` if this process has been running for `duration` without a message from `address`.
+    ///
+    /// A stalled process receives nothing, so the time before it resumed does not count. Otherwise, it would
+    /// assume that all other members are down, and serve its stale records.
+    fn is_silent_for(&self, address: SocketAddr, duration: Duration) -> bool {
+        let running_for = Duration::from_millis(self.clock.uptime_ms().since(self.resumed_at()));
+        (running_for >= duration || is_injected("stall-is-silence"))
+            && !self.links.has_contact_within(address, duration)
     }
 
     /// Returns the members that neither respond to this node nor send requests to it. A member that still
@@ -252,11 +262,7 @@ impl Node {
     pub(crate) fn refresh_placement(&self, placement: &Placement) {
         let (ring, now) = (placement.ring.fingerprint(), self.clock.uptime_ms());
         let bound = self.ownership.is_bound_to_other_ring(ring, now);
-        // Do not time out members right after a stall. This process could not receive messages during the
-        // stall, so even healthy members appear silent.
-        let may_time_out = now >= self.resumed_at() + REPORT_TIMEOUT.as_millis() as u64;
-        let has_timed_out = |address| may_time_out && !self.links.has_contact_within(address, REPORT_TIMEOUT);
-        placement.refresh(!bound, has_timed_out);
+        placement.refresh(!bound, |address| self.is_silent_for(address, REPORT_TIMEOUT));
     }
 
     /// Returns the members to skip on this heartbeat. Also refreshes their last-contact times, so that
@@ -301,7 +307,7 @@ impl Node {
     /// Stops waiting for sync reports from former members that have exited or gone silent.
     fn remove_departed(&self, placement: &Placement) {
         for (member, address) in placement.others().filter(|(member, _)| !placement.is_member(member)) {
-            let is_gone = self.has_left(member) || !self.links.has_contact_within(address, DEPARTED_TIMEOUT);
+            let is_gone = self.has_left(member) || self.is_silent_for(address, DEPARTED_TIMEOUT);
             if is_gone && placement.remove_departed(member) {
                 self.refresh_placement(placement);
             }
