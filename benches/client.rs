@@ -25,8 +25,8 @@ const CALLERS: usize = 64;
 const VALUE: &str = "a value of one hundred bytes, as many are: names, numbers, a session, a small piece of a page, a count..";
 const KEYS: usize = 10_000;
 
-/// A benchmark setup and its measurements. Each element of `rounds` holds one round's elapsed time, number of
-/// keys read, server CPU time and client CPU time. Times are in seconds.
+/// A benchmark setup and its measurements. Each round is stored as `[elapsed time, keys read, server CPU
+/// time, client CPU time]`, with times in seconds.
 struct Subject {
     name: &'static str,
     rounds: Vec<[f64; 4]>,

@@ -59,8 +59,8 @@ fn kill(cluster: &mut Cluster, victim: usize, trial: usize) -> Measurements {
             }
         });
     }
-    // Vary the delay, so that each trial kills the node at a different point in the probe interval (which is
-    // 100 to 500 ms long).
+    // Nodes probe each other every 100 to 500 ms. Vary the delay, so that each trial kills the node at a
+    // different point in that interval.
     thread::sleep(Duration::from_millis(200 + trial as u64 * 37 % 500));
     let killed = Instant::now();
     cluster.kill(victim);

@@ -25,9 +25,9 @@ const MIB: usize = 1 << 20;
 const BUDGET: usize = 128 * MIB;
 /// Maximum ratio of resident memory to the store's memory budget.
 const RATIO_MAX: f64 = 1.10;
-/// Maximum ratio of resident memory to the budget after large values have replaced all of the small values in
-/// a full store. It is higher than `RATIO_MAX` because of fragmentation: the allocator reuses the small
-/// entries' pages for the new keys, so it cannot return those pages to the OS.
+/// Like `RATIO_MAX`, but for a store in which large values have just replaced small ones. Fragmentation is
+/// higher in this case: the new keys are allocated in the small entries' pages, so those pages cannot be
+/// returned to the OS.
 const RATIO_AFTER_SMALL_MAX: f64 = 1.35;
 
 type Outcome = Result<(), Box<dyn Error>>;

@@ -1,14 +1,14 @@
-//! The global allocator for the shoal binary and its benchmarks. jemalloc keeps resident memory close to the
-//! usage that the store reports, even with many threads and mixed value sizes.
+//! The global allocator for the shoal binary and its benchmarks. With jemalloc, resident memory stays close
+//! to the store's own memory accounting, even with many threads and mixed value sizes.
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// jemalloc options; see "TUNING" in jemalloc(3).
 ///
-/// All threads share two arenas. Freed memory is returned to the OS immediately, because nodes in 128 MiB
-/// containers get OOM-killed if jemalloc retains it for even 10 ms. The tradeoff is more CPU time for large
-/// values. The measured CPU times for a 1 MiB value are:
+/// All threads share two arenas. Freed memory is returned to the OS immediately. With a delay of even 10 ms,
+/// nodes in 128 MiB containers get OOM-killed. The tradeoff is more CPU time for large values, as measured
+/// with a 1 MiB value:
 ///
 /// - Forwarded GET: 1.2 ms, compared with 0.6 ms if memory is retained.
 /// - PUT: 3.2 ms, compared with 0.8 ms if memory is retained.

@@ -31,11 +31,13 @@
 //! # A read
 //!
 //! `edge` accepts the connection, and `http/client/keys.rs` parses the path into a [`types::Key`].
-//! [`node::Node::perform`] looks up the key's slot in the ring ([`ring::Ring::owners`]). If this node owns
-//! the slot and holds the slot's read leases (time-limited permission to serve reads locally), it reads from
-//! the local [`store::Store`]. Otherwise it forwards the request to the primary over a `link`. If the primary
-//! does not respond or does not hold the read leases, the request fails over: the coordinator queries all
-//! owners, returns the newest record and repairs the stale replicas.
+//! [`node::Node::perform`] looks up the key's slot in the ring ([`ring::Ring::owners`]). An owner may serve
+//! reads from its local [`store::Store`] only while it holds the slot's *read leases*. A read lease is
+//! another owner's short-lived confirmation that this owner is not missing any writes.
+//!
+//! If this node cannot serve the read, it forwards the request to the primary over a `link`. If the primary
+//! does not respond or lacks the leases, this node queries all owners. It then returns the newest record and
+//! repairs the stale replicas.
 //!
 //! `/internal/cache/{key}` skips the routing and uses the local store (`http/internal/cache.rs`).
 //!

@@ -1,4 +1,4 @@
-//! Measures the cost of sync and of replication.
+//! Measures the cost of copying data to an empty node, and the cost of replicating writes.
 
 use std::net::SocketAddr;
 use std::thread::sleep;
@@ -19,7 +19,7 @@ const STEADY_PERIOD: Duration = Duration::from_secs(3);
 /// The maximum CPU time of a PUT with two replicas, as a multiple of the CPU time with one replica.
 const REPLICATION_COST_MAX: f64 = 2.2;
 
-/// Measures how request latency on two nodes changes while they sync their data to an empty third node.
+/// Measures request latency on two nodes while they copy their data to an empty third node.
 pub(super) fn sync() -> Vec<String> {
     let (mut cluster, keys, _writer) = preloaded_cluster(3, 200_000);
     let mut checks = Checks::default();

@@ -33,7 +33,7 @@ const GETS_AND_PUTS: &[Kind] = &[Put, Get, Get, Get, Get];
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Duration of steady load before and after a fault.
 const STEADY_PERIOD: Duration = Duration::from_secs(4);
-/// The length of the window that starts at each fault. Latency in these windows is reported separately.
+/// Requests in this period after a fault are reported separately from the other requests.
 const FAULT_WINDOW: Duration = Duration::from_secs(2);
 /// The pass/fail thresholds for the scenarios.
 const REPLICATED_WITHIN: Duration = Duration::from_secs(10);
@@ -114,8 +114,7 @@ impl Checks {
         self.check(steady.quantile(0.99) <= P99_MS_MAX, format!("p99 is at most {P99_MS_MAX} ms"));
     }
 
-    /// Checks that a read of each key returns its latest version, and that a sample of the keys have two
-    /// replicas each.
+    /// Checks that every key has its latest value. Also checks that every 50th key has two replicas.
     fn check_keys(&mut self, cluster: &Cluster, keys: &Keys) {
         const STEP: usize = 50;
         let node = cluster.running().next().expect("a node should be running");
@@ -127,8 +126,8 @@ impl Checks {
     }
 }
 
-/// Starts a cluster of `nodes` nodes and stores `keys` keys whose values the scenario verifies. Unless
-/// `--not-full` is set, fills the cluster first and also starts a background writer.
+/// Starts a cluster and stores `keys` keys for the scenario to verify. By default, also fills the cluster's
+/// memory first and starts a background writer. `--not-full` skips both steps.
 fn preloaded_cluster(nodes: usize, keys: usize) -> (Cluster, Arc<Keys>, Option<Writer>) {
     let cluster = Cluster::start_with(nodes, &[&memory_flag(nodes, keys)]);
     if is_full() {
@@ -144,8 +143,9 @@ fn is_full() -> bool {
     !std::env::args().any(|argument| argument == "--not-full")
 }
 
-/// Returns the `--max-memory` flag for each node. For a full cluster, the limit is about twice the size of
-/// the keys that the scenario verifies, even after one node fails. LRU should therefore not evict those keys.
+/// Returns the `--max-memory` flag for each node. LRU must not evict the keys that the scenario verifies.
+/// Unless `--not-full` is set, the limit is therefore about twice a node's share of those keys after one node
+/// has failed.
 fn memory_flag(nodes: usize, keys: usize) -> String {
     const REPLICA_BYTES: usize = 300;
     let verified_bytes = 2 * keys * REPLICA_BYTES / (nodes - 1);
@@ -241,7 +241,8 @@ fn rolling() -> Vec<String> {
     checks.0
 }
 
-/// Kills two nodes simultaneously. A key may be lost only if both of its replicas were on those nodes.
+/// Kills two nodes simultaneously. Checks that the only keys lost are those with both replicas on these
+/// nodes.
 fn double_failure() -> Vec<String> {
     const KEY_COUNT: usize = KEYS / 10;
     let (mut cluster, keys, _writer) = preloaded_cluster(5, KEY_COUNT);
@@ -340,7 +341,7 @@ async fn send_slow_headers(node: SocketAddr, time: Duration) -> (usize, usize) {
         for mut stream in streams {
             let mut response = [0; 64];
             let read = tokio::time::timeout(Duration::ZERO, stream.read(&mut response)).await;
-            // Any response or EOF means that the node is closing the connection.
+            // The request is still incomplete, so a response or EOF means that the node has given up on it.
             if read.is_ok() || stream.write_all(b"y").await.is_err() {
                 closed += 1;
             } else {

@@ -18,8 +18,7 @@ use shoal_kit::process::{Process, WAIT_TIMEOUT, poll};
 
 use super::{CannedResponse, Subject};
 
-/// The flag that makes this executable run as the bare hyper server. It must be the first argument, followed
-/// by the ETag and the body to serve.
+/// Runs this executable as a minimal hyper server instead of the benchmark. Usage: `--bare ETAG BODY`.
 const BARE: &str = "--bare";
 
 /// Starts a minimal hyper server with the same runtime and allocator as a node.
@@ -63,9 +62,10 @@ pub(crate) async fn serve_bare(canned: CannedResponse) {
     }
 }
 
-/// Starts an nginx that proxies to a second nginx over keep-alive connections. Returns `None` if nginx is not
-/// installed. Both instances run in single-process mode, because killing a master process would leave its
-/// workers running.
+/// Starts two nginx servers: an origin, and a proxy that reaches it over keep-alive connections. Returns
+/// `None` if nginx is not installed.
+///
+/// Both run in single-process mode, because killing a master process would leave its workers running.
 pub(crate) fn nginx_pair(canned: &CannedResponse) -> Option<Subject> {
     Command::new("nginx").arg("-v").stderr(Stdio::null()).status().ok()?;
     let (origin, proxy) = (unused_address(), unused_address());

@@ -1,14 +1,18 @@
-//! Measures CPU time per request in several setups, called subjects: a request to the key's owner, a request
-//! forwarded through another node, nodes with a cluster secret, nodes with TLS, and a bare hyper server.
+//! Measures CPU time per request in several setups (`Subject` in the code):
 //!
-//! Every subject returns the same body and headers under the same load. Short rounds are interleaved (A B C A
-//! B C …), so that background noise affects all subjects equally. CPU time is the user and system time of all
-//! threads in the processes involved.
+//! - A request sent directly to the key's owner.
+//! - A request forwarded through another node.
+//! - Nodes with a cluster secret, and nodes with TLS.
+//! - A bare hyper server.
+//!
+//! Every setup returns the same body and headers under the same load. The setups take turns in short rounds,
+//! so that background noise affects them equally. CPU time is the user and system time of all threads in the
+//! processes involved.
 //!
 //! Flags:
 //!
 //! - `--rounds N` and `--seconds S`: the number and duration of rounds.
-//! - `--only TEXT`: run only the subjects whose name contains `TEXT`.
+//! - `--only TEXT`: run only the setups whose name contains `TEXT`.
 //! - `--base BINARY`: also measure another build in the same rounds, for before-and-after comparisons.
 //! - `--value-bytes N` and `--connections N`: change the load. Values of 64 KiB or more are sent as raw
 //!   bytes, and the hyper and nginx baselines are skipped.

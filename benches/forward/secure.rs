@@ -43,8 +43,8 @@ impl Files {
     }
 }
 
-/// Starts a two-node cluster with a cluster secret and TLS, and stores a value under the same key that
-/// `other` uses. The new cluster uses the same node IDs as `other`, so both have the same ring.
+/// Starts a two-node cluster with a cluster secret and TLS, and stores a value under `other.key`. The node
+/// IDs are the same as in `other`, so the same node owns that key in both clusters.
 #[tokio::main]
 pub(crate) async fn start_tls(files: &Files, other: &Pair) -> Pair {
     let [cert, key, ca] = &files.tls;

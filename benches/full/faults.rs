@@ -1,4 +1,4 @@
-//! Runs the scenarios of [`shoal_kit::full`] at production sizes, with clients that send as fast as they can.
+//! Runs the fault scenarios from [`shoal_kit::full`] with production-sized data and unthrottled clients.
 
 use shoal_kit::cluster::Cluster;
 use shoal_kit::full::{
@@ -21,8 +21,8 @@ pub(super) fn run(report: &mut Report) {
     let outcome = evict_during_pause(&mut Cluster::start_with(3, &["--max-memory=16MiB"]), 6000);
     check(report, "pause, evictions", &outcome);
 
-    // Expired keys use memory until a background sweep removes them. Give the expiry workload more memory, or
-    // its keys would evict the live keys and the check would report the live keys as lost.
+    // Expired keys use memory until a background sweep removes them, so the expiry workload needs a higher
+    // limit. Otherwise, the nodes would evict live keys, and the check would report them as lost.
     let churns = [("deletes", DELETES, "--max-memory=64MiB"), ("expiries", EXPIRIES, "--max-memory=256MiB")];
     for (name, churn, memory) in churns {
         let join = |cluster: &mut Cluster| _ = cluster.add(&[memory]);

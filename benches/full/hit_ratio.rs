@@ -1,5 +1,5 @@
-//! Runs a cache-aside application against a full cluster. The application reads a key and, on a miss, stores
-//! it with a TTL. The Redis baseline has the same total memory as the three nodes.
+//! Runs a cache-aside application against a cluster whose memory is full. The application reads a key and, on
+//! a miss, stores it with a TTL. The Redis baseline has the same total memory as the three nodes.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -21,13 +21,13 @@ const MIB: usize = 1 << 20;
 /// The memory limit of each node in the Zipf workload, in MiB.
 const NODE_MIB: usize = 32;
 const VALUE_BYTES: usize = 200;
-/// The number of warm-up reads. Each miss stores a value, so the warm-up writes about twice as much data as
-/// the cache can hold.
+/// The number of warm-up reads. The values stored after their misses add up to about twice the cache's
+/// capacity.
 const WARM_UP_READS: usize = 700_000;
 const MEASURED_READS: usize = 100_000;
 const HOT_KEYS: usize = 1000;
 
-/// Kills one node in a full cluster, then measures the hit ratio and the number of hot keys lost.
+/// Fills the cache and kills one node, then measures the hit ratio and the number of hot keys lost.
 pub(super) fn kill(report: &mut Report) {
     type Connect = fn(&Cluster) -> Application;
     let setups: [(&str, Connect); 3] = [
@@ -56,9 +56,10 @@ pub(super) fn kill(report: &mut Report) {
     println!("  Redis with a replica lost {lost} hot keys; {ratios}");
 }
 
-/// Warms up the cache, then calls `fail`, which must kill a server and return the addresses of the surviving
-/// servers. Returns the number of hot keys lost, and a summary of the hit ratios before and after the
-/// failure.
+/// Warms up the cache, then calls `fail`. Returns the number of hot keys lost, and a summary of the hit
+/// ratios before and after the failure.
+///
+/// `fail` must kill a server and return the addresses of the surviving servers.
 fn across_failure(mut application: Application, fail: impl FnOnce() -> Vec<SocketAddr>) -> (usize, String) {
     let mut zipf = Zipf::new();
     application.replay(&zipf.sample(WARM_UP_READS));
@@ -77,8 +78,8 @@ fn across_failure(mut application: Application, fail: impl FnOnce() -> Vec<Socke
     (lost, ratios)
 }
 
-/// Pauses one node in a full cluster under load, then resumes it. Counts the entries that the nodes send to
-/// each other to repair the writes that the paused node missed.
+/// Fills the cache, pauses one node under load, then resumes it. Counts the entries that the nodes exchange
+/// to bring that node up to date.
 pub(super) fn pause(report: &mut Report) {
     const PAUSE: Duration = Duration::from_millis(2500);
     let (mut cluster, mut zipf) = (start(NODE_MIB), Zipf::new());
@@ -92,7 +93,7 @@ pub(super) fn pause(report: &mut Report) {
         application.replay(&zipf.sample(PIPELINE_DEPTH));
     }
     cluster.resume(3);
-    // The paused node owns two thirds of the slots, so it missed about two thirds of the writes.
+    // Each key is stored on two of the three nodes, so the paused node missed about two thirds of the writes.
     let missed = (application.writes - writes_before) as f64 * 2.0 / 3.0;
     let sent = || total(&cluster, "shoal_sync_keys_total") - sent_before;
     cluster.wait_until("repair has ended", Duration::from_secs(120), || {
@@ -148,10 +149,10 @@ fn start(node_mib: usize) -> Cluster {
 
 struct Application {
     clients: Vec<Client>,
-    /// The routing table: `last_slots[i]` is the last slot in the range that is routed to `clients[i]`. If
-    /// the table is empty, the clients are used round-robin.
+    /// `last_slots[i]` is the end of the slot range that `clients[i]` serves. If this is empty, the clients
+    /// are used round-robin.
     last_slots: Vec<usize>,
-    /// The value and the TTL option that follow the key in each `SET` command.
+    /// The arguments after the key in each `SET` command: `<value> EX 3600`.
     value: String,
     writes: usize,
 }
@@ -195,7 +196,8 @@ impl Application {
             }
             for (client, keys) in self.clients.iter_mut().zip(shares) {
                 let replies = client.retrying(keys.iter().map(|key| format!("GET {key}")));
-                // A key that repeats within a pipeline misses only once, as it would without pipelining.
+                // Count a repeated key as one miss. Without pipelining, the first miss would store the key,
+                // and the later reads would hit.
                 let mut seen = BTreeSet::new();
                 let misses = keys.into_iter().zip(replies).filter(|(_, reply)| *reply == Reply::Nil);
                 let misses: Vec<_> =

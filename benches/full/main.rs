@@ -1,11 +1,11 @@
 //! Checks the guarantees of a cluster whose memory is full, and measures its performance. The baseline is a
 //! Redis primary with one replica. Run with `make bench-full`.
 //!
-//! Each benchmark is a named row in `ROWS`. Pass row names to run only those rows. The run fails if a
-//! measurement exceeds its limit.
+//! `ROWS` lists the benchmarks. Pass their names to run only some of them. The run fails if a measurement
+//! exceeds its limit.
 //!
-//! - `--base BINARY`: the baseline binary for `hit`. Without it, the row is skipped.
-//! - `--traces DIR`: the `*.trace.xz` files that `traces` replays. Without it, the row is skipped.
+//! - `--base BINARY`: the baseline binary for `hit`. Without it, `hit` is skipped.
+//! - `--traces DIR`: the `*.trace.xz` files that `traces` replays. Without it, `traces` is skipped.
 //! - `--keys N`: the number of keys in `million`, `scan` and `join`. Lower it for a quick run.
 //! - `--rounds N`: the number of interleaved rounds of `misses`, `scan` and `hit`.
 
@@ -32,7 +32,7 @@ const ROWS: [Row; 9] = [
 ];
 
 fn main() {
-    // Every flag takes one value, so any other argument is the name of a row.
+    // Every flag takes one value, so any other argument is the name of a benchmark.
     let (mut arguments, mut chosen) = (std::env::args().skip(1), Vec::new());
     while let Some(argument) = arguments.next() {
         if argument.starts_with("--") {

@@ -30,9 +30,9 @@ impl Pair {
         let pair = Pair::start();
         for server in [&pair.primary, &pair.replica] {
             let mut client = server.client();
-            // Redis counts its replication backlog and its startup memory toward `maxmemory`, whereas shoal's
-            // `--max-memory` covers only entries. To compensate, shrink the backlog and add the empty
-            // server's memory usage to the limit.
+            // shoal's `--max-memory` covers only entries. Redis' `maxmemory` also covers its startup memory
+            // and its replication backlog. For a fair comparison, add the startup memory to the limit and
+            // shrink the backlog.
             let empty: usize = client.info("used_memory").parse().expect("used_memory should be an integer");
             let limit = format!("maxmemory {} maxmemory-policy allkeys-lru", empty + total_bytes / 2);
             assert_eq!(client.query(&format!("CONFIG SET {limit} repl-backlog-size 16kb")).text(), "OK");

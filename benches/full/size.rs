@@ -20,8 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) fn million(report: &mut Report) {
-    /// The TTL of each key. It is long enough that no key expires before the writes and the measurements
-    /// finish.
+    /// Long enough that no key expires before the measurements finish.
     const TTL_SECONDS: u64 = 30;
     const MIB: f64 = (1 << 20) as f64;
     let (count, cluster) = (flag("--keys", 1_000_000), Cluster::start(3));
@@ -68,8 +67,8 @@ pub(super) fn join(report: &mut Report) {
     report.at_most(&format!("CPU per moved key, {many} keys ÷ {FEW}"), many_us / few_us, 1.5, &details);
 }
 
-/// Adds a node to a three-node cluster that holds `count` keys. Returns the total CPU time of all nodes in
-/// microseconds, divided by the number of entries moved to the new node.
+/// Adds a node to a three-node cluster that holds `count` keys. Returns the combined CPU time of all nodes
+/// per entry moved, in microseconds.
 fn join_us(count: usize) -> f64 {
     const FLAGS: &[&str] = &["--max-memory=2GiB"];
     let mut cluster = Cluster::start_with(3, FLAGS);

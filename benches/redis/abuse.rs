@@ -38,8 +38,8 @@ pub(super) fn run() -> bool {
         let (address, mut took_ms, started) = (node.address, Measurements::default(), Instant::now());
         let abuser = thread::spawn(move || abuse(address));
         for iteration in (0..).take_while(|_| !abuser.is_finished()) {
-            // Measure latency from the scheduled send time, so that a stall counts toward the latency of
-            // every delayed request.
+            // Measure latency from the scheduled send time. If the node stalls, every request that the stall
+            // delays then counts as slow, not just the first one.
             let due = started + Duration::from_millis(iteration);
             thread::sleep(due.saturating_duration_since(Instant::now()));
             expect(&mut stream, b"GET short\r\n", b"$1\r\nv\r\n");

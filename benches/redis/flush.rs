@@ -44,7 +44,8 @@ pub(super) fn run() -> bool {
     };
     check(&net.cluster, "immediately", "old:");
     net.cluster.restart(6);
-    // The sixth node joins while the other nodes still hold the flushed entries in memory.
+    // A flush frees memory in the background, so the other nodes still hold the flushed entries during this
+    // join.
     net.cluster.wait_until("the sixth node has joined", TIMEOUT, || net.cluster.is_converged());
     check(&net.cluster, "after a join", "old:");
     net.cluster.kill(3);

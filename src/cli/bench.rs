@@ -1,8 +1,8 @@
 //! `shoal bench`: a load generator that simulates many clients and reports throughput and latency.
 //!
-//! Latency is measured from a request's scheduled send time, even if a slow earlier request delayed the send.
-//! This avoids coordinated omission, where a long stall shows up in only one sample (Gil Tene, "How NOT to
-//! Measure Latency").
+//! With `--rate`, latency is measured from the scheduled send time, not the actual one. A long stall
+//! therefore counts against every request that it delays. This avoids coordinated omission (Gil Tene, "How
+//! NOT to Measure Latency").
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ fn parse_exponent(text: &str) -> Result<f64, String> {
     exponent.ok_or_else(|| "must be a number greater than 0".into())
 }
 
-/// Latencies, misses and errors recorded by one or more callers.
+/// Latencies, misses and errors recorded by one or more callers (simulated clients).
 struct Stats {
     reads: Histogram<u64>,
     writes: Histogram<u64>,
@@ -177,7 +177,7 @@ async fn run_caller(workload: Arc<Workload>, number: usize) -> Stats {
     for iteration in 0_usize.. {
         let due = match workload.rate {
             None => Instant::now(),
-            // Interleave the callers' requests so that they are evenly spaced.
+            // The callers take turns, so that their combined requests are evenly spaced.
             Some(rate) => {
                 start + Duration::from_secs_f64((iteration * workload.callers + number) as f64 / rate)
             }

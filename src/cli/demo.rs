@@ -44,8 +44,8 @@ impl DemoArgs {
         format!("127.0.0.1:{}", self.port + index)
     }
 
-    /// Returns the command-line arguments for one node. Each node lists all the others as seeds, so any node
-    /// can be killed and restarted.
+    /// Returns the command-line arguments for one node. All the other nodes are its seeds, so after a restart
+    /// it can rejoin through any of them.
     fn arguments(&self, index: u16) -> Vec<String> {
         let others = (0..self.nodes).filter(|other| *other != index).map(|other| self.address(other));
         let mut arguments: Vec<String> =
@@ -57,7 +57,7 @@ impl DemoArgs {
             arguments.extend(["--join".to_string(), join]);
         }
         if std::env::var_os("SHOAL_MAX_MEMORY").is_none() {
-            // Set a memory limit, because by default each node would use most of the container's memory.
+            // In a container, each node would by default use up to two thirds of the container's memory.
             arguments.extend(["--max-memory", "32MiB"].map(String::from));
         }
         arguments
@@ -126,7 +126,7 @@ async fn run_cluster(args: &DemoArgs, nodes: &mut Vec<Node>, logs: &Logs) -> Res
     }
 }
 
-/// Prints cluster events until stdout is closed. Keeps reconnecting even if all nodes are down for a while.
+/// Prints cluster events until stdout is closed. Never stops trying to reconnect, even if all nodes are down.
 async fn follow_events(args: &DemoArgs) -> Failure {
     for index in (0..args.nodes).cycle() {
         if let Err(Failure::OutputClosed) = watch::follow(&args.address(index), &Access::default()).await {
@@ -163,8 +163,8 @@ fn start(args: &DemoArgs, index: u16, logs: &Logs) -> Result<Node, Failure> {
     let start = || {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(args.arguments(index)).args(["--log-format", "text"]);
-        // If the nodes inherited these variables, they would all advertise the same address or join another
-        // cluster.
+        // An inherited `SHOAL_ADVERTISE` would make all nodes advertise the same address. An inherited
+        // `SHOAL_JOIN` could make them join another cluster.
         command.env_remove("SHOAL_ADVERTISE").env_remove("SHOAL_JOIN");
         // Start each node in its own process group, so that Ctrl-C reaches only the demo process. The demo
         // then stops the nodes itself.

@@ -7,8 +7,8 @@ use super::{Failure, Target, output};
 use crate::client::{Diagnosis, Member, NodeClient};
 use crate::security::RENEWAL_DAYS;
 
-/// Maximum tolerated clock skew. With more skew, an earlier write could get a higher version than a later
-/// write, and the later write would be lost.
+/// Maximum tolerated clock skew. Write versions are based on wall clocks, so skew can let an earlier write
+/// win over a later one.
 const CLOCK_OFFSET_MS_MAX: i64 = 1000;
 
 /// A problem and its suggested fix.
@@ -92,7 +92,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
             );
         }
         for (member, offset_ms) in &node.clock_offsets_ms {
-            // Check only positive offsets, so that each pair of nodes is reported once.
+            // If A is ahead of B, then B is behind A. Ignore negative offsets to report each pair once.
             if *offset_ms > CLOCK_OFFSET_MS_MAX {
                 let skew_s = *offset_ms as f64 / 1000.0;
                 report(format!("clock skew: {member} is {skew_s:.1} s ahead of {name}"), CLOCK_SKEW_REMEDY);
@@ -152,7 +152,7 @@ const CLOCK_SKEW_REMEDY: &str = "synchronize the clocks of all hosts with NTP";
 
 type Setting = fn(&Diagnosis) -> String;
 
-/// The settings that must match on all nodes, as tuples of (mismatch message, getter, suggested fix).
+/// The settings that must match on all nodes. Each tuple is (problem message, getter, suggested fix).
 const MUST_MATCH: [(&str, Setting, &str); 6] = [
     ("quorum mismatch", |node| node.quorum.to_string(), "use the same --quorum on all nodes"),
     (
@@ -185,7 +185,7 @@ fn remedy_for(reason: &str) -> &'static str {
         ("MTU", "lower the MTU of the nodes' network interfaces to the path MTU, or allow ICMP"),
         ("certificate", "renew the certificates, or use the same --tls-ca on all nodes"),
         ("clock", CLOCK_SKEW_REMEDY),
-        ("UDP", "allow UDP on the nodes' port in both directions"),
+        ("UDP", "allow UDP on the --listen port in both directions"),
         ("secret", "use the same cluster secret file on all nodes"),
         ("cannot be resolved", "check the host names in --join and the DNS configuration"),
         ("duplicate node ID", "give each node a unique --id"),
@@ -193,9 +193,8 @@ fn remedy_for(reason: &str) -> &'static str {
         ("quorum", "start more nodes, and check that --join points to them"),
     ];
     let matched = remedies.iter().find(|(keyword, _)| reason.contains(keyword));
-    matched.map_or("allow TCP and UDP on the nodes' port, and check --join and --advertise", |(_, remedy)| {
-        remedy
-    })
+    let fallback = "allow TCP and UDP on the --listen port, and check --join and --advertise";
+    matched.map_or(fallback, |(_, remedy)| remedy)
 }
 
 #[cfg(test)]

@@ -2,9 +2,8 @@
 //!
 //! Invariant: the command never overwrites an existing cluster secret or `api-keys` file.
 //!
-//! An interrupted run is safe to repeat. Each client's API key is saved to its own file before `api-keys` is
-//! written. If `api-keys` is missing, the next run generates new API keys and overwrites the per-client key
-//! files.
+//! An interrupted run is safe to repeat. `api-keys` is written after `admin-key` and `metrics-key`, so if it
+//! exists, all three files are complete. If it is missing, the next run regenerates all three.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write as _};
@@ -20,9 +19,8 @@ const SECRET: &str = "cluster-secret";
 const API_KEYS: &str = "api-keys";
 /// File mode: readable and writable only by the owner.
 const PRIVATE: u32 = 0o600;
-/// The initial API keys: file name, client name, rights and file mode. The metrics key is world-readable,
-/// because Prometheus often runs as another user. This is acceptable because the key grants access only to
-/// metrics.
+/// The initial API keys, as (file name, client name, rights, file mode). The metrics key is world-readable,
+/// because Prometheus often runs as another user and the key only grants access to metrics.
 const KEYS: [(&str, &str, &[Right], u32); 2] =
     [("admin-key", "admin", &Right::ALL, PRIVATE), ("metrics-key", "metrics", &[Right::Metrics], 0o644)];
 
@@ -60,8 +58,8 @@ fn create_missing(dir: &Path) -> io::Result<bool> {
         for (file, client, rights, mode) in KEYS {
             let issued = Grant::issue(client, rights, &[], &mut rand::rng());
             let (key, grant) = issued.map_err(io::Error::other)?;
-            // Write the key without a trailing newline, because Kubernetes would treat the newline as part of
-            // the key.
+            // Omit the trailing newline. A Kubernetes Secret created from this file would include the newline
+            // in the API key.
             write_atomically(dir, file, mode, &key)?;
             lines.push(format!("{grant}\n"));
         }

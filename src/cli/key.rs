@@ -34,8 +34,8 @@ pub(super) async fn run(args: KeyArgs) -> Result<(), Failure> {
         add(file, &grant).map_err(|error| Failure::Usage(error.to_string()))?;
         return output::line(&key).await;
     }
-    // Print the key first, and then its entry for the API key file. The entry is useless without the key, so
-    // do not print the entry if printing the key fails.
+    // Print the key before its entry for the API key file. If printing the key fails, the entry is useless
+    // and is not printed.
     output::stderr_line(&format!(
         "API key for {} (save it now; it is not stored anywhere): {key}",
         grant.name

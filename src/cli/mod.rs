@@ -45,8 +45,7 @@ use self::target::Target;
 use crate::client::ClientError;
 use crate::config::NodeArgs;
 
-/// Exit code for usage errors, and for other errors that the user must fix by changing the flags or the
-/// environment.
+/// Exit code for usage errors, including problems with the environment that the user must fix.
 const EXIT_USAGE: u8 = 2;
 
 /// A gossip-based peer-to-peer cache. Every node serves HTTP and Redis on a single address.
@@ -222,8 +221,8 @@ fn fail(reason: &str) -> ExitCode {
 
 /// Runs any command except `node`.
 async fn run(command: Command, settings: &Settings) -> ExitCode {
-    // These interactive commands exit successfully if stdout is closed, because users often pipe them into
-    // `head`. All other commands treat a closed stdout as an error.
+    // Users often pipe these commands into `head`, so a closed stdout is not an error for them. For all other
+    // commands, it is.
     let is_interactive =
         matches!(command, Command::Demo(_) | Command::List(_) | Command::Nodes(_) | Command::Watch(_));
     let result = match command {

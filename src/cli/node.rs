@@ -40,7 +40,8 @@ async fn serve(args: &NodeArgs, settings: Settings, logs: &Logs, shortage: Optio
     // Install the SIGTERM and SIGINT handlers before starting the node. Otherwise, either signal would kill
     // the process during startup, and the exit would look like a crash.
     let stop_requested = stop_signal();
-    // Keep `_traces` alive until this function returns, because dropping it exports the remaining spans.
+    // Dropping `_traces` flushes the remaining spans and ends the export, so keep it until this function
+    // returns.
     let (started, _traces) = match start(args, logs, shortage).await {
         Ok(started) => started,
         Err(reason) => return fail(&reason),

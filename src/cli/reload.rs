@@ -89,8 +89,8 @@ impl WatchedFiles {
         WatchedFiles(paths.map(|path| (path.clone(), file_state(&path))).collect())
     }
 
-    /// Waits until a watched file changes, and then until a poll finds no further changes. The second wait is
-    /// needed because related files, such as a certificate and its key, may be updated one after the other.
+    /// Waits until a watched file has changed and all files have then stayed unchanged for one poll. Related
+    /// files, such as a certificate and its key, may be updated one after the other.
     async fn changed(&mut self) {
         let mut has_changed = false;
         loop {

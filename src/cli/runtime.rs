@@ -1,7 +1,8 @@
 //! Builds the tokio runtime without exceeding the system's thread limit.
 //!
-//! If a thread cannot be spawned, tokio either panics or leaves a task waiting forever. To avoid both, this
-//! module checks at startup how many threads it can spawn, and reserves one blocking thread for DNS lookups.
+//! tokio panics or leaves a task waiting forever if it cannot spawn a thread. This module therefore checks at
+//! startup how many threads the system allows. It also starts one blocking thread in advance, for DNS
+//! lookups.
 
 use std::fs;
 use std::io;
@@ -15,9 +16,9 @@ use tokio::time::timeout;
 use super::EXIT_USAGE;
 use crate::telemetry::log_fatal;
 
-/// A thread keep-alive time so long that idle threads never exit.
+/// An effectively infinite keep-alive time, so that idle threads never exit.
 const FOREVER: Duration = Duration::from_secs(1 << 32);
-/// Timeout for a new thread to run its first task.
+/// How long to wait for a new thread to run its first task.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time to wait for the kernel to reap exited threads. Until they are reaped, they count against the
 /// system's thread limit.
@@ -64,8 +65,8 @@ pub(super) fn spawn_error_message(error: &io::Error) -> String {
 }
 
 fn build(mut builder: Builder) -> Result<Runtime, String> {
-    // Spawning a thread can fail even after `probe_thread_limit` has succeeded. tokio then panics and may
-    // hang while unwinding, so install a panic hook that exits the process instead.
+    // Spawning a thread can still fail after `probe_thread_limit` succeeds. In that case tokio panics, and
+    // may hang while unwinding. This panic hook exits the process before unwinding starts.
     std::panic::set_hook(Box::new(|_| {
         log_fatal(&spawn_error_message(&io::ErrorKind::WouldBlock.into()));
         std::process::exit(EXIT_USAGE.into());

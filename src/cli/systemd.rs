@@ -23,8 +23,7 @@ pub(super) async fn notify_loop(node: &Node) -> Infallible {
 }
 
 pub(super) fn reloading() {
-    // systemd requires a timestamp with the `Reloading` notification, so skip the notification if the clock
-    // cannot be read. That does not happen in practice.
+    // systemd requires a timestamp with `Reloading`. In practice, reading the clock never fails.
     if let Ok(now) = NotifyState::monotonic_usec_now() {
         notify(&[NotifyState::Reloading, now]);
     }
@@ -39,6 +38,6 @@ pub(super) fn stopping() {
 }
 
 fn notify(state: &[NotifyState<'_>]) {
-    // Ignore errors. If a required notification is lost, systemd times out waiting for it.
+    // Ignore errors: systemd detects a missing notification through its own timeouts.
     let _ = sd_notify::notify(state);
 }

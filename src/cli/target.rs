@@ -13,7 +13,7 @@ use crate::client::{Access, Client, ClientConfig, ClientTls, NodeClient, TlsErro
 use crate::config::{HostPort, List, Listen, check_is_path, server_name};
 use crate::security::{self, FileError};
 
-/// The environment variable that corresponds to a node's `--listen` flag.
+/// The environment variable for a node's `--listen` flag. Commands use it to find the local node.
 const LISTEN_VARIABLE: &str = "SHOAL_LISTEN";
 /// The path of the admin API key that the Debian package generates. Only root can read this file.
 const PACKAGE_ADMIN_KEY: &str = "/etc/shoal/access/admin-key";
@@ -28,8 +28,8 @@ pub(super) struct Target {
     /// port 8001 or the port in SHOAL_LISTEN]
     #[arg(long, value_name = "ADDR", env = "SHOAL_NODE")]
     node: Option<List<HostPort>>,
-    /// File containing the API key. The Debian package creates the default file [default:
-    /// /etc/shoal/access/admin-key, unless --node is set]
+    /// File containing the API key [default: /etc/shoal/access/admin-key from the Debian package, unless
+    /// --node is set]
     #[arg(long, value_name = "FILE", env = "SHOAL_KEY_FILE")]
     key_file: Option<PathBuf>,
     /// CA certificates for verifying the node, in PEM format [default: plain HTTP without TLS]
@@ -48,9 +48,8 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Returns a client for the first healthy node. If no node is healthy, uses the first node that
-    /// responded. If no node responded, uses the first address. These fallbacks let the command report a
-    /// specific error.
+    /// Returns a client for the first healthy node. Falls back to the first node that responded, and then to
+    /// the first address. The command's own request then shows what is wrong with that node.
     pub(super) async fn client(&self) -> Result<NodeClient, Failure> {
         let (addresses, access) = (self.addresses()?, self.access()?);
         let mut responding = None;
@@ -64,8 +63,8 @@ impl Target {
         Ok(NodeClient::new(responding.unwrap_or(&addresses[0]), &access))
     }
 
-    /// Returns a client for the specified node, or an error if more than one node is specified. Commands that
-    /// modify a node use this method, so that they never pick one of several nodes on the user's behalf.
+    /// Returns a client for the specified node. Fails if several nodes are specified, because a command that
+    /// modifies a node must not guess which one the user meant.
     pub(super) fn single_node_client(&self) -> Result<NodeClient, Failure> {
         match &self.addresses()?[..] {
             [only] => Ok(NodeClient::new(only, &self.access()?)),
@@ -76,13 +75,13 @@ impl Target {
         }
     }
 
-    /// Returns a cluster client, which fails over to other nodes.
+    /// Returns a cluster client, which retries failed requests on other nodes.
     pub(super) fn cluster(&self) -> Result<Client, Failure> {
         self.cluster_with(self.access()?)
     }
 
-    /// Like [`Self::cluster`], but for high request rates. Sends the API key unencrypted, because nodes
-    /// rate-limit requests that carry an encrypted API key.
+    /// Like [`Self::cluster`], but for high request rates. Nodes rate-limit requests that use an encrypted
+    /// API key, so this client turns off `Access::encrypts_key`.
     pub(super) fn high_rate_cluster(&self) -> Result<Client, Failure> {
         self.cluster_with(Access { encrypts_key: false, ..self.access()? })
     }
@@ -92,8 +91,8 @@ impl Target {
         Ok(Client::with_config(ClientConfig { addresses, access, ..ClientConfig::default() }))
     }
 
-    /// Returns the node addresses; the list is never empty. The default address is derived from
-    /// `SHOAL_LISTEN`, so that a command running in a node's container connects to that node.
+    /// Returns the node addresses; the list is never empty. The default comes from `SHOAL_LISTEN`. Inside a
+    /// node's container, commands therefore reach that node without `--node`.
     fn addresses(&self) -> Result<Vec<String>, Failure> {
         if let Some(List(nodes)) = &self.node {
             let addresses: Vec<String> = nodes.iter().map(|node| node.as_str().into()).collect();

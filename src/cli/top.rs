@@ -94,8 +94,8 @@ async fn next_event(events: &mut Option<EventStream>, client: &Client) -> Event 
     }
 }
 
-/// Spawns a thread that reads keyboard input, and returns a channel that closes when the user presses q,
-/// Escape or Ctrl-C.
+/// Spawns a thread that reads keyboard input. The returned channel closes when the user presses q, Escape or
+/// Ctrl-C.
 fn quit_key() -> mpsc::Receiver<()> {
     let (pressed, keys) = mpsc::channel(1);
     std::thread::spawn(move || {

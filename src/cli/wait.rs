@@ -44,8 +44,10 @@ pub(super) async fn run(args: &WaitArgs) -> Result<(), Failure> {
     }
 }
 
-/// Checks two conditions: the node is ready, and at least `wanted` members are serving with the same ring as
-/// the node. Returns a description of the first unmet condition, or `None` if both are met.
+/// Returns a description of the first unmet condition, or `None` if both are met:
+///
+/// - The node is ready.
+/// - At least `wanted` members are serving and agree with the node on the ring.
 async fn unmet_condition(client: &NodeClient, wanted: usize) -> Result<Option<String>, ClientError> {
     let reasons = client.why_not_ready().await?;
     if !reasons.is_empty() {

@@ -118,7 +118,7 @@ pub(super) fn render(event: &Event, zone: &TimeZone) -> Vec<String> {
     let data = &event.data;
     let time = local_time(text(data, "time"), zone);
     let member = || format!("{} ({})", text(data, "node_id"), text(data, "address"));
-    // Nodes that run an older release do not include `node_id` in sync events.
+    // Older releases omit `node_id` from `sync_started` and `sync_done` events.
     let reporter = || data["node_id"].as_str().unwrap_or("the node");
     let detail = || data["detail"].as_str().map(|detail| format!(", {detail}")).unwrap_or_default();
     let line = match event.kind.as_str() {

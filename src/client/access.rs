@@ -18,12 +18,11 @@ use super::ClientError;
 pub struct Access {
     /// The client's API key.
     pub api_key: Option<String>,
-    /// Whether to encrypt the API key before sending it. Only a node that already has the API key's hash can
-    /// decrypt it.
+    /// Whether to encrypt the API key before sending it. This protects the key if the client connects to the
+    /// wrong server: only a node that already has the key's hash can decrypt it.
     ///
     /// This option is intended for command-line tools, and works with or without TLS. The client's clock must
-    /// be within 30 s of the node's clock. Each node accepts at most 2000 requests per second that use an
-    /// encrypted key.
+    /// be within 30 s of the node's clock. Each node accepts at most 2000 such requests per second.
     pub encrypts_key: bool,
     /// The TLS configuration, if the nodes use TLS.
     pub tls: Option<ClientTls>,

@@ -18,9 +18,10 @@ use super::response::RawResponse;
 use super::{Client, ClientError, Hit, Result, Version};
 
 const PATH: &str = "/api/v1/batch";
-/// The API's limit on the number of operations in one batch request. The client also limits the total size of
-/// the values to `VALUE_BYTES_MAX`, so that large requests do not delay small ones.
+/// The API's limit on the number of operations in one batch request.
 const OPERATIONS_MAX: usize = 1000;
+/// The client's limit on the total value size in one batch request. It keeps large requests from delaying
+/// small ones.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Serialize)]
@@ -132,8 +133,8 @@ impl Client {
         self.run_batch(&operations, parse, async |index| self.delete(keys[index].as_ref()).await).await
     }
 
-    /// Groups the operations by primary and sends them in batches. If an operation must be retried as an
-    /// individual request, `single` is called with the operation's index.
+    /// Groups the operations by primary node and sends them in batches. `single(index)` retries one operation
+    /// as an individual request.
     pub(super) async fn run_batch<T>(
         &self,
         operations: &[JsonOperation<'_>],

@@ -1,4 +1,4 @@
-//! Node-independent representations of HTTP API requests, so that a request can be retried on any node.
+//! HTTP API requests. A request is not tied to a node, so it can be retried on any node.
 
 use std::fmt::Write as _;
 use std::time::Duration;

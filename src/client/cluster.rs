@@ -113,7 +113,8 @@ impl Client {
         self.call(&Call::get(key)).await?.hit()
     }
 
-    /// Stores a value when awaited. See [`Put`] for options.
+    /// Stores a value. The request is sent when the returned [`Put`] is awaited; use its methods to set
+    /// options.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -128,7 +129,8 @@ impl Client {
         Put::new(self, key, Ok(value.into()))
     }
 
-    /// Deletes a key when awaited, and returns whether it existed. See [`Delete`] for options.
+    /// Deletes a key and returns whether it existed. The request is sent when the returned [`Delete`] is
+    /// awaited; use its methods to set options.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -144,8 +146,8 @@ impl Client {
         Delete::new(self, key)
     }
 
-    /// Returns one node's view of the cluster. Requires an API key with the `operate` permission, unless the
-    /// client runs on the same machine as the node.
+    /// Returns one node's view of the cluster. Requires an API key with the `operate` right. Local clients
+    /// need no API key if the node has none configured.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -164,7 +166,7 @@ impl Client {
     }
 
     /// Returns the most frequently requested keys in the cluster, up to `limit` (1 to 100). Requires an API
-    /// key with the `operate` permission, unless the client runs on the same machine as the node.
+    /// key with the `operate` right. Local clients need no API key if the node has none configured.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -178,7 +180,7 @@ impl Client {
     }
 
     /// Returns the metrics of all reachable members, in the Prometheus text format. Requires an API key with
-    /// the `metrics` permission, unless the client runs on the same machine as the node.
+    /// the `metrics` right. Local clients need no API key if the node has none configured.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -189,7 +191,7 @@ impl Client {
     }
 
     /// Subscribes to cluster events from one node. The first event is a snapshot of the cluster. Requires an
-    /// API key with the `operate` permission, unless the client runs on the same machine as the node.
+    /// API key with the `operate` right. Local clients need no API key if the node has none configured.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -247,8 +249,8 @@ impl Client {
         let deadline = Instant::now() + router.config.call_timeout;
         let (mut tried, mut backoff, mut ambiguous_error, mut last_error) =
             (Vec::new(), BACKOFF[0], None, None);
-        // The shortest `Retry-After` delay among the nodes tried since the last backoff. Zero if any of them
-        // failed for a reason other than overload.
+        // The minimum wait before the next round of attempts. If every node in this round was overloaded, it
+        // is their shortest `Retry-After` delay. Otherwise, it is zero.
         let mut retry_delay = Duration::MAX;
         loop {
             let Some(node) = router.choose(call.slot, &tried) else {

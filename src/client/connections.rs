@@ -47,8 +47,8 @@ pub(super) type Sender = SendRequest<Full<Bytes>>;
 /// The connection pool for one node.
 pub(super) struct ConnectionPool {
     address: String,
-    /// The `Host` and `Authorization` headers to send with every request, or an error if the address or the
-    /// API key is not a valid header value.
+    /// The `Host` and `Authorization` headers for every request. Holds an error if the address or the API key
+    /// contains invalid characters.
     headers: Result<Vec<(HeaderName, HeaderValue)>>,
     access: Access,
     /// The idle connections, each with the time it became idle. The most recently used connection is last.
@@ -68,8 +68,7 @@ impl ConnectionPool {
     /// Creates a connection pool for the node at `address` (`host:port`). The pool allows up to
     /// `max_connections` concurrent calls, and connects on first use.
     pub(super) fn new(address: &str, access: &Access, max_connections: usize) -> ConnectionPool {
-        // Do not reject a malformed address here. The first call will fail with an error that includes the
-        // address.
+        // Keep a malformed address as it is. The first call then fails with an error that shows it.
         let address = shoal_types::host_port(address).unwrap_or_else(|| address.into());
         ConnectionPool {
             headers: headers(&address, access.api_key.as_deref().filter(|_| !access.encrypts_key)),
@@ -234,9 +233,9 @@ impl ConnectionPool {
         Ok(sender)
     }
 
-    /// Encrypts the API key for one request. Encryption requires the node's ID, so this method fetches the ID
-    /// first. It uses `sender`, the connection that will carry the request, because a load balancer could
-    /// route another connection to a different node.
+    /// Encrypts the API key for one request. This requires the node's ID, so the method first asks the node
+    /// for it. Both requests use the same connection (`sender`), because a load balancer could route a second
+    /// connection to a different node.
     async fn encrypted_key(
         &self,
         sender: &mut Sender,
@@ -259,7 +258,7 @@ impl ConnectionPool {
             node: &alive.json::<Alive>()?.node_id,
             method: call.method.as_str(),
             target: &call.path,
-            // If the system clock is set before 1970, send 0, which the node rejects with a clock skew error.
+            // If the system clock is before 1970, send 0. The node then reports clock skew.
             at_ms: UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64),
             nonce: rand::random(),
         };

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-/// A node's diagnostic report: the problems that it has detected, and the settings that must be identical on
-/// all nodes.
+/// A node's diagnostic report. It lists the problems that the node has detected, and the settings that must
+/// match across nodes.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Diagnosis {
     /// The ID of the node that responded.
@@ -14,14 +14,13 @@ pub struct Diagnosis {
     pub version: String,
     /// The reason the node has not joined a cluster yet. `None` if it has joined.
     pub joining: Option<String>,
-    /// The reason the node could not join a cluster through its `--join` addresses. `None` if the node has
-    /// peers or if `--join` is not set.
+    /// Why the node could not join a cluster through its `--join` addresses. `None` if the node has peers or
+    /// has no `--join` addresses.
     pub alone: Option<String>,
-    /// The reason a node listed in `--join` is incompatible with this node. `None` if no incompatibility was
-    /// found.
+    /// Why this node is incompatible with one of its `--join` nodes. `None` if no incompatibility was found.
     pub incompatible: Option<String>,
-    /// The minimum number of members that the ring must have for the node to accept conditional writes
-    /// (`--quorum`), or 0 if no quorum is configured.
+    /// The node's `--quorum`, or 0 if it is not set. The node rejects conditional writes while its ring has
+    /// fewer members than this.
     pub quorum: usize,
     /// The number of members in the node's ring.
     pub ring_members: usize,
@@ -33,10 +32,11 @@ pub struct Diagnosis {
     pub open_to: String,
     /// The maximum value size, in bytes.
     pub max_value_size: u64,
-    /// The expiry time of the node's certificate or its CA certificate, in Unix milliseconds. `None` if TLS
-    /// is disabled.
+    /// When the node's certificate or its CA certificate expires, whichever is earlier, in Unix milliseconds.
+    /// `None` if TLS is disabled.
     pub certificate_expiry_ms: Option<u64>,
-    /// The IDs of the node's cluster secrets. The node encrypts with the first secret.
+    /// The IDs of the cluster secrets that the node accepts. The node uses the first one to encrypt its own
+    /// traffic.
     pub secrets: Vec<String>,
     /// The clock offset of each peer in milliseconds, by node ID. An offset is positive if the peer's clock
     /// is ahead of this node's clock.
@@ -56,7 +56,7 @@ pub struct Fault {
     pub node_id: String,
     /// The other member's address.
     pub address: String,
-    /// A description of which traffic is blocked, and in which direction.
+    /// A human-readable description of the problem, such as which protocol is blocked and in which direction.
     pub reason: String,
 }
 

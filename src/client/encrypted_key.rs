@@ -1,12 +1,11 @@
 //! Encrypts an API key, so that a client can send it to a node without first verifying the node's identity.
 //!
 //! The encryption key is derived from the SHA-256 hash of the API key. Nodes store that hash, so they can
-//! decrypt the API key. To obtain the API key, an attacker must both steal the hash and impersonate a node.
-//! The hash alone does not grant access.
+//! decrypt the API key. A stolen hash does not grant access by itself: the attacker would also have to
+//! impersonate a node to obtain the API key.
 //!
-//! The ciphertext is bound to the node, the request and a timestamp. An intercepted ciphertext is therefore
-//! valid only for the same request, and only for 30 s. The request body is not authenticated, so this scheme
-//! does not replace TLS.
+//! An intercepted ciphertext is valid only for the same node, method and path, and only for 30 s. The request
+//! body is not authenticated, so this scheme does not replace TLS.
 
 use ::ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ::ring::{digest, hmac};
@@ -15,13 +14,13 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 /// The scheme name in the `Authorization` header for encrypted API keys.
 pub const SCHEME: &str = "Shoal-Key";
-/// The length of a key ID in bytes. A key ID is a prefix of the API key's hash; the node uses it to look up
-/// the full hash.
+/// The length of a key ID in bytes. The ID is the start of the API key's hash, and tells the node which hash
+/// to decrypt with.
 const ID_BYTES: usize = 8;
 
 type Hash = [u8; 32];
 
-/// The request details that an encrypted API key is bound to.
+/// The request that an API key is encrypted for. Decryption fails if any of these fields differs.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestContext<'a> {
     /// The ID of the receiving node. Including it prevents an intercepted ciphertext from being replayed to
@@ -51,10 +50,10 @@ pub fn encrypt(api_key: &str, context: RequestContext<'_>) -> String {
     format!("{id}.{}.{:x}.{ciphertext}", context.at_ms, context.nonce)
 }
 
-/// Decrypts an API key, and returns it with the request's timestamp and nonce. Returns `None` if the API key
-/// is unknown or was encrypted for a different request.
+/// Decrypts an API key. Returns `(API key, request timestamp, nonce)`, or `None` if the key is unknown or was
+/// encrypted for a different request.
 ///
-/// `hash_of` takes a prefix of an API key's hash and returns the full hash.
+/// `hash_of` looks up an API key's full hash by its first bytes.
 pub fn decrypt(
     text: &str,
     (node, method, target): (&str, &str, &str),

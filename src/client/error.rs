@@ -56,8 +56,8 @@ pub enum ClientError {
     /// The response was malformed or unexpected. A write may have been applied.
     #[error("{0}")]
     Protocol(String),
-    /// The request or the configuration is invalid, for example because a header or value cannot be encoded.
-    /// The request was not executed.
+    /// The request or the configuration is invalid. For example, a header contains invalid characters. The
+    /// request was not executed.
     #[error("{0}")]
     Invalid(String),
 }
@@ -123,9 +123,11 @@ impl ClientError {
             || matches!(self, ClientError::Refused { error, .. } if TRANSIENT.contains(&error.as_str()))
     }
 
-    /// Returns how long to wait before a retry: the `Retry-After` delay if the node is overloaded, and zero
-    /// otherwise. The client ignores `Retry-After` for other errors, because they usually clear up sooner.
-    /// For example, a dead node's slots are reassigned within a second.
+    /// Returns how long to wait before a retry. This is the `Retry-After` delay if the node is overloaded,
+    /// and zero otherwise.
+    ///
+    /// Other errors usually clear up before their `Retry-After` delay ends. For example, a dead node's slots
+    /// are reassigned within a second.
     pub(super) fn retry_delay(&self) -> Duration {
         match self {
             ClientError::Refused { error, retry_after, .. } if error == "overloaded" => {

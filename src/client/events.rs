@@ -19,8 +19,8 @@ const EVENTS: &str = "text/event-stream";
 
 /// How long to wait for data before treating the stream as broken. Nodes send a keep-alive every 5 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum size of an event or a line. For comparison, the snapshot event of a 1000-member cluster is about a
-/// third of this size.
+/// Maximum size of an event, and of any single line in the stream. A `snapshot` event for 1000 members is
+/// about a third of this size.
 const EVENT_BYTES_MAX: usize = 1 << 20;
 /// The Unicode byte order mark, which the parser skips at the start of a stream.
 const BYTE_ORDER_MARK: char = '\u{feff}';

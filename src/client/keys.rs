@@ -9,8 +9,8 @@ use serde::Deserialize;
 use super::call::{Call, ESCAPED, JSON};
 use super::{Client, ClientError, Result};
 
-/// The number of keys to request per page. The client uses the API's maximum, because every page request
-/// makes the nodes scan part of their stores.
+/// The number of keys to request per page. Each page makes the nodes scan part of their stores, so the client
+/// requests the largest pages that the API allows.
 const PAGE_KEYS: usize = 50_000;
 
 /// An unordered listing of the keys that start with a prefix; see [`Client::keys`].
@@ -64,8 +64,8 @@ impl Client {
 }
 
 impl Keys {
-    /// Returns the next key, or `None` at the end of the listing. Skips keys that are not valid UTF-8, which
-    /// this SDK cannot create but other clients can.
+    /// Returns the next key, or `None` at the end of the listing. Skips keys that are not valid UTF-8. Only
+    /// other clients can create such keys; use `next_bytes` to list them.
     ///
     /// # Errors
     /// See [`ClientError`]. After an error, calling this method again retries the failed page request, so no

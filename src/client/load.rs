@@ -31,8 +31,8 @@ impl Loads {
 }
 
 impl Drop for Load<'_> {
-    /// Removes the computation from the in-progress map if it has finished, or if no other caller is waiting
-    /// for it.
+    /// Removes the key from the in-progress map if its value has been computed, or if this is the last caller
+    /// waiting for it.
     fn drop(&mut self) {
         let mut in_progress = self.loads.0.lock();
         // A reference count of 2 means that no other caller is waiting: the map holds one reference and

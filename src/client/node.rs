@@ -114,8 +114,10 @@ impl NodeClient {
         Ok(())
     }
 
-    /// Returns the reasons the node is not ready, or an empty list if it is ready. A node is not ready while
-    /// it is joining or leaving, or while any of its slots are out of sync. Requires no API key.
+    /// Returns the reasons why the node is not ready, or an empty list if it is ready. Requires no API key.
+    ///
+    /// A node is not ready while it is joining or leaving. It is also not ready while it may be missing
+    /// entries, or while another replica may be missing entries from it.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -127,8 +129,8 @@ impl NodeClient {
         self.read("/readyz").await?.probe::<Readiness>().map(|readiness| readiness.reasons)
     }
 
-    /// Returns the number of under-replicated slots. A slot is under-replicated if another owner may be
-    /// missing entries that this node holds.
+    /// Returns the number of under-replicated slots. In these slots, another replica may be missing entries
+    /// that this node holds.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).

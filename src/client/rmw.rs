@@ -115,8 +115,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// See [`ClientError`]. The cluster remembers each flushed prefix for a day, up to 1000 distinct
-    /// prefixes. Beyond that limit, a flush fails with `too_many_flushes`.
+    /// See [`ClientError`]. Fails with `too_many_flushes` if more than 1000 distinct prefixes are flushed
+    /// within a day.
     pub async fn flush(&self, prefix: &str) -> Result<()> {
         let path = format!("/api/v1/flush?prefix={}", utf8_percent_encode(prefix, ESCAPED));
         let call = Call { is_idempotent: false, ..Call::new(Method::POST, path, JSON) };

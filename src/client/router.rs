@@ -1,7 +1,8 @@
 //! Selects the node to send each request to, based on the ring and on recent failures.
 //!
-//! A background task keeps the ring up to date. When a node fails, a separate task probes that node.
-//! Invariant: as long as other nodes respond, a failed node receives no requests until a probe succeeds.
+//! A background task keeps the ring up to date. When a node fails, a separate task probes it.
+//!
+//! Invariant: until a probe succeeds, a failed node is used only as a last resort.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -94,8 +95,8 @@ impl Router {
                 .map_or(Ok(response), Err)
         });
         if result.as_ref().is_err_and(|error| self.is_remote_rejection(node, error)) {
-            // Mark the node as failing, but do not probe it, because it will reject this client until it is
-            // restarted with different settings.
+            // Mark the node as failing, but do not probe it. The node will keep rejecting this client until
+            // an operator restarts it with different settings.
             node.set_failing(true);
         }
         if result.as_ref().is_err_and(ClientError::is_node_failure) {
@@ -112,11 +113,11 @@ impl Router {
         result
     }
 
-    /// Returns `true` if `node` rejected the request because the client is on another machine, unless `node`
-    /// is one of the configured seed nodes. On `true`, the caller should retry on another node.
+    /// Returns `true` if `node` rejected the request because it serves only local clients. The caller should
+    /// then retry on another node. Always returns `false` for a seed node.
     ///
-    /// A node without API keys serves only local clients, but it still appears in the ring, so a remote
-    /// client may route requests to it.
+    /// A node without API keys serves only local clients. It still appears in the ring, so remote clients may
+    /// send requests to it.
     pub(super) fn is_remote_rejection(&self, node: &Node, error: &ClientError) -> bool {
         let is_seed = self.config.addresses.iter().any(|seed| seed == node.connections.address());
         error.is_local_only() && !is_seed

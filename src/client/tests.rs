@@ -241,8 +241,7 @@ async fn write_fails_over_when_the_response_is_lost() {
     for _ in 0..4 {
         assert_eq!(client.put("key", "value").await.unwrap().to_string(), "\"7\"");
     }
-    // Expect four successful writes and at most one failed attempt, because the client avoids a node after it
-    // fails.
+    // The client stops using a node after its first failure, so the four writes need at most one retry.
     assert!(requests.load(Ordering::Relaxed) <= 5);
 }
 

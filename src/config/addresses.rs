@@ -31,8 +31,8 @@ impl Listen {
     #[must_use]
     pub fn local_address(&self) -> HostPort {
         match self.0.as_str().parse::<SocketAddr>() {
-            // Replace a wildcard address with 127.0.0.1, even if the address is IPv6. An IPv6 wildcard socket
-            // also accepts connections to 127.0.0.1, and some hosts do not have ::1 configured.
+            // Use 127.0.0.1 for both `0.0.0.0` and `[::]`. A socket bound to `[::]` also accepts IPv4
+            // connections, and some hosts do not have `::1` configured.
             Ok(address) if address.ip().is_unspecified() => {
                 HostPort::from_address(SocketAddr::from((Ipv4Addr::LOCALHOST, address.port())))
             }
@@ -59,8 +59,8 @@ fn with_defaults(listen: &str) -> String {
         let has_ipv6 = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok();
         return if has_ipv6 { format!("[::]{listen}") } else { format!("0.0.0.0{listen}") };
     }
-    // Require a letter, so that a bare number such as `8001` is not taken for a host name. The user then gets
-    // an error that asks for host:port.
+    // A host name must contain a letter. Otherwise `8001` would be treated as a host name, instead of failing
+    // with a "must be host:port" error.
     let is_name = listen.parse::<HostName>().is_ok() && listen.contains(|c: char| c.is_ascii_alphabetic());
     if is_name { format!("{listen}:{DEFAULT_PORT}") } else { listen.to_string() }
 }
@@ -91,8 +91,8 @@ impl FromStr for Advertise {
     }
 }
 
-/// Resolves the address to advertise, or returns `None` if the node should advertise its listen address. Port
-/// 0 in the result is a placeholder for the port that the node binds.
+/// Resolves the address to advertise. Returns `None` if the node should advertise its listen address. If the
+/// returned port is 0, it is replaced with the actual listen port once the socket is bound.
 pub(super) fn advertised(
     advertise: Option<&Advertise>,
     listen: SocketAddr,

@@ -36,13 +36,13 @@ pub struct LimitArgs {
     #[arg(long, value_name = "DURATION", default_value = "75s", env = "SHOAL_IDLE_TIMEOUT")]
     pub idle_timeout: Timeout,
     /// Maximum total memory for large request bodies: 1MiB to 1TiB. Responses have a separate budget of the
-    /// same size. A single value may exceed this limit [default: 1/12 of --max-memory, between 4MiB and
-    /// 256MiB]
+    /// same size. One value at a time may exceed the limit, so the limit does not restrict the size of a
+    /// value [default: 1/12 of --max-memory, between 4MiB and 256MiB]
     #[arg(long, value_name = "SIZE", env = "SHOAL_MAX_BODY_MEMORY")]
     pub max_body_memory: Option<BodyMemory>,
-    /// Maximum number of open connections: 1 to 1000000. At the limit, the node admits a new client by
-    /// closing a connection of the client that has the most connections [default: one per 256KiB of available
-    /// memory, up to 8192]
+    /// Maximum number of open connections: 1 to 1000000. At the limit, the node makes room for a new
+    /// connection by closing one from the client with the most connections [default: one per 256KiB of
+    /// available memory, up to 8192]
     #[arg(long, value_name = "N", env = "SHOAL_MAX_CONNECTIONS")]
     pub max_connections: Option<LargeCount>,
     /// Maximum number of open connections per IP address or public IPv6 /64 network: 1 to 1000000

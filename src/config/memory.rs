@@ -1,7 +1,7 @@
 //! Computes a node's memory budgets for entries, request bodies and the whole process.
 //!
-//! System limits are read once, at startup. Invariant: an explicitly configured size is rejected unless it
-//! fits in the available memory.
+//! System limits are read once, at startup. Invariant: under a container memory limit, a size may be raised
+//! above its default only if the process still fits within the limit.
 
 use std::fmt;
 
@@ -25,13 +25,13 @@ const BODY_MEMORY_RANGE: [usize; 2] = [4 * MIB, 256 * MIB];
 /// The memory allowance per connection. The default connection limit is the available memory divided by this
 /// value.
 ///
-/// A connection uses 17 to 39 KiB, so at the limit, connections use at most about 15% of the available
-/// memory. The worst case is a TLS connection whose HTTP parser still holds a buffer for 16 KiB of headers.
+/// A connection uses 17 to 39 KiB (the maximum is with TLS and 16 KiB of headers). At the default limit,
+/// connections therefore use at most about 15% of the available memory.
 const BYTES_PER_CONNECTION: usize = 256 << 10;
 const CONNECTIONS_RANGE: [usize; 2] = [64, 8192];
-/// The number of memory budgets for large values: one each for request bodies, responses, and transfers from
-/// other nodes. Each budget allows `--max-body-memory` plus `--max-value-size` bytes. The memory for
-/// read-modify-write results is counted separately; see [`process`].
+/// The number of memory budgets for large values: request bodies, responses, and transfers from other nodes.
+/// Each budget can use up to `--max-body-memory` bytes, plus one value of `--max-value-size`. [`process`]
+/// adds the memory for read-modify-write results separately.
 const BUFFER_KINDS: usize = 3;
 /// Fixed memory overhead of the process. It covers the 7 MiB that the process uses at startup, plus an
 /// allowance for connections.
@@ -44,8 +44,7 @@ pub struct EntryMemory {
     pub bytes: usize,
     /// The maximum memory use of the whole process, in bytes.
     pub process_bytes: usize,
-    /// The available memory that was used to compute the default value of `bytes`, or `None` if
-    /// `--max-memory` was set.
+    /// The available memory from which `bytes` was derived, or `None` if `bytes` comes from `--max-memory`.
     derived_from: Option<AvailableMemory>,
 }
 
@@ -59,9 +58,11 @@ pub(super) fn entries(available: AvailableMemory, given: Option<MaxMemory>) -> u
 /// `given` is the value of `--max-memory`, if set.
 ///
 /// # Errors
-/// Fails if the process could exceed the available memory and either `--max-memory` or `--max-body-memory` is
-/// above its default. The defaults are always accepted, because nodes with default settings stayed within the
-/// available memory in tests. However, none of those tests filled all memory budgets at once.
+/// Fails if `--max-memory` or `--max-body-memory` is raised so high that the process could exceed the
+/// container's memory limit.
+///
+/// Values up to the defaults are always accepted. In tests, nodes with default settings stayed within the
+/// limit, although no test filled all memory budgets at once.
 pub(super) fn process(
     available: AvailableMemory,
     entries: usize,

@@ -41,17 +41,17 @@ use crate::store::{EvictionPolicy, StoreConfig};
 use crate::telemetry::{LogFilter, LogFormat};
 use crate::types::{NodeId, splitmix};
 
-/// The value of `--request-timeout`. The minimum is 1 s, because a write may have to wait 0.6 s for an
-/// unresponsive replica's read lease to expire. The maximum is 60 s, because clients time out well before
-/// then.
+/// The value of `--request-timeout`. The minimum is 1 s, because an unresponsive replica can delay a write by
+/// 0.6 s: the write waits until the replica's permission to serve reads (its lease) expires. The maximum is
+/// 60 s, because clients time out well before then.
 type RequestTimeout = Span<1000, 60_000>;
 /// The value of `--stop-delay` or `--drain-timeout`. The maximum is an hour, because service managers do not
 /// wait longer than that for a process to stop.
 type StopTime = Span<0, 3_600_000>;
-/// The replication factor. The maximum is 8, because with more replicas, each write would have to wait for a
-/// large fraction of the nodes.
+/// The replication factor. It is capped at 8 because each write waits for its replicas, so more replicas
+/// would make writes slow.
 type Copies = Count<1, 8>;
-/// The value of `--quorum`. It cannot exceed the maximum number of members in a ring.
+/// The value of `--quorum`. The maximum is the largest supported cluster size.
 type QuorumSize = Count<0, 65_535>;
 /// The value of `--join-timeout`. The minimum is 1 s, so that the node has time for one connection attempt.
 type JoinTimeout = Span<1000, 3_600_000>;
@@ -84,12 +84,13 @@ pub struct NodeArgs {
     #[arg(long, value_name = "ADDR", env = "SHOAL_JOIN")]
     pub join: Vec<List<HostPort>>,
     /// Time to wait for the --join nodes before starting a new cluster without them: 1s to 1h. If --quorum is
-    /// not set, make this longer than the DNS cache TTL of the --join host names
+    /// not set, make this longer than the DNS cache TTL of the --join host names. Otherwise, stale DNS
+    /// records can cause nodes to start separate clusters
     #[arg(long, value_name = "DURATION", default_value = "5s", env = "SHOAL_JOIN_TIMEOUT")]
     pub join_timeout: JoinTimeout,
-    /// Minimum number of members, for split-brain protection. Set this to a majority of the nodes, or to 0 to
-    /// disable the protection. A node is not ready until it has seen this many members. While the ring has
-    /// fewer members, the node rejects conditional writes, read-modify-writes and flushes
+    /// Minimum cluster size, for split-brain protection. Set this to a majority of the nodes, or to 0 to
+    /// disable the protection. A node is not ready until it has seen this many members. While the cluster is
+    /// below this size, the node rejects conditional writes, read-modify-writes and flushes
     #[arg(long, value_name = "N", default_value = "0", env = "SHOAL_QUORUM")]
     pub quorum: QuorumSize,
     /// Cluster name. Nodes with a different cluster name are ignored
@@ -103,8 +104,8 @@ pub struct NodeArgs {
     /// memory limit, or 256MiB if there is none]
     #[arg(long, value_name = "SIZE", env = "SHOAL_MAX_MEMORY")]
     pub max_memory: Option<MaxMemory>,
-    /// Which entries a full node evicts: allkeys-lru or volatile-lru. volatile-lru evicts only entries with a
-    /// TTL, and rejects writes once the other entries fill the memory
+    /// Eviction policy when memory is full: allkeys-lru or volatile-lru. With volatile-lru, the node evicts
+    /// only entries with a TTL, and rejects writes once entries without a TTL fill its memory
     #[arg(long, value_name = "POLICY", default_value = "allkeys-lru", env = "SHOAL_EVICTION_POLICY")]
     pub eviction_policy: EvictionPolicy,
     /// Maximum size of a value: 1B to 1GiB
@@ -166,8 +167,8 @@ pub enum DetectionArg {
 pub struct Config {
     /// The address to listen on; port 0 lets the system choose.
     pub listen: SocketAddr,
-    /// The address advertised to other nodes, or `None` to use the listen address. Port 0 is a placeholder
-    /// for the port that the node binds.
+    /// The address advertised to other nodes, or `None` to use the listen address. Port 0 is replaced with
+    /// the actual listen port once the socket is bound.
     pub advertise: Option<SocketAddr>,
     /// The node ID, or `None` to derive it from the host name and the bound port.
     pub id: Option<NodeId>,

@@ -21,8 +21,8 @@ pub struct RedisArgs {
     /// Master name for Redis Sentinel clients
     #[arg(long, value_name = "NAME", default_value = "mymaster", env = "SHOAL_REDIS_SENTINEL_NAME")]
     pub redis_sentinel_name: ClusterName,
-    /// Address to listen on for Redis Cluster clients: host:port or :port. Clients see one slot range for
-    /// each node that sets this flag [default: none]
+    /// Address to listen on for Redis Cluster clients: host:port or :port. Each node that sets this flag
+    /// appears to clients as a master with one slot range [default: none]
     #[arg(long, value_name = "ADDR", env = "SHOAL_REDIS_CLUSTER_LISTEN")]
     pub redis_cluster_listen: Option<Listen>,
     /// Host to advertise to Redis Sentinel and Redis Cluster clients. If you enable Sentinel or Cluster but

@@ -17,9 +17,8 @@ use super::protocol::Protocol;
 use super::state::{Edge, LogKind};
 use crate::runtime::{TcpListener, TcpStream, task};
 
-/// Maximum number of extra connections that the node accepts after it reaches its connection limit. On these
-/// connections, the node answers health probes and rejects all other requests. Any further connection is
-/// closed without a response.
+/// Maximum number of connections that are accepted over the connection limit, only to return an error or
+/// answer a health probe. Any further connection is closed without a response.
 const REJECTED_MAX: usize = 256;
 /// How long to wait after `accept` fails. The delay lets other connections close and release their file
 /// descriptors.

@@ -15,9 +15,8 @@ use crate::node::NodeError;
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 use crate::telemetry::{Limit, Metrics};
 
-/// A partially received request head or body is not charged to any memory budget until it exceeds this size.
-/// Almost all request heads (the request line and the headers) are smaller, even with a cache key of maximum
-/// length.
+/// The size up to which a partially received request head or body is exempt from the memory budgets. Almost
+/// all heads (request line and headers) fit, even with a cache key of maximum length.
 pub(crate) const UNCOUNTED_BYTES: usize = 4 << 10;
 
 /// Enforces the memory and time limits for request bodies, across all connections.
@@ -55,13 +54,13 @@ impl BodyLimiter {
 
     /// Grows `permit` to cover `bytes`, the number of body bytes received so far.
     ///
-    /// A small body (at most `SMALL_VALUE_BYTES`) is not charged to any budget once it has fully arrived,
-    /// because `--max-requests` already limits how many small bodies are in memory.
+    /// A large body is always charged to the large-body budget. A small body (at most `SMALL_VALUE_BYTES`) is
+    /// charged only while it is incomplete and larger than `UNCOUNTED_BYTES`. Complete small bodies are
+    /// already limited by `--max-requests`.
     ///
-    /// An incomplete small body is charged to the small-body budget once it exceeds `UNCOUNTED_BYTES`. If
-    /// that budget is exhausted, the body is charged to the large-body budget instead. Legitimate traffic
-    /// needs this fallback: a new TCP connection sends only about 14 KB in its first round trip (RFC 6928),
-    /// so many bodies can be incomplete at the same time.
+    /// Small bodies use the small-body budget first, then the large-body budget. Even normal traffic can
+    /// exhaust the small-body budget, because a new TCP connection sends only about 14 KB in its first round
+    /// trip (RFC 6928). A burst of new connections therefore leaves many bodies incomplete.
     ///
     /// # Errors
     /// Returns [`NodeError::Overloaded`] if the large-body budget is still exhausted after a short wait.
@@ -93,8 +92,8 @@ impl BodyLimiter {
 }
 
 impl BodyPermit {
-    /// Returns the memory reservation to keep once the body is fully received. `bytes` is the body's final
-    /// size. The reservation is empty for a small body.
+    /// Returns the memory reservation to keep for a fully received body of size `bytes`. Only large bodies
+    /// keep a reservation.
     pub(crate) fn complete(self, bytes: usize) -> MemoryPermit {
         if bytes > SMALL_VALUE_BYTES { self.large } else { MemoryPermit::default() }
     }

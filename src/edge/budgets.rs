@@ -10,11 +10,11 @@ use crate::telemetry::Metrics;
 
 /// The memory budgets for requests and responses.
 pub(crate) struct MemoryBudgets {
-    /// The budget for request heads (request line and headers). A head arrives before the client is
-    /// authenticated, so this budget is small and separate from the others.
+    /// The budget for request heads (request line and headers). Unauthenticated clients can use up this
+    /// budget, so it is small and separate from the others.
     pub(super) heads: MemoryBudget,
-    /// The budget for partially received small bodies. It is separate so that large bodies cannot starve
-    /// small ones.
+    /// The budget for partially received small bodies. It is separate so that small requests still succeed
+    /// when large uploads have used up `bodies`.
     pub(crate) small_bodies: MemoryBudget,
     /// The budget for large bodies.
     pub(crate) bodies: MemoryBudget,

@@ -1,7 +1,7 @@
 //! The lifecycle of one client connection: optional TLS, timeouts, and dispatch to its protocol.
 //!
-//! Invariant: when the node shuts down or the client certificate's CA is no longer trusted, the connection
-//! finishes its in-flight request and accepts no new requests.
+//! Invariant: when the node shuts down, the connection finishes its in-flight request and accepts no new
+//! requests. The same applies when the client's CA is no longer trusted.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,9 +24,8 @@ use super::timeouts::ConnectionState;
 use crate::runtime::{TcpStream, peek_first_byte, set_dead_peer_timeout};
 use crate::security::{self, Session, Stream, TlsFailure};
 
-/// How long a connection may take to finish its in-flight request before the node closes the connection. This
-/// timeout applies when the node shuts down, when the connection is evicted to make room for another, and
-/// when the client certificate's CA is no longer trusted.
+/// The grace period for an in-flight request when the node closes a connection: on shutdown, on eviction, or
+/// when the client's CA is no longer trusted.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a client machine may be unreachable before the kernel closes its connection. Without this
 /// timeout, a dead client's event streams would keep counting toward this node's limits.
@@ -40,16 +39,16 @@ pub(crate) struct Caller {
     pub(crate) address: SocketAddr,
     /// The TLS session, if any.
     pub(crate) session: Option<Arc<Session>>,
-    /// The reason for rejecting this client, or `None` if it was admitted. A rejected client may only send
-    /// health probes.
+    /// The reason for rejecting this client, if any. The node still answers a rejected client's health
+    /// probes, but no other requests.
     pub(crate) rejection: Option<Rejection>,
     /// The permit that counts this connection toward the connection limits. It is held until all clones of
     /// this `Caller` are dropped.
     admission: Arc<Admission>,
 }
 
-/// Whether a new connection was admitted or rejected. Both variants hold a permit, so the connection counts
-/// toward a limit until it closes.
+/// Whether a new connection is within the connection limits. Rejected connections have their own limit, so
+/// both variants hold a permit until the connection closes.
 pub(super) enum Admission {
     Admitted(ConnectionPermit),
     /// The client exceeded a limit and will be disconnected shortly.
@@ -57,8 +56,8 @@ pub(super) enum Admission {
 }
 
 impl Caller {
-    /// Waits until the connection must be closed. For a rejected client, returns after a short timeout. For
-    /// an admitted client, returns when the connection is evicted or the node shuts down.
+    /// Waits until the connection is evicted or the node shuts down. For a rejected client, waits for
+    /// `REJECTION_TIMEOUT` instead.
     async fn until_evicted(&self) {
         match &*self.admission {
             Admission::Admitted(permit) if self.rejection.is_none() => permit.evicted().await,
@@ -110,8 +109,8 @@ pub(super) async fn serve<P: Protocol>(
         }
     });
     let next_check = || sleep(check_interval).map(|()| None).right_future();
-    // Use `FuturesUnordered` because it polls only the future that was woken. A plain `select!` would poll
-    // both the timer and `must_close` on every request.
+    // `FuturesUnordered` polls a future only after it has been woken. If the timer and `must_close` were
+    // separate `select!` branches, both would be polled on every request.
     let mut watched = FuturesUnordered::from_iter([must_close.left_future(), next_check()]);
     let served = loop {
         let reason = tokio::select! {
@@ -169,8 +168,8 @@ async fn accept_tls<P: Protocol>(
     }
 }
 
-/// Sends `last` as the final message, then waits for the client to close the connection. If the server closed
-/// first, a TCP reset could discard the message before the client reads it.
+/// Sends `last` as the final message, then waits for the client to close the connection. Closing a socket
+/// with unread input sends a TCP reset, which could make the client lose the message.
 pub(crate) async fn send_and_close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), last: &[u8]) {
     let send = async {
         stream.write_all(last).await?;

@@ -1,9 +1,10 @@
 //! Limits on open connections, in total and per address.
 //!
-//! When the total limit is reached, the node makes room for a new client by evicting one connection from the
-//! client with the most connections. Invariant: a connection counts toward the limits until the last
-//! reference to its permit is dropped. A connection still counts after it is upgraded to a node-to-node link,
-//! because the link holds the permit.
+//! At the total limit, the node makes room for a new connection by closing (evicting) one from the client
+//! with the most connections.
+//!
+//! Invariant: a connection counts toward the limits until its permit is dropped, even if it is upgraded to a
+//! node-to-node link.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,14 +18,15 @@ use super::protocol::Rejection;
 use crate::runtime::{limit_key, prefix};
 use crate::telemetry::Metrics;
 
-/// The number of extra connections that cluster members may open beyond the connection limits, so that they
-/// can still open node-to-node links when clients have reached a limit.
+/// The number of connections that cluster members may open beyond the connection limits. This reserve keeps
+/// clients from locking out other nodes.
 const RESERVED_FOR_MEMBERS: usize = 256;
 /// Maximum number of evicted connections that may stay open while they finish an in-flight request.
 const CLOSING_MAX: usize = 256;
-/// The length of an IPv6 site prefix (/48), in 16-bit segments. When the node picks a connection to evict, it
-/// treats each site as one client, because an ISP may assign a whole /48 to one customer. Grouping by /64
-/// would count that customer as up to 65,536 clients.
+/// The length of an IPv6 site prefix (/48), in 16-bit segments.
+///
+/// An ISP may assign a whole /48 to one customer, so eviction treats a /48 as one client. If addresses were
+/// grouped by /64, that customer could pose as 65,536 clients.
 const SITE_SEGMENTS: usize = 3;
 
 /// Tracks and limits open connections. Clones share the state.
@@ -44,12 +46,11 @@ struct Inner {
 #[derive(Default)]
 struct Open {
     total: usize,
-    /// The number of connections in `total` that were evicted but are still open.
+    /// The number of evicted connections that are still open. They are included in `total`.
     closing: usize,
     last_number: u64,
-    /// The open connections, keyed by address and then by connection number. Each value is the token to
-    /// cancel in order to evict the connection, or `None` for a node-to-node link, which is never evicted.
-    /// Evicted connections are removed from the map.
+    /// The open connections that have not been evicted, by address and connection number. Canceling a
+    /// connection's token evicts it. Node-to-node links have no token, because they are never evicted.
     by_address: BTreeMap<IpAddr, BTreeMap<u64, Option<CancellationToken>>>,
 }
 
@@ -103,9 +104,9 @@ impl Open {
     /// Tries to evict a connection to make room for a new connection from `address`. Returns `true` if a
     /// connection was evicted.
     ///
-    /// Finds the site (an IPv4 address or an IPv6 /48) with the most connections, and evicts the newest
-    /// connection from the busiest address in that site. Evicts nothing unless that site has at least two
-    /// more connections than the new client's site.
+    /// Connections are grouped by site: an IPv4 address or an IPv6 /48. The victim comes from the site with
+    /// the most connections, and is the newest connection of its busiest address. That site must have at
+    /// least two more connections than the site of `address`, or two sites could keep evicting each other.
     fn evict_for(&mut self, address: IpAddr) -> bool {
         if self.closing >= CLOSING_MAX {
             return false;

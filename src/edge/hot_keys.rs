@@ -9,9 +9,9 @@
 
 use crate::types::{Key, UptimeMs, splitmix};
 
-/// The maximum number of counters. Each counter tracks one key, and `KEY_BYTES_MAX` limits the total size of
-/// the tracked keys.
+/// The maximum number of tracked keys. Each key has one counter.
 const COUNTERS_MAX: usize = 256;
+/// The maximum total size of the tracked keys, in bytes.
 const KEY_BYTES_MAX: usize = 48 << 10;
 const _: () = assert!(COUNTERS_MAX * size_of::<Counter>() + KEY_BYTES_MAX <= 64 << 10);
 

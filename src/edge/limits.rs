@@ -26,8 +26,9 @@ pub struct Limits {
     pub body_timeout: Duration,
     /// Maximum time that a connection may stay open without a request.
     pub idle_timeout: Duration,
-    /// Maximum total size of buffered request bodies, in bytes. One body at a time may exceed this limit.
-    /// Responses have a separate budget of the same size.
+    /// Maximum total size of buffered request bodies, in bytes. One body at a time may exceed this limit, so
+    /// that a body larger than the limit can still be received. Responses have a separate budget of the same
+    /// size.
     pub body_memory_bytes: usize,
     /// Maximum number of open connections.
     pub connections: usize,

@@ -2,8 +2,10 @@
 //! authorization and the access log.
 //!
 //! Each protocol implements the `Protocol` trait and executes its operations through `Edge`. This module does
-//! not depend on any specific protocol. Invariant: every client connection, request and large value counts
-//! toward the limits, regardless of protocol.
+//! not depend on any specific protocol.
+//!
+//! Invariant: the same limits apply to all protocols. Every client connection, request and large value counts
+//! toward them.
 
 mod accept;
 mod access_log;

@@ -37,9 +37,10 @@ pub(crate) struct Completed<'a> {
 }
 
 impl Edge {
-    /// Executes an operation for a request that arrived at `started`. If the operation reads a large value,
-    /// this method reserves response memory for it, unless `will_send` reports that the response will omit
-    /// the value.
+    /// Executes an operation. `started` is the request's arrival time.
+    ///
+    /// If the operation reads a large value, this method reserves response memory for it. `will_send` can
+    /// skip the reservation by returning `false` when the response will omit the value.
     ///
     /// # Errors
     /// Returns the errors of [`crate::node::Node::perform`], and [`NodeError::Overloaded`] if too many
@@ -60,8 +61,8 @@ impl Edge {
             at.since(started),
         );
         let (mut done, _) = result?;
-        // If the operation read a large value, reserve response memory for it. A value that the client wrote
-        // needs no reservation, because it was already counted as part of the request body.
+        // If the operation read a large value, reserve response memory for it. Writes need no reservation
+        // here, because their value was already counted as part of the request body.
         if let Some(bytes) = large_hit_bytes(&done, will_send) {
             if let Some(held) = self.budgets.responses.try_reserve(bytes) {
                 done = attach_reservation(done, held);
@@ -75,20 +76,21 @@ impl Edge {
             && let Some(entry) = &mut rmw_result.entry
         {
             // Send the result even if no memory can be reserved. The read-modify-write has already been
-            // applied and cannot be repeated.
+            // applied, so a client that retried after an error would apply it twice.
             let held = self.budgets.responses.reserve(entry.value.len()).await.unwrap_or_default();
             entry.value = held.attach_to(std::mem::take(&mut entry.value));
         }
         Ok(Completed { done, at, in_flight })
     }
 
-    /// Fast path that reads a key synchronously from the local store. It succeeds only if this node holds
-    /// valid read leases, which allow it to serve the key without contacting other nodes. The read never
-    /// waits, so it does not count toward `--max-requests`.
+    /// Fast path that reads a key from the local store. The read never waits, so it does not count toward
+    /// `--max-requests`. It requires valid read leases, in which the other nodes confirm that this node's
+    /// copy is up to date.
     ///
-    /// Returns `Some(Some(value))` for a small string value, and `Some(None)` for a deleted or expired key.
-    /// Otherwise returns `None` without updating the metrics or the access log, and the caller falls back to
-    /// [`Edge::perform`].
+    /// Returns:
+    /// - `Some(Some(value))` for a small string value.
+    /// - `Some(None)` for a deleted or expired key.
+    /// - `None` if the caller must fall back to [`Edge::perform`]. The read is then not counted or logged.
     pub(crate) fn try_get_local(&self, key: Key) -> Option<Option<Bytes>> {
         let (operation, started) = (Operation::Get(key), self.node.clock.now());
         let is_final = |found: &Outcome| match found {
@@ -167,9 +169,8 @@ impl Edge {
         }
     }
 
-    /// Retries a read whose value did not fit in the response memory budget. Drops the value first, so that
-    /// the request does not hold a large value while it waits for memory. Then reserves the memory and reads
-    /// the key again.
+    /// Retries a read whose value did not fit in the response memory budget. Drops the value, waits for
+    /// memory, and reads the key again. This way, a waiting request does not hold a large value.
     async fn read_again(
         &self,
         operation: &Operation,

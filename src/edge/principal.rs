@@ -83,9 +83,9 @@ impl Authorizer {
         principal.check_any(right).map(|()| principal)
     }
 
-    /// Authenticates a client. A client without an API key is accepted as anonymous in two cases: the node's
-    /// anonymous access level (`self.open_to`) is at least `required`, or the client is local and no API keys
-    /// are configured.
+    /// Authenticates a client. A client without an API key is accepted as anonymous in two cases:
+    /// - The node allows enough anonymous access: `self.open_to` is at least `required`.
+    /// - The client is local, and the node has no API keys.
     fn identify(
         &self,
         api_key: Option<&str>,
@@ -108,8 +108,8 @@ impl Authorizer {
         self.api_keys.is_some()
     }
 
-    /// Returns the full API key hash that starts with `hash_prefix`. The node needs the full hash to decrypt
-    /// an API key that a client has sent in encrypted form.
+    /// Returns the full API key hash that starts with `hash_prefix`. A client may send its API key encrypted,
+    /// together with a prefix of the key's hash. The decryption key is derived from the full hash.
     pub(crate) fn hash_by_prefix(&self, hash_prefix: &[u8]) -> Option<Hash> {
         self.api_keys.as_ref()?.load().find_hash_by_prefix(hash_prefix)
     }
@@ -123,8 +123,8 @@ impl Authorizer {
         }
     }
 
-    /// Returns a text summary of this node's client authentication settings. `shoal doctor` compares the
-    /// summaries across nodes to detect differences in API keys or access settings.
+    /// Describes this node's client authentication settings. `shoal doctor` compares this text across nodes
+    /// to find mismatched API keys or access settings.
     pub(super) fn describe(&self) -> String {
         let keys = self.api_keys.as_ref().map(|keys| format!("API keys {}", keys.load().fingerprint()));
         match (self.open_to, keys) {
@@ -191,8 +191,8 @@ mod tests {
 
     use super::*;
 
-    /// Authenticates a client request and an admin request, both without an API key, and returns the two
-    /// outcomes. The outcome `"."` means that the request was accepted.
+    /// Returns the authentication results for a client request and an admin request that have no API key.
+    /// `"."` means accepted.
     fn without_key(api_keys: bool, open_to: OpenTo, is_local: bool) -> [&'static str; 2] {
         let api_keys = api_keys.then(Arc::<ArcSwap<ApiKeys>>::default);
         let authorizer = Authorizer { api_keys, open_to };

@@ -11,9 +11,10 @@ use crate::telemetry::Limit;
 pub(crate) trait Protocol: Send + Sync + 'static {
     /// Serves one connection until it closes.
     ///
-    /// If [`Caller::rejection`] is set, the implementation must answer every request except health probes
-    /// with that error. Implementations must call [`ConnectionState::begin`] for each request, so that the
-    /// timeout checks can distinguish a busy connection from an idle one.
+    /// Implementations must:
+    /// - Answer all requests except health probes with the error in [`Caller::rejection`], if it is set.
+    /// - Call [`ConnectionState::begin`] for each request, so that a busy connection is not timed out as
+    ///   idle.
     fn serve(
         &self,
         stream: TimeoutStream,

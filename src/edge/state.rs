@@ -44,8 +44,8 @@ pub(crate) struct Inner {
     pub(crate) stopping: CancellationToken,
 }
 
-/// Sends the result of a configuration reload to the client that requested the reload. An `Err` holds the
-/// reason for the failure and means that the configuration is unchanged.
+/// A channel that returns the result of a configuration reload to the requesting client. An `Err` holds the
+/// error message and means that the configuration is unchanged.
 pub type ReloadResult = oneshot::Sender<Result<(), String>>;
 
 /// The queue of reload requests from clients.
@@ -117,8 +117,8 @@ impl Edge {
     /// Counts a request as in flight until the returned guard is dropped.
     ///
     /// Call this after the request body has arrived, so that slow uploads do not count toward
-    /// `--max-requests`. Handlers that respond immediately should not call this method, so that members and
-    /// operators can still use those handlers when the node is overloaded.
+    /// `--max-requests`. Skip it in handlers that respond immediately. Those handlers then stay available to
+    /// other nodes and operators during overload.
     ///
     /// # Errors
     /// Returns [`NodeError::Overloaded`] if `--max-requests` is reached.
@@ -144,8 +144,8 @@ impl Edge {
         }
     }
 
-    /// Counts a rejected request in the `overloaded` metric. Does nothing while the node is joining or
-    /// shutting down.
+    /// Counts a rejected request in the `overloaded` metric. Rejections while the node is joining or shutting
+    /// down are not counted, because they do not indicate overload.
     pub(crate) fn count_unavailable(&self) {
         if self.node.lifecycle.readiness() == Readiness::Serving {
             self.node.metrics.overloaded.inc();
@@ -214,7 +214,7 @@ impl Edge {
     /// Waits until a client requests a reload.
     pub(crate) async fn reload_requested(&self) -> ReloadResult {
         let request = self.reloads.receiver.lock().await.recv().await;
-        request.expect("reload channel should stay open while the edge holds its sender")
+        request.expect("reload channel should stay open while `Edge` holds its sender")
     }
 
     /// Returns the time at which the node's certificate chain or its CA certificate expires, whichever is
@@ -229,7 +229,7 @@ impl Edge {
         is_required && !session.is_some_and(Session::has_certificate)
     }
 
-    /// Waits until the CA that issued the client's certificate is removed from the set of trusted CAs.
+    /// Waits until the node stops trusting the CA of the client's certificate.
     pub(crate) async fn until_untrusted(&self, caller: &Caller) {
         match self.tls.as_ref().zip(caller.session.as_ref()) {
             Some((tls, session)) => tls.until_untrusted(session).await,

@@ -56,8 +56,8 @@ impl TimeoutStream {
         self.stream
     }
 
-    /// Counts newly received bytes toward the size of the current request head. Returns `false` if the memory
-    /// budget for request heads is exhausted.
+    /// Adds `bytes` to the size of the current request head (request line and headers). Returns `false` if
+    /// the memory budget for heads is exhausted.
     fn record_head_bytes(&mut self, bytes: usize) -> bool {
         match self.state.phase() {
             Phase::Idle => {
@@ -76,8 +76,8 @@ impl TimeoutStream {
         self.head_bytes <= UNCOUNTED_BYTES || self.budgets.heads.try_charge(&mut self.head, self.head_bytes)
     }
 
-    /// Sends the error message for `rejection` and marks the connection as closed. The write does not block,
-    /// so a slow client may not receive the message.
+    /// Sends the error message for `rejection` and marks the connection as closed. Sending is best effort: if
+    /// the socket is not writable, the message is dropped.
     fn reject(&mut self, cx: &mut Context<'_>, rejection: Rejection) {
         let last = (self.rejection)(rejection, self.first.unwrap_or_default());
         let _ = Pin::new(&mut self.stream).poll_write(cx, &last);
@@ -85,7 +85,7 @@ impl TimeoutStream {
         self.state.enter(Phase::Closed);
     }
 
-    /// Releases the memory reserved for a fully received request head, unless the protocol has called
+    /// Releases the request head's memory once the head is complete. Does nothing if the protocol has called
     /// [`ConnectionState::keep_head`].
     fn release_head(&mut self) {
         if self.state.phase() != Phase::Head && !self.state.keeps_head() {
@@ -155,8 +155,8 @@ impl AsyncWrite for TimeoutStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Release the request head's memory without waiting for the first write. A protocol handler flushes
-        // the stream as soon as it starts serving a request, but may write the response much later.
+        // Release the request head's memory on a flush as well as on a write, because the flush can come much
+        // earlier. A protocol handler flushes as soon as it starts serving a request.
         self.release_head();
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
         self.state.record_flush(flushed)

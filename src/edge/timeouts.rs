@@ -38,8 +38,8 @@ pub(crate) struct ConnectionState {
     phase: AtomicU8,
     /// An activity counter, incremented whenever the connection makes progress.
     events: AtomicU32,
-    /// A counter that is odd while writes are blocked. It becomes odd when a write blocks, and even again
-    /// when the output has been flushed.
+    /// Odd while writes are blocked. Incremented when a write blocks, and again when the output has been
+    /// flushed. Unlike a flag, a counter lets the timeout check tell one long stall from several short ones.
     blocked: AtomicU32,
     /// Whether to close the connection after the in-flight request.
     is_closing: AtomicBool,
@@ -54,7 +54,7 @@ pub(crate) struct ConnectionState {
 /// A guard that marks the connection as busy until the guard is dropped.
 pub(crate) struct Serving<'a>(&'a ConnectionState);
 
-/// The connection state at the last timeout check, and when that state was first observed.
+/// The connection state as of the last timeout check, with the times at which it last changed.
 pub(super) struct Snapshot {
     phase: Phase,
     events: u32,
@@ -84,22 +84,22 @@ impl ConnectionState {
         Serving(self)
     }
 
-    /// Records that the request head may be large. Called when more than `SMALL_VALUE_BYTES` bytes arrive
-    /// while the node is reading the head. The head may still be small, because some of those bytes may
-    /// belong to the body.
+    /// Records that more than `SMALL_VALUE_BYTES` bytes arrived while the node was reading the request head.
+    /// This is only a hint that the head is large, because the reads can include the start of the body.
     pub(super) fn record_large_head(&self) {
         self.may_have_large_head.store(true, Ordering::Relaxed);
     }
 
-    /// Returns `true` if the request head may be larger than `SMALL_VALUE_BYTES`. If this returns `false`,
-    /// the caller can skip measuring the head.
+    /// A cheap check of the request head's size. `false` means that the head is at most `SMALL_VALUE_BYTES`.
+    /// `true` means that the caller must measure the head to find out.
     pub(crate) fn may_have_large_head(&self) -> bool {
         self.may_have_large_head.load(Ordering::Relaxed)
     }
 
-    /// Keeps the memory for a large request head reserved until the connection closes, because the parser
-    /// does not free its buffer before then. Call this right after [`ConnectionState::begin`], and close the
-    /// connection after the request.
+    /// Keeps the memory for a large request head reserved until the connection closes. The parser holds on to
+    /// its buffer until then.
+    ///
+    /// Call this right after [`ConnectionState::begin`], and close the connection after the request.
     pub(crate) fn keep_head(&self) {
         self.keeps_head.store(true, Ordering::Relaxed);
     }
@@ -114,8 +114,8 @@ impl ConnectionState {
         self.keeps_head.load(Ordering::Relaxed)
     }
 
-    /// Returns the `is_closing` flag and clears it. If this returns `true`, the caller becomes responsible
-    /// for closing the connection.
+    /// Clears the `is_closing` flag and returns its previous value. If it was set, the caller must close the
+    /// connection.
     pub(crate) fn take_closing(&self) -> bool {
         let is_closing = self.is_closing();
         if is_closing {
@@ -145,13 +145,14 @@ impl ConnectionState {
         }
     }
 
-    /// Checks whether the connection has gone without progress for longer than its current phase allows. If
-    /// so, moves it to `Phase::HeadTimedOut` or `Phase::Closed`, which the stream detects on its next read or
-    /// write. `previous` holds the state from the last check.
+    /// Checks whether the connection has timed out. `previous` holds the state from the last check.
+    ///
+    /// On a timeout, sets the phase to `Phase::HeadTimedOut` or `Phase::Closed`. The stream detects the new
+    /// phase on its next read or write.
     pub(super) fn check(&self, previous: &mut Snapshot, limits: &Limits) {
         let now = self.snapshot();
-        // Transferring only part of a request head or response does not count as progress. Otherwise a client
-        // could keep the connection open forever by trickling bytes.
+        // Receiving part of a request head or sending part of a response does not reset the timeout.
+        // Otherwise a client could keep the connection open forever by trickling bytes.
         if (now.phase, now.events) != (previous.phase, previous.events) {
             (previous.phase, previous.events, previous.since) = (now.phase, now.events, now.since);
         }

@@ -1,7 +1,7 @@
 //! Wire format of foca messages and member lists: bincode with size limits.
 //!
-//! This is the only gossip module that uses bincode. Invariant: any input decodes to a value of bounded size
-//! or to an error.
+//! This is the only gossip module that uses bincode. Invariant: for any input, decoding either fails or
+//! returns a value of bounded size.
 
 use bincode::config::{Configuration, Limit, LittleEndian, Varint, standard};
 use bytes::{Buf, BufMut};
@@ -16,8 +16,8 @@ use super::identity::Identity;
 const ITEM_BYTES_MAX: usize = 2048;
 /// Maximum size of an encoded member list: 10,000 members of about 100 bytes each.
 const LIST_BYTES_MAX: usize = 1 << 20;
-/// Size limit for a decoded member list. Bincode applies its limit to the decoded size, which can be up to
-/// eight times the encoded size.
+/// Size limit for a decoded member list. Bincode's limit counts bytes in memory, not on the wire, and a
+/// one-byte varint can decode to eight bytes.
 const LIST_DECODED_MAX: usize = 8 * LIST_BYTES_MAX;
 
 const ITEM: Configuration<LittleEndian, Varint, Limit<ITEM_BYTES_MAX>> =
@@ -113,7 +113,7 @@ pub(super) fn decode_item<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecE
 /// Encodes a member list to be sent to a peer over TCP. A list that exceeds the size limit is truncated; the
 /// peer learns about the remaining members through gossip.
 pub(super) fn encode_list(members: &[Member<Identity>]) -> Result<Vec<u8>, CodecError> {
-    // Reserve nine bytes for the list's length prefix.
+    // Reserve space for the list's length prefix, a varint of up to nine bytes.
     let mut remaining = LIST_BYTES_MAX - size_of::<u64>() - 1;
     let fits = |member: &&Member<Identity>| {
         let bytes = bincode::serde::encode_into_std_write(member, &mut std::io::sink(), LIST);
@@ -185,9 +185,8 @@ mod tests {
     fn oversized_list_is_truncated_and_still_decodes() {
         for (name, count) in [("n", 100), (&*"n".repeat(64), 100), ("n", 60_000), (&*"n".repeat(64), 20_000)]
         {
-            // Test both large and small integers. Large integers maximize the encoded size. Small integers
-            // take one byte on the wire, but bincode counts their full in-memory size against its decoding
-            // limit.
+            // Large integers test the limit on the encoded size. Small integers test the limit on the decoded
+            // size: they take one byte on the wire, but bincode counts their full size in memory.
             for (epoch, incarnation) in [(1, 0), (u64::MAX - 1, u16::MAX)] {
                 let member = Member::new(identity(name, epoch), incarnation, State::Alive);
                 let list = encode_list(&vec![member; count]).unwrap();

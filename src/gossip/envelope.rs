@@ -45,7 +45,7 @@ pub enum Rejected {
     #[error("unsupported gossip protocol version {0} (supported: {VERSION} and {ENCRYPTED_VERSION})")]
     Version(u8),
     /// The sender has a different cluster name.
-    #[error("cluster mismatch")]
+    #[error("cluster mismatch: datagram is from a cluster with a different name")]
     Cluster,
     /// The checksum does not match the payload.
     #[error("checksum mismatch")]

@@ -13,18 +13,18 @@ use shoal_types::{NodeId, UnixMs};
 
 /// Identifies a running node process in gossip.
 ///
-/// `epoch` increases each time the identity is renewed. If two identities have the same address, the higher
-/// epoch wins. `boot_id` changes only on a restart, so peers can distinguish a renewal (data is kept) from a
-/// restart (data is lost). Slot ownership depends on `node_id`, not on `epoch` or `boot_id`.
+/// A node that was wrongly declared dead rejoins with a higher `epoch` and the same `boot_id`. A node that
+/// restarted has a new `boot_id`, which tells its peers that it has lost its data. Slot ownership depends on
+/// `node_id`, not on `epoch` or `boot_id`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The advertised address, for UDP and TCP.
     pub address: SocketAddr,
     /// The node ID.
     pub node_id: NodeId,
-    /// The version number of this identity. It starts as the process start time in Unix milliseconds, and is
-    /// incremented each time the node rejoins after being declared dead. If two identities have the same
-    /// address, the one with the higher epoch is newer.
+    /// The version number of this identity. It starts as the process start time in Unix milliseconds. It
+    /// increases when the node needs a new identity, for example to rejoin after being declared dead. If two
+    /// identities have the same address, the one with the higher epoch is newer.
     pub epoch: u64,
     /// Identifies one run of the node's process, and changes on every restart. The upper 48 bits hold the
     /// process start time in Unix milliseconds, and the lower 16 bits are random.
@@ -61,8 +61,8 @@ impl foca::Identity for Identity {
 
     /// Returns this identity with its epoch incremented, so that the new identity supersedes the old one.
     ///
-    /// The initial epoch is the process start time in milliseconds. A restart therefore also yields a higher
-    /// epoch, provided that the old process renewed its identity at most once per millisecond.
+    /// A restarted process normally has a higher epoch too. Its epoch starts at the current time in
+    /// milliseconds, and the clock advances much faster than renewals increment the epoch.
     fn renew(&self) -> Option<Identity> {
         Some(self.superseding(self.epoch))
     }

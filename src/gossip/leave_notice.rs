@@ -1,9 +1,8 @@
 //! Leave notices, which distinguish a member that left from one that died.
 //!
-//! SWIM marks a member as "down" in both cases, so shoal piggybacks leave notices on gossip messages. A
-//! notice identifies either a node that is leaving or a dead member that an operator removed. This module
-//! only stores and disseminates the notices; it does not determine a member's status. Invariant: only the
-//! latest [`NOTICES_MAX`] notices are kept.
+//! SWIM marks a member as "down" in both cases, so shoal piggybacks leave notices on gossip messages. A node
+//! sends a notice for itself when it leaves, and for a dead member when an operator removes that member. This
+//! module only stores and spreads the notices. Invariant: only the latest [`NOTICES_MAX`] notices are kept.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;

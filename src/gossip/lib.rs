@@ -5,7 +5,8 @@
 //!
 //! A single task (`driver`) owns the socket and the protocol state (`machine`). The task publishes the
 //! membership view on a `watch` channel and events on a `broadcast` channel, and receives commands on an
-//! `mpsc` channel. This module does not depend on higher layers. Invariant: protocol steps never await.
+//! `mpsc` channel. This module does not depend on higher layers. Invariant: the protocol logic is synchronous
+//! and never awaits.
 
 #![forbid(unsafe_code)]
 
@@ -51,7 +52,7 @@ pub const DATAGRAM_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + envelope::OVERHEAD_BYT
 const PATH_CHECK_ATTEMPTS: usize = 4;
 const PATH_CHECK_TIMEOUT: Duration = Duration::from_millis(150);
 
-/// Failure detector profile, which sets how quickly a silent member is suspected and declared dead.
+/// Failure detector profile, which sets how quickly an unresponsive member is suspected and declared dead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Detection {
     /// For a single data center. All members learn of a failure within about a second.
@@ -98,7 +99,7 @@ impl Detection {
 pub struct GossipConfig {
     /// The cluster name. Datagrams from clusters with a different name are dropped.
     pub cluster: String,
-    /// The failure detector profile, which sets how quickly a silent member is suspected and declared dead.
+    /// How quickly an unresponsive member is suspected and declared dead.
     pub detection: Detection,
     /// Seed for the protocol's random number generator.
     pub seed: u64,
@@ -130,8 +131,8 @@ pub enum GossipEvent {
     UdpLost,
     /// Members are responding over UDP again.
     UdpRestored,
-    /// The member at the given address does not respond over UDP, but is still reachable over TCP. It remains
-    /// a suspect instead of being declared dead.
+    /// The member at the given address responds over TCP but not over UDP. This node keeps it as a suspect
+    /// and does not declare it dead.
     Silent(SocketAddr),
     /// The node at `address` echoed a challenge (a test datagram with a nonce), so UDP works in both
     /// directions.
@@ -219,8 +220,8 @@ impl Gossip {
         list.await.unwrap_or_default()
     }
 
-    /// Checks whether small and full-size datagrams can make the round trip to `address`. The check takes at
-    /// most 600 ms.
+    /// Checks whether datagrams can reach `address` and come back. Tries both small and maximum-size
+    /// datagrams, and takes at most 600 ms.
     pub async fn check_path(&self, address: SocketAddr) -> PathStatus {
         let (mut events, mut status) = (self.events.subscribe(), PathStatus::Blocked);
         for _ in 0..PATH_CHECK_ATTEMPTS {

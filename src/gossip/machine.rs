@@ -7,9 +7,9 @@
 //! The inputs are datagrams, commands and the current time; the outputs are datagrams, events and the
 //! membership view. The state machine performs no I/O, so a test can run a whole cluster without sockets.
 //!
-//! Invariant: [`Machine::refresh`] updates the view after every step. The view lists a member as live if foca
-//! considers it active. A member that is reported dead may also stay live for a short grace period, so that
-//! it can refute the report.
+//! Invariant: [`Machine::refresh`] updates the view after every step. A member is live in the view if foca
+//! lists it as alive or suspect. A member that is reported dead may stay live for a short grace period, which
+//! gives it time to refute the report.
 
 mod announce;
 mod inbound;
@@ -45,14 +45,13 @@ const TIMER_SLACK: Duration = Duration::from_millis(5);
 /// How often this node tries to contact seeds and former members while foca is idle, that is, not probing or
 /// gossiping. For example, foca is idle when this node has no peers.
 const WATCHDOG_PERIOD: Duration = Duration::from_secs(1);
-/// Maximum number of seeds that this node contacts per `WATCHDOG_PERIOD` when it tries to join or rejoin the
-/// cluster. The same limit applies separately to former members.
+/// Limits how many nodes this node contacts per `WATCHDOG_PERIOD` to join or rejoin the cluster: up to this
+/// many seeds, plus up to this many former members.
 const WATCHDOG_TARGETS_MAX: usize = 16;
-/// How often this node tries to contact one of the dead members in `Machine::lost`. Foca also tries to
-/// contact dead members, but gives up after one hour.
+/// How often this node tries to reconnect to a dead member. It tries the addresses in `Machine::lost` in
+/// turn. Foca makes its own attempts, but gives up after one hour.
 const LOST_PERIOD: Duration = Duration::from_secs(30);
-/// The `step` argument of `collect_output` for the start of a probe. It tells `collect_output` to record the
-/// outgoing ping.
+/// Passed to `collect_output` as `step` when a probe starts, so that it records the outgoing ping.
 const PROBE: &str = "probe";
 /// If the gossip task wakes up at least this long after its deadline, assume that the process stalled.
 pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(150);
@@ -86,7 +85,7 @@ pub(super) struct Machine {
     health: LocalHealth,
     unconfirmed_deaths: UnconfirmedDeaths,
     members: Members,
-    /// Hash of the active members when the view was last rebuilt.
+    /// Hash of the alive and suspect members at the time the view was last rebuilt.
     view_hash: Option<u64>,
     seeds: Vec<SocketAddr>,
     watchdog_at: Instant,
@@ -167,8 +166,8 @@ impl Machine {
         result
     }
 
-    /// Postpones all deadlines by `lateness` after a process stall, so that no member is suspected for being
-    /// silent during the stall.
+    /// Postpones all deadlines by `lateness` after this process stalled. Otherwise probes would time out
+    /// because of the stall, and healthy members would become suspects.
     pub(super) fn postpone_deadlines(&mut self, lateness: Duration) {
         self.timers.shift(lateness);
         self.watchdog_at += lateness;
@@ -237,8 +236,8 @@ impl Machine {
             Err(error) => return debug!(%error, "ignoring invalid member list"),
         };
         let me = self.foca.identity();
-        // Ignore suspicions about this node while it is receiving no acks. Otherwise its status would flap:
-        // it would refute a suspicion, miss the next ping, and be suspected again.
+        // While this node receives no acks, do not refute suspicions about it. It would miss the next ping
+        // and be suspected again, so its status would flap.
         if self.health.is_isolated() {
             members.retain(|member| member.id() != me || member.state() != State::Suspect);
         }
@@ -246,15 +245,15 @@ impl Machine {
             .iter()
             .map(foca::Member::id)
             .filter(|id| id.address == me.address && id.boot_id != me.boot_id);
-        // If a previous process at this address had a clock that ran ahead, its epoch (identity version) may
-        // be higher than this process's epoch. Switch to an even higher epoch, so that the other members
-        // replace the old identity with the new one.
+        // Among identities with the same address, members keep the one with the highest epoch. Epochs start
+        // at the process start time, so a previous process whose clock ran ahead can win over this one. In
+        // that case, switch to an even higher epoch.
         if let Some(epoch) = previous.map(|id| id.epoch).max().filter(|epoch| *epoch >= me.epoch) {
             let result = self.foca.change_identity(me.superseding(epoch), &mut self.runtime);
             self.collect_output("supersede previous identity", result, now);
         }
-        // Ignore dead members that are not already in foca's list. Foca removes a dead member after an hour,
-        // and without this filter, member lists from peers would keep adding it back.
+        // Ignore dead members that foca does not know. Foca removes a dead member after an hour, and a peer's
+        // member list must not add it back.
         let mut known: BTreeSet<SocketAddr> = BTreeSet::from([self.foca.identity().address]);
         known.extend(self.foca.iter_membership_state().map(|member| member.id().address));
         members.retain(|member| member.state() != State::Down || known.contains(&member.id().address));
@@ -285,7 +284,7 @@ impl Machine {
         self.collect_output("withdraw", result, now);
     }
 
-    /// Notifies a few members that this node has left. Call it repeatedly to reach more members.
+    /// Tells a few randomly chosen members that this node has left. Call it repeatedly to reach more members.
     pub(super) fn leave(&mut self, now: ClockReading) {
         let me = self.foca.identity().clone();
         let result = if self.has_left {
@@ -298,9 +297,8 @@ impl Machine {
         self.has_left = true;
     }
 
-    /// Returns `true` if `timer` is the suspicion timeout of a member that has since refuted the suspicion.
-    /// The caller must then skip the timer, or foca would wrongly notify the member that it was declared
-    /// dead.
+    /// Returns `true` if `timer` is the timeout for a suspicion that has since been refuted. The caller must
+    /// drop such a timer. If it fired, foca would wrongly tell the member that it was declared dead.
     fn is_refuted(&self, timer: &Timer<Identity>) -> bool {
         let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
         !self.foca.iter_membership_state().any(|member| {

@@ -64,7 +64,7 @@ pub struct ActiveMember {
     pub is_leaving: bool,
 }
 
-/// Why a member is no longer active.
+/// Why the failure detector no longer lists a member as alive or suspect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Absence {
     /// The member left the cluster.
@@ -89,7 +89,7 @@ pub enum Change {
     Suspected,
     /// The member was declared dead.
     Down,
-    /// The member is leaving, or an operator removed it.
+    /// The member has left or started to leave, or an operator removed it.
     Left,
 }
 
@@ -154,11 +154,11 @@ impl Members {
         Counts { healthy, suspect, unhealthy }
     }
 
-    /// Updates the view from a snapshot of all active peers and returns the changes since the previous
-    /// snapshot.
+    /// Updates the view from `active`, a snapshot of all alive and suspect peers. Returns the changes since
+    /// the previous snapshot.
     ///
-    /// `absence` is called to determine why a member is missing from the snapshot. If two peers have the same
-    /// node ID, the one that started first is kept, so that all nodes choose the same peer.
+    /// Calls `absence` for each member that is missing from the snapshot, to find out why. If two peers have
+    /// the same node ID, keeps the one that started first, so that all nodes make the same choice.
     pub fn observe(
         &mut self,
         active: impl IntoIterator<Item = ActiveMember>,

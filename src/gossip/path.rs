@@ -2,7 +2,7 @@
 //!
 //! The design follows QUIC (RFC 9000, section 8.2). A challenge carries a nonce, and the response echoes it.
 //! The response is the same size as the challenge, which prevents amplification attacks. This module performs
-//! no I/O. Invariant: an address is valid only if it has echoed a nonce within [`VALID_FOR`].
+//! no I/O. Invariant: an address is valid only if it echoed a nonce that is at most [`VALID_FOR`] old.
 
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
@@ -19,15 +19,16 @@ use super::codec::{decode_item, encode_item};
 /// First byte of a path validation message. It distinguishes these messages from foca messages, which start
 /// with 0 or 1 (the address family tag).
 const MARKER: u8 = 0xFF;
-/// How long a challenge stays valid after it is sent. An address that echoes the nonce counts as validated
-/// until the challenge expires. Detecting a failure takes longer than this, so a member that is declared dead
-/// must answer a new challenge to rejoin.
+/// How long a challenge's nonce stays valid after it is first sent. An address that echoes the nonce is
+/// validated until the nonce expires.
+///
+/// The time is short, so that a member that is declared dead normally has to answer a new challenge before it
+/// can rejoin.
 const VALID_FOR: Duration = Duration::from_secs(1);
-/// How long this node remembers the size of a challenge that it received. `largest_challenge_from` reports
-/// that size.
+/// How long the size of a received challenge is kept for `largest_challenge_from`.
 const CHALLENGE_RETENTION: Duration = Duration::from_secs(3);
-/// The minimum interval between the challenges that are sent in reply to datagrams from one unvalidated
-/// address.
+/// After challenging an address with a new nonce, wait this long before repeating the challenge in reply to
+/// further datagrams.
 const CHALLENGE_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of tracked addresses. The limit is needed because an attacker can spoof any number of
 /// addresses. The least recently used address is evicted first.
@@ -128,14 +129,16 @@ impl Paths {
             nonce
         });
         let message = Message { kind: Kind::Challenge, nonce, from: me };
-        // Add one byte for the marker and two bytes of padding. The padding keeps the challenge at least as
-        // large as the response, whose port number may take up to two more bytes to encode.
+        // Add one byte for the marker and two bytes of padding. The response must fit in the size of the
+        // challenge, and the responder's port number may take up to two more bytes to encode than ours.
         let shortest = || 3 + encode_item(&message).map_or(0, |bytes| bytes.len());
         message.encode(bytes.unwrap_or_else(shortest))
     }
 
-    /// Buffers a datagram until its source address is validated. Returns a challenge to send to that address,
-    /// unless one was just sent or the challenge would be larger than the datagram.
+    /// Buffers a datagram until its source address is validated, and returns a challenge to send there.
+    ///
+    /// Returns `None` if the address was just challenged. To prevent amplification attacks, also returns
+    /// `None` if the challenge would be larger than the datagram.
     pub(super) fn buffer(
         &mut self,
         datagram: &[u8],

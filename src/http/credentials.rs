@@ -33,8 +33,8 @@ pub(super) struct AccessRules {
     hosts: AllowedHosts,
     keyring: SharedKeyring,
     replays: Mutex<ReplayGuard>,
-    /// The nonces recently used with each encrypted API key, for rejecting replayed requests. The map is
-    /// keyed by the API key's hash, so that one client cannot fill another client's nonce history.
+    /// Recently seen nonces, used to reject replays of requests with an encrypted API key. Each API key has
+    /// its own history, indexed by the key's hash, so that one client cannot fill up another's.
     key_replays: Mutex<BTreeMap<Hash, ReplayGuard>>,
 }
 
@@ -115,8 +115,8 @@ impl AccessRules {
         Ok(Admitted::As(principal))
     }
 
-    /// Decrypts the API key if the client sent it in encrypted form. The encryption key is derived from the
-    /// API key's hash.
+    /// Decrypts the API key in the `Authorization` header. Returns `None` if the header does not hold an
+    /// encrypted key. The `encrypted_key` module describes the scheme.
     fn decrypt_api_key<B>(
         &self,
         request: &Request<B>,
@@ -130,8 +130,8 @@ impl AccessRules {
             (self.node_id.as_str(), request.method().as_str(), target),
             |first| edge.authorizer.hash_by_prefix(&first),
         );
-        // If decryption fails, return an empty string, which is handled like any other unknown API key. The
-        // request may still succeed if no API keys are configured.
+        // Treat a key that cannot be decrypted as an unknown key, by returning an empty string. Do not fail
+        // here, because a node without API keys may still allow the request.
         let Some((api_key, at_ms, nonce)) = decrypted else { return Ok(Some(String::new())) };
         let mut replays = self.key_replays.lock();
         let admitted = replays.entry(hash(api_key.as_bytes())).or_default().admit(

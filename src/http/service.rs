@@ -50,8 +50,8 @@ use crate::telemetry::{Limit, traces};
 /// buffer. Setting any limit explicitly, even this one, makes hyper allocate a buffer for every request.
 const HEADERS_ON_STACK: usize = 100;
 
-/// Size and time limits for draining the body of a rejected request. The size limit is low because a large
-/// body makes hyper grow its read buffer, and the buffer stays large until the connection closes.
+/// Size and time limits for reading and discarding the body of a rejected request. The size limit is low
+/// because a large body grows hyper's read buffer, which never shrinks.
 const DRAIN_BYTES_MAX: u64 = SMALL_VALUE_BYTES as u64;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -126,8 +126,8 @@ impl Http {
                 connection.as_mut().graceful_shutdown();
             }
             let served = connection.as_mut().poll(cx);
-            // Flush the buffered responses. If the client is not reading them, the flush returns `Pending`.
-            // Ignore that result, so that hyper can keep reading requests.
+            // Flush the buffered responses. `Pending` means that the client is not reading them yet. Do not
+            // wait for the client, so that hyper can keep reading requests.
             if let Poll::Ready(Err(error)) = write_buffer.poll_send(cx) {
                 return Poll::Ready(Err(error));
             }
@@ -205,8 +205,8 @@ impl Http {
         };
         should_close |= match unread {
             Some(body) => !body.is_end_stream() && !Box::pin(drain_body(body)).await,
-            // The handler took ownership of the body, so it cannot be drained here. Close the connection if
-            // the request failed, because part of the body may be unread.
+            // The handler owns the body, so the rest of it cannot be read here. A failed handler may have
+            // left part of the body unread, so close the connection in that case.
             None => has_body && !response.status().is_success(),
         };
         count_failure(&self.edge, &response);
@@ -260,8 +260,8 @@ impl Http {
     ) -> Result<HttpResponse, Infallible> {
         let (head, body) = request.into_parts();
         let bytes_max = request::json_bytes_max(self.edge.value_bytes_max).max(batch::BODY_BYTES_MAX);
-        // Discard the memory permit that `read` returns, because the handler reads the body again and
-        // acquires its own permit.
+        // Release the memory reservation that `read` returns. The handler calls `read` on the buffered body,
+        // so the body would otherwise count against the memory limit twice.
         let read = bodies::read(&self.edge.bodies, &head.headers, body, bytes_max).await;
         match read.map(|(body, _)| body) {
             Ok(body) if security::hash(&body) == expected => {
@@ -291,8 +291,8 @@ impl Http {
         if request.uri().path().starts_with(INTERNAL_PREFIX) {
             return Ok(internal::cache::serve(&self.edge, &principal, request).await);
         }
-        // Only the ring endpoint and single-key requests support precondition headers. Single-key requests
-        // never reach this check.
+        // Reject `If-Match` and `If-None-Match`, except on the ring endpoint. Single-key requests support
+        // these headers too, but were dispatched earlier.
         if request.uri().path() != RING
             && let Err(error) = headers::check_unconditional(request.headers())
         {
@@ -328,9 +328,9 @@ fn head_bytes<B>(request: &Request<B>) -> usize {
     target + request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum::<usize>()
 }
 
-/// Drains an unused request body so that the connection can be reused. Returns `false` if the body is too
-/// large or arrives too slowly. In that case, hyper closes the connection, so the response must include
-/// `connection: close`.
+/// Reads and discards an unused request body, so that the connection can be reused. Returns `false` if the
+/// body is too large, too slow or unreadable. hyper then closes the connection, so the caller must add
+/// `connection: close` to the response.
 async fn drain_body(mut body: Incoming) -> bool {
     if body.size_hint().upper().is_some_and(|bytes| bytes > DRAIN_BYTES_MAX) {
         return false;
@@ -351,7 +351,8 @@ async fn drain_body(mut body: Incoming) -> bool {
 
 fn count_failure(edge: &Edge, response: &HttpResponse) {
     let (metrics, status) = (&edge.node.metrics, response.status());
-    // Do not count a 501 as a server error. It means that the client requested an unsupported feature.
+    // A 501 is not counted as a server error, because the client caused it by requesting an unsupported
+    // feature.
     let is_server_fault = status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED;
     if let Some(ErrorCode(error)) = response.extensions().get().filter(|_| is_server_fault) {
         metrics.record_error(error);

@@ -34,7 +34,8 @@ const RECORD_BYTES: usize = 64 << 10;
 /// A queue of frames waiting to be written. Large values are queued by reference instead of being copied.
 #[derive(Debug)]
 pub(super) struct Outbox {
-    /// The queued large frames, each stored with the small frames that precede it.
+    /// The queued frames whose values exceed `RECORD_BYTES` in total. To keep the order, each element also
+    /// holds the small frames that were queued before it.
     large: Vec<LargeFrame>,
     large_bytes: usize,
     /// The frames that were queued after the last large frame.
@@ -44,8 +45,7 @@ pub(super) struct Outbox {
 
 #[derive(Debug)]
 struct LargeFrame {
-    /// The encoded bytes of this frame and of the small frames queued before it. This frame's large values
-    /// are stored separately, in `values`.
+    /// The preceding small frames, followed by the large frame without its values.
     records: Records,
     values: Values,
 }

@@ -11,8 +11,9 @@ use tokio::sync::watch;
 use super::identity::{Nonces, PeerIdentity};
 use super::protocols::Protocols;
 
-/// The protocol name in the `Upgrade` header. Increment its version number when a change breaks compatibility
-/// with all earlier builds. Changes that allow a rolling upgrade are versioned by [`Protocols`].
+/// The protocol name in the `Upgrade` header. Nodes with different names cannot connect, so incrementing this
+/// number rules out a rolling upgrade. For a backward-compatible change, add a version to [`Protocols`]
+/// instead.
 pub const PROTOCOL: &str = "shoal-link/10";
 /// The prefix shared by all versions of the protocol name.
 pub const PROTOCOL_FAMILY: &str = "shoal-link/";
@@ -20,11 +21,12 @@ pub const PROTOCOL_FAMILY: &str = "shoal-link/";
 pub const PATH: &str = "/internal/link";
 /// The header that carries the cluster name. It prevents links between nodes of different clusters.
 pub const CLUSTER_HEADER: &str = "shoal-cluster";
-/// The header in which the connecting node sends its ring settings. A rejection can also carry this header,
-/// with the value [`RING_MEMBER`].
+/// The header in which the connecting node sends its `RingSettings` (replication factor and ring algorithm
+/// version). If the settings differ, the other node rejects the link and sets this header to [`RING_MEMBER`]
+/// or `joining` in its response.
 pub const RING_HEADER: &str = "shoal-ring";
-/// A node that rejects a link sets [`RING_HEADER`] to this value to show that it has already joined a
-/// cluster.
+/// The value of [`RING_HEADER`] in a rejection from a node that has already joined a cluster. It tells the
+/// connecting node that its settings conflict with those of a running cluster.
 pub const RING_MEMBER: &str = "member";
 /// The header in which each end advertises its maximum frame size.
 pub const FRAME_HEADER: &str = "shoal-frame";
@@ -43,18 +45,18 @@ pub(super) const ONE_WAY_ID: u32 = 0;
 /// New requests are rejected once this many bytes are waiting to be written.
 pub(super) const QUEUED_BYTES_MAX: usize = 64 << 20;
 
-/// A peer is considered silent (stalled or partitioned) if nothing is received from it for this long while a
-/// request is pending.
+/// How long a peer may send nothing while a request is pending. After that, the peer is marked as *silent*:
+/// it is assumed to be stalled or unreachable.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long requests fail fast after a peer is marked as silent. The period ends early if the peer sends any
-/// data. Some requests never fail fast; see
+/// How long requests to a peer fail immediately after it exceeds `SILENCE_TIMEOUT`. Any data from the peer
+/// ends this period early. Some requests are exempt; see
 /// [`Message::waits_for_deadline`](super::Message::waits_for_deadline).
 pub(super) const SILENT_BACKOFF: Duration = Duration::from_secs(1);
 /// How long the kernel waits for an unresponsive peer before it closes a link's connection. Kept short so
 /// that links recover quickly after a network outage.
 pub const LOSS_TIMEOUT: Duration = Duration::from_secs(5);
-/// If a timer fires at least this long after its deadline, assume that this process stalled, and do not count
-/// the delay against the peer.
+/// A timer that fires at least this late means that this process was paused. The peer may have responded
+/// during the pause, so the `SILENCE_TIMEOUT` countdown restarts.
 pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(30);
 /// Timeout for connecting to a peer, including the HTTP upgrade.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,13 +66,14 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct LinkConfig {
     /// The cluster name. Both ends of a link must use the same name.
     pub cluster: String,
-    /// This node's ring settings. Both ends of a link must use the same settings.
+    /// This node's replication factor and ring algorithm version. They must match on both ends of a link.
     pub ring: RingSettings,
     /// The identity that this process presents to peers in the handshake.
     pub me: PeerIdentity,
     /// The cluster secrets. If any are configured, both ends of a link must share one of them.
     pub keyring: SharedKeyring,
-    /// The nonces of the handshakes that this node has initiated and not yet finished.
+    /// The nonces of this node's unfinished outgoing handshakes. If an incoming handshake carries one of
+    /// them, the node has connected to itself.
     pub nonces: Arc<Nonces>,
     /// If set, links use TLS. Otherwise they use plain TCP.
     pub tls: Option<Arc<Tls>>,
@@ -78,8 +81,8 @@ pub struct LinkConfig {
     pub protocols: Protocols,
     /// Maximum size of a value, in bytes.
     pub value_bytes_max: usize,
-    /// The node's clock. Links use it to timestamp frames. Messages carry remaining TTLs, so links also use
-    /// it to convert between TTLs and expiration times.
+    /// The node's clock. It timestamps frames, and converts between local expiration times and the remaining
+    /// TTLs that are sent on the wire.
     pub clock: NodeClock,
     /// A random seed for backoff jitter.
     pub seed: u64,
@@ -121,7 +124,7 @@ impl LinkConfig {
 async fn change<T>(watched: Option<watch::Receiver<T>>) {
     let Some(mut watched) = watched else { return std::future::pending().await };
     if watched.changed().await.is_err() {
-        // The sender was dropped because the node is shutting down. Do not report that as a change.
+        // The watch channel closed because the node is shutting down. Do not report that as a change.
         std::future::pending::<()>().await;
     }
 }

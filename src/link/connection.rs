@@ -28,8 +28,8 @@ use super::liveness::Liveness;
 use super::message::Message;
 use super::upgrade::Upgraded;
 
-/// How often a retired connection checks whether its in-flight requests have finished. The connection closes
-/// after at most `RETIRE_ROUNDS_MAX` checks, by which time every request has timed out.
+/// How often `Connection::retire` checks whether the in-flight requests have finished. It closes the
+/// connection after at most `RETIRE_ROUNDS_MAX` checks. By then, every request has timed out.
 const RETIRE_INTERVAL: Duration = Duration::from_secs(1);
 const RETIRE_ROUNDS_MAX: usize = 65;
 
@@ -101,8 +101,8 @@ impl<M: Message> Connection<M> {
         connection
     }
 
-    /// Returns whether the peer is the target node. If the cluster has no secret, the peer's identity cannot
-    /// be verified, so the peer is assumed to be the target.
+    /// Returns `true` if the node at the other end is `target`. Without a cluster secret, peers are not
+    /// authenticated, so this always returns `true`.
     pub(super) fn is_connected_to(&self, target: Target<'_>) -> bool {
         self.authenticated.as_ref().is_none_or(|(_, peer)| peer.matches_target(target))
     }
@@ -121,7 +121,8 @@ impl<M: Message> Connection<M> {
     /// this method, do not use the connection for new requests.
     pub(super) async fn retire(self: Arc<Connection<M>>) {
         for _ in 0..RETIRE_ROUNDS_MAX {
-            // Sleep first: a caller may have just obtained the connection and not sent its request yet.
+            // Sleep before the first check. A caller may already hold this connection and be about to send a
+            // request on it.
             sleep(RETIRE_INTERVAL).await;
             if self.queue.lock().outstanding.is_empty() {
                 break;
@@ -173,8 +174,9 @@ impl<M: Message> Connection<M> {
             return Err(LinkError::Unsupported(self.address));
         }
         let trace = request.span().and_then(|_| traces::current());
-        // Read the send time first, and only then compute the time left until the deadline. If this process
-        // is paused once the send time has been read, the peer counts the pause as transit delay.
+        // Read the send time before computing the time left. The peer subtracts the delay since the send time
+        // from the time left. In the opposite order, a pause between these two lines would go uncounted and
+        // extend the deadline.
         let now = self.clock.now().ms();
         let left_ms = deadline.map(|at| at.saturating_duration_since(Instant::now()).as_millis() as u32);
         // Fail here instead of sending a deadline of zero. In a frame, zero means "no deadline", so the peer

@@ -25,8 +25,8 @@ use super::upgrade::{Upgraded, upgrade};
 /// Minimum and maximum backoff after a failed connection attempt. Jitter shortens each delay by up to half.
 const BACKOFF: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 
-/// The state of one of the two lanes to a peer. Holds the open connection, or the backoff state if connecting
-/// failed.
+/// Manages one of the two connections to a peer. Holds the open connection, or the backoff state if
+/// connecting failed.
 pub(super) struct Connector<M: Message> {
     current: ArcSwapOption<Connection<M>>,
     backoff: tokio::sync::Mutex<Option<Backoff>>,
@@ -49,8 +49,8 @@ impl<M: Message> Connector<M> {
         self.current.load_full().filter(|connection| !connection.is_closed())
     }
 
-    /// Retires the current connection if it is outdated. In-flight requests finish on the old connection, and
-    /// the next request opens a new one.
+    /// Gracefully closes the current connection if it is outdated. In-flight requests finish on the old
+    /// connection, and the next request opens a new one.
     pub(super) fn retire_if(&self, is_outdated: impl Fn(&Connection<M>) -> bool) {
         if let Some(connection) = self.open().filter(|connection| is_outdated(connection)) {
             // Use compare-and-swap, because another task may have just installed a new connection. Clearing
@@ -88,8 +88,8 @@ impl<M: Message> Connector<M> {
         let connection =
             Connection::start(address, upgraded, liveness.clone(), sent_bytes_max, config, metrics);
         if let Some(previous) = self.current.swap(Some(connection.clone())) {
-            // It is safe to close the previous connection. Either it is already closed, or its peer is no
-            // longer at this address.
+            // The previous connection is normally unusable: it is already closed, or it leads to a node that
+            // is no longer at this address.
             previous.close();
         }
         connection
@@ -127,8 +127,8 @@ impl<M: Message> Connector<M> {
                 metrics.link_connects.inc();
                 liveness.record_contact();
                 let connection = self.start(address, lane, upgraded, &liveness, &config, &metrics);
-                // If the secrets or certificates changed during the handshake, retire the new connection
-                // here. The pool could not retire it, because it was not yet open at the time of the change.
+                // When the secrets or certificates change, the pool closes only the connections that are
+                // already open. It misses one that is still in its handshake, so handle that case here.
                 if unconstrained(change).now_or_never().is_some() {
                     self.retire_if(|open| std::ptr::eq(open, &*connection));
                 }
@@ -147,9 +147,8 @@ impl<M: Message> Connector<M> {
     }
 }
 
-/// Closes the connection on drop. A connection attempt can complete after the pool has removed the peer,
-/// which leaves a connection that the pool does not track. Without this `Drop` impl, that connection would
-/// stay open even if its certificate or secret were revoked.
+/// A connection attempt can complete after the pool has removed the peer. Nothing else would close that
+/// connection, not even if its certificate or secret were revoked.
 impl<M: Message> Drop for Connector<M> {
     fn drop(&mut self) {
         self.close();

@@ -24,13 +24,13 @@ use super::transit::Transit;
 
 /// Size of the fixed header.
 pub(super) const HEADER_BYTES: usize = 20;
-/// Maximum decoded size of a frame's head (the message without its values). A decoded head can be up to 8
-/// times as large as the encoded one. The limit is enough for a batch of 1000 operations with maximum-length
-/// keys.
+/// Maximum decoded size of a frame's head (the message without its values). This is enough for a batch of
+/// 1000 operations with maximum-length keys.
 const HEAD_BYTES_MAX: usize = 4 << 20;
 /// How many bytes of a frame must arrive before memory is allocated for its full declared length.
 const TRUST_LENGTH_AFTER_BYTES: usize = 512 << 10;
-/// The largest encoded head size that is guaranteed to stay within `HEAD_BYTES_MAX` after decoding.
+/// An encoded head of up to this size always fits in `HEAD_BYTES_MAX`, because decoding expands it at most 8
+/// times.
 pub(super) const HEAD_BYTES_GUARANTEED: usize = HEAD_BYTES_MAX / 8;
 const CONFIG: bincode::config::Configuration<
     bincode::config::LittleEndian,
@@ -85,8 +85,8 @@ pub(super) struct Frame<T> {
     pub(super) bytes: usize,
 }
 
-/// Returns two sizes for `message`: its encoded size without the out-of-band values, and the total size of
-/// those values. If encoding fails, the first size is `usize::MAX`.
+/// Returns the encoded size of `message` without its values, and the total size of the values. If encoding
+/// fails, the first size is `usize::MAX`.
 pub(super) fn lengths(message: &impl Serialize) -> (usize, usize) {
     let encode = || bincode::serde::encode_into_std_write(message, &mut std::io::sink(), CONFIG);
     let (head_bytes, values) = wire::write(UptimeMs::default(), encode);
@@ -97,11 +97,11 @@ fn total(values: &Values) -> usize {
     values.iter().map(Bytes::len).sum()
 }
 
-/// Appends a frame's header and encoded message to `out`, with `now` as the send time. Returns the message's
-/// out-of-band values, which the caller must append.
+/// Appends a frame's header and encoded message to `out`, with `now` as the send time. The message's values
+/// are not copied: they are returned, and the caller must append them.
 ///
-/// Returns `None` and leaves `out` unchanged if the frame exceeds the peer's limit of `bytes_max`, or if the
-/// peer could not [`decode`] it.
+/// Returns `None` and leaves `out` unchanged if the peer would reject the frame: it is larger than
+/// `bytes_max`, or [`decode`] would fail.
 pub(super) fn encode<T: Serialize + DeserializeOwned>(
     out: &mut BytesMut,
     tag: Tag,
@@ -206,8 +206,8 @@ pub(super) fn take<T: DeserializeOwned>(
     Ok(Some(Frame { tag: Tag { id, deadline_ms, trace }, message, delay_ms, bytes: frame_bytes }))
 }
 
-/// Encodes a message without a frame header. Returns the encoded message (the head) and its out-of-band
-/// values, or `None` if encoding fails.
+/// Encodes a message without a frame header. Returns the encoded message (the head) and its raw values
+/// separately, or `None` if encoding fails.
 pub(super) fn encode_head(message: &impl Serialize, now: UptimeMs) -> Option<(Vec<u8>, Values)> {
     let (head, values) = wire::write(now, || bincode::serde::encode_to_vec(message, CONFIG));
     Some((head.ok()?, values))

@@ -253,9 +253,9 @@ pub fn respond<'a>(
         return Err(LinkRejection::RingMismatch { here: config.me.address, ours: config.ring, theirs });
     }
     let offered = header(Protocols::HEADER);
-    // If the initiator offered no protocol versions, the string that it signs contains no version. Set
-    // `negotiated` to `None` in that case, so that both ends sign the same string.
     let protocol = config.protocols.negotiate(offered)?;
+    // Both ends must sign the same string. An initiator that offered no versions signs a string without one,
+    // so `negotiated` must be `None` too.
     let negotiated = offered.map(|_| protocol.to_string());
     let mut headers: Vec<_> =
         negotiated.iter().map(|negotiated| (Protocols::HEADER, negotiated.clone())).collect();
@@ -320,9 +320,8 @@ pub fn respond<'a>(
 
 /// Returns the string that both ends sign to authenticate the protocol versions and the connection kind.
 ///
-/// `negotiated` is `None` if the responder does not support version negotiation, or if an intermediary
-/// stripped the version header. In that case, the string omits the versions and both ends use the oldest
-/// version.
+/// `negotiated` is `None` if no version was negotiated: the responder does not support negotiation, or an
+/// intermediary stripped the header. The string then omits the versions, and both ends use version 1.
 fn purpose(kind: ConnectionKind, offered: &str, negotiated: Option<&str>) -> String {
     match negotiated {
         Some(negotiated) => format!("{PROTOCOL} {offered} {negotiated} {}", kind.as_str()),

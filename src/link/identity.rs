@@ -100,8 +100,8 @@ fn is_same_address(a: SocketAddr, b: SocketAddr) -> bool {
 pub struct Nonces(Mutex<BTreeMap<Hash, bool>>);
 
 impl Nonces {
-    /// Returns whether this node generated `nonce`. If it did, [`OwnNonce::looped_back`] returns true for
-    /// that nonce from now on.
+    /// Returns whether `nonce` belongs to one of this node's outgoing handshakes. If so, also sets the flag
+    /// that [`OwnNonce::looped_back`] returns.
     pub(super) fn mark_if_own(&self, nonce: &Hash) -> bool {
         self.0.lock().get_mut(nonce).map(|looped_back| *looped_back = true).is_some()
     }
@@ -124,7 +124,8 @@ impl OwnNonce {
         &self.nonce
     }
 
-    /// Returns whether this node received its own request with this nonce, and so has connected to itself.
+    /// Returns whether this nonce came back in an incoming request, which means that the node connected to
+    /// itself.
     pub(super) fn looped_back(&self) -> bool {
         self.registry.0.lock().get(&self.nonce).is_some_and(|looped_back| *looped_back)
     }

@@ -1,12 +1,12 @@
 //! Node-to-node links, which carry framed, multiplexed requests and replies. Each link has two TCP
-//! connections, called lanes.
+//! connections, called lanes: the request lane for small messages and the bulk lane for large ones.
 //!
 //! A connection starts as an HTTP upgrade on the peer's HTTP port, then carries frames in both directions.
 //! Links are generic over the request type: they use only the [`Message`] trait, and pass received requests
 //! to a [`Service`]. They do not depend on cluster membership or on the contents of a request.
 //!
-//! Invariant: a request passes through at most one relay. A node that receives a relayed request must serve
-//! or reject it.
+//! If a node cannot reach a peer directly, another member (a relay) can forward its requests. Invariant: a
+//! request passes through at most one relay.
 
 #![forbid(unsafe_code)]
 

@@ -3,7 +3,8 @@
 //! This state does not affect membership. Gossip decides membership; it reacts more slowly and also consults
 //! other members.
 //!
-//! Invariant: a peer is no longer marked as silent once this node receives any data directly from it.
+//! A peer that stops responding is marked as *silent*, and requests to it fail fast. Invariant: any data
+//! received directly from the peer clears the mark.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -23,12 +24,12 @@ pub(super) struct Liveness {
     silent_until_ms: AtomicU64,
     /// The last time that a response from the peer was late or missing.
     last_late_ms: AtomicU64,
-    /// When the current streak of late responses started. A gap longer than [`LATE_STREAK_GAP`] ends a
-    /// streak.
+    /// When the current series of late responses started; see [`LATE_STREAK_GAP`].
     streak_start_ms: AtomicU64,
 }
 
-/// A streak of late responses ends after this long without another late response.
+/// A peer counts as recovered after this long without a late response. The next late response starts a new
+/// series.
 const LATE_STREAK_GAP: Duration = Duration::from_millis(2500);
 
 impl Default for Liveness {
@@ -66,8 +67,8 @@ impl Liveness {
         self.epoch + Duration::from_millis(self.direct_contact_ms.load(Ordering::Relaxed))
     }
 
-    /// Marks the peer as silent because a request got no response. Further requests to the peer fail fast for
-    /// up to `SILENT_BACKOFF`.
+    /// Records that a request got no response. Further requests to the peer fail fast for up to
+    /// `SILENT_BACKOFF`.
     pub(super) fn mark_silent(&self, now: Instant) {
         self.record_late_response(now);
         self.silent_until_ms.store(self.since_epoch(now + SILENT_BACKOFF), Ordering::Relaxed);
@@ -86,13 +87,13 @@ impl Liveness {
         self.last_late_ms.store(self.since_epoch(now), Ordering::Relaxed);
     }
 
-    /// Shortens the current streak of late responses so that it started at most `max` ago.
+    /// Discards the history of late responses that is older than `max`.
     pub(super) fn cap_late_streak(&self, max: Duration) {
         let since_ms = self.since_epoch(Instant::now()).saturating_sub(max.as_millis() as u64);
         self.streak_start_ms.fetch_max(since_ms, Ordering::Relaxed);
     }
 
-    /// Returns the duration of the current streak of late responses, or `None` if the peer has recovered.
+    /// Returns how long the peer has been responding late, or `None` if it has recovered.
     pub(super) fn late_streak(&self) -> Option<Duration> {
         let since_ms = self.streak_start_ms.load(Ordering::Relaxed);
         let streak_ms = self.last_late_ms.load(Ordering::Relaxed).saturating_sub(since_ms);

@@ -74,8 +74,8 @@ pub trait Message: Serialize + DeserializeOwned + Send + Sync + 'static {
         0
     }
 
-    /// Returns whether the request is idempotent. If so, the link retries it on the bulk lane when the reply
-    /// is too large for the request lane.
+    /// Returns whether the request is idempotent. If the reply to an idempotent request is large, the link
+    /// sends the request again on the bulk connection, so that the reply does not delay small requests.
     fn is_idempotent(&self) -> bool;
 
     /// Returns whether another node may relay the request.
@@ -88,8 +88,8 @@ pub trait Message: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Returns a liveness probe, which is a request that peers respond to immediately even under load.
     fn probe() -> Self;
 
-    /// Wraps this request in a message that asks a relay to forward it to the member `to`. `head` and
-    /// `values` hold this request in encoded form.
+    /// Builds a message that asks another node to forward this request to the member `to`. `head` is the
+    /// encoded request, and `values` holds the raw bytes of its values.
     fn relay(&self, to: &NodeId, head: Vec<u8>, values: Bytes) -> Self;
 
     /// Extracts a [`LinkReply::RetryOnBulk`] or [`LinkReply::NotRelayed`] from `reply`. Returns `None` for
@@ -104,7 +104,7 @@ pub enum LinkReply {
     RetryOnBulk,
     /// Too many requests are in flight on this connection. The request was not executed.
     Overloaded,
-    /// The reply exceeds the caller's maximum frame size. Contains the error message.
+    /// The reply exceeds the caller's maximum frame size. The string describes the error.
     TooLarge(String),
     /// The request cannot be relayed. It was not executed.
     NotRelayable,

@@ -1,4 +1,4 @@
-//! Per-peer state: the two lanes, and the timeouts for calls to the peer.
+//! Per-peer state: the two connections (lanes), and the timeouts for calls to the peer.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -18,7 +18,7 @@ use super::message::{Lane, Message};
 pub(super) struct Peer<M: Message> {
     pub(super) address: SocketAddr,
     pub(super) liveness: Arc<Liveness>,
-    /// A lock that is held while this node serves the peer's requests over reversed connections.
+    /// Held by `Pool::serve_reversed`, so that only one such call runs per peer.
     pub(super) serving_reversed: tokio::sync::Mutex<()>,
     /// The connectors for the peer's two lanes, indexed by [`Lane`].
     pub(super) lanes: [Arc<Connector<M>>; 2],
@@ -37,11 +37,10 @@ impl<M: Message> Peer<M> {
         }
     }
 
-    /// Waits for `response` until the deadline. Unless `waits_for_deadline` is set, fails as soon as the peer
-    /// goes silent.
+    /// Waits for `response` until the deadline.
     ///
-    /// While it waits, this method probes the peer to distinguish a silent peer from one that is still
-    /// working on the request.
+    /// Unless `waits_for_deadline` is set, fails early if the peer sends nothing for `SILENCE_TIMEOUT`. The
+    /// peer is pinged during the wait, so a slow request to a healthy peer does not fail early.
     pub(super) async fn wait_for<F: Future>(
         &self,
         response: F,

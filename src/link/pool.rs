@@ -23,10 +23,10 @@ use super::message::{Lane, LinkReply, Message};
 use super::peer::Peer;
 use super::relay::Relays;
 
-/// The timeout multiplier increases by 1 for every `LATE_PER_STEP` members that respond late. With fewer late
-/// members than this, the timeouts are unchanged.
+/// The timeout multiplier grows by 1 for every this many slow members: it is 1 for 0 to 7 members, 2 for 8 to
+/// 15, and so on.
 const LATE_PER_STEP: usize = 8;
-/// The maximum timeout multiplier. At this value, a silence timeout of 0.5 s becomes 4 s.
+/// The upper limit of `Pool::timeout_multiplier`.
 const TIMEOUT_MULTIPLIER_MAX: usize = 8;
 
 /// A node's links to all of its peers.
@@ -35,7 +35,7 @@ pub struct Pool<M: Message> {
     pub(super) metrics: Arc<Metrics>,
     pub(super) peers: RwLock<BTreeMap<SocketAddr, Arc<Peer<M>>>>,
     pub(super) relays: ArcSwap<Relays>,
-    /// The factor by which silence timeouts are extended; see [`Pool::set_late_members`].
+    /// Gives peers more time to respond while the cluster is overloaded; see [`Pool::set_late_members`].
     timeout_multiplier: AtomicU32,
     /// Canceled when the node shuts down.
     pub(super) stopped: CancellationToken,
@@ -124,8 +124,8 @@ impl<M: Message> Pool<M> {
         connection.send_one_way(request)
     }
 
-    /// Resets the silence timer of the peer at `address`, as if the peer had just sent data. Call this when
-    /// past silence should be ignored, for example when the peer joins the cluster.
+    /// Sets the time of last contact with the peer at `address` to now, as if the peer had just sent data.
+    /// Call this to give a peer a fresh timeout, for example when it joins the cluster.
     pub fn record_contact(&self, address: SocketAddr) {
         self.peer(address).liveness.record_contact();
     }
@@ -133,7 +133,8 @@ impl<M: Message> Pool<M> {
     /// Records that the peer at `address` responded to a request sent with [`Pool::send_one_way`]. The peer
     /// sends its response as a separate request.
     ///
-    /// The response counts as direct contact, except in two cases where it may have passed through a relay:
+    /// The response proves that the direct connection works, unless it may have come through a relay. That is
+    /// assumed in two cases:
     ///
     /// - This node reaches the peer through a relay.
     /// - `may_be_relayed` is set, and the peer's recent responses were late or missing.
@@ -160,11 +161,10 @@ impl<M: Message> Pool<M> {
         });
     }
 
-    /// Watches the keyring and the certificates. When they change, gracefully closes outdated connections so
-    /// that links reconnect with the keyring's first secret and the current certificates.
+    /// Gracefully closes outdated connections whenever the cluster secrets or certificates change. The links
+    /// then reconnect with the first secret in the keyring and the current certificates.
     ///
-    /// Runs for the lifetime of the node. Dropping the future also stops the pool from serving reversed
-    /// connections.
+    /// Runs for the lifetime of the node. Dropping the future also ends all `serve_reversed` calls.
     pub async fn watch_credentials(&self) {
         let _stopped = self.stopped.clone().drop_guard();
         tokio::join!(self.watch_keyring(), self.watch_tls());
@@ -178,7 +178,8 @@ impl<M: Message> Pool<M> {
     }
 
     /// Replaces connections whenever the certificates change, even if only this node's certificate was
-    /// renewed. A connection that kept using the old certificate would break when the old CA is removed.
+    /// renewed. Otherwise, they would keep using the old certificate, and break when the peer stops trusting
+    /// the CA that issued it.
     async fn watch_tls(&self) {
         let Some(tls) = &self.config.tls else { return std::future::pending().await };
         self.retire_on_change(tls.reloads(), |connection| !connection.is_current(tls)).await;
@@ -215,11 +216,11 @@ impl<M: Message> Pool<M> {
         self.peer(address).liveness.record_relayed_contact();
     }
 
-    /// Updates the timeout multiplier, given the number of members that respond late.
+    /// Sets the timeout multiplier from the number of members that currently respond late.
     ///
-    /// If many members respond late, the cluster is overloaded. Timing them out would add more load by
-    /// triggering relays, probes and ring changes. The multiplier extends the timeouts by scaling down the
-    /// elapsed time in [`Pool::has_contact_within`], [`Pool::silent_for`] and [`Pool::is_linked`].
+    /// Many slow members indicate an overloaded cluster. Treating them as failed would trigger relaying,
+    /// probes and ring changes, which add more load. The multiplier therefore extends the timeouts that are
+    /// checked with [`Pool::has_contact_within`], [`Pool::silent_for`] and [`Pool::is_linked`].
     ///
     /// This is Lifeguard's local health multiplier (Dadgar, Phillips and Currey 2018).
     pub fn set_late_members(&self, members: usize) {
@@ -227,26 +228,30 @@ impl<M: Message> Pool<M> {
             .store((1 + members / LATE_PER_STEP).min(TIMEOUT_MULTIPLIER_MAX) as u32, Ordering::Relaxed);
     }
 
-    /// Divides `silence` by the timeout multiplier. This is equivalent to multiplying the caller's timeout.
+    /// Divides `silence`, the time since a peer last sent data, by the timeout multiplier (see
+    /// `set_late_members`). With a multiplier of 2, a 1 s timeout on the result expires after 2 s.
     pub fn scale_silence(&self, silence: Duration) -> Duration {
         silence / self.timeout_multiplier.load(Ordering::Relaxed)
     }
 
-    /// Returns `true` if the node at `address` has sent data recently, directly or through a relay. The time
-    /// limit is `within` times the timeout multiplier. If the node is not in the pool yet, it is added and
-    /// treated as if it had just sent data.
+    /// Returns `true` if the node at `address` has sent data in the last `within`, directly or through a
+    /// relay. `within` is extended while the cluster is overloaded; see `set_late_members`.
+    ///
+    /// An unknown node is added to the pool and treated as if it had just sent data.
     pub fn has_contact_within(&self, address: SocketAddr, within: Duration) -> bool {
         self.scale_silence(self.time_since_contact(address)) < within
     }
 
     /// Returns the time since data was last received from the node at `address`, directly or through a relay.
-    /// The timeout multiplier is not applied.
+    /// Unlike `silent_for`, the result is not scaled down while the cluster is overloaded.
     pub fn time_since_contact(&self, address: SocketAddr) -> Duration {
         self.peer(address).liveness.last_contact().elapsed()
     }
 
-    /// Returns the time since the last direct contact with the node at `address`, divided by the timeout
-    /// multiplier. If there has been no contact, the time is measured from the first request to that node.
+    /// Returns the time since data was last received directly from the node at `address`. If the node has
+    /// never sent data, the time is measured from the first request to it.
+    ///
+    /// The result is scaled down while the cluster is overloaded; see `scale_silence`.
     pub fn silent_for(&self, address: SocketAddr) -> Duration {
         self.scale_silence(self.peer(address).liveness.last_direct_contact().elapsed())
     }
@@ -256,20 +261,21 @@ impl<M: Message> Pool<M> {
         self.peer(address).liveness.record_late_response(Instant::now());
     }
 
-    /// Caps the [`Pool::late_streak`] of the node at `address` so that it is no longer than `max`.
+    /// Discards the history of late responses from the node at `address` that is older than `max`.
+    /// [`Pool::late_streak`] then returns at most `max`.
     pub fn cap_late_streak(&self, address: SocketAddr, max: Duration) {
         self.peer(address).liveness.cap_late_streak(max);
     }
 
-    /// Returns how long the node at `address` has been responding late or not at all. Returns `None` if the
-    /// node has had no late or missing responses recently. An occasional timely response does not end the
-    /// streak.
+    /// Returns how long the node at `address` has been responding late or not at all, or `None` if it has had
+    /// no such problem recently. An occasional timely response does not reset the duration.
     pub fn late_streak(&self, address: SocketAddr) -> Option<Duration> {
         self.peer(address).liveness.late_streak()
     }
 
-    /// Returns `true` if the request lane to the node at `address` is open and the node has recently sent
-    /// data without a relay. The time limit is `within` times the timeout multiplier.
+    /// Returns `true` if the request connection to the node at `address` is open, and the node has sent data
+    /// directly in the last `within`. `within` is extended while the cluster is overloaded; see
+    /// `set_late_members`.
     pub fn is_linked(&self, address: SocketAddr, within: Duration) -> bool {
         let Some(peer) = self.peers.read().get(&address).cloned() else { return false };
         peer.lanes[Lane::Requests as usize].open().is_some()

@@ -1,9 +1,10 @@
 //! Protocol version negotiation, which lets nodes that run consecutive releases work together.
 //!
-//! Each end offers a range of versions in a handshake header, and both use the newest version that they
-//! share. The handshake signatures cover the negotiation. However, an intermediary can remove that header,
-//! which downgrades both ends to the oldest version. Security must therefore never depend on the negotiated
-//! version.
+//! The connecting node sends its range of versions in a handshake header, and the peer picks the newest
+//! version that both support.
+//!
+//! Security must never depend on the negotiated version. The handshake signatures prevent a man in the middle
+//! from changing the header, but not from removing it. Without the header, both ends use version 1.
 //!
 //! Invariant: if two nodes have no version in common, the link is rejected with an error that lists both
 //! ranges.

@@ -1,7 +1,7 @@
-//! Sends requests through a relay if this node cannot reach the target directly.
+//! Sends requests through another member (a relay) if this node cannot reach the target directly.
 //!
-//! [`Pool::set_relays`] assigns relays to peers. A relay does not change the request's deadline or its sender
-//! information.
+//! [`Pool::set_relays`] assigns relays to peers. A relay forwards the request unchanged and keeps its
+//! deadline.
 //!
 //! Invariant: a relayed request is never relayed again. A relay failure is never reported as
 //! [`LinkError::Refused`], because that error would make callers conclude that the target process has exited.

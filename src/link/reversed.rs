@@ -23,13 +23,12 @@ use super::upgrade::{Upgraded, upgrade};
 const SILENT_AFTER: Duration = SILENCE_TIMEOUT.saturating_mul(3);
 /// The delay before each attempt to open the bulk lane.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The delay before reopening a reversed bulk lane that closed soon after it opened. A quick close usually
-/// means that the peer does not need the lane.
+/// The delay before reopening a bulk connection that closed quickly. The peer probably does not need it.
 const UNNEEDED_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 impl<M: Message> Pool<M> {
-    /// Opens reversed connections to the target and serves the target's requests until the connections close.
-    /// Does nothing if this node already serves the target over reversed connections.
+    /// Connects to a target that cannot connect to this node, and serves the target's requests over those
+    /// connections until they close. Does nothing if this node is already serving the target this way.
     pub async fn serve_reversed<S: Service<Request = M>>(&self, target: Target<'_>, service: Arc<S>) {
         let peer = self.peer(target.address);
         let Ok(_guard) = peer.serving_reversed.try_lock() else { return };
@@ -38,11 +37,11 @@ impl<M: Message> Pool<M> {
             loop {
                 sleep(delay).await;
                 let started = Instant::now();
-                // Ignore errors. If the bulk lane cannot be opened, the peer's requests for large values
-                // fail, and the peer reports those failures.
+                // Errors are not reported here. Without this connection, the peer's requests for large values
+                // fail, and the peer reports the errors.
                 let _ = self.serve_reversed_lane(Lane::Bulk, target, service.clone()).await;
-                // If the lane closed quickly, the peer probably closed it because it already has a bulk lane.
-                // In that case, wait longer before retrying.
+                // A quick close usually means that the peer already has a bulk connection, so wait longer
+                // before retrying.
                 delay =
                     if started.elapsed() < UNNEEDED_RETRY_DELAY { UNNEEDED_RETRY_DELAY } else { RETRY_DELAY };
             }
@@ -93,8 +92,8 @@ impl<M: Message> Pool<M> {
         let Some(peer) = self.peers.read().get(&initiator.address).cloned() else { return };
         match lane {
             Lane::Requests if self.is_linked(initiator.address, SILENT_AFTER) => return,
-            // This node's outgoing request lane is dead. Close the outgoing bulk lane too. Otherwise, this
-            // node would reject the reversed bulk lane that the peer opens next.
+            // The outgoing request connection is dead, so close both outgoing connections. If the old bulk
+            // connection stayed open, the next match arm would reject the peer's replacement for it.
             Lane::Requests => peer.close(),
             Lane::Bulk if peer.lanes[lane as usize].open().is_some() => return,
             Lane::Bulk => {}

@@ -52,7 +52,8 @@ pub enum ServiceReply<R> {
     /// The request was served synchronously.
     Ready(R),
     /// The request is served by a future, concurrently with other requests on the connection. The future is
-    /// polled once before the next request is dispatched, so that writes to the same key stay in order.
+    /// polled once before the next request is dispatched. Writes to the same key therefore start in the order
+    /// they arrived.
     Deferred(Pin<Box<dyn Future<Output = R> + Send>>),
 }
 
@@ -179,8 +180,8 @@ impl<S: Service> ServerConnection<S> {
     }
 
     fn serve_one(&mut self, Frame { tag, message, delay_ms, .. }: Frame<S::Request>) {
-        // Drop the request if its deadline passed in transit. The peer has already failed over or returned an
-        // error to its client.
+        // Drop the request if its deadline passed in transit. The peer has already retried on another node or
+        // returned an error to its client.
         if tag.deadline_ms > 0 && delay_ms >= tag.deadline_ms {
             return;
         }

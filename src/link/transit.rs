@@ -6,8 +6,9 @@
 
 use shoal_types::UptimeMs;
 
-/// A delay that stays steady for this many milliseconds becomes the new baseline. A steady delay indicates a
-/// lasting change: one node's clock was paused, or the network latency increased.
+/// If the delay stays steady for this many milliseconds, it is treated as normal, and later delays are
+/// measured relative to it. A steady delay indicates a lasting change: one node's clock was paused, or the
+/// network latency increased.
 const STEADY_MS: u32 = 1000;
 /// The delay counts as steady while it varies by at most this many milliseconds.
 const STEADY_WITHIN_MS: u32 = 50;
@@ -20,8 +21,8 @@ pub(super) struct Transit {
     /// The current time on the local clock.
     pub(super) now: UptimeMs,
     // The remaining fields are in milliseconds, modulo 2^32.
-    /// The baseline for measuring delays: the clock offset and arrival time of the fastest frame. A frame's
-    /// clock offset is its arrival time on the local clock minus its send time on the peer's clock.
+    /// The `(offset, arrival time)` of the fastest frame, where `offset` is the local arrival time minus the
+    /// peer's send time. Another frame's delay is the amount by which its offset exceeds this one.
     fastest: Option<(u32, u32)>,
     /// The time when the delay last changed by more than `STEADY_WITHIN_MS`, and the new delay.
     steady: (u32, u32),

@@ -58,7 +58,7 @@ impl Node {
     }
 
     /// Returns the Redis endpoints of the nodes that are serving clients, sorted by node ID. A member is
-    /// omitted as soon as it goes silent or starts to shut down, without waiting for the ring to change.
+    /// omitted as soon as it stops responding or starts to shut down, even if it is still in the ring.
     #[must_use]
     pub fn endpoints(&self) -> Vec<(NodeId, Arc<Endpoints>)> {
         let serving_endpoints = |(member, address): (NodeId, SocketAddr)| {

@@ -40,13 +40,14 @@ pub enum NodeError {
     /// Nothing changed.
     #[error("{OUT_OF_MEMORY}")]
     OutOfMemory,
-    /// This node has not been admitted to the cluster. Nothing changed.
+    /// This node has not joined a cluster yet. Nothing changed.
     #[error("{0}")]
     Joining(String),
     /// A bounded queue is full. Nothing changed.
     #[error("{0}")]
     Overloaded(String),
-    /// The condition of the write cannot be evaluated safely right now. Nothing changed.
+    /// A conditional write, read-modify-write or flush cannot run safely right now, for example because the
+    /// cluster has no quorum. Nothing changed.
     #[error("{0}")]
     Undecided(String),
     /// The key has no owner, or the requested node is not a member. Nothing changed.
@@ -124,8 +125,8 @@ pub enum Refusal {
     /// before it retries.
     #[error("the node may be missing the latest write to the key")]
     NotSynced,
-    /// This node applied the write, but the other owners did not confirm it. Those owners may have accepted
-    /// concurrent writes to the same key.
+    /// This node applied the write, but the other owners did not confirm it. The write may be lost, for
+    /// example if they accepted a concurrent write to the same key.
     #[error("write not confirmed: only one owner is known to have applied it, so it may be lost")]
     Unconfirmed,
     /// Too many requests are in flight.

@@ -50,17 +50,18 @@ pub(crate) struct Applied {
 /// The result of applying a record from another node to the store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Received {
-    /// The version that conflicts with the received record, if any. In order of precedence, it is:
-    /// - For a conditional write, a version on this node that the primary did not see when it evaluated the
-    ///   condition.
-    /// - The stored version, if it is newer than the record.
+    /// The version that conflicts with the received record, if any. There are two kinds of conflict, and the
+    /// first takes precedence:
+    /// - The record is a conditional write, and the primary evaluated the condition without seeing this
+    ///   version.
+    /// - This version is already stored and is newer than the record.
     pub(crate) conflict: Option<Version>,
     /// Whether the record was stored for a key that was missing or evicted on this node.
     pub(crate) is_new_key: bool,
     /// Whether the record replaced a value.
     pub(crate) replaced_value: bool,
-    /// Whether the record was rejected because this node may have evicted or dropped a newer version of the
-    /// key.
+    /// Whether the record was rejected as possibly stale: this node may have had a newer version of the key,
+    /// and evicted or dropped it.
     pub(crate) is_doubtful: bool,
     /// Whether the entry was dropped because the store is out of memory.
     pub(crate) is_dropped: bool,
@@ -77,7 +78,8 @@ pub(crate) struct Local {
     pub(crate) flush_barriers: FlushBarriers,
     /// The slots in which another owner is out of memory.
     pub(crate) full_replicas: FullReplicas,
-    /// Notified when the store has queued recently read keys, which must be reported to their other owners.
+    /// Notified when the store has queued keys that clients recently read. A background task reports these
+    /// reads to the keys' other owners, so that they do not evict the keys as unused.
     pub(crate) reads_queued: Notify,
     /// Limits the memory used by large read-modify-write results that have not been replicated yet. The limit
     /// is needed because a request of a few bytes can produce a value of several megabytes.
@@ -216,8 +218,8 @@ impl Local {
     /// Applies a read-modify-write with optimistic concurrency control. The new value may be large, so it is
     /// computed outside the store's lock, and recomputed if the key changed in the meantime.
     ///
-    /// The new record always gets a higher version than the stored record. Otherwise, an update to a hot
-    /// counter could be superseded on every attempt.
+    /// The new record's version is raised above the stored version if necessary. Otherwise, an update to a
+    /// hot counter could lose to a newer concurrent write on every attempt.
     fn rmw(&self, key: &Key, rmw: &Rmw, id: Version, now: UptimeMs) -> Result<Applied, Refusal> {
         for _ in 0..RMW_ATTEMPTS_MAX {
             let held = self.store.peek(key, now);
@@ -309,16 +311,17 @@ impl Local {
                 self.count_evicted(evicted);
                 received.is_new_key = is_unknown(replaced);
                 received.replaced_value = replaced.is_some_and(Current::is_live);
-                // Each owner discards tombstones on its own schedule, so this node may still have a tombstone
-                // that the primary has discarded. The leftover tombstone is not a conflict if the key was
-                // absent or flushed when the primary evaluated the condition.
+                // Owners discard tombstones independently, so this node may have a tombstone that the primary
+                // no longer has. Such a tombstone is not a conflict if the primary saw the key as absent or
+                // flushed: both nodes agree that the key had no value.
                 let was_empty = || base.and_then(BaseVersion::version) <= self.store.flushed_at(key);
                 let older = replaced.map(|replaced| replaced.version).filter(is_unseen);
                 received.conflict =
                     older.filter(|_| received.replaced_value || !was_empty()).inspect(record_unseen);
             }
-            // The store already has a newer write, or has this same write if this is a retry. The store no
-            // longer has the version that preceded this write, so look for a conflict in `recent`.
+            // The store already has a newer write, or this same write if this is a retry. Either way, the
+            // version that preceded this write has been overwritten, so look for a conflict in `recent`
+            // instead.
             Ok(Put::Stale { held }) => {
                 let unseen = self.recent.unseen(key).filter(is_unseen).map(|unseen| unseen.min(version));
                 received.conflict = unseen.or((held > version).then_some(held));
@@ -327,12 +330,12 @@ impl Local {
             Ok(Put::TooOld) => {}
             Ok(Put::Dropped) => {
                 received.is_dropped = true;
-                // Do not count an entry that was resent because a client read it. It was already counted when
-                // it was first dropped.
+                // `Origin::Read` means that another owner resent the entry after a client read it. Do not
+                // count it again: it was counted when this node first dropped it.
                 self.metrics.dropped_entries.inc_by((!matches!(origin, Origin::Read { .. })).into());
             }
-            // The record fit in the sender's store but is too large for this node's store. Treat the record
-            // as evicted, so that this node does not serve an older version of the key.
+            // The record fit in the sender's store but is too large for this one. Mark the key as evicted at
+            // this version, so that this node does not keep serving an older value.
             Err(_) => self.store.remember(key, version, now),
         }
         received
@@ -376,12 +379,12 @@ impl Local {
 /// Converts the `Origin` of a record from another node into a `Source`, which tells the store how to treat
 /// the record.
 fn source_of(origin: Origin, record: &Record, now: UptimeMs) -> Source {
-    // Clamp `current_at` to `now`. It can be in the future only if it was measured on this node's uptime
-    // clock before a restart.
+    // `current_at` is on this node's uptime clock, which restarts from zero with the process. A value from
+    // before a restart can therefore be in the future, so clamp it to `now`.
     let clamped = |current_at: Moment| current_at.min(now.into());
     match origin {
-        // A replicated write can arrive late if its sender was paused. Other nodes may have deleted the key
-        // in the meantime, so the write is not treated as a fresh one.
+        // A replicated write can arrive late if its sender was paused, and the key may have been deleted
+        // since. Treat a late write as a possibly stale copy, so that it does not resurrect the key.
         Origin::Write(at) if now > at + IN_FLIGHT_MS && matches!(record, Record::Entry(_)) => {
             Source::InUse { current_at: at.into() }
         }

@@ -1,5 +1,6 @@
-//! The messages that nodes exchange over links. This module also defines which lane each request uses and
-//! whether the request is idempotent.
+//! The messages that nodes exchange. This module also defines whether each request is idempotent, and which
+//! of a peer's two TCP connections (*lanes*) it uses: the one for small requests or the one for bulk
+//! transfers.
 //!
 //! Each feature's module defines its own payload types and handlers. Values and slot sets are sent as raw
 //! bytes after the message; see [`wire`]. Invariant: the order of variants and fields defines the wire
@@ -35,12 +36,12 @@ pub enum Request {
         first: Operation,
         /// The remaining operations of a batch. Usually empty.
         more: Vec<Operation>,
-        /// Metadata from the coordinator: the ring fingerprint, the version assigned to the write, and the
-        /// failover and retry state.
+        /// Metadata from the coordinator: its ring fingerprint, the version of the write, and what happened
+        /// in earlier attempts.
         context: RequestContext,
     },
-    /// Asks the receiver to store these records, unless it has newer ones. The fingerprint identifies the
-    /// sender's ring, and is set only if a client write is waiting for the reply.
+    /// Asks the receiver to store these records, unless it has newer ones. The first field is the fingerprint
+    /// of the sender's ring if a client is waiting for the write, and `None` for background transfers.
     Replicate(Option<Fingerprint>, Vec<Item>),
     /// Reads a key from the receiver's local store, whether or not the receiver owns it.
     Peek {
@@ -67,9 +68,9 @@ pub enum Request {
     /// Sends slot digests for comparison. The receiver replies with the slots whose digests differ from its
     /// own.
     Digests(Vec<(Slot, u64)>),
-    /// Offers records to the receiver. The receiver replies with the indexes of the records that are missing
-    /// or outdated in its store. If it already has a record, it updates the record's last-use time if the
-    /// offered time is later.
+    /// Offers records to the receiver by key and version. The receiver replies with the ones that are missing
+    /// or outdated in its store. If it already has the same version, it adopts the sender's LRU access time
+    /// if that is later.
     Versions {
         /// The offered records.
         offered: Vec<Offered>,
@@ -101,9 +102,9 @@ pub enum Request {
         #[serde(with = "wire::value")]
         values: Bytes,
     },
-    /// Asks the receiver to take over syncing members that the sender cannot sync itself. Each pair is a
-    /// member and its out-of-sync slots. The sender transfers its records to the receiver before it sends
-    /// this request.
+    /// Asks the receiver to sync other members on the sender's behalf, because the sender cannot. Each pair
+    /// is a member and the slots in which that member may be missing writes. The sender must first transfer
+    /// its own records to the receiver.
     Delegate(Vec<(NodeId, SlotSet)>),
     /// Asks the receiver for the size of the largest UDP probe that it recently received from the sender.
     UdpReceived {
@@ -118,9 +119,9 @@ pub enum Request {
         first: Position,
         /// The maximum number of keys in the page.
         keys_max: u32,
-        /// `true` if the receiver is queried as the primary of the filter's slots. The receiver then returns
-        /// only about its share of `keys_max`, because the sender merges the keys from all primaries. It
-        /// refuses the request if it cannot serve the slots locally.
+        /// `true` if the sender is querying the primary of each slot and merging the results. With `n`
+        /// members, the receiver then returns about `keys_max / n` keys. It refuses the request unless it
+        /// knows that it is up to date in those slots.
         is_primary: bool,
     },
     /// Runs a GET request against the receiver's admin API, as if an operator had sent it.
@@ -136,22 +137,24 @@ pub enum Request {
         scope: Scope,
         /// The slots to count.
         slots: SlotSet,
-        /// If `true`, the receiver refuses unless it can serve the slots locally.
+        /// `true` if the receiver is queried as the primary of the slots. It then refuses the request unless
+        /// it knows that it is up to date in all of them.
         is_primary: bool,
     },
     /// Asks which of the given keys exist on the receiver.
     Holds {
         /// The keys.
         keys: Vec<Key>,
-        /// The fingerprint of the sender's ring, set if the receiver must report only up-to-date keys. The
-        /// receiver then omits keys in slots where it has missed writes. If the receiver uses a different
-        /// ring or lacks a slot's leases, it cannot tell whether a key is up to date, so it refuses the
-        /// request.
+        /// Set to the fingerprint of the sender's ring to ask only for keys that are up to date. The receiver
+        /// then omits the keys in slots where it has missed writes.
+        ///
+        /// The receiver refuses the request if it cannot tell whether it is up to date. That happens if it
+        /// uses a different ring, or lacks a lease from another owner of the slot.
         current_in: Option<Fingerprint>,
     },
-    /// Sends low-water marks as the last step of syncing a set of slots. The sender may have evicted or
-    /// dropped records in a slot, and the slot's low-water mark is the last time that any of them was used.
-    /// The receiver removes its stale entries and then replies.
+    /// The last step of a sync. Tells the receiver, for each slot, up to what time the sender may have
+    /// evicted or dropped records. The sync could not send those records, so the receiver may still hold
+    /// older versions of them. The receiver removes such entries and then replies.
     LowWaterMarks(LowWaterMarks),
     /// Asks whether the receiver has enough memory to store a value for the key. The `usize` is the value's
     /// size in bytes. The receiver replies with `Reply::Ack` or refuses.
@@ -174,9 +177,9 @@ pub enum Reply {
     Wanted {
         /// The indexes of the records that the responder needs.
         indexes: Vec<u32>,
-        /// The responder's uptime when it replied. The requester uses this to timestamp the records that it
-        /// sends next. Each timestamp is a time on the responder's clock when the record was known to be the
-        /// latest version.
+        /// The responder's uptime when it replied. The requester uses this as a reference point on the
+        /// responder's clock. With each record that it sends next, it states when on that clock the record
+        /// was last known to be up to date.
         at: UptimeMs,
     },
     /// Reply to `Request::Ping`.
@@ -190,7 +193,7 @@ pub enum Reply {
     Members(#[serde(with = "wire::value")] Bytes),
     /// Reply to `Request::CallBack`.
     JoinChecked(JoinResult),
-    /// Reply to `Request::Lease`, `Request::Delegate` and `Request::LowWaterMarks`.
+    /// Reply to `Request::Lease`, `Request::Delegate`, `Request::LowWaterMarks` and `Request::HasSpace`.
     Ack,
     /// Reply to `Request::Relay` if the destination did not respond.
     NotRelayed {
@@ -200,7 +203,8 @@ pub enum Reply {
     /// Acknowledges `Request::Leave`. Also sent to reject other requests while the responder is leaving the
     /// cluster.
     Leaving,
-    /// The reply is too large for this connection. The sender should retry on the bulk lane.
+    /// The reply is too large for this connection. The sender should retry on the connection for bulk
+    /// transfers.
     RetryOnBulk,
     /// The request was refused.
     Refused(Refusal),
@@ -233,8 +237,8 @@ pub enum Reply {
     },
     /// Reply to `Request::Count`.
     Counted {
-        /// The number of keys in each requested slot, or `None` if the responder's counters still include
-        /// flushed keys.
+        /// The number of keys in each requested slot. `None` while the responder is still freeing flushed
+        /// keys, because the counts would include them.
         keys: Option<Vec<u32>>,
         /// The requested slots in which the responder has evicted entries.
         evicted: SlotSet,
@@ -243,8 +247,8 @@ pub enum Reply {
     Flushed {
         /// The greatest version that the responder has ever stored.
         newest: Option<Version>,
-        /// `true` if the responder uses a different ring than the sender, or has granted an unexpired lease
-        /// under a different ring. See also [`ReplicaAck`].
+        /// `true` if the responder's ring differs from the sender's. Also `true` until all leases that the
+        /// responder granted under a different ring have expired. See also [`ReplicaAck`].
         ring_mismatch: bool,
     },
     /// Reply to `Request::Holds`: the index and version of each requested key that exists on the responder,
@@ -293,7 +297,7 @@ impl Message for Request {
             | Request::CallBack { .. }
             | Request::UdpReceived { .. }
             | Request::Leave => true,
-            // Bulk requests run in the background, so they can wait for a silent peer until the deadline.
+            // No client is waiting for a bulk request, so it need not fail fast if the peer is unresponsive.
             _ => self.lane() == Lane::Bulk,
         }
     }
@@ -349,8 +353,8 @@ impl Message for Request {
     }
 }
 
-/// The destination of a relayed request, and the flags that tell the relay how to send it: which lane to use,
-/// whether to wait for a silent peer, and whether the request is idempotent. See [`Message`].
+/// The destination of a relayed request, and how to send it. The relay does not decode the request, so the
+/// flags repeat what its [`Message`] methods return.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RelayRoute {
     /// The destination member.

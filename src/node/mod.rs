@@ -7,10 +7,10 @@
 //!
 //! | directory | responsibility |
 //! | --- | --- |
-//! | `request` | routing and failover at the coordinator, execution at the owner; batches, scans, flushes |
+//! | `request` | routing and retries at the coordinator, execution at the owner; batches, scans, flushes |
 //! | `replicas` | replicating and acknowledging writes; read repair |
 //! | `leases` | which slots this node owns, and when it may serve them locally |
-//! | `repair` | sync, handoff, scrubbing, read reports and expiry in the background |
+//! | `repair` | background tasks: replica sync, handoff, scrubbing, sharing LRU access times, expiry |
 //! | `members` | join, leave, quorum, reachability and ring changes |
 //!
 //! `state` defines the node's components and tasks, `local` wraps its store, `message` defines the requests

@@ -21,8 +21,8 @@ const CAPACITY: usize = 8192;
 /// evicted within the next 150 writes. With four, the chance is about one in a million.
 const WAYS: usize = 4;
 
-/// The memory budget for cached read-modify-write results. It is enough for `CAPACITY` results if none of
-/// them contains a value.
+/// The memory budget for cached read-modify-write results. This fits `CAPACITY` small results, or fewer if
+/// the results include the key's value.
 const RESULTS_BYTES_MAX: usize = 2 << 20;
 /// The overhead of a cached result in bytes, including its share of a B-tree node.
 const RESULT_OVERHEAD_BYTES: usize = 256;
@@ -77,7 +77,7 @@ pub(crate) struct Unknown;
 pub(crate) struct Recent {
     arrived: VersionCache<Arrival>,
     decided: VersionCache<Decision>,
-    /// For each key, the version of the newest write that may have bypassed the primary. Indexed by
+    /// For each key, the version of the newest write that the key's primary may not have seen. Indexed by
     /// [`cache_key`].
     unseen: VersionCache<Version>,
     /// The results of recent read-modify-writes, and their total size in bytes.
@@ -91,16 +91,17 @@ struct Arrival {
 }
 
 impl Recent {
-    /// Starts an attempt to apply the conditional write `write`. Returns the outcome recorded for an earlier
-    /// attempt, or `None` if there is none. Sets the outcome to `Open` if it was `None` or `Incomplete`; any
-    /// other outcome is left unchanged.
+    /// Starts an attempt to apply the conditional write `write`. Returns the outcome of the previous attempt,
+    /// if one is recorded.
+    ///
+    /// A new or `Incomplete` write becomes `Open`. Any other write keeps its outcome.
     pub(crate) fn begin(&self, write: Version) -> Option<Decision> {
         let is_final = |earlier: &Decision| *earlier != Decision::Incomplete;
         self.decided.change(write, |earlier| earlier.filter(is_final).unwrap_or(Decision::Open))
     }
 
-    /// Returns `Some` if the outcome of `write` may have been evicted from this cache. The returned version
-    /// is at least as new as `write` and every version evicted from the same cache set.
+    /// Checks whether the outcome of `write` may have been evicted from this cache. If so, returns an upper
+    /// bound on the versions evicted from the cache set that `write` maps to. Otherwise, returns `None`.
     pub(crate) fn may_have_forgotten(&self, write: Version) -> Option<Version> {
         let forgotten = self.decided.set(write).lock().1;
         (write.time() <= forgotten).then_some(Version::new(forgotten, u32::MAX))
@@ -141,14 +142,14 @@ impl Recent {
         self.arrived.change(write, |earlier| earlier.unwrap_or(Arrival { at: now, base_version }));
     }
 
-    /// Records a write that the key's primary may not have seen, such as one applied here during a failover.
+    /// Records a write that the key's primary may not have seen. For example, the coordinator may have sent
+    /// the write to this node because the primary was unavailable.
     pub(crate) fn record_unseen(&self, key: &Key, write: Version) {
         self.unseen.change(cache_key(key), |earlier| earlier.map_or(write, |earlier| earlier.max(write)));
     }
 
-    /// Returns the highest version passed to [`Recent::record_unseen`] for `key`, if it is still cached. The
-    /// key's primary may not have seen that write. The key may since have been overwritten in the local
-    /// store.
+    /// Returns the newest version that [`Recent::record_unseen`] has recorded for `key`, if it is still
+    /// cached. The store may already hold a newer version of the key.
     pub(crate) fn unseen(&self, key: &Key) -> Option<Version> {
         self.unseen.find(cache_key(key))
     }
@@ -158,14 +159,14 @@ impl Recent {
         self.arrived.find(write).map(|arrival| arrival.base_version)
     }
 
-    /// Tries to order `write` before the newer write `greater`, so that `write` counts as applied and then
-    /// overwritten. `since` is the time at which the client sent `write`.
+    /// Decides whether `write` can be acknowledged although the store already holds a newer write, `greater`.
+    /// If it can, `write` is treated as if it had been applied first and then overwritten. `since` is the
+    /// time at which the client sent `write`.
     ///
-    /// On success, returns the version with which to acknowledge `write`. Returns `None` in either of these
-    /// cases:
+    /// Returns the version to acknowledge `write` with, or `None` if `write` cannot be ordered first:
     /// - `greater` arrived before `since`, so the two writes are not concurrent.
-    /// - `greater` is a conditional write that may still be committed, and its condition may have been
-    ///   evaluated without seeing `write`.
+    /// - `greater` is a conditional write, and its condition may have been checked without seeing `write`.
+    ///   This does not apply if `greater` is known never to commit.
     ///
     /// # Errors
     /// Returns [`Unknown`] if `greater` is not among the recent writes.
@@ -179,20 +180,20 @@ impl Recent {
         loop {
             match arrival.base_version {
                 _ if arrival.at < since => return Ok(None),
-                // The conditional write `version` was evaluated without seeing `write`, but will never be
-                // committed. It is therefore safe to order `write` before `version`. This avoids reapplying
-                // `write`, which readers may already have seen.
+                // `version` is a conditional write whose condition was checked without seeing `write`. That
+                // is harmless, because `version` will never be committed. Order `write` before it. The
+                // alternative is to apply `write` again, but readers may already have seen it once.
                 base_version
                     if base_version.version() < Some(write)
                         && self.decided.find(version) == Some(Decision::Indeterminate) =>
                 {
                     return Ok(Some(version.previous(write)));
                 }
-                // `version` is an unconditional write, so order `write` immediately before it. `write` is
-                // then overwritten at once and cannot affect any conditional write.
+                // `version` is an unconditional write. Order `write` immediately before it. No conditional
+                // write comes between the two, so no condition could have depended on `write`.
                 BaseVersion::Unconditional => return Ok(Some(version.previous(write))),
-                // `version` is a conditional write whose base version (`on`) is newer than `write`. `write`
-                // must therefore also precede the base version, so repeat the check for `on`.
+                // `version` is a conditional write that replaced `on`, so nothing can be ordered between the
+                // two. `write` is older than `on`, so try to order it before `on` instead.
                 BaseVersion::Version(on) if on > write && on < version => match self.arrived.find(on) {
                     Some(earlier) => (version, arrival) = (on, earlier),
                     None => return Ok(None),
@@ -214,8 +215,8 @@ fn cache_key(key: &Key) -> Version {
 #[derive(Debug)]
 struct VersionCache<T>(Box<[CacheSet<T>]>);
 
-/// One set of the set-associative cache. Holds the entries, most recent first, and the highest
-/// [`Version::time`] of any entry evicted from the set.
+/// One set of the cache: `(entries, highest evicted time)`. The most recent entry comes first. The time is a
+/// [`Version::time`].
 type CacheSet<T> = Mutex<([Option<(Version, T)>; WAYS], u64)>;
 
 impl<T> Default for VersionCache<T> {

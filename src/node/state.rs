@@ -50,7 +50,8 @@ pub struct NodeConfig {
     pub join: Vec<String>,
     /// How long the node tries to reach a seed before it starts a new cluster.
     pub join_timeout: Duration,
-    /// The initial [`Quorum::size`](super::Quorum::size).
+    /// The initial [`Quorum::size`](super::Quorum::size): the minimum number of members for conditional
+    /// writes and flushes, or 0 for no minimum.
     pub quorum: usize,
     /// The node's Redis endpoints, if any.
     pub endpoints: Option<Arc<Endpoints>>,
@@ -86,15 +87,15 @@ pub struct Components {
     pub lifecycle: Lifecycle,
     /// The metrics for the node and its client APIs.
     pub metrics: Arc<Metrics>,
-    /// When the last sync finished, and how long it took.
+    /// When this node last finished syncing records to other members, and how long that took.
     pub(crate) last_move: Mutex<Option<(UptimeMs, Duration)>>,
     /// Ensures that only one rebalance runs at a time. Otherwise, the statistics of one rebalance would
     /// include records sent by another.
     pub(crate) rebalancing: tokio::sync::Mutex<()>,
     /// Delivers admin requests received from other members to the local HTTP API.
     pub(crate) admin_requests: mpsc::Sender<PeerAdminRequest>,
-    /// Held while a scan reads the store, so that only one scan runs at a time. Scans are throttled by
-    /// sleeping, and the value is the scanning time accumulated since the last sleep.
+    /// Ensures that only one scan reads the store at a time. The value is the time spent scanning since the
+    /// last throttling sleep.
     pub(crate) scanning: tokio::sync::Mutex<Duration>,
     /// Rate-limits log messages that peers can trigger repeatedly. Each kind of message is limited
     /// separately.
@@ -191,7 +192,7 @@ impl Node {
         self.ownership.placement().ring.clone()
     }
 
-    /// When the last sync finished, and how long it took.
+    /// When this node last finished syncing records to other members, and how long that took.
     #[must_use]
     pub fn last_move(&self) -> Option<(UptimeMs, Duration)> {
         *self.last_move.lock()

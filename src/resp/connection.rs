@@ -28,8 +28,8 @@ use crate::telemetry::Limit;
 
 /// The number of commands that a connection processes before it yields to other tasks.
 const YIELD_AFTER_COMMANDS: usize = 512;
-/// Maximum number of replies that `EXEC` buffers. Past this limit, `EXEC` starts sending the replies, and can
-/// then no longer abort the transaction.
+/// Maximum number of replies that `EXEC` holds back in case the transaction aborts. Once `EXEC` starts to
+/// send replies, the transaction can no longer abort.
 const BUFFERED_REPLIES_MAX: usize = 16;
 
 pub(super) struct Connection<'a> {
@@ -62,8 +62,9 @@ impl<'a> Connection<'a> {
         Ok(())
     }
 
-    /// Executes the commands in the input buffer and sends their replies. Keeps reading while a command is
-    /// only partly received or a large transaction is open. Stops early if the connection is closing.
+    /// Executes the commands in the input buffer and sends their replies. Returns when the connection is idle
+    /// or closing. A connection is not idle while it holds a partial command, or a transaction large enough
+    /// to count against the memory budget.
     async fn serve_input(&mut self, state: &ConnectionState) -> io::Result<()> {
         let (mut deadline, mut last_processed) = (None, self.processed);
         loop {
@@ -82,16 +83,15 @@ impl<'a> Connection<'a> {
             if std::mem::replace(&mut last_processed, self.processed) != self.processed {
                 deadline = None;
             }
-            // `flush` reads input while it waits to write, so more input may already be buffered. Wait for
-            // input only if the buffer has not grown.
+            // `flush` may have read more commands while it waited to write. If so, process them without
+            // waiting for more input.
             if self.wire.input.len() == left {
                 Box::pin(self.read_more(&mut deadline)).await?;
             }
         }
     }
 
-    /// Waits for the rest of a partially received command or of a large transaction. Closes the connection if
-    /// `deadline` passes first.
+    /// Waits for the client to send the rest of a command or transaction. Closes the connection on timeout.
     async fn read_more(&mut self, deadline: &mut Option<Instant>) -> io::Result<()> {
         let edge = &self.session.shared.edge;
         let (timeout, limit) = match self.session.requester {
@@ -138,11 +138,10 @@ impl<'a> Connection<'a> {
     /// The fast path for `GET`. It skips building an execution plan, which would cost more than the read
     /// itself.
     ///
-    /// Returns `None` and records no metrics if the command must take the normal path. This happens in these
-    /// cases:
-    /// - The command is not a `GET`.
-    /// - The command would fail.
-    /// - The command would have to wait for an earlier command, for another node, or for memory.
+    /// Returns `None`, without recording metrics, if the command must take the normal path because it:
+    /// - is not a `GET`,
+    /// - would fail, or
+    /// - would have to wait for an earlier command, another node or memory.
     fn try_fast_get(&self, command: &Command) -> Option<Reply> {
         let is_get = command.len() == 2 && command.get(0).eq_ignore_ascii_case(b"get");
         if !(is_get && self.pipeline.is_empty() && self.session.is_plain()) {
@@ -160,8 +159,8 @@ impl<'a> Connection<'a> {
         {
             return Box::pin(self.close_with_error(error.into())).await;
         }
-        // Do not redirect a pipelined command. The client would resend it after receiving `MOVED`, so it
-        // would run out of order.
+        // Do not reply `MOVED` to a pipelined command. The client would resend that command after the rest of
+        // the pipeline had already run, which would reorder its commands.
         let is_unpipelined = self.pipeline.is_empty() && self.wire.input.is_empty();
         let moved = is_unpipelined.then(|| cluster::moved(&mut self.session, &command)).flatten();
         let plan = moved.map_or_else(|| commands::plan(&mut self.session, command), Err);
@@ -196,8 +195,8 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Sends a reply in command order. If earlier commands are still pending, queues a small reply behind
-    /// them. If the reply may be large or the batch is full, executes the pending commands first.
+    /// Sends `reply` after the replies to all earlier commands. A small reply joins the pending batch if
+    /// there is room. Otherwise, the batch is executed first.
     async fn reply(&mut self, reply: CommandResult, mode: ReplyMode) -> io::Result<()> {
         let is_small = !matches!(reply, Ok(Reply::Array(_) | Reply::Map(_) | Reply::Text(_)));
         if is_small && !self.pipeline.is_empty() && self.pipeline.can_batch(&[]) {
@@ -241,9 +240,9 @@ impl<'a> Connection<'a> {
 
     /// Executes a transaction's commands in order, or aborts if a watched key has changed.
     ///
-    /// A watched key can still change during execution, so the first write to each watched key includes a
-    /// version check. If a check fails before the transaction has written anything, the transaction aborts.
-    /// If a check fails after that, only the affected command returns an error.
+    /// Another client can still modify a watched key while the commands run. The first write to each watched
+    /// key therefore checks the key's version. A failed check aborts the transaction if nothing has been
+    /// written or sent yet. Otherwise, only that command fails, and the remaining commands still run.
     async fn exec(
         &mut self,
         commands: Vec<Command>,
@@ -292,8 +291,8 @@ impl<'a> Connection<'a> {
         Ok(())
     }
 
-    /// Executes one command of a transaction. A write to a watched key succeeds only if the key has not
-    /// changed since `WATCH`. The key is then removed from `watched`, so that the transaction does not
+    /// Executes one command of a transaction. Returns `Conflict` if the command writes a watched key that has
+    /// changed since `WATCH`. Each written key is removed from `watched`, so that the transaction does not
     /// conflict with its own write.
     async fn execute_watched(
         &mut self,
@@ -322,8 +321,9 @@ impl<'a> Connection<'a> {
     }
 }
 
-/// The error returned if another client modified a watched key before the transaction wrote it.
+/// A write in a transaction failed because its key has changed since `WATCH`.
 struct Conflict {
-    /// `true` if the command that detected the conflict did not write any keys.
+    /// Whether the failed command left all of its keys unmodified. A multi-key command may have written some
+    /// of them.
     nothing_written: bool,
 }

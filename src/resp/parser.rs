@@ -171,8 +171,8 @@ impl Parser {
             return if self.read < bytes_max { Ok(None) } else { Err(ParseError::InlineLength) };
         };
         let command = words(&input.split_to(std::mem::take(&mut self.read) + end + 1))?;
-        // Only an unauthenticated client can exceed `limits.arguments` here. The limit for authenticated
-        // clients is higher than the number of arguments that fit on a line.
+        // Only unauthenticated clients can hit this limit. For other clients, a line reaches its maximum
+        // length before it has too many arguments.
         if command.len() > limits.arguments {
             Err(ParseError::Unauthenticated("inline"))
         } else {

@@ -1,8 +1,10 @@
 //! Batches pipelined commands, executes their operations concurrently, and sends the replies in order.
 //!
-//! If the values read by a batch exceed the memory limit, the values are discarded. The reads are then
-//! retried one command at a time, as the client consumes the replies. Invariant: a write is never added to a
-//! batch that already reads the same key, so a retried read cannot see the effect of a later command.
+//! If the values that a batch reads do not fit in the memory budget, they are discarded. The reads are then
+//! retried one command at a time, as the client consumes the replies.
+//!
+//! Invariant: a write never joins a batch that already reads the same key. Otherwise, in `GET k` followed by
+//! `SET k v`, a retried `GET` would return `v`.
 
 use std::io;
 use std::mem::take;
@@ -18,8 +20,9 @@ use crate::edge::Edge;
 use crate::node::{NodeError, Operation};
 use crate::runtime::SMALL_VALUE_BYTES;
 
-/// Between batches, a connection keeps buffer capacity for at most this many commands. Allocating new buffers
-/// for each batch would be expensive, because the allocator returns freed pages to the OS immediately.
+/// A connection reuses its batch buffers if they have room for at most this many commands, and frees larger
+/// ones. Reuse matters because the allocator returns freed pages to the OS immediately, which makes
+/// reallocation slow.
 const RETAINED_CAPACITY: usize = 16;
 
 /// How to send a command's reply. The settings are copied from the connection when the command arrives.
@@ -70,9 +73,8 @@ impl Pipeline {
                 read.key().slot() == write.key().slot() && !read.is_write() && read.key() == write.key()
             })
         };
-        // A read-modify-write that returns a value must run in a batch by itself. Otherwise, other commands
-        // could use up the memory needed to return the value. A read can be retried if memory runs out, but a
-        // read-modify-write cannot.
+        // A read-modify-write that returns a value, such as `GETDEL`, runs in a batch by itself. Unlike a
+        // read, it cannot be retried if other commands in the batch use up the memory for its reply.
         let needs_own_batch =
             |operations: &[Operation]| operations.first().is_some_and(Operation::returns_entry);
         (self.operations.is_empty() || !needs_own_batch(new) && !needs_own_batch(&self.operations))
@@ -130,8 +132,8 @@ impl Pipeline {
 }
 
 impl Effects {
-    /// Tries to reserve memory for the small values that the batch read. Large values already have
-    /// reservations. Returns `true` if all values fit.
+    /// Returns whether all values that the batch read fit in the memory budget. Reserves memory for the small
+    /// values. The large ones were reserved when they were read.
     fn fits_in_memory(&self) -> bool {
         let is_too_large = |result: &Result<Effect, _>| matches!(result, Err(NodeError::TooLarge(_)));
         let lengths =

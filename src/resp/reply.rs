@@ -70,8 +70,8 @@ impl From<Option<Bytes>> for Reply {
 /// Encoded replies waiting to be sent.
 #[derive(Debug, Default)]
 pub(super) struct Output {
-    /// A queue of output chunks: runs of encoded bytes, alternating with large values that are sent without
-    /// copying.
+    /// The chunks to send, in order. Each large value is a separate chunk, so that it is never copied. The
+    /// other chunks hold the encoded bytes in between.
     parts: VecDeque<Bytes>,
     /// The most recently encoded bytes, which are sent after `parts`.
     tail: BytesMut,

@@ -1,8 +1,8 @@
 //! Executes operations on behalf of a client: checks permissions, passes the operations to the `edge` module,
 //! and converts their outcomes to a common result type.
 //!
-//! Invariant: an API key grants the same permissions in every database, because permission checks ignore the
-//! database prefix of a cache key.
+//! Invariant: an API key grants the same permissions in every database. Stored keys start with a prefix that
+//! identifies their database, and permission checks strip that prefix first.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,8 +45,8 @@ pub(super) struct Effect {
 /// The result of each operation, in request order.
 pub(super) struct Effects {
     pub(super) results: SmallVec<[Result<Effect, NodeError>; 1]>,
-    /// The memory reservation for the values in `results`. `None` if there is only one operation, because the
-    /// reservation is then attached to the value itself.
+    /// The memory reservation shared by the values in `results`. `None` for a single operation, whose value
+    /// carries its own reservation.
     pub(super) memory: Option<Arc<ReadBudget>>,
 }
 

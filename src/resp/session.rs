@@ -34,8 +34,8 @@ pub(super) struct Session<'a> {
     pub(super) resp_version: RespVersion,
     pub(super) replies: Replies,
     pub(super) transaction: Transaction,
-    /// The version of the Redis Cluster slot-to-node mapping that the client is assumed to have cached; see
-    /// `commands::cluster`.
+    /// The version of the Redis Cluster slot table when the client connected or last received `MOVED`. If the
+    /// table has changed since, `cluster::moved` redirects the client to make it fetch the new one.
     pub(super) table_version: u64,
     /// Whether to close the connection after this command.
     pub(super) is_closing: bool,
@@ -109,9 +109,8 @@ impl<'a> Session<'a> {
         };
         match identify(self.shared, self.caller, Some(&api_key)) {
             Ok(requester) if name_matches(&requester) => {
-                // Store the API key only if it matched a configured one. If no API keys are configured,
-                // authentication accepts any string. Storing that string would let a client waste memory by
-                // sending a very large one.
+                // If no API keys are configured, `AUTH` accepts any string. Do not store such a string,
+                // because a client could waste memory by sending a very large one.
                 self.api_key = matches!(requester.principal, Principal::Client(_)).then(|| api_key.into());
                 self.requester = Ok(requester);
                 Ok(())
@@ -172,8 +171,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Returns `true` if the next command needs no special handling. This means that `MOVED` redirects do not
-    /// apply, no transaction is open, and replies are not suppressed.
+    /// Returns whether the next command can take the fast path: the client is on the standalone port, no
+    /// transaction is open, and replies are enabled.
     pub(super) fn is_plain(&self) -> bool {
         self.port == Port::Plain && !self.transaction.is_open() && self.replies == Replies::All
     }

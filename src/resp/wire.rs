@@ -83,8 +83,8 @@ impl<'a> Wire<'a> {
         Ok(())
     }
 
-    /// Releases the memory reservation if the buffered input and the parsed commands are small enough not to
-    /// need one. `taken` is the size of the parsed commands, in bytes.
+    /// Releases the memory reservation once the connection holds at most `SMALL_VALUE_BYTES` of input.
+    /// `taken` is the size in bytes of the commands that are already parsed, which count as input too.
     pub(super) fn shrink(&mut self, taken: usize) {
         if self.input.len() + taken <= SMALL_VALUE_BYTES && self.permit.take().is_some() {
             self.input = BytesMut::from(&self.input[..]);
@@ -93,8 +93,8 @@ impl<'a> Wire<'a> {
 
     /// Buffers a reply, and flushes if the buffer is full.
     pub(super) async fn send(&mut self, reply: &Reply, resp_version: RespVersion) -> io::Result<()> {
-        // Flush between array elements, so that a large reply is never buffered in full. A reply can be very
-        // large if it repeats the same value many times.
+        // Flush between array elements, so that a large reply is never buffered in full. For example,
+        // `MGET k k k ...` can produce a huge reply from a single stored value.
         for element in self.output.begin(reply, resp_version) {
             if self.output.is_full() {
                 self.flush().await?;

@@ -1,12 +1,13 @@
-//! Selects the members that a node polls for a lease on each heartbeat.
+//! Selects the members that a node polls on each heartbeat. A poll requests a *lease*: a short-lived
+//! confirmation that the node has all of the member's writes, except in the slots that the lease lists.
 //!
 //! A node needs leases only from its *co-owners* (the members that share a slot with it), so it polls every
 //! co-owner on every heartbeat. This scales well: with a replication factor of 2, a node has at most about
 //! 115 co-owners at any cluster size.
 //!
-//! The other members are polled in round-robin order. They are also polled on demand, for example while they
-//! are suspect, unreachable or out of sync. Invariant: once a member is due to be polled, it is polled on
-//! every heartbeat until it responds.
+//! The other members are polled in round-robin order, and also on demand: for example, while a member is
+//! suspect or unreachable, or may be missing writes. Invariant: an unanswered poll is repeated on every
+//! heartbeat until the member responds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,23 +15,23 @@ use shoal_types::NodeId;
 
 use crate::Ring;
 
-/// The minimum length of a round-robin cycle, in heartbeats. 15 heartbeats take three seconds.
+/// The minimum number of heartbeats between two round-robin polls of the same member (three seconds).
 const ROUND_HEARTBEATS_MIN: usize = 15;
 
 /// A node's heartbeat schedule for one ring.
 #[derive(Debug)]
 pub struct Heartbeat {
-    /// The members that share no slot with this node. Each value is the last time that a poll of the member
-    /// was due, in microseconds since this node started.
+    /// The members that share no slot with this node, each with the time when its latest poll was scheduled
+    /// (uptime in microseconds). A member is polled until it grants a request sent at or after that time.
     non_co_owners: BTreeMap<NodeId, u64>,
     turn: usize,
 }
 
 impl Heartbeat {
-    /// Creates the schedule for node `me`. The node polls all members on every heartbeat in two cases:
+    /// Creates the polling schedule for node `me`. The node polls every member on every heartbeat if:
     ///
-    /// - The replication factor is 1, so an owner needs leases from all members.
-    /// - The node is not in the ring, so it hands off records to all members.
+    /// - the replication factor is 1, because it then needs a lease from every member to serve reads, or
+    /// - it is not in the ring, because it may then have records to hand off to any member.
     pub fn new(me: &NodeId, ring: &Ring) -> Heartbeat {
         let mut non_co_owners = BTreeMap::new();
         if ring.copies().get() > 1 && ring.has_member(me) {
@@ -43,16 +44,16 @@ impl Heartbeat {
         Heartbeat { non_co_owners, turn: ring.members().partition_point(|member| member < me) }
     }
 
-    /// Returns whether this node and `member` request leases from each other on every heartbeat. If they do,
-    /// `member` can piggyback each response on its next lease request instead of responding immediately.
+    /// Returns whether this node and `member` poll each other on every heartbeat. If so, `member` can save a
+    /// message by sending its response together with its own next poll.
     pub fn is_mutual(&self, member: &NodeId) -> bool {
         !self.non_co_owners.contains_key(member)
     }
 
     /// Advances the schedule and returns the members to skip on this heartbeat.
     ///
-    /// `granted_us(member)` returns the time when this node sent its last successful lease request to
-    /// `member`. If it returns `None`, the member is always polled.
+    /// `granted_us(member)` must return the send time of the last lease request that `member` granted, or
+    /// `None` to force a poll of `member`.
     pub fn tick(&mut self, now_us: u64, granted_us: impl Fn(&NodeId) -> Option<u64>) -> BTreeSet<NodeId> {
         self.turn = (self.turn + 1) % self.non_co_owners.len().max(ROUND_HEARTBEATS_MIN);
         let mut skipped = BTreeSet::new();

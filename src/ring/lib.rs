@@ -4,16 +4,18 @@
 //! function of the member set and the replication factor. Nodes with the same member set therefore agree on
 //! the owners of every slot, regardless of the order in which they discovered the members.
 //!
-//! Every (slot, node) pair has a score (rendezvous hashing; Thaler and Ravishankar 1998), and each node is
-//! capped at 1.05 times the mean number of slots. Slots are assigned by stable matching (Gale and Shapley
-//! 1962): each slot proposes to nodes in score order, a full node keeps its highest-scoring slots, and
-//! rejected slots propose to their next choice. Slots and nodes rank each other by the same score, so the
-//! result is unique.
+//! Owners are assigned in rounds: first the primary of every slot, then its second owner, and so on. Each
+//! round is a stable matching (Gale and Shapley 1962):
 //!
-//! The matching is repeated for each additional replica. Each round skips a slot's existing owners, so the
-//! owners are distinct. If all remaining nodes reject a slot, the slot is assigned to the highest-scoring
-//! remaining node, which then exceeds the cap. This happens in the last rounds if the cluster size is close
-//! to the replication factor.
+//! 1. Every (slot, node) pair has a score (rendezvous hashing; Thaler and Ravishankar 1998).
+//! 2. Each slot tries the nodes in descending order of score, skipping the nodes that already own it.
+//! 3. A node accepts at most 1.05 times the mean number of slots per round. A full node keeps its
+//!    highest-scoring slots, and each rejected slot tries its next node.
+//!
+//! Slots and nodes rank each other by the same score, so the result is unique.
+//!
+//! A slot that every candidate rejects goes to its highest-scoring candidate, even though that node is full.
+//! This happens in the last rounds if the cluster size is close to the replication factor.
 
 #![forbid(unsafe_code)]
 
@@ -75,8 +77,8 @@ impl Ring {
             matching.fill(rank);
         }
         let mut owners = matching.owners.into_boxed_slice();
-        // For simulation tests, assign each slot to members that are adjacent in the member list. As a
-        // result, a small cluster behaves like a large one: some pairs of members share no slots.
+        // Test-only layout: a slot's owners are neighbors in the member list. Some pairs of members then
+        // share no slots, as in a large cluster, so a small simulation can cover that case.
         if shoal_types::is_injected("few-co-owners") {
             for at in (0..owners.len()).filter(|at| at % width > 0) {
                 owners[at] = (owners[at - 1] + 1) % members.len() as u16;
@@ -255,8 +257,8 @@ pub struct FingerprintError;
 struct Score(u64);
 
 impl Score {
-    /// A placeholder that is lower than any real score. A real score is never zero, because node indices are
-    /// less than 65535.
+    /// A placeholder that is lower than any real score. The lower 16 bits of a real score would be zero only
+    /// for node index 65535, which is never used.
     const NONE: Score = Score(0);
 
     fn new(mixed: u64, node: u16) -> Score {
@@ -268,15 +270,15 @@ impl Score {
     }
 }
 
-/// The number of top scores cached per slot. If a slot needs more candidates, the scores of all nodes are
-/// recomputed for it. That is rare, so a larger cache is slower overall: with 100 nodes and 3 replicas,
-/// caching eight scores makes building a ring take 1.5 times as long.
+/// The number of top scores cached per slot. A slot rarely needs more candidates, and then recomputes all of
+/// its scores. A larger cache costs more than it saves: with 100 nodes and 3 replicas, caching eight scores
+/// makes a ring take 1.5 times as long to build.
 const CACHED_SCORES: usize = 4;
 
 /// The working state for building a ring.
 struct Matching {
     seeds: Vec<u64>,
-    /// The highest scores of each slot, in descending order.
+    /// For each slot, the scores of its best candidate nodes, in descending order.
     best: Vec<[Score; CACHED_SCORES]>,
     owners: Vec<u16>,
     width: usize,
@@ -298,9 +300,8 @@ impl Matching {
     /// All lower ranks must already be assigned.
     fn fill(&mut self, rank: usize) {
         let mut held: Vec<BinaryHeap<Reverse<(Score, Slot)>>> = vec![BinaryHeap::new(); self.seeds.len()];
-        // The loop below computes a stable matching between slots and nodes (Gale-Shapley). Each slot tries
-        // the nodes in descending order of score. `last_proposal` holds the score of the last node that each
-        // slot tried.
+        // Gale-Shapley stable matching: each slot tries the nodes in descending order of score.
+        // `last_proposal` records how far each slot has got, as the score of the last node it tried.
         let mut last_proposal: Vec<Option<Score>> = vec![None; SLOTS];
         for start in Slot::all() {
             let mut next = Some(start);
@@ -314,8 +315,8 @@ impl Matching {
                 let keeps = &mut held[usize::from(node)];
                 keeps.push(Reverse((score, slot)));
                 self.owners[slot.index() * self.width + rank] = node;
-                // If the node now exceeds its cap, remove its lowest-scoring slot and find another node for
-                // that slot in the next iteration. The removed slot may be the one that was just added.
+                // If the node now has too many slots, it gives up the lowest-scoring one, possibly the slot
+                // just added. The next iteration finds another node for that slot.
                 next = (keeps.len() > self.cap).then(|| keeps.pop()).flatten().map(|Reverse((_, slot))| slot);
             }
         }
@@ -355,8 +356,7 @@ fn best_of(seeds: &[u64], slot: Slot) -> [Score; CACHED_SCORES] {
 }
 
 fn scores(seeds: &[u64], slot: Slot) -> impl Iterator<Item = Score> + '_ {
-    // Multiply by an odd constant to spread the slot's few bits across the word before mixing in the node's
-    // seed.
+    // A slot index is a small number, so multiply it by a large odd constant to spread it over all 64 bits.
     let slot = (slot.index() as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     seeds.iter().zip(0..).map(move |(seed, node)| Score::new(splitmix::mix(seed ^ slot), node))
 }

@@ -85,8 +85,8 @@ fn second_and_third_replicas_are_balanced() {
 
 #[test]
 fn membership_change_moves_near_minimum_of_slots() {
-    // `bound` is the maximum ratio of moved slots to the theoretical minimum. The 100-node case needs a
-    // higher bound, because its expected ratio is about 1.17.
+    // `bound` limits how many slots may move, as a multiple of the theoretical minimum. With 100 nodes, about
+    // 1.17 times the minimum is normal, so that case has a higher bound.
     for (count, bound) in [(2, 1.10), (3, 1.10), (5, 1.10), (10, 1.10), (20, 1.10), (50, 1.10), (100, 1.25)] {
         let all = nodes(count + 1);
         let (fewer, more) = (ring(&all[..count], 2), ring(&all, 2));
@@ -214,12 +214,11 @@ proptest! {
         prop_assert!(Slot::all().all(|slot| one.owners(slot).eq(other.owners(slot))));
     }
 
-    /// Checks that nearly every slot keeps at least one of its owners when a member joins or fails. The
-    /// change also alters the limit on slots per node, so a few slots may move to entirely new owners.
+    /// Checks that nearly every slot keeps at least one of its owners when a member joins or fails. A few
+    /// slots may get entirely new owners, because the limit on slots per node changes too.
     ///
-    /// A slot with entirely new owners stays consistent as long as one former owner is still a member. That
-    /// member waits until the other former owners have stopped serving reads from the old ring. Only then
-    /// does it grant leases for the new ring.
+    /// Such a slot stays consistent as long as one of its old owners is still a member. That member withholds
+    /// the leases that the new owners need until the other old owners have stopped serving reads.
     #[test]
     fn single_member_change_keeps_an_owner_for_nearly_every_slot(
         names in prop::collection::btree_set(any::<u32>(), 4..=21),

@@ -22,8 +22,8 @@ impl WallClock {
     #[must_use]
     pub fn system() -> WallClock {
         WallClock::new(|| {
-            // If the system time is before 1970, use 0. Record versions are then ordered only by their
-            // logical counter.
+            // Use 0 if the system time is before 1970. Record versions come from a hybrid logical clock, so
+            // they still increase.
             let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             UnixMs(since_epoch.as_millis() as u64)
         })

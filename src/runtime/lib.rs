@@ -45,7 +45,8 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Exit code used when a critical task panics or returns. It matches Rust's exit code for a panic.
 const PANIC_EXIT_CODE: i32 = 101;
 
-/// Spawns a task that belongs to this node.
+/// Spawns a task, like `tokio::spawn`. In a simulation, the task is paused and killed together with the node
+/// that spawned it.
 pub fn spawn<F>(future: F) -> tokio::task::JoinHandle<F::Output>
 where
     F: Future<Output: Send> + Send + 'static,

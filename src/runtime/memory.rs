@@ -12,8 +12,8 @@ use shoal_telemetry::{Limit, Metrics};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
-/// Values up to this size are not charged to the budget. Their memory is bounded by the limit on concurrent
-/// requests.
+/// Values up to this size normally do not count against the budget. The limit on concurrent requests already
+/// bounds the memory that they can use.
 pub const SMALL_VALUE_BYTES: usize = 16 << 10;
 /// Number of bytes per semaphore permit.
 const BYTES_PER_PERMIT: usize = 1 << 10;
@@ -26,15 +26,15 @@ pub struct MemoryBudget {
     /// Tracks the unreserved capacity. Each permit represents [`BYTES_PER_PERMIT`] bytes.
     semaphore: Arc<Semaphore>,
     permits: usize,
-    /// A single permit that lets one reservation exceed the budget. Without it, a value larger than the
-    /// budget could never be transferred. Concurrent transfers could also deadlock if each held part of the
-    /// budget and waited for more.
+    /// Lets one reservation at a time exceed the budget. This allows a value larger than the whole budget to
+    /// be transferred. It also prevents a deadlock in which several transfers each hold part of the budget
+    /// and wait for more.
     overdraft: Arc<Semaphore>,
     metrics: Arc<Metrics>,
 }
 
-/// A memory reservation that is released on drop. For a small value, the reservation is empty unless the
-/// caller uses [`MemoryBudget::charge`] or [`MemoryBudget::try_charge`].
+/// A memory reservation that is released on drop. It may be empty, because small values normally do not count
+/// against the budget.
 #[derive(Debug, Default)]
 pub struct MemoryPermit {
     permit: Option<OwnedSemaphorePermit>,
@@ -55,8 +55,8 @@ impl MemoryBudget {
         MemoryBudget { semaphore, permits, overdraft, metrics }
     }
 
-    /// Returns the number of bytes currently reserved. A single reservation may exceed the budget, but the
-    /// excess is not counted here.
+    /// Returns the number of bytes currently reserved. Never more than the budget, even while one reservation
+    /// is allowed to exceed it.
     #[must_use]
     pub fn reserved_bytes(&self) -> usize {
         (self.permits - self.semaphore.available_permits()) * BYTES_PER_PERMIT
@@ -79,14 +79,12 @@ impl MemoryBudget {
         (bytes <= SMALL_VALUE_BYTES || self.try_charge(&mut reservation, bytes)).then_some(reservation)
     }
 
-    /// Grows `reservation` to `bytes` without waiting. Unlike [`MemoryBudget::grow`], this also counts small
-    /// values against the budget. Returns `false` if the budget is exhausted.
+    /// Like `charge`, but does not wait. Returns `false` if the budget is exhausted.
     pub fn try_charge(&self, reservation: &mut MemoryPermit, bytes: usize) -> bool {
         reservation.overdraft.is_some() || self.try_acquire(reservation, bytes).is_ok()
     }
 
-    /// Grows `reservation` to `bytes`. Unlike [`MemoryBudget::grow`], this also counts small values against
-    /// the budget.
+    /// Like [`MemoryBudget::grow`], but reserves memory even if `bytes` is at most `SMALL_VALUE_BYTES`.
     ///
     /// # Errors
     /// Same as [`MemoryBudget::reserve`].

@@ -1,8 +1,8 @@
 //! Detects process stalls (pauses or CPU starvation). During a stall, other nodes may take over this node's
 //! slots.
 //!
-//! The caller supplies the current time. Invariant: `tick` records a stall before it updates `last_tick_ms`,
-//! so a concurrent call to `tick` cannot miss the stall.
+//! The caller supplies the current time. Invariant: every thread that calls `tick` after a stall sees the
+//! stall. To ensure this, `tick` records the stall before it updates `last_tick_ms`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,8 +10,8 @@ use std::time::Duration;
 use shoal_types::UptimeMs;
 use tokio::time::Instant;
 
-/// Returns how far `now` is past `due`, or `None` if that delay is within `tolerance` and so does not count
-/// as a stall.
+/// Returns the length of a stall, measured as how far `now` is past `due`. Returns `None` if the delay is at
+/// most `tolerance`.
 #[must_use]
 pub fn stalled_for(due: Instant, now: Instant, tolerance: Duration) -> Option<Duration> {
     Some(now.saturating_duration_since(due)).filter(|lateness| *lateness > tolerance)
@@ -33,8 +33,8 @@ impl StallDetector {
         StallDetector { threshold_ms, last_tick_ms: AtomicU64::new(0), resumed_ms: AtomicU64::new(0) }
     }
 
-    /// Records that the process resumed from a stall at `now`. A node also calls this to invalidate its
-    /// leases if other nodes may have declared it dead.
+    /// Records that the process resumed from a stall at `now`. Also called when a node rejoins after its
+    /// peers declared it dead, because it may have missed writes in the same way.
     pub fn mark_resumed(&self, now: UptimeMs) {
         self.resumed_ms.fetch_max(now.0, Ordering::AcqRel);
     }
@@ -46,8 +46,8 @@ impl StallDetector {
         if now.since(last) >= self.threshold_ms {
             self.mark_resumed(now);
         }
-        // All threads call this method on every request. To limit cache line contention, update the timestamp
-        // at most once per millisecond.
+        // This method runs on every request, on all threads. Skip the write if the timestamp has not
+        // advanced, to limit cache line contention.
         if now > last {
             self.last_tick_ms.fetch_max(now.0, Ordering::AcqRel);
         }

@@ -18,11 +18,11 @@ pub const TAG_BYTES: usize = 16;
 /// Maximum number of bytes encrypted under one key. This is less than a quarter of the AES-GCM limit in RFC
 /// 8446, section 5.5, which is 2^24.5 records of 16 KiB each.
 const KEY_BYTES_MAX: u64 = 1 << 36;
-/// Extra bytes counted against `KEY_BYTES_MAX` for each record. They cover two AES blocks: one for the
-/// record's final block, which may be only partly filled, and one for the authentication tag.
+/// Per-record overhead that counts toward `KEY_BYTES_MAX`: one 16-byte AES block for the authentication tag,
+/// and one for rounding the record up to whole blocks.
 const RECORD_EXTRA_BYTES: u64 = 32;
 
-/// Decryption failed: a TLS-style record was modified, dropped, injected, replayed, reordered or sent in
+/// Decryption failed: data on the link was modified, dropped, injected, replayed, reordered or sent in
 /// plaintext. The link must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("decryption failed: link data is corrupted, forged or out of sequence")]
@@ -211,9 +211,9 @@ mod tests {
             assert_eq!(decrypted(&mut decryptor, &record).unwrap(), b"value");
             accepted += usize::from(decrypted(&mut non_rotating, &record).is_ok());
         }
-        // Each record counts as 37 bytes (5 bytes of data plus `RECORD_EXTRA_BYTES`). Three records therefore
-        // reach the 100-byte limit, and the key rotates. `non_rotating` keeps the first key, so it cannot
-        // decrypt any later record.
+        // `non_rotating` can decrypt only the records sent before the first key rotation. The rotation comes
+        // after three records, because each counts as 37 bytes (5 + `RECORD_EXTRA_BYTES`) toward the limit of
+        // 100.
         assert_eq!(accepted, 3);
     }
 

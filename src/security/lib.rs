@@ -40,8 +40,8 @@ pub use self::signature::{
 pub use self::stream::Stream;
 pub use self::tls::{FIRST_BYTE, RENEWAL_DAYS, Tls, TlsConfig, TlsFailure};
 
-/// A watch channel with the current cluster secrets. `None` if the node was started without a secret, in
-/// which case a reload cannot add one.
+/// A watch channel with the current cluster secrets, or `None` if the node was started without a secret.
+/// Adding the first secret requires a restart.
 pub type SharedKeyring = Option<watch::Receiver<Arc<Keyring>>>;
 
 /// Minimum length of an API key. Shorter keys could be guessed.
@@ -62,7 +62,8 @@ pub enum SecretSource {
 /// Specifies which clients may connect without an API key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OpenTo {
-    /// Clients on the same machine need no API key, provided that no API keys are configured.
+    /// If no API keys are configured, only clients on the same machine have access. Otherwise, every client
+    /// needs an API key.
     #[default]
     OwnMachine,
     /// Cache clients need no API key. Operators still need an API key if they connect from another machine.

@@ -38,8 +38,8 @@ pub enum ReplayError {
 #[derive(Debug, Default)]
 pub struct ReplayGuard {
     seen: BTreeSet<(UnixMs, u128)>,
-    /// The newest timestamp of any evicted nonce. Messages at or before this time cannot be checked for
-    /// replay.
+    /// The newest timestamp that has been evicted from `seen`. Messages at or before this time are rejected,
+    /// because they could be replays of evicted messages.
     evicted_until: UnixMs,
 }
 

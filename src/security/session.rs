@@ -8,7 +8,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::signature::Hash;
 
-/// The details of a TLS connection, kept so that its certificates can be rechecked after a reload.
+/// The details of a TLS connection. They are kept to check whether the connection is still trusted after the
+/// certificate files are reloaded.
 #[derive(Debug)]
 pub struct Session {
     channel: Hash,

@@ -53,7 +53,8 @@ pub enum SignatureError {
         "invalid signature: check that the request was signed for this node and cluster, with the same method, path and body"
     )]
     Mismatch,
-    /// The timestamp is outside the accepted window, or the signature may have been used before.
+    /// The request failed the replay check: its timestamp is out of range, or its nonce may have been used
+    /// before.
     #[error("{0}")]
     Stale(#[from] ReplayError),
 }

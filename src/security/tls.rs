@@ -163,8 +163,8 @@ impl Tls {
         }
     }
 
-    /// Returns whether the local certificate is unchanged since the handshake and the remote end's
-    /// certificate is still trusted.
+    /// Returns whether a session is still valid after a reload. This node's certificate must be the one used
+    /// in the handshake, and the remote end's certificate must still be trusted.
     #[must_use]
     pub fn is_current(&self, session: &Session) -> bool {
         session.local_chain == self.state.load().chain && self.accepts(session)

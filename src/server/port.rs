@@ -62,8 +62,8 @@ impl Protocol for SharedPort {
 fn is_http(first: &[u8], searched: usize) -> Option<bool> {
     match *first.first()? {
         b'*' => return Some(false),
-        // The client is starting a TLS handshake on a plaintext port, so do not wait for a newline. Pass the
-        // connection to the HTTP handler, which rejects it immediately.
+        // The client is starting a TLS handshake on a plaintext port. A handshake may contain no newline, so
+        // do not wait for one. The HTTP handler rejects the connection immediately.
         security::FIRST_BYTE => return Some(true),
         _ => {}
     }

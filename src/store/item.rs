@@ -36,9 +36,8 @@ pub(super) struct Item {
     /// The expiration time, in milliseconds since this node started. [`UptimeMs::NEVER`] if the item has no
     /// TTL.
     expires_at: UptimeMs,
-    /// Three packed fields, from the highest bit to the lowest: the last-use time, the slot, and the
-    /// read-reporting period (see `reported_in`). It is a `Cell` because the `lru` crate gives only shared
-    /// access to its keys.
+    /// Three packed fields, from the highest bit to the lowest: `used_at`, `slot` and `reported_in`. This is
+    /// a `Cell` because items are the keys of an `LruCache`, which gives no mutable access to its keys.
     usage: Cell<i64>,
 }
 
@@ -141,8 +140,8 @@ impl Item {
         self.usage.set(used_at.as_ms() << USED_AT_SHIFT | others);
     }
 
-    /// Returns the number of the reporting period in which the other owners were last told that this item was
-    /// used; see [`super::reads`].
+    /// Returns when the other owners last learned of a use of this item, as a period number. Reads are
+    /// reported at most once per period; see [`super::reads`].
     pub(super) fn reported_in(&self) -> u8 {
         self.usage.get() as u8
     }

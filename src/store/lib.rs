@@ -7,14 +7,15 @@
 //!
 //! - [`Store::bytes`] never exceeds the budget.
 //! - A key's version never decreases while the store has an entry or a tombstone for the key.
-//! - The store remembers every write made after a slot's *low-water mark*. If it has no record of a key, it
-//!   accepts a record transferred from another node only if that record was still the latest version after
-//!   the mark.
+//! - Evicting an entry or dropping a tombstone can cause a miss, but it cannot bring back an older value.
 //!
 //! A tombstone holds the version of a delete or of an expired entry, and is replicated like an entry.
 //! Tombstones have a separate budget, 1/32 of the total, so entries and tombstones never evict each other.
-//! When the store evicts an entry or drops a tombstone, it raises the slot's low-water mark to that record's
-//! last-use time. Forgetting a write can therefore cause a miss, but it cannot bring back an older value.
+//!
+//! For each slot, the store keeps a *low-water mark*: the latest last-use time of any record that it has
+//! evicted or dropped. It still has a record of every write made after that time. The mark matters when
+//! another node sends a copy of a key that is missing here, because the store may have evicted a newer
+//! version. The store accepts the copy only if it is known to have been up to date after the mark.
 //!
 //! A flush acts as a tombstone for every key it covers; see [`Store::flush`].
 //!
@@ -217,7 +218,7 @@ impl Store {
     /// the write are atomic. If `precondition` returns `Err`, the store is unchanged.
     ///
     /// # Errors
-    /// Same as [`Store::put_if_newer`]. In these cases, `precondition` is not called.
+    /// Same as [`Store::put_if_newer`]. If the store returns an error, it has not called `precondition`.
     pub fn put_if<E>(
         &self,
         key: &Key,
@@ -249,7 +250,7 @@ impl Store {
     }
 
     /// Removes a key's entry or tombstone if it has exactly this version. Returns whether a record was
-    /// removed. The low-water mark does not change.
+    /// removed. Unlike `discard`, this does not count as an eviction, so it does not raise `low_water_mark`.
     pub fn remove_version(&self, key: &Key, version: Version) -> bool {
         self.shard(key).lock().remove_version(key, version)
     }
@@ -259,9 +260,10 @@ impl Store {
         self.shard(key).lock().discard(key, version)
     }
 
-    /// Records that the key was just written with `version`, without storing the value. If the store already
-    /// has that version or a newer one, it marks the record as used. Otherwise, it stores a tombstone that
-    /// marks the version as evicted.
+    /// Records that the key was just written with `version`, without storing the value.
+    ///
+    /// The store inserts a tombstone, as if it had stored the value and then evicted it. If it already has
+    /// that version or a newer one, it only marks the existing record as used.
     pub fn remember(&self, key: &Key, version: Version, now: UptimeMs) {
         let mut shard = self.shard(key).lock();
         if shard.current(key, now).is_some_and(|current| current.version >= version) {
@@ -272,11 +274,12 @@ impl Store {
         }
     }
 
-    /// Returns whether another node should send the record that `offered` describes. If this store already
-    /// has the same entry, it keeps the later of the two last-use times.
+    /// Returns whether this store wants the record that another node has `offered`.
     ///
-    /// Returns `true` if the local copy is older. If there is no local copy, returns `true` only if
-    /// `only_older` is `false` and the record would not be the next one to be evicted.
+    /// The store wants a newer version of any record that it has. Unless `only_older` is set, it also wants a
+    /// record that it is missing, provided that the record is recent enough to keep.
+    ///
+    /// If the store already has the same entry, it keeps the later of the two last-use times.
     pub fn consider(&self, offered: &Summary, only_older: bool, now: UptimeMs) -> bool {
         self.shard(&offered.key).lock().consider(offered, only_older, now) || is_injected("no-versions")
     }
@@ -295,14 +298,16 @@ impl Store {
 
     /// Returns the latest low-water mark of any slot, or `None` if no slot has one yet.
     ///
-    /// When the store evicts or drops a record, it raises the slot's low-water mark to the time when the
-    /// record was last used. So if a key was written after the mark, the store still has a record of it.
+    /// A slot's low-water mark is the latest last-use time of any record that the store has evicted or
+    /// dropped from the slot. If a key was written after that time, the store still has a record of it.
     pub fn low_water_mark(&self) -> Option<Moment> {
         self.shards.iter().filter_map(|shard| shard.lock().slots.latest_mark()).max()
     }
 
-    /// Raises a slot's low-water mark to `mark`. A node that receives a transfer must also adopt the sender's
-    /// low-water marks, because the transfer omits any records that the sender has evicted or dropped.
+    /// Raises a slot's low-water mark to `mark`, as if the store had evicted a record last used at that time.
+    ///
+    /// Call this with the sender's mark when copying a slot from another node. The records that the sender
+    /// has evicted or dropped are missing from the copy too.
     pub fn raise_low_water_mark(&self, slot: Slot, mark: Moment) {
         self.shards[self.shard_of(slot)].lock().slots.forget(slot, mark);
     }
@@ -332,8 +337,8 @@ impl Store {
         replaced >= Some(value_bytes) || shard.fits(value_bytes)
     }
 
-    /// Returns whether a value is so large that it might not fit on an owner, even if that owner has not
-    /// reported being out of memory.
+    /// Returns whether a value is large enough that the caller must ask the other owners for space before
+    /// writing it. Such a value might not fit even on an owner that has not reported being out of memory.
     pub fn may_overfill(&self, value_bytes: usize) -> bool {
         self.policy == EvictionPolicy::VolatileLru && value_bytes > self.shard_bytes_max / 256
     }
@@ -354,12 +359,12 @@ impl Store {
         true
     }
 
-    /// Drops the tombstones of expired entries that were last used before the time `before`. Stops after
-    /// about `limit` tombstones. Returns `false` if it stopped early.
+    /// Drops the tombstones left by expired entries, if their last-use time is earlier than `before`. Stops
+    /// after about `limit` tombstones. Returns `false` if it stopped early.
     ///
-    /// `clock` is a lower bound on the [`Version::time`] of new writes. A tombstone with a later version was
-    /// written by a node with a skewed clock. It is converted to a delete tombstone instead of being dropped,
-    /// so that the key's next write still gets a greater version.
+    /// `clock` is a lower bound on the [`Version::time`] of new writes. Clock skew can leave a tombstone with
+    /// a version later than `clock`. Such a tombstone is kept as a delete tombstone, because the key's next
+    /// write needs it to choose a greater version.
     pub fn forget_expired(&self, before: Moment, clock: u64, limit: usize) -> bool {
         let limit = limit.div_ceil(self.shards.len());
         let stopped =

@@ -1,9 +1,10 @@
 //! Selects the reads that a shard reports to the other owners, so that all owners evict the same keys.
 //!
-//! Time is divided into periods, and only the first read of a key in each period is reported. A period ends
-//! when an eighth of the shard's capacity has been written. An unused key therefore stays cached for about
-//! eight periods, regardless of the write rate, and its last-use time on other owners lags by at most one
-//! period.
+//! To limit traffic, time is divided into periods, and only a key's first read in each period is reported.
+//! The key's last-use time on other owners therefore lags by at most one period.
+//!
+//! A period ends when an eighth of the shard's capacity has been written. An unused key stays cached for
+//! about eight periods at any write rate, so the lag is small in comparison.
 //!
 //! Invariant: the queue is bounded. A read that does not fit is not marked as reported, so the key's next
 //! read is queued instead.
@@ -14,9 +15,9 @@ use super::Summary;
 use super::item::Item;
 
 const PERIODS_PER_TURNOVER: usize = 8;
-/// The maximum length of a read-reporting period. Periods must end even when there are no writes or
-/// evictions, so that the owners keep the same LRU order. The order matters if a node failure later forces
-/// them to evict.
+/// The maximum length of a period. Without it, a period would never end if there were no writes, and repeated
+/// reads would go unreported. Owners need the same LRU order even then, because a node failure can later
+/// force them to evict.
 const PERIOD_MS_MAX: u64 = 60_000;
 
 pub(super) struct Reads {
@@ -48,13 +49,13 @@ impl Reads {
         self.queue.push(Summary { key: key.clone(), version, used_at, is_live: true });
     }
 
-    /// Marks `item` so that reads of it are not reported to the other owners for the rest of this period.
-    /// Also called after a write, because all owners see the write.
+    /// Records that the other owners know about the latest read or write of `item`. Further reads in this
+    /// period are not reported to them.
     pub(super) fn record_shared(&self, item: &Item) {
         item.set_reported_in(self.period);
     }
 
-    /// Marks `item` as unreported, so that its next read is reported.
+    /// Ensures that the next read of `item` is reported to the other owners.
     pub(super) fn record_unshared(&self, item: &Item) {
         item.set_reported_in(self.period.wrapping_sub(1));
     }

@@ -15,15 +15,16 @@ pub enum Source {
     },
     /// A new write that another owner has already applied.
     Replica,
-    /// A copy of a record that a client has just used on another node. A newer version may exist. If the
-    /// store rejects the copy, it does not raise the low-water mark, because it has already seen the original
-    /// write or will receive it through sync.
+    /// A copy of a record that a client has just used on another node. A newer version may exist.
+    ///
+    /// Rejecting this copy does not count as an eviction, so it does not raise `Store::low_water_mark`. The
+    /// store receives the original write separately, through replication or sync.
     InUse {
         /// A time when this record was known to be the latest version of the key.
         current_at: Moment,
     },
-    /// An existing record from another node's store. If this store rejects the record, it raises the slot's
-    /// low-water mark.
+    /// An existing record from another node's store. Rejecting it counts as an eviction, and raises
+    /// `Store::low_water_mark`.
     Transfer {
         /// When the key was last written or read.
         used_at: Moment,
@@ -47,11 +48,11 @@ pub enum Put {
         /// The currently stored version.
         held: Version,
     },
-    /// The transferred record was not stored, because the store may have evicted or dropped a newer version
-    /// of the key.
+    /// The copy from another node was not stored, because it may be stale: this store may have evicted or
+    /// dropped a newer version of the key.
     Doubtful,
-    /// The transferred record was not stored, because making space for it would evict entries that were used
-    /// more recently.
+    /// The copy from another node was not stored, because the store is full and its evictable entries were
+    /// used more recently.
     TooOld,
     /// The record was not stored, because the store is full of non-evictable entries. The key now has no
     /// record.
@@ -97,7 +98,8 @@ pub enum Held {
     Nothing {
         /// If the key was flushed, a tombstone with the version of the newest matching flush.
         flush: Option<Record>,
-        /// The low-water mark of the key's slot; see [`Store::low_water_mark`](super::Store::low_water_mark).
+        /// The latest last-use time of any record evicted or dropped from the key's slot; see
+        /// [`Store::low_water_mark`](super::Store::low_water_mark).
         low_water_mark: Option<Moment>,
     },
 }
@@ -122,7 +124,7 @@ pub enum StoreError {
         /// The limit that was exceeded, in bytes.
         bytes_max: usize,
     },
-    /// The store is full of entries that the eviction policy does not allow it to evict.
+    /// The store is full of non-evictable entries.
     #[error("out of memory: the store is full of keys without a TTL")]
     OutOfMemory,
 }
@@ -134,9 +136,10 @@ pub enum Lookup {
     Hit(Entry),
     /// The entry had expired and has now been removed.
     Expired,
-    /// The key has no value on this node or on any owner that is in sync with it.
+    /// The key has no value, and eviction is not the reason. Other owners with the same writes have no value
+    /// either.
     Absent,
-    /// The key was not found, but its value may have been evicted and may still exist on another owner. The
-    /// field is the version of the evicted value, if known. Any copy with an older version is stale.
+    /// The key was not found, but it may have been evicted, so another owner may still have it. The field is
+    /// the evicted version, if known. A copy older than that version is stale.
     Miss(Option<Version>),
 }

@@ -28,8 +28,8 @@ impl Store {
         self.map_slots(slots.iter(), |shard, slot| (slot, *shard.slots.get(slot))).collect()
     }
 
-    /// Returns the slots in which the store has ever evicted an entry or rejected a transferred one. In all
-    /// other slots, this store has the same entries as the other owners, provided that it is in sync.
+    /// Returns the slots in which the store has ever evicted an entry or rejected one from another node. In
+    /// any other slot, an entry can be missing only if this node missed the write.
     pub fn evicted_slots(&self) -> SlotSet {
         let mut slots = SlotSet::empty();
         self.shards.iter().for_each(|shard| slots.add(&shard.lock().slots.evicted));
@@ -74,9 +74,9 @@ impl Store {
         parts
     }
 
-    /// Returns the position at which a scan of `slots` from `first` has covered at least `records` records.
-    /// Only whole slots are counted, so the result is always the start of a slot. Returns `None` if there are
-    /// too few records or the count is reached in the very last slot.
+    /// Returns where a scan of `slots` that starts at `first` should end to cover at least `records` records.
+    /// Only whole slots are counted, so the result is always the start of a slot. Returns `None` if the scan
+    /// must run to the end of the keyspace.
     pub fn position_after(&self, first: Position, slots: &SlotSet, records: usize) -> Option<Position> {
         let (slots, mut counted) = (slots.within(first.slot()..Slot::COUNT.into()), 0);
         let mut sizes = self.map_slots(slots, |shard, slot| (slot, shard.slots.get(slot).records));
@@ -126,9 +126,9 @@ impl Store {
     /// Runs one step of a key scan, from `first` up to at most `end`, and returns the position for the next
     /// step. Each step scans one LRU list.
     ///
-    /// Calls `visitor` with the position and key of each live entry that matches `filter`. The caller must
-    /// match the filter's pattern afterwards, because matching can be slow and `visitor` runs under the
-    /// shard's lock.
+    /// Calls `visitor` with the position and key of each live entry that matches `filter`, ignoring the
+    /// filter's pattern. Pattern matching can be slow, so the caller must do it afterwards, when the shard is
+    /// no longer locked.
     pub fn keys_at(
         &self,
         (first, end): (Position, Option<Position>),

@@ -6,8 +6,8 @@
 //! - A key has at most one record.
 //! - Expired entries and flushed records are treated as tombstones even before they are freed, so freeing
 //!   them does not affect lookups.
-//! - Removing a record without replacing it raises the slot's low-water mark, unless the record was flushed
-//!   or handed off.
+//! - Removing a record without replacing it counts as an eviction, and raises `Store::low_water_mark`. The
+//!   exceptions are flushed records and records that were handed off to a new owner.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -26,8 +26,8 @@ const TOMBSTONES_SHARE: usize = 32;
 /// Clients cannot fill the last `1 / HEADROOM_SHARE` of a shard with non-evictable entries. This headroom is
 /// for writes that other owners accept before they learn that the shard is full.
 const HEADROOM_SHARE: usize = 16;
-/// If another node reports that a key was used within this many milliseconds, the shard treats the key as
-/// used now. This keeps the LRU lists sorted when owners report their reads to each other.
+/// A last-use time from another node is rounded up to now if it is at most this many milliseconds old.
+/// Reported reads always arrive slightly late, and their exact times would leave the LRU lists unsorted.
 const RECENT_MS: u64 = 250;
 
 // The indexes of a shard's tables.
@@ -155,8 +155,8 @@ impl Shard {
         self.tables[PROTECTED].bytes() > self.protected_bytes_max()
     }
 
-    /// Returns whether `bytes` more bytes of non-evictable entries fit in the shard. They may use up to half
-    /// of the reserved headroom; see `HEADROOM_SHARE`.
+    /// Returns whether the shard has space for another `bytes` of non-evictable entries. Half of the space
+    /// reserved by `HEADROOM_SHARE` counts as available.
     pub(super) fn fits(&self, bytes: usize) -> bool {
         self.tables[PROTECTED].bytes().saturating_add(bytes)
             <= self.entries_budget - self.entries_budget / HEADROOM_SHARE / 2
@@ -166,8 +166,9 @@ impl Shard {
         self.entries_budget - self.entries_budget / HEADROOM_SHARE
     }
 
-    /// Returns whether a client may write `item`. A write is always allowed if it does not increase memory
-    /// usage, so clients can still delete keys, set TTLs and update counters.
+    /// Returns whether there is enough memory for a client to write `item`. Even a full shard allows writes
+    /// that need no extra memory, such as deletes and counter updates. Removing a TTL counts as extra memory,
+    /// because the entry becomes non-evictable.
     pub(super) fn has_space_for(&self, key: &Key, item: &Item, is_replica_full: bool) -> bool {
         if self.policy == EvictionPolicy::AllKeysLru && !is_replica_full || item.stored_cause().is_some() {
             return true;
@@ -219,12 +220,12 @@ impl Shard {
             return false;
         }
         if !offered.is_live {
-            // Skip a tombstone that is no newer than the slot's low-water mark. The mark already rejects
-            // every stale record that the tombstone would reject.
+            // The store rejects copies from before the slot's low-water mark anyway (see `Put::Doubtful`), so
+            // it needs only the tombstones from after the mark.
             return Some(offered.used_at) > self.slots.get(key.slot()).low_water_mark();
         }
-        // The entry's size and TTL are unknown here, so decline it only if it would certainly be the first to
-        // be evicted.
+        // The offer does not include the entry's size or TTL. Decline the entry only if it would certainly be
+        // the next one evicted.
         let is_nearly_full = self.bytes(ENTRIES) > self.entries_budget - self.entries_budget / 256;
         let is_declined = self.policy == EvictionPolicy::AllKeysLru
             && is_nearly_full
@@ -295,7 +296,8 @@ impl Shard {
             (if is_protected { PROTECTED } else { EVICTABLE }, item.cost(), item.used_at());
         let needed = |shard: &Shard| cost + shard.tables[table].growth_at(key.position());
         let capacity = self.entries_budget.saturating_sub(self.tables[PROTECTED].bytes());
-        // Ignore the growth of the evictable table, because eviction also frees that table's buckets.
+        // Drop the entry if it would not fit even after evicting everything. An evictable entry needs no
+        // extra space for hash table growth, because its table would then be empty.
         if capacity < if is_protected { needed(self) } else { cost } {
             return Put::Dropped;
         }
@@ -304,7 +306,8 @@ impl Shard {
                 if evicted.entries == 0 {
                     return Put::TooOld;
                 }
-                // The new entry is now the oldest, so treat it as stored and then immediately evicted.
+                // All remaining evictable entries were used more recently than the new one, so it would be
+                // evicted next. Treat it as stored and then immediately evicted.
                 self.record_lost_entry(key, used_at);
                 return Put::Stored { evicted, replaced: None };
             }
@@ -355,8 +358,8 @@ impl Shard {
         self.slots.evicted.insert(key.slot());
     }
 
-    /// Inserts a tombstone. Tombstones for deletes and for expirations are each guaranteed half of the
-    /// tombstone budget. Either kind may use the other half while it is free.
+    /// Inserts a tombstone, and drops old tombstones if they exceed their budget. Deletes and expirations
+    /// each get half of that budget, and can borrow each other's unused space.
     fn insert_tombstone(&mut self, position: Position, item: Item) {
         if is_injected("no-tombstones") {
             return;

@@ -49,9 +49,9 @@ pub(super) struct Table {
     hash_seed: u64,
     /// The eviction cursor: the index of the current list, and the number of items still to evict from it.
     evicting: (usize, usize),
-    /// The last-use time cutoff for evicting from the current list. When only newer items remain, eviction
-    /// chooses a list again. This protects hot keys: keys with the same hash tag share a list, so one list
-    /// can be much hotter than the others.
+    /// Eviction leaves the current list early when it reaches an item used after this time. Otherwise, it
+    /// could evict hot keys: keys with the same hash tag share a list, so one list can be much hotter than
+    /// the others.
     evicting_until: Moment,
     len: usize,
     /// The size of the items and the hash tables in bytes.
@@ -200,8 +200,8 @@ impl Table {
         self.change(self.list_at(position), List::shrink_table);
     }
 
-    /// Returns whether the current batch of evictions is finished, so that the next eviction must search all
-    /// lists. To amortize the cost, callers run their own checks of all lists only when this is `true`.
+    /// Returns whether the current batch of evictions is finished. Callers use this to run expensive checks
+    /// once per batch instead of once per eviction.
     pub(super) fn is_between_evictions(&self) -> bool {
         self.evicting.1 == 0
     }
@@ -338,8 +338,8 @@ impl List {
     }
 
     /// Updates `oldest` after an item was removed or moved to the front. `moved` is the item's previous
-    /// last-use time. Most calls return without reading the end of the list, which is rarely in the CPU
-    /// cache.
+    /// last-use time. Reading the list's tail usually misses the CPU cache, so it is read only if the item
+    /// may have been the oldest.
     fn update_oldest(&mut self, moved: Moment) {
         if self.is_sorted && Some(moved - JITTER_MS) <= self.oldest || self.lru.is_empty() {
             self.oldest = self.lru.peek_lru().map(|(item, ())| item.used_at());
@@ -374,8 +374,8 @@ impl List {
             // The table has grown: hashbrown grows a table during a rehash if it is more than half full. See
             // `reserve_rehash_inner` in hashbrown.
             self.buckets = buckets_for(len.max(capacity(self.buckets) + 1));
-            // Shrink the table again if it grew only because hashbrown had marked many buckets as deleted. Do
-            // not shrink it if it would end up over 75% full, because new markers would soon force it to grow
+            // Removed items leave deletion markers, which can make the table grow without holding more items.
+            // Undo such growth if the smaller table would be at most 75% full. A fuller table would soon grow
             // again.
             if len <= capacity(self.buckets / 2) / 4 * 3 {
                 self.shrink_table();
@@ -403,8 +403,8 @@ impl List {
     /// Splits the list in two. Returns the upper part and its first position, or `None` if too many items have
     /// the same position.
     ///
-    /// The parts are unequal, so that the lists do not all grow and split at the same time. Their hash tables
-    /// then take at most 30 bytes per item, instead of up to 41.
+    /// The parts are unequal, so that the lists grow at different times. A hash table is half empty just
+    /// after it grows. Staggering the growth lowers the tables' peak memory from 41 to 30 bytes per item.
     fn split(&mut self, hash_seed: u64) -> Option<(Position, List)> {
         let mut positions: Vec<Position> = self.iter().map(Item::position).collect();
         let (lower, middle, _) = positions.select_nth_unstable(self.lru.len() * 3 / 10);
@@ -418,7 +418,8 @@ impl List {
     }
 }
 
-/// Adds `at` to a list's earliest expiration times. If `expiries` is full, its latest time is discarded.
+/// Adds the expiration time `at` to `expiries`, which keeps only the `TRACKED_EXPIRIES` earliest times.
+/// Updates `first`, the earliest of them.
 fn track(expiries: &mut BinaryHeap<UptimeMs>, first: &mut UptimeMs, at: UptimeMs) {
     if at == UptimeMs::NEVER {
         return;

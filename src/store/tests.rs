@@ -49,8 +49,8 @@ fn delete(store: &Store, number: usize, now: UptimeMs) -> Put {
     store.put_if_newer(&key(number), &tombstone(at(now)), CLIENT, now).unwrap()
 }
 
-/// Stores an entry transferred from another node. The sender last used the entry at `used_at` and was last in
-/// sync at `current_at`.
+/// Stores an entry copied from another node. The entry was last used at `used_at`, and was known to be the
+/// key's latest version at `current_at`.
 fn transfer(
     store: &Store,
     number: usize,

@@ -7,9 +7,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A rate limiter that allows one log message per minute for each message kind `K`, so that untrusted input
-/// cannot flood the log. Keep the number of kinds small, because the limiter never removes a kind from its
-/// map.
+/// Allows one log message per minute for each message kind `K`, so that untrusted input cannot flood the log.
+/// Keep the number of kinds small: each kind stays in the map forever.
 #[derive(Debug)]
 pub struct LogLimiter<K>(Mutex<HashMap<K, Instant>>);
 

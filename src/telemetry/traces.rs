@@ -1,9 +1,9 @@
-//! Exports request traces to an OpenTelemetry collector. Disabled until [`Traces::init`] is called.
+//! Exports request traces to an OpenTelemetry collector. Until [`Traces::init`] is called, tracing is
+//! disabled and costs only a flag check per request.
 //!
-//! A request has one span on the coordinator and one span on each other node that handles it. The
-//! [`TraceContext`] is propagated between nodes with each peer request. Within a node, the span is stored in
-//! `opentelemetry`'s current context, so it does not have to be passed as an argument. Invariant: while
-//! tracing is disabled, the only overhead per request is checking a flag.
+//! A request has one span on each node that handles it. Each peer request carries the [`TraceContext`] to the
+//! next node. Within a node, the span is stored in `opentelemetry`'s current context instead of being passed
+//! as an argument.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -27,8 +27,8 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
 
-// Use tokio's `TcpStream` directly, because this crate cannot depend on `runtime`. Bypassing the simulated
-// network is safe, since simulated nodes do not export traces.
+// Use tokio's `TcpStream`, because this crate cannot depend on shoal's `runtime` wrapper. This bypasses the
+// simulated network, which is safe: nodes in simulation tests do not export traces.
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -192,8 +192,8 @@ pub fn client_request_span(method: &Method, route: &'static str, headers: &Heade
     let tracer = TRACER.get()?;
     let extracted =
         TraceContextPropagator::new().extract_with_context(&Context::new(), &HeaderExtractor(headers));
-    // Keep only the IDs and flags of the client's trace context. Spans stay in memory until they are
-    // exported, so their size must not depend on untrusted input.
+    // Keep only the IDs and flags from the client's trace context, and drop the variable-length `tracestate`.
+    // Spans stay in memory until they are exported, so a client must not be able to inflate them.
     let parent = TraceContext::of(extracted.span().span_context()).span();
     let parent = parent.map_or_else(Context::new, |parent| Context::new().with_remote_span_context(parent));
     let method = METHODS.into_iter().find(|known| method == known).unwrap_or("_OTHER");

@@ -1,6 +1,6 @@
-//! Preconditions for conditional writes. This module does not parse HTTP headers.
+//! Preconditions for conditional writes.
 //!
-//! Invariant: the result of evaluating a condition depends only on the stored version.
+//! Invariant: whether a condition holds depends only on the key's stored version.
 
 use serde::{Deserialize, Serialize};
 

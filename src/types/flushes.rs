@@ -52,8 +52,8 @@ impl Flushes {
     /// The maximum number of flushes in the list. A node rejects a new flush that would exceed this limit.
     /// However, the list can grow past the limit when nodes merge their lists after a network partition.
     pub const COUNT_MAX: usize = 1000;
-    /// The maximum length of a flush prefix in bytes. This limit ensures that a list of
-    /// [`Flushes::COUNT_MAX`] flushes fits in the head section of one RPC frame.
+    /// The maximum length of a flush prefix in bytes. This limit ensures that [`Flushes::COUNT_MAX`] flushes
+    /// fit in one RPC message.
     pub const PREFIX_BYTES_MAX: usize = 256;
 
     /// Merges `more` into the list and drops expired flushes. Returns the new list, or `None` if nothing
@@ -67,8 +67,8 @@ impl Flushes {
         }
         let mut all: Vec<Flush> = self.list.iter().filter(is_live).chain(more).cloned().collect();
         all.sort_by(|one, other| one.scope.cmp(&other.scope).then(other.version.cmp(&one.version)));
-        // Drop a flush if a newer flush covers its whole scope. One pass is enough, because a scope sorts
-        // before the scopes that it contains.
+        // Drop a flush if a newer flush covers all of its keys. Wider scopes sort first (`user:` before
+        // `user:1`), so the covering flush is already in `merged`.
         let mut merged = Flushes::default();
         for flush in all {
             if !merged.covering(flush.scope.prefix()).any(|wider| wider.replaces(&flush)) {
@@ -80,18 +80,20 @@ impl Flushes {
         Some(merged)
     }
 
-    /// Returns whether the list has room for one new flush per scope in `scopes`. There is room if the list
-    /// would stay within [`Flushes::COUNT_MAX`] or would not grow.
+    /// Returns whether the list has room to flush every scope in `scopes`.
+    ///
+    /// A new flush replaces the older flushes within its scope. Afterward, the list must either be within
+    /// [`Flushes::COUNT_MAX`] or be no longer than it is now.
     pub fn has_capacity_for(&self, scopes: &[Scope]) -> bool {
         let is_kept = |flush: &&Flush| !scopes.iter().any(|scope| scope.contains(&flush.scope));
         self.list.iter().filter(is_kept).count() + scopes.len() <= Flushes::COUNT_MAX.max(self.list.len())
     }
 
-    /// Returns a tombstone for the newest flush that covers `key`, if that flush is newer than the stored
-    /// version `held`.
+    /// Returns a tombstone if `key` was flushed after its stored version, `held`, was written. The tombstone
+    /// has the version of the newest flush that covers the key.
     ///
-    /// The tombstone's cause is `Evicted` rather than `Deleted`, because a flush does not prove that the key
-    /// is absent: another owner may have a record that was written after the flush.
+    /// The tombstone's cause is `Evicted` rather than `Deleted`, because the key may still exist: another
+    /// owner may have received a write after the flush.
     pub fn tombstone(&self, key: &[u8], held: Option<Version>) -> Option<Tombstone> {
         if held >= self.newest {
             return None;

@@ -13,8 +13,8 @@ pub fn prefix(pattern: &[u8]) -> &[u8] {
 
 /// Whether the pattern matches the entire key.
 pub fn matches(mut pattern: &[u8], mut key: &[u8]) -> bool {
-    // Where to resume after a mismatch, as `(pattern, key)`. The pattern resumes just after the most recent
-    // `*`, and the key resumes after the bytes that the `*` has consumed so far.
+    // The backtracking point: the rest of the pattern after the last `*`, and the rest of the key. After a
+    // mismatch, the `*` consumes one more byte of the key and matching resumes from here.
     let mut star = None;
     loop {
         if let [b'*', rest @ ..] = pattern {

@@ -15,7 +15,8 @@ use crate::{Position, splitmix};
 /// The CRC implementation. It uses an 8 KiB lookup table to process 16 bytes per step.
 static CRC: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
-/// One of the 16384 hash slots of the keyspace. The ring and sync operate on slots rather than on keys.
+/// One of the 16384 hash slots of the keyspace. Data is assigned to nodes and synchronized by slot, not by
+/// key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u16", into = "u16")]
 pub struct Slot(u16);

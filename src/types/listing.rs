@@ -1,8 +1,10 @@
 //! Defines the order in which keys are listed, and splits a listing into pages.
 //!
-//! Keys are ordered by slot and then by hash, which together form a key's [`Position`]. A position serves as
-//! a stateless cursor, and can point into the middle of a large slot. The store groups keys by position, so a
-//! listing or a sync reads only the groups that it needs. Invariant: a key's position never changes.
+//! Keys are ordered by [`Position`]: first by slot, then by a hash of the key. A position serves as a
+//! stateless cursor, so a page can end in the middle of a large slot. The store groups keys by position, so
+//! it can read a range of positions without scanning all keys.
+//!
+//! Invariant: a key's position never changes.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Database, Scope, Slot, SlotSet, glob, splitmix};
 
-/// The number of key hash bits in a [`Position`]. Together with the 14-bit slot number, this makes 52 bits,
-/// which a JavaScript number can represent exactly.
+/// The number of key hash bits in a [`Position`]. With the 14-bit slot number, a position has 52 bits, so
+/// JavaScript clients can store a cursor in a number without losing precision.
 const HASH_BITS: u32 = 38;
 
 /// A key's position in the listing order.
@@ -82,7 +84,7 @@ pub struct Filter {
     /// The type filter: `Some(true)` matches only hashes, `Some(false)` matches only other values, and `None`
     /// matches both.
     pub is_hash: Option<bool>,
-    /// A glob pattern for the key without its database prefix; see [`glob`].
+    /// A [`glob`] pattern. The key's database prefix is stripped before matching.
     pub pattern: Option<Box<[u8]>>,
 }
 
@@ -149,9 +151,9 @@ impl Listing {
         while self.keys.len() > self.keys_max || self.bytes > Listing::BYTES_MAX {
             let Some((last, key)) = self.keys.pop_last() else { break };
             self.bytes -= key.len();
-            // A cursor cannot point between two keys with the same position, so move all keys at position
-            // `last` to the next page. If that would leave this page empty, keep the keys that fit. The other
-            // keys at that position are then omitted from the listing.
+            // Keys share a position if their hashes collide, and a cursor cannot point between such keys.
+            // Normally, all keys at `last` move to the next page. If they alone overflow a page, return the
+            // ones that fit and skip the rest.
             let is_first = self.keys.first().is_none_or(|(first, _)| *first == last);
             self.end_at(if is_first { Position(last.0 + 1) } else { last });
         }

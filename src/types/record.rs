@@ -57,8 +57,8 @@ pub enum Cause {
     Deleted,
     /// The entry's TTL elapsed.
     Expired,
-    /// This node evicted the record or could not store it, or a flush covers the key. The key may still
-    /// exist, because another node may hold an entry for it.
+    /// The record was evicted, was flushed, or could not be stored on this node. The key may still exist on
+    /// another node.
     Evicted,
 }
 
@@ -68,7 +68,8 @@ impl Tombstone {
         Tombstone { version, cause: Cause::Deleted }
     }
 
-    /// Creates the tombstone for a record that a node cannot keep. It hides older versions of the key.
+    /// Creates a tombstone with the cause `Evicted`. It hides older versions of the key, but does not mean
+    /// that the key was deleted.
     pub fn for_evicted(version: Version) -> Tombstone {
         Tombstone { version, cause: Cause::Evicted }
     }

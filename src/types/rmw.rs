@@ -69,8 +69,8 @@ pub enum Change {
     /// Sets fields of a hash. The argument holds the field-value pairs, in the same encoding as a stored
     /// hash. [`RmwResult::number`] is the number of fields added.
     SetFields(#[serde(with = "wire::value")] Bytes),
-    /// Deletes fields of a hash. The argument holds the fields to delete, encoded as a hash.
-    /// [`RmwResult::number`] is the number of fields deleted.
+    /// Deletes fields of a hash. The argument is an encoded hash of the fields to delete; its values are
+    /// ignored. [`RmwResult::number`] is the number of fields deleted.
     DeleteFields(#[serde(with = "wire::value")] Bytes),
     /// Increments the integer in a hash field. [`RmwResult::number`] is the new value.
     AddToField(#[serde(with = "wire::value")] Bytes, i64),
@@ -84,8 +84,8 @@ pub enum Ttl {
     Keep,
     /// Replaces the TTL. `None` removes it.
     Set(Option<Duration>),
-    /// Expires the key at a Unix time. The second field is the time remaining until then, according to the
-    /// coordinator's clock.
+    /// Expires the key at a Unix time. The `Duration` is the equivalent TTL, computed by the node that
+    /// received the client's request (the coordinator).
     Until(UnixMs, Duration),
     /// Sets the TTL only if the entry has none.
     SetIfNone(Duration),
@@ -114,7 +114,7 @@ pub struct RmwResult {
     pub number: i64,
     /// The remaining TTL after the operation.
     pub ttl: Option<Duration>,
-    /// The entry selected by [`Rmw::returning`].
+    /// The entry before or after the update, if [`Rmw::returning`] asks for it.
     pub entry: Option<Entry>,
 }
 
@@ -152,8 +152,8 @@ enum Changed {
 }
 
 impl Rmw {
-    /// Returns `true` if this operation is a blind write. A blind write replaces the value without reading
-    /// it. It may check whether the key exists, but has no other guards.
+    /// Returns `true` for a blind write, which replaces the value without reading it. The only guards allowed
+    /// are `Absent` and `Present`, as in `SET NX` and `SET XX`.
     pub fn is_blind(&self) -> bool {
         let is_blind = |guard: &Guard| matches!(guard, Guard::Absent | Guard::Present);
         matches!(self.change, Change::Set(_))
@@ -161,8 +161,10 @@ impl Rmw {
             && self.guards.iter().all(is_blind)
     }
 
-    /// Applies the operation to `entry`, the key's current entry. Returns the result and, if the key changed,
-    /// a new record with the given `version`. The caller is responsible for evaluating [`Rmw::condition`].
+    /// Applies the operation to the key's current `entry`. The caller must check [`Rmw::condition`] first.
+    ///
+    /// Returns the result and the new record, which has the given `version`. The record is `None` if nothing
+    /// changed.
     ///
     /// # Errors
     /// See [`RmwError`].
@@ -179,9 +181,9 @@ impl Rmw {
         }
         let unix_time = entry.as_ref().and_then(Entry::unix_expiry);
         let remaining = match (self.ttl, unix_time) {
-            // A guard may compare the current TTL with the new one. If both expiration times are Unix times,
-            // compute the current TTL from the coordinator's clock, as was done for the new TTL. Clock skew
-            // then cannot affect the comparison.
+            // A guard may compare the current TTL with the new one, as in `EXPIREAT GT`. The new TTL was
+            // computed on the coordinator's clock, which read `end - remaining`. Compute the current TTL from
+            // the same reading, so that clock skew cannot affect the comparison.
             (Ttl::Until(end, remaining), Some(unix_time)) => {
                 Some(Duration::from_millis((unix_time + remaining.as_millis() as u64).since(end)))
             }

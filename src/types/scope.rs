@@ -68,9 +68,8 @@ impl Database {
     /// Returns the key under which `name` is stored in this database.
     ///
     /// # Errors
-    /// Returns [`KeyError::Reserved`] if this is database 0 and `name` starts with the prefix of another
-    /// database. Also returns the errors of [`Key::from_bytes`]. The database prefix counts toward the key
-    /// length limit.
+    /// - [`KeyError::Reserved`] if a name in database 0 starts with another database's prefix.
+    /// - Any error from [`Key::from_bytes`]. The database prefix counts toward the key length limit.
     pub fn key(self, name: &[u8]) -> Result<Key, KeyError> {
         match self {
             _ if name.is_empty() || name.len() > Key::BYTES_MAX => Key::from_bytes(name),
@@ -97,7 +96,8 @@ impl fmt::Display for Database {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Scope {
     prefix: Box<[u8]>,
-    /// Whether to exclude keys outside database 0. This is `false` if `prefix` alone already excludes them.
+    /// Restricts the scope to database 0. Set only when `prefix` could also match keys in other databases, as
+    /// the empty prefix does.
     is_database_0_only: bool,
 }
 

@@ -146,7 +146,8 @@ impl PartialEq for SlotSet {
 
 impl Eq for SlotSet {}
 
-/// The serialized message contains only the bitmap's length. The bitmap's bytes are sent after the message.
+/// Writes only the bitmap's length into the peer message. The bitmap itself is sent after the message; see
+/// `wire::value`.
 impl Serialize for SlotSet {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         wire::value::serialize(&self.to_bytes().into(), serializer)

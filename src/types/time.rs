@@ -51,8 +51,8 @@ macro_rules! timestamp {
 timestamp!(UptimeMs);
 timestamp!(UnixMs);
 
-/// A timestamp on the same clock as [`UptimeMs`] that can be earlier than process start. This is needed for
-/// events on other nodes: an entry may have been last used long before this node started.
+/// Like [`UptimeMs`], but signed, so it can represent a time before this process started. For example, an
+/// entry copied from another node may have been last used before this node started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Moment(i64);
 
@@ -76,8 +76,8 @@ impl Moment {
         self.0
     }
 
-    /// Returns the milliseconds from this moment to `now`, or zero if this moment is later. Nodes do not
-    /// share a clock, so they send each other ages instead of timestamps.
+    /// Returns the milliseconds from this moment to `now`, or zero if this moment is in the future. Send this
+    /// age to other nodes instead of the moment itself, because nodes do not share a clock.
     #[must_use]
     pub fn age_ms(self, now: UptimeMs) -> u64 {
         Moment::from(now).0.saturating_sub(self.0).max(0).unsigned_abs()

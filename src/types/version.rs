@@ -44,8 +44,8 @@ impl Version {
         UnixMs(self.time >> COUNTER_BITS)
     }
 
-    /// Returns the hashed ID of the node that generated the version. The hash is only used to break ties
-    /// between equal timestamps.
+    /// Returns a hash of the ID of the node that generated this version. It only breaks ties between equal
+    /// timestamps.
     pub fn node(self) -> u32 {
         self.node
     }
@@ -59,23 +59,25 @@ impl Version {
         text
     }
 
-    /// Returns the version `number` positions after `self`. Use this to index into a range reserved by
-    /// [`Clock::next_versions`].
+    /// Returns the version at index `number` in a range reserved by [`Clock::next_versions`]. `self` must be
+    /// the first version of the range.
     pub fn nth(self, number: usize) -> Version {
         Version { time: self.time.saturating_add(number as u64), ..self }
     }
 
-    /// Returns a version that sorts just before `self`, to replace the version `write`. The result has the
-    /// timestamp of `self` and a node part derived from a hash of `write`, so that different writes get
-    /// different versions.
+    /// Returns a new version for `write` that sorts just before `self`.
+    ///
+    /// The result has the same timestamp as `self` and a lower `node` field. That field is derived from a
+    /// hash of `write`, so that different writes get different versions.
     pub fn previous(self, write: Version) -> Version {
         Version { node: (write.hash64() as u32).checked_rem(self.node).unwrap_or_default(), ..self }
     }
 
-    /// Returns `self` if it is greater than `held`. Otherwise returns a version just above `held`.
+    /// Returns `self` if it is greater than the stored version `held`. Otherwise returns a version just above
+    /// `held`.
     ///
-    /// The current time is deliberately not used. If this node stalled before the call, a version based on
-    /// the current time would supersede the writes that other nodes made during the stall.
+    /// This deliberately ignores the current time. Suppose that this node pauses just before the call, while
+    /// other nodes write the key. A version based on the current time would win over those newer writes.
     pub fn above(self, held: Option<Version>) -> Version {
         match held {
             Some(held) if held >= self => {
@@ -85,8 +87,8 @@ impl Version {
         }
     }
 
-    /// Returns a hash of the version that is the same on every node. The hash covers both fields, because two
-    /// nodes can generate the same timestamp.
+    /// Returns a hash of the version. Every node computes the same hash. It includes `node` as well as
+    /// `time`, because two nodes can generate the same timestamp.
     pub fn hash64(self) -> u64 {
         splitmix::mix(self.time ^ u64::from(self.node) << 32)
     }
@@ -172,9 +174,9 @@ impl Clock {
 
     /// Like [`Clock::next_version`], but the result is also greater than `existing`.
     ///
-    /// If `existing` is more than [`Clock::AHEAD_MS_MAX`] in the future, this returns a version just above
-    /// `existing` but does not advance the clock to that version. This prevents one key with a bad timestamp
-    /// from skewing the versions of all other keys.
+    /// The clock does not catch up with a version that is more than [`Clock::AHEAD_MS_MAX`] in the future.
+    /// Otherwise, one key with a bad timestamp would skew the versions of all other keys. In that case, the
+    /// result is just above `existing`.
     pub fn next_version_after(&self, now: UnixMs, existing: Version) -> Version {
         if existing.time <= limit_at(now) {
             self.last.fetch_max(existing.time, Ordering::Relaxed);
@@ -183,8 +185,8 @@ impl Clock {
         if version > existing {
             return version;
         }
-        // The timestamp below is derived from `existing` rather than from the clock, so another write may get
-        // the same timestamp. To keep the version unique, mix a counter into the version's `node` field.
+        // Two writes with the same `existing` version get the same timestamp here. Mix a counter into the
+        // `node` field to keep their versions distinct.
         let step = self.steps.fetch_add(1, Ordering::Relaxed);
         let node = splitmix::mix(u64::from(self.node) << 32 | u64::from(step)) as u32;
         Version { time: existing.time.saturating_add(1), node }
@@ -192,8 +194,8 @@ impl Clock {
 
     /// Advances the clock to `time`, the [`Version::time`] of another node's write.
     ///
-    /// Returns `false` if `time` is more than [`Clock::AHEAD_MS_MAX`] ahead of `now`, which indicates clock
-    /// skew. In that case, the clock advances only to that limit.
+    /// The clock advances to at most [`Clock::AHEAD_MS_MAX`] past `now`. Returns `false` if `time` is beyond
+    /// that limit, which indicates clock skew.
     pub fn observe(&self, time: u64, now: UnixMs) -> bool {
         let limit = limit_at(now);
         self.last.fetch_max(time.min(limit), Ordering::Relaxed);

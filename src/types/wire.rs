@@ -1,9 +1,10 @@
 //! Thread-local state for serializing and deserializing peer messages.
 //!
-//! The state holds the current time and the message's values (byte strings, such as cached values). Values
-//! are sent out of band to avoid copying: the message contains only their lengths, and their bytes follow the
-//! message. Nodes do not share a clock, so expiration times are sent as durations relative to the current
-//! time.
+//! The state holds two things:
+//!
+//! - The message's values, which are byte strings such as cached values. To avoid copying, they are sent out
+//!   of band: the message contains only their lengths, and their bytes follow the message.
+//! - The current time. Nodes do not share a clock, so an expiration time is sent as the time remaining.
 //!
 //! Fields that use this state must be serialized inside [`write()`] and deserialized inside [`read`].
 
@@ -14,13 +15,13 @@ use smallvec::SmallVec;
 
 use crate::UptimeMs;
 
-/// The out-of-band values of one message. Most messages have at most one.
+/// The byte strings that are sent after one message (out of band). Most messages have at most one.
 pub type Values = SmallVec<[Bytes; 1]>;
 
 struct Message {
     now: Cell<UptimeMs>,
-    /// When encoding, the number of value bytes written so far. When decoding, the number of value bytes left
-    /// to read.
+    /// The total size of the out-of-band values: bytes queued so far when encoding, or bytes left to read
+    /// when decoding.
     bytes: Cell<usize>,
     values: RefCell<Values>,
 }
@@ -31,7 +32,8 @@ thread_local! {
     };
 }
 
-/// The sentinel stored in `Message::bytes` when decoding a message without its out-of-band values.
+/// A sentinel for `Message::bytes`. It means that the caller passed no `values` to `read`, so every value
+/// decodes as empty.
 const ANY: usize = usize::MAX;
 
 /// Calls the `write` closure to encode a message at local time `now`. Returns the closure's result and the
@@ -46,12 +48,12 @@ pub fn write<T>(now: UptimeMs, write: impl FnOnce() -> T) -> (T, Values) {
     })
 }
 
-/// Decodes a message by calling the `read` closure. `then` is the time at which the sender encoded the
-/// message, on this node's clock. Returns the closure's result and the number of bytes left unread in
-/// `values`.
+/// Decodes a message by calling the `read` closure. Returns the closure's result and the number of unread
+/// bytes in `values`.
 ///
-/// Pass `None` for `values` to validate a message without its out-of-band values. Each of those values
-/// decodes as empty.
+/// - `then` is when the sender encoded the message, converted to this node's clock.
+/// - `values` holds the bytes that follow the message. Pass `None` to validate the message without them.
+///   Every value then decodes as empty.
 pub fn read<T>(then: UptimeMs, values: Option<Bytes>, read: impl FnOnce() -> T) -> (T, usize) {
     MESSAGE.with(|message| {
         message.now.set(then);
@@ -86,8 +88,8 @@ pub mod value {
         (value.len() as u32).serialize(serializer)
     }
 
-    /// Deserializes a value. The message contains only the value's length, so this function takes the next
-    /// bytes from the out-of-band data that follows the message.
+    /// Reads a value's length from the message, then takes that many bytes from the data that follows the
+    /// message.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
         let bytes = u32::deserialize(deserializer)? as usize;
         MESSAGE.with(|message| {

@@ -23,9 +23,9 @@ impl Model {
         done.collect()
     }
 
-    /// Returns `true` if the search can prune this state, because the two put-if-absent writes can no longer
-    /// both succeed. Either one write has failed, or the key already exists on every node that could commit
-    /// the second write.
+    /// Returns `true` if the two put-if-absent writes can no longer both succeed, so this state need not be
+    /// explored further. Either one write has failed, or the second write is certain to find that the key
+    /// exists.
     fn is_finished(&self, world: &World) -> bool {
         let is_create = |op: &Op| op.kind == Kind::Create;
         let is_settled =
@@ -214,8 +214,8 @@ impl Model {
                 is_allowed.then_some(())?;
                 world.changes_left -= 1;
                 world.view |= only(node);
-                // The rejoining node learns that it was declared dead. It marks the slot as out of sync for
-                // the owners, because they may be missing its writes.
+                // The rejoining node learns that it was declared dead. The owners may be missing its writes,
+                // so it must sync them.
                 world.nodes[node].lagging |= world.owners(world.nodes[node].ring) & !only(node);
                 if self.has(Rule::DiscardLeasesOnResume) {
                     resume(world, node);
@@ -238,9 +238,9 @@ impl Model {
                     let successors =
                         each(world.owners(ring)).filter(|successor| world.reaches(node, *successor));
                     let successors: Vec<_> = successors.collect();
-                    // The leaving node must not exit while an out-of-sync member holds a lease from an owner
-                    // in the new ring. The owner may have granted the lease without knowing that the member
-                    // is out of sync, so the member could serve stale reads.
+                    // The members in `lagging` may be missing the leaving node's writes, but the new owners
+                    // may not know that yet. A lease from a new owner could let such a member serve stale
+                    // reads, so delay the exit until those leases expire.
                     let misleads = |successor: &usize| {
                         each(lagging).any(|member| world.nodes[*successor].granted[member].left > 0)
                     };

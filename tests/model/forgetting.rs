@@ -1,12 +1,14 @@
-//! A model of rule 11 in `docs/consistency.md`: forgetting a write causes a miss, never a stale read.
+//! A model of how eviction and dropped tombstones affect reads. It checks rule 11 in `docs/consistency.md`:
+//! dropping a record may cause a miss, but never a stale read.
 //!
-//! A node forgets a write when it drops the record, for example by eviction. Its low-water mark is the
-//! highest version that it may have forgotten.
+//! A node "forgets" a write when it drops the record. Its low-water mark is the highest version that it may
+//! have dropped.
 //!
-//! The main model shows that leases tell an owner when it has missed a write. This model assumes that result,
-//! and adds what the main model leaves out: nodes forget records at any time, and transfers are delayed. It
-//! has three nodes and one key. Time is the number of writes so far, and a write's version is the time of
-//! that write. Deletes are modeled as ordinary writes.
+//! This model assumes that an owner always knows when it has missed a write, which the main model verifies.
+//! Unlike in the main model, nodes can drop records at any time, and records in flight can be delayed.
+//!
+//! There are three nodes and one key. The clock counts writes, so the nth write happens at time n and has
+//! version n. Deletes are modeled as ordinary writes.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -14,25 +16,26 @@ use crate::world::{Set, each, has, only};
 
 const ALL: Set = 0b111;
 
-/// The parts of rule 11. Each can be disabled.
+/// The safeguards that prevent a stale read after a record is dropped. Each can be disabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Part {
-    /// A node with no record of the key rejects an incoming record if the node's low-water mark is later than
-    /// the time when the sender was last in sync.
+    /// A node with no record of the key rejects an incoming record if it may have dropped a newer one. It may
+    /// have done so if its `low_water_mark` is later than the sender's `synced_at`.
     RejectTransfers,
-    /// When a node with no record of the key accepts an incoming record, it counts as in sync only up to the
-    /// time when the sender was: it lowers its `synced_at` to the transfer's `current_at`.
+    /// When a node accepts a record for a key that it does not have, it lowers its `synced_at` to the
+    /// sender's. The record is only as up to date as the sender was.
     AdoptTime,
-    /// At the end of a sync, the receiver discards its record if the sender may have forgotten a newer write,
-    /// that is, if the sender's low-water mark is later than the time when the receiver was last in sync. The
-    /// receiver still keeps the record if the sender or an up-to-date owner holds the same or an older
-    /// version.
+    /// At the end of a sync, the receiver discards its record if the sender may have dropped a newer one. The
+    /// sender may have done so if its `low_water_mark` is later than the receiver's `synced_at`.
+    ///
+    /// The record is kept if the sender or an up-to-date owner holds the same or an older version, because
+    /// this shows that the record is not stale.
     Discard,
-    /// At the end of a sync, the receiver raises its low-water mark to the sender's.
+    /// At the end of a sync, the receiver raises its `low_water_mark` to the sender's.
     AdoptMark,
-    /// A read that queries all nodes (a failover read) returns a miss if one of them may have forgotten a
-    /// newer write. A node with no record may have done so if its low-water mark is later than the
-    /// `synced_at` of every node that returned a record.
+    /// A read that queries all nodes returns a miss if one of them may have dropped a newer record. For
+    /// example, A returns a record and was last in sync at time 1. B has no record, and its `low_water_mark`
+    /// is 2. The read ignores A's record, unless another node with a record was in sync at time 2 or later.
     IgnoreInFailover,
 }
 
@@ -82,13 +85,13 @@ struct World {
 }
 
 impl World {
-    /// Returns whether the node may serve reads locally: it is a running owner, and it is not in any node's
-    /// `behind` set. In the real protocol, this corresponds to holding the read leases.
+    /// Returns whether the node is a running owner that has missed no writes, and so may serve reads locally.
+    /// In the real protocol, such a node holds the read leases.
     fn is_current(&self, node: usize) -> bool {
         has(self.owners & self.running, node) && !self.nodes.iter().any(|other| has(other.behind, node))
     }
 
-    /// Returns the successor states. `disabled` selects a part of rule 11 to turn off.
+    /// Returns the successor states. `disabled` is the safeguard to turn off, if any.
     fn next(&self, disabled: Option<Part>) -> Vec<(Event, World)> {
         let mut events = vec![Event::Write, Event::Resume, Event::Deliver];
         for node in each(ALL) {
@@ -200,7 +203,7 @@ impl World {
     }
 }
 
-/// Searches all states, breadth first. Returns a shortest schedule that ends in a stale read.
+/// Searches all states, breadth first. Returns a shortest sequence of events that ends in a stale read.
 fn stale_read(writes_max: u8, disabled: Option<Part>) -> Option<Vec<Event>> {
     let start =
         World { nodes: Default::default(), owners: 0b011, running: ALL, now: 0, writes_max, in_flight: None };

@@ -1,12 +1,12 @@
-//! A model checker for leases, pauses, ring changes and conditional writes, with three nodes, one slot and
-//! one key. Writes may be retried, and an owner may still apply an earlier attempt.
+//! A model checker for leases, pauses, ring changes and conditional writes, with three or four nodes, one
+//! slot and one key. Writes may be retried, and an owner may still apply an earlier attempt.
 //!
 //! `rules.rs` defines the protocol rules, `world.rs` the state and its predicates, `events.rs` the enabled
 //! events, `protocol.rs` the node actions, `tick.rs` the passage of time, and `search.rs` the state search.
 //! `forgetting.rs` is a separate, smaller model of eviction and dropped tombstones.
 //!
-//! The checker verifies this invariant for every schedule: at most one put-if-absent of the key succeeds, and
-//! a read that claims to be up to date never misses an acknowledged write.
+//! The checker tries every order of events and verifies this invariant: at most one put-if-absent of the key
+//! succeeds, and a read that the protocol considers up to date sees every acknowledged write.
 //!
 //! The ignored tests visit millions of states; run them with `make model`. The model is a separate crate
 //! because it needs a much higher optimization level than the other crates.
@@ -95,8 +95,7 @@ fn assert_safe(models: impl IntoIterator<Item = Model>) {
     }
 }
 
-/// Asserts that a search limited to `states` states finds no violation. The search explores the shortest
-/// schedules first.
+/// Asserts that the first `states` states, in breadth-first order, contain no violation.
 fn assert_safe_up_to(models: impl IntoIterator<Item = Model>, states: usize) {
     for model in models {
         let found = search(&model, states);
@@ -105,7 +104,7 @@ fn assert_safe_up_to(models: impl IntoIterator<Item = Model>, states: usize) {
     }
 }
 
-/// Asserts that `rule` is necessary: without it, some schedule violates the invariant.
+/// Asserts that `rule` is necessary: without it, some sequence of events violates the invariant.
 fn assert_rule_is_needed(mut model: Model, rule: Rule) {
     model.disabled_rules.push(rule);
     let found = search(&model, EXHAUSTIVE_LIMIT);
@@ -159,8 +158,8 @@ fn two_ring_changes_never_hide_write() {
 #[test]
 #[ignore = "visits 14 million states (not exhaustive)"]
 fn skipping_drained_nodes_in_failover_never_hides_write() {
-    // Do not allow ring changes in these models. If an isolated node were declared dead, the cluster would be
-    // partitioned and both sides would serve requests.
+    // Do not allow ring changes in these models. Declaring the unreachable node dead would split the cluster
+    // in two. Both sides would serve requests, so reads could be stale.
     let unreachable = [Fault::Isolate, Fault::BlockPort].map(|fault| model(2, &[Kind::Put], &[fault], 0));
     let faults = [Fault::Pause, Fault::BreakLink, Fault::Kill, Fault::FalseDeath];
     let more = [
@@ -177,9 +176,9 @@ fn skipping_drained_nodes_in_failover_never_hides_write() {
 #[ignore = "visits 12 million states (not exhaustive)"]
 fn write_acknowledged_under_old_ring_leases_stays_visible() {
     let stored = [Event::Send { op: 0, coordinator: 0 }, Event::Serve { op: 0 }];
-    // The leaving node never exits in these models, to avoid a known limitation (see `docs/consistency.md`).
-    // Two nodes own the key when it is written. If one of them exits and the other is declared dead, the
-    // nodes that replace them serve reads without waiting for a handoff, and can miss the write.
+    // The leaving node never exits in these models, because that would trigger a known limitation (see
+    // `docs/consistency.md`). Suppose that one owner of the key exits and the other is declared dead. The new
+    // owners then serve reads without waiting for a handoff, and can miss the write.
     for node in 0..3 {
         let after = [stored, [Event::Leave { node }, Event::Learn { node: 0, of: node }]].concat();
         let models = [Kind::Create, Kind::Put].map(|kind| model(2, &[kind], &[Fault::FalseDeath], 2));

@@ -42,8 +42,9 @@ impl Model {
         let node = &world.nodes[owner];
         let unreported = each(world.others(owner) & !node.reported);
         let mut missing = unreported.filter(|member| world.reaches(owner, *member));
-        // With `--copies 1`, there is no second owner that could reject the write. The owner therefore needs
-        // an unexpired lease from every reachable member, in addition to the member's sync report.
+        // With `--copies 1`, no second owner can catch a write made under an outdated ring. The owner
+        // therefore also needs an unexpired lease from every reachable member, which shows that they use the
+        // same ring.
         let is_stale = |member: usize| world.reaches(owner, member) && node.lease[member] == 0;
         let has_stale_lease = world.copies == 1 && each(world.others(owner)).any(is_stale);
         let has_reports =
@@ -127,7 +128,8 @@ impl Model {
     pub(crate) fn request_lease(&self, world: &mut World, from: usize, to: usize) -> Option<()> {
         (world.reaches(from, to)).then_some(())?;
         let coordinator = &world.nodes[from];
-        // A non-owner needs no more leases once it has a sync report from every member.
+        // A non-owner requests leases only for the sync reports that come with them, so it stops once it has
+        // all the reports. With `skips_drained`, it needs the leases too.
         (world.is_owner(from) || !coordinator.complete || self.skips_drained).then_some(())?;
         let ring = coordinator.ring;
         if world.nodes[to].granted[from].left > 0 {
@@ -160,17 +162,15 @@ impl Node {
 fn commit(world: &mut World, op: usize) {
     let Op { owner, kind, is_tried, .. } = world.ops[op];
     let held = world.nodes[owner].store;
-    // A put-if-absent fails if any record exists, even one written by an earlier attempt of the same
-    // operation. The earlier attempt cannot count as a success, because it was never confirmed and may have
-    // overwritten another record.
+    // A put-if-absent fails if any record exists, even one from its own earlier attempt. That attempt was
+    // never confirmed, so the key may already have existed on another owner.
     if kind == Kind::Create && held != 0 {
         world.ops[op].phase = Phase::Failed;
         return;
     }
     if held > world.ops[op].version {
-        // The owner holds a newer version than the write. If an earlier attempt may have applied the write,
-        // treat the write as superseded and replicate the owner's version instead. Otherwise, give the write
-        // a version that is newer than the owner's.
+        // The owner already holds a newer version. A write that may have been applied before counts as
+        // overwritten, so replicate the owner's version. Any other write gets a new, higher version.
         world.ops[op].version = if is_tried { held } else { next_version(world) };
     }
     let phase = Phase::Replicating { left: replication_targets(world, owner), wait: 0, degraded: false };

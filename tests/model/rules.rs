@@ -4,7 +4,7 @@ use crate::world::{Kind, Op, World};
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Rule {
-    /// A node does not grant a new lease until the leases that it granted under a different ring have
+    /// After switching rings, a node grants no new leases until those that it granted under the old ring have
     /// expired.
     SingleRingLeases,
     /// If a write does not reach an owner, the acknowledgment is delayed until that owner's lease has
@@ -13,27 +13,26 @@ pub(crate) enum Rule {
     /// After a node is paused or declared dead, it discards all its sync reports and leases, and requests new
     /// ones.
     DiscardLeasesOnResume,
-    /// An owner applies a write that bypasses the normal path through the primary (a failover) only if it has
-    /// a sync report from every reachable member. Reports received before the owner paused or switched rings
-    /// do not count.
+    /// Before an owner applies a `FailOver` write, every reachable member must have told it whether it may be
+    /// missing writes (a sync report). A pause or a ring change invalidates these reports.
     ReportsBeforeFailover,
-    /// An owner does not apply a `FailOver` write until the leases that it granted under a previous ring have
-    /// expired.
+    /// After switching rings, an owner applies no `FailOver` writes until the leases that it granted under
+    /// the old ring have expired.
     NoOldLeasesInFailover,
     /// A member that refuses connections is not treated as dead, because it may still be running.
     RefusedIsNotGone,
-    /// If a node receives a replicated write from a sender with a different ring, it marks the slot as out of
-    /// sync for the owners in its own ring. The sender may not have sent the write to those owners.
+    /// A sender with a different ring may replicate a write to the wrong owners. The receiver therefore
+    /// assumes that the owners in its own ring are missing the write, and syncs them.
     MarkForeignWrites,
-    /// When an owner responds to a replicated write, it reports whether a lease that it granted under a
-    /// different ring is still valid. If so, the lease holder may be serving reads that miss the write, and
-    /// the sender may acknowledge the write only if the sender itself holds the read leases.
+    /// An owner's response to a replicated write says whether a lease that it granted under another ring is
+    /// still valid. The holder of such a lease may be serving reads without the write. In that case, the
+    /// sender must hold the read leases itself to acknowledge the write.
     ReportConflictingLease,
-    /// A sync also tells the receiver which other members are out of sync for the slot, according to the
-    /// sender. The receiver then marks the slot as out of sync for those members too.
+    /// During a sync, the sender also lists the other members that may be missing its writes. The receiver
+    /// then syncs those members too.
     HandOffMarks,
-    /// A put-if-absent is acknowledged only after every owner has applied it. Until then, it stays pending,
-    /// and the owner that executed it resends the write after the next ring change.
+    /// A put-if-absent is acknowledged only after every owner has applied it. If an owner is unreachable, the
+    /// write stays pending and is replicated again after the next ring change.
     AllOwnersApply,
     /// If a quorum is configured, a put-if-absent is never retried on another primary once it may have been
     /// applied. This rule is part of [`Rule::AllOwnersApply`].

@@ -1,5 +1,5 @@
-//! A breadth-first search over all reachable states. It finds the shortest schedule that violates an
-//! invariant.
+//! A breadth-first search over all reachable states. It finds the shortest sequence of events that violates
+//! an invariant.
 //!
 //! Only a 64-bit hash of each visited state is stored, so a hash collision causes a state to be skipped. With
 //! 40 million states, the probability of a collision is below 1 in 10,000.
@@ -20,7 +20,7 @@ pub(crate) struct SearchResult {
     pub(crate) violation: Option<(String, Vec<Event>)>,
 }
 
-/// Visits all states, shortest schedules first, stopping after `limit` states.
+/// Visits the reachable states in breadth-first order. Stops at the first violation, or after `limit` states.
 pub(crate) fn search(model: &Model, limit: usize) -> SearchResult {
     let first = model.initial_state();
     let mut seen: HashSet<u64, BuildHasherDefault<IdentityHasher>> = HashSet::default();

@@ -80,8 +80,8 @@ impl Model {
         }
         // Reset state that is no longer relevant, so that equivalent states compare equal.
         if self.changes == 0 && !self.skips_drained {
-            // The ring never changes in this model, so keep only the leases that nodes need to serve reads
-            // locally.
+            // The ring never changes in this model, so the only leases that matter are those needed for local
+            // reads. Clear the others.
             let needed = if world.copies == 1 { world.all() } else { world.owners(world.view) };
             for (me, node) in world.nodes.iter_mut().enumerate() {
                 for other in (0..NODES).filter(|other| !has(needed, me) || !has(needed, *other)) {
@@ -100,8 +100,8 @@ impl Model {
         renumber(world);
     }
 
-    /// Restarts the replication of a put-if-absent if the owner executing it has switched rings. Does nothing
-    /// while the operation can still succeed under the old ring.
+    /// Restarts the replication of a put-if-absent after its owner has switched rings. The restart is
+    /// postponed while the owner's old leases are valid, unless replication to another owner has failed.
     fn replicate_again(&self, world: &mut World, op: usize) {
         let Op { owner, phase, kind, ring, former_leases, .. } = world.ops[op];
         if matches!(phase, Phase::Replicating { degraded: false, .. }) && former_leases > 0 {

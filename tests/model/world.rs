@@ -7,10 +7,11 @@
 pub(crate) const NODES: usize = 4;
 /// Length of a lease, in ticks.
 pub(crate) const LEASE: u8 = 2;
-/// The number of ticks without contact after which a member is considered silent. Slightly shorter than a
-/// lease.
+/// The number of ticks without contact after which `query_all` no longer needs a response from a member.
+/// Slightly shorter than a lease.
 const SILENT_AFTER: u8 = 1;
-/// The number of ticks without contact after which a node stops waiting for a member's sync report.
+/// The number of ticks without contact after which a node stops waiting for a member's sync report. A sync
+/// report comes with each lease, and tells the lease holder whether it may be missing writes.
 pub(crate) const REPORT_TIMEOUT: u8 = 3;
 /// The maximum length of a pause, in ticks.
 pub(crate) const PAUSE_MAX: u8 = REPORT_TIMEOUT;
@@ -50,22 +51,21 @@ pub(crate) struct Grant {
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub(crate) struct Node {
     pub(crate) presence: Presence,
-    /// Ticks since the node was paused or killed.
+    /// Ticks since the node was paused or killed, or `None` if it is running.
     pub(crate) silent: Option<u8>,
     /// The version that the node holds, or 0 if it has no record.
     pub(crate) store: u8,
     pub(crate) ring: Set,
     /// The members that have left the ring but are still handing off their records.
     pub(crate) departed: Set,
-    /// The members that may be missing this node's record. This node has marked the slot as out of sync for
-    /// each of these members.
+    /// The members that may be missing this node's record, and that this node must therefore sync.
     pub(crate) lagging: Set,
     /// The non-owners that are known to have handed off all their records. Until the next tick, this node
     /// skips them when it queries all members.
     pub(crate) drained: Set,
     pub(crate) complete: bool,
-    /// The members that have sent this node a sync report. `out_of_sync` holds the members that reported the
-    /// slot as out of sync.
+    /// The members that have told this node whether it may be missing their writes (a sync report).
+    /// `out_of_sync` holds those that said it may.
     pub(crate) reported: Set,
     pub(crate) out_of_sync: Set,
     /// The number of ticks left on the lease that this node holds from each member.
@@ -91,8 +91,8 @@ pub(crate) enum Phase {
     /// The coordinator has queried the members. It has sent the operation to one owner, along with the newest
     /// record that it found.
     FailingOver,
-    /// The owner has stored the write and is replicating it. `left` is the set of remaining replication
-    /// targets. `wait` is the number of ticks until the leases held by unreachable nodes expire.
+    /// The owner has stored the write and is replicating it to the nodes in `left`. If a node is unreachable,
+    /// the acknowledgment is delayed until its lease expires, in `wait` ticks.
     Replicating {
         left: Set,
         wait: u8,
@@ -121,13 +121,13 @@ pub(crate) struct Op {
     pub(crate) ring: Set,
     /// The version assigned by the coordinator. A retry reuses it if an owner may have applied the write.
     pub(crate) version: u8,
-    /// The number of ticks left on the leases that the owner held under its previous ring. This is 0 unless
-    /// the owner switched rings during this operation.
+    /// If the owner switched rings during this operation, the number of ticks until its leases from the old
+    /// ring expire. Otherwise 0.
     pub(crate) former_leases: u8,
     /// Whether an owner may have applied the write.
     pub(crate) is_tried: bool,
-    /// An earlier attempt that timed out at the coordinator. The owner may still apply or replicate that
-    /// attempt at any later time.
+    /// An earlier attempt that the coordinator has stopped waiting for. The owner may still apply or
+    /// replicate it at any time.
     pub(crate) late: Option<Late>,
     /// Whether the write was acknowledged while all nodes could reach each other.
     pub(crate) acked_while_connected: bool,
@@ -232,8 +232,8 @@ impl World {
         (0..NODES).any(|other| Some(other) != coordinator && conflicts(&node.granted[other]))
     }
 
-    /// Returns whether the node is an in-sync owner: it has received all sync reports, and none of them lists
-    /// the slot as out of sync.
+    /// Returns whether the node is an owner that is not known to be missing writes. Every member must have
+    /// sent its sync report or timed out.
     pub(crate) fn is_synced(&self, me: usize) -> bool {
         let node = &self.nodes[me];
         self.is_owner(me) && node.complete && node.out_of_sync == 0
@@ -261,8 +261,8 @@ impl World {
     /// connection is treated as dead.
     pub(crate) fn query_all(&self, me: usize, refused_is_gone: bool) -> Responses {
         let ring = self.nodes[me].ring;
-        // A non-owner that has handed off its records can be skipped, but only while `me` holds a lease from
-        // it. Once the lease expires, the non-owner may apply writes under another ring.
+        // Skip the non-owners that have handed off their records, but only while `me` holds their leases.
+        // After its lease expires, such a node may become an owner in another ring and apply new writes.
         let is_bound = |node: &usize| self.nodes[me].lease[*node] > 0 && has(ring, me);
         let skipped: Set = each(self.nodes[me].drained).filter(is_bound).map(only).sum();
         let mut queried = self.others(me) & !skipped | only(me);
@@ -288,8 +288,9 @@ impl World {
     }
 
     /// Queries all members from node `me`, and returns the non-owners that have handed off all their records.
-    /// The result is empty unless the query is conclusive (its result counts as up to date) and all
-    /// responders use the same ring as `me`.
+    ///
+    /// Returns an empty set if a responder uses a different ring, or if a node that did not respond could
+    /// hold a newer record.
     pub(crate) fn drained(&self, me: usize) -> Set {
         let (ring, found) = (self.nodes[me].ring, self.query_all(me, false));
         let is_settled = found.conclusive && each(found.responded).all(|node| self.nodes[node].ring == ring);

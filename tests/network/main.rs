@@ -2,8 +2,8 @@
 //! shared bridge. A fault can be limited to one node, one direction or one protocol.
 //!
 //! [`fault`] defines the faults, and [`table`] runs a workload under each of them. [`schedules`] has
-//! regression tests for fault schedules that violated a guarantee in the past. The tests require root; run
-//! them with `make test-net`.
+//! regression tests for faults that violated a guarantee in the past. The tests require root; run them with
+//! `make test-net`.
 
 mod clocks;
 mod fault;

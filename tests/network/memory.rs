@@ -88,8 +88,8 @@ struct Workload<'a> {
 struct Outcome {
     /// The highest peak memory usage of any node, as reported by its cgroup.
     peak_mib: usize,
-    /// The total size of the values on the node that holds the fewest, excluding per-entry overhead.
-    /// `counted_mib` is the store size that the same node reports, which includes the overhead.
+    /// The total size of the values on the emptiest node, excluding per-entry overhead. `counted_mib` is the
+    /// store size that the same node reports, which includes the overhead.
     held_bytes: usize,
     counted_mib: usize,
     refused: usize,
@@ -195,8 +195,8 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
     const LIMIT_MIB: usize = 128;
     /// Minimum utilization of the memory limit, in percent.
     const MIN_USED_PERCENT: usize = 54;
-    /// Maximum number of rejected requests. For comparison, the run with three nodes and one-byte values
-    /// sends about 6000 requests in total.
+    /// Maximum number of rejected requests. This is about 10% of the requests in the run with three nodes and
+    /// one-byte values.
     ///
     /// This is a regression check. Nodes at their memory limit used to reject client requests because they
     /// spent all their time syncing a few missed writes.
@@ -214,9 +214,9 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
             let workload =
                 Workload { nodes, limit_mib, flags: &[], value_bytes, request_bytes, writers: 40, sent_mib };
             let Outcome { held_bytes, counted_mib, killed, refused, .. } = run(&workload);
-            // Estimate how much memory the store uses. For tiny values, overhead dominates, so take the size
-            // that the node reports. Otherwise, take the total size of the values, and add one value to allow
-            // for the unusable space left in a full store.
+            // Estimate how much memory the store uses. Tiny entries are mostly overhead, so use the size that
+            // the node reports. For larger values, use their total size plus one value, because a full store
+            // can have a gap that is too small for another value.
             let used =
                 if value_bytes < OVERHEAD_BYTES { counted_mib * MIB } else { held_bytes + value_bytes };
             if killed > 0 || used * 100 < LIMIT_MIB * MIB * MIN_USED_PERCENT || refused > MAX_REFUSED {

@@ -1,8 +1,8 @@
 //! Regression tests that run on real nodes. Each test injects a single fault that once caused the nodes to
 //! violate a guarantee.
 //!
-//! The first attempt to trigger a bug in a slot can mask the bug for later attempts in that slot. Each test
-//! therefore uses many keys, spread over many slots. A failing test reports how many keys had a violation.
+//! A bug may show up only on the first attempt in each slot, so each test uses many keys, spread over many
+//! slots. A failing test reports how many keys had a violation.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -64,7 +64,8 @@ fn peers_sync_an_owner_that_a_leaving_node_could_not_reach() {
     inject(&mut net, DropPackets(1, Both, Tcp, &[2]));
     keys.iter().for_each(|key| put(&net.cluster[3], key, "latter"));
     net.cluster.terminate(1);
-    // Sleep until the remaining nodes have stopped waiting for a sync report from n1.
+    // The remaining nodes wait for n1 to tell them which writes they are missing. Sleep until that wait has
+    // timed out.
     sleep(Duration::from_secs(8));
     let is_hidden = |key: &&String| (2..=4).any(|node| value(&net.cluster[node], key) != "latter");
     assert_no_violations(&keys.iter().filter(is_hidden).collect::<Vec<_>>(), &keys, "stale read");
@@ -104,9 +105,8 @@ fn key_is_created_once_while_its_primary_drops_inbound_connections() {
     let cluster = &net.cluster;
     let mut attempts = 0;
     let is_created_twice = |key: &&String| {
-        // The first put-if-absent completes when a lease expires, and the expiry time depends on n1's last
-        // heartbeat. Vary the delay, so that the attempts start at different points in the 200 ms heartbeat
-        // interval.
+        // The race depends on when a lease expires, and leases are renewed by a heartbeat every 200 ms. Vary
+        // the delay, so that each attempt starts at a different point between two heartbeats.
         attempts += 1;
         sleep(Duration::from_millis(37 * attempts % 200));
         std::thread::scope(|scope| {
@@ -303,8 +303,8 @@ fn member_recovers_quickly_after_a_long_partition() {
     }
     let mut net = Net::start(3, NetOptions::default());
     inject(&mut net, DropPackets(1, Both, Tcp, &[2, 3]));
-    // End the fault while the next TCP retransmission is still far off. With exponential backoff, a segment
-    // sent at the start of the fault is resent at 25 s and then not until 51 s.
+    // End the fault during a long TCP backoff, so that the nodes cannot rely on a retransmission to recover.
+    // A segment sent at the start of the fault is resent at 25 s, and then not until 51 s.
     sleep(Duration::from_secs(28));
     net.clear_rules();
     let healed = Instant::now();

@@ -19,7 +19,7 @@ use crate::schedule::{AllowedAnomalies, Anomaly, AnomalyCounts, Schedule, Verdic
 /// Maximum response time: the node's request deadline plus a margin for the network.
 pub(crate) const RESPONSE_MS_MAX: u64 = 2_500;
 
-/// The age range, in milliseconds, in which a pending write is assumed to be in transit from the coordinator
+/// A pending write that started this many milliseconds ago is assumed to be in transit from the coordinator
 /// to the owner. `is_forwarded` searches only the last `FORWARDED_MAX` operations.
 const FORWARDED_MS: std::ops::RangeInclusive<u64> = 2..=5;
 const FORWARDED_MAX: usize = 32;

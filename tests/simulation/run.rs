@@ -38,8 +38,9 @@ const CLIENTS_FULL_CACHE: usize = 3;
 /// keys are written only every few seconds, so that reads can detect a lost or stale value before it is
 /// overwritten.
 const KEYS: usize = 40;
-/// Number of keys in schedules with a short drain timeout. A missed write can take seconds to show up in a
-/// read, and another write to the same key would hide it. Using many keys makes such overwrites rare.
+/// Number of keys in schedules with a short drain timeout. It can take seconds for a read to reveal that a
+/// replica missed a write, and overwriting the key in that time would hide the bug. With many keys, each key
+/// is rarely overwritten.
 const KEYS_SHORT_DRAIN: usize = 400;
 const HOT_KEYS: usize = 4;
 /// A client's think time between two operations.

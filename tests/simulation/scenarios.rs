@@ -133,7 +133,8 @@ fn resumed_node_serves_no_stale_value_before_it_reconnects() {
 #[test]
 fn slow_node_stops_delaying_other_nodes_after_five_seconds() {
     const SLOW: usize = 3;
-    // A latency of 60 ms each way makes the round trip exceed the 100 ms failover timeout.
+    // With 60 ms each way, a round trip takes longer than the 100 ms after which the coordinator retries on
+    // another owner.
     let late = vec![(Fault::Slow { node: SLOW, ms: 60 }, 1_000..WORKLOAD_MS)];
     let stall = |start_ms| (Fault::Pause { node: SLOW }, start_ms..start_ms + 200);
     let stalling = (1_000..WORKLOAD_MS).step_by(1_000).map(stall).collect();
@@ -158,8 +159,7 @@ fn last_member_to_recover_from_overload_is_not_reported_unreachable() {
         cluster.world.set_latency(NODES - 1, 60);
         cluster.wait(1_000);
         cluster.world.set_latency(NODES - 1, 1);
-        // If a node wrongly reports a member as unreachable, this wait is long enough for the report to
-        // appear, but too short for the node to withdraw it.
+        // Wait long enough for a false "unreachable" report to appear, but not so long that it is withdrawn.
         cluster.wait(3_000);
         cluster.assert_none_reported_unreachable();
     }
@@ -234,8 +234,8 @@ fn excluded_node_serves_immediately_after_restart_at_new_address() {
         cluster.world.set_network_faults(NetworkFaults::default());
         cluster.world.relocate(MOVING);
         cluster.world.start(MOVING, 2);
-        // Wait just long enough for the old process to be declared dead. The write below must run within 5 s
-        // of the fault, or the test would not detect a node that still uses the old address.
+        // Wait just long enough for the old process to be declared dead. The write below checks that no node
+        // still uses the old address. It can detect this only within 5 s of the fault.
         cluster.wait(2_700);
         cluster.put(MOVING, KEYS, "moved");
     }
@@ -249,7 +249,8 @@ fn keys_evicted_by_a_small_new_owner_stay_readable() {
         cluster.put(0, KEYS, "kept");
         cluster.world.shrink_memory();
         cluster.start(2..3);
-        // Write enough keys that the small-memory node cannot keep a tombstone for every key it evicts.
+        // Make the small node evict so many keys that it also has to drop the tombstones that the evictions
+        // leave.
         cluster.put(0, 100..400, "x");
         cluster.assert_value(0..3, Some("kept"));
     }
@@ -319,9 +320,9 @@ fn a_degraded_write_is_visible_after_its_only_holder_has_left() {
         let (mut cluster, [leaving, lagging, successor]) = (Cluster::new(seed, 3), nodes_by_role());
         cluster.start(0..3);
         cluster.put(successor, 0..1, "old");
-        // Block the lagging owner's link to the leaving node. Also block its link to the successor, which
-        // could otherwise act as a relay. The test restores the second link before the lagging owner can be
-        // excluded from the ring.
+        // Make `lagging` miss the write by blocking its link to `leaving`. Also block its link to
+        // `successor`, which could otherwise relay the write. That link is restored before the cluster can
+        // remove `lagging` from the ring.
         let blocked = |nodes: &[usize]| NetworkFaults {
             tcp: nodes.iter().flat_map(|node| [(*node, lagging), (lagging, *node)]).collect(),
             ..NetworkFaults::default()
@@ -333,8 +334,8 @@ fn a_degraded_write_is_visible_after_its_only_holder_has_left() {
         cluster.wait(200);
         cluster.world.kill(leaving);
         cluster.world.set_network_faults(blocked(&[leaving]));
-        // Wait before reading. An immediate read would fail over and repair the key, which would hide a stale
-        // replica on the lagging owner.
+        // Wait before reading. An immediate read would query all owners and repair the key, so the test would
+        // not notice a stale replica on `lagging`.
         cluster.wait(3_000);
         let outcome = cluster.perform(lagging, 0, Action::Get);
         let is_new = matches!(&outcome, Outcome::Found { value, .. } if value == "new");
@@ -373,8 +374,8 @@ fn node_that_misses_an_acknowledged_flush_returns_no_stale_value() {
         let mut cluster = Cluster::new(seed, 3);
         cluster.start(0..3);
         cluster.put(0, KEYS, "old");
-        // Break only the link between `LATE` and the flush's coordinator (node 0), so that node 1 keeps
-        // renewing the leases that it granted to `LATE`.
+        // Break only the link between `LATE` and node 0, which coordinates the flush. Node 1 can still reach
+        // `LATE`, and keeps renewing the leases that let `LATE` serve reads locally.
         cluster.world.set_network_faults(NetworkFaults {
             tcp: [(0, LATE), (LATE, 0)].into(),
             ..NetworkFaults::default()

@@ -26,8 +26,8 @@ pub(crate) const RECOVERY_MS: u64 = 10_000;
 const SYNC_MS: u64 = 5_000;
 /// Maximum time for the two ends of a broken link to switch to a relay.
 const RELAY_MS: u64 = 1_000;
-/// How long a starting node may reject requests if there is no other fault. During this time, the other nodes
-/// switch to a ring that includes the new node, and leases granted under the previous ring expire.
+/// How long a starting node may reject requests in an otherwise healthy cluster. It waits for the other nodes
+/// to add it to their ring, and for their leases under the old ring to expire.
 pub(crate) const ADMISSION_MS: u64 = 1_500;
 /// Like [`ADMISSION_MS`], but for a node that restarts at a new address. This takes longer, because the
 /// cluster rejects the node ID until all members have declared the old process dead.
@@ -107,7 +107,8 @@ pub(crate) enum Memory {
     Ample,
     /// The workload fills the cache at the start, and writes little afterwards.
     Full,
-    /// The workload fills the cache, and then writes enough to replace the cached data every few seconds.
+    /// The workload fills the cache and keeps writing, so that new entries replace the old ones every few
+    /// seconds.
     TurningOver,
 }
 
@@ -121,15 +122,15 @@ pub(crate) struct Schedule {
     /// The `--quorum` setting of every node: either a majority of the nodes, or 0 for no quorum.
     pub(crate) quorum: usize,
     pub(crate) events: Vec<Event>,
-    /// The key that most operations use, if any. If it is set, each pause fault starts only when a write to
-    /// this key is in transit to the affected node.
+    /// The key that most operations use, if any. Each pause fault is then delayed until a write to this key
+    /// is in transit to the node being paused.
     pub(crate) target_key: Option<usize>,
     pub(crate) memory: Memory,
     /// The node that receives the requests for the hot keys of the full-cache workload. `None` spreads the
     /// reads over all nodes.
     pub(crate) hot_reader: Option<usize>,
-    /// Whether the nodes use a short drain timeout. If so, a leaving node may exit while it is still trying
-    /// to contact an unreachable member.
+    /// Whether the nodes run with a `--drain-timeout` of one second. A leaving node may then exit before it
+    /// has handed off its records to a member that it cannot reach.
     pub(crate) has_short_drain: bool,
 }
 

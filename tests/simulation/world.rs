@@ -33,8 +33,8 @@ pub(crate) use self::access::Access;
 pub(crate) use self::network::NetworkFaults;
 
 const PORT: u16 = 8001;
-/// The number of bytes that a node can use for entries after [`World::shrink_memory`]. The rest of its 1 MiB
-/// is reserved for fragmentation and tombstones.
+/// The memory available for entries on each node after [`World::shrink_memory`], in bytes. The rest of the 1
+/// MiB limit is reserved for fragmentation and tombstones.
 pub(crate) const SMALL_NODE_BYTES: usize = (1 << 20) / 16 * 15 / 32 * 31;
 /// The name of every simulated cluster.
 pub(crate) const CLUSTER: &str = "simulated";

@@ -227,8 +227,8 @@ fn node_without_api_keys_serves_only_local_clients() {
     // addresses.
     let setup = "ip link set lo up && ip addr add 192.0.2.1/32 dev lo && ip addr add 192.0.2.2/32 dev lo && exec \"$@\"";
     let name = "access::node_without_api_keys_serves_only_local_clients";
-    // This test requires real root privileges. In an unprivileged user namespace, `/` is owned by `nobody`,
-    // so every secret file would fail the node's ownership check on its parent directories.
+    // This test must run as root. The node checks who owns each parent directory of a secret file, and in an
+    // unprivileged user namespace, `/` belongs to `nobody`.
     if skip_if_missing(&[Root, Tool("ip")]) || !is_inside_of(name, &["--map-root-user", "--net"], setup) {
         return;
     }

@@ -1,4 +1,5 @@
-//! Admission: a node started with `--join` serves no requests until it has joined or started a new cluster.
+//! Node startup with `--join`: the node serves no requests until it has joined a cluster or started a new
+//! one.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -21,8 +22,8 @@ fn lock(address: SocketAddr, key: &str) -> u16 {
         .status
 }
 
-/// Kills n2 and immediately starts a replacement with the same ID at another address. For each lock in
-/// `locks`, sends the replacement an acquire request and a read, and returns both HTTP statuses.
+/// Kills n2 and immediately starts a replacement with the same ID at another address. Then tries to acquire
+/// and read each of `locks` through the replacement. Returns the two HTTP statuses for each lock.
 fn replace_immediately(cluster: &mut Cluster, locks: &[String]) -> Vec<(u16, u16)> {
     let seeds = [cluster[1].address.to_string(), cluster[3].address.to_string()].join(",");
     cluster.kill(2);
@@ -148,8 +149,8 @@ fn node_with_different_ring_settings_is_rejected() {
     assert_rejected(&cluster, &Node::start("n4", &flags));
     assert!(cluster.is_converged(), "the rejected node should not appear in the membership");
 
-    // Restart n1 with the mismatched settings but without `--join`. n1 should still be rejected, because the
-    // other members connect to it and detect the mismatch.
+    // Restart n1 with the wrong `--copies` and without `--join`. The other members still know its address and
+    // connect to it, so the mismatch must be detected this way too.
     cluster.kill(1);
     assert_rejected(&cluster, &Node::start_at("n1", cluster[1].address, &flags[..4]));
 }

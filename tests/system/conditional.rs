@@ -63,8 +63,7 @@ fn lock_evicted_by_one_owner_survives_a_ring_change() {
     let (mut cluster, lock) = lock_evicted_at_its_primary();
     cluster.add(&[]);
     cluster.wait_until("all nodes agree on the membership", WAIT_TIMEOUT, || cluster.is_converged());
-    // Trigger a rebalance right after the ring change, so that each node tells the others which keys it has
-    // evicted.
+    // Make the nodes compare their replicas now. The lock must survive, even though n1 has evicted it.
     for node in cluster.running() {
         node.request("POST", "/admin/cluster/rebalance", &[], b"").expect(200);
     }
@@ -83,8 +82,7 @@ fn evicted_keys_are_found_on_the_other_owner_while_a_member_is_down() {
     cluster.wait_until("all nodes agree on the membership", WAIT_TIMEOUT, || cluster.is_converged());
     cluster.kill(3);
     cluster.wait_until("the survivors declare the node dead", WAIT_TIMEOUT, || cluster.is_replicated());
-    // n1 has a small memory limit. Write enough keys that n1 evicts entries and runs out of room for their
-    // tombstones.
+    // Write enough keys that n1, which has little memory, evicts some of them.
     let put = |number| json!({"op": "put", "key": format!("key-{number}"), "value": "x".repeat(200)});
     for first in (0..6000).step_by(1000) {
         batch(cluster[2].address, &(first..first + 1000).map(put).collect::<Vec<_>>())
@@ -94,8 +92,9 @@ fn evicted_keys_are_found_on_the_other_owner_while_a_member_is_down() {
     let evicted: Vec<_> =
         (0..6000).map(|number| format!("key-{number}")).filter(is_evicted).take(100).collect();
     assert_eq!(evicted.len(), 100);
-    // Pause n2 until it is declared dead, and write one new key to the slot of each evicted key. When n2
-    // rejoins, n1 syncs those slots to it. n2 must keep its replicas of the keys that n1 evicted.
+    // Pause n2 until it is declared dead, and write a new key to the slot of each evicted key. n2 misses
+    // these writes, so n1 syncs those slots to n2 when it rejoins. The sync must not delete the evicted keys
+    // from n2.
     let put = |key: &String| json!({"op": "put", "key": format!("{{{key}}}late"), "value": "late"});
     let (address, late) = (cluster[1].address, evicted.iter().map(put).collect::<Vec<_>>());
     cluster.stop(2);
@@ -108,8 +107,8 @@ fn evicted_keys_are_found_on_the_other_owner_while_a_member_is_down() {
     cluster.wait_until("n2 catches up", WAIT_TIMEOUT, || cluster.is_replicated());
     for key in evicted {
         for node in cluster.running() {
-            // Retry the read, because it may miss just after n2 resumes. The conditional write below needs no
-            // retry, because it waits for n2.
+            // Only n2 has the key, so a read may return a miss until n2 has fully rejoined. The conditional
+            // write needs no retry, because it waits for n2 to respond.
             assert!(poll(WAIT_TIMEOUT, || node.value(&key).is_some()), "{key} at {}", node.id);
             assert_eq!(
                 put_if(node, &key, "again", ("if-none-match", "*")).status,
@@ -121,8 +120,8 @@ fn evicted_keys_are_found_on_the_other_owner_while_a_member_is_down() {
     }
 }
 
-/// Starts two nodes and takes a lock whose primary is n1. Then writes filler values until n1 evicts the lock.
-/// n2 has more memory and keeps its replica.
+/// Starts two nodes and acquires a lock. Then writes filler values until n1, the primary for the lock's key,
+/// evicts the lock. n2 has more memory and keeps its replica.
 fn lock_evicted_at_its_primary() -> (Cluster, String) {
     let mut cluster = Cluster::start_with(1, &["--max-memory", "8MiB", "--max-value-size", "1MiB"]);
     cluster.add(&[]);
@@ -157,8 +156,8 @@ fn concurrent_compare_and_swap_loses_no_update() {
     const CLIENTS: usize = 5;
     const STEPS: usize = 50;
     let cluster = Cluster::start(3);
-    // Run exclusively. If an owner were starved of CPU for 100 ms, a conditional write would become ambiguous
-    // and fail this test.
+    // Run exclusively. If an owner stalled for 100 ms on a busy machine, a conditional write could return an
+    // "outcome unknown" error and fail this test.
     let _exclusive = crate::run_exclusively();
     cluster[1].put("counter", "0");
     thread::scope(|scope| {

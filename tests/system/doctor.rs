@@ -89,7 +89,7 @@ fn doctor_reports_blocked_udp() {
     }
     let cluster = Cluster::start(3);
     namespace::block_udp_to(cluster[3].address);
-    let found = || finds(cluster[3].address, "UDP", "allow UDP on the nodes' port");
+    let found = || finds(cluster[3].address, "UDP", "allow UDP on the --listen port");
     assert!(poll(WAIT_TIMEOUT, found));
 }
 

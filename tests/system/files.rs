@@ -44,8 +44,7 @@ fn secret_another_user_could_replace_is_rejected_with_a_fix() {
     let owned = dir.write("owned", &secret());
     chown(&owned, Some(NOBODY), Some(NOBODY)).expect("chown should succeed");
     assert_rejected(&owned, &["owned is owned by user 65534", "chown 0 "]);
-    // Rejected: an ancestor directory is world-writable or group-writable. The node's user is not a member of
-    // the directory's group.
+    // Rejected: an ancestor directory is writable by everyone, or by a group other than the node's.
     chown(dir.path("open"), None, Some(NOBODY)).expect("chown should succeed");
     for mode in [0o777, 0o775, 0o757] {
         dir.set_mode("open", mode);

@@ -54,14 +54,14 @@ fn member_with_blocked_udp_stays_and_suspects_no_peer() {
     }
     let mut cluster = Cluster::start(3);
     let count = |cluster: &Cluster, number: usize, message| cluster[number].log().with_message(message).len();
-    // Record a baseline, because nodes on a busy machine may briefly suspect each other during startup.
+    // Ignore earlier "member suspect" log lines. A busy machine can cause them during startup.
     let suspected_before = count(&cluster, 3, "member suspect");
     namespace::block_udp_to(cluster[3].address);
     let is_suspect = |at: usize| cluster[at].view().is_some_and(|view| view.members["n3"].0 == "suspect");
     cluster.wait_until("the other nodes suspect n3", WAIT_TIMEOUT, || (1..=2).all(is_suspect));
     cluster.add(&[]);
-    // Owners reject writes from a node that uses a different ring, so these writes succeed only if n3 has the
-    // current ring.
+    // These writes succeed only if n3 learns that n4 has joined, because owners reject writes from a node
+    // with an outdated ring.
     let deadline = Instant::now() + OBSERVATION_PERIOD;
     for number in 0.. {
         cluster[3].put(&format!("key-{number}"), "value");

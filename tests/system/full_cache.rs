@@ -1,6 +1,6 @@
-//! The guarantees of a cluster whose stores are full, or whose tombstones have overflowed.
+//! Tests the cluster's guarantees when nodes run out of memory for entries or for tombstones.
 //!
-//! The stores are small, so that little traffic fills them. `make bench-full` uses production sizes.
+//! The stores are small, so they fill up quickly. `make bench-full` uses production sizes.
 
 use std::collections::BTreeSet;
 
@@ -40,8 +40,8 @@ fn join_under_heavy_deletes_revives_no_key_and_loses_none() {
 fn leave_under_heavy_deletes_revives_no_key_and_loses_none() {
     let _exclusive = run_exclusively();
     let leave = |cluster: &mut Cluster| assert!(cluster.terminate(4).success());
-    // A leaving node hands off its keys quickly. Use many keys to prolong the handoff, so that tombstones are
-    // evicted before it ends.
+    // Use many keys to make the handoff slow. The nodes must run out of memory for tombstones while the
+    // handoff is still in progress.
     let mut cluster = Cluster::start_with(4, &["--max-memory=4MiB", "--max-value-size=64KiB"]);
     assert_intact(&full::delete_during_ring_change(&mut cluster, 20_000, DELETES, leave));
 }
@@ -59,8 +59,8 @@ fn rolling_restart_of_a_full_cluster_keeps_fresh_locks_and_counters() {
     assert_eq!(count(redis.pipeline(&take), Reply::Text("OK".into())), 300);
     assert_eq!(count(redis.pipeline(&increment), Reply::Integer(1)), 300);
 
-    // Restart each node twice. If repair ignored recency, it would evict recently written entries only
-    // gradually, so one round might not reveal the bug.
+    // The locks and counters are the newest entries, so data moved between nodes must not evict them. Restart
+    // each node twice, because such a bug would lose entries slowly and might not show in one round.
     for number in [1, 2, 3, 1, 2, 3] {
         cluster.terminate(number);
         cluster.restart(number);
@@ -78,8 +78,8 @@ fn hot_keys_survive_the_crash_of_the_node_that_served_them() {
     let _exclusive = run_exclusively();
     let mut cluster = Cluster::start_with(3, SMALL);
     let (hot, _) = read_hot_keys_amid_evictions(&cluster);
-    // Wait until each hot key has two replicas. Owners tell each other about recent reads asynchronously, and
-    // this test replaces a store's contents in under a second, so a replica may have been evicted.
+    // An owner may have evicted a hot key before hearing that the key was read on the other owner, because
+    // this test refills a store in under a second. Wait until each hot key has two replicas again.
     process::poll(WAIT_TIMEOUT, || hot.iter().all(|key| replicas(&cluster, key) == 2));
 
     cluster.kill(1);
@@ -116,7 +116,7 @@ fn listings_of_a_full_cluster_include_every_key_that_get_finds() {
     let cluster = Cluster::start_with(3, SMALL);
     let (hot, cold) = read_hot_keys_amid_evictions(&cluster);
 
-    // List the keys before reading any, because a read can restore a replica and thereby evict another key.
+    // List the keys before reading any. A read can trigger read repair, which can evict another key.
     let from_keys = client(&cluster, 2).query("KEYS *");
     let from_keys: BTreeSet<&str> = from_keys.array().iter().map(Reply::text).collect();
     let from_list = process::run(&["list", "--node", &cluster[3].address.to_string()]);
@@ -161,8 +161,8 @@ fn volatile_lru_rejects_writes_until_a_delete_makes_room() {
     assert_replicated(&cluster, &stored);
 
     redis.retrying(stored.iter().step_by(2).map(|key| format!("DEL {key}")));
-    // Retry the write, because an owner does not know that the key's other owner has free memory again until
-    // the next heartbeat arrives.
+    // Retry the write. It can still be rejected until the next heartbeat, when the owners tell each other
+    // that they have free memory again.
     let write = format!("SET {} {}", rejected[0], before.text());
     cluster.wait_until("a write succeeds", WAIT_TIMEOUT, || redis.query(&write) == Reply::Text("OK".into()));
     assert_replicated(&cluster, &rejected[..1]);

@@ -117,8 +117,7 @@ fn keys_stay_readable_while_a_node_joins() {
         );
     }
     let moved: u64 = [1, 2, 3].map(|number| moved_keys(&cluster[number])).iter().sum();
-    // Check only for a nonzero count, because read repair may have moved many keys before the handoff reached
-    // them.
+    // The exact count varies, because keys that read repair moves first are not counted.
     assert!(moved > 0, "no node reported any moved keys");
 }
 

@@ -88,8 +88,8 @@ fn batch_results_keep_request_order_across_owners() {
         assert_eq!(result["key"], operation["key"]);
         let status = if operation["key"] == "absent" { 404 } else { 200 };
         assert_eq!(result["status"], status, "{result}");
-        // Accept a response from any owner. Right after a ring change, the primary may be unable to serve the
-        // key locally.
+        // Accept a response from any owner. Right after nodes join, the primary may still be catching up, so
+        // another owner may serve the key.
         let owners = cluster.owners_of(operation["key"].as_str().expect("key should be a string"));
         assert!(
             owners.iter().any(|owner| result["node_id"] == *owner),

@@ -268,8 +268,8 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
         &vec![b'y'; 16_000],
     ]
     .concat();
-    // The node has one memory budget for request heads (the request line and headers) and one for bodies.
-    // Count rejections from both, because body bytes that arrive with the head count toward the head budget.
+    // Request heads (the request line and headers) and bodies have separate memory budgets. A partial body
+    // can exhaust either one, because body bytes that arrive with the head count as part of the head.
     let memory_rejections = |node: &Node| refused(node, "head_memory") + refused(node, "body_memory");
     for (bytes, what, memory, kept_at_least) in
         [(&head, "heads", "160MiB", 100), (&body, "bodies", "8MiB", 500)]
@@ -309,9 +309,9 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
 #[test]
 fn requests_waiting_for_an_owner_do_not_use_header_memory() {
     const CLIENTS: usize = 300;
-    // `--max-body-memory 16MiB` also limits the memory for incomplete headers to 1 MiB, which is enough for
-    // only 128 large requests. A request must release its header memory before it waits for an owner.
-    // Otherwise, some of the 300 clients would be rejected.
+    // With `--max-body-memory 16MiB`, the node has 1 MiB for incomplete headers, enough for 128 large
+    // requests. All 300 requests can therefore succeed only if each one releases that memory before it waits
+    // for an owner.
     let mut cluster = Cluster::start_with(2, &["--max-body-memory", "16MiB"]);
     cluster.stop(2);
     let (node, value) = (&cluster[1], vec![b'x'; 20 << 10]);
@@ -494,8 +494,8 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
         for _ in 0..200 {
             others.push(connect_from(modest, to).await.expect("connect should succeed"));
         }
-        // At the connection limit, the node makes space for a new client by closing connections from the IP
-        // address with the most connections. New connections from that address are rejected.
+        // The node is now at its connection limit. To accept a new client, it closes a connection from
+        // `greedy`, the address with the most connections. It rejects new connections from `greedy`.
         let mut another = connect_from([127, 0, 0, 4], to).await.expect("connect should succeed");
         another
             .write_all(b"GET /api/v1/stats HTTP/1.1\r\nhost: localhost\r\n\r\n")

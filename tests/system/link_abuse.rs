@@ -87,8 +87,8 @@ fn malformed_frame_closes_only_its_link() {
     assert_eq!(cluster[2].value("key").as_deref(), Some("value"));
 }
 
-/// Encodes a record with a one-byte value. `node` is the hash of the node that assigned the version. Note
-/// that bincode encodes integers below 251 as a single byte.
+/// Encodes a record with a one-byte value, in bincode format. `node` is the node hash in the record's
+/// version. bincode encodes an integer below 251 as one byte, and prefixes a larger one with a size marker.
 fn record(node: u32, key: &str, version: u64, content_type: &str) -> Vec<u8> {
     let time = [&[253], &version.to_le_bytes()[..]].concat();
     let node = if node < 251 { vec![node as u8] } else { [&[252], &node.to_le_bytes()[..]].concat() };
@@ -119,8 +119,9 @@ fn sync(stream: &mut TcpStream, records: &[Vec<u8>]) {
 
 #[test]
 fn write_supersedes_a_future_version_on_another_owner() {
-    // On n2, store entries with versions an hour in the future. A real cluster can reach this state if all
-    // clocks are set back by an hour, the nodes restart, and n1 evicts its replicas.
+    // Store entries on n2 only, with versions one hour in the future. This can happen in production: all
+    // clocks are set back by an hour, so existing versions lie in the future. The nodes then restart, which
+    // resets their logical clocks, and n1 evicts its replicas.
     let cluster = Cluster::start(2);
     let in_an_hour = SystemTime::now().duration_since(UNIX_EPOCH).expect("clock should be after 1970")
         + Duration::from_secs(3600);

@@ -26,8 +26,8 @@ use crate::tls::{TestCa, strs};
 
 /// How long to wait for a node to respond to a frame.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the attack runs. Members keep trying to connect to a crashed node until they declare it dead, so
-/// this must exceed the failure detection time.
+/// How long the attack runs. It must exceed the failure detection time, so that the attacker receives every
+/// attempt to reconnect to the killed node.
 const ATTACK_DURATION: Duration = Duration::from_secs(4);
 
 /// A rewrite that the attacker applies to the link upgrade request before relaying it.
@@ -134,8 +134,8 @@ fn send_forged_requests(stream: &mut TcpStream) -> Vec<Reply> {
     requests.iter().filter_map(|request| call(stream, request).ok()).collect()
 }
 
-/// Asserts that a relay attack cannot forge requests. The attacker listens on the address of a killed node
-/// and relays incoming connections to node `to`. The cluster uses a secret.
+/// Asserts that an attacker without the cluster secret cannot forge requests by relaying a handshake. The
+/// attacker listens on the address of a killed node and relays incoming connections to node `to`.
 #[track_caller]
 fn assert_relay_attack_fails(nodes: usize, to: usize) {
     let dir = TempDir::new();
@@ -216,8 +216,8 @@ fn authenticated_link_rejects_forged_and_replayed_frames() {
     for round in 0..3 {
         let (mut initiator, _) = listener.accept().expect("node should open a link");
         let (before, mut responder) = (rejected(), connect(cluster[1].address));
-        // Forward the handshake between the two nodes. The handshake succeeds because a joining node does not
-        // know its seed's node ID in advance, and so accepts any ID.
+        // Relay the handshake from n2 to n1. It succeeds because n2 is joining: n2 does not know which node
+        // ID to expect at this address, so it accepts any.
         relay(&mut initiator, &mut responder, str::to_string).expect("handshake should succeed");
         let mut sent = [0; 1024];
         let length = initiator.read(&mut sent).expect("node should send a frame");

@@ -7,8 +7,7 @@ use crate::http;
 use crate::node::{Node, batch, key_path};
 use crate::process::WAIT_TIMEOUT;
 
-/// The maximum length of a stored `Content-Type`. Before this limit existed, a 60 KB `Content-Type` header
-/// could cause the loss of entries.
+/// The maximum length of a stored `Content-Type`.
 const TYPE_BYTES: usize = 256;
 
 /// Stores one-byte values in a single slot, each with a maximum-length `Content-Type`.

@@ -1,8 +1,7 @@
 //! A TCP and UDP proxy in front of a node, used to inject network faults.
 //!
-//! The node advertises the proxy's address, so all inbound peer traffic passes through the proxy. The proxy
-//! does not need to rewrite datagrams, because gossip responses go to the address inside the message, not to
-//! the datagram's source address.
+//! The node advertises the proxy's address, so all inbound peer traffic passes through the proxy. Datagrams
+//! are forwarded one way only: each gossip message contains its sender's address, and the node replies there.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};

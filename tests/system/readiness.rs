@@ -137,8 +137,8 @@ fn haproxy_example_routes_only_to_ready_nodes() {
     };
     assert!(haproxy.log().wait_for("shoal/node3 is DOWN"), "{}", haproxy.log().text());
     assert_served_by(&["n1", "n2"]);
-    // The CLI encrypts its API key for one specific node. Check that authentication still works through a
-    // load balancer.
+    // The CLI asks for the node's ID, then encrypts the API key for that node. Check that this still works
+    // through a load balancer.
     let key_file = files.write("web-key", &password);
     let get = |node: SocketAddr| run(&["get", "key", "--node", &node.to_string(), "--key-file", &key_file]);
     assert_eq!([front; 4].map(|front| get(front).stderr), [""; 4]);

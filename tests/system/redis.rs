@@ -449,8 +449,8 @@ fn oversized_commands_and_excess_connections_are_rejected() {
             redis.reply().starts_with(&format!("-ERR Protocol error: {reason}")) && redis.reply() == "closed"
         );
     }
-    // The three connections closed above may still count toward the connection limit, so the number of
-    // accepted clients can vary.
+    // The limit is 8 connections, but the node may still be counting the three that were closed above. It
+    // therefore accepts between 5 and 8 new clients.
     let connect = |_| Redis::connect(node.address);
     let open: Vec<_> = (0..12).map(connect).map(|mut redis| (redis.query("PING"), redis)).collect();
     let count = |expected: &str| open.iter().filter(|(reply, _)| reply == expected).count();

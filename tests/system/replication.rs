@@ -137,8 +137,8 @@ fn owner_crash_delays_writes_by_one_lease_at_most() {
         .collect();
     // The time limit is one lease duration, plus slack for a busy machine.
     assert!(killed.elapsed() < Duration::from_millis(1500), "all writes took {latencies:?}");
-    // Count the writes that waited for the killed node's lease to expire. Ignore delays of up to half the
-    // lease duration, because a busy machine can cause those too.
+    // At most one write may wait for the killed node's lease to expire. Count only delays over 300 ms (half a
+    // lease), because a busy machine can cause shorter ones.
     let waited = latencies.iter().filter(|time| **time > Duration::from_millis(300)).count();
     assert!(waited <= 1, "{latencies:?}");
     keys.iter().for_each(|key| assert_eq!(cluster[3].value(key).as_deref(), Some("after"), "{key}"));
@@ -182,7 +182,7 @@ fn restarted_node_is_refilled_and_misses_no_key() {
     fill(&cluster[1]);
     cluster.kill(2);
     cluster.restart(2);
-    // The node serves no requests until it is admitted. After that, every read must be a hit.
+    // n2 serves no requests until it has rejoined. After that, every read must be a hit.
     cluster.wait_until("n2 is admitted", WAIT_TIMEOUT, || cluster[2].is_healthy());
     for number in 0..KEYS {
         assert_eq!(cluster[2].value(&key(number)).as_deref(), Some("0"), "{}", key(number));
@@ -217,7 +217,7 @@ fn rebalance_repairs_and_counts_missing_replicas() {
     (0..20).for_each(|number| write_locally(number, "alone"));
     assert_eq!(rebalance(), 20);
     assert_eq!(cluster[2].value(&key(7)).as_deref(), Some("alone"));
-    // Concurrent rebalances do not count the same key twice.
+    // Two concurrent rebalances must together report each moved key exactly once.
     (0..500).for_each(|number| write_locally(number, "again"));
     let moved: u64 = std::thread::scope(|scope| {
         let both = [scope.spawn(rebalance), scope.spawn(rebalance)];
@@ -239,8 +239,8 @@ fn scrub_repairs_an_undetected_stale_replica() {
     }
     let held = |node: usize, number| cluster[node].get(&path(number)).expect(200)["value"].clone();
     assert_eq!((held(1, 0), held(2, 0)), (json!("new"), json!("old")));
-    // A scrub runs every five seconds and compares only some of the slots, so repairing all keys would take
-    // too long. Wait until any one key is repaired.
+    // The background comparison of replicas (the scrub) checks only some slots every five seconds. Waiting
+    // for all keys would take too long, so wait for the first repaired key.
     let is_found = || (0..KEYS).any(|number| held(2, number) == "new");
     cluster.wait_until("n2 receives a newer version", WAIT_TIMEOUT, is_found);
 }

@@ -308,8 +308,8 @@ fn unauthenticated_link_is_closed_before_any_frame_is_read() {
         let mut response = Vec::new();
         let _ = std::io::Read::read_to_end(&mut stream, &mut response);
         let response = String::from_utf8_lossy(&response).into_owned();
-        // The node must send nothing after the 101 response. An empty response is also allowed if the client
-        // sent a payload, because the node may close the connection before the client reads the 101.
+        // The node must send nothing after the 101 response. After a payload, the response may even be empty,
+        // because the node can close the connection before the client reads the 101.
         let is_bare = response.starts_with("HTTP/1.1 101 ") && response.ends_with("\r\n\r\n");
         assert!(is_bare || response.is_empty() && !payload.is_empty(), "{response:?}");
     }

@@ -41,8 +41,8 @@ fn whole_cluster_shuts_down_within_three_seconds() {
     if !namespace::is_inside("shutdown::whole_cluster_shuts_down_within_three_seconds") {
         return;
     }
-    // The test signals the nodes one after another. The last node learns that all the others are leaving, so
-    // it exits immediately without a handoff.
+    // The nodes receive SIGTERM one after another. The last node has no peer to hand off to, so it exits
+    // immediately.
     for (nodes, pause_ms) in [(2, 0), (3, 0), (3, 5), (3, 40), (3, 200), (5, 20)] {
         let mut cluster = Cluster::start(nodes);
         fill(&cluster, 2000);
@@ -52,8 +52,8 @@ fn whole_cluster_shuts_down_within_three_seconds() {
         let log = |number: usize, message: &str| cluster[number].log().with_message(message).len();
         let outcomes: Vec<_> =
             (1..=nodes).map(|node| (log(node, NO_MEMBER_LEFT), log(node, "handoff complete"))).collect();
-        // Each node logs either `NO_MEMBER_LEFT` or "handoff complete". It logs "handoff complete" only if
-        // another member receives its records and then keeps running for at least a second.
+        // Each node logs exactly one of the two messages. A node waits one second before it logs "handoff
+        // complete". If all other members leave first, it logs `NO_MEMBER_LEFT` instead.
         assert!(outcomes.iter().all(|(lost, kept)| lost + kept == 1), "{outcomes:?}");
         assert_eq!(outcomes[nodes - 1], (1, 0), "{}", cluster[nodes].log().tail(20));
     }

@@ -198,7 +198,7 @@ fn tls_cluster_serves_any_key_from_any_node() {
             );
         }
     }
-    // This value is large enough to use the bulk lane, the separate peer connection for large transfers.
+    // Nodes send large values to each other on a separate TCP connection. Test that connection too.
     let long = vec![7; 1 << 20];
     request(&client, nodes[0].address, "PUT", "/api/v1/cache/long", &long).expect("node should respond");
     for node in &nodes {
@@ -281,8 +281,7 @@ fn client_ca_makes_client_certificates_mandatory() {
     let foreign = ca.client(Some(other.issue(&["client"])));
     request(&foreign, nodes[0].address, "GET", "/api/v1/stats", b"")
         .expect_err("node should reject the untrusted client certificate");
-    // The log message for a failed handshake is rate-limited separately for each reason. A second failure
-    // with a different reason is therefore still logged.
+    // The node rate-limits handshake failure logs per reason, so it must log this second kind of failure too.
     let junk =
         TcpStream::connect(nodes[0].address).and_then(|mut stream| stream.write_all(b"\x16junk\r\n\r\n"));
     junk.expect("write should succeed");

@@ -19,13 +19,12 @@ impl Machine {
         }
     }
 
-    /// If foca is idle, announces this node to seeds and former members.
+    /// If foca is idle (not probing or gossiping), sends join requests to seeds and former members.
     ///
-    /// Foca goes idle and stops its timers in two cases. Without these announcements, either case could last
-    /// forever:
-    /// - Foca has no active members. Two nodes that lost contact would never reconnect.
-    /// - This node has renewed its identity, and no member has sent a datagram to the new identity yet. If
-    ///   all members renewed at once, each would wait for the others.
+    /// Without these requests, foca could stay idle forever in two cases:
+    /// - This node has no live peers. Two nodes that lost contact would never reconnect.
+    /// - This node was declared dead and took a new identity. Foca then waits for a datagram addressed to
+    ///   that identity. If this happened to all members at once, each would wait for the others.
     pub(super) fn announce_if_idle(&mut self, now: ClockReading) {
         if self.has_left || self.is_active {
             return;
@@ -40,11 +39,10 @@ impl Machine {
         }
     }
 
-    /// If a datagram is addressed to one of this node's old identities, announces this node to the sender.
-    /// This is needed because foca drops the datagram without replying. The announcement prompts the sender
-    /// to send its member list.
+    /// Sends a join request to a peer that still uses an old identity of this node. Foca drops that peer's
+    /// datagrams without replying. The request makes the peer respond with its member list.
     ///
-    /// Does nothing unless foca is idle.
+    /// Does nothing while foca is probing and gossiping.
     pub(super) fn announce_if_misaddressed(&mut self, header: &foca::Header<Identity>, now: ClockReading) {
         if self.is_active {
             return;

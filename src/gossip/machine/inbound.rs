@@ -59,8 +59,8 @@ impl Machine {
         self.collect_output("datagram", result, now);
     }
 
-    /// Returns the sender's address if the sender must first echo a nonce (path validation), or `None` if its
-    /// datagrams can be processed immediately.
+    /// Returns the sender's address if it still needs path validation, that is, it must echo a nonce. Returns
+    /// `None` if the sender's datagrams can be processed immediately.
     fn unvalidated_sender(&self, src: &Identity, now: ClockReading) -> Option<SocketAddr> {
         let is_self = src.address == self.foca.identity().address;
         let is_validated = is_self

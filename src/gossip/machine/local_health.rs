@@ -1,15 +1,16 @@
 //! Local health awareness, as in Lifeguard (Dadgar, Phillips and Currey 2018). If a node receives no acks, it
 //! checks its own connectivity before it marks any member as suspect.
 //!
-//! A missed ack means either that the probed member is dead or that this node cannot send or receive. Two
-//! signals distinguish these cases: whether any node has responded since the ping, and whether the member
-//! still responds over TCP (the [`LivenessCheck`]). Invariant: this node never declares a member dead if the
-//! member responds over TCP. If this node is receiving no UDP responses at all, it does not even mark that
-//! member as suspect.
+//! A missed ack means that either the probed member or this node's own network has failed. To tell which,
+//! this node checks whether other nodes respond over UDP, and whether the member responds over TCP (the
+//! [`LivenessCheck`]).
 //!
-//! An isolated node may declare healthy members dead, and gossip these false reports when it reconnects. This
-//! node therefore waits for a grace period before it accepts a report that a member is dead. A healthy member
-//! can refute the report during that period.
+//! Invariant: this node never declares a member dead while the member responds over TCP. If no node responds
+//! over UDP, such a member does not even become a suspect.
+//!
+//! Another node may have been cut off and declared healthy members dead. It gossips these false reports when
+//! it reconnects. This node therefore accepts a report only after a grace period, which gives the member time
+//! to refute it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,8 +26,8 @@ use super::super::{GossipEvent, Identity, codec};
 use super::{ClockReading, Machine};
 use crate::{Member, Status};
 
-/// The number of other members that this node contacts to test its own connectivity after an unacknowledged
-/// ping. Each of them is asked to echo a nonce over UDP.
+/// After a missed ack, this node tests its own connectivity by asking this many other members to echo a nonce
+/// over UDP.
 const CHALLENGE_FANOUT: usize = 3;
 /// This node reports a UDP outage after this many consecutive probes (about one second) without a response
 /// from any node.
@@ -121,10 +122,13 @@ impl UnconfirmedDeaths {
         self.0.is_empty()
     }
 
-    /// Starts rebuilding the set of unconfirmed deaths: clears the set and returns a closure that refills it.
-    /// Call the closure once for each member that foca no longer lists as active. If the member was healthy,
-    /// still responds over TCP and is within its grace period, the closure adds it to the set and returns
-    /// `true`.
+    /// Clears the set and returns a closure that refills it. Call the closure once for each member that foca
+    /// considers dead.
+    ///
+    /// The closure returns `true` and adds the member to the set if all of these hold:
+    /// - The member is still healthy in the view.
+    /// - It responds over TCP.
+    /// - Its grace period has not ended.
     pub(super) fn start_pass(&mut self, health: &LocalHealth, now: Instant) -> impl FnMut(&Member) -> bool {
         let reported_at = std::mem::take(&mut self.0);
         move |member| {
@@ -143,9 +147,9 @@ impl UnconfirmedDeaths {
 impl Machine {
     /// Ends the current probe.
     ///
-    /// If the probe got no response but the member still responds over TCP (the [`LivenessCheck`]), this
-    /// node's own connectivity is probably at fault, so the member must not become a suspect. Foca cannot
-    /// cancel a probe, so this function passes it a synthetic ack from the member.
+    /// If no node responded over UDP but the probed member responds over TCP (the [`LivenessCheck`]), the
+    /// fault is probably local. The member must then not become a suspect. Foca cannot cancel a probe, so
+    /// this function fakes an ack from the member.
     pub(super) fn finish_probe(&mut self, now: ClockReading) {
         let Some(Ping { target, number, .. }) = self.health.finish_probe() else { return };
         if !self.health.is_alive(target.address) {
@@ -165,9 +169,9 @@ impl Machine {
 
     /// If `payload` is an outgoing ping, records it as the current probe.
     ///
-    /// If the pinged member is a suspect, also tells it that it is suspected (the "buddy system" in the
-    /// Lifeguard paper). The member can then refute the suspicion as soon as it is reachable again. Regular
-    /// gossip is not enough, because it spreads a new suspicion only for a short time.
+    /// If the target is a suspect, also notifies it of the suspicion. The target can then refute the
+    /// suspicion as soon as it is reachable again. This is the "buddy system" from the Lifeguard paper.
+    /// Regular gossip is not enough, because it spreads a suspicion only for a short time.
     pub(super) fn record_ping(&mut self, payload: &[u8], now: ClockReading) {
         let Ok(header) = codec::decode_item::<foca::Header<Identity>>(payload) else { return };
         let Message::Ping(number) = header.message else { return };

@@ -1,5 +1,5 @@
-//! Builds the node's membership view from foca's state. When foca declares a member down, this module decides
-//! whether the member has left, has died, or has only been reported dead without confirmation.
+//! Builds the node's membership view from foca's state. Foca has a single "down" state, which this module
+//! splits into three cases: the member left, it died, or it was reported dead but still responds over TCP.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -11,10 +11,9 @@ use crate::{Absence, ActiveMember, Change, GossipEvent, Identity, Member};
 impl Machine {
     /// Updates the membership view. Returns `true` if it changed.
     pub(crate) fn refresh(&mut self, now: ClockReading) -> bool {
-        // The view is normally rebuilt only when the hash of the active members changes. A dead member does
-        // not affect that hash, but must be removed after a few minutes or when its leave notice arrives. To
-        // force rebuilds while the view has dead members, add the uptime in seconds and the number of leave
-        // notices to the hash.
+        // Skip the rebuild if the hash of the live members is unchanged. Dead members are not in that hash,
+        // but must be removed when they expire or their leave notice arrives. So while there are dead
+        // members, also make the hash change every second and with every new leave notice.
         let has_dead = self.members.counts().unhealthy > 0;
         let extra = if has_dead { now.uptime.0 / 1000 + self.leave_notices.count() as u64 } else { 0 };
         let view_hash = self.hash_members().wrapping_add(extra);
@@ -51,8 +50,8 @@ impl Machine {
         }
         let after = (self.members.counts(), self.members.leaving());
         let changed = !changes.is_empty() || (before.0, &before.1) != after;
-        // Send membership changes to the other members now, without waiting for the next gossip round. Writes
-        // are delayed until all members use the same ring, so the changes must spread quickly.
+        // Gossip the changes now, without waiting for the next round. A membership change alters the hash
+        // ring, and writes are delayed until all members agree on the new ring.
         if changes.iter().any(|(change, _)| !matches!(change, Change::Suspected | Change::Recovered)) {
             let result = self.foca.gossip(&mut self.runtime);
             self.collect_output("membership change", result, now);

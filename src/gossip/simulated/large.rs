@@ -1,8 +1,9 @@
-//! Large-cluster tests covering gossip and the lease traffic scheduled by each node's [`Heartbeat`].
+//! Large-cluster tests that measure gossip and lease traffic. A node needs leases from other members to serve
+//! reads locally, and its [`Heartbeat`] decides when to request them.
 //!
-//! Lease frames are counted rather than sent. The model assumes that a running member grants a lease
-//! immediately if it uses the same ring as the requester. Sync traffic depends on the stored data and is not
-//! counted.
+//! Lease messages are only counted, not sent. A running member is assumed to grant a lease immediately if it
+//! uses the same ring as the requester. Data transfers between replicas are not counted, because they depend
+//! on the stored data.
 //!
 //! A node occasionally misses a gossip update. Like a real node, it catches up by pulling the member list
 //! from any member that uses a different ring.
@@ -50,8 +51,8 @@ fn agree_on_deaths(count: u16, messages_max: u64) {
         );
         assert!(before.max(after) <= messages_max);
         cluster.world.run(killed_at + Duration::from_secs(5) - cluster.world.now);
-        // A node immediately gossips each death to three peers, so the allowed datagram rate grows with the
-        // number of killed nodes.
+        // Allow more datagrams when more nodes are killed, because every node immediately gossips each death
+        // to three peers.
         let datagrams = (cluster.world.sent - datagrams) / u64::from(count) / 5;
         assert!(datagrams <= dead.len().max(50) as u64, "{datagrams} datagrams per second");
     }
@@ -63,10 +64,11 @@ struct Cluster {
     frames: u64,
 }
 
-/// One node's state in the simulated exchange of leases between members.
+/// The state that one simulated node keeps to request leases from the other members.
 struct Exchange {
     heartbeat: Heartbeat,
-    /// The heartbeat schedule that this node switches to once it adopts the ring built by `expect_ring`.
+    /// The `Heartbeat` for the ring built by `expect_ring`. It replaces `heartbeat` when this node adopts
+    /// that ring.
     next: Option<Heartbeat>,
     /// Hash of the members in this node's ring.
     ring: u64,
@@ -77,8 +79,8 @@ struct Exchange {
 }
 
 impl Cluster {
-    /// Builds the ring that the running nodes should converge on. The simulation does not model intermediate
-    /// rings: until a node adopts the expected ring, it polls all members.
+    /// Builds the ring that the running nodes should converge on. Intermediate rings are not modeled: a node
+    /// that has seen only some of the changes requests leases from all members.
     fn expect_ring(&mut self) {
         let ring = Ring::build(self.world.hosts.keys().copied().map(name), NonZeroU8::new(2).unwrap());
         self.leases.retain(|port, _| self.world.hosts.contains_key(port));
@@ -92,8 +94,8 @@ impl Cluster {
         }
     }
 
-    /// Advances the simulation by one heartbeat interval. Returns `true` once every node sees exactly the
-    /// running nodes as live members, so that all nodes use the same ring.
+    /// Advances the simulation by one heartbeat interval. Returns `true` if the cluster has converged: on
+    /// every node, the set of live members equals the set of running nodes.
     fn run_heartbeat(&mut self) -> bool {
         self.world.run(HEARTBEAT_INTERVAL);
         let (hosts, now_us) = (&self.world.hosts, self.world.now.as_micros() as u64);

@@ -199,7 +199,7 @@ fn node_without_inbound_udp_learns_joins_and_leaves_from_lists() {
         world.run(Duration::from_secs(1));
         let list = world.hosts[&1].machine.list();
         world.with(4, |machine, now| machine.apply(&list, now));
-        // Wait for the grace period to end, so that node 4 accepts the report that node 3 is down.
+        // The list says that node 3 is down. Node 4 accepts such a report only after a grace period.
         world.run(Duration::from_secs(1));
         let healthy_at_node_4 = [2, 3, 5].map(|port| world.status_at(4, port) == Some(Status::Healthy));
         assert_eq!(healthy_at_node_4, [true, false, true], "seed {seed}");

@@ -1,4 +1,4 @@
-//! Tests for node restarts and identity renewals.
+//! Tests for nodes that restart, or that rejoin with a new identity after being declared dead.
 
 use super::*;
 
@@ -16,7 +16,7 @@ fn cluster_survives_simultaneous_renewal_of_all_nodes() {
         world.with(port, |machine, now| machine.receive(&datagram, now).unwrap());
         assert_eq!(world.count(port, renewed), 1);
     }
-    // All nodes have renewed their identities, so every datagram is now addressed to an outdated identity.
+    // Every node now has a new identity, but still addresses its peers by their old ones.
     world.run(Duration::from_secs(1));
     let identities: Vec<_> = (1..=4).map(|port| world.identity(port)).collect();
     for port in 1..=4 {

@@ -29,7 +29,7 @@ pub(crate) async fn serve(
 ) -> Result<([(HeaderName, &'static str); 1], String), ApiError> {
     let params = Query::<Params>::try_from_uri(&uri);
     let Query(Params { cluster }) =
-        params.map_err(|error| ApiError::invalid(format!("{error}; only cluster=true is supported")))?;
+        params.map_err(|error| ApiError::invalid(format!("{error}; use cluster=true or cluster=false")))?;
     let local = edge.node.metrics.render(&edge.readings());
     let mut texts = vec![String::from_utf8_lossy(&local).into_owned()];
     if cluster {

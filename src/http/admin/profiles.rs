@@ -30,7 +30,8 @@ pub(crate) struct Profile {
     max_memory: usize,
 }
 
-/// The profile cache, keyed by node ID. Each profile is stored with the member's boot ID, to detect restarts.
+/// The cached `Profile` of each member, with the member's boot ID. The boot ID changes when the member
+/// restarts, which invalidates the cache entry.
 #[derive(Default)]
 pub(crate) struct Profiles(Mutex<BTreeMap<NodeId, (u64, Profile)>>);
 

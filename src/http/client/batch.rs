@@ -27,8 +27,8 @@ use crate::security::Right;
 use crate::telemetry::{self, Limit, Route};
 use crate::types::Condition;
 
-/// Maximum size of a batch request body. Values with a total size of `BATCH_BYTES_MAX / 2` fit within this
-/// limit, even if JSON escaping doubles their size.
+/// Maximum size of a batch request body. It allows for `BATCH_BYTES_MAX / 2` bytes of values, doubled in size
+/// by JSON escaping.
 pub(crate) const BODY_BYTES_MAX: usize = request::json_bytes_max(BATCH_BYTES_MAX / 2);
 
 /// Upper bound on the memory that one operation uses while it executes.
@@ -37,15 +37,14 @@ const WORK_BYTES: usize = 4 << 10;
 const OPERATION_BYTES_MIN: usize = 20;
 /// Approximate size of one error in the response.
 const ERROR_BYTES: usize = 200;
-/// How long a batch waits for its turn under the limit on concurrent batch operations. After this timeout,
-/// the batch is rejected as overloaded.
+/// How long a batch waits for semaphore permits when too many batch operations are already running. After
+/// this timeout, the batch is rejected as overloaded.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns how many batch operations can execute concurrently within the body memory limit. The result is
-/// always large enough for one maximum-size batch.
+/// Returns how many batch operations can run at once within `--max-body-memory`. The result is at least
+/// `BATCH_OPERATIONS_MAX`, so that the largest batch can always run.
 ///
-/// A batch that would exceed the concurrency limit waits for semaphore permits. Waiting is cheap, because a
-/// batch uses little memory until it starts.
+/// Further batches wait for their turn. A waiting batch has not been parsed yet, so it uses little memory.
 pub(crate) fn max_concurrent_operations(body_memory_bytes: usize) -> usize {
     (body_memory_bytes / WORK_BYTES).clamp(BATCH_OPERATIONS_MAX, Semaphore::MAX_PERMITS)
 }
@@ -229,8 +228,8 @@ pub(crate) async fn serve(
             "batch too large: {count} operations, limit is {limit} (--max-batch-size)"
         )));
     }
-    // Execute only the valid operations. `positions` keeps each parse error at its original index, so that
-    // the results stay in request order.
+    // Execute only the valid operations. `positions` has one element per operation in the request: `Ok` or
+    // its parse error. It is used below to put the results and the errors back in request order.
     let (mut operations, mut positions) =
         (Vec::with_capacity(parsed.len()), Vec::with_capacity(parsed.len()));
     for parsed_item in parsed {
@@ -266,9 +265,9 @@ async fn response_body(
     results: Vec<Result<(&Operation, Done), ApiError>>,
     budget: &ReadBudget,
 ) -> Result<Bytes, ApiError> {
-    // If there is no memory for the response, the error is normally `overloaded`, and clients retry the
-    // batch. A retry would apply read-modify-writes twice, so a batch that contains any fails with
-    // `forward_failed` instead.
+    // The operations have already run, but there may be no memory for the response. Clients retry on
+    // `overloaded`, which would apply a read-modify-write twice. So if the batch contains a
+    // read-modify-write, report `forward_failed` instead.
     let has_rmw = results.iter().flatten().any(|(operation, _)| matches!(operation, Operation::Rmw(..)));
     let out_of_memory = |error: NodeError| {
         let reason = format!("the operations were executed, but the response could not be built: {error}");

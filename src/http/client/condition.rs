@@ -2,8 +2,8 @@
 //! 13).
 //!
 //! This module parses the preconditions of both reads and writes, but evaluates them only for reads. For a
-//! write, the key's primary evaluates them. Invariant: if an entity tag is not a valid shoal version, it
-//! never matches, but it does not cause a parse error.
+//! write, the key's primary evaluates them. Invariant: an entity tag that is not a shoal version, such as
+//! `"abc"`, is accepted but never matches.
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
@@ -149,8 +149,8 @@ impl Tags {
     fn into_condition(self) -> Condition {
         match self {
             Tags::Any => Condition::Present,
-            // Ignore weak tags in a write's precondition. A weak tag does not guarantee that the stored value
-            // has exactly the bytes that the client saw.
+            // Writes ignore weak tags (`W/"…"`), because `If-Match` requires strong comparison (RFC 9110,
+            // section 13.1.1).
             Tags::Listed(tags) => Condition::Versions(
                 tags.iter().filter(|tag| !tag.weak).filter_map(|tag| tag.opaque.parse().ok()).collect(),
             ),

@@ -56,9 +56,10 @@ pub(crate) fn json_bytes(value: &[u8]) -> usize {
 
 /// Appends the JSON response for one operation to `out`.
 ///
-/// If `status` is `Some`, the JSON also includes the status and the ETag. Batch responses need these fields.
-/// If `gap` is `Some`, the value is left out so that it can be streamed later, and `gap` is set to the offset
-/// in `out` where the value belongs.
+/// For a batch response, pass `status`. The JSON then also includes the status and the ETag.
+///
+/// To stream the value separately, pass `gap`. The value is then left out, and `gap` is set to the offset in
+/// `out` where the value belongs.
 pub(crate) fn write_body(
     out: &mut Vec<u8>,
     operation: &Operation,
@@ -233,8 +234,8 @@ impl<'a> Object<'a> {
         self.plain("node_id", node_id.as_str().as_bytes());
     }
 
-    /// Writes a field name. Always inlined, so that the name's length is a constant and the compiler can
-    /// eliminate the `memcpy` call.
+    /// Writes a field name. Inlining makes the length of `name` a compile-time constant, which avoids a call
+    /// to `memcpy`.
     #[inline(always)]
     fn name(&mut self, name: &str) {
         self.out.extend_from_slice(&[self.separator, b'"']);
@@ -285,8 +286,8 @@ pub(crate) struct StreamingJson {
 }
 
 impl StreamingJson {
-    /// Creates a streaming response. `body` is the JSON response with an empty string in place of the value.
-    /// The encoded `value` is inserted at byte offset `gap`, between that string's quotes.
+    /// Creates a streaming response. `body` is the complete JSON, except that the value is empty (`""`).
+    /// `gap` is the byte offset between those two quotes, where the encoded `value` is inserted.
     pub(crate) fn new(body: &Bytes, gap: usize, value: Bytes) -> StreamingJson {
         let is_text = std::str::from_utf8(&value).is_ok();
         let remaining = body.len() + json_bytes(&value);

@@ -23,8 +23,8 @@ use crate::runtime::Now;
 use crate::security::Right;
 use crate::types::{ContentType, Entry, Key, UptimeMs};
 
-/// Serves a request for a single key. The path must start with [`PREFIX`] if `reach` is `Routing::Cluster`,
-/// and with [`INTERNAL_PREFIX`] otherwise.
+/// Serves a request for a single key. The path must start with [`PREFIX`] for `Routing::Cluster`, or with
+/// [`INTERNAL_PREFIX`] for the local store.
 pub(crate) async fn serve<B>(
     edge: &HttpEdge,
     reach: Routing,
@@ -97,9 +97,9 @@ where
     })
 }
 
-/// Builds the JSON response for a key that holds a Redis hash. `Accept` selects between the usual JSON
-/// response and an object with only the hash's fields. The body is fully buffered and counts against the
-/// response memory budget.
+/// Builds the JSON response for a key that holds a Redis hash. By default, the response has the same format
+/// as for any other key. If the client asks for `application/octet-stream`, the response is a JSON object
+/// with only the hash's fields. The body is fully buffered and counts against the response memory budget.
 async fn hash_response(
     edge: &HttpEdge,
     operation: &Operation,
@@ -139,7 +139,7 @@ fn check_preconditions(
         Verdict::Send => Ok(None),
         Verdict::NotModified => Ok(Some(reply::not_modified(entry, now).map(response::buffered))),
         Verdict::Failed => {
-            let reason = format!("the key's current version is \"{}\"", entry.version);
+            let reason = format!("precondition failed: the key's current version is \"{}\"", entry.version);
             Err(NodeError::PreconditionFailed(reason).into())
         }
     }
@@ -201,7 +201,8 @@ where
                 None,
             ))
         }
-        // Only a primary can execute a read-modify-write, so the local store endpoint does not support PATCH.
+        // A read-modify-write must run on the key's primary. `/internal/cache/` never routes requests to the
+        // primary, so it does not support PATCH.
         Method::PATCH if reach == Routing::Cluster => {
             check_query(head.uri.query())?;
             request::check_is_json(&head.headers)?;

@@ -11,7 +11,7 @@ use crate::node::{Done, Outcome};
 use crate::types::Condition;
 use crate::types::rmw::{Change, Returning, Rmw, Ttl};
 
-/// Maximum size of a `PATCH` body.
+/// Maximum size of a `PATCH` body, in bytes. The body holds only an operation and its arguments.
 pub(crate) const BODY_BYTES_MAX: usize = 4 << 10;
 /// The valid operation names, for error messages.
 pub(crate) const NAMES: &str = r#""increment", "expire", "persist" or "take""#;
@@ -52,8 +52,8 @@ impl JsonRmw {
         rmw.into_rmw(condition, "")
     }
 
-    /// Validates the operation and converts it to an `Rmw`. If `op` is unknown, the error message lists the
-    /// valid names, including the caller's additional names in `others`.
+    /// Validates the operation and converts it to an `Rmw`. If `op` is unknown, the error message lists
+    /// `others` followed by `NAMES`. A batch uses `others` to add `get`, `put` and `delete` to that list.
     pub(crate) fn into_rmw(self, condition: Condition, others: &str) -> Result<Rmw, ApiError> {
         let ttl = self.ttl.map(JsonTtl::into_duration).transpose()?;
         let invalid = |requirement: &str| Err(ApiError::invalid(format!("\"{}\" {requirement}", self.op)));
@@ -79,8 +79,9 @@ impl JsonRmw {
     }
 }
 
-/// Converts the outcome of a read-modify-write into the outcome of a read. A returned entry becomes a hit,
-/// and a missing key becomes a miss. Other outcomes are unchanged.
+/// Converts the outcome of a read-modify-write so that the GET response code can serialize it. The outcome
+/// becomes `Hit` if the operation returned an entry, or `Miss` if the key was not found. Otherwise it is
+/// unchanged.
 pub(crate) fn convert_to_read(done: &mut Done) {
     if let Outcome::Rmw(result) = &mut done.outcome {
         match result.entry.take() {

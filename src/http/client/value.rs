@@ -50,7 +50,8 @@ where
                 }
                 (in_body, in_query) => in_body.or(in_query),
             };
-            // The body is about to be dropped, so transfer its memory reservation to the value.
+            // The parsed value outlives the body. Attach the body's memory reservation to the value, so that
+            // the value still counts against the memory limit.
             Ok(NewValue { value: held.attach_to(new.value), ttl, ..new })
         }
         Format::Form => Err(ApiError::invalid(

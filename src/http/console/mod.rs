@@ -18,8 +18,8 @@ use crate::node::Node;
 
 /// The path of the console page.
 const PAGE: &str = "/console";
-/// Maximum number of member ports listed in the content security policy. The console needs these ports to
-/// fail over to another member.
+/// Maximum number of member ports listed in the content security policy. The console uses these ports to
+/// reach another member if this node goes down.
 const PORTS_MAX: usize = 50;
 
 macro_rules! files {
@@ -75,8 +75,8 @@ pub(crate) fn serve<B>(node: &Node, request: &Request<B>, is_tls: bool) -> Optio
 }
 
 /// Builds the content security policy. The policy allows requests to other members, so that the console keeps
-/// working if this node goes down. Unauthenticated clients can read the policy, so it must not reveal the
-/// members' hosts. It lists only their ports, with a wildcard for the host.
+/// working if this node goes down. Unauthenticated clients can read the policy, so it hides the members'
+/// hosts behind a wildcard, as in `http://*:PORT`.
 fn content_security_policy(node: &Node, is_tls: bool) -> HeaderValue {
     let scheme = if is_tls { "https" } else { "http" };
     let members = node.members();

@@ -20,8 +20,8 @@ use crate::runtime::{set_dead_peer_timeout, spawn_critical};
 
 /// `GET /internal/link`: upgrades the connection to a link.
 ///
-/// If the request carries the correct cluster name, a rejection echoes the name in a response header. The
-/// peer uses that header to distinguish a node of its own cluster from an unrelated server.
+/// If this node rejects a request that has the correct cluster name, it echoes the name in a response header.
+/// This tells the connecting node that the rejection came from its own cluster, not from an unrelated server.
 pub(crate) async fn upgrade(
     State(edge): State<HttpEdge>,
     Extension(caller): Extension<Caller>,

@@ -84,8 +84,8 @@ where
             continue;
         }
         if let Some(start) = first.take() {
-            // If the body is small, allocate its full `Content-Length` now. If it is large, allocate space
-            // only for the bytes that have arrived.
+            // For a small body, allocate the full `Content-Length` now. For a large body, allocate only what
+            // has arrived, because the client may never send the rest.
             rest.reserve(
                 content_length.filter(|all| *all <= SMALL_VALUE_BYTES).unwrap_or(start.len() + data.len()),
             );
@@ -151,8 +151,8 @@ mod tests {
             let pending = futures_util::stream::iter([chunk(12 << 10)]);
             StreamBody::new(pending.chain(futures_util::stream::pending()))
         };
-        // Start four incomplete bodies. The first fills the small-body budget, and the other three are
-        // charged to the large-body budget.
+        // Start four incomplete bodies of 12 KiB each. The first fills the 12 KiB memory budget for small
+        // bodies. The other three use 36 KiB of the 40 KiB budget for large bodies.
         let mut pending = Vec::from_iter((0..4).map(|_| Box::pin(read_whole(&bodies, slow()))));
         assert!(
             pending.iter_mut().all(|body| body.now_or_never().is_none()),
@@ -162,7 +162,8 @@ mod tests {
         assert_eq!(held(), [12, 36]);
         let whole = read_whole(&bodies, Full::new(Bytes::from(vec![1; 12 << 10]))).await;
         assert!(whole.is_ok(), "a fully received body should need no reservation");
-        // The budget allows one body to go over the limit. The next body waits briefly and is then rejected.
+        // One body at a time may exceed the budget, so the fifth incomplete body is accepted. The sixth waits
+        // briefly and is then rejected.
         let mut over_limit = Box::pin(read_whole(&bodies, slow()));
         assert!((&mut over_limit).now_or_never().is_none());
         assert_eq!(read_whole(&bodies, slow()).await.unwrap_err().code, "overloaded");

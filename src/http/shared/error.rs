@@ -203,7 +203,7 @@ impl From<Rejection> for ApiError {
             Rejection::NotTls => ApiError::invalid(format!("{rejection}: use https://")),
             Rejection::HeadTimeout => ApiError::timeout("the request headers"),
             Rejection::HeadMemory => {
-                ApiError::overloaded("node overloaded: too many large request headers in flight")
+                ApiError::overloaded("node overloaded: too many large headers in flight (--max-body-memory)")
             }
         }
     }

@@ -3,8 +3,9 @@
 //! A key has two representations: a JSON document and the raw value. To request the raw value, a client lists
 //! the value's content type or `application/octet-stream` in `Accept`.
 //!
-//! Invariant: JSON is the default, and only `q=0` excludes a representation. For backward compatibility, the
-//! response is JSON even if `Accept` lists neither representation. RFC 9110 permits this in section 12.5.1.
+//! Invariant: JSON is the default, unless the client excludes it with `q=0`. For example, `Accept: text/html`
+//! gets JSON for a key that holds an image. This is for backward compatibility, and RFC 9110 permits it
+//! (section 12.5.1).
 
 use hyper::HeaderMap;
 use hyper::header::{ACCEPT, HeaderName};
@@ -53,8 +54,8 @@ pub(crate) fn choose(accept: &str, stored: Option<&str>) -> Choice {
     let stored = essence(stored.unwrap_or(TEXT));
     let (mut raw, mut json) = (Weight::default(), Weight::default());
     for (range, weight) in elements(accept) {
-        // A wildcard in `Accept` selects raw bytes only if the wildcard does not also match JSON. For
-        // example, `image/*` can select raw bytes, but `*/*` selects JSON.
+        // `image/*` selects the raw bytes of a stored image. `*/*` and `application/*` also match JSON, so
+        // they never select raw bytes.
         let top_level = range.strip_suffix("/*");
         if range == ContentType::OCTETS || range == stored {
             // A client can request raw bytes with either the stored content type or

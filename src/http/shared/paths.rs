@@ -14,7 +14,8 @@ pub(crate) const INTERNAL_PREFIX: &str = "/internal/cache/";
 pub(crate) const EVENTS: &str = "/admin/events";
 /// The endpoint that removes a member from the cluster.
 pub(crate) const LEAVE: &str = "/admin/cluster/leave";
-/// The endpoint that runs a rebalance, which syncs each of this node's slots with the slot's other owners.
+/// The endpoint that runs a rebalance: this node syncs each of its slots with the other nodes that own the
+/// slot.
 pub(crate) const REBALANCE: &str = "/admin/cluster/rebalance";
 /// The endpoint that reloads the configuration and the files that the configuration refers to.
 pub(crate) const RELOAD: &str = "/admin/reload";

@@ -17,8 +17,8 @@ use crate::telemetry::LogLimiter;
 pub struct HttpConfig {
     /// Maximum value size, in bytes.
     pub value_bytes_max: usize,
-    /// The names allowed in the `Host` header, in addition to IP addresses and `localhost`. The header is
-    /// checked only for requests that need no credential.
+    /// The names allowed in the `Host` header, in addition to IP addresses and `localhost`. This check
+    /// prevents DNS rebinding attacks, and applies only to requests that need no credential.
     pub hosts: Vec<String>,
     /// The memory budget of the whole process, in bytes.
     pub process_bytes_max: usize,

@@ -125,8 +125,8 @@ impl Inner {
     }
 }
 
-/// Returns `true` if `bytes` is a response without a body. The caller uses this to recognize hyper's built-in
-/// error responses, because shoal's own error responses always have a body.
+/// Returns `true` if `bytes` is a response without a body. shoal's error responses always have a body, so an
+/// empty error response must come from hyper.
 fn is_empty_response(bytes: &[u8]) -> bool {
     let head_end = bytes.windows(4).position(|window| window == b"\r\n\r\n");
     head_end.is_some_and(|end| {
@@ -149,8 +149,8 @@ impl AsyncWrite for HttpStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let mut inner = self.0.lock();
         match inner.replacement(bytes) {
-            // Buffer the replacement response even if the buffer is full. The buffer exceeds its limit only
-            // slightly, because this response is small and is the last one on the connection.
+            // Send the JSON error in place of hyper's empty error response. It is safe to exceed the buffer's
+            // limit here, because the error is small and the connection closes after it.
             Some(response) => {
                 inner.buffer.extend_from_slice(&response);
                 Poll::Ready(Ok(bytes.len()))

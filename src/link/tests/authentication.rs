@@ -175,7 +175,8 @@ fn wrong_target_rejects_the_link_and_fails_verification() {
             assert!(error.contains("invalid handshake signature"), "{error}");
         }
     }
-    // Any node that holds the secret can impersonate another node.
+    // The signature proves only that the responder has the secret, so any node with the secret can
+    // impersonate another node.
     let target = Target::from((&dead.node_id, dead.address));
     let handshake = TestHandshake::new(&ours, target);
     let responder_config = LinkConfig { me: PeerIdentity { boot_id: 1, ..dead.clone() }, ..theirs.clone() };

@@ -1,4 +1,4 @@
-//! Tests of successful calls and lane selection.
+//! Tests of successful calls, and of the choice between the request connection and the bulk connection.
 
 use super::*;
 

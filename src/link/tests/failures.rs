@@ -1,4 +1,4 @@
-//! Tests with peers that are down, silent, overloaded or malicious.
+//! Tests with peers that are down, unresponsive, overloaded or malicious.
 
 use super::*;
 use crate::config::OUTSTANDING_MAX;
@@ -117,8 +117,8 @@ async fn full_queue_rejects_calls_immediately() {
     let mut calls = tokio::task::JoinSet::new();
     for _ in 0..OUTSTANDING_MAX + 100 {
         let pool = pool.clone();
-        // Use pings, because they stay in flight even if the peer is silent. Other requests may fail early,
-        // and the test would then not reach `OUTSTANDING_MAX`.
+        // Use pings, because they stay in flight even if the peer never responds. Other requests may fail
+        // early, and the test would then not reach `OUTSTANDING_MAX`.
         calls.spawn(async move { pool.call(peer, &TestRequest::Ping, test_deadline()).await });
     }
     let started = Instant::now();

@@ -7,13 +7,13 @@ use super::{Lane, LinkReply, Message, NodeId};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum TestRequest {
-    /// An idempotent request that fails fast if the peer is silent.
+    /// An idempotent request. Fails before its deadline if the peer stops responding.
     Get(String),
     /// A non-idempotent request.
     Write,
-    /// A request that uses the bulk lane and does not fail fast if the peer is silent.
+    /// Like `Ping`, but sent on the connection for bulk transfers.
     Replicate(#[serde(with = "shoal_types::wire::value")] Bytes),
-    /// A request that does not fail fast if the peer is silent.
+    /// A request that waits until its deadline, even if the peer stops responding.
     Ping,
     /// A one-way request, which gets no reply.
     Notification,

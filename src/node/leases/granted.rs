@@ -1,8 +1,8 @@
 //! The leases that this node has granted to other members (Gray and Cheriton 1989).
 //!
-//! A lease lets a member serve reads locally for [`Leases::LEASE_MS`], except in the slots that were out of
-//! sync when the lease was granted; see [`SyncState`](super::sync_state::SyncState). Times are in
-//! milliseconds since process start.
+//! A lease lets a member serve reads locally for [`Leases::LEASE_MS`]. It does not cover the slots in which
+//! the member may have been missing writes at grant time; see [`SyncState`](super::sync_state::SyncState).
+//! Times are in milliseconds since process start.
 //!
 //! Invariant: after a ring change, this node grants no leases until each earlier lease has expired or its
 //! holder has switched to the new ring.
@@ -60,9 +60,9 @@ impl Leases {
         if boot_id == lease.boot_id {
             return requested_us < lease.requested_us;
         }
-        // A request from the member's previous process is normally stale. The exception is a second process
-        // that was started with the same node ID: it exits, and the previous process keeps running. So accept
-        // new requests from the previous process once the second process's lease has expired.
+        // A request from the member's previous process is normally stale. But that process may still be
+        // running, if the apparent restart was a duplicate node with the same ID that then exited. So accept
+        // its new requests once the duplicate's lease has expired.
         let is_active = lease.last.is_some_and(|(_, at)| now <= at + Leases::LEASE_MS);
         lease
             .previous
@@ -91,8 +91,8 @@ impl Leases {
         }
     }
 
-    /// Grants `member` a lease under `ring`. Returns `false` and grants nothing if a conflicting lease that
-    /// this node granted under another ring is still active.
+    /// Grants `member` a lease under `ring`. Returns `false` and grants nothing if an earlier lease conflicts
+    /// with `ring`; see `has_conflicting_lease`.
     pub(super) fn grant(&mut self, member: &NodeId, ring: &Ring, now: UptimeMs) -> bool {
         let ours = ring.fingerprint();
         if self.has_conflicting_lease(ours, now) {
@@ -109,8 +109,8 @@ impl Leases {
     /// Returns whether an active lease conflicts with `ring`. A lease conflicts if it was granted under a
     /// different ring and its holder has not switched to `ring` yet.
     ///
-    /// Switching to any ring other than `ring` does not end the conflict, because the holder may still rely
-    /// on the lease to acknowledge in-flight writes.
+    /// For example, a lease granted under ring A conflicts with ring B even if its holder has moved to ring
+    /// C. The holder may still rely on that lease to acknowledge in-flight writes.
     pub(crate) fn has_conflicting_lease(&self, ring: Fingerprint, now: UptimeMs) -> bool {
         let conflicts = |(under, at): (Fingerprint, UptimeMs)| under != ring && now <= at + Leases::LEASE_MS;
         self.granted.values().any(|lease| lease.their_ring != ring && lease.last.is_some_and(conflicts))
@@ -121,7 +121,8 @@ impl Leases {
     /// A lease that this node granted before it restarted may still be valid. The returned time is therefore
     /// never earlier than one lease duration after this process started.
     pub(crate) fn expiry_of(&self, member: &NodeId) -> UptimeMs {
-        // A member that has switched rings no longer serves reads under its old lease.
+        // Ignore the lease if the member has since switched rings, because it then stops using the lease for
+        // reads.
         let last =
             self.granted.get(member).and_then(|lease| lease.last.filter(|last| last.0 == lease.their_ring));
         // Add 1 ms. Both nodes truncate their clocks to milliseconds, so the holder may consider the lease

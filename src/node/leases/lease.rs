@@ -4,8 +4,8 @@
 //! holds. [`Heartbeat`] chooses which members to skip on each heartbeat.
 //!
 //! Lease frames are one-way messages. Each frame carries the sender's own lease request, and piggybacks the
-//! response to the receiver's last request. The exchange also measures the RTT and propagates version clocks,
-//! admission state and flushes.
+//! response to the receiver's last request. Nodes also use the frames to measure the RTT and to share their
+//! version clocks, join status and cache flushes.
 //!
 //! Heartbeats are aligned to the wall clock, so that a node can handle the frames from all members in a
 //! single wakeup. Between heartbeats, a node sends a request only if a lease renewal is overdue. Such a
@@ -211,7 +211,8 @@ impl Node {
         self.ownership.resumed_at(self.clock.uptime_ms())
     }
 
-    /// Returns `true` if this node holds the slot's read leases and can therefore serve the slot locally.
+    /// Returns `true` if this node can serve the slot locally: it holds the required leases from the other
+    /// members, and is not missing any writes in the slot.
     pub(crate) fn can_serve_locally(&self, placement: &Placement, slot: Slot) -> bool {
         self.ownership.can_serve_locally(placement, slot, self.clock.uptime_ms())
     }
@@ -222,9 +223,9 @@ impl Node {
         self.ownership.holds_all_leases(placement, slot, self.clock.uptime_ms())
     }
 
-    /// Returns `true` if this node may run an operation that a coordinator has rerouted to it from an owner
-    /// that could not serve the key (a *failover*). `placement` must be current and must allow failovers; see
-    /// `Placement::may_act_in_failover`.
+    /// Returns `true` if this node may run an operation in a *failover*, which is the coordinator's retry
+    /// after an owner could not serve the key. Returns `false` if this process has stalled since `placement`
+    /// was installed. See `Placement::may_act_in_failover` for the other conditions.
     pub(crate) fn may_act_in_failover(&self, placement: &Placement) -> bool {
         let now = self.clock.uptime_ms();
         self.ownership.is_current(placement, now)
@@ -257,8 +258,8 @@ impl Node {
         silent.map(|(member, _)| member.clone()).collect()
     }
 
-    /// Updates the placement's out-of-sync slots from the members' sync reports. Marks the placement as
-    /// complete once all required reports have arrived; see `Placement::refresh`.
+    /// Recomputes the slots in which this node may be missing writes, based on what the other members have
+    /// reported; see `Placement::refresh`.
     pub(crate) fn refresh_placement(&self, placement: &Placement) {
         let (ring, now) = (placement.ring.fingerprint(), self.clock.uptime_ms());
         let bound = self.ownership.is_bound_to_other_ring(ring, now);
@@ -285,9 +286,8 @@ impl Node {
     /// Returns the members that must be contacted on this heartbeat, even if they share no slot with this
     /// node.
     ///
-    /// `fails_over` means that this node recently had to query every member to find a key's newest record. In
-    /// that case, all members are returned, because holding a lease from each of them lets later requests
-    /// skip some of those queries.
+    /// If `fails_over` is set, returns all members. The flag means that a recent key lookup had to query
+    /// every member. Later lookups can skip a member only while this node holds a lease from it.
     fn members_to_contact(&self, placement: &Placement, fails_over: bool) -> BTreeSet<NodeId> {
         let (view, links) = (self.members(), &self.links);
         let needs_contact = |(member, address): &(&NodeId, SocketAddr)| {
@@ -304,7 +304,7 @@ impl Node {
         must_contact
     }
 
-    /// Stops waiting for sync reports from former members that have exited or gone silent.
+    /// Stops waiting for former members to hand off their records if they have exited or stopped responding.
     fn remove_departed(&self, placement: &Placement) {
         for (member, address) in placement.others().filter(|(member, _)| !placement.is_member(member)) {
             let is_gone = self.has_left(member) || self.is_silent_for(address, DEPARTED_TIMEOUT);
@@ -319,7 +319,8 @@ impl Node {
 /// refusals are caused by a ring mismatch, which resolves quickly. It is multiplied by the cluster size, so
 /// that retries do not overload a large cluster.
 const RETRY_PERIOD_PER_NODE: Duration = Duration::from_millis(5);
-/// How long a former member may be silent before this node stops waiting for its sync reports.
+/// This node stops waiting for a former member to hand off its records after receiving nothing from it for
+/// this long.
 const DEPARTED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the heartbeat loop, which periodically requests leases from the members of the current ring. After a

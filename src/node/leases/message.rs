@@ -20,12 +20,11 @@ pub struct SenderState {
     pub clock: u64,
     /// The sender's wall clock, in Unix milliseconds.
     pub wall: UnixMs,
-    /// Whether the sender has been admitted to the cluster.
+    /// The sender's progress in joining the cluster.
     pub admission: Admission,
     /// Whether the sender is serving clients.
     pub readiness: Readiness,
-    /// The members that the sender cannot reach directly. A member stays in the list for a while after it
-    /// becomes reachable again.
+    /// The members that the sender cannot reach directly, or recently could not.
     pub unreachable: Vec<Unreachable>,
     /// The sender's Redis endpoints, if any.
     pub endpoints: Option<Arc<Endpoints>>,

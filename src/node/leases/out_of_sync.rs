@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use crate::ring::Ring;
 use crate::types::{NodeId, Slot, SlotSet};
 
-/// The (slot, member) pairs that are out of sync.
+/// For each member, the slots in which it may be missing writes.
 #[derive(Debug, Default)]
 pub(crate) struct OutOfSync {
     members: BTreeMap<NodeId, Pending>,
@@ -22,13 +22,11 @@ pub(crate) struct OutOfSync {
 #[derive(Debug, Default)]
 struct Pending {
     slots: SlotSet,
-    /// The slots that were marked as out of sync after the latest sync to the member started. That sync may
-    /// be missing the new writes, so these slots stay out of sync even after the member acknowledges the
-    /// sync.
+    /// The slots that were marked after the latest sync to the member started. That sync may not include
+    /// their new writes, so its acknowledgement does not clear them.
     marked: SlotSet,
-    /// The subset of `slots` in which this node has applied writes that the member may have missed. In the
-    /// rest of `slots`, the member may lack records, but this node has not overwritten any record that the
-    /// member holds.
+    /// The subset of `slots` in which the member may have missed writes that this node applied, so its
+    /// records may be stale. In the rest of `slots`, it may only lack records, for example as a new owner.
     missed: SlotSet,
 }
 
@@ -61,17 +59,17 @@ impl OutOfSync {
         self.members.get(member).map_or_else(SlotSet::empty, |pending| pending.missed.clone())
     }
 
-    /// Marks every slot as out of sync for each of the slot's owners, other than this node.
+    /// For every other member, marks all the slots that it owns as out of sync.
     pub(crate) fn mark_everything(&mut self, me: &NodeId, ring: &Ring) {
         for (member, share) in ring.slots_by_member().iter().filter(|(member, _)| **member != me) {
             self.mark_all(share, member);
         }
     }
 
-    /// Updates the out-of-sync marks after a ring change:
-    /// - A slot that this node owns in the new ring is marked for its newly added owners.
-    /// - Any other slot is marked for all of its owners.
-    /// - A member's marks are cleared for the slots that it no longer owns.
+    /// Updates which slots must be pushed to which members after a ring change:
+    /// - If this node owns a slot in the new ring, it must push the slot to the newly added owners.
+    /// - Otherwise, it must push the slot to all owners.
+    /// - It stops pushing a slot to a member that no longer owns it.
     pub(crate) fn change_ring(&mut self, me: &NodeId, old: &Ring, new: &Ring) {
         let (mut shares, former) = (new.slots_by_member(), old.slots_by_member());
         self.members.retain(|member, pending| {
@@ -89,8 +87,8 @@ impl OutOfSync {
         }
     }
 
-    /// Finds the members, other than `member`, for which `is_away` returns `true`. Returns each one with the
-    /// subset of `slots` in which it is out of sync. Omits members that are in sync in all of `slots`.
+    /// Returns the members that may be missing writes in `slots`, each with the affected slots. Considers
+    /// only the members selected by `is_away`, and skips `member`.
     pub(crate) fn of_others(
         &self,
         member: &NodeId,
@@ -139,8 +137,8 @@ impl OutOfSync {
         self.members.retain(|_, pending| !pending.slots.is_empty());
     }
 
-    /// Records that `member` no longer holds stale records in `slots`. The slots stay out of sync, because
-    /// the member still lacks some records.
+    /// Records that none of `member`'s records in `slots` are stale. The member still lacks some keys, so the
+    /// slots remain marked as out of sync.
     pub(crate) fn acknowledge_missed(&mut self, member: &NodeId, slots: &SlotSet) {
         if let Some(pending) = self.members.get_mut(member) {
             let mut done = slots.clone();

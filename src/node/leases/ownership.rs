@@ -1,5 +1,5 @@
-//! Tracks which slots this node owns, whether it can serve them locally, and which of them are out of sync
-//! for other owners.
+//! Tracks which slots this node owns and whether it can serve them locally. Also tracks the *out-of-sync*
+//! slots, in which another owner may be missing writes that this node holds.
 //!
 //! `Ownership` performs no I/O. Invariant: the ring and the out-of-sync state are updated together in one
 //! atomic step. A lease therefore always lists the out-of-sync slots for the ring under which it was granted.
@@ -30,11 +30,12 @@ const STALLED_MS: u64 = 2 * HEARTBEAT_PERIOD.as_millis() as u64;
 /// The node's ring, leases and out-of-sync state.
 pub(crate) struct Ownership {
     me: NodeId,
-    /// The current placement. Replace it only while holding the `sync_state` lock.
+    /// The current ring and the leases received under it. Replace it only while holding the `sync_state`
+    /// lock.
     placement: ArcSwap<Placement>,
     sync_state: Mutex<SyncState>,
     stalls: StallDetector,
-    /// Whether all slots are in sync.
+    /// Whether the other members are in sync with this node, so that it has no records to push to them.
     in_sync: watch::Sender<bool>,
     /// Notified when the ring changes.
     rings: watch::Sender<()>,
@@ -56,12 +57,12 @@ impl Ownership {
         }
     }
 
-    /// Borrows the current placement for short-lived use.
+    /// Borrows the current ring and its leases for short-lived use.
     pub(crate) fn placement(&self) -> Guard<Arc<Placement>> {
         self.placement.load()
     }
 
-    /// Returns the current placement as an `Arc` that can be held across an await point.
+    /// Returns the current ring and its leases as an `Arc` that can be held across an await point.
     pub(crate) fn placement_full(&self) -> Arc<Placement> {
         self.placement.load_full()
     }
@@ -81,8 +82,8 @@ impl Ownership {
     /// Installs a new ring. `on_change` runs before any sync starts under the new ring. `last_contact`
     /// returns this node's last contact with a given member; see [`RingChange`].
     ///
-    /// `is_admitted` tells whether this node has joined the cluster. A node that has not joined has applied
-    /// no writes, so it does not mark any member as having missed writes.
+    /// `is_admitted` is `false` until this node has joined the cluster. Until then, it has applied no writes,
+    /// so no member can have missed any.
     pub(crate) fn change_ring(
         &self,
         store: &Store,
@@ -105,9 +106,8 @@ impl Ownership {
         self.rings.send_replace(());
     }
 
-    /// Discards all received leases and sync reports, but keeps the current ring. Call this whenever other
-    /// nodes may have taken over this node's slots, for example after a process stall. A takeover invalidates
-    /// the leases and reports.
+    /// Discards all received leases and sync reports, but keeps the current ring. Call this when other nodes
+    /// may have taken over this node's slots, for example after a process stall.
     pub(crate) fn reset_placement(&self, now: UptimeMs) -> Arc<Placement> {
         self.update(|state, placement| {
             state.synced_at.stop(placement, Slot::all(), now);
@@ -133,9 +133,10 @@ impl Ownership {
         placement.renew(member, out_of_sync, missed, requested_us)
     }
 
-    /// Returns how long this node may have been missing writes in `slot`, in milliseconds. Returns zero if it
-    /// holds the slot's leases and no member has reported a missed write, because no write can then be
-    /// acknowledged without this node.
+    /// Returns how long this node may have been missing writes in `slot`, in milliseconds.
+    ///
+    /// The lag is zero while this node holds the slot's leases, because the other owners then cannot
+    /// acknowledge a write without it. The exception is a slot in which a member has reported a missed write.
     pub(crate) fn lag_ms(&self, slot: Slot, now: UptimeMs) -> u64 {
         let placement = self.placement.load();
         let is_current = self.is_current(&placement, now) && placement.is_complete();
@@ -146,9 +147,11 @@ impl Ownership {
         state.synced_at.get(&self.placement.load(), slot, now).age_ms(now).max(1)
     }
 
-    /// Lowers the slot's sync time (when this node was last known to have missed no write in the slot) to at
-    /// most `current_at`. Call this after storing a record from another node for a key that was missing or
-    /// evicted here. `current_at` is a time when that record was known to be the latest version of its key.
+    /// Moves the slot's sync time back to `current_at`, if it is later. The sync time is the last time when
+    /// this node was known to have missed no write in the slot.
+    ///
+    /// Call this after copying a missing or evicted key from another node. The copy was known to be up to
+    /// date at `current_at`, but a later write may have superseded it.
     pub(crate) fn adopt(&self, slot: Slot, current_at: Moment) {
         self.sync_state.lock().synced_at.adopt(slot, current_at);
     }
@@ -183,7 +186,7 @@ impl Ownership {
         }
     }
 
-    /// Whether all slots are in sync.
+    /// Whether the other members are in sync with this node, so that it has no records to push to them.
     pub(crate) fn is_in_sync(&self) -> bool {
         *self.in_sync.borrow()
     }
@@ -196,12 +199,12 @@ impl Ownership {
         !placement.owns(slot) && !placement.ring.owners(slot).any(is_behind)
     }
 
-    /// Returns a receiver that tracks whether all slots are in sync.
+    /// Returns a receiver that tracks the value of `is_in_sync`.
     pub(crate) fn watch_in_sync(&self) -> watch::Receiver<bool> {
         self.in_sync.subscribe()
     }
 
-    /// Waits until all slots have been continuously in sync for the given duration.
+    /// Waits until `is_in_sync` has stayed `true` for the duration `quiet`.
     pub(crate) async fn wait_until_quiet(&self, quiet: Duration) {
         let mut in_sync = self.watch_in_sync();
         // `wait_for` cannot fail, because `self` owns the sender.
@@ -221,8 +224,9 @@ impl Ownership {
 
     /// Handles a lease request from `member`. `requested_us` is the send time on the member's clock.
     ///
-    /// Returns the current ring's fingerprint and, if the lease was granted, two slot sets: the member's
-    /// out-of-sync slots, and the subset in which it may have missed writes that this node applied.
+    /// Returns the current ring's fingerprint. If the lease was granted, also returns two slot sets:
+    /// - The slots in which the member may be missing records.
+    /// - The subset of those slots in which it may have missed writes that this node applied.
     pub(crate) fn grant(
         &self,
         member: &NodeId,
@@ -241,8 +245,8 @@ impl Ownership {
         (ring.fingerprint(), slots.map(|slots| (slots, state.out_of_sync.missed(member))))
     }
 
-    /// Returns `true` if this node granted a lease under a ring other than `ring`, and that lease may still
-    /// be valid. Ignores leases whose holders have already switched to `ring`.
+    /// Returns `true` if a member may still rely on a lease that this node granted under a ring other than
+    /// `ring`. Members that have already switched to `ring` do not count.
     pub(crate) fn is_bound_to_other_ring(&self, ring: Fingerprint, now: UptimeMs) -> bool {
         self.inspect(|state| state.leases.has_conflicting_lease(ring, now))
     }
@@ -258,8 +262,8 @@ impl Ownership {
         self.stalls.tick(now)
     }
 
-    /// Returns `true` if the placement's leases and sync reports are still valid, that is, if this process
-    /// has not stalled since the placement was installed.
+    /// Returns `true` if this process has not stalled since `placement` was installed. A stall invalidates
+    /// all leases in `placement`.
     pub(crate) fn is_current(&self, placement: &Placement, now: UptimeMs) -> bool {
         placement.since >= self.resumed_at(now) || is_injected("no-wake")
     }
@@ -267,7 +271,8 @@ impl Ownership {
     /// Returns `true` if this node holds all the leases required to commit a conditional write in `slot`. The
     /// leases ensure that only one node at a time commits conditional writes in a slot.
     ///
-    /// Even if this returns `true`, a former owner may still have records to hand off to this node.
+    /// Only the slot's current owners are checked. A former owner may still have records to hand off to this
+    /// node.
     pub(crate) fn holds_all_leases(&self, placement: &Placement, slot: Slot, now: UptimeMs) -> bool {
         self.is_current(placement, now)
             && placement.is_complete()

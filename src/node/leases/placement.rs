@@ -1,9 +1,11 @@
-//! The placement: the current ring, its members' addresses, and the leases and sync reports received under
-//! that ring.
+//! The *placement*: this node's current ring, the members' addresses, and the leases received under that
+//! ring.
 //!
-//! A node can serve a slot locally while three conditions hold:
-//! - Every member has either sent a sync report or timed out. A sync report lists the slots that are out of
-//!   sync for the node (see [`SyncState`](super::sync_state::SyncState)).
+//! Each lease comes with a *sync report*, which lists the slots in which this node may be missing writes (see
+//! [`SyncState`](super::sync_state::SyncState)).
+//!
+//! This node can serve a slot locally while three conditions hold:
+//! - Every member has either sent a sync report or timed out.
 //! - No sync report lists the slot.
 //! - The node holds a valid lease from each of the slot's other owners. If the slot has only one owner, that
 //!   owner needs a lease from every other member, because any member could take over the slot.
@@ -28,20 +30,22 @@ use crate::types::{NodeId, Slot, SlotSet, UptimeMs};
 pub(crate) const HEARTBEAT_PERIOD: Duration = Duration::from_millis(200);
 /// A member is considered silent if nothing has been received from it for this long.
 ///
-/// The timeout must exceed two heartbeat periods. A healthy member's lease responses can be that far apart,
-/// because it piggybacks each response on its own next lease request.
+/// The timeout must exceed two heartbeat periods, because a healthy member can take that long between lease
+/// responses. A member does not respond right away, but piggybacks the response on its next heartbeat.
 pub(crate) const SILENT_AFTER: Duration = HEARTBEAT_PERIOD
     .checked_mul(5)
     .expect("duration should not overflow")
     .checked_div(2)
     .expect("divisor should be nonzero");
-/// How long this node waits for a silent member's sync report after a ring change.
+/// After a ring change, this node waits for a lease and sync report from every member. It stops waiting for a
+/// member once it has received nothing from that member for this long.
 ///
-/// The timeout equals the time it takes to exclude a silent member from the ring. Conditional writes are
+/// This is about the time it takes to remove an unresponsive member from the ring. Conditional writes are
 /// blocked during the wait, so a longer timeout would make them miss their deadlines.
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_millis(1300);
 
-/// A ring, and the leases and sync reports received while it was the current ring.
+/// A ring and the leases received under it. Each lease comes with a sync report, which lists the slots in
+/// which this node may be missing writes.
 #[derive(Debug)]
 pub(crate) struct Placement {
     pub(crate) ring: Arc<Ring>,
@@ -60,7 +64,7 @@ pub(crate) struct Placement {
     all_leases: AtomicU64,
     /// One bit per slot, set while another member may have newer records in the slot.
     out_of_sync: Box<[AtomicU64]>,
-    /// Whether every member has either sent a sync report or timed out.
+    /// Whether the wait for the members' initial sync reports is over; see `refresh`.
     complete: AtomicBool,
     reports: Mutex<Reports>,
     pub(crate) undrained: UndrainedCache,
@@ -173,8 +177,8 @@ impl Placement {
         self.out_of_sync[word].load(Ordering::Acquire) & bit == 0
     }
 
-    /// Returns `true` if no current owner has reported `slot` as out of sync for this node. Reports from
-    /// former owners are ignored, although those nodes may still have records to hand off.
+    /// Returns `true` unless another owner of `slot` has reported that this node may be missing writes in it.
+    /// Ignores former owners, which may still have records to hand off.
     pub(crate) fn is_synced_with_owners(&self, slot: Slot) -> bool {
         self.is_synced(slot) || {
             let reports = self.reports.lock();
@@ -209,9 +213,8 @@ impl Placement {
         is_owner && all_granted
     }
 
-    /// Returns the latest time when this node was known to have every acknowledged write in `slot`. The time
-    /// is derived from the leases granted by the slot's other owners. Returns `None` if this placement cannot
-    /// confirm that the slot was in sync.
+    /// Returns the latest time when this node was known to have every acknowledged write in `slot`, based on
+    /// the leases from the slot's other owners. Returns `None` if the current leases prove no such time.
     pub(crate) fn confirmed_at(&self, slot: Slot, now: UptimeMs) -> Option<UptimeMs> {
         if !self.is_complete() || !self.owns(slot) || self.has_missed(slot) {
             return None;
@@ -234,21 +237,22 @@ impl Placement {
         reports.get(member).and_then(Option::as_ref).map(|report| report.missed.clone()).unwrap_or_default()
     }
 
-    /// Returns `true` if this node holds a valid lease from `member`. The member cannot serve requests under
-    /// another ring until that lease expires.
+    /// Returns `true` if this node holds a valid lease from `member`. By granting the lease, the member
+    /// promised not to serve requests under a different ring until the lease expires.
     pub(crate) fn has_lease_from(&self, member: &NodeId, now: UptimeMs) -> bool {
         let index = self.my_index.and(self.index_of(member));
         index.is_some_and(|index| self.leases[index].load(Ordering::Acquire) > now.0)
     }
 
-    /// Returns `true` if this node may run an operation that a coordinator has rerouted to it from an owner
-    /// that could not serve the key (a *failover*). A rerouted operation sees only the records that the
-    /// coordinator collected from the reachable owners.
+    /// Returns `true` if this node may run an operation in a *failover*. In a failover, an owner could not
+    /// serve the key, so the coordinator collects the key's records from the reachable owners and retries on
+    /// one of them.
     ///
-    /// The result is always `true` once the placement is complete (see [`Placement::is_complete`]). Until
-    /// then, other nodes may still be using the previous ring, so both of these conditions must hold:
+    /// Right after a ring change, other nodes may still be serving the key under the previous ring. A
+    /// failover must therefore wait until [`Placement::is_complete`] returns `true`, or until both of these
+    /// hold:
     /// - One lease duration has passed since the ring change.
-    /// - Every member has either sent a sync report or gone silent.
+    /// - Every member has either sent a sync report or stopped responding (`is_silent`).
     pub(crate) fn may_act_in_failover(&self, now: UptimeMs, is_silent: impl Fn(SocketAddr) -> bool) -> bool {
         self.is_complete()
             || now > self.since + Leases::LEASE_MS && self.have_reported(&self.reports.lock(), is_silent)
@@ -261,13 +265,14 @@ impl Placement {
         })
     }
 
-    /// Whether every member has either sent a sync report or timed out.
+    /// Whether this node has finished waiting for the other members to confirm this ring. Each member has
+    /// either sent a sync report or timed out; see `refresh`.
     pub(crate) fn is_complete(&self) -> bool {
         self.complete.load(Ordering::Acquire)
     }
 
-    /// Returns the members that have not sent a sync report under this ring, and may therefore be using
-    /// another ring. Returns an empty list once the placement is complete.
+    /// Returns the members that have not confirmed this ring with a sync report. They may be using another
+    /// ring. Returns an empty list once this node has stopped waiting for them (`is_complete`).
     pub(crate) fn without_report(&self) -> Vec<NodeId> {
         if self.is_complete() {
             return Vec::new();
@@ -298,9 +303,9 @@ impl Placement {
         missed: SlotSet,
         requested_us: u64,
     ) -> bool {
-        // Hold the lock until the lease is stored, so that readers always see the out-of-sync bits before
-        // they see the lease. Without the lock, a concurrent call with an identical sync report would skip
-        // `merge`, and could store its lease before this call has set the bits.
+        // Hold the lock until the lease is stored. A reader that sees the lease must also see the
+        // `out_of_sync` bits that came with it. Without the lock, a second call with the same report would
+        // skip `merge`, and could store its lease before the first call has set the bits.
         let mut reports = self.reports.lock();
         let mut is_new = false;
         match reports.get_mut(member) {
@@ -319,8 +324,7 @@ impl Placement {
         }
         if let Some(index) = self.index_of(member) {
             self.leases[index].store(requested_us / 1000 + Leases::LEASE_MS, Ordering::Release);
-            // `has_leases` reads `all_leases` only with `--copies 1`, so other configurations skip this
-            // update.
+            // `all_leases` is only needed with `--copies 1`; see `has_leases`.
             if self.ring.copies().get() == 1 {
                 let mine = self.my_index.map(usize::from);
                 let others = self.leases.iter().enumerate().filter(|(index, _)| Some(*index) != mine);
@@ -337,19 +341,19 @@ impl Placement {
         self.reports.lock().remove(member).is_some()
     }
 
-    /// Whether the node has left the ring and no further sync reports are expected from it.
+    /// Whether `member` has left the ring and this node no longer waits for it to hand off records.
     pub(crate) fn is_removed(&self, member: &NodeId) -> bool {
         !self.is_member(member) && !self.reports.lock().contains_key(member)
     }
 
-    /// Recomputes which slots are out of sync for this node.
+    /// Recomputes, from the members' sync reports, the slots in which this node may be missing writes.
     ///
-    /// All slots count as out of sync until the placement is complete, which requires both of these
-    /// conditions:
+    /// A new placement assumes that every slot may be missing writes. It becomes *complete*, and starts to
+    /// use the reports, once both of these hold:
     /// - Every member has either sent a sync report or timed out.
-    /// - All leases that this node granted under other rings have expired (`is_unbound`).
+    /// - `is_unbound` is `true`: no member still relies on a lease that this node granted under another ring.
     ///
-    /// Once the placement is complete, each new sync report takes effect immediately.
+    /// From then on, each new report takes effect immediately.
     pub(crate) fn refresh(&self, is_unbound: bool, has_timed_out: impl Fn(SocketAddr) -> bool) {
         let reports = self.reports.lock();
         if self.is_complete() || is_unbound && self.have_reported(&reports, has_timed_out) {
@@ -374,8 +378,8 @@ impl Placement {
 /// Caches, for each slot, the members that may still hold records in that slot. A coordinator that is
 /// searching for a key's newest record can then skip the other members.
 ///
-/// The coordinator caches a slot's list after it has queried all members. The list expires one lease duration
-/// after that search started.
+/// The coordinator builds a slot's list by querying all members. The list is removed one lease duration after
+/// the first query was sent.
 #[derive(Debug, Default)]
 pub(crate) struct UndrainedCache(Mutex<BTreeMap<Slot, (Vec<NodeId>, UptimeMs)>>);
 
@@ -387,8 +391,8 @@ impl UndrainedCache {
         !slots.is_empty()
     }
 
-    /// Returns the members that may still hold records in `slot`, and the time when this node started the
-    /// queries that produced the list.
+    /// Returns the members that may still hold records in `slot`, and the time when this node started to
+    /// build that list.
     pub(crate) fn get(&self, slot: Slot) -> Option<(Vec<NodeId>, UptimeMs)> {
         self.0.lock().get(&slot).cloned()
     }

@@ -1,11 +1,11 @@
-//! Tracks which slots are out of sync for other members, and the leases granted to those members.
+//! Tracks the slots in which other members may be missing writes, and the leases granted to those members.
 //!
-//! A lease (Gray and Cheriton 1989) lists the slots that are out of sync for its holder. The holder may serve
-//! all other slots locally for [`Leases::LEASE_MS`] after requesting the lease.
+//! A lease (Gray and Cheriton 1989) lists the slots in which its holder may be missing writes. The holder may
+//! serve all other slots locally for [`Leases::LEASE_MS`] after requesting the lease.
 //!
 //! A member that misses a write can serve the old value until its current lease expires. This node therefore
 //! waits for the lease to expire before acknowledging the write. The member's next lease lists the write's
-//! slot as out of sync, so the member can no longer serve that slot without querying other nodes.
+//! slot, so the member must then query other nodes to serve that slot.
 
 use crate::node::leases::granted::Leases;
 use crate::node::leases::out_of_sync::OutOfSync;
@@ -13,14 +13,14 @@ use crate::node::leases::synced_at::SyncedAt;
 use crate::ring::{Fingerprint, Ring};
 use crate::types::{NodeId, SlotSet, UptimeMs};
 
-/// Tracks other members' out-of-sync slots and the leases granted to them.
+/// Tracks the slots in which other members may be missing writes, and the leases granted to those members.
 #[derive(Debug, Default)]
 pub(crate) struct SyncState {
     /// The slots in which other members may be missing writes.
     pub out_of_sync: OutOfSync,
     /// The leases granted to other members.
     pub leases: Leases,
-    /// When this node was last in sync in each slot.
+    /// For each slot, the last time when this node was known to have missed no writes.
     pub synced_at: SyncedAt,
 }
 
@@ -28,11 +28,13 @@ impl SyncState {
     /// Handles a lease request from `member`. `requested_us` is the send time on the member's clock, and
     /// `their_ring` is the member's ring at that time.
     ///
-    /// Returns the slots that are out of sync for the member. A newly started member has an empty store, so
-    /// all of its slots are out of sync.
+    /// Returns the slots in which the member may be missing writes. For a newly started member, these are all
+    /// the slots that it owns, because its store is empty.
     ///
-    /// Returns `None` and grants no lease if the request is stale or the two nodes use different rings. Also
-    /// returns `None` while a conflicting lease that this node granted under another ring is active.
+    /// Returns `None` and grants no lease in any of these cases:
+    /// - The request is stale.
+    /// - The two nodes use different rings.
+    /// - A member may still be using a lease that this node granted under another ring.
     pub(crate) fn grant(
         &mut self,
         member: &NodeId,

@@ -1,20 +1,22 @@
 //! Tracks each slot's *sync time*: the last time when this node was known to have missed no acknowledged
 //! write in the slot.
 //!
-//! During sync, this node compares the sync time with the sender's low-water mark, which tells how far back
-//! the sender remembers writes. If the mark is later, the sender may have forgotten a write that supersedes
-//! one of this node's records; see [`low_water`](crate::node::repair::low_water).
+//! The sync time is used to detect stale records. Suppose that this node misses a delete, and the other owner
+//! later discards the tombstone. That owner can no longer send the delete, so it sends the time of the newest
+//! record that it has discarded (its *low-water mark*). If that time is after the sync time, this node's
+//! records in the slot may be stale; see [`low_water`](crate::node::repair::low_water).
 //!
 //! The sync time advances with each lease that the slot's other owners grant. It stops advancing while this
 //! node has no leases, does not own the slot, or is reported to have missed writes.
 //!
 //! # Partitions
-//! During a partition, sync times advance on both sides. When the partition heals, a node that was not in the
-//! majority resets its sync times to the start of the partition. A node that was in the majority ignores
-//! reports that it missed writes from the minority, so that one isolated node cannot empty the cluster.
+//! During a partition, sync times advance on both sides. When the partition heals:
+//! - A node that was not in the majority resets its sync times to the start of the partition.
+//! - A node that was in the majority ignores the minority's reports of missed writes. Otherwise, one isolated
+//!   node could make all the others discard their records as stale.
 //!
-//! Invariant: a write that was acknowledged before a slot's sync time never supersedes a record that this
-//! node holds in the slot. Writes on the minority side of a partition are exempt.
+//! Invariant: if this node holds a record, it has missed no newer write to that key that was acknowledged
+//! before the slot's sync time. Writes on the minority side of a partition are exempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,37 +26,36 @@ use crate::ring::Ring;
 use crate::store::SlotState;
 use crate::types::{Moment, NodeId, Slot, SlotSet, UptimeMs};
 
-/// Members that leave the ring within this many milliseconds of each other are attributed to the same network
-/// partition.
+/// If members drop out of the ring within this many milliseconds of each other, this node assumes that the
+/// same network partition cut them off.
 const SAME_PARTITION_MS: u64 = 10_000;
 /// The maximum number of absent members that a node remembers. Each takes 2 KiB.
 const ABSENT_MAX: usize = 512;
 
 #[derive(Debug)]
 pub(crate) struct SyncedAt {
-    /// Each slot's sync time, saved when it last stopped advancing. The actual sync time may be later, if
-    /// this node has received leases since then.
+    /// Each slot's sync time as of the last time that it was saved. Leases received since then may have
+    /// advanced the actual sync time.
     stopped: Box<[Moment]>,
     absent: BTreeMap<NodeId, Absence>,
-    /// The members that have returned from the minority side of a partition and still report that this node
-    /// missed their writes. This node ignores those reports.
+    /// The members that have rejoined after being on the minority side of a partition. This node ignores
+    /// their reports that it missed writes. A member is removed once it reports no missed writes.
     outvoted: BTreeSet<NodeId>,
-    /// For each member that has rejoined the ring: the time of this node's last contact with the member
-    /// before it left, and the time when it rejoined.
+    /// The members that have rejoined the ring, each with two times: when contact with it was lost, and when
+    /// it rejoined.
     returned: BTreeMap<NodeId, (UptimeMs, UptimeMs)>,
 }
 
-/// A member that has left the ring without announcing it, and may still be running.
+/// A member that dropped out of the ring without leaving gracefully. It may still be running.
 #[derive(Debug)]
 struct Absence {
     last_contact: LastContact,
     removed_at: UptimeMs,
-    /// The slots in which the member was up to date when it was removed from the ring: it owned them, and was
-    /// not marked as having missed writes in them.
+    /// The slots that the member owned and had missed no writes in when it was removed from the ring.
     complete: SlotSet,
-    /// The number of members in the ring before the network partition that removed this member.
+    /// The size of the ring before the network partition that cut off this member.
     members_before: usize,
-    /// The smallest number of members that this node's ring has had since this member was removed.
+    /// The smallest size of this node's ring since the member was removed.
     members_min: usize,
 }
 
@@ -65,7 +66,7 @@ pub(crate) struct LastContact {
     pub(crate) at: UptimeMs,
 }
 
-/// The inputs for updating the sync times after a ring change.
+/// A ring change, with the state that `SyncedAt::change_ring` needs to handle it.
 pub(crate) struct RingChange<'a> {
     pub(crate) old: &'a Placement,
     pub(crate) new: &'a Ring,
@@ -84,31 +85,34 @@ impl Default for SyncedAt {
 }
 
 impl SyncedAt {
-    /// Returns the sync time of `slot`. This node has missed no write in the slot before that time.
+    /// Returns the sync time of `slot`: the last time when this node was known to have missed no writes in
+    /// it.
     pub(crate) fn get(&self, placement: &Placement, slot: Slot, now: UptimeMs) -> Moment {
         let stopped = self.stopped[slot.index()];
         placement.confirmed_at(slot, now).map_or(stopped, |confirmed| stopped.max(confirmed.into()))
     }
 
-    /// Saves the current sync times of `slots`, which are derived from the leases in `placement`. Call this
-    /// before `placement` is replaced, or before it records that this node missed writes in those slots.
+    /// Saves the current sync times of `slots`, which are computed from the leases in `placement`. Call this
+    /// before replacing `placement` or marking those slots as having missed writes. After either change, the
+    /// times can no longer be computed.
     pub(crate) fn stop(&mut self, placement: &Placement, slots: impl Iterator<Item = Slot>, now: UptimeMs) {
         for slot in slots {
             self.stopped[slot.index()] = self.get(placement, slot, now);
         }
     }
 
-    /// Lowers the slot's sync time to at most `current_at`. Call this after storing a record from another
-    /// node for a key that was missing or evicted here. `current_at` is a time when that record was known to
-    /// be the latest version of its key.
+    /// Moves the slot's sync time back to `current_at`, if that is earlier. Call this after storing another
+    /// node's record for a key that was missing or evicted here. The record was known to be the latest
+    /// version at `current_at`, but may have been overwritten since.
     pub(crate) fn adopt(&mut self, slot: Slot, current_at: Moment) {
         let stopped = &mut self.stopped[slot.index()];
         *stopped = current_at.min(*stopped);
     }
 
-    /// Handles a report from `member` that this node missed writes in the `missed` slots. Stops the sync
-    /// times of those slots from advancing, and returns `missed`. If the member has returned from the
-    /// minority side of a partition, ignores the report and returns an empty set.
+    /// Handles a report from `member` that this node missed writes in the `missed` slots. Freezes the sync
+    /// times of those slots, and returns `missed`.
+    ///
+    /// If the member was on the minority side of a partition, ignores the report and returns an empty set.
     pub(crate) fn receive(
         &mut self,
         placement: &Placement,
@@ -127,21 +131,22 @@ impl SyncedAt {
         missed
     }
 
-    /// Returns the time when this node lost contact with `member`. Returns `None` unless the member has
-    /// dropped out of the ring without announcing it, or has just rejoined after doing so.
+    /// If `member` dropped out of the ring without leaving gracefully, returns when this node lost contact
+    /// with it. The time remains available for `SAME_PARTITION_MS` after the member rejoins.
     pub(crate) fn separated_at(&self, member: &NodeId, now: UptimeMs) -> Option<UptimeMs> {
         let returned = self.returned.get(member).filter(|(_, at)| now <= *at + SAME_PARTITION_MS);
         self.absent.get(member).map(|absence| absence.last_contact.at).or(returned.map(|(lost, _)| *lost))
     }
 
-    /// Returns whether `member` has returned from the minority side of a partition. If so, this node ignores
-    /// the member's reports of missed writes.
+    /// Returns whether `member` has rejoined after being on the minority side of a partition. If so, this
+    /// node ignores the member when it reports that this node missed writes.
     pub(crate) fn is_outvoted(&self, member: &NodeId) -> bool {
         self.outvoted.contains(member)
     }
 
-    /// Handles a ring change. Returns, for each member, the slots that it has just gained and in which it may
-    /// have missed writes. Call this before updating `out_of_sync` for the new ring.
+    /// Updates the sync times for a ring change. Returns each member's newly assigned slots, leaving out
+    /// those in which it cannot have missed a write. Call this before updating `out_of_sync` for the new
+    /// ring.
     pub(crate) fn change_ring(
         &mut self,
         change: &RingChange<'_>,
@@ -165,7 +170,7 @@ impl SyncedAt {
         }
         self.returned.retain(|member, _| new.has_member(member));
         self.outvoted.retain(|member| new.has_member(member));
-        // An empty slot has no record that could be stale.
+        // An empty slot has no record that could be stale, so its sync time can advance to `now`.
         for (slot, _) in slots.iter().filter(|(_, state)| state.records == 0) {
             self.stopped[slot.index()] = now.into();
         }

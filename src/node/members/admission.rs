@@ -24,23 +24,23 @@ use super::message::{Admission, JoinResult};
 use crate::node::{Node, NodeError};
 use crate::types::is_injected;
 
-/// How long a node without seeds waits before it starts a new cluster. If the node has just restarted, its
-/// former cluster can contact it during this time. The wait covers several gossip probes and one periodic
-/// announcement to dead members.
+/// How long a node without seeds waits before it starts a new cluster. If the node has just restarted, this
+/// gives its former cluster time to contact it. Members probe each other several times a second, and try to
+/// contact dead members once a second.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node that is ready to start a new cluster waits for its peers to become ready too.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a node checks whether it can be admitted.
+/// How often a starting node checks whether it should start a new cluster.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
-/// Whether this node is admitted, and the results of its join attempts so far.
+/// Whether this node has joined or started a cluster, and the results of its join attempts so far.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     /// Set once the node is admitted.
     pub(super) admitted: SetOnce<()>,
-    /// The address of a peer that sent gossip with incompatible ring settings. This node may have belonged to
-    /// that peer's cluster before it restarted. It therefore uses the address as an extra seed, to avoid
-    /// starting a second cluster.
+    /// The address of a node that sent gossip with incompatible ring settings. This node may have been in
+    /// that node's cluster before restarting with new settings. The address is used as an extra seed, so that
+    /// this node finds the existing cluster instead of starting a second one.
     pub(super) incompatible: watch::Sender<Option<SocketAddr>>,
     state: Mutex<State>,
 }
@@ -108,7 +108,7 @@ struct Bootstrapper {
     rejected: Option<String>,
 }
 
-/// What a node knows about its seeds and peers while it waits to be admitted.
+/// What a starting node knows about its seeds and peers.
 struct Observation<'a> {
     me: SocketAddr,
     round: Option<&'a JoinRound>,
@@ -176,7 +176,7 @@ impl Bootstrapper {
             !observation.is_peer(peer_address)
         });
         let all_are_peers = round.unresolved.is_empty() && missing.count() == 0;
-        // A node whose only seed is itself has no cluster to join.
+        // A seed that points to this node itself does not count, because it leads to no other cluster.
         let has_other_seeds = self.has_seeds && others.count() > 0;
         let timeout = match (all_are_peers, has_other_seeds) {
             (true, true) => Duration::ZERO,
@@ -231,12 +231,12 @@ fn possible_member(observation: &Observation<'_>) -> Option<String> {
         Some(Admission::Joining | Admission::Bootstrapping) => None,
     });
     // When nodes with different ring settings start together, only the larger group may start a cluster. This
-    // node is outnumbered if it has more incompatible seeds than peers.
+    // node's group is itself plus its peers. It must be larger than the number of incompatible seeds.
     let outnumbered = observation.round.and_then(|round| round.incompatible().nth(observation.peers.len()));
     rejection.or(peer_reason).or(outnumbered.map(|(reason, _)| reason.clone()))
 }
 
-/// Re-evaluates the admission state periodically until the node is admitted.
+/// Periodically decides whether to start a new cluster, until this node has joined or started one.
 pub(crate) async fn run(node: &Node) {
     let mut bootstrapper =
         Bootstrapper::new(!node.config.join.is_empty(), node.config.join_timeout, Instant::now());
@@ -256,12 +256,12 @@ pub(crate) async fn run(node: &Node) {
 
 impl Progress {
     /// Records the address of a node with different ring settings, replacing any earlier address. The first
-    /// call also triggers an immediate join round.
+    /// call also makes this node retry joining immediately.
     pub(crate) fn record_incompatible(&self, address: SocketAddr) {
         let mut state = self.state.lock();
         if self.incompatible.send_if_modified(|known| known.replace(address).is_none()) {
-            // Discard the results of the previous join round, so that this node cannot start a cluster before
-            // the next round finishes.
+            // The previous join round did not try this address. Discard its results, so that this node cannot
+            // start a cluster before the next round finishes.
             state.round = None;
         }
     }
@@ -273,7 +273,7 @@ impl Progress {
 }
 
 impl Lifecycle {
-    /// Whether this node has been admitted and may serve requests for the cluster.
+    /// Whether this node is *admitted*: it has joined or started a cluster, and may serve requests.
     #[must_use]
     pub fn is_admitted(&self) -> bool {
         self.admission.admitted.initialized()
@@ -304,7 +304,7 @@ impl Lifecycle {
         round.incompatible().next().map(|(reason, _)| reason.clone())
     }
 
-    /// The admission state that this node reports to its peers.
+    /// This node's progress in joining the cluster, as reported to its peers.
     pub(crate) fn admission(&self) -> Admission {
         if self.is_admitted() {
             return Admission::Admitted;
@@ -315,7 +315,7 @@ impl Lifecycle {
         }
     }
 
-    /// Admits this node permanently.
+    /// Marks this node as having joined or started a cluster. This cannot be undone.
     pub(crate) fn admit(&self) {
         // Ignore the error: `set` fails only if the node is already admitted.
         let _ = self.admission.admitted.set(());
@@ -330,10 +330,10 @@ impl Lifecycle {
 }
 
 impl Node {
-    /// Returns an error if this node is not admitted yet.
+    /// Returns an error if this node has not joined or started a cluster yet.
     ///
-    /// A node that has no seeds and meets its quorum is about to start its own cluster. In that case, this
-    /// method first waits up to `deadline` for the node to be admitted.
+    /// If the node has no seeds and meets its quorum, it is about to start its own cluster. This method then
+    /// waits for that to happen, up to `deadline`.
     pub(crate) async fn check_admitted(&self, deadline: Instant) -> Result<(), NodeError> {
         if !self.lifecycle.is_admitted()
             && self.config.join.is_empty()

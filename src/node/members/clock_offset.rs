@@ -18,9 +18,8 @@ const SKEW_WARNING_MS: u64 = 1000;
 /// A clock is no longer considered skewed once its skew drops to this value or below.
 const SKEW_RECOVERED_MS: u64 = 500;
 
-/// The largest clock skew that this node compensates for when it assigns versions. This node ignores the
-/// clock of any member that is further ahead. In a cluster with a secret, a member with that much skew fails
-/// authentication anyway.
+/// The largest clock skew that this node compensates for when it assigns versions. Clocks that are further
+/// ahead are ignored. If the cluster uses a secret, such a member fails authentication anyway.
 pub(crate) const FOLLOWED_SKEW_MAX_MS: i64 = 30_000;
 
 /// The offset of a member's clock from this node's clock.
@@ -64,8 +63,8 @@ impl Offset {
 }
 
 impl Node {
-    /// Allocates `count` consecutive versions and returns the first; see [`Version::nth`]. All of them are
-    /// greater than the version of every acknowledged write that this node knows about.
+    /// Allocates `count` consecutive versions and returns the first; see [`Version::nth`]. The new versions
+    /// supersede every acknowledged write that this node knows about.
     pub(crate) fn next_versions(&self, count: usize) -> Version {
         // `count` is 0 if the request contains only reads. Return early to avoid contention on the shared
         // version clock.

@@ -1,8 +1,8 @@
-//! Per-member health data gathered over the links: last contact, round-trip time, clock offset and endpoints.
+//! Health data for each member: last contact, round-trip time, clock offset and endpoints.
 //!
 //! `Health` does not track membership and performs no I/O.
 //!
-//! Invariant: the entry for a non-member is dropped once that node stops sending lease messages.
+//! Invariant: when a node is no longer a member, its entry is dropped once it stops sending lease messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,7 +28,8 @@ pub(crate) struct Health {
     ahead_ms: AtomicU64,
     /// When this process last requested a lease, in microseconds of uptime.
     pub(crate) requested_us: AtomicU64,
-    /// The members that are excluded from the ring and own no slots.
+    /// The members that are alive but own no slots, for example because they are too slow or unreachable over
+    /// TCP.
     pub(crate) excluded: watch::Sender<Arc<BTreeSet<NodeId>>>,
     /// The last member that reported a ring different from this node's ring.
     pub(crate) other_ring: watch::Sender<Option<NodeId>>,
@@ -53,7 +54,7 @@ pub(crate) struct Contact {
     pub(crate) round_trip: Option<Duration>,
     /// The member's clock offset, or `None` until it has responded.
     pub(crate) offset: Option<Offset>,
-    /// The admission state that the member last reported, or `None` until it has responded.
+    /// The member's progress in joining the cluster, as last reported. `None` until it has responded.
     pub(crate) admission: Option<Admission>,
     /// The fingerprint of the member's ring, as last reported by the member.
     pub(crate) ring: Option<Fingerprint>,
@@ -86,9 +87,9 @@ impl Health {
         self.members.lock().retain(|member, _| keep(member));
     }
 
-    /// Counts the members that have never responded or whose last response was late. This node uses the count
-    /// to detect overload. Members that responded on time and then went silent are not counted, so that a
-    /// network partition is not mistaken for overload.
+    /// Counts the members that have never responded, or whose last RTT was at least `SILENCE_TIMEOUT`. A high
+    /// count suggests overload. A member that was fast and then stopped responding is not counted, because
+    /// that suggests a network partition instead.
     pub(crate) fn count_late(&self, is_member: impl Fn(&NodeId) -> bool) -> usize {
         let is_late = |peer: &Peer| peer.contact.round_trip.is_none_or(|time| time >= SILENCE_TIMEOUT);
         self.members.lock().iter().filter(|(member, peer)| is_late(peer) && is_member(member)).count()
@@ -98,7 +99,8 @@ impl Health {
         self.inspect(member, |peer| peer.contact)
     }
 
-    /// The members that are excluded from the ring and own no slots.
+    /// The members that are alive but own no slots, for example because they are too slow or unreachable over
+    /// TCP.
     pub(crate) fn excluded(&self) -> Arc<BTreeSet<NodeId>> {
         self.excluded.borrow().clone()
     }
@@ -133,9 +135,8 @@ impl Health {
         })
     }
 
-    /// Returns the largest amount by which a member's clock is ahead of this node's clock, in milliseconds,
-    /// as of the last heartbeat. Returns zero if no member's clock is ahead. Offsets above
-    /// `FOLLOWED_SKEW_MAX_MS` are ignored.
+    /// Returns the largest clock offset among the members, in milliseconds, as of the last heartbeat. Returns
+    /// zero if no member's clock is ahead of this node's. Offsets above `FOLLOWED_SKEW_MAX_MS` are ignored.
     pub(crate) fn ahead_ms(&self) -> u64 {
         self.ahead_ms.load(Ordering::Relaxed)
     }
@@ -143,9 +144,8 @@ impl Health {
     /// Finds the member whose clock is furthest ahead, and stores its offset in `ahead_ms`. Called on every
     /// heartbeat.
     pub(crate) fn compare_clocks(&self, now: UptimeMs) {
-        // Ignore members that have been silent for longer than `FOLLOWED_SKEW_MAX_MS`. Even if such a
-        // member's clock was ahead by the maximum skew, this node's clock has passed the timestamps of its
-        // writes by now.
+        // Ignore members that have not been seen for `FOLLOWED_SKEW_MAX_MS`. Their clocks were ahead by at
+        // most that much, so this node's clock has already passed the timestamps of their last writes.
         let is_recent = |contact: &&Contact| {
             contact.seen_at.is_some_and(|seen_at| now <= seen_at + FOLLOWED_SKEW_MAX_MS as u64)
         };

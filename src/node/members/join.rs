@@ -32,8 +32,8 @@ use crate::node::{Node, Stop};
 use crate::runtime::resolve;
 use crate::types::NodeId;
 
-/// The interval between join attempts and member list pulls until this node is admitted. It is short because
-/// this node may be replacing a failed node, and should join as soon as the failed node is declared dead.
+/// The interval between join attempts, and between member list pulls, until this node has joined. It is short
+/// so that a replacement node can join as soon as the node that it replaces is declared dead.
 const UNADMITTED_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval between join rounds while this node is serving without peers.
 const ALONE_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,8 +42,8 @@ const ALONE_INTERVAL: Duration = Duration::from_secs(1);
 const SLOW_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum interval between member list pulls.
 const PULL_INTERVAL_MAX: Duration = Duration::from_secs(30);
-/// The initial and maximum delay between detecting a ring mismatch and pulling a member list. Gossip usually
-/// resolves the mismatch within the initial delay.
+/// How long to wait after detecting a ring mismatch before pulling a member list, as `[initial, maximum]`.
+/// Gossip usually resolves the mismatch within the initial delay.
 const MISMATCH_BACKOFF: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
 /// Once the node has run for this long, a failed join is logged as a warning. Earlier failures are expected,
 /// because the other nodes may still be starting.
@@ -52,7 +52,7 @@ const WARN_AFTER: Duration = Duration::from_secs(10);
 const PULL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs three loops concurrently. The first joins the cluster, the second pulls member lists from peers, and
-/// the third decides when this node is admitted.
+/// the third decides when this node may start serving requests.
 pub(crate) async fn run(node: Node) {
     if node.config.join.is_empty() {
         info!(
@@ -82,9 +82,9 @@ async fn pull_loop(node: &Node) {
             continue;
         }
         peers.shuffle(&mut random);
-        // If a member uses a different ring, pull from that member first, because the other peers may be as
-        // out of date as this node. Do so even if the member was declared dead. When UDP is blocked, a pull
-        // over TCP is the only way to learn that the member is still alive.
+        // If a member uses a different ring, pull from it first, because the other peers may be as out of
+        // date as this node. Try the member even if gossip has declared it dead: if UDP is blocked, only a
+        // pull over TCP can show that it is alive.
         if let Some(differing) = differing.take().and_then(|member| node.members().get(&member).cloned()) {
             peers.retain(|peer| peer.node_id != differing.node_id);
             peers.insert(0, differing);

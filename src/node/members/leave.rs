@@ -2,10 +2,9 @@
 //! its records.
 //!
 //! After the announcement, all nodes rebuild their rings without the leaving node. The leaving node does the
-//! same, so the regular sync moves its records to their new owners.
+//! same, so the usual rebalancing after a ring change moves its records to their new owners.
 //!
-//! Invariant: the process does not exit until all slots are in sync under a ring without this node, or the
-//! handoff has timed out.
+//! Invariant: the process does not exit until the handoff has completed or timed out.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -50,8 +49,8 @@ impl Node {
         }
     }
 
-    /// Returns `true` if `member` is still in the current placement, but gossip reports that it has left and
-    /// exited.
+    /// Returns `true` if gossip reports that `member` has left and exited, but this node has not yet rebuilt
+    /// its ring to reflect that.
     pub(crate) fn has_left(&self, member: &NodeId) -> bool {
         let view = self.members();
         view.get(member).is_none()
@@ -97,8 +96,8 @@ impl Node {
 /// Waits until this node (`me`) has rebuilt its ring without itself and has handed off its records. Returns
 /// `false` if no member is left to take them.
 async fn wait_for_handoff(ownership: &Ownership, me: &NodeId) -> bool {
-    // Wait for the ring change first. Until then, all slots are in sync, so the handoff would look complete
-    // before it has started. On a busy machine, the ring change can take longer than `LINGER`.
+    // Wait for the ring change first. Until then, there is nothing to transfer, so the handoff would look
+    // complete before it has started. On a busy machine, the ring change can take longer than `LINGER`.
     ownership.wait_for_ring(|ring| !ring.has_member(me)).await;
     tokio::select! {
         biased;

@@ -19,7 +19,7 @@ pub enum Admission {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Readiness {
-    /// The node has not been admitted to a cluster yet, or its ring has never met the quorum.
+    /// The node has not joined a cluster yet, or the cluster has not reached `--quorum` members yet.
     #[default]
     Joining,
     /// The node serves clients.
@@ -50,11 +50,10 @@ pub enum JoinResult {
     Rejected(String),
     /// A node responded over TCP, but UDP between the two nodes is blocked.
     UdpBlocked(String),
-    /// Either the seed rejected the connection, or it cannot reach this node and has not joined a cluster
-    /// yet.
+    /// The seed rejected the connection, or the seed is itself still joining and cannot reach this node.
     ///
-    /// Either of the two nodes could be the misconfigured one. This result therefore prevents this node from
-    /// starting a new cluster only if this node has no peers.
+    /// Either node could be the misconfigured one. If this node has no peers, it assumes that it is at fault
+    /// and does not start a new cluster.
     Isolated(String),
     /// Nothing responds at the address, or the responder is not a node of this cluster.
     Absent(String),

@@ -1,6 +1,6 @@
 //! Drives the [`Reachability`](super::reachability::Reachability) state machine. On each heartbeat, this
-//! module passes the link statistics to the state machine. Based on the result, the module sends probes, sets
-//! relays and publishes the set of excluded members.
+//! module passes it the connection statistics and applies its output: which members to ping, which ones to
+//! reach through another member, and which ones to exclude from the ring.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -59,8 +59,8 @@ pub(crate) fn check_reachability(node: &Node, placement: &Placement, contacted: 
     }
 }
 
-/// Pings a member directly, bypassing any relay. In case the member cannot connect to this node, also opens
-/// reversed connections: this node dials them, and the member sends its requests over them.
+/// Pings a member directly, bypassing any relay. Also opens connections on which the member can send requests
+/// to this node, because the member may be unable to open its own.
 async fn probe(node: Node, member: NodeId, address: SocketAddr, is_continuous: bool) {
     let started = Instant::now();
     let ping = async {

@@ -4,11 +4,12 @@
 //! Gossip uses UDP, so it can work where TCP does not. If two nodes cannot connect to each other, they use a
 //! third member as a relay (see [`crate::link`]).
 //!
-//! Every lease message carries the sender's *reachability report*, which lists the members that the sender
-//! cannot reach directly. Once a member has been silent for [`REPORT_AFTER`], it is *reported as
-//! unreachable*, and the failed link counts toward exclusion from the ring. To dampen flapping, the member
-//! must then stay reachable for a hold-down time before it is removed from the report. The hold-down time
-//! doubles with each repeated failure.
+//! Every lease message carries the sender's *reachability report*: the members that it cannot reach directly.
+//! If a member sends nothing for [`REPORT_AFTER`], its entry in the report is flagged. The member is then
+//! *reported as unreachable*, and the link to it counts as failed.
+//!
+//! To dampen flapping, the flag is cleared only after the member has stayed reachable for a hold-down time.
+//! The hold-down time doubles with each repeated failure.
 //!
 //! A member is excluded from the ring if its links to more than half of the other members have failed. It
 //! then hands off its records like a leaving node. If the failed links partition the cluster, each side
@@ -32,7 +33,7 @@ use crate::types::{NodeId, UptimeMs, splitmix};
 
 /// How long a member may go without responding directly before requests to it are sent through a relay.
 const RELAY_AFTER: Duration = SILENT_AFTER;
-/// How long a member must be silent before this node reports it as unreachable.
+/// How long a member must be unresponsive before this node reports it as unreachable.
 ///
 /// The value is chosen so that a failed member is excluded from the ring before a conditional write times out
 /// (2 s). With a heartbeat every 200 ms, exclusion takes up to 1.4 s:
@@ -42,8 +43,8 @@ const RELAY_AFTER: Duration = SILENT_AFTER;
 pub(super) const REPORT_AFTER: Duration = Duration::from_millis(900);
 /// How long a member must keep responding late before this node reports it as unreachable.
 pub(super) const SLOW_AFTER: Duration = Duration::from_millis(2500);
-/// The grace period after this process resumes from a stall. During this period, silent members are not
-/// treated as unreachable, because an overloaded machine is likely to stall again soon.
+/// The grace period after this process resumes from a stall. During this period, no member is treated as
+/// unreachable. A stall suggests that this machine is overloaded, so missing responses may be its own fault.
 const STALL_GRACE: Duration = Duration::from_secs(1);
 /// The initial hold-down time: how long a member must stay reachable before this node stops reporting it as
 /// unreachable.
@@ -75,8 +76,8 @@ pub struct Unreachable {
     /// The member's [`NodeId::hash64`]. Sending a hash instead of the ID keeps the report small, even when an
     /// overloaded cluster has many unreachable members.
     pub member: u64,
-    /// Whether this entry counts toward excluding a node from the ring. The sender sets this once the member
-    /// has been unreachable for long enough.
+    /// Whether the member has been unreachable for long enough that the link counts as failed. Only failed
+    /// links can cause a node to be excluded from the ring.
     pub is_reported: bool,
 }
 
@@ -90,12 +91,13 @@ pub(crate) trait LinkStats {
     fn is_alive(&self, address: SocketAddr, within: Duration) -> bool;
     /// How long the peer has been responding late, or `None` if it responds on time.
     fn lateness(&self, address: SocketAddr) -> Option<Duration>;
-    /// Divides `silence` by the timeout multiplier, which grows when the cluster is overloaded. Under
-    /// overload, a peer must therefore be silent for longer before it counts as unreachable.
+    /// Adjusts `silence`, the time since a peer last sent anything, for overload. The result is shorter when
+    /// the cluster is overloaded, so a peer has more time before it counts as unreachable.
     fn scale(&self, silence: Duration) -> Duration;
     /// Restarts [`LinkStats::silence`] from zero.
     fn reset_silence(&self, address: SocketAddr);
-    /// Shortens the peer's streak of late responses, so that [`LinkStats::lateness`] is at most `age`.
+    /// Discards the peer's late responses that are older than `age`, so that [`LinkStats::lateness`] is at
+    /// most `age`.
     fn truncate_lateness(&self, address: SocketAddr, age: Duration);
 }
 
@@ -127,7 +129,7 @@ pub(crate) struct Output {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     /// Log that this node now reports the member as unreachable. `is_slow` is `true` if the member responds
-    /// late, and `false` if it is silent.
+    /// late, and `false` if it does not respond at all.
     Reported { is_slow: bool },
     /// Log that the member is no longer reported as unreachable.
     Withdrawn,
@@ -164,9 +166,9 @@ impl Reachability {
 
     /// Returns the members that this node must contact on every heartbeat while a link is down.
     ///
-    /// Normally these are the members at both ends of each failed link. If this node itself reports a member
-    /// as unreachable, the result includes all members, because each of them needs this node's report to
-    /// decide which members to exclude.
+    /// Normally these are the members at both ends of each failed link. If this node is itself reporting a
+    /// member as unreachable, it contacts every member that has sent it a report. They all need this node's
+    /// report to decide which members to exclude.
     pub(crate) fn disputed(&self, now: UptimeMs) -> BTreeSet<NodeId> {
         let is_reporting = self.unreachable.iter().any(|entry| entry.is_reported);
         let entries = self.valid_reports(now).flat_map(|(_, entries)| entries);
@@ -253,7 +255,7 @@ impl Reachability {
         best.map(|&(member, address)| (member.clone(), address))
     }
 
-    /// The members to exclude from the ring, according to all valid reachability reports.
+    /// Returns the members to exclude from the ring, based on all unexpired reachability reports.
     fn excluded(&self, tick: &Tick<'_>, links: &impl LinkStats) -> BTreeSet<NodeId> {
         let me = self.me.hash64();
         let failed =
@@ -272,11 +274,11 @@ impl Reachability {
             let address = live.get(member).and_then(|member| tick.placement.addresses.get(member));
             *member != me && address.is_none_or(|address| !links.is_alive(*address, REPORT_AFTER))
         };
-        // Assume a network partition in either of these cases:
-        // - The reports do not identify an isolated minority.
-        // - This node is in the isolated minority, and every member of the majority is silent.
+        // Assume a network partition if the failed links do not single out a minority of the members. Also
+        // assume one if this node is in that minority and receives nothing from the majority.
         //
-        // In a partition, exclude a member only if it is silent and no chain of working links leads to it.
+        // In a partition, exclude the members on the other side. These are the ones that have stopped
+        // responding and that no chain of working links leads to.
         if excluded.is_empty() || excluded.contains(&me) && members.difference(&excluded).all(is_silent) {
             excluded = disconnected_from(me, &members, &failed);
             excluded.retain(is_silent);
@@ -320,8 +322,8 @@ impl PeerReport {
 /// overload from causing a member to be reported as unreachable.
 struct Conditions {
     now: UptimeMs,
-    /// How long this process has run since its last stall, minus `STALL_GRACE`. Each member's measured
-    /// silence is capped at this value, so that a local stall does not make the member look unreachable.
+    /// How long this process has run since its last stall, minus `STALL_GRACE`. No member counts as
+    /// unresponsive for longer than this, so a local stall cannot make a member look unreachable.
     running_for: Duration,
     /// `false` if many members are responding late, which indicates a problem with this node or the network.
     /// While this is `false`, this node does not start reporting any member as unreachable.
@@ -339,8 +341,9 @@ impl Conditions {
         // Ignore late responses from before the last ring change, because the sync that follows a ring change
         // slows down even healthy members.
         //
-        // While many members are responding late, also ignore late responses older than `SLOW_AFTER`. A
-        // member is then reported as unreachable only if it is still late after the others have recovered.
+        // While many members are late at once, the cause is probably not any one of them. Count at most
+        // `SLOW_AFTER` of that time against a member. It is reported as unreachable only if it is still late
+        // after the others have recovered.
         let ring_age = elapsed(tick.placement.since, tick.now);
         Conditions {
             now: tick.now,
@@ -390,8 +393,8 @@ impl Path {
         has_changed.then_some(if self.is_reported { Action::Reported { is_slow } } else { Action::Withdrawn })
     }
 
-    /// Updates the state of this path. `silence` is how long the member has been silent. Returns true if this
-    /// node starts or stops reporting the member as unreachable.
+    /// Updates the state of this path. `silence` is how long the member has been unresponsive. Returns `true`
+    /// if this node starts or stops reporting the member as unreachable.
     fn update(&mut self, boot_id: u64, silence: Duration, may_report: bool, now: UptimeMs) -> bool {
         if self.boot_id != boot_id {
             *self = Path { boot_id, ..Path::default() };
@@ -473,8 +476,8 @@ fn disconnected_from(me: u64, members: &BTreeSet<u64>, failed: &[(u64, u64)]) ->
     disconnected
 }
 
-/// Returns the isolated members if they are a minority of the cluster, and an empty set otherwise. A member
-/// is isolated if it has at least two failed links and more than half of its links have failed.
+/// Returns the isolated members. A member is isolated if more than half of its links, and at least two, have
+/// failed. Returns an empty set if half or more of the members are isolated.
 fn isolated_minority(members: &BTreeSet<u64>, failed: &[(u64, u64)]) -> BTreeSet<u64> {
     let is_isolated = |links: &&[(u64, u64)]| {
         let count = links.iter().filter(|(_, other)| members.contains(other)).count();

@@ -28,8 +28,8 @@ const DEBOUNCE: Duration = Duration::from_millis(50);
 /// The minimum interval between ring rebuilds, as a multiple of the last rebuild's duration. Rebuilds take
 /// longer on an overloaded node, so an overloaded node rebuilds its ring less often.
 const DEBOUNCE_FACTOR: u32 = 10;
-/// The upper limit on the interval computed from `DEBOUNCE_FACTOR`. Without it, a process pause during a
-/// rebuild could delay the next rebuild for arbitrarily long.
+/// Caps the interval computed from `DEBOUNCE_FACTOR`. If the process is paused during a rebuild, the rebuild
+/// appears to be very slow. Without the cap, the next one would be delayed by a multiple of the pause.
 const DEBOUNCE_MAX: Duration = Duration::from_secs(1);
 
 /// Rebuilds the ring whenever the membership view changes.
@@ -41,9 +41,8 @@ pub(crate) async fn watch_view(node: Node) {
         apply_view(&node, &members);
         update_member_metrics(&node, &members);
         node.observe_quorum();
-        // Measure the minimum interval between rebuilds from the end of this rebuild. If it were measured
-        // from the next membership change, one slow rebuild could delay the removal of a node that fails much
-        // later.
+        // Start the interval now, not at the next membership change. Otherwise, one slow rebuild would delay
+        // the next one even if the next change came hours later.
         let earliest = Instant::now() + (DEBOUNCE_FACTOR * started.elapsed()).min(DEBOUNCE_MAX);
         let is_open = tokio::select! {
             biased;
@@ -98,8 +97,9 @@ fn install(node: &Node, members: &Members, owners: &Addresses, departed: &Addres
     // members takes at most a few milliseconds.
     let new = Placement::new(&node.id, owners, departed, node.config.copies, node.clock.uptime_ms());
     let new = Arc::new(new);
-    // Reset the last-contact time of each new member. Otherwise, calls that failed before the member joined
-    // would make it look silent, and this node could give up too early on the member's first sync report.
+    // Reset the last-contact time of each new member. Calls to it may have failed before it joined, which
+    // would make it look unresponsive. This node could then stop waiting too early for the member to report
+    // which writes this node has missed.
     let was_member = |member, address| old.is_member(member) && old.addresses.get(member) == Some(&address);
     for (member, address) in new.others().filter(|(member, _)| new.is_member(member)) {
         if !was_member(member, address) {
@@ -245,8 +245,8 @@ impl Node {
         } else {
             self.health.contact(&member.node_id)
         };
-        // `last_seen` is normally the time of the last direct contact. If the member is healthy or has never
-        // been in direct contact, a gossip update also counts as contact.
+        // `last_seen` is the later of the last direct contact and the last gossip update. For a member that
+        // is not healthy, the gossip update is used only if there has never been direct contact.
         let use_gossip_time = member.status == Status::Healthy || contact.seen_at.is_none();
         let seen_at = contact.seen_at.max(use_gossip_time.then_some(member.since)).unwrap_or_default();
         let round_trip = contact.round_trip.unwrap_or_default();

@@ -14,12 +14,14 @@ use crate::types::{Clock, Moment, UptimeMs, Version, is_injected};
 const PERIOD: Duration = Duration::from_millis(250);
 /// The number of records that one step visits or frees, which takes about a millisecond.
 const STEP_RECORDS: usize = 2048;
-/// The number of entries that each tick checks for expiry, even if few entries are expiring. This uses about
-/// 0.2% of one CPU.
+/// The minimum number of entries that each tick checks for expiry. This uses about 0.2% of one CPU.
 const SPARSE_VISITS_PER_TICK: usize = 8192;
 /// How long a healthy cluster keeps the tombstone of an expired entry, in milliseconds since the key's last
-/// use. This must be longer than a lease. Otherwise, dropping the tombstone could raise the slot's low-water
-/// mark so far that entries on an up-to-date node would look stale.
+/// use.
+///
+/// This must be longer than a lease. Once a node drops a tombstone, it distrusts any replica that was last
+/// known to be up to date before the key's last use (see `low_water`). Even for a healthy replica, that
+/// knowledge can be as old as a lease.
 const EXPIRED_KEPT_MS: u64 = 2000;
 /// How long the cluster must stay in sync before the tombstones of expired entries are freed, in
 /// milliseconds.
@@ -27,7 +29,7 @@ const SETTLE_MS: u64 = 2000;
 /// The safety margin for errors in a measured clock offset, in milliseconds.
 const OFFSET_ERROR_MS: u64 = 2000;
 
-/// If a step frees fewer flushed entries than this, the task sleeps longer before the next one to save CPU.
+/// The task slows down to save CPU when a step frees fewer than this many flushed entries.
 const FEW_ENTRIES: usize = 100;
 
 pub(crate) async fn run(node: Node) {
@@ -46,9 +48,9 @@ pub(crate) async fn run(node: Node) {
         if !is_settled(&node) {
             unsettled_at = now;
         }
-        // When a partition heals, the cluster briefly appears to be in sync, until the ring changes. Do not
-        // free tombstones during that window. Doing so would raise the low-water marks, and this node would
-        // reject the writes from the other side of the partition as possibly stale.
+        // Wait for `SETTLE_MS`, because the cluster briefly appears to be in sync just after a partition
+        // heals. Once this node has freed tombstones, it cannot tell whether an older write was superseded.
+        // It would then reject the writes from the other side of the partition as possibly stale.
         let settle_ms = if is_injected("forget-at-heal") { 1 } else { SETTLE_MS };
         if now >= unsettled_at + settle_ms && (is_clock_shared(&node) || is_injected("forget-ahead")) {
             let before = Moment::from(now) - EXPIRED_KEPT_MS;
@@ -60,8 +62,10 @@ pub(crate) async fn run(node: Node) {
     }
 }
 
-/// Runs `step` until it returns `None`, for at most half a [`PERIOD`]. After each step, the task sleeps for
-/// the step's duration times the factor that the step returned, so it uses at most half of one CPU.
+/// Runs `step` until it returns `None`, for at most half a [`PERIOD`].
+///
+/// `step` returns a sleep factor, which limits CPU use. With a factor of 1, the task sleeps for as long as
+/// the step took (50% of one CPU). With 9, it sleeps nine times as long (10%).
 async fn repeat(mut step: impl FnMut() -> Option<u32>) {
     let (started, mut owed) = (Instant::now(), Duration::ZERO);
     loop {
@@ -79,9 +83,11 @@ async fn repeat(mut step: impl FnMut() -> Option<u32>) {
     }
 }
 
-/// Returns whether every node is healthy and in sync. If so, no node still holds an older value of an expired
-/// key, and the tombstones of expired entries can be freed. This check is only an optimization: if a stale
-/// node does appear, the low-water marks reject its records.
+/// Returns `true` if no member is dead, excluded from the ring or known to be missing writes. In that case,
+/// no node still holds an older value of an expired key, so the key's tombstone can be freed.
+///
+/// This check is only an optimization. If a node with stale records does appear, those records are detected
+/// and discarded; see `low_water`.
 fn is_settled(node: &Node) -> bool {
     node.ownership.is_in_sync()
         && node.ownership.placement().out_of_sync_slots() == 0
@@ -89,9 +95,10 @@ fn is_settled(node: &Node) -> bool {
         && node.members().iter().all(|member| member.status != Status::Unhealthy)
 }
 
-/// Returns `false` if this node's version clock is too far ahead of any member's wall clock. That member
-/// would not advance its own version clock to match. Its new writes could then get lower versions than the
-/// tombstones that this node has freed.
+/// Returns `false` if this node's hybrid logical clock is too far ahead of any member's wall clock.
+///
+/// A member does not advance its clock to a timestamp that is too far in its future. Its new writes could
+/// therefore get lower versions than this node's tombstones, so the tombstones must be kept.
 fn is_clock_shared(node: &Node) -> bool {
     let members = node.members();
     let offsets = members.peers().filter_map(|member| node.clock_offset_ms(&member.node_id));

@@ -1,8 +1,8 @@
 //! Handoff: drops the records in slots that this node no longer owns.
 //!
-//! When this node loses a slot in a ring change, it marks the slot as out of sync for all of the slot's
-//! owners. [`super::sync`] then transfers the records, and this module drops them afterward. Expired records
-//! are freed separately, by [`super::expiry`].
+//! When this node loses a slot in a ring change, it marks the slot as *out of sync*, which means that the
+//! slot's owners may be missing some of its records. [`super::sync`] then sends them the records, and this
+//! module drops the local copies. Expired records are freed separately, by [`super::expiry`].
 //!
 //! A background task lists the records to drop and waits briefly before it drops them. If any slot goes out
 //! of sync during the wait, the task starts over. Invariant: the task drops only the version that it listed,
@@ -18,17 +18,17 @@ use crate::types::{Slot, SlotSet, is_injected};
 /// How long to keep foreign records (records in slots that this node does not own) after all slots are in
 /// sync. The delay lets nodes that still use the previous ring read them.
 const GRACE: Duration = Duration::from_secs(1);
-/// The delay between listing foreign records and dropping them.
+/// The delay between listing the records that this node does not own and dropping them.
 ///
-/// A write stores its record before it marks the slot as out of sync. Without the delay, the record could be
-/// dropped between those two steps and would never be handed off.
+/// A write first stores its record, and then marks the slot as needing a sync. Without the delay, the record
+/// could be dropped between those two steps, and would never reach the slot's owners.
 const MARKED_WITHIN: Duration = Duration::from_millis(100);
 
 /// Drops the records that this node does not own, once all slots are in sync.
 pub(crate) async fn run(node: Node) {
-    // Foreign records appear only after a ring change or a write to a slot that this node does not own. Both
-    // events mark a slot as out of sync, so it is enough to check whenever the sync state changes. The loop
-    // exits when the node stops.
+    // There is something to drop only after a ring change, or after a write to a slot that this node does not
+    // own. Both events start a sync, so it is enough to check whenever `in_sync` changes. The loop exits when
+    // the node stops.
     let mut in_sync = node.ownership.watch_in_sync();
     while in_sync.changed().await.is_ok() {
         while !drop_foreign(&node).await {}

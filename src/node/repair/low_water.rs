@@ -1,14 +1,16 @@
-//! Removes entries that may be stale because another node has evicted or dropped a newer record.
+//! Removes stale entries from a member that missed a write, when the write itself can no longer be sent.
 //!
-//! Sync sends a member the records that it has missed. It cannot send an entry that was evicted, or a
-//! tombstone that was dropped. Sync therefore ends by sending each slot's *low-water mark*, the time of the
-//! newest record that the sender has forgotten.
+//! For example, node B misses the deletion of a key, and node A later drops the tombstone. When A syncs B, it
+//! has nothing to send for that key, so B would keep the deleted value. Evicting an entry has the same
+//! effect.
 //!
-//! If the member was last in sync before the mark, any of its entries in the slot may be stale. It keeps an
-//! entry only if the sender or an up-to-date owner also has it. Every other entry was deleted, expired or
-//! evicted on those nodes, so removing it loses nothing that a client can rely on.
+//! To detect this, each node keeps a *low-water mark* per slot: the latest time at which any evicted or
+//! dropped record was used. A sends its marks at the end of the sync. If B started missing writes before a
+//! slot's mark, any of B's entries in that slot may be stale. B then keeps only the entries that A or an
+//! up-to-date owner also has. The rest were deleted, expired or evicted on those nodes, so B can safely
+//! remove them.
 //!
-//! Invariant: the sender lists a slot as out of sync until the member has finished this check.
+//! Invariant: until B has finished this check, A keeps reporting that B may be missing writes in the slot.
 
 use std::collections::BTreeMap;
 
@@ -29,13 +31,13 @@ use crate::types::{Key, Moment, NodeId, Slot, SlotSet, Version};
 /// replies.
 const SLOTS_MAX: usize = 256;
 
-/// A node's low-water marks for some slots.
+/// A node's low-water marks for some slots. A slot's mark is a point in time: the node may have evicted or
+/// dropped records that were last used up to then, but no later ones.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LowWaterMarks {
     sender: NodeId,
     ring: Fingerprint,
-    /// One tuple per slot: the slot, the age of its mark in milliseconds, and whether the receiver may have
-    /// missed writes in it.
+    /// One tuple per slot: `(slot, age of the low-water mark in ms, receiver may have missed writes)`.
     marks: Vec<(Slot, u64, bool)>,
 }
 
@@ -55,8 +57,9 @@ pub(super) async fn send(node: &Node, member: &NodeId, slots: &SlotSet) -> Resul
             marks.iter().map(|(slot, mark)| (*slot, mark.age_ms(now), missed.contains(*slot))).collect();
         let ring = node.ring().fingerprint();
         let request = Request::LowWaterMarks(LowWaterMarks { sender: node.id().clone(), ring, marks });
-        // The member waits until it uses the same ring. Once this node's ring has changed, that may never
-        // happen, and conditional writes in these slots would time out in the meantime.
+        // Stop waiting for the reply if this node's ring changes. The member delays its reply until it also
+        // uses `ring`, which may then never happen. Conditional writes in these slots would time out during
+        // that wait.
         let is_outdated = node.ownership.wait_for_ring(|current| current.fingerprint() != ring);
         let reply = tokio::select! {
             biased;
@@ -72,8 +75,8 @@ pub(super) async fn send(node: &Node, member: &NodeId, slots: &SlotSet) -> Resul
     Ok(())
 }
 
-/// Handles a member's low-water marks. Removes the local entries that may be stale, and then raises this
-/// node's marks to at least the member's.
+/// Handles `Request::LowWaterMarks`. Removes the local entries that may be stale. Then adopts each of the
+/// sender's marks that is later than this node's own.
 pub(crate) async fn receive(node: &Node, theirs: LowWaterMarks, deadline: Instant) -> Reply {
     let now = Moment::from(node.clock.uptime_ms());
     let mut backoff = Backoff::until(deadline.min(Instant::now() + BATCH_TIMEOUT / 2));
@@ -99,8 +102,8 @@ async fn remove_stale(node: &Node, theirs: &LowWaterMarks, received: Moment) -> 
         };
         missed.filter(is_doubtful).map(|(slot, ..)| *slot).collect()
     });
-    // A ring change can move a slot's `synced_at` time backward, so the comparison above is valid only if
-    // this node uses the same ring as the sender.
+    // The comparison above is valid only if both nodes use the same ring. `synced_at` is when this node was
+    // last up to date in a slot, and a ring change can move that time backward.
     let has_missed = theirs.marks.iter().any(|(.., missed)| *missed);
     if has_missed && theirs.ring != placement.ring.fingerprint() {
         return Err(Refusal::NotSynced.into());
@@ -114,8 +117,8 @@ async fn remove_stale(node: &Node, theirs: &LowWaterMarks, received: Moment) -> 
                 placement.ring.owners(slot).filter(|owner| ![node.id(), &theirs.sender].contains(owner));
             others.for_each(|owner| by_owner.entry(owner).or_default().insert(slot));
         }
-        // Keep an entry if the sender also has it. In that case, the sender cannot have evicted or dropped a
-        // newer version of the key.
+        // Keep the entries that the sender also has. If the sender had evicted or dropped a newer version of
+        // a key, it would not still have the older one.
         entries = without_held(node, &theirs.sender, None, entries).await?;
         for (owner, shared) in by_owner {
             let (asked, others) = entries.into_iter().partition(|entry| shared.contains(entry.key.slot()));
@@ -128,8 +131,8 @@ async fn remove_stale(node: &Node, theirs: &LowWaterMarks, received: Moment) -> 
     Ok(())
 }
 
-/// Returns the entries for which `member` has either no value or a newer version. See [`Request::Holds`] for
-/// `current_in`.
+/// Filters out the entries that `member` also has, in the same or an older version, and returns the rest.
+/// `current_in` is passed on in [`Request::Holds`].
 async fn without_held(
     node: &Node,
     member: &NodeId,
@@ -182,9 +185,9 @@ pub(crate) fn held(node: &Node, keys: &[Key], current_in: Option<Fingerprint>) -
         };
         match current_in {
             Some(ring) if ring == placement.ring.fingerprint() && placement.has_missed(key.slot()) => {
-                // This node has missed writes in the slot, so it omits the key from the reply, and the
-                // requester may delete its own copy. Mark the slot as out of sync, so that sync resends the
-                // entry if it turns out to be the latest version.
+                // This node has missed writes in the slot, so its entry may be stale. Omit the key from the
+                // reply. The requester may then delete its own copy, even if that copy was up to date.
+                // Schedule a sync of the slot to the other owners, so that such a copy is restored.
                 node.mark_out_of_sync(key.slot());
             }
             Some(ring)

@@ -75,8 +75,8 @@ async fn report(node: Node, member: NodeId, reads: Vec<Summary>) -> NodeId {
     if let Some(error) = &offered.error {
         debug!(%member, %error, "failed to send recently read keys to another owner");
     }
-    // The member is missing keys that clients are reading. Mark their slots as out of sync, so that sync
-    // resends the keys and the slots are reported as under-replicated.
+    // The member may not have stored all the records that it requested. Mark those slots as out of sync, so
+    // that sync resends the records. Until then, the slots count as under-replicated.
     let mut lacking = offered.undelivered;
     lacking.add(&offered.doubtful);
     if !lacking.is_empty() {

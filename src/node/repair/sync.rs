@@ -1,13 +1,11 @@
 //! Sync: sends other members the records that they are missing.
 //!
-//! This node marks a slot as *out of sync* for a member if that member may be missing a write in the slot.
-//! This node runs one sync task for each such member, called the *target* below. The task compares this
-//! node's slot digests with the target's. For each slot that differs, it offers this node's records to the
-//! target; see [`super::transfer`]. After each batch, the task sleeps for at least as long as the batch took.
-//! This leaves at least half of the link and CPU capacity for client requests.
+//! If a member may be missing a write, this node marks the write's slot as *out of sync* for that member. One
+//! task runs for each such member, called the *target* below. The task compares slot digests with the target,
+//! and transfers the records of the slots that differ; see [`super::transfer`].
 //!
-//! The most recently used entries across all slots are transferred first, so that hot keys are fully
-//! replicated early. To finish a slot, the task sends the slot's low-water mark; see [`super::low_water`].
+//! The most recently used entries across all slots go first, so that hot keys are fully replicated early. To
+//! finish a slot, the task has the target remove its stale entries; see [`super::low_water`].
 //!
 //! # Delegation
 //! Suppose that node A holds a write that B and C are both missing, and that A can reach only B. If A just
@@ -19,11 +17,10 @@
 //! A slot stays out of sync for the target until all of these conditions hold:
 //! - The target has acknowledged every record that this node held in the slot when the sync attempt started.
 //!   Records that the target can never store are exempt.
-//! - The target has removed any entries that may be stale because this node has evicted or dropped a newer
-//!   record.
-//! - Any required delegation has finished. In the example, this means that B has marked the slot as out of
-//!   sync for C, and that the leases that B previously granted to C have expired. A slot that is empty on
-//!   this node needs no delegation.
+//! - The target has removed its possibly stale entries. An entry can remain stale after the transfer if this
+//!   node has evicted or purged the newer record.
+//! - Any required delegation has finished. In the example, B has marked the slot as out of sync for C, and
+//!   B's earlier leases to C have expired. A slot that is empty on this node needs no delegation.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -54,7 +51,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Sync transfers the most recently used entries first. They make up `1 / RECENT_SHARE` of all entries.
 const RECENT_SHARE: usize = 16;
 /// How long to delay a large transfer after a member is declared dead, in milliseconds. The member may only
-/// be paused, and re-replicating its slots would needlessly evict a third of a full cache.
+/// be paused. In a full cache, re-replicating its slots would needlessly evict many entries on the other
+/// nodes.
 const RETURN_WAIT_MS: u64 = 3000;
 /// A transfer of fewer records than this is cheap enough to start at once.
 const LARGE_TRANSFER: usize = 2048;
@@ -76,8 +74,8 @@ pub struct SyncReport {
     pub duration_ms: u64,
 }
 
-/// Syncs all out-of-sync slots. Publishes an event when a sync starts, and another when all slots are in sync
-/// again.
+/// Runs one sync task for each member that may be missing writes. Publishes `sync_started` when the first
+/// task starts, and `sync_done` when all members have caught up.
 pub(crate) async fn run(node: Node) {
     let mut pushing = JoinSet::new();
     let mut active: BTreeSet<NodeId> = BTreeSet::new();
@@ -122,8 +120,8 @@ impl Node {
         self.ownership.update(change)
     }
 
-    /// Marks a slot as out of sync for all of its owners except this node. Called when this node holds a
-    /// record that those owners may be missing.
+    /// Schedules a sync of `slot` to its other owners. Called when this node holds a record that they may be
+    /// missing.
     pub(crate) fn mark_out_of_sync(&self, slot: Slot) {
         self.ownership.update_and_sync(|state, placement| {
             let others = placement.ring.owners(slot).filter(|owner| **owner != self.id);
@@ -205,13 +203,14 @@ async fn push(node: Node, member: NodeId) -> NodeId {
     }
 }
 
-/// Defers a large transfer if another member was just declared dead but may only be paused. Removes the
-/// deferred slots from `slots` and returns the time at which to resume them, or `None` if nothing is
-/// deferred.
+/// Postpones a large transfer if another member was just declared dead, in case it is only paused. A dead
+/// member that refuses connections has crashed, so there is no reason to wait for it.
 ///
-/// A slot is deferred only if this node owns it and `member` is not its primary, so clients do not notice
-/// that `member` is out of sync. Nothing is deferred if the dead member refuses connections, which indicates
-/// a crash.
+/// Postpones only slots that this node owns and whose primary is not `member`. Clients do not notice a delay
+/// in those slots.
+///
+/// Removes the postponed slots from `slots`. Returns the time at which to resume them, or `None` if nothing
+/// is postponed.
 async fn defer_for_paused(node: &Node, member: &NodeId, slots: &mut SlotSet) -> Option<Instant> {
     let (members, now) = (node.members(), node.clock.uptime_ms());
     let dead = members.iter().filter(|member| member.status == Status::Unhealthy);
@@ -234,8 +233,8 @@ async fn defer_for_paused(node: &Node, member: &NodeId, slots: &mut SlotSet) -> 
 struct Attempt<'a> {
     node: &'a Node,
     member: &'a NodeId,
-    /// The slots that are out of sync for both `member` and an unreachable member. This node delegates them
-    /// to `member`, which must then sync the unreachable member.
+    /// The slots in which an unreachable node may also be missing writes. This node asks `member` to take
+    /// over syncing them to that node.
     to_delegate: SlotSet,
     is_done: bool,
 }
@@ -251,9 +250,9 @@ impl Attempt<'_> {
         if node.local.chunks(&differing).len() > 1 {
             self.offer_recent(&differing).await?;
         }
-        // A new owner may receive the same slots from two nodes: a former owner and a node that is still an
-        // owner. The former owner sends the slots in reverse order, so each sender can skip the half that the
-        // other has already sent.
+        // A new owner may receive the same slots from both a former owner and a current owner. The former
+        // owner sends them in reverse order, so the two meet in the middle. Each then skips the remaining
+        // slots, because their digests already match.
         let (mut kept, mut given_up) = (differing.clone(), differing);
         kept.retain(|slot| ring.owns(node.id(), slot));
         given_up.subtract(&kept);
@@ -268,8 +267,8 @@ impl Attempt<'_> {
             self.transfer(chunk).await?;
         }
         if !self.to_delegate.is_empty() {
-            // Look up the unreachable members' out-of-sync slots again, because more slots may have been
-            // marked as out of sync during the transfer.
+            // Recompute the slots, because the unreachable members may have missed more writes during the
+            // transfer.
             node.delegate(member, node.out_of_sync_for_unreachable(member, &self.to_delegate)).await?;
             node.update_sync(|state, _| state.out_of_sync.acknowledge(member, &self.to_delegate));
         }
@@ -306,11 +305,11 @@ impl Attempt<'_> {
         Ok(differing)
     }
 
-    /// Offers the most recently used entries in `slots`. Skips slots that this node no longer owns, unless it
-    /// is leaving or there is only one replica.
+    /// Offers the most recently used entries in `slots` to the member.
     async fn offer_recent(&self, slots: &SlotSet) -> Result<(), NodeError> {
         let (node, store, mut slots) = (self.node, &self.node.local.store, slots.clone());
-        // If this node has given up a slot, let the slot's remaining owners send the entries.
+        // If this node no longer owns a slot, leave it to the remaining owners. Send it anyway if this node
+        // is leaving or has the only replica.
         if !node.lifecycle.is_leaving() && node.copies() > 1 {
             let placement = node.ownership.placement();
             slots.retain(|slot| placement.owns(slot));
@@ -337,8 +336,8 @@ impl Attempt<'_> {
         slots.subtract(&unanswered);
         slots.subtract(&undelivered);
         low_water::send(node, member, &slots).await?;
-        // The member rejects an entry as doubtful if it may have evicted or dropped a newer version. With
-        // `--copies 1`, the entry is then lost. With more replicas, another owner sends it.
+        // The member rejects an entry as possibly stale if it may have evicted or purged a newer version.
+        // With `--copies 1`, the entry is then lost. With more replicas, another owner sends it.
         if doubtful_entries > 0 && node.copies() == 1 {
             node.metrics.sync_skipped.inc_by(doubtful_entries as u64);
             if node.log_limiter.should_log("doubtful entries") {
@@ -348,9 +347,9 @@ impl Attempt<'_> {
                 );
             }
         }
-        // If the member rejected a record as doubtful (possibly stale), retry the slot only if this node owns
-        // it. An owner will soon either remove the record or confirm that it is the latest version, but a
-        // former owner can do neither. Giving up is safe, because the member has no older version of the key.
+        // Retry the slots with rejected records, but only those that this node owns. As an owner, it soon
+        // learns whether a record is stale, and then removes or resends it. A former owner never finds out,
+        // so it gives up. That is safe: the member has no older version of the key that it could serve.
         let placement = node.ownership.placement_full();
         doubtful.retain(|slot| placement.owns(slot) && slots.contains(slot));
         node.update_sync(|state, _| state.out_of_sync.acknowledge_missed(member, &doubtful));
@@ -360,9 +359,9 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Marks `slots` as in sync for the member. If a slot is also out of sync for an unreachable node, adds
-    /// it to `to_delegate` instead. That slot stays out of sync until the member agrees to take over syncing
-    /// the unreachable node.
+    /// Marks `slots` as in sync for the member. Slots in which an unreachable node may also be missing writes
+    /// go to `to_delegate` instead. They stay out of sync until the member agrees to take over syncing that
+    /// node.
     fn acknowledge(&mut self, mut slots: SlotSet) {
         for (_, behind) in self.node.out_of_sync_for_unreachable(self.member, &slots) {
             slots.subtract(&behind);
@@ -417,8 +416,9 @@ impl Node {
         let placement = self.ownership.placement();
         let is_unreachable = |lagging: &NodeId| {
             let address = placement.addresses.get(lagging);
-            // Use a fixed timeout instead of one that grows under load. Otherwise, `lagging` could stop
-            // waiting for this node's sync report while this node still considers `lagging` reachable.
+            // Use a fixed timeout, not one that grows under load. `lagging` waits only a limited time to hear
+            // from this node which writes it missed. Once it gives up, this node must treat it as
+            // unreachable.
             address.is_none_or(|address| self.links.time_since_contact(*address) >= SILENT_AFTER)
         };
         self.ownership.inspect(|state| state.out_of_sync.of_others(member, slots, is_unreachable))
@@ -433,8 +433,8 @@ impl Node {
         if unacknowledged.is_empty() || is_injected("undelegated") {
             return Ok(());
         }
-        // Send a single request for all out-of-sync members. The receiver replies only after the leases that
-        // it granted to those members have expired, so separate requests would each have to wait.
+        // Send one request for all of those members. Each reply waits for leases to expire, so separate
+        // requests would repeat the wait.
         let (request, deadline) = (Request::Delegate(unacknowledged), Instant::now() + BATCH_TIMEOUT);
         match self.call(member, &request, deadline).await? {
             Reply::Ack => Ok(()),
@@ -442,10 +442,10 @@ impl Node {
         }
     }
 
-    /// Handles `Request::Delegate` by marking the given slots as out of sync for the given members.
+    /// Handles `Request::Delegate`: takes over syncing the listed slots to the listed members.
     ///
-    /// Replies only after the leases that this node has already granted to those members have expired,
-    /// because those leases do not list the slots as out of sync.
+    /// Those members may still hold leases from this node that say they are up to date in the slots. Replies
+    /// only after these leases have expired.
     pub(crate) async fn accept_delegated(&self, delegated: Vec<Delegated>) -> Reply {
         if self.lifecycle.is_leaving() {
             return Reply::Leaving;

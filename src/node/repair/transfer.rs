@@ -50,7 +50,7 @@ pub struct Offered {
 pub(crate) enum Purpose {
     /// The member may be missing the records.
     Sync,
-    /// The member may have older versions of the records. Keys that it does not have are not sent.
+    /// The member may have older versions of the records. Only the keys that it already has are sent.
     Scrub,
     /// Clients read the records on this node, so the member should treat them as recently used.
     Recency,
@@ -65,10 +65,10 @@ pub(crate) struct OfferResult {
     pub(crate) unanswered: SlotSet,
     /// The slots in which the member requested a record, but did not acknowledge it.
     pub(crate) undelivered: SlotSet,
-    /// The slots in which the member rejected a record as *doubtful*: the member may have evicted or dropped
-    /// a newer version of the key.
+    /// The slots in which the member rejected a record as possibly stale. The member may have evicted or
+    /// purged a newer version of the key.
     pub(crate) doubtful: SlotSet,
-    /// The number of records rejected as doubtful, excluding tombstones.
+    /// The number of entries (not tombstones) that the member rejected as possibly stale.
     pub(crate) doubtful_entries: usize,
     /// The number of records that the member acknowledged.
     pub(crate) transferred: usize,

@@ -1,9 +1,9 @@
-//! Tracks the slots in which another owner is out of memory, so that this node rejects the writes that the
-//! owner could not store. Only an owner with `--eviction-policy volatile-lru` can run out of memory.
+//! Tracks the slots in which another owner is out of memory. This node rejects a write if another owner would
+//! have no space for it. Only an owner with `--eviction-policy volatile-lru` can run out of memory.
 //!
-//! Owners report their full slots in every lease frame, and when they acknowledge a write. Small writes
-//! accepted between reports fit in the store's headroom. Before a large write, this node asks the other
-//! owners whether they have space.
+//! Owners report their full slots in every lease message, and when they acknowledge a write. The store keeps
+//! enough headroom for the small writes that arrive between reports. Before a large write, this node asks the
+//! other owners whether they have space.
 
 use std::collections::BTreeMap;
 

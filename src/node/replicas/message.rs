@@ -14,14 +14,14 @@ pub struct Item {
     pub key: Key,
     /// The record.
     pub record: Record,
-    /// The base version of the write that created the record, if the sender knows it.
+    /// The version that the write's condition was checked against, or `None` if the sender does not know it.
     pub base: Option<BaseVersion>,
     /// Where the record comes from.
     pub origin: Origin,
 }
 
-/// Where a record comes from. The receiver uses this to decide whether the record may be stale. That is
-/// possible if the receiver has *forgotten* a newer version, by evicting the entry or dropping the tombstone.
+/// Where a record comes from. The receiver uses this to decide whether the record may be stale. The
+/// receiver may already have evicted a newer version of the key, or purged a newer tombstone.
 ///
 /// `current_at` is a time when the record was known to be the latest version of the key. It uses the
 /// *receiver's* clock, so a network delay cannot make the record look more recent than it is.
@@ -34,7 +34,8 @@ pub enum Origin {
         /// A time when the record was known to be the latest version of the key.
         current_at: Moment,
     },
-    /// A record sent by sync. The receiver must either store it or treat it as evicted.
+    /// A record sent by sync. The receiver must store it, or else count it as evicted, as if it had stored
+    /// the record first.
     Sync {
         /// A time when the record was known to be the latest version of the key.
         current_at: Moment,
@@ -43,18 +44,19 @@ pub enum Origin {
     },
 }
 
-/// The response to a replication request. Unless a record is listed in `doubtful` or `dropped`, the responder
-/// has stored it, already has the same or a newer version, or treats it as forgotten (evicted).
+/// The response to a replication request. `doubtful` and `dropped` list the records that the responder
+/// rejected. Each of the other records was stored, was not newer than the responder's own, or counts as
+/// evicted.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ReplicaAck {
     /// `true` if the responder uses a different ring than the sender, or has granted an unexpired lease under
     /// a different ring.
     pub ring_mismatch: bool,
-    /// The conflicts that the responder found. Each pair holds the index of a record in the request, and the
-    /// responder's version of that key. That version is either:
-    /// - Newer than the write. The responder keeps it.
-    /// - Newer than a conditional write's base version, but not newer than the write. The primary evaluated
-    ///   the condition without seeing it.
+    /// The conflicts that the responder found, as pairs of record index and the responder's version of the
+    /// key. There are two kinds:
+    /// - The responder has a newer version than the write, and keeps it.
+    /// - A conditional write missed an update. For example, the primary checked the condition against version
+    ///   1 and wrote version 3, but the responder had version 2.
     pub conflicts: Vec<(u32, Version)>,
     /// The indexes of the tombstones that removed a value, in ascending order.
     pub deleted: Vec<u32>,
@@ -77,8 +79,8 @@ pub enum Knowledge {
     Nothing,
     /// The node has no record of the key, but may have evicted its entry or dropped its tombstone.
     Forgotten {
-        /// The age of the slot's low-water mark, in milliseconds. The node still has a record of every write
-        /// that it received after the mark.
+        /// The node still has every write that it received in the slot in the last `age_ms` milliseconds.
+        /// Older writes may be gone.
         age_ms: u64,
     },
     /// The node has a record of the key.
@@ -88,9 +90,8 @@ pub enum Knowledge {
     },
 }
 
-/// A node's response when a coordinator looks up a key on several nodes, for read repair or because the
-/// primary cannot serve the request. It contains the node's record for the key, and reports how up to date
-/// the node's replica of the slot is.
+/// A node's record for a key, and how up to date the node's replica is. A coordinator requests this from
+/// several nodes for read repair, or when the primary cannot serve a request.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct PeekResponse {
     /// The responder's record for the key, or the tombstone of a flush that covers the key.
@@ -117,8 +118,8 @@ pub enum ReplicaState {
     /// The node may be missing acknowledged writes, or may hold writes that have not reached every owner.
     #[default]
     Unknown,
-    /// The node has all acknowledged writes, except any that other owners accepted after sending their last
-    /// sync report.
+    /// The node had all acknowledged writes when the other owners last reported to it. It may be missing
+    /// later ones.
     InSync,
     /// The node holds the slot's read leases, so no other node has a newer record in the slot.
     LeaseHolder,

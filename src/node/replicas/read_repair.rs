@@ -1,20 +1,16 @@
 //! Read repair: when an owner cannot serve a key locally, the coordinator queries all owners and sends the
-//! newest record to those with a stale replica.
+//! newest record to those with a stale replica. `request::route` then chooses the owner that executes the
+//! operation.
 //!
-//! The responses are *conclusive* if they prove that no node holds a newer record; see [`Replies`]. After the
-//! repair, `request::route` chooses the owner that executes the operation.
+//! Invariant: if the owners' responses do not rule out a newer record elsewhere, the coordinator queries
+//! every node that may hold the key. These are the members of its own ring, the members of each responder's
+//! ring, and departed nodes that are still handing off records. A node is ignored in only two cases:
+//! - Neither the coordinator nor any responder has heard from the node recently.
+//! - The node does not own the slot, and recently reported that it has handed off all of its records in it.
 //!
-//! Invariant: if the owners' responses are not conclusive, the coordinator queries every node that may hold
-//! the key: the members of its own ring, the members of each responder's ring, and departed nodes that are
-//! still handing off records. A node is ignored in only two cases:
-//! - The coordinator and all responders have received nothing from the node recently.
-//! - The node recently reported that it is *drained*: it does not own the slot and has handed off all of its
-//!   records in the slot.
-//!
-//! A responder may have *forgotten* a newer write to the key, by evicting the entry or dropping the
-//! tombstone. It is guaranteed to remember only the writes after its *low-water mark*. The coordinator
-//! therefore ignores a key's records if all of their holders have been out of sync since before another
-//! responder's mark.
+//! Even the newest record in the responses may be stale. For example, node B misses the deletion of a key,
+//! and node A later drops the tombstone. Only B returns a record, but that record must be ignored; see
+//! `Replies::judged`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -41,10 +37,8 @@ const CONCURRENT_FETCHES_MAX: usize = 128;
 
 impl Node {
     /// Queries all owners of a key. If their responses do not rule out a newer record on another node,
-    /// queries all other members too.
-    ///
-    /// A non-owner may report that it has handed off all of its records in the slot. Later queries for that
-    /// slot then skip the non-owner for up to [`SILENT_AFTER`], as long as this node holds a lease from it.
+    /// queries the other members too. May skip members that recently reported that they have handed off the
+    /// slot.
     pub(crate) async fn query_owners(&self, key: &Key, deadline: Instant) -> Replies {
         let started = Instant::now();
         self.collect_responses(key, deadline).await.judged(started.elapsed())
@@ -53,9 +47,9 @@ impl Node {
     async fn collect_responses(&self, key: &Key, deadline: Instant) -> Replies {
         let (placement, slot, started) =
             (self.ownership.placement_full(), key.slot(), self.clock.uptime_ms());
-        // Read the cached list of members that may still hold records in the slot before querying the owners.
-        // A member may finish its handoff just after the owners respond. If the list were read later, it
-        // could omit that member, and this query would miss the member's records.
+        // `cached` lists the members that may still hold records in the slot. Read it before querying the
+        // owners. Otherwise, a member could hand off the record just after the owners respond, and drop off
+        // the list. The query would then find the record on neither the owners nor that member.
         let (ring, cached) = (placement.ring.fingerprint(), placement.undrained.get(slot));
         let responses = self.peek_all(ring, placement.owners(slot).collect(), (key, true), deadline).await;
         let mut found = Replies::of_owners(responses);
@@ -65,8 +59,9 @@ impl Node {
         let cached = cached.filter(|(_, at)| self.clock.uptime_ms() < *at + SILENT_AFTER.as_millis() as u64);
         let mut others = placement.addresses.clone();
         if let Some((undrained, _)) = &cached {
-            // A member that has handed off the slot can be skipped, but only while this node holds a lease
-            // from it. Otherwise, the member might have a different ring and still be serving the slot.
+            // Skip a member that has handed off the slot, but only while this node holds a lease from it. The
+            // lease shows that the member uses the same ring. Under another ring, it could be serving the
+            // slot.
             others
                 .retain(|member, _| undrained.contains(member) || !placement.has_lease_from(member, started));
         }
@@ -101,9 +96,9 @@ impl Node {
         let record = evicted.map(|version| Record::Tombstone(Tombstone::for_evicted(version)));
         let mut known =
             Ok(PeekResponse { record, state: ReplicaState::LeaseHolder, ..PeekResponse::default() });
-        // The response from `known_owner` must include its low-water mark and uptime, which are needed to
-        // detect and repair stale records. Query it for them only if another owner has an entry, because most
-        // keys that miss are absent on all owners.
+        // `known` is only a placeholder. Detecting and repairing a stale entry takes the full response from
+        // `known_owner`, so query it if another owner has an entry. This is rare: most misses are for keys
+        // that no owner has.
         if peeked(&responses).any(|(_, peeked)| matches!(peeked.record, Some(Record::Entry(_))))
             && let Some(address) = placement.addresses.get(known_owner)
         {
@@ -132,9 +127,9 @@ impl Node {
             let (key, slot) = (operation.key(), operation.key().slot());
             let is_synced = placement.is_synced(slot);
             if placement.ring.primary(slot) != Some(self.id()) || !self.holds_all_leases(&placement, slot) {
-                // This node cannot commit the write yet, so skip the fetch and defer the write. If it were
-                // not deferred, the missing leases could arrive just before it runs, and its condition would
-                // be evaluated without the record.
+                // This node cannot commit the write yet, so skip the fetch. Defer the write explicitly: the
+                // missing leases could arrive at any moment, and the write would then check its condition
+                // without the record.
                 deferred.push(index);
             } else if !is_synced || self.local.store.may_have_evicted(key, now) {
                 fetches.push(self.fetch_record(index, (key, *version), is_synced, deadline));
@@ -161,8 +156,8 @@ impl Node {
             (found, is_known)
         } else {
             let found = self.query_owners(key, deadline).await;
-            // If this write is a retry, this node may have applied it in an earlier attempt. A former owner
-            // may have accepted a different write since then, so check for a conflict.
+            // This write may be a retry that this node has already applied once. Check whether a former owner
+            // has accepted a different write to the key in the meantime.
             let version =
                 self.local.recent.result(version).and_then(|result| result.version).unwrap_or(version);
             let base = self.local.recent.base_version(version);
@@ -174,8 +169,8 @@ impl Node {
             self.local.store.discard(key, *version);
         }
         self.store_newest(key, &found);
-        // The store rejects the record if it is out of memory, or if it has just evicted an entry or dropped
-        // a tombstone in the slot and cannot rule out a newer version.
+        // Check that the entry was stored. The store rejects it when out of memory. It also rejects it as
+        // possibly stale after a recent eviction or tombstone purge in the slot.
         let is_stored = match found.newest() {
             Some((_, Record::Entry(entry))) => {
                 self.local.has_version_or_newer(key, entry.version, self.clock.uptime_ms())
@@ -250,8 +245,9 @@ impl Node {
         let reply = self.links.call((member, address), &request, deadline).await;
         match reply.map_err(|error| self.refused_if_gone(member, error))? {
             Reply::Peeked(mut peeked) => {
-                // If the responder still uses the ring from the minority side of a network partition, assume
-                // that it has been missing writes since the partition began, even if it reports less lag.
+                // A responder whose ring has at most half as many members as this node's was on the minority
+                // side of a partition. It may underestimate how long it has been missing writes (`lag_ms`),
+                // so count at least from the start of the partition.
                 let is_minority = (1..=self.ring().members().len() / 2).contains(&peeked.members.len());
                 if let (Knowledge::Held { lag_ms }, true) = (&mut peeked.knowledge, is_minority) {
                     let now = self.clock.uptime_ms();
@@ -259,8 +255,8 @@ impl Node {
                         self.ownership.inspect(|state| state.synced_at.separated_at(member, now));
                     *lag_ms = separated_at.map_or(0, |at| now.since(at)).max(*lag_ms);
                 }
-                // Cache the record's base version. This node needs it if it later sends the record to another
-                // owner.
+                // Cache `base`, the version that the write's condition was checked against. Read repair sends
+                // it along with the record, so that the receiver can detect conflicts.
                 if let (Some(record), Some(base)) = (&peeked.record, peeked.base) {
                     self.local.recent.record_write(record.version(), base, self.clock.uptime_ms());
                 }
@@ -337,12 +333,14 @@ impl Replies {
         Replies { owners: responses.len(), queried_all: false, responses, elapsed_ms: 0, ignored: Vec::new() }
     }
 
-    /// Removes the key's records from the responses if they may be stale. This is the case if a responder may
-    /// have evicted or dropped a newer write, and all nodes that returned a record may have missed that
-    /// write.
+    /// Removes the key's records from the responses if they may be stale.
     ///
-    /// `elapsed` is how long the queries took. It is added to the lag that the nodes reported, because they
-    /// may have responded that far apart.
+    /// For example, node B returns a record, but may have been missing writes for 10 s. Node A has no record,
+    /// but may have evicted or purged a write from 5 s ago. That write could have replaced B's record. If
+    /// several nodes return a record, the smallest lag counts.
+    ///
+    /// `elapsed` is how long the queries took. It is added to the lag, because the nodes may have responded
+    /// that far apart.
     fn judged(mut self, elapsed: Duration) -> Replies {
         self.elapsed_ms = elapsed.as_millis() as u64 + 1;
         let lag_ms =
@@ -391,11 +389,10 @@ impl Replies {
                 && self.not_queried().next().is_none()
     }
 
-    /// Returns the members that later queries for this slot must include: all queried members, except
-    /// non-owners that have finished handing off the slot.
+    /// Returns the members that later queries for this slot must include. These are all queried members
+    /// except those that have finished handing off the slot.
     ///
-    /// Returns `None` if the responses do not rule out a newer record on another node, or if a responder uses
-    /// a different ring.
+    /// Returns `None` if another node may hold a newer record, or if a responder uses a different ring.
     fn undrained(&self) -> Option<Vec<NodeId>> {
         let is_settled = self.is_conclusive() && self.peeked().all(|(_, peeked)| peeked.members.is_empty());
         let is_undrained = |entry: &&MemberResponse| {
@@ -405,8 +402,8 @@ impl Replies {
             .then(|| self.responses.iter().filter(is_undrained).map(|(member, _)| member.clone()).collect())
     }
 
-    /// Returns the members that appear in a responder's ring but have not been queried. They may be missing
-    /// from the coordinator's own ring, for example after a stall.
+    /// Returns the members of the responders' rings that have not been queried yet. The coordinator's own
+    /// ring may lack these members, for example after the coordinator has stalled.
     fn not_queried(&self) -> impl Iterator<Item = &(NodeId, SocketAddr)> {
         let listed = self.peeked().flat_map(|(_, peeked)| &peeked.members);
         listed.filter(|(member, _)| !self.responses.iter().any(|(queried, _)| queried == member))
@@ -416,8 +413,8 @@ impl Replies {
         self.peeked().any(|(_, peeked)| peeked.state == state)
     }
 
-    /// Returns `true` if all members were queried and no responder has received anything from `member`
-    /// recently.
+    /// Returns `true` if all members were queried, and every responder reports that it has not heard from
+    /// `member` recently.
     fn is_silent(&self, member: &NodeId) -> bool {
         self.queried_all && self.peeked().all(|(_, peeked)| peeked.silent_members.contains(member))
     }

@@ -1,11 +1,11 @@
-//! Replicates an owner's writes to the other owners, and decides which writes may be acknowledged. Sync also
-//! sends its records through this module.
+//! Replicates an owner's writes to the other owners, and decides which writes may be acknowledged. Background
+//! sync also uses this module to send records.
 //!
 //! If another owner does not acknowledge a replicated write, this node:
-//! 1. Marks the slot as out of sync for that owner.
+//! 1. Marks the slot as out of sync for that owner, so that background sync sends the write later.
 //! 2. Waits until the last lease granted to that owner expires, so that the owner can no longer serve the
 //!    slot locally.
-//! 3. Acknowledges the write to the client as a degraded write.
+//! 3. Acknowledges the write to the client, and flags it as degraded (not on every owner yet).
 //!
 //! Invariants:
 //! - Every write is either replicated or has its slot marked as out of sync, even if the request is canceled.
@@ -29,10 +29,10 @@ use crate::node::recent::BaseVersion;
 use crate::ring::Fingerprint;
 use crate::types::{Key, NodeId, Record, Slot, SlotSet, UptimeMs, Version, is_injected};
 
-/// The maximum time that a write is assumed to be in flight between owners, in milliseconds. A record read
-/// from one owner may have been overwritten on another owner up to this long ago.
+/// How long a write is assumed to take, at most, to reach the other owners, in milliseconds. Even an
+/// up-to-date owner can be this far behind.
 ///
-/// If replication takes longer, the sender refreshes the write in its own store, as if it had just arrived.
+/// If replication takes longer, the sender resets the write's arrival time; see `Node::remember`.
 pub(crate) const IN_FLIGHT_MS: u64 = SILENCE_TIMEOUT.as_millis() as u64;
 
 /// A write that this node has stored and still has to replicate.
@@ -45,7 +45,8 @@ pub(crate) struct PendingWrite<'a> {
     applied_at: UptimeMs,
     /// Whether any owner is missing the write.
     pub(crate) degraded: bool,
-    /// Whether replication failed for any member that may still serve the key, including a former owner.
+    /// Whether replication to any member failed. Unlike `degraded`, this includes former owners, which may
+    /// still be serving the key.
     missed: bool,
     /// Whether the key's previous state is unknown, because this node may have evicted its value.
     pub(crate) was_unknown: bool,
@@ -114,9 +115,9 @@ impl Node {
                 ReplicateResult::Applied(ack) if ack.doubtful.is_empty() => {
                     let ReplicaAck { ring_mismatch, conflicts, deleted, dropped, full, .. } = ack;
                     unacknowledged.slots.clear();
-                    // A write counts as degraded if an owner dropped it for lack of memory. The exception is
-                    // a slot in which an owner is already known to be out of memory. That owner has no
-                    // replica of some keys, and updates to those keys must still succeed.
+                    // Flag a write as degraded if an owner dropped it for lack of memory. Skip slots in which
+                    // an owner was already known to be full. A full owner cannot store the keys that it
+                    // lacks, but updates to those keys must still succeed.
                     for index in dropped.iter().filter_map(|position| indexes.get(*position as usize)) {
                         let slot = written[*index].key.slot();
                         written[*index].degraded |=
@@ -137,17 +138,17 @@ impl Node {
                         }
                     }
                 }
-                // Assume that the member is still running and using its lease, even if it refused the
-                // connection. Writes must therefore wait until that lease expires.
+                // The member may have missed the writes, so wait for its lease to expire before acknowledging
+                // them. Even a refused connection does not prove that the member has stopped serving reads.
                 _ => {
                     for &index in indexes {
                         let write = &mut written[index];
                         write.missed = true;
                         write.degraded |= placement.ring.owns(member, write.key.slot());
                     }
-                    // The member can renew its lease, and so appear up to date, until the slot is marked as
-                    // out of sync. Reset the writes' arrival time to now, so that they count as writes that
-                    // the member missed. Do both steps under one lock, so that sync cannot start in between.
+                    // Until the slot is marked as out of sync, the member can renew its lease and appear up
+                    // to date. Reset the writes' arrival time to now, so that they fall after that period;
+                    // see `remember`. Do both under one lock, so that sync cannot start in between.
                     let remember = || indexes.iter().for_each(|&index| self.remember(&written[index]));
                     lease_expiry = lease_expiry.max(unacknowledged.mark(remember));
                 }
@@ -174,18 +175,20 @@ impl Node {
         failed
     }
 
-    /// Records a write in the store as if it had just arrived, even if the store has since evicted it. A node
-    /// that missed the write may have been considered up to date until now. With the original arrival time,
-    /// that node's older record would not be detected as stale.
+    /// Resets a write's arrival time in the store to now, even if the store has since evicted the write.
+    ///
+    /// A node that missed the write may have appeared up to date until now. If the write kept its original
+    /// time, that node would seem to have received it, and its older record would not be detected as stale.
     fn remember(&self, write: &PendingWrite<'_>) {
         self.local.store.remember(write.key, write.record.version(), self.clock.uptime_ms());
     }
 
-    /// Returns `true` if a conditional write can be committed. All owners must have the write, and this node
-    /// must be certain that no other node has taken over the slot since the condition was evaluated.
+    /// Returns `true` if a conditional write can be committed. All owners must have the write. This node must
+    /// also hold the leases, and must not have stalled since it evaluated the condition. Otherwise, another
+    /// node may have taken over the slot.
     ///
-    /// Pass the `placement` under which the write was replicated, even if the ring has since changed; see
-    /// [`Leases::has_conflicting_lease`].
+    /// `placement` must be the one that was used to replicate the write, even if the ring has changed since;
+    /// see [`Leases::has_conflicting_lease`].
     pub(crate) fn may_commit(
         &self,
         placement: &Placement,
@@ -243,12 +246,10 @@ struct Confirmation {
 impl Confirmation {
     /// Returns `true` if the write must not be acknowledged to the client. There are three such cases:
     ///
-    /// - The owner held a version older than the write, and this node did not see that version when it
-    ///   evaluated the write's condition. Acknowledging the write would cause a lost update.
-    /// - The owner holds a version newer than the write, and this node has not seen that version.
-    /// - The owner reported a newer version or a ring mismatch, and this node no longer holds the required
-    ///   leases. Other nodes may have taken over the slot while this node was stalled, so the write may not
-    ///   be the latest.
+    /// - The write overwrote a version that its condition was not checked against. This is a lost update.
+    /// - The owner has a newer version, which this node has not seen.
+    /// - The owner reported a newer version or a ring mismatch, and this node has lost its leases. Another
+    ///   node may have taken over the slot while this node was stalled.
     ///
     /// In all other cases, a newer version is harmless: it belongs to a concurrent or later write on this
     /// node.
@@ -292,8 +293,8 @@ impl<'a> PendingWrite<'a> {
 /// A member to replicate to, and the indexes of the writes that it needs.
 pub(crate) type Target = (NodeId, SmallVec<[usize; 1]>);
 
-/// Returns the members to replicate to. These are the other owners, plus any member that has not sent a sync
-/// report since the last ring change. Such a member may still be serving clients under the previous ring.
+/// Returns the members to replicate to. These are normally the other owners. Just after a ring change, they
+/// also include members that have not confirmed the new ring, and so may still be serving the old one.
 pub(crate) fn targets(
     placement: &Placement,
     me: &NodeId,
@@ -314,8 +315,8 @@ pub(crate) fn targets(
     targets
 }
 
-/// A drop guard that marks slots as out of sync for a member unless the member acknowledges the writes. This
-/// makes it safe to cancel replication.
+/// A drop guard that makes it safe to cancel replication. `slots` is cleared when the member acknowledges the
+/// writes. Any slots that remain on drop are marked as out of sync, so that the writes are resent.
 struct Unacknowledged<'a> {
     node: &'a Node,
     member: &'a NodeId,
@@ -323,9 +324,10 @@ struct Unacknowledged<'a> {
 }
 
 impl Unacknowledged<'_> {
-    /// Marks the slots as out of sync for the member. Returns the time at which the last lease granted to the
-    /// member expires. After that time, the member cannot serve the slots locally. Calls `on_mark` after
-    /// marking the slots, while still holding the sync state lock.
+    /// Marks the slots as out of sync for the member, and calls `on_mark` under the same lock.
+    ///
+    /// Returns the expiry time of the last lease granted to the member. After that time, the member cannot
+    /// serve the slots locally.
     fn mark(&mut self, on_mark: impl FnOnce()) -> UptimeMs {
         let slots = std::mem::take(&mut self.slots);
         let lease_end = self.node.update_sync(|state, placement| {
@@ -398,8 +400,8 @@ impl Node {
         ReplicateResult::Applied(all)
     }
 
-    /// Replicates records to a member in a single frame. If a client request is waiting for the result,
-    /// `ring` must be the fingerprint of this node's ring. Otherwise, it must be `None`.
+    /// Replicates records to a member in a single frame. `ring` is the fingerprint of this node's ring for a
+    /// client request, and `None` for a background transfer.
     pub(crate) async fn replicate_batch(
         &self,
         member: &NodeId,
@@ -452,12 +454,11 @@ impl Node {
 
     /// Applies the records sent by [`Node::replicate_to`].
     ///
-    /// `theirs` is the fingerprint of the sender's ring, or `None` if no client request is waiting for the
-    /// reply.
+    /// `theirs` is the fingerprint of the sender's ring, or `None` for a background transfer.
     ///
-    /// If the two nodes use different rings, the sender may have skipped an owner that is already serving
-    /// clients. This node therefore marks the records' slots as out of sync for the owners in its own ring
-    /// before it replies.
+    /// A sender with a different ring may not know all of a record's owners. In that case, this node marks
+    /// the slot as out of sync before it replies, so that sync passes the record on to the owners in this
+    /// node's ring.
     pub(crate) fn handle_replicate(&self, theirs: Option<Fingerprint>, items: &[Item]) -> Reply {
         let (mut ack, mut is_full) = (ReplicaAck::default(), false);
         for (index, item) in (0..).zip(items) {
@@ -498,12 +499,12 @@ impl Node {
         received
     }
 
-    /// Returns `true` if this node's ring differs from `theirs`, or if this node may still be bound by a
-    /// lease that it granted under a different ring.
+    /// Returns `true` if this node's ring differs from `theirs`, or if a member may still be using a lease
+    /// that this node granted under a different ring.
     pub(crate) fn has_ring_mismatch(&self, theirs: Fingerprint) -> bool {
         let (placement, now) = (self.ownership.placement(), self.clock.uptime_ms());
-        // All leases granted under earlier rings expire within two lease durations of `placement.since`.
-        // After that, skip the lease check, because it takes a lock.
+        // The lease check takes a lock, so run it only for two lease durations after a ring change
+        // (`placement.since`). By then, all leases from earlier rings have expired.
         theirs != placement.ring.fingerprint()
             || now <= placement.since + 2 * Leases::LEASE_MS
                 && self.ownership.is_bound_to_other_ring(theirs, now)

@@ -39,8 +39,8 @@ const FRAME_LIMITS: BatchLimits = BatchLimits { items: usize::MAX, value_bytes: 
 /// An operation's index in the batch, the version assigned to its write, and its result at the primary.
 type PrimaryResult = (usize, Version, Result<Outcome, Failure>);
 
-/// A read that missed on one owner, although another owner may still have the key. Holds the operation's
-/// index, the owner that served the read, and the evicted entry's version, if known.
+/// A cache miss that must be checked with the other owners. Holds the operation's index, the owner that
+/// reported the miss, and the evicted entry's version, if known.
 type Miss = (usize, NodeId, Option<Version>);
 
 /// The results of part of a batch, each with its operation's index.
@@ -55,7 +55,7 @@ impl Node {
     /// together, and operations on the same key run sequentially.
     ///
     /// # Errors
-    /// [`NodeError::Joining`] if the node has not been admitted. No operation was executed.
+    /// [`NodeError::Joining`] if this node has not joined the cluster yet. No operation was executed.
     pub async fn perform_all(
         &self,
         operations: &Arc<Vec<Operation>>,
@@ -225,8 +225,8 @@ impl Node {
                 }
             }
         };
-        // Call `complete` only for the operations that the primary did not finish, because each call creates
-        // a 3 KB future.
+        // Handle successful operations here. `complete` could handle them too, but each call creates a 3 KB
+        // future.
         let (mut results, mut misses, mut incomplete) =
             (Vec::with_capacity(indexes.len()), Vec::new(), Vec::new());
         for (index, version, outcome) in outcomes {

@@ -11,9 +11,9 @@
 //!
 //! A node that joins later receives the flush with its first lease; see `leases::lease`.
 //!
-//! Invariant: a flush is acknowledged only after every member has executed both rounds and the placement is
-//! complete (all members have sent a sync report or timed out). From then on, a node that missed the flush
-//! can neither commit a read-modify-write nor serve a read locally.
+//! Invariant: a flush is acknowledged only after every member has executed both rounds. In addition, every
+//! member must have confirmed the current ring or timed out (`Placement::is_complete`). From then on, a node
+//! that missed the flush can neither commit a read-modify-write nor serve a read locally.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -38,9 +38,10 @@ impl Node {
     /// the number of keys.
     ///
     /// # Errors
-    /// [`NodeError::Joining`], [`NodeError::TooLarge`], [`NodeError::TooManyFlushes`] or
-    /// [`NodeError::Undecided`] if nothing was flushed. [`NodeError::ForwardFailed`] if some nodes may have
-    /// applied the flush. If any node did, the flush eventually spreads to all nodes.
+    /// - [`NodeError::Joining`], [`NodeError::TooLarge`], [`NodeError::TooManyFlushes`] or
+    ///   [`NodeError::Undecided`]: nothing was flushed.
+    /// - [`NodeError::ForwardFailed`]: some nodes may have applied the flush. If any did, it eventually
+    ///   spreads to all nodes.
     pub async fn flush(&self, scopes: Vec<Scope>) -> Result<(), NodeError> {
         let deadline = self.deadline();
         self.check_admitted(deadline).await?;
@@ -53,8 +54,8 @@ impl Node {
             let (started, id) = (self.clock.uptime_ms(), self.next_versions(1));
             let prepare = FlushRound { id, scopes: scopes.clone(), version: None };
             let newest = self.broadcast_round(prepare.clone(), deadline).await;
-            // Check the capacity again. A flush counts toward the limit once it completes its first round,
-            // and other flushes may have done so since the first check.
+            // The store can track only a limited number of flushes. Check that limit again, because
+            // concurrent flushes may have started since the first check.
             let capacity = self.check_flush_capacity(&scopes);
             if let (Some(newest), Ok(())) = (newest, &capacity) {
                 let commit = FlushRound { version: Some(self.next_version_after(newest)), ..prepare };
@@ -65,8 +66,7 @@ impl Node {
                     return Ok(());
                 }
             } else {
-                // Abort this attempt and remove its barrier on every node, so that blocked writes can
-                // proceed.
+                // Abort this attempt on every node, to unblock conditional writes.
                 self.broadcast_round(FlushRound { scopes: Vec::new(), ..prepare }, deadline).await;
             }
             if capacity.is_err() || !backoff.wait().await {
@@ -96,9 +96,11 @@ impl Node {
         has_capacity.then_some(()).ok_or(NodeError::TooManyFlushes)
     }
 
-    /// Runs one flush round on every node that may hold records, and returns the greatest version stored on
-    /// any of them. Returns `None` if the ring has no quorum, or if a node did not confirm the round and
-    /// might still serve keys locally.
+    /// Sends `round` to every node that may hold records, and returns the greatest version stored on any of
+    /// them.
+    ///
+    /// Returns `None` if the ring has no quorum, or if some node may still serve keys without having executed
+    /// the round.
     async fn broadcast_round(&self, round: FlushRound, deadline: Instant) -> Option<Version> {
         let placement = self.ownership.placement_full();
         let (ring, mut greatest) = (placement.ring.fingerprint(), round.id);
@@ -119,9 +121,9 @@ impl Node {
                 {
                     greatest = greatest.max(newest.unwrap_or(greatest));
                 }
-                // Ignore failures on nodes outside the ring. This is safe because the round succeeds only
-                // after every member has sent a sync report or timed out (checked below). By then, nodes
-                // outside the ring hold no read leases, so they cannot serve flushed keys locally.
+                // Ignore failures on nodes outside the ring. `is_complete` below checks that every member has
+                // confirmed this ring or timed out. By then, the leases of nodes outside the ring have
+                // expired, so those nodes cannot serve flushed keys.
                 _ if !placement.is_member(member) || is_injected("flush-without-all") => {}
                 _ => return None,
             }
@@ -138,9 +140,9 @@ impl Node {
             self.merge_flushes(&round.scopes.iter().map(flush).collect::<Vec<_>>());
         }
         local.flush_barriers.update(round, now);
-        // Add the barrier before reading `newest`. A conditional write checks the barriers while it holds its
-        // shard's lock. A concurrent write therefore either sees the barrier and is blocked, or finishes
-        // first and is included in `newest`.
+        // Block conditional writes (above) before reading `newest`. Such a write checks `flush_barriers`
+        // while it holds its shard's lock. It is therefore either blocked, or finishes first and is included
+        // in `newest`.
         Reply::Flushed { newest: local.store.newest(), ring_mismatch: self.has_ring_mismatch(theirs) }
     }
 

@@ -30,8 +30,8 @@ pub struct ReadBudget {
     bytes_max: usize,
     /// The total size of the values read so far.
     bytes: AtomicUsize,
-    /// Limits the number of concurrent reads. A read is added to `bytes` only when it completes, so without
-    /// this limit the batch could overshoot `bytes_max` by a large amount.
+    /// Limits the number of concurrent reads. The size of a value is known only after it has been read, so
+    /// many concurrent reads could overshoot `bytes_max` by a large amount.
     in_flight: Semaphore,
 }
 
@@ -69,8 +69,8 @@ impl ReadBudget {
     }
 
     /// Calls `read` and reserves memory for the values that it returns. If not enough memory is available,
-    /// drops the values, waits for memory, and calls `read` again. This keeps a waiting request from holding
-    /// unaccounted memory.
+    /// drops the values, waits for memory, and calls `read` again. Keeping the values during the wait would
+    /// use memory that has not been reserved.
     pub(crate) async fn within<T, F>(
         &self,
         read: impl Fn() -> F,
@@ -108,9 +108,8 @@ impl ReadBudget {
         let (done, _) = perform.await?;
         let bytes = value_bytes(&done.outcome);
         if operation.is_write() {
-            // The read-modify-write has already been applied, so do not return an error for it. If no memory
-            // is available, push the batch's total over the read limit, so that later operations fail
-            // instead.
+            // The write has already been applied, so it must succeed even if no memory is available for its
+            // result. In that case, mark the batch as over its limit, so that later reads fail.
             let bytes = self.hold(bytes).await.map_or(self.bytes_max + 1, |()| bytes);
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             return Ok(done);

@@ -10,28 +10,28 @@ use crate::types::{Scope, UptimeMs, Version};
 pub struct RequestContext {
     /// The fingerprint of the ring that the coordinator used to choose the receiver.
     pub ring: Fingerprint,
-    /// The receiver's uptime when it responded to the coordinator's query for the key. The receiver rejects
-    /// the request if too much time has passed since then.
+    /// Set only if the primary could not serve the request. The coordinator has then queried all reachable
+    /// owners for the key, and made sure that the receiver has the newest record.
     ///
-    /// Set only in a request failover: the primary could not serve the request, so the coordinator has
-    /// queried all reachable owners and sent the newest record to the receiver.
+    /// The value is the receiver's uptime when it answered that query. The receiver rejects the request if
+    /// its answer is too old.
     pub failover: Option<UptimeMs>,
     /// The version of the write, which is the same on every owner. In a batch, this is the first operation's
     /// version, and the remaining operations use consecutive versions; see [`Version::nth`].
     pub version: Version,
-    /// The time since the client sent the request, in milliseconds. Set only on a retry, and only if one of
-    /// these holds:
+    /// The time since the client sent the request, in milliseconds. Set for two kinds of retry:
     /// - An earlier attempt may have been applied.
-    /// - The write is unconditional, and a newer version superseded an earlier attempt.
+    /// - An unconditional write was rejected because the key had a newer version.
     pub retry_age_ms: Option<u32>,
 }
 
-/// One round of a flush.
+/// The request for one of the two rounds of a flush. The first round blocks conditional writes in the scopes.
+/// The second round deletes the keys and unblocks the writes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct FlushRound {
     /// Identifies this flush among concurrent flushes.
     pub(super) id: Version,
-    /// The scopes to flush. An empty list aborts the flush and removes its barrier.
+    /// The scopes to flush. An empty list aborts the flush and unblocks conditional writes.
     pub(super) scopes: Vec<Scope>,
     /// The flush version, or `None` in the first round.
     pub(super) version: Option<Version>,

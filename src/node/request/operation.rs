@@ -35,7 +35,8 @@ pub struct NewValue {
     /// The value's bytes.
     #[serde(with = "wire::value")]
     pub value: Bytes,
-    /// The content type of the value, or `None` for a JSON string.
+    /// The Content-Type of a value that was uploaded as raw bytes. `None` for strings written through the
+    /// JSON API or the Redis protocol.
     pub content_type: Option<ContentType>,
     /// The TTL, measured from when an owner stores the value.
     pub ttl: Option<Duration>,
@@ -46,8 +47,8 @@ pub struct NewValue {
 pub enum Outcome {
     /// A read found this entry.
     Hit(Entry),
-    /// A read found no entry, but the node may have evicted the key, and another owner may still have it.
-    /// Holds the evicted entry's version, if known. Any older value on another node is stale.
+    /// A read found no entry, but another owner may have one, because this node may have evicted the key.
+    /// Holds the evicted entry's version, if known. Entries older than that version are stale.
     Miss(Option<Version>),
     /// A read found no entry, and no other owner has a valid entry for the key either.
     Gone,
@@ -107,7 +108,7 @@ impl Outcome {
         }
     }
 
-    /// Converts `Gone` to `Miss`, because clients do not distinguish the two.
+    /// Converts `Gone` to `Miss`. Both mean "not found" to a client.
     pub(crate) fn for_clients(self) -> Outcome {
         if self == Outcome::Gone { Outcome::Miss(None) } else { self }
     }

@@ -1,9 +1,12 @@
 //! The owner's side of a request: reads keys, stores writes, and replicates them.
 //!
-//! An owner executes an operation only while it holds the slot's read leases (see
-//! [`Placement`](crate::node::leases::placement)), or in a failover after the coordinator has queried all
-//! reachable owners. Only the primary commits conditional writes, and only while it holds leases from all
-//! other owners.
+//! An owner executes a read or an unconditional write in two cases:
+//! - It holds the slot's *read leases*: short-lived guarantees from the other owners that it has all of their
+//!   writes (see [`Placement`](crate::node::leases::placement)).
+//! - The coordinator has just asked all reachable owners for the key's newest record. This is a *failover*;
+//!   see `route`.
+//!
+//! Only the primary commits conditional writes, and only while it holds leases from all other owners.
 //!
 //! The coordinator assigns each write its version, which makes retries idempotent. For a read-modify-write,
 //! that version identifies the operation, and the stored record may get a greater version.
@@ -28,16 +31,15 @@ use crate::ring::Fingerprint;
 use crate::runtime::MemoryPermit;
 use crate::types::{Condition, Key, Record, Slot, UptimeMs, Version};
 
-/// The maximum time between an owner's response to a query for a key and its execution of the operation.
-/// After this time, the owner rejects the operation. Applies when a request fails over, because the
-/// coordinator then queries all owners before it picks one.
+/// When the primary cannot serve a write, the coordinator queries all owners for the key and then sends the
+/// write to one of them. That owner rejects the write if it answered the query more than this long ago.
 ///
 /// This value must not exceed the time that a coordinator waits for an unresponsive owner. Otherwise a
 /// stalled owner could apply the write after the coordinator has moved on to the next owner.
 const PEEK_AGE_MAX: Duration = crate::link::SILENCE_TIMEOUT;
 
-/// The clock skew tolerated when deciding whether two writes are concurrent. A stored version that is ahead
-/// of this node's clock by more than this value is not treated as concurrent with the new write.
+/// The clock skew tolerated when deciding whether two writes are concurrent. If a stored version is further
+/// in the future than this, it does not count as concurrent with an incoming write.
 const FUTURE_TOLERANCE_MS: u64 = 1000;
 
 /// The result of each operation, in request order.
@@ -88,8 +90,8 @@ impl Node {
             }));
         }
         if !written.is_empty() {
-            // Load the placement after storing the writes. If the ring changes after this point, the writes
-            // are already in the store, so sync transfers them to the new owners.
+            // Look up the owners only after storing the writes. If the ring changes later, the background
+            // sync finds the writes in the store and sends them to the new owners.
             let placement = self.ownership.placement_full();
             for (index, refusal) in self.replicate(&placement, &mut written, deadline).await {
                 results[index] = Err(refusal);
@@ -172,9 +174,9 @@ impl Node {
                 Ok((outcome, write))
             }
             Err(Refusal::Superseded(held)) => {
-                // The key already has the same or a newer version, but the write may still count as applied.
-                // If so, replicate the stored record instead of the write, because all owners must have that
-                // record before the write is acknowledged.
+                // The key already has the same or a newer version. A retried write may still succeed, as if
+                // it had been applied and then overwritten. In that case, replicate the stored record
+                // instead, because all owners must have it before the write is acknowledged.
                 let effective =
                     self.effective_version(version, held, context, at).ok_or(Refusal::Superseded(held))?;
                 let held = self.local.store.peek(key, at).ok_or(Refusal::NotSynced)?;
@@ -188,9 +190,11 @@ impl Node {
         }
     }
 
-    /// Handles a write that was not stored because the key already has version `held`. If the write was
-    /// already applied, or can be ordered immediately before `held`, returns the version to acknowledge.
-    /// Otherwise, returns `None`, and the write must be retried with a new version.
+    /// Decides whether to acknowledge a write that was not stored because the key already has version `held`.
+    /// Returns the version to acknowledge, or `None` if the write must be retried with a new version.
+    ///
+    /// A write is acknowledged if it was already applied. A retry is also acknowledged if it can be treated
+    /// as having happened just before `held`.
     fn effective_version(
         &self,
         write: Version,
@@ -202,9 +206,9 @@ impl Node {
             return Some(write);
         }
         let since = at - u64::from(context.retry_age_ms?);
-        // If `held` is not among the recent writes, assume that it is concurrent with `write`, unless its
-        // timestamp is far in the future. Such a timestamp comes from a skewed clock, so `held` may have been
-        // written long ago.
+        // If `recent` does not know when `held` arrived, assume that the two writes are concurrent. The
+        // exception is a timestamp far in the future: it comes from a skewed clock, so `held` could be an old
+        // write.
         let is_later = || held.unix_ms() <= self.version_time_ms() + FUTURE_TOLERANCE_MS;
         let known = self.local.recent.before(held, write, since);
         known.unwrap_or_else(|Unknown| is_later().then(|| held.previous(write)))
@@ -239,8 +243,8 @@ impl Node {
         let was_tried_before_start =
             context.retry_age_ms.is_some_and(|retry_age_ms| at < UptimeMs(retry_age_ms.into()));
         let applied = match (operation, forgotten) {
-            // `recent` may have dropped the outcome, and the store does not track applied read-modify-writes.
-            // Refuse this attempt, so that the operation is not applied twice under the same version.
+            // There is no way to tell whether this read-modify-write has already run, because `recent` may
+            // have evicted its outcome. Refuse it rather than risk applying it twice.
             (Operation::Rmw(..), Some(forgotten)) => Err(Refusal::Superseded(forgotten)),
             (Operation::Rmw(..), None) if was_tried_before_start => Err(Refusal::Indeterminate),
             _ => self.local.apply(operation, version, at),
@@ -250,8 +254,8 @@ impl Node {
             let may_be_applied = self.local.store.peek(key, at).is_some_and(|held| held.version() == version)
                 || context.retry_age_ms.is_some() && is_unknown
                 || was_tried_before_start;
-            // If `recent` may have dropped this write's outcome, do not record `Refused`. This request may be
-            // a delayed first attempt, and a retry may already have applied the write.
+            // Record `Refused` only if the write was certainly never applied. Even a first attempt is no
+            // proof: it may arrive late, after a retry has succeeded and been evicted from `recent`.
             let is_refused = !may_be_applied && forgotten.is_none();
             recent.record_decision(
                 version,
@@ -299,9 +303,9 @@ impl Node {
         Ok((outcome, Some(PendingWrite::new(index, operation.key(), (record, at), Some(evaluation)))))
     }
 
-    /// Checks that this node may commit a conditional write in the slot. The node must hold leases from all
-    /// other owners. Several owners can meet that requirement at the same time, so the node must also be the
-    /// primary.
+    /// Checks that this node may commit a conditional write in the slot. The node must be the primary, and
+    /// must hold a lease from every other owner. Leases alone are not enough, because several owners can hold
+    /// them at the same time.
     ///
     /// If this node has no record for the key, the caller must first fetch the record from the other nodes.
     fn check_may_commit(&self, slot: Slot, context: RequestContext, now: UptimeMs) -> Result<(), Refusal> {
@@ -321,8 +325,8 @@ impl Node {
         if !self.lifecycle.is_admitted() || !placement.owns(slot) {
             return Err(Refusal::NotOwner);
         }
-        // Reject the request if the coordinator uses a different ring. Read leases, and the owners' responses
-        // to the coordinator's query, are valid only within one ring.
+        // Reject the request if the coordinator uses a different ring. The checks below show that this node's
+        // data is up to date, but only if both nodes agree on who the owners are.
         if context.ring != placement.ring.fingerprint() {
             return Err(Refusal::NotSynced);
         }
@@ -336,7 +340,7 @@ impl Node {
 
     /// Applies one operation to the local store, even if this node does not own the key.
     ///
-    /// On an owner, a DELETE writes a tombstone, which later deletes the key on the other nodes too. On a
+    /// On an owner, a DELETE writes a tombstone, so the delete eventually reaches the other nodes too. On a
     /// non-owner, an unconditional DELETE removes only the local record.
     ///
     /// # Errors
@@ -421,9 +425,9 @@ pub(crate) fn batch_reply(
 impl Operation {
     /// Reconstructs the outcome of a write that was already applied under `version`.
     ///
-    /// A retried DELETE cannot tell whether the key existed, so it reports "found" by default. If
-    /// `deleted_by_another` is set, it reports "not found", so that two DELETEs do not both report removing
-    /// the same value.
+    /// A retried DELETE cannot tell whether the key existed, so it assumes that it did. The exception is when
+    /// a concurrent DELETE also removed the key (`deleted_by_another`): only one of the two may report
+    /// "found".
     fn replayed_outcome(&self, version: Version, deleted_by_another: bool) -> Outcome {
         match self {
             Operation::Delete(_, condition) => Outcome::Deleted {

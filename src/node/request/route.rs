@@ -1,11 +1,13 @@
-//! The coordinator's side of a request: routes an operation to an owner of its key, and fails over if that
-//! owner does not respond.
+//! The coordinator's side of a request: routes an operation to an owner of its key.
 //!
-//! The coordinator serves a read locally if it owns the key and holds the read leases (see
-//! [`Placement`](crate::node::leases::placement)). It sends every other operation to the primary. If the
-//! primary is unreachable or may be missing a write, the coordinator starts a *failover*: it queries all
-//! owners, sends the newest record to the first owner that responded, and runs the operation on that owner.
-//! Conditional writes do not fail over; they wait until a primary can commit them.
+//! The coordinator serves a read locally if it owns the key and holds the *read leases*: short-lived
+//! guarantees from the other owners that it has all of their writes (see
+//! [`Placement`](crate::node::leases::placement)). It sends every other operation to the primary.
+//!
+//! If the primary is unreachable or may be missing a write, the coordinator asks all owners for their record
+//! of the key. A read returns the newest record. A write runs on the first owner that responded, once that
+//! owner has the newest record. This fallback is called a *failover*, but it affects only one request and
+//! promotes no replica. Conditional writes never fail over; they wait until a primary can commit them.
 //!
 //! Invariant: no step runs past the request deadline, and no wait for an unresponsive node exceeds
 //! [`SILENCE_TIMEOUT`].
@@ -37,8 +39,8 @@ pub(crate) type Routed = Result<(Done, Route), NodeError>;
 impl Node {
     /// Executes one operation on an owner of its key. Returns the result and the route taken.
     ///
-    /// Read leases are checked against `started`, so that most requests do not have to read the clock again.
-    /// `started` may be any timestamp taken after the client sent the request.
+    /// `started` is any timestamp taken after the client sent the request. A local read uses it to check that
+    /// this node's leases have not expired, which saves reading the clock again.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -62,9 +64,11 @@ impl Node {
         }
     }
 
-    /// Serves a read from the local store. Returns `None` if the operation is not a read, the read leases are
-    /// not valid at `now`, or `accept` rejects the outcome. A rejected outcome is not counted as a hit or
-    /// miss, because the caller will read the key again.
+    /// Serves a read from the local store. Returns `None` for a write, or if this node cannot be sure that
+    /// its data is up to date at `now`.
+    ///
+    /// Also returns `None` if `accept` rejects the outcome. The caller then reads the key again, so this read
+    /// is not counted as a hit or miss.
     pub(crate) fn read_locally(
         &self,
         operation: &Operation,
@@ -137,9 +141,9 @@ impl Node {
             match outcome {
                 Err(Failure::Superseded(held)) if Instant::now() < deadline => {
                     context.version = self.next_version_after(held);
-                    // Mark an unconditional write as a retry. The owner then orders it just before any
-                    // concurrent write that supersedes it, instead of rejecting it. Otherwise, clients with
-                    // lower latency to the owner could supersede every attempt.
+                    // On a hot key, clients that are closer to the owner could win every race and starve this
+                    // write. To prevent that, mark an unconditional write as a retry. If the retry loses to a
+                    // concurrent write, the owner treats it as applied and then overwritten.
                     context.retry_age_ms =
                         if operation.is_conditional() { context.retry_age_ms } else { Some(0) };
                 }
@@ -153,8 +157,8 @@ impl Node {
         }
     }
 
-    /// Completes an operation, given the result from the first owner that was tried. Starts a failover if
-    /// that owner could not execute the operation.
+    /// Completes an operation, given the result from the first owner that was tried. If that owner could not
+    /// execute the operation, retries it, possibly on another owner.
     pub(crate) async fn complete(
         &self,
         operation: &Operation,
@@ -170,8 +174,8 @@ impl Node {
             }
             Ok(outcome) => Ok((Done::at(holder, outcome), route)),
             Err(Failure::Permanent(error)) => Err(error),
-            // Retry a batched write that was superseded. Other writes never reach this arm, because
-            // `call_owner` retries them.
+            // The owner already has a newer version of the key, so retry with a new version. This arm is for
+            // batched writes. `call_owner` retries other writes itself, until the deadline.
             Err(Failure::Superseded(_)) => Box::pin(self.route_to_primary(operation, deadline)).await,
             Err(failure) => {
                 context.retry_age_ms = matches!(failure, Failure::Ambiguous(_)).then_some(0);
@@ -207,18 +211,17 @@ impl Node {
         .await
     }
 
-    /// Retries a conditional write until a primary can commit it. The write can commit once the current
-    /// primary regains its leases, or once a new ring assigns another primary.
+    /// Retries a conditional write until a primary (the current one or its successor) can commit it.
     ///
-    /// An attempt is *ambiguous* if the primary may have applied the write without confirming it. As long as
-    /// no attempt has been ambiguous, each retry gets a new version. This lets the write supersede any
-    /// unconfirmed writes that a former primary applied during a partition.
+    /// An attempt is *ambiguous* if the primary may have applied the write without confirming it. Until an
+    /// attempt is ambiguous, each retry gets a new version. The write then wins over any unconfirmed writes
+    /// that a former primary applied during a partition.
     ///
-    /// After an ambiguous attempt, the write must keep its version. Retrying on the same primary is safe,
-    /// because a primary evaluates each write only once. If the primary has changed, these rules apply:
-    /// - A read-modify-write is not retried, because it could be applied twice.
-    /// - Other conditional writes are retried only if no quorum is configured. If the earlier attempt took
-    ///   effect, the retry fails its condition check.
+    /// After an ambiguous attempt, the write keeps its version, and the next step depends on the primary:
+    /// - Same primary: retry. A primary evaluates each write only once.
+    /// - New primary, read-modify-write: give up, because the write could be applied twice.
+    /// - New primary, other conditional write: give up if a quorum is configured, and retry otherwise. If the
+    ///   earlier attempt took effect, the retry fails its condition check.
     async fn retry_conditional(
         &self,
         operation: &Operation,
@@ -235,7 +238,7 @@ impl Node {
             }
             if !backoff.wait().await {
                 let reason = NodeError::from(failure).to_string();
-                // If no attempt was ambiguous, no owner has applied the write.
+                // `Undecided` tells the client that the write was definitely not applied.
                 let is_ambiguous = !ambiguous_primaries.is_empty();
                 return Err(if is_ambiguous { ambiguous(&reason) } else { NodeError::Undecided(reason) });
             }
@@ -245,7 +248,7 @@ impl Node {
             let is_pinned_to_primary =
                 matches!(operation, Operation::Rmw(..)) || self.lifecycle.quorum.size() > 0;
             if may_be_applied_elsewhere && is_pinned_to_primary && !is_injected("rmw-twice") {
-                return Err(ambiguous("the primary has changed, so a retry would be unsafe"));
+                return Err(ambiguous("the key's primary changed during the request"));
             }
             if ambiguous_primaries.is_empty() && !is_injected("retry-with-old-version") {
                 context.version = self.next_versions(1);
@@ -254,9 +257,9 @@ impl Node {
             let (outcome, target, route) = tried.map_err(|error| after_retries(error, context))?;
             failure = match outcome {
                 Ok(outcome) => return Ok((Done::at(&target, outcome), route)),
-                // An earlier attempt may have applied the write on another primary, and so caused this error.
-                // Return the error only if that is ruled out. Otherwise, the next match arm reports that the
-                // write's outcome is unknown.
+                // A write can fail because of its own earlier attempt. For example, a create-if-absent finds
+                // the key that it created on the previous primary. If that may have happened, fall through to
+                // the next arm, which reports the outcome as unknown.
                 Err(Failure::Permanent(
                     error @ (NodeError::PreconditionFailed(_) | NodeError::InvalidValue(_)),
                 )) if !may_be_applied_elsewhere => {
@@ -281,11 +284,11 @@ impl Node {
         loop {
             let found = self.query_owners(operation.key(), deadline).await;
             let failure = match (operation, found.first()) {
-                // Complete a read only when the responses rule out a newer record on another node. A silent
-                // member may have accepted newer writes while this node or an owner was stalled.
+                // Complete a read only when the responses prove that no node has a newer record. A member
+                // that has not responded may have accepted writes while this node or an owner was paused.
                 //
-                // Near the deadline, return the newest record found so far. If there is none, return an error
-                // rather than a miss, because a silent member may hold the only replica.
+                // Near the deadline, settle for the newest record found so far. If none was found, return an
+                // error rather than a miss, because an unresponsive member may hold the only replica.
                 (Operation::Get(_), Some(first))
                     if found.is_conclusive()
                         || found.newest().is_some() && Instant::now() + BEST_EFFORT_MARGIN >= deadline =>
@@ -299,7 +302,7 @@ impl Node {
                     Err(Failure::Permanent(error)) => return Err(after_retries(error, context)),
                     Err(failure) => failure.into(),
                 },
-                // No owner responded. Keep retrying, because the next ring will assign new owners.
+                // No owner responded. Keep retrying: if the owners are down, they will soon be replaced.
                 (_, None) => found.failure(),
             };
             if !backoff.wait().await {
@@ -328,8 +331,8 @@ impl Node {
         }
     }
 
-    /// Executes a write during a failover, trying each responding owner in turn. If an owner has a stale
-    /// record, repairs that record before sending the write.
+    /// Tries a write on each owner that responded in `found`, until one executes it. An owner with a stale
+    /// record of the key is sent the newest record first.
     async fn failover_write(
         &self,
         operation: &Operation,

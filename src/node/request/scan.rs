@@ -4,8 +4,8 @@
 //!
 //! A scan keeps no state in the cluster: each page starts at a position that the caller supplies.
 //!
-//! Invariant: a key that exists throughout the scan is listed exactly once, even if the ring changes. To
-//! guarantee this, a primary lists a slot's keys only if it is in sync and holds the slot's read leases.
+//! Invariant: a key that exists throughout the scan is listed exactly once, even if the ring changes. A
+//! primary therefore lists a slot's keys only while its leases guarantee that it has every write in the slot.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -32,8 +32,8 @@ const TIME_SLICE: Duration = Duration::from_millis(1);
 const INLINE_KEYS_MAX: usize = 2048;
 /// The page size for counting keys by scanning, when the per-database counters cannot be used.
 const COUNTED_KEYS_PER_PAGE: usize = 20_000;
-/// The maximum number of entries to check for expiry before counting. The check takes about a millisecond.
-/// The count is exact if the store has at most this many entries.
+/// Before a node counts its keys, it checks up to this many entries and removes the expired ones. This takes
+/// about a millisecond. In a larger store, the count may include expired keys.
 const COUNT_VISITS_MAX: usize = 16_384;
 
 impl Node {
@@ -63,8 +63,8 @@ impl Node {
     /// Counts the keys in `slots` that belong to `scope`. If the scope is a whole database, uses the owners'
     /// key counters. Any other scope requires a scan.
     ///
-    /// As in Redis, the counters may include some expired keys. If a slot's owners have evicted different
-    /// keys, the slot's count is the largest one that any of them reports.
+    /// As in Redis, the counters may include some expired keys. A slot's owners can disagree because they
+    /// evict independently. In that case, the highest count is used.
     ///
     /// # Errors
     /// Same as [`Node::scan`].
@@ -123,7 +123,8 @@ async fn gather_page(
     Ok(page)
 }
 
-/// Adds up the owners' counters. Returns `None` if a node's counters include flushed keys.
+/// Adds up the owners' key counters. Returns `None` if a node is still freeing flushed keys, because its
+/// counters would be too high.
 async fn gather_counts(
     node: &Node,
     scope: &Scope,
@@ -205,9 +206,8 @@ pub(crate) async fn list(
     // Yield so that the scan does not delay later requests on the same link. The link's task runs each
     // request handler inline until the handler first yields.
     tokio::task::yield_now().await;
-    // The coordinator merges the keys from all primaries into one page and discards any excess, which would
-    // have to be read again for the next page. Each primary therefore aims for slightly fewer keys than its
-    // share of the page.
+    // Each primary aims for slightly less than its share of the page, so that the merged result rarely
+    // overflows. Keys that do not fit are discarded, and must be read again for the next page.
     let (keys_max, members) = (keys_max as usize, node.ring().members().len().max(1));
     let wanted = if is_primary { (keys_max - keys_max / 8).div_ceil(members).max(1) } else { usize::MAX };
     let (at, page) = (first.next_in(&filter.slots), Listing::new(first, keys_max));
@@ -250,7 +250,8 @@ struct Scan<'a> {
     is_primary: bool,
     /// The target number of keys for the page.
     wanted: usize,
-    /// The number of records to read in the next range. It doubles with each range, until enough keys match.
+    /// The store is read in ranges of slots, and this is the number of records for the next range. It doubles
+    /// with each range, until enough keys match.
     span: usize,
     /// The next position to read, or `None` at the end of the store.
     at: Option<Position>,
@@ -262,8 +263,8 @@ struct Scan<'a> {
 }
 
 impl Scan<'_> {
-    /// Matches one candidate key against the pattern, or reads more keys from one of the store's LRU lists if
-    /// no candidate is left. Returns `false` once the page is complete.
+    /// Matches one candidate key against the pattern. If no candidate is left, reads more keys from the store
+    /// instead. Returns `false` once the page is complete.
     fn step(&mut self, started: Instant) -> Result<bool, Refusal> {
         if let Some((position, key)) = self.candidates.pop() {
             if self.filter.matches_pattern(&key) {

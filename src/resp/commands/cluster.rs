@@ -4,8 +4,8 @@
 //! The table does not reflect the real ring, which has about ten thousand ranges and would take about a
 //! megabyte to send. The mismatch is harmless, because any node can serve any key.
 //!
-//! A node sends `MOVED` only to make a client fetch a new table. Invariant: a node always redirects to
-//! itself, so nodes with different tables never send a client back and forth.
+//! A node sends `MOVED` only to make a client fetch a new table. Invariant: the address in a `MOVED` reply is
+//! always the node's own. Two nodes with different tables therefore cannot bounce a client between them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,9 +26,9 @@ use crate::types::{NodeId, Slot, UptimeMs, splitmix};
 
 /// How long a slot table is cached before it is rebuilt.
 const TABLE_TTL_MS: u64 = 50;
-/// Minimum interval between `MOVED` replies to the same client. A client retries on another connection, and
-/// without this interval the retry would be redirected too. Clients give up after a few consecutive redirects
-/// (three in go-redis).
+/// Minimum interval between `MOVED` replies to the same client. Each connection gets its own `MOVED`, so a
+/// client that retries on other pooled connections could be redirected several times in a row. Clients give
+/// up after a few redirects (three in go-redis).
 const MOVED_INTERVAL_MS: u64 = 300;
 
 /// The cached slot table, and the time of the last `MOVED` reply to each client. A client is identified by
@@ -79,8 +79,8 @@ impl Table {
                 endpoints.cluster.clone().filter(|new| listed.iter().all(|(_, address)| address != new));
             listed.extend(address.map(|address| (member, address)));
         }
-        // If there are no other nodes to list, list this node. It can forward requests even while it is
-        // excluded from the ring.
+        // If there are no other nodes to list, list this node. It can forward requests even if it owns no
+        // slots.
         if listed.is_empty() && node.lifecycle.readiness() == Readiness::Serving {
             listed.extend(own.clone().map(|address| (node.id().clone(), address)));
         }
@@ -100,7 +100,7 @@ impl Table {
         Table { version: masters.iter().fold(0, hash) >> 34, masters }
     }
 
-    /// The slot range that the table assigns to this node.
+    /// Returns the slots that this node advertises to clients as its own.
     pub(super) fn own_slots(&self) -> Range<u16> {
         self.masters
             .iter()

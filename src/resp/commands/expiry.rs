@@ -1,8 +1,8 @@
 //! TTL commands.
 //!
-//! Nodes track TTLs on a monotonic clock, so an absolute Unix time must be converted to a TTL. The conversion
-//! uses the local wall clock. The entry also stores the original Unix time, because converting the TTL back
-//! would be off by a few milliseconds.
+//! Nodes track TTLs on a monotonic clock, so a Unix time (as in `PEXPIREAT`) is converted to a TTL using the
+//! local wall clock. The entry also stores the original Unix time, so that `PEXPIRETIME` can return it
+//! exactly. Converting the TTL back would be off by a few milliseconds.
 
 use std::time::Duration;
 

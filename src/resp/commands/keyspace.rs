@@ -175,8 +175,8 @@ fn slots(call: &Call<'_, '_>) -> SlotSet {
 pub(super) struct Search {
     requester: Requester,
     database: Database,
-    /// The pattern that this node applies to each page of keys. `None` if the pattern is `*`, or if the nodes
-    /// that own the keys apply it instead.
+    /// The pattern to match on this node. `None` if no matching is needed here: either the pattern is `*`, or
+    /// it is sent to the keys' owners in `filter`.
     pattern: Option<Box<[u8]>>,
     filter: Filter,
     pub(super) found: Vec<Bytes>,
@@ -192,8 +192,9 @@ impl Search {
         if pattern.len() > glob::BYTES_MAX {
             return Err(Error::new(format!("pattern too long: limit is {} bytes", glob::BYTES_MAX)));
         }
-        // Narrow the scan to the pattern's literal prefix, but only if the client can read some keys with
-        // that prefix. Otherwise, the cursor would reveal whether such keys exist.
+        // Narrow the scan to the pattern's literal prefix (`user:` for `user:*`), but only if the client may
+        // read some keys with that prefix. The returned cursor depends on the keys found, so it could reveal
+        // that forbidden keys exist.
         let wanted = database.scope(glob::prefix(pattern));
         let within: Vec<&Scope> = granted.iter().filter(|scope| wanted.contains(scope)).collect();
         let scope = match within[..] {
@@ -201,8 +202,8 @@ impl Search {
             [] if !granted.iter().any(|scope| scope.contains(&wanted)) => granted[0].clone(),
             _ => wanted,
         };
-        // Send the pattern to the owners only if the client can read all keys in the scope. Otherwise, the
-        // cursor could reveal whether any unreadable keys match.
+        // Let the owners match the pattern only if the client may read all keys in the scope. Otherwise, the
+        // client could guess the names of forbidden keys by trying patterns and watching the cursor.
         let pattern = (pattern != b"*").then(|| pattern.into());
         let is_readable = granted.iter().any(|granted| granted.contains(&scope));
         let (theirs, pattern) = if is_readable { (pattern, None) } else { (None, pattern) };

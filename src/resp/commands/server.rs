@@ -138,8 +138,8 @@ pub(super) fn client(call: &mut Call<'_, '_>) -> Planned {
         ("reply", "skip", 3) if call.session.replies == Replies::None => {}
         // Skip the replies to this command and the next one.
         ("reply", "skip", 3) => call.session.replies = Replies::Skip(2),
-        // Accept but ignore these options. `NO-EVICT` does not protect the connection from eviction at the
-        // connection limit, and `NO-TOUCH` does not stop reads from updating the LRU order.
+        // Accept these options for compatibility, but ignore them. The connection can still be closed at the
+        // connection limit, and its reads still update the LRU order.
         ("no-evict" | "no-touch", "on" | "off", 3) => {}
         ("tracking", ..) => {
             return Err(Error::new("CLIENT TRACKING is not supported; disable client-side caching"));

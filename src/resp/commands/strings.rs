@@ -1,8 +1,8 @@
 //! String and counter commands.
 //!
-//! A write is executed as a read-modify-write if it depends on the old value or has an absolute expiry time
-//! (a put supports only a relative TTL). Every other write is a plain put, which any owner can execute during
-//! a failover.
+//! A write becomes a read-modify-write if it depends on the old value, or if it has an absolute expiry time
+//! (`Operation::Put` takes only a relative TTL). Every other write becomes a put. Puts are preferred because
+//! an unconditional put can run on another replica if the primary is unavailable.
 
 use std::time::Duration;
 
@@ -126,9 +126,9 @@ fn pairs(call: &Call<'_, '_>) -> Result<Vec<(Key, Bytes)>, Error> {
 /// Creates all of the given keys, or none of them if any key already exists. Returns whether the keys were
 /// created.
 ///
-/// The operation is not atomic, because the keys may have different owners. If another client creates one of
-/// the keys concurrently, this function rolls back by deleting the keys that it created. Readers may see
-/// those keys before the rollback. If two concurrent calls have a key in common, at most one call succeeds.
+/// This is not atomic, because the keys may be on different nodes. If another client creates one of the keys
+/// first, this function deletes the keys that it has created. Readers may briefly see those keys. Of two
+/// concurrent calls that share a key, at most one succeeds.
 pub(super) async fn create_all(
     requester: &Requester,
     pairs: Vec<(Key, Bytes)>,

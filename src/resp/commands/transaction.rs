@@ -1,9 +1,10 @@
 //! `MULTI`, `EXEC` and `WATCH`.
 //!
-//! Transactions are not atomic or isolated, because their keys may have different owners. Each command is
-//! atomic by itself, and commands from other clients may be interleaved. Invariant: the first write to a
-//! watched key is conditional on the version that `WATCH` read, so the usual single-key check-and-set loop
-//! never loses an update.
+//! Transactions are not atomic or isolated, because their keys may be on different nodes. Each command is
+//! atomic by itself, but commands from other clients may run in between.
+//!
+//! Invariant: the first write to a watched key succeeds only if the key is unchanged since `WATCH`. The usual
+//! check-and-set loop on a single key therefore never loses an update.
 
 use std::collections::HashMap;
 use std::mem::take;
@@ -54,8 +55,8 @@ impl Transaction {
         self.queued_bytes + self.watched.bytes
     }
 
-    /// Returns whether the transaction is large enough to count against the memory budget. If it is, the
-    /// client must send the rest of the transaction by `self.deadline`.
+    /// Returns whether the transaction is large enough to count against the memory budget. A large
+    /// transaction has a deadline, so that a client cannot hold the memory indefinitely.
     pub(crate) fn is_large(&self) -> bool {
         self.bytes() > SMALL_VALUE_BYTES
     }
@@ -105,17 +106,16 @@ impl Watched {
     }
 }
 
-/// Adds a version check to `operation` if it writes a watched key, and removes that key from `watched`. The
-/// write then succeeds only if the key is unchanged since `WATCH`. Returns the operation and whether a check
-/// was added.
+/// If `operation` writes a watched key, makes the write conditional on the version that `WATCH` read, and
+/// removes the key from `watched`. Returns the operation and whether a condition was added.
 pub(crate) fn guard(operation: Operation, watched: &mut Watched) -> (Operation, bool) {
     let version = operation.is_write().then(|| watched.versions.remove(operation.key())).flatten();
     let Some(version) = version else { return (operation, false) };
     let condition = version.map_or(Condition::Absent, |version| Condition::Versions(vec![version]));
     let guarded = match operation {
         Operation::Put(key, new, Condition::Always) => Operation::Put(key, new, condition),
-        // A put supports only one condition, and this put already has `NX`. Convert the put to a
-        // read-modify-write, which can check both `NX` and the watched version.
+        // This is `SET NX` on a watched key, so it has two conditions. `Operation::Put` can hold only one, so
+        // use a read-modify-write instead.
         Operation::Put(key, new, _) => {
             let (guards, ttl) = (vec![Guard::Absent], Ttl::Set(new.ttl));
             Operation::Rmw(key, Box::new(Rmw { condition, guards, ttl, ..change(Change::Set(new.value)) }))
@@ -142,9 +142,8 @@ pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
         }
         Transaction { queued, watched, .. } => {
             let (queued, node) = (queued.unwrap_or_default(), &call.session.shared.edge.node);
-            // If the cluster has no quorum and any queued command requires one, fail before executing
-            // anything. Otherwise, the transaction's unconditional writes would succeed while its conditional
-            // writes failed.
+            // Conditional writes fail while the cluster has fewer than `--quorum` nodes. Reject the whole
+            // transaction up front, so that it does not apply only its unconditional writes.
             if let Err(error) = node.lifecycle.quorum.check(&node.ring())
                 && queued.iter().any(|command| needs_quorum(call, command, &watched))
             {
@@ -156,8 +155,8 @@ pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
     }
 }
 
-/// Returns whether a queued command requires a quorum. Reads and unconditional writes do not, but all other
-/// writes do.
+/// Returns whether a queued command needs the cluster to have at least `--quorum` nodes. Reads never do.
+/// Plain writes such as `SET` and `DEL` do only if a key is watched. All other writes always do.
 fn needs_quorum(exec: &mut Call<'_, '_>, command: &Command, watched: &Watched) -> bool {
     let Some(spec) = Spec::find(command.get(0)).filter(|spec| spec.class == Class::Write) else {
         return false;

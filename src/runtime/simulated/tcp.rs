@@ -1,7 +1,7 @@
 //! TCP types that wrap either real sockets or turmoil's, with support for injecting connection resets.
 //!
-//! Invariant: when a host is set to refuse connections, only its incoming connections are reset. Its outgoing
-//! connections are unaffected.
+//! Invariant: refusal is one-way. If host A refuses connections from B, only the connections that B opened
+//! are reset. A can still connect to B.
 
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, SocketAddr};
@@ -62,8 +62,7 @@ impl TcpListener {
 /// A real or simulated TCP connection.
 pub struct TcpStream(Either<net::TcpStream, Refusable<turmoil::net::TcpStream>>);
 
-/// Wraps a simulated connection, or its read or write half. The connection is reset if the server's host
-/// starts refusing connections from the client.
+/// A simulated connection, or its read or write half, that a test can reset with `Process::set_refusing`.
 struct Refusable<T> {
     half: T,
     dialed: Dialed,

@@ -1,9 +1,9 @@
-//! Tests for eviction order, read reporting and eviction policies.
+//! Tests for eviction order, eviction policies, and the queue of reads to report to other replicas.
 
 use super::*;
 
-/// Returns a full store with one shard and many LRU lists, and the number of keys written. Key `n` was written
-/// `n` milliseconds after [`NOW`].
+/// Returns a full store and the number of keys written to it. The store has one shard and many LRU lists. Key
+/// `n` was written `n` milliseconds after [`NOW`].
 fn full() -> (Store, usize) {
     let store = Store::new(config(4 << 20, 4 << 20));
     (0..30_000).for_each(|number| _ = put_at(&store, number, entry(1, 100), NOW + number as u64));

@@ -136,9 +136,8 @@ proptest! {
         }
     }
 
-    /// The store receives new writes mixed with stale transfers from nodes that missed those writes. It may
-    /// forget a key by evicting its entry or dropping its tombstone, but it never reverts to an older
-    /// version.
+    /// The store receives new writes, mixed with stale copies from nodes that missed those writes. A key must
+    /// never revert to an older version, even after its entry is evicted or its tombstone is dropped.
     #[test]
     fn transfers_never_bring_back_an_older_version(
         memory_bytes_max in 20_000..100_000_usize,
@@ -155,8 +154,7 @@ proptest! {
                 1 => _ = store.forget_expired(now.into(), u64::MAX, 5),
                 2 => _ = store.get(&key(number), now),
                 3 | 4 if !writes.is_empty() => {
-                    // Simulate a transfer of an earlier write from a node that missed all later writes to the
-                    // key.
+                    // Another node sends an earlier version of the key. That node missed all later writes.
                     let index = earlier.index(writes.len());
                     let current_at = writes.get(index + 1).map_or(now, |(at, _)| *at).into();
                     let source = Source::Transfer { used_at: writes[index].0.into(), current_at };

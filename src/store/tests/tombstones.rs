@@ -1,4 +1,6 @@
-//! Tests for tombstones, and for the low-water marks that reject stale records after a tombstone is dropped.
+//! Tests for tombstones and low-water marks. A slot's low-water mark is the time of the newest record that
+//! the store has dropped from it. The mark lets the store reject a stale copy even after the tombstone is
+//! gone.
 
 use super::*;
 
@@ -38,7 +40,8 @@ fn expired_entry_still_hides_older_versions() {
     assert!(is_stale(4), "already expired on arrival");
 }
 
-/// Each function writes key 0 at `NOW`, then makes the store forget the write in a different way.
+/// Each function writes key 0 at `NOW`, then makes the store drop every trace of that write. In order: a
+/// dropped tombstone, an eviction, an expired entry, and an expired flush.
 const WAYS_TO_FORGET: [fn(&Store); 4] = [
     |store| (0..2000).for_each(|number| _ = delete(store, number, NOW + number as u64)),
     |store| (0..2000).for_each(|number| _ = put_at(store, number, entry(2, 1000), NOW + number as u64)),

@@ -9,8 +9,8 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// Formats log lines that bypass `tracing`: panic messages, and lines that the log filter must not drop.
-/// Panics bypass `tracing` because they may originate in `tracing` itself.
+/// Formats log lines without going through `tracing`. It is used for panics, which may originate in `tracing`
+/// itself, and for lines that must ignore the log filter.
 #[derive(Clone, Debug)]
 pub(super) enum LineFormatter {
     Text,

@@ -20,8 +20,8 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::Counter;
 
-/// The maximum number of queued lines and bytes for each [`LogClass`]. These limits exclude the batch that is
-/// being written, so memory use can reach twice the limit.
+/// The maximum number of queued lines and bytes for each [`LogClass`]. The writer thread holds one more batch
+/// while it writes, so memory use can reach twice these limits.
 const LINES_MAX: usize = 16384;
 const BYTES_MAX: usize = 2 << 20;
 /// Maximum size of a single write. Each write contains only whole lines. Pipe writes up to this size are
@@ -34,9 +34,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before retrying a write that failed with `WouldBlock`. That error can occur if another process has
 /// put stderr in non-blocking mode.
 const WOULD_BLOCK_DELAY: Duration = Duration::from_millis(10);
-/// How long the writer thread sleeps after writing access log lines. Lines accumulate in the meantime and are
-/// written as one batch, which halves the cost per line. The queue does not fill up in this time, even at a
-/// million requests per second.
+/// How long the writer thread sleeps after writing access log lines, so that the next batch is larger.
+/// Batching halves the cost per line. The delay is too short for the queue to fill, even at a million
+/// requests per second.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 const QUEUE_FULL: &str = "log queue full: lines were logged faster than they could be written";
 
@@ -127,11 +127,10 @@ impl Queue {
         }
     }
 
-    /// Waits for queued lines and returns them as a batch. `done` is the previous batch, whose buffer is
-    /// reused.
+    /// Waits for queued lines and returns them as a batch. Reuses the buffer of the previous batch, `done`.
     ///
-    /// If some dropped lines have not been reported yet, returns an empty batch after waiting for
-    /// `RETRY_INTERVAL`, so that the writer can try again to log the warning about them.
+    /// While a warning about dropped lines is pending, waits at most `RETRY_INTERVAL` and may return an empty
+    /// batch. This lets the writer retry the warning.
     fn take(&self, mut done: Batch) -> Batch {
         done.clear();
         let mut state = self.state.lock();

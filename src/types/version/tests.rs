@@ -106,8 +106,8 @@ proptest! {
         }
     }
 
-    /// If an existing version has a far-future timestamp, `next_version_after` must not advance the clock to
-    /// that timestamp. The test compares the clock with a reference clock that never observes such versions.
+    /// A version with a far-future timestamp must not make the clock jump ahead. The test compares the clock
+    /// with a reference clock that never sees such versions.
     #[test]
     fn next_version_after_is_greater_and_does_not_skew_clock(
         steps in prop::collection::vec((0..200_000_u64, 0..400_000_u64), 1..100),

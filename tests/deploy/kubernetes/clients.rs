@@ -2,8 +2,8 @@
 //! response.
 //!
 //! Each client uses its own keys and counter and sends one request at a time, so it can compute the expected
-//! response. Requests are never retried. If a write fails, later reads must not return its value, unless the
-//! failure was ambiguous.
+//! response. Requests are never retried. The value of a rejected write must never be read. A write with an
+//! unknown outcome, such as a timeout, may or may not take effect.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -37,8 +37,8 @@ pub(crate) enum Error {
     Refused(String),
     /// The request timed out, or the error response indicates that the request may have been applied.
     Ambiguous(String),
-    /// The response was wrong, and no earlier write with an unknown outcome can explain it. Examples are a
-    /// missing value, a stale value and an incorrect counter.
+    /// The response was wrong: for example, a missing value, a stale value or an incorrect counter. The check
+    /// allows for earlier writes whose outcome is unknown.
     Incorrect(String),
 }
 
@@ -310,8 +310,8 @@ impl Client {
         let round = turn / 4;
         match turn % 4 {
             0 => self.write(connection, round % KEYS, round as u64),
-            // Step through the keys with a stride of 7, which is coprime to `KEYS`, so that both recent and
-            // old writes are read back.
+            // Read the keys in a different order than they are written, to check both recent and old writes.
+            // The stride of 7 is coprime to `KEYS`, so every key is read.
             1 => self.read(connection, round * 7 % KEYS),
             2 => self.increment(connection),
             _ => {
@@ -346,8 +346,7 @@ impl Client {
             self.ambiguous_increments += u64::from(matches!(error, Error::Closed | Error::Ambiguous(_)));
         })?;
         let before = std::mem::replace(&mut self.count, count);
-        // This request added 1 to the counter. Any increments with an unknown outcome since the last
-        // successful increment may also have added 1 each.
+        // The counter must have grown by 1, plus at most 1 for each increment whose outcome is unknown.
         let ambiguous = std::mem::take(&mut self.ambiguous_increments);
         if (before + 1..=before + 1 + ambiguous).contains(&count) {
             return Ok(());

@@ -8,8 +8,9 @@ use shoal_kit::process::{binary, poll};
 use crate::clients::{Error, Redis};
 use crate::namespace::{Namespace, SMALL};
 
-/// How long to wait for an updated Secret to reach a node. This is shorter than the kubelet's normal sync
-/// period, in order to test the annotation that `docs/deploy.md` recommends for forcing an immediate sync.
+/// How long to wait for an updated Secret to reach a node. The kubelet normally takes a minute or more.
+/// `docs/deploy.md` annotates the pods to force an immediate update, and this shorter timeout checks that it
+/// works.
 const KEY_DELIVERY: Duration = Duration::from_secs(45);
 
 /// The shell code blocks in the "Kubernetes" section of `docs/deploy.md`. This struct must have one field per
@@ -94,7 +95,7 @@ fn a_rollback_restores_no_revoked_key_with_server_side_apply() {
     revoke_and_roll_back("revoke-server", "--server-side=true");
 }
 
-/// Repeats the revoke-and-rollback test with `--server-side=false`, because Helm 3 uses client-side apply.
+/// Covers client-side apply (`--server-side=false`), which is what Helm 3 uses.
 #[test]
 fn a_rollback_restores_no_revoked_key_with_client_side_apply() {
     revoke_and_roll_back("revoke-client", "--server-side=false");

@@ -1,12 +1,11 @@
-//! Checks that pods form a single cluster when they start together, even though DNS returns stale results for
-//! 30 s.
+//! Checks that pods form a single cluster when they start together, despite stale DNS results.
 //!
-//! The tests cover two scenarios. After `helm install`, DNS returns a cached NXDOMAIN. After all pods are
-//! deleted, DNS returns the addresses of the old pods.
+//! DNS results are cached for 30 s, which matters in two scenarios. After `helm install`, DNS still returns
+//! NXDOMAIN. After all pods are deleted, DNS still returns the addresses of the old pods.
 //!
 //! The `ROUNDS` environment variable sets the number of Helm releases to test, and `HELM_FLAGS` adds flags to
-//! `helm install`. To verify that the tests detect a split cluster, set `HELM_FLAGS="--set
-//! settings.quorum=0,settings.join-timeout=5s"` and check that they fail.
+//! `helm install`. To verify that the tests detect a split cluster, set
+//! `HELM_FLAGS="--set settings.quorum=0,settings.join-timeout=5s"` and check that they fail.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -41,8 +40,8 @@ fn three_pods_that_start_together_grant_no_lock_twice() {
     });
 }
 
-/// With two pods, the chart does not set `--quorum`. Only a long `--join-timeout` keeps the pods from
-/// starting separate clusters.
+/// With two pods, the chart does not set `--quorum`. Instead, it sets a `--join-timeout` that outlasts the
+/// DNS cache, so that the pods find each other before either starts its own cluster.
 #[test]
 fn two_pods_that_start_together_grant_no_lock_twice() {
     round("locks-pair", 2);
@@ -100,9 +99,8 @@ fn contend_during(
 
 /// Tries to acquire `lock` over several connections and returns the number of attempts that succeeded.
 ///
-/// Opens all connections before the first attempt, so that every attempt goes to the same generation of pods.
-/// Otherwise, all pods could be replaced between two attempts. The lock would be lost with the old pods, and
-/// the new pods would correctly grant it again.
+/// Opens all connections first, so that no attempt reaches a replacement pod. Replacing all pods loses the
+/// lock, so the new pods would rightly grant it a second time.
 fn contend(service: SocketAddr, password: &str, lock: &str) -> usize {
     let mut connections: Vec<_> =
         (0..CONTENDERS).map_while(|_| Redis::connect(service, password).ok()).collect();

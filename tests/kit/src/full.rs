@@ -194,8 +194,8 @@ fn send_churn(address: SocketAddr, churn: Churn, proceed: impl Fn(&mut Client, u
 fn observe(cluster: &Cluster, changed: &[String], live: &[String]) -> Outcome {
     let (mut stale, mut lost) = (BTreeSet::new(), BTreeSet::new());
     let read = |keys: &[String], wrong: Reply, found: &mut BTreeSet<String>| {
-        // Read from the highest-numbered node first. If a node has just resumed or joined, it has the highest
-        // number.
+        // Read in reverse order, to start with the node that has just resumed or joined. That node is the
+        // most likely to be stale.
         for address in cluster.addresses().into_iter().rev() {
             let replies = Client::connect(address).retrying(keys.iter().map(|key| format!("GET {key}")));
             let keys = keys.iter().zip(replies).filter(|(_, reply)| *reply == wrong);

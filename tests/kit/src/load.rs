@@ -121,7 +121,7 @@ impl Keys {
             let puts = names.map(|key| json!({"op": "put", "key": key, "value": value(1)}));
             for stored in batch(node, &puts.collect::<Vec<_>>()).expect("initial writes should succeed") {
                 assert_eq!(stored["status"], 200, "{stored}");
-                // `to_string` keeps the JSON quotes, which are also required in an ETag.
+                // An ETag must be quoted, and `to_string` keeps the quotes of the JSON string.
                 let etag = stored["etag"].to_string();
                 known.push(Key { acknowledged: 1, sent: 1, etag, ..Key::default() });
             }

@@ -58,18 +58,17 @@ pub(super) fn check(
 /// Returns `true` if `read` must see `write` or a newer write, ignoring allowed anomalies. `read` may also be
 /// a conditional write, which reads the current value to evaluate its condition.
 pub(super) fn should_see(read: &Operation, write: &Operation) -> bool {
-    // With large clock skew, `is_before` can be true for a write that started after `read` ended, because it
-    // also compares versions. `read` cannot have seen such a write, so exclude it.
+    // `read` cannot see a write that started after it ended. `is_before` alone does not rule this out: it
+    // also compares versions, and clock skew can give the later write a lower version.
     let is_later = || read.end.as_ref().is_some_and(|(end, _)| *end < write.start);
     write.acknowledged().is_some() && write.is_before(read) && !is_later()
 }
 
-/// Checks that versions and values map one-to-one. Every write uses a unique value, so a value that is read
-/// with two versions is a violation. If another write happened between the two reads, the violation is
-/// reported as a write that was applied twice.
+/// Checks that each version has one value, and that each value is read with only one version. Every write
+/// uses a unique value, so a value with two versions means that one write was stored twice.
 ///
-/// A write's response may report a different version than later reads of the same value. This is allowed,
-/// because the write may have been superseded before it was applied.
+/// Only the versions that reads return must agree. A write's own response may report a different version,
+/// because a write is retried with a new version if it meets a newer one.
 fn check_unique_versions(
     operations: &[&Operation],
     writes: &[&Operation],
@@ -218,8 +217,7 @@ fn check_rejection(
                 allow_all(removals_before(put, rejected, writes), rule).ok().flatten()
             })
         }
-        // Rejecting a replace is correct if the key may have been missing or may have had a different
-        // version.
+        // The rejection is correct if the key could have been missing or at another version.
         Action::Replace(_, version) => {
             let Some(expected) = writes.iter().find(|write| write.written_version() == Some(version)) else {
                 return Ok(None);
@@ -255,9 +253,8 @@ fn may_follow(write: &Operation, acknowledged: &Operation) -> bool {
     }
 }
 
-/// Returns `true` if one write was stored under two versions. `rejected` is a failed replace that expected
-/// the write's original version. `seen` is an operation that may have observed the write's value with a
-/// different version.
+/// Returns `true` if one write was stored under two versions: the failed replace `rejected` expected the
+/// original version, but `seen` observed the same value with another version.
 fn is_rewritten(seen: &Operation, rejected: &Operation, writes: &[&Operation]) -> bool {
     let Action::Replace(_, expected) = &rejected.action else { return false };
     let write = writes.iter().find(|write| write.written_version() == Some(expected));
@@ -266,9 +263,8 @@ fn is_rewritten(seen: &Operation, rejected: &Operation, writes: &[&Operation]) -
         && seen.version().is_some_and(|(version, observed)| version != expected && Some(observed) == value)
 }
 
-/// Returns the writes that removed the value of `put` before `later` started. A write removes the value if it
-/// deletes the key, or if it overwrites the key and then expires. The result includes `put` itself if `put`
-/// has expired.
+/// Returns the writes that removed the value of `put` before `later` started: deletes, and overwrites that
+/// have since expired. Includes `put` itself if it has expired.
 fn removals_before<'a>(
     put: &'a Operation,
     later: &'a Operation,

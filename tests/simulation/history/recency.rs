@@ -1,9 +1,11 @@
 //! Decides when a full cache may have evicted a key.
 //!
-//! A *turnover* is the time that the clients take to write as many bytes as the cluster can hold when the
-//! fewest nodes are up. A key is *recently used* for a quarter of a turnover after a write or a read hit, and
-//! must not be evicted during that time. The other three quarters are a safety margin: shards fill unevenly,
-//! owners report reads late, and frequently read entries take up part of the memory.
+//! A key is *recently used* after a write or a read hit, until clients have written another quarter of the
+//! cluster's capacity. A recently used key must not be evicted. The capacity is measured when the fewest
+//! nodes are up.
+//!
+//! The other three quarters are a safety margin. Shards fill unevenly, an owner learns of reads on other
+//! owners only after a delay, and frequently read entries take up part of the memory.
 //!
 //! Invariant: the result depends only on the schedule and the history, never on the state of the cluster.
 
@@ -38,8 +40,8 @@ pub(crate) struct Recency<'a> {
     /// How many bytes can be written before the key stops counting as recently used: a quarter of the
     /// cluster's smallest capacity. `None` if the cluster never evicts.
     recent_bytes: Option<usize>,
-    /// One `(end, start_ms)` pair for each use of the key, sorted by end time. `start_ms` is a running
-    /// maximum: the latest start time in the list up to and including this use.
+    /// One `(end, start_ms)` pair for each use of the key, sorted by `end`. `start_ms` is the latest start
+    /// time of this use and all uses before it.
     uses: Vec<(EventTime, u64)>,
 }
 
@@ -59,8 +61,8 @@ impl<'a> Recency<'a> {
             let last_ms = recency.uses.last().map_or(0, |(_, start_ms)| *start_ms);
             let is_use = match outcome {
                 Outcome::Stored { .. } => true,
-                // A key that was not recently used may have only one replica left. A read hit on such a key
-                // counts as a use only if no fault interrupts the restoration of the other replicas.
+                // If the key was not recently used, some owners may have evicted it. A read hit restores
+                // their replicas, but a fault can interrupt this. The hit then does not count as a use.
                 Outcome::Found { .. } => {
                     recency.is_recent(last_ms, end.ms) || schedule.is_steady(start.ms, end.ms + RESTORE_MS)
                 }

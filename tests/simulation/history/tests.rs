@@ -313,7 +313,8 @@ fn partition_allows_stale_reads_until_recovery() {
 
 #[test]
 fn earlier_delete_may_win_across_a_partition_with_clock_skew() {
-    // Only node 0's TCP traffic is dropped, so its requests may be executed on either side of the partition.
+    // Node 0 loses TCP but not UDP. The checker then assumes that its requests may run on either side of the
+    // partition, so the put may not see the delete.
     let tcp_loss = (Fault::Filter { node: 0, drops: Traffic::Tcp, direction: Direction::Both }, 10, 20);
     let skew = (Fault::Skew { node: 0, ms: 1 }, 10, 20);
     let rejected = (10_021, 10_022, Action::Replace("b".into(), "a".into()), Outcome::ConditionFailed);

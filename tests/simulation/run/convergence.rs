@@ -1,7 +1,10 @@
 //! Convergence checks that run after all faults have healed: all nodes agree on the membership, and all
 //! owners hold the same records.
 //!
-//! Invariant: an evicted key reads as a miss, never as an older value. A recently used key is on all owners.
+//! Invariants:
+//!
+//! - Reading an evicted key returns a miss, never an older value.
+//! - Every owner holds a key that was recently written or read.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! The full-cache workload: it fills the store, overflows the tombstone budget, and reads a hot set.
+//! The full-cache workload. It fills the cache, creates more tombstones than the nodes can keep, and reads a
+//! set of hot keys.
 //!
 //! Most of the traffic writes *fillers*: keys that only take up memory and are never read. The history
 //! records only their size. All other operations are part of the history, so the regular checker validates
@@ -22,16 +23,16 @@ const CLIENT: usize = CLIENTS + 2;
 const FILLED_MS: u64 = 800;
 
 const FILLER_BYTES: usize = 2_000;
-/// The number of fillers in one pipeline. A batch is small relative to a node's memory, so the checker does
-/// not need to know exactly when it is applied.
+/// The number of filler keys written in one pipeline. The checker counts a batch as written when it is sent.
+/// A batch is small relative to a node's memory, so the error is negligible.
 const FILLERS_PER_BATCH: usize = 12;
 /// The pause between filler batches. At this rate, the contents of a three-node cluster are replaced about
 /// every three seconds.
 const FILLER_PAUSE_MS: u64 = 50;
 const SHORT_LIVED_PER_BATCH: usize = 8;
 
-/// The duration of the burst of deletes that starts with each fault. At several thousand deletes per second,
-/// the burst overflows the tombstone budget many times, even during a short handoff.
+/// The duration of the burst of deletes that starts with each fault. The burst deletes thousands of keys per
+/// second. Even during a short handoff, this creates many times more tombstones than a node can keep.
 const DELETE_BURST_MS: u64 = 1_500;
 const DELETES_PER_BATCH: usize = 200;
 const DELETE_PAUSE_MS: u64 = 15;
@@ -41,8 +42,8 @@ const HOT_SET: Range<usize> = 4_000..4_016;
 const HOT_REWRITE_FRACTION: f64 = 0.002;
 /// Keys that are created once, and not read until the end of the run.
 const LOCKS: Range<usize> = 5_000..5_120;
-/// The first key used by `invalidate`. Each fault gets a separate range of keys. The keys are changed soon
-/// after the fault starts, and are not written again.
+/// The first of the keys that `invalidate` deletes or overwrites during a fault. Each fault has its own range
+/// of keys.
 const FIRST_INVALIDATED_KEY: usize = 6_000;
 const INVALIDATED_PER_FAULT: usize = 48;
 
@@ -71,8 +72,8 @@ impl Workload {
         HOT_SET.chain(locks).chain((0..self.schedule.events.len()).flat_map(keys_of)).collect()
     }
 
-    /// Fills the cache. With `Memory::TurningOver`, keeps writing fillers and keys with short TTLs until the
-    /// workload ends.
+    /// Fills the cache with keys that are never read. With `Memory::TurningOver`, keeps writing such keys,
+    /// some with short TTLs, until the workload ends.
     async fn fill(&self, mut random: StdRng) {
         // Write 1.5 times the capacity, so that every shard is full.
         let full_bytes = self.schedule.capacity_bytes(self.schedule.nodes) * 3 / 2;

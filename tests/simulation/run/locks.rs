@@ -1,8 +1,8 @@
 //! The lock workload. Throughout the run, clients on all nodes contend for locks that are never released.
 //!
-//! This module checks locks separately, because the history checker can miss a change of lock holder. If a
-//! request has an unknown outcome, the history checker assumes that it may have succeeded, and accepts its
-//! client as the holder.
+//! Locks need a separate check, because the history checker can miss a change of holder. For example, client
+//! A acquires a lock, and the request of client B times out. If the lock later contains the token of B, the
+//! history checker assumes that the request succeeded, and reports nothing.
 
 use futures_util::future::join_all;
 use rand::RngExt;
@@ -17,7 +17,7 @@ use crate::operation::{Action, Outcome};
 const PERIOD_MS: u64 = 100;
 /// All requests for one lock start within this window, so that some are concurrent.
 const SPREAD_MS: u64 = 20;
-/// The index of the first lock key. No other client uses these keys, and no flush covers them.
+/// The index of the first lock key. No other client uses these keys, and they are never flushed.
 const FIRST_KEY: usize = 2000;
 
 /// The key of a lock, and the unique value (token) written by each request that acquired the lock.

@@ -24,19 +24,17 @@ const FLUSH_PREFIX: &str = "k1";
 const FLUSH_PAUSE_MS: std::ops::Range<u64> = 500..3_000;
 const APPEND_PAUSE_MS: std::ops::Range<u64> = 5..40;
 
-/// The key that the clients append to. No other client uses it, and no flush covers it.
+/// The key that the clients append to. No other client uses it, and it is never flushed.
 const APPEND_KEY: usize = 3_000;
 
-/// Returns `true` if the flush and append workloads run for this seed. They do not run in full-cache
-/// schedules, because the appended value could be evicted while all appending clients are waiting for a
-/// paused node.
+/// Returns `true` if the flush and append workloads run for this seed. They are disabled when the cache is
+/// full: a paused node could block all appending clients, and the idle key could then be evicted.
 pub(super) fn is_enabled(seed: u64, schedule: &Schedule) -> bool {
     seed.is_multiple_of(3) && !schedule.is_full_cache() || schedule.quorum > 0
 }
 
-/// An append, and whether it was applied (`None` if the outcome is unknown). The operation's action is an
-/// `Action::Create` that holds the appended string, because appends commit in the same way as conditional
-/// writes.
+/// An append, and whether it was applied (`None` if unknown). It is recorded as an `Action::Create` of the
+/// appended string, so that the checker applies the rules for conditional writes.
 pub(super) type Append = (Operation, Option<bool>);
 
 impl Workload {
@@ -86,8 +84,8 @@ impl Workload {
     ///
     /// - No append is applied twice.
     /// - An append that failed with a retryable error is not applied.
-    /// - An acknowledged append is lost only if another append, or the final read, was allowed to miss it.
-    /// - An append fails only if a conditional write could have failed.
+    /// - An acknowledged append is in the final value, unless an allowed anomaly explains the loss.
+    /// - An append fails only under the faults that allow a conditional write to fail.
     pub(super) async fn check_appends(&self, appends: &[Append]) {
         let mut read = self.begin_on_append_key(0, Action::Get);
         let value = redis(self.address(0), &format!("GET k{APPEND_KEY}")).await.unwrap_or_default();
@@ -95,7 +93,8 @@ impl Workload {
         let mut counts = BTreeMap::<&str, usize>::new();
         value.split(',').for_each(|token| *counts.entry(token).or_default() += 1);
         let count = |append: &Operation| *counts.get(append.action.value().unwrap_or_default()).unwrap_or(&0);
-        // Collect the appends that appear in the final value. Only these can have overwritten a lost append.
+        // An append is lost if another append overwrites the value without seeing it. Only the appends in the
+        // final value can be responsible.
         let survivors = appends.iter().map(|(append, _)| append).filter(|append| count(append) > 0);
         let survivors: Vec<_> = once(&read).chain(survivors).collect();
         let anomalies = self.schedule.allowed_anomalies(APPEND_KEY);

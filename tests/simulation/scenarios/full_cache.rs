@@ -1,4 +1,4 @@
-//! Scenarios in which the nodes evict entries or overflow their tombstone budget.
+//! Scenarios in which the nodes evict entries, or have more tombstones than they can keep.
 //!
 //! Each node has 1 MiB of memory, which holds a few hundred tombstones.
 
@@ -13,7 +13,7 @@ use crate::world::{NetworkFaults, SMALL_NODE_BYTES};
 const KEYS: Range<usize> = 0..150;
 /// A second set of keys that scenarios check. These keys are never deleted or overwritten.
 const UNTOUCHED: Range<usize> = 1_000..1_150;
-/// Enough deletes or expirations to overflow the tombstone budget of every node several times.
+/// This many deletes or expirations create several times more tombstones than a node can keep.
 const OVERFLOW: usize = 2_000;
 const FILLER_BYTES: usize = 2_000;
 /// The capacity of a three-node cluster with two replicas per key. Writing this many bytes replaces the
@@ -139,10 +139,11 @@ fn delete_during_isolation(nodes: usize) {
     }
 }
 
-/// Entries expire on node 0 and leave tombstones in the same slots that node 1 writes to during the
-/// partition. Freeing a tombstone raises its slot's low-water mark, the version below which writes are
-/// rejected as too old. If node 0 freed the tombstones just as the partition heals, it would therefore reject
-/// node 1's writes.
+/// During a partition, node 1 writes some keys. Other keys in the same slots then expire on node 0 and leave
+/// tombstones.
+///
+/// Once a node drops a tombstone, it rejects older writes to that slot. Node 0 must therefore keep the
+/// tombstones while the partition heals, or it would reject node 1's writes.
 #[test]
 fn writes_from_the_other_side_survive_expirations_when_a_partition_heals() {
     // Heal the partition at different points in the expiry task's interval.
@@ -157,9 +158,11 @@ fn writes_from_the_other_side_survive_expirations_when_a_partition_heals() {
     }
 }
 
-/// Node 1 writes entries with a short TTL while its clock is ten minutes ahead. Node 0 does not advance its
-/// own clock that far, so it must keep the entries' tombstones after they expire. If a key's primary freed
-/// its tombstone, it would accept a `SET NX` with a version older than the tombstone on the replica.
+/// Node 1 writes entries with a short TTL while its clock is ten minutes ahead. When they expire, their
+/// tombstones have versions that are still in the future for node 0.
+///
+/// Node 0 must keep these tombstones. Otherwise, as primary, it would accept a `SET NX` with a lower version
+/// than the tombstone on the replica.
 #[test]
 fn create_succeeds_after_an_entry_from_a_clock_far_ahead_expires() {
     for seed in seeds() {
@@ -313,9 +316,8 @@ impl FullCluster {
         self.call(0, command);
     }
 
-    /// Deletes `keys` a few at a time during a ring change. After each batch, deletes so many nonexistent
-    /// keys that the tombstone budget overflows and the batch's tombstones are evicted. Finally, waits for
-    /// the handoff to end.
+    /// Deletes `keys` in small batches during a ring change, and then waits for the handoff to end. After
+    /// each batch, deletes many nonexistent keys, so that their tombstones evict the tombstones of the batch.
     fn delete_among_absent_keys(&mut self, keys: Range<usize>) {
         const KEYS_PER_ROUND: usize = 5;
         let started_ms = self.inner.world.now_ms();

@@ -18,15 +18,16 @@ fn resumed_sole_owner_serves_no_stale_value() {
 
 #[test]
 fn write_is_applied_once_when_its_primary_stalls() {
-    // Each stall lasts about as long as the failover timeout, so both the primary and another owner receive
-    // the write.
+    // Each stall lasts about as long as the coordinator waits before it retries on another owner. Both the
+    // primary and that owner therefore receive the write.
     let (schedule, owners) = cluster(3, 2);
     check(schedule, repeated(Fault::Pause { node: owners[0] }, &[85, 100, 115]));
 }
 
 #[test]
 fn conditional_write_sees_the_writes_of_a_failover() {
-    // The stalls are shorter than a lease, so the primary resumes and commits without a ring change.
+    // The stalls are shorter than a lease (600 ms). The ring does not change, so the same primary commits
+    // writes again when it resumes.
     let (schedule, owners) = cluster(3, 2);
     check(schedule, repeated(Fault::Pause { node: owners[0] }, &[150, 300, 550]));
 }

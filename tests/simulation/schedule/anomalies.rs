@@ -12,15 +12,18 @@
 //!
 //! - A fault is *active* from its start until [`RECOVERY_MS`] after its end.
 //! - A node is *down* while it is crashed, paused, leaving or not accepting connections.
-//! - A *partition* separates two groups of nodes. Dropping only UDP does not count as a partition. A *broken
-//!   link* separates two individual nodes.
-//! - A fault *exceeds the tolerance* for a key if it occurs while a partition is active, or if both of these
-//!   hold:
-//!   - At least `--copies` nodes are unavailable. A node is unavailable if its link to the faulty node is
-//!     broken, or if it is down or was down within the last [`SYNC_MS`]. If the only faults are graceful
-//!     leaves and broken links, all nodes must be leaving or joining at once.
-//!   - The faults affect all owners of the key, or move the key away from the other owners.
+//! - A *partition* separates two groups of nodes. Dropping only UDP does not count as a partition.
+//! - A *broken link* separates two individual nodes.
 //! - A *hidden* write is an acknowledged write that a later operation does not see.
+//!
+//! A fault that takes a node down *exceeds the cluster's fault tolerance* for a key if it may leave no
+//! replica of the key available. This is always the case during a partition. Otherwise, both of these must
+//! hold:
+//!
+//! - At least `--copies` nodes are unavailable. This counts nodes that are down, were down within the last
+//!   [`SYNC_MS`], or have a broken link to the faulty node. If the only faults are graceful leaves and broken
+//!   links, all nodes must be leaving or joining at once.
+//! - Each owner of the key is affected by a fault, or may stop owning the key because the ring changes.
 //!
 //! Invariant: the rules depend only on the schedule and the history, never on the state of the cluster.
 
@@ -48,46 +51,43 @@ macro_rules! anomalies {
 }
 
 anomalies! {
-    /// A conditional write does not see a concurrent unconditional write. This is allowed only if two
-    /// different faults overlap, affect owners of the key, and are active during the conditional write:
+    /// A conditional write does not see a concurrent unconditional write. This is allowed only during two
+    /// different, overlapping faults that both affect an owner of the key:
     ///
-    /// - A fault that changes the ring, because a node goes down or joins.
-    /// - A fault that can keep the unconditional write from reaching the primary. This is either a network
-    ///   fault, or a fault that takes a node down without losing its data.
+    /// - One fault changes the ring: a node goes down or joins.
+    /// - The other can keep the unconditional write from reaching the primary: the network fails, or a node
+    ///   goes down without losing its data.
     RacingPlainWrite = "Unconditional write racing a conditional write",
-    /// Two reads return the value of the same unconditional write, but with different versions. This is
-    /// allowed only if that write raced with a conditional write, and the conditional write may have been
-    /// applied. See [`Anomaly::RacingPlainWrite`].
+    /// One unconditional write is read with two different versions. This is allowed only if it raced with a
+    /// conditional write that may have been applied. See [`Anomaly::RacingPlainWrite`].
     WriteAppliedTwice = "Write applied twice",
     /// A conditional write or a read-modify-write fails with "may have been applied". This is allowed while a
-    /// fault that affects an owner of the key is active. It is never allowed for a join or a graceful leave.
+    /// fault affects an owner of the key. Joins and graceful leaves do not count as faults here.
     AmbiguousWrite = "Ambiguous writes",
 
-    /// An acknowledged write is lost permanently. This is allowed if a fault erased a node's data and
-    /// exceeded the cluster's fault tolerance. For a read that misses the write, the fault must have occurred
-    /// between the start of the write and the end of the read.
+    /// An acknowledged write is lost permanently. This is allowed if a node loses its data while it may hold
+    /// the last available replica. The data must be lost after the write starts, and before the end of the
+    /// read that misses it.
     ReplicaLoss = "Loss of all replicas",
     /// A key or one of its replicas is missing from a full cache. This is allowed only if the key was not
     /// recently used; `history/recency.rs` has the rule. Eviction must never cause a read to return an older
     /// value.
     Eviction = "Eviction",
-    /// A read misses a write because the owners are paused. This is allowed if the pause exceeds the
-    /// tolerance (see the module docs), is active during the read, and did not start before the write.
+    /// A read misses a write because the owners are paused. This is allowed during a pause that may leave no
+    /// replica of the key available. The write must have started before the pause.
     OwnersPaused = "All owners paused",
     /// A read returns a value after its TTL has elapsed. This is allowed only if another anomaly would allow
     /// the same read to miss the write entirely.
     LateExpiration = "Late expiration",
 
-    /// A read or an unconditional write misses an earlier write because of a partition. This is allowed if
-    /// the partition is active during the later operation, and one of these holds:
+    /// A read or an unconditional write misses an earlier write because of a partition. The partition must be
+    /// active during the later operation. The rest of the rule depends on when the earlier write ran:
     ///
-    /// - The earlier write ended before the partition, and at least `--copies` nodes are down or on the other
-    ///   side.
-    /// - The earlier write ended before the partition, and the reader's node started near the end of the
-    ///   partition, so it may have joined either side.
-    /// - The earlier write was in flight when the partition started.
-    /// - The earlier write ran while the partition was active, and the two operations may have run on
-    ///   different sides.
+    /// - Before the partition: allowed if at least `--copies` nodes are down or on the other side. Also
+    ///   allowed if the reader's node started near the end of the partition, because it may have joined
+    ///   either side.
+    /// - In flight when the partition started: always allowed.
+    /// - During the partition: allowed if the two operations may have run on different sides.
     ///
     /// If `is_protected_by_quorum` returns `true`, the rule is stricter: the majority side must see its own
     /// writes and all writes from before the partition. Conditional writes count as running on the majority
@@ -96,15 +96,18 @@ anomalies! {
     /// A conditional write misses an earlier write because of a partition, and no quorum is configured. This
     /// is allowed in the same cases as [`Anomaly::PartitionedRead`].
     NoQuorum = "Locks and counters without a quorum",
-    /// Like [`Anomaly::NoQuorum`], but with a quorum configured. The anomaly can still occur if the minority
-    /// side holds all replicas of a key, if neither side has a quorum, or if a second fault occurs.
+    /// Like [`Anomaly::NoQuorum`], but with a quorum configured. The quorum does not help in three cases:
+    ///
+    /// - The minority side holds all replicas of a key.
+    /// - Neither side has a quorum.
+    /// - A second fault occurs.
     MinorityKeys = "Keys on the minority side",
     /// A conditional write does not see an unconditional write that was made on the minority side of a
     /// partition. This is allowed even with a quorum, because the quorum does not block unconditional writes.
     MinorityWrites = "Unconditional writes on the minority side",
-    /// A delete, a flush, or a write with an unknown outcome wins over a later write. This is allowed only if
-    /// the schedule includes clock skew, and another anomaly would allow the later write to miss the earlier
-    /// operation.
+    /// A delete, a flush, or a write with an unknown outcome wins over a later write. This requires clock
+    /// skew, which can give the earlier operation the higher version. It also requires a fault, such as a
+    /// partition, that can hide the earlier operation from the later write.
     SkewedDelete = "Deletes and flushes under clock skew",
     /// An operation does not see a write, or a request fails. This is allowed if any of the operations
     /// involved overlaps one of these combinations of faults:
@@ -120,8 +123,8 @@ anomalies! {
     /// A node rejects a request with the `joining` error. This is allowed for [`ADMISSION_MS`] after the node
     /// starts, or for [`MOVE_ADMISSION_MS`] if it restarted at a new address.
     NodeJoining = "Requests to a joining node",
-    /// A request fails while at least `--copies` nodes are down. If the only active faults are graceful
-    /// leaves and broken links, this is allowed only while all nodes are down.
+    /// A request fails while at least `--copies` nodes are down. The rule is stricter if the only active
+    /// faults are graceful leaves and broken links: all nodes must then be down.
     TooManyDown = "Errors with too many nodes down",
     /// A request fails while a partition is active, and at least `--copies` nodes are down or on the other
     /// side.
@@ -176,9 +179,11 @@ impl AllowedAnomalies<'_> {
         self.losses().any(is_between).then_some(Anomaly::ReplicaLoss)
     }
 
-    /// Returns the anomaly, if any, that allows a conditional write to miss the concurrent unconditional
-    /// write `plain`. After such a race, `plain` either has a lower version than `conditional`, or is applied
-    /// a second time with a higher version.
+    /// Returns the anomaly, if any, that allows `conditional` to miss the concurrent unconditional write
+    /// `plain`.
+    ///
+    /// The race has two possible results: `plain` keeps a version lower than that of `conditional`, or
+    /// `plain` is applied a second time with a higher version.
     fn racing_write(&self, plain: &Operation, conditional: &Operation) -> Option<Anomaly> {
         let is_allowed = conditional.action.is_conditional()
             && !plain.action.is_conditional()
@@ -201,8 +206,8 @@ impl AllowedAnomalies<'_> {
         self.hidden_write(write.context(), read.context()).and(Some(Anomaly::LateExpiration))
     }
 
-    /// Returns the anomaly, if any, that allows the `earlier` write to win over the `later` write. This
-    /// applies only if `earlier` did not return a version, which is always the case for a delete.
+    /// Returns the anomaly, if any, that allows the `earlier` write to win over the `later` write. Applies
+    /// only to an `earlier` write whose version is unknown, such as a delete.
     pub(crate) fn reordered_delete(&self, earlier: &Operation, later: &Operation) -> Option<Anomaly> {
         let is_allowed = earlier.written_version().is_none()
             && self.schedule.has_skew()
@@ -215,8 +220,8 @@ impl AllowedAnomalies<'_> {
     pub(crate) fn lost_append(&self, append: &Operation, other: &Operation) -> Option<Anomaly> {
         let (append, other) = (append.context(), other.context());
         let missed = (append.start_ms <= other.end_ms).then(|| self.hidden_write(append, other)).flatten();
-        // With clock skew, `other` can have the higher version even if it ran first. In that case, `other`
-        // wins if `append` did not see it.
+        // With clock skew, `other` can have the higher version even if it ran first. If `append` did not see
+        // `other`, the two wrote separate values, and the value of `other` wins.
         let may_win = other.start_ms <= append.end_ms && self.schedule.has_skew();
         missed.or_else(|| may_win.then(|| self.hidden_write(other, append)).flatten())
     }
@@ -272,8 +277,8 @@ impl AllowedAnomalies<'_> {
         self.on_owners.iter().any(|event| event.affects(op) && !is_planned(&event.fault))
     }
 
-    /// Returns `true` if two overlapping faults affect owners of the key during `op`: a fault that changes
-    /// the ring, and a fault that can keep an unconditional write from reaching the primary.
+    /// Returns `true` if the faults during `op` allow `Anomaly::RacingPlainWrite`: one changes the ring,
+    /// while another can keep a write from reaching the primary.
     fn blocks_write_during_ring_change(&self, op: OpContext) -> bool {
         let faults = || self.on_owners.iter().filter(|event| event.affects(op));
         let changes_ring = |fault: &Fault| fault.down_node().is_some() || matches!(fault, Fault::Join { .. });
@@ -370,8 +375,8 @@ impl Schedule {
     fn exceeds_tolerance(&self, event: &Event, key: usize) -> bool {
         let Some(node) = event.fault.down_node() else { return false };
         let (start_ms, end_ms) = (event.start_ms, event.data_at_risk_until_ms());
-        // Ignore the broken links of a leaving node, because it hands off its records to any node that it can
-        // reach.
+        // A broken link does not put the data of a leaving node at risk, because the node can hand off its
+        // records to any other node.
         let leaves = matches!(event.fault, Fault::Leave { .. });
         let active = || self.active_faults(start_ms, end_ms);
         let unreachable = active().filter_map(|other| other.fault.peer_of(node)).filter(|_| !leaves);
@@ -403,8 +408,8 @@ impl Schedule {
                     return false;
                 }
             }
-            // If a node has lost TCP connectivity, its requests may be executed on either side of the
-            // partition.
+            // A node that has lost TCP connectivity forwards its requests to any member that it can reach.
+            // They may therefore run on either side of the partition.
             let has_lost_tcp = |op: OpContext| {
                 matches!(partition.fault, Fault::Filter { .. } | Fault::Partition { drops: Traffic::Tcp, .. })
                     && partition.fault.side(op.node) == Some(true)
@@ -423,8 +428,8 @@ impl Schedule {
         })
     }
 
-    /// Returns which side of `partition` has the quorum. Returns `None` if the schedule has another fault, or
-    /// if the minority side is large enough to hold all replicas of a key.
+    /// Returns the side of `partition` that has both a quorum and a replica of every key. Returns `None` if
+    /// there is no such side, no quorum is configured, or the schedule has a second fault.
     ///
     /// The returned side has every write from before the partition, and is the only side that commits
     /// conditional writes.
@@ -454,8 +459,9 @@ impl Schedule {
         })
     }
 
-    /// Returns `true` if the node that received `op` may be on either side of `partition`. This is the case
-    /// if the node started shortly before the partition healed, or while the two sides were still merging.
+    /// Returns `true` if the checker cannot tell which side of `partition` the node that received `op` has
+    /// joined. This happens if the node started shortly before the partition healed, or while the two sides
+    /// were still merging.
     fn may_join_either(&self, partition: &Event, op: OpContext) -> bool {
         self.starts().any(|(node, at_ms, within_ms)| {
             let sees_both_sides =
@@ -541,7 +547,8 @@ impl Schedule {
     /// Returns `true` if `node` may still be joining the cluster at time `ms`.
     pub(crate) fn has_just_started(&self, node: usize, ms: u64) -> bool {
         self.starts().filter(|(started, ..)| *started == node).any(|(_, at_ms, within_ms)| {
-            // Members reject a node that they cannot connect to, so its join begins when that fault ends.
+            // A node cannot join until the members can connect to it. If it is unreachable when it starts,
+            // count from the time when it becomes reachable.
             let is_blocking =
                 |event: &&Event| event.fault == Fault::Unreachable { node } && event.overlaps(at_ms, at_ms);
             let reachable_ms = self.events.iter().find(is_blocking).map_or(at_ms, |event| event.end_ms);
@@ -585,8 +592,8 @@ impl Schedule {
         self.events.iter().filter(move |event| event.affects_interval(start_ms, end_ms))
     }
 
-    /// Like `active_faults`, but omits a fault that took a node down if it ended more than `outage_ms` before
-    /// the interval. A node that moves to a new address gets extra time to rejoin.
+    /// Like `active_faults`, but assumes that a node has recovered `outage_ms` after its outage ends. A node
+    /// that restarts at a new address gets extra time to rejoin.
     fn unrepaired_faults(&self, start_ms: u64, end_ms: u64, outage_ms: u64) -> impl Iterator<Item = &Event> {
         self.active_faults(start_ms, end_ms).filter(move |event| match event.fault {
             Fault::Move { .. } => start_ms <= event.end_ms + MOVE_ADMISSION_MS - ADMISSION_MS + outage_ms,
@@ -594,11 +601,11 @@ impl Schedule {
         })
     }
 
-    /// Whether too many nodes are unavailable. A node is unavailable if it is listed in `unreachable`, or is
-    /// down during the interval or the `outage_ms` before it. "Too many" normally means at least `--copies`.
+    /// Whether at least `--copies` nodes are unavailable. This counts the nodes in `unreachable`, and the
+    /// nodes that are down during the interval or the `outage_ms` before it.
     ///
-    /// If the only faults are graceful leaves and broken links, "too many" means all nodes. In that case, a
-    /// restarted node counts as unavailable only until it rejoins, because it can then accept a handoff.
+    /// If the only faults are graceful leaves and broken links, all nodes must be unavailable, because any
+    /// one node can accept a handoff. A restarted node then counts as available as soon as it rejoins.
     fn has_too_many_down(
         &self,
         unreachable: impl Iterator<Item = usize>,

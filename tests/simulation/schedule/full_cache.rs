@@ -1,7 +1,7 @@
-//! The schedule generator for full caches, whose nodes evict entries and overflow their tombstone budget.
+//! Generates fault schedules for a full cache, in which nodes evict entries and drop tombstones.
 //!
-//! Invariant: all faults in these schedules are within the cluster's fault tolerance. They therefore allow no
-//! stale value, and no loss of a recently used key.
+//! Invariant: the cluster is designed to tolerate every fault in these schedules. A stale read or the loss of
+//! a recently used key is therefore always a bug.
 
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -21,19 +21,19 @@ pub(super) fn pauses(random: &mut StdRng, end_ms: u64) -> Schedule {
     let mut schedule = cluster(random, Memory::TurningOver);
     let (nodes, start_ms) = (schedule.nodes, FIRST_FAULT_MS + random.random_range(0..2_000));
     let node = random.random_range(0..nodes);
-    // With two nodes, a broken link would be a partition.
+    // Break a link only if there are at least three nodes. With two, it would partition the cluster.
     let link =
         (nodes > 2 && random.random_bool(0.2)).then(|| broken_link(random, &[node, (node + 1) % nodes]));
     schedule.repeat(start_ms, end_ms - TAIL_MS - PAUSE_MS_MAX, || {
-        // Only the longer pauses last long enough for the node to be declared dead.
+        // Vary the duration, so that the node is declared dead in some pauses but not in others.
         let fault = link.clone().unwrap_or(Fault::Pause { node });
         (fault, random.random_range(500..PAUSE_MS_MAX), random.random_range(3_000..5_000))
     });
     schedule
 }
 
-/// Crashes one node late in the run. By then, the clients have written more than the cache's capacity since
-/// they first wrote the hot keys.
+/// Crashes one node late in the run. By then, newer writes have filled the whole cache, so the hot keys
+/// remain cached only because clients keep using them.
 pub(super) fn crash(random: &mut StdRng, end_ms: u64) -> Schedule {
     let mut schedule = cluster(random, Memory::TurningOver);
     let node = schedule.hot_reader.unwrap_or_else(|| random.random_range(0..schedule.nodes));
@@ -57,8 +57,8 @@ pub(super) fn join_or_leave(random: &mut StdRng, end_ms: u64) -> Schedule {
     schedule
 }
 
-/// Restarts the nodes one after another. Most of these schedules write little after the initial fill, so
-/// evictions are caused mainly by data transfers between nodes.
+/// Restarts the nodes one after another. In most runs, clients write little once the cache is full, so most
+/// evictions come from moving data between nodes.
 pub(super) fn rolling_restart(random: &mut StdRng, end_ms: u64) -> Schedule {
     let memory = if random.random_bool(0.75) { Memory::Full } else { Memory::TurningOver };
     let mut schedule = cluster(random, memory);

@@ -1,5 +1,5 @@
-//! The targeted nemesis: a schedule generator that aims faults at a key's owners, an in-flight write, or a
-//! leaving node. It also covers the fault types that the `random` module does not generate.
+//! Generates targeted fault schedules, like a Jepsen nemesis. The faults hit a key's owners, an in-flight
+//! write, or a leaving node. Some of these fault types never occur in the `random` module's schedules.
 
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -9,8 +9,8 @@ use super::{Direction, Event, Fault, LEAVE_MS, Schedule, Traffic};
 /// The keys that a schedule may target. They are all hot keys.
 const KEYS: std::ops::Range<usize> = 0..4;
 
-/// The starting point for a targeted schedule: a schedule that has no faults yet, the owners of its target
-/// key, and a random start time and duration for the first fault.
+/// The starting point for a targeted schedule. `schedule` has no faults yet. `start_ms` and `duration_ms` are
+/// random values for the first fault.
 struct Target {
     schedule: Schedule,
     /// The owners of the target key, primary first.
@@ -49,8 +49,8 @@ pub(super) fn partition_with_quorum(random: &mut StdRng, _end_ms: u64) -> Schedu
 
 /// Repeatedly makes the primary unreachable for a short time, so that two owners apply writes concurrently.
 ///
-/// The unreachable primary keeps applying writes until its leases expire. Meanwhile, another owner considers
-/// the primary silent and starts applying writes too.
+/// The primary keeps applying writes until its leases expire. Meanwhile, requests to the primary time out, so
+/// another owner starts applying writes too.
 pub(super) fn flapping_primary(random: &mut StdRng, end_ms: u64) -> Schedule {
     let Target { mut schedule, owners, start_ms, .. } = Target::new(random);
     schedule.repeat(start_ms, end_ms - 2_000, || {
@@ -87,8 +87,8 @@ pub(super) fn fault_on_owners(random: &mut StdRng, end_ms: u64) -> Schedule {
             schedule.add(Fault::Filter { node: owners[0], drops, direction }, start_ms, duration_ms);
         }
         9..11 => schedule.repeat(start_ms, end_ms - 2_000, || {
-            // Choose a pause that is either close to the failover timeout, or longer than that timeout but
-            // shorter than a lease.
+            // Requests to an unresponsive owner are retried on another owner after 100 ms, and a lease lasts
+            // 600 ms. Pause for either just under 100 ms, or between these two limits.
             let range = if random.random() { 80..100 } else { 100..590 };
             let fault = Fault::Pause { node: owners[0] };
             (fault, random.random_range(range), random.random_range(400..1_000))
@@ -108,8 +108,8 @@ pub(super) fn fault_on_owners(random: &mut StdRng, end_ms: u64) -> Schedule {
     schedule
 }
 
-/// Blocks TCP between two owners, and makes one of them leave before it can fall back to a relay. The
-/// remaining owner therefore misses some writes that the leaving owner accepted.
+/// Blocks TCP between two owners, then makes one of them leave before they can reroute through a third node.
+/// The remaining owner therefore misses some writes that the leaving owner accepted.
 pub(super) fn leave_with_short_drain(random: &mut StdRng, _end_ms: u64) -> Schedule {
     let Target { mut schedule, owners, start_ms, .. } = Target::new(random);
     (schedule.has_short_drain, schedule.target_key) = (true, None);
@@ -143,8 +143,8 @@ impl Schedule {
         self.target_key.is_some() && self.has(|fault| matches!(fault, Fault::Pause { .. }))
     }
 
-    /// Postpones the pauses that are due at `now_ms` by 1 ms, unless a write is in flight to one of the nodes
-    /// to be paused. Call this every millisecond, so that each pause starts while a write is in flight.
+    /// Makes each pause start while a write to the paused node is in flight. Call this every millisecond. If
+    /// no such write is in flight, the pauses that are due at `now_ms` are postponed by 1 ms.
     pub(crate) fn delay_pauses_until_write(&mut self, now_ms: u64, is_forwarded: impl Fn(&[usize]) -> bool) {
         let is_due =
             |event: &&mut Event| matches!(event.fault, Fault::Pause { .. }) && event.start_ms == now_ms;

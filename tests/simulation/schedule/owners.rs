@@ -21,8 +21,8 @@ impl Schedule {
         self.owners_among(&Vec::from_iter(0..self.nodes), key)
     }
 
-    /// Returns the owners of `key` in every possible ring. Each node in `absent`, and each node that joins
-    /// during the run, may or may not be a member. All other nodes are always members.
+    /// Returns the owners of `key` for each membership that can occur during the run. Nodes in `absent` and
+    /// nodes that join later are optional members. All other nodes are always members.
     pub(super) fn possible_owners(&self, key: usize, absent: &BTreeSet<usize>) -> Vec<Vec<usize>> {
         let mut memberships = vec![Vec::new()];
         for node in 0..self.total_nodes() {
@@ -35,7 +35,8 @@ impl Schedule {
         memberships.map(|members| self.owners_among(&members, key)).collect()
     }
 
-    /// Returns the faults that affect any possible owner of `key` during the run.
+    /// Returns the faults that affect an owner of `key`. This includes nodes that could become owners when
+    /// the membership changes.
     pub(super) fn faults_on_owners(&self, key: usize) -> Vec<&Event> {
         let affected = |event: &Event| event.fault.affected_nodes(self.total_nodes());
         let absent = self.events.iter().flat_map(affected).collect();

@@ -24,8 +24,8 @@ pub(super) fn generate(random: &mut StdRng, end_ms: u64) -> Schedule {
         schedule.add_rolling_restart(random, start_ms, end_ms);
         return schedule;
     }
-    // Choose one of three patterns: a single fault, two faults separated by a recovery period, or several
-    // faults that may overlap.
+    // Choose one of three patterns: one fault, two faults with time to recover in between, or several faults
+    // that may overlap.
     let (faults, spacing_ms) = match pattern {
         0..3 => (1, end_ms),
         3..6 => (2, RECOVERY_MS),

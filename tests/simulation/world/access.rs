@@ -9,8 +9,8 @@ use shoal::security::{Keyring, Secret};
 /// The length range of padded values. Scenarios pad values to cause evictions with few writes.
 const PADDED_BYTES: std::ops::Range<usize> = 20_000..60_000;
 
-/// The settings that clients use to build requests. If `keyring` is set, clients must sign their requests to
-/// `/internal`.
+/// Client settings for building requests. If `keyring` is set, requests to `/internal` must be signed with
+/// it.
 #[derive(Clone)]
 pub(crate) struct Access {
     pub(crate) keyring: Option<Arc<Keyring>>,

@@ -3,8 +3,8 @@
 //! Blocked TCP segments are delayed until the fault ends, which models retransmission. Blocked datagrams are
 //! dropped.
 //!
-//! Invariant: if a fault blocks only some of the traffic between two hosts, the rest of their traffic is
-//! delivered on the next tick.
+//! Invariant: a fault may block only part of the traffic between two hosts, such as TCP but not UDP. The
+//! other traffic is then delivered on the next tick.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -44,7 +44,7 @@ impl NetworkFaults {
         (self.pairs.contains(&(a, b)), self.pairs.contains(&(b, a)))
     }
 
-    /// Returns `true` if a TCP-only fault delays some of the traffic between hosts `a` and `b`.
+    /// Returns `true` if a TCP-only fault blocks any traffic between hosts `a` and `b`.
     fn is_filtered(&self, a: usize, b: usize) -> bool {
         let is_black_holed = self.unreachable.contains(&a) || self.unreachable.contains(&b);
         is_black_holed || self.tcp.contains(&(a, b)) || self.tcp.contains(&(b, a))
@@ -78,10 +78,10 @@ impl World {
         self.update_processes();
     }
 
-    /// Delivers the held messages that no fault blocks. To simulate a fault that blocks only some traffic
-    /// between two hosts, turmoil holds all of their messages, and this method releases the unaffected ones.
+    /// Delivers the messages that turmoil is holding but that no fault blocks.
     ///
-    /// For an unreachable node, only the TCP segments to or from its listening port are blocked.
+    /// To block only TCP between two hosts, we make turmoil hold all of their messages, and release the rest
+    /// here. For an unreachable node, only TCP segments to or from its listening port stay blocked.
     pub(super) fn deliver_unfiltered(&self) {
         let faults = &self.network_faults;
         if faults.unreachable.is_empty() && faults.tcp.is_empty() {
@@ -141,8 +141,7 @@ impl World {
         });
     }
 
-    /// Updates each process with the hosts that it cannot reach over UDP and the hosts that refuse its
-    /// connections.
+    /// Tells each process which hosts are unreachable over UDP and which hosts refuse connections.
     pub(super) fn update_processes(&self) {
         let nodes = self.hosts.len();
         let ip = |host: usize| self.hosts[host].address.ip();

@@ -6,8 +6,9 @@ use super::*;
 use crate::client::Client;
 use crate::operation::{Action, Outcome};
 
-/// Starts two nodes, injects a fault with `set_fault` after one second, and heals it a second later. Sends a
-/// request to each node 100 ms after the injection, and again 100 ms after the heal. Returns each request's
+/// Runs two nodes with a fault that starts at 1 s and ends at 2 s. `set_fault` turns the fault on and off.
+///
+/// Sends a request to each node during the fault (at 1.1 s) and after it (at 2.1 s). Returns each request's
 /// outcome and latency in milliseconds.
 fn outcomes(set_fault: fn(&mut World, bool)) -> [[(Outcome, u64); 2]; 2] {
     let mut world = World::new(1, 2, 2);

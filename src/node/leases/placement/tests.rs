@@ -3,7 +3,8 @@ use crate::types::UptimeMs as Ms;
 
 const REQUESTED_US: u64 = 50_000;
 
-/// Returns a placement for node "a" that holds a lease from node "b". The lease lists `slot` as out of sync.
+/// Returns the `Placement` of node "a" after it has received a lease from node "b". The lease says that "a"
+/// may be missing writes in `slot`.
 fn with_out_of_sync_slot(slot: Slot) -> (Placement, NodeId) {
     let [me, b] = ["a", "b"].map(|name| NodeId::parse(name).unwrap());
     let members = [&me, &b].map(|member| (member.clone(), SocketAddr::from(([127, 0, 0, 1], 1)))).into();

@@ -135,8 +135,8 @@ fn leaving_node_reports_marks_of_unreachable_members() {
 }
 
 proptest! {
-    /// After any membership change, each former owner of a slot marks the slot as out of sync for every new
-    /// owner.
+    /// After any membership change, each former owner of a slot must assume that the slot's current owners
+    /// may be missing writes. The exception is when both nodes owned the slot before and after the change.
     #[test]
     fn ring_change_marks_slots_for_every_new_owner(
         before in prop::collection::btree_set(0..8_u8, 1..6),
@@ -159,8 +159,9 @@ proptest! {
         }
     }
 
-    /// Changes the ring several times without running a sync. Each original owner of a slot must mark the
-    /// slot as out of sync for each final owner, unless both nodes owned the slot in every ring.
+    /// Changes the ring several times without copying any data. Each original owner of a slot must then
+    /// assume that each final owner may be missing writes. The exception is when both nodes owned the slot
+    /// throughout.
     #[test]
     fn marks_follow_current_owners_across_ring_changes(
         memberships in prop::collection::vec(prop::collection::btree_set(0..7_u8, 1..6), 2..5),

@@ -12,7 +12,7 @@ fn key_on(owners: [usize; 2]) -> usize {
     (0..).find(|key| schedule(&[]).owners(*key) == owners).unwrap()
 }
 
-/// Returns a key that is owned by the two nodes that most of these tests take down.
+/// Returns a key owned by nodes 0 and 1. Most of these tests inject faults into those two nodes.
 fn exposed_key() -> usize {
     key_on([0, 1])
 }
@@ -37,8 +37,8 @@ impl Schedule {
     }
 }
 
-/// Returns `true` if a write on a healthy node must be visible to a read on the same node. `write` and `read`
-/// are the start and end times of the two operations.
+/// Returns `true` if a read must see a write. Both run on node 3, which does not own the key. `write` and
+/// `read` are the start and end times of the two operations.
 fn sees(schedule: &Schedule, write: (u64, u64), read: (u64, u64)) -> bool {
     schedule.allowed_anomalies(exposed_key()).must_see(op(3, write), op(3, read))
 }
@@ -260,7 +260,7 @@ fn request_to_node_without_tcp_may_run_on_either_side() {
     };
     let at_the_node = [(2, 2), (0, 2), (2, 0)];
     assert!(sees(Traffic::Tcp, 0, 1) && !at_the_node.iter().any(|(from, to)| sees(Traffic::Tcp, *from, *to)));
-    // A node that loses only UDP connectivity continues to serve requests normally.
+    // If node 2 loses only UDP, its reads and writes stay consistent with those of the other nodes.
     assert!(at_the_node.iter().all(|(from, to)| sees(Traffic::Udp, *from, *to)));
 }
 
