@@ -176,7 +176,9 @@ impl Node {
             Err(Failure::Permanent(error)) => Err(error),
             // The owner already has a newer version of the key, so retry with a new version. This arm is for
             // batched writes. `call_owner` retries other writes itself, until the deadline.
-            Err(Failure::Superseded(_)) => Box::pin(self.route_to_primary(operation, deadline)).await,
+            Err(Failure::Superseded(_)) if Instant::now() < deadline => {
+                Box::pin(self.route_to_primary(operation, deadline)).await
+            }
             Err(failure) => {
                 context.retry_age_ms = matches!(failure, Failure::Ambiguous(_)).then_some(0);
                 // Box both retry paths. They are rarely taken, and would otherwise enlarge the future of
