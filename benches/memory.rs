@@ -25,9 +25,8 @@ const MIB: usize = 1 << 20;
 const BUDGET: usize = 128 * MIB;
 /// Maximum ratio of resident memory to the store's memory budget.
 const RATIO_MAX: f64 = 1.10;
-/// Like `RATIO_MAX`, but for a store in which large values have just replaced small ones. Fragmentation is
-/// higher in this case: the new keys are allocated in the small entries' pages, so those pages cannot be
-/// returned to the OS.
+/// Like `RATIO_MAX`, but just after large values have replaced small ones, which fragments memory. The new
+/// keys are allocated in the pages that held the small values, so those mostly empty pages stay resident.
 const RATIO_AFTER_SMALL_MAX: f64 = 1.35;
 
 type Outcome = Result<(), Box<dyn Error>>;
@@ -138,8 +137,8 @@ fn bounded(name: &str, total: usize, size: fn(usize) -> usize) -> Outcome {
     report(name, &store, empty, size, RATIO_MAX)
 }
 
-/// Fills the store in phases that alternate between small and large values. Each phase uses a different size
-/// class, so the allocator cannot reuse the previous phase's pages.
+/// Fills the store in phases that alternate between small and large values. The allocator groups pages by
+/// allocation size, so a phase's values cannot reuse the previous phase's pages.
 fn churn() -> Outcome {
     const SIZES: [fn(usize) -> usize; 7] = [
         |random| 40 + random % 40,

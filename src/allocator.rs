@@ -6,15 +6,12 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// jemalloc options; see "TUNING" in jemalloc(3).
 ///
-/// All threads share two arenas. Freed memory is returned to the OS immediately. With a delay of even 10 ms,
-/// nodes in 128 MiB containers get OOM-killed. The tradeoff is more CPU time for large values, as measured
-/// with a 1 MiB value:
-///
-/// - Forwarded GET: 1.2 ms, compared with 0.6 ms if memory is retained.
-/// - PUT: 3.2 ms, compared with 0.8 ms if memory is retained.
-///
-/// `cache_oblivious:false` saves one page for every value of 16 KiB or more. Without this option, a store of
-/// 20 kB values reported 80 MiB but actually used 96 MiB.
+/// - `dirty_decay_ms:0,muzzy_decay_ms:0`: return freed memory to the OS immediately. Even a 10 ms delay gets
+///   nodes in 128 MiB containers OOM-killed. The cost is more CPU time for large values. For a 1 MiB
+///   value, a forwarded GET takes 1.2 ms instead of 0.6 ms, and a PUT takes 3.2 ms instead of 0.8 ms.
+/// - `narenas:2`: all threads share two arenas.
+/// - `cache_oblivious:false`: save one page for every value of 16 KiB or more. Without this option, 80 MiB of
+///   20 kB values used 96 MiB of memory.
 #[expect(unsafe_code, reason = "jemalloc reads its options from this symbol, which nothing else defines")]
 #[unsafe(export_name = "_rjem_malloc_conf")]
 static SETTINGS: &[u8; 66] = b"dirty_decay_ms:0,muzzy_decay_ms:0,narenas:2,cache_oblivious:false\0";

@@ -31,9 +31,9 @@
 //! # A read
 //!
 //! `edge` accepts the connection, and `http/client/keys.rs` parses the path into a [`types::Key`].
-//! [`node::Node::perform`] looks up the key's slot in the ring ([`ring::Ring::owners`]). An owner may serve
-//! reads from its local [`store::Store`] only while it holds the slot's *read leases*. A read lease is
-//! another owner's short-lived confirmation that this owner is not missing any writes.
+//! [`node::Node::perform`] looks up the nodes that own the key's slot ([`ring::Ring::owners`]). An owner may
+//! serve reads from its local [`store::Store`] only while it holds a *read lease* from each of the other
+//! owners. By granting a lease, a node confirms for a short time that the holder has all of its writes.
 //!
 //! If this node cannot serve the read, it forwards the request to the primary over a `link`. If the primary
 //! does not respond or lacks the leases, this node queries all owners. It then returns the newest record and
@@ -43,10 +43,11 @@
 //!
 //! # A write
 //!
-//! The coordinator assigns a version, and the primary stores the value. If the store is full, it first evicts
-//! its least recently used entries (`store/shard.rs`). The primary then replicates the write to the other
-//! owners (`node/replicas/replicate.rs`). It acknowledges the write once every owner has applied it. If an
-//! owner misses the write, the primary first waits for that owner's lease to expire.
+//! The node that receives the request (the coordinator) assigns a version, and the primary stores the value.
+//! If the store is full, it first evicts its least recently used entries (`store/shard.rs`). The primary then
+//! replicates the write to the other owners (`node/replicas/replicate.rs`), and acknowledges it once every
+//! owner has applied it. If an owner misses the write, the primary delays the acknowledgment until that
+//! owner's read lease expires, so that the owner cannot serve the old value.
 //!
 //! # A node failure
 //!

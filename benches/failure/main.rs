@@ -143,9 +143,9 @@ fn is_full() -> bool {
     !std::env::args().any(|argument| argument == "--not-full")
 }
 
-/// Returns the `--max-memory` flag for each node. LRU must not evict the keys that the scenario verifies.
-/// Unless `--not-full` is set, the limit is therefore about twice a node's share of those keys after one node
-/// has failed.
+/// Returns the `--max-memory` flag for each node. The scenario's keys must not be evicted, even after a node
+/// fails, so the limit is about twice each surviving node's share of them. With `--not-full`, the limit is
+/// 256 MiB.
 fn memory_flag(nodes: usize, keys: usize) -> String {
     const REPLICA_BYTES: usize = 300;
     let verified_bytes = 2 * keys * REPLICA_BYTES / (nodes - 1);
@@ -324,8 +324,8 @@ fn slowloris() -> Vec<String> {
     checks.0
 }
 
-/// Opens many connections and sends one header byte on each every 500 ms, for the given duration. Returns how
-/// many connections were opened and how many of them the node closed.
+/// Opens many connections. Each connection sends one header byte every 500 ms until `time` has elapsed.
+/// Returns the number of connections opened, and the number that the node closed.
 #[tokio::main(flavor = "current_thread")]
 async fn send_slow_headers(node: SocketAddr, time: Duration) -> (usize, usize) {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -341,7 +341,8 @@ async fn send_slow_headers(node: SocketAddr, time: Duration) -> (usize, usize) {
         for mut stream in streams {
             let mut response = [0; 64];
             let read = tokio::time::timeout(Duration::ZERO, stream.read(&mut response)).await;
-            // The request is still incomplete, so a response or EOF means that the node has given up on it.
+            // The request is incomplete, so the node responds only to reject it and close the connection. A
+            // response therefore counts as a close, just like EOF.
             if read.is_ok() || stream.write_all(b"y").await.is_err() {
                 closed += 1;
             } else {

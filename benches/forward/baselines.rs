@@ -18,7 +18,8 @@ use shoal_kit::process::{Process, WAIT_TIMEOUT, poll};
 
 use super::{CannedResponse, Subject};
 
-/// Runs this executable as a minimal hyper server instead of the benchmark. Usage: `--bare ETAG BODY`.
+/// The flag that makes this executable run a minimal hyper server instead of the benchmark. Usage: `--bare
+/// ETAG BODY`.
 const BARE: &str = "--bare";
 
 /// Starts a minimal hyper server with the same runtime and allocator as a node.

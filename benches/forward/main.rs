@@ -179,7 +179,8 @@ fn print_subjects(subjects: &[Subject]) {
     }
 }
 
-/// Prints the CPU time ratios between subjects. Each ratio is computed per round, and the median is printed.
+/// Compares the CPU time of pairs of setups. For each pair, prints the median and range of the per-round
+/// ratios.
 fn print_ratios(subjects: &[Subject]) {
     println!("\n{:<44}{:>8}{:>16}", "CPU ratio per round", "median", "min–max");
     let pairs = [

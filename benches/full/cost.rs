@@ -85,8 +85,8 @@ pub(super) fn hit(report: &mut Report) {
     }
 }
 
-/// Runs `measure` alternately on `own` (the system under test) and on `baseline`. Checks that the median `own
-/// / baseline` ratio is at most `limit`. `measure` returns a time in microseconds.
+/// Runs `measure` alternately on `own` (the system under test) and on `baseline`. `measure` returns a time in
+/// microseconds. Checks that the median of `own / baseline` is at most `limit`.
 fn compare(
     report: &mut Report,
     name: &str,

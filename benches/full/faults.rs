@@ -21,8 +21,8 @@ pub(super) fn run(report: &mut Report) {
     let outcome = evict_during_pause(&mut Cluster::start_with(3, &["--max-memory=16MiB"]), 6000);
     check(report, "pause, evictions", &outcome);
 
-    // Expired keys use memory until a background sweep removes them, so the expiry workload needs a higher
-    // limit. Otherwise, the nodes would evict live keys, and the check would report them as lost.
+    // The expiry workload needs more memory, because expired keys use memory until a background sweep removes
+    // them. With only 64 MiB, the nodes would evict live keys, which the benchmark would count as lost.
     let churns = [("deletes", DELETES, "--max-memory=64MiB"), ("expiries", EXPIRIES, "--max-memory=256MiB")];
     for (name, churn, memory) in churns {
         let join = |cluster: &mut Cluster| _ = cluster.add(&[memory]);

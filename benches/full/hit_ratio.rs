@@ -21,7 +21,7 @@ const MIB: usize = 1 << 20;
 /// The memory limit of each node in the Zipf workload, in MiB.
 const NODE_MIB: usize = 32;
 const VALUE_BYTES: usize = 200;
-/// The number of warm-up reads. The values stored after their misses add up to about twice the cache's
+/// The number of warm-up reads. Each miss stores a value, so the warm-up writes about twice the cache's
 /// capacity.
 const WARM_UP_READS: usize = 700_000;
 const MEASURED_READS: usize = 100_000;
@@ -56,10 +56,9 @@ pub(super) fn kill(report: &mut Report) {
     println!("  Redis with a replica lost {lost} hot keys; {ratios}");
 }
 
-/// Warms up the cache, then calls `fail`. Returns the number of hot keys lost, and a summary of the hit
-/// ratios before and after the failure.
+/// Warms up the cache, then kills a server by calling `fail`, which returns the surviving servers' addresses.
 ///
-/// `fail` must kill a server and return the addresses of the surviving servers.
+/// Returns the number of hot keys lost, and a summary of the hit ratios before and after the failure.
 fn across_failure(mut application: Application, fail: impl FnOnce() -> Vec<SocketAddr>) -> (usize, String) {
     let mut zipf = Zipf::new();
     application.replay(&zipf.sample(WARM_UP_READS));
@@ -93,7 +92,8 @@ pub(super) fn pause(report: &mut Report) {
         application.replay(&zipf.sample(PIPELINE_DEPTH));
     }
     cluster.resume(3);
-    // Each key is stored on two of the three nodes, so the paused node missed about two thirds of the writes.
+    // Each write goes to two of the three nodes, so about two thirds of the writes were meant for the paused
+    // node.
     let missed = (application.writes - writes_before) as f64 * 2.0 / 3.0;
     let sent = || total(&cluster, "shoal_sync_keys_total") - sent_before;
     cluster.wait_until("repair has ended", Duration::from_secs(120), || {
@@ -149,8 +149,8 @@ fn start(node_mib: usize) -> Cluster {
 
 struct Application {
     clients: Vec<Client>,
-    /// `last_slots[i]` is the end of the slot range that `clients[i]` serves. If this is empty, the clients
-    /// are used round-robin.
+    /// `last_slots[i]` is the last slot that `clients[i]` serves. If `last_slots` is empty, the clients are
+    /// used round-robin.
     last_slots: Vec<usize>,
     /// The arguments after the key in each `SET` command: `<value> EX 3600`.
     value: String,
@@ -196,8 +196,9 @@ impl Application {
             }
             for (client, keys) in self.clients.iter_mut().zip(shares) {
                 let replies = client.retrying(keys.iter().map(|key| format!("GET {key}")));
-                // Count a repeated key as one miss. Without pipelining, the first miss would store the key,
-                // and the later reads would hit.
+                // If a missing key appears several times in one pipeline, count only one miss. Without
+                // pipelining, the application would store the key after the first miss, and the later reads
+                // would hit.
                 let mut seen = BTreeSet::new();
                 let misses = keys.into_iter().zip(replies).filter(|(_, reply)| *reply == Reply::Nil);
                 let misses: Vec<_> =

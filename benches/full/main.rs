@@ -1,8 +1,8 @@
 //! Checks the guarantees of a cluster whose memory is full, and measures its performance. The baseline is a
 //! Redis primary with one replica. Run with `make bench-full`.
 //!
-//! `ROWS` lists the benchmarks. Pass their names to run only some of them. The run fails if a measurement
-//! exceeds its limit.
+//! To run only some benchmarks, pass their names (see `ROWS` below). The run fails if a measurement exceeds
+//! its limit.
 //!
 //! - `--base BINARY`: the baseline binary for `hit`. Without it, `hit` is skipped.
 //! - `--traces DIR`: the `*.trace.xz` files that `traces` replays. Without it, `traces` is skipped.
@@ -32,7 +32,7 @@ const ROWS: [Row; 9] = [
 ];
 
 fn main() {
-    // Every flag takes one value, so any other argument is the name of a benchmark.
+    // Skip each `--flag` and its value. The remaining arguments are benchmark names.
     let (mut arguments, mut chosen) = (std::env::args().skip(1), Vec::new());
     while let Some(argument) = arguments.next() {
         if argument.starts_with("--") {

@@ -30,9 +30,9 @@ impl Pair {
         let pair = Pair::start();
         for server in [&pair.primary, &pair.replica] {
             let mut client = server.client();
-            // shoal's `--max-memory` covers only entries. Redis' `maxmemory` also covers its startup memory
-            // and its replication backlog. For a fair comparison, add the startup memory to the limit and
-            // shrink the backlog.
+            // Give Redis as much room for entries as shoal has. shoal's `--max-memory` counts only entries,
+            // but Redis' `maxmemory` also counts the memory of an empty server and the replication backlog.
+            // To compensate, add the empty server's memory to the limit, and shrink the backlog.
             let empty: usize = client.info("used_memory").parse().expect("used_memory should be an integer");
             let limit = format!("maxmemory {} maxmemory-policy allkeys-lru", empty + total_bytes / 2);
             assert_eq!(client.query(&format!("CONFIG SET {limit} repl-backlog-size 16kb")).text(), "OK");
@@ -60,7 +60,7 @@ pub(super) struct Server {
 
 impl Server {
     pub(super) fn start() -> Server {
-        // Redis cannot listen on port 0.
+        // Redis cannot pick a free port itself (`--port 0` disables TCP), so pick one here.
         let (address, directory) = (unused_address(), TempDir::new());
         let mut command = Command::new("redis-server");
         command.args(["--bind", "127.0.0.1", "--port", &address.port().to_string(), "--save", ""]);

@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) fn million(report: &mut Report) {
-    /// Long enough that no key expires before the measurements finish.
+    /// The keys' TTL. It must outlast the memory and `DBSIZE` measurements.
     const TTL_SECONDS: u64 = 30;
     const MIB: f64 = (1 << 20) as f64;
     let (count, cluster) = (flag("--keys", 1_000_000), Cluster::start(3));

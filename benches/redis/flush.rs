@@ -44,8 +44,8 @@ pub(super) fn run() -> bool {
     };
     check(&net.cluster, "immediately", "old:");
     net.cluster.restart(6);
-    // A flush frees memory in the background, so the other nodes still hold the flushed entries during this
-    // join.
+    // Node 6 joins while the other nodes are still removing the flushed entries in the background. The join
+    // must not bring those entries back.
     net.cluster.wait_until("the sixth node has joined", TIMEOUT, || net.cluster.is_converged());
     check(&net.cluster, "after a join", "old:");
     net.cluster.kill(3);

@@ -177,7 +177,7 @@ async fn run_caller(workload: Arc<Workload>, number: usize) -> Stats {
     for iteration in 0_usize.. {
         let due = match workload.rate {
             None => Instant::now(),
-            // The callers take turns, so that their combined requests are evenly spaced.
+            // Stagger the callers' send times, so that requests are evenly spaced across all callers.
             Some(rate) => {
                 start + Duration::from_secs_f64((iteration * workload.callers + number) as f64 / rate)
             }

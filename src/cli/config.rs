@@ -24,8 +24,8 @@ pub(super) async fn run(args: &ConfigArgs, settings: &Settings) -> Result<(), Fa
     let secret = args.node.security.secret().map_err(usage)?;
     let mut node = args.node.clone();
     if secret.is_none() {
-        // The node may get its secret from a service manager such as systemd, and this command cannot see
-        // that secret. Use a placeholder so that validation passes.
+        // A missing secret is not an error here: the node may get its secret from a service manager such as
+        // systemd. Use a placeholder so that validation passes.
         node.security.cluster_secret_file = Some("secret".into());
     }
     let config = Config::try_from(&node).map_err(usage)?;

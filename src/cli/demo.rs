@@ -44,8 +44,8 @@ impl DemoArgs {
         format!("127.0.0.1:{}", self.port + index)
     }
 
-    /// Returns the command-line arguments for one node. All the other nodes are its seeds, so after a restart
-    /// it can rejoin through any of them.
+    /// Returns the command-line arguments for one node. `--join` lists all the other nodes, so that a
+    /// restarted node can rejoin through any of them.
     fn arguments(&self, index: u16) -> Vec<String> {
         let others = (0..self.nodes).filter(|other| *other != index).map(|other| self.address(other));
         let mut arguments: Vec<String> =
@@ -57,7 +57,8 @@ impl DemoArgs {
             arguments.extend(["--join".to_string(), join]);
         }
         if std::env::var_os("SHOAL_MAX_MEMORY").is_none() {
-            // In a container, each node would by default use up to two thirds of the container's memory.
+            // In a container, `--max-memory` defaults to two thirds of the container's memory. With that
+            // default, several nodes could run the container out of memory.
             arguments.extend(["--max-memory", "32MiB"].map(String::from));
         }
         arguments
@@ -293,8 +294,8 @@ async fn shutdown_signal() {
     }
 }
 
-/// Stops all nodes concurrently. If they stopped one by one, each would hand off its entries to a node that
-/// is about to stop.
+/// Stops all nodes concurrently. Stopping them one by one would waste time: each node would hand off its
+/// entries to another node that is about to stop.
 async fn stop(nodes: &mut [Node]) {
     let deadline = Instant::now() + STOP_TIMEOUT;
     for node in nodes.iter() {

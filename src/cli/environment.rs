@@ -1,8 +1,8 @@
 //! Filters and validates environment variables.
 //!
 //! An empty variable is treated as unset, because orchestrators often define variables with empty values.
-//! This does not apply to file paths, where it would be unsafe. For example, ignoring an empty
-//! `SHOAL_API_KEYS_FILE` would start the node without API keys, and it might then accept any client.
+//! File paths are the exception, for safety. For example, a node that ignored an empty `SHOAL_API_KEYS_FILE`
+//! would start without API keys, and might accept any client.
 //!
 //! Invariant: a node refuses to start if an unknown `SHOAL_*` variable is set.
 

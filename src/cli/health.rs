@@ -6,8 +6,8 @@ use super::{Failure, Target};
 
 #[derive(Args, Debug)]
 pub(super) struct HealthArgs {
-    /// Check readiness instead of liveness. A node is ready if it has joined the cluster, is not shutting
-    /// down, and has no entries left to sync to or from other nodes
+    /// Check readiness instead of liveness. A node is ready if it has joined the cluster, has finished
+    /// syncing entries with other nodes, and is not shutting down
     #[arg(long)]
     ready: bool,
     #[command(flatten)]

@@ -2,8 +2,9 @@
 //!
 //! Invariant: the command never overwrites an existing cluster secret or `api-keys` file.
 //!
-//! An interrupted run is safe to repeat. `api-keys` is written after `admin-key` and `metrics-key`, so if it
-//! exists, all three files are complete. If it is missing, the next run regenerates all three.
+//! An interrupted run is safe to repeat. The command writes `admin-key` and `metrics-key` first, and
+//! `api-keys` after them. If a run stops before it writes `api-keys`, the next run regenerates all three
+//! files.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write as _};

@@ -34,8 +34,8 @@ pub(super) async fn run(args: KeyArgs) -> Result<(), Failure> {
         add(file, &grant).map_err(|error| Failure::Usage(error.to_string()))?;
         return output::line(&key).await;
     }
-    // Print the key before its entry for the API key file. If printing the key fails, the entry is useless
-    // and is not printed.
+    // Print the API key first. If that fails, do not print the entry for the API key file: the entry is
+    // useless without the key.
     output::stderr_line(&format!(
         "API key for {} (save it now; it is not stored anywhere): {key}",
         grant.name

@@ -132,7 +132,8 @@ enum Command {
         shoal key reports --rights read --prefix report/ --file api-keys\n  \
         shoal key prometheus --rights metrics --file api-keys")]
     Key(key::KeyArgs),
-    /// Print the signature header for an /internal request (required if the cluster has a secret)
+    /// Print the header that signs a request to the node-to-node /internal API (required if the cluster has a
+    /// secret)
     #[command(after_help = "Example:\n  \
         curl -H \"$(shoal proof --to node1 GET /internal/cluster/health)\" 127.0.0.1:8001/internal/cluster/health")]
     Proof(proof::ProofArgs),
@@ -221,8 +222,8 @@ fn fail(reason: &str) -> ExitCode {
 
 /// Runs any command except `node`.
 async fn run(command: Command, settings: &Settings) -> ExitCode {
-    // Users often pipe these commands into `head`, so a closed stdout is not an error for them. For all other
-    // commands, it is.
+    // These commands exit successfully if stdout is closed, because users often pipe them into `head`. Other
+    // commands treat a closed stdout as a failure.
     let is_interactive =
         matches!(command, Command::Demo(_) | Command::List(_) | Command::Nodes(_) | Command::Watch(_));
     let result = match command {

@@ -55,7 +55,7 @@ pub(super) async fn reload_loop(
         }
         let result = reloaded.map(|new| settings = new);
         if let Some(responder) = responder {
-            // Ignore the error if the client has already disconnected.
+            // Sending fails only if the client has disconnected, so ignore the error.
             let _ = responder.send(result);
         }
     }
@@ -89,8 +89,9 @@ impl WatchedFiles {
         WatchedFiles(paths.map(|path| (path.clone(), file_state(&path))).collect())
     }
 
-    /// Waits until a watched file has changed and all files have then stayed unchanged for one poll. Related
-    /// files, such as a certificate and its key, may be updated one after the other.
+    /// Waits for a watched file to change, then keeps polling until a poll finds no more changes. The extra
+    /// wait avoids a reload in the middle of an update, for example with a new certificate but the old
+    /// private key.
     async fn changed(&mut self) {
         let mut has_changed = false;
         loop {

@@ -1,8 +1,8 @@
 //! Builds the tokio runtime without exceeding the system's thread limit.
 //!
-//! tokio panics or leaves a task waiting forever if it cannot spawn a thread. This module therefore checks at
-//! startup how many threads the system allows. It also starts one blocking thread in advance, for DNS
-//! lookups.
+//! If tokio cannot spawn a thread, it panics or leaves a task waiting forever. To avoid both, this module
+//! checks at startup how many threads the system allows. It also starts one thread in tokio's blocking pool
+//! right away, so that later DNS lookups always have a thread to run on.
 
 use std::fs;
 use std::io;
@@ -65,8 +65,8 @@ pub(super) fn spawn_error_message(error: &io::Error) -> String {
 }
 
 fn build(mut builder: Builder) -> Result<Runtime, String> {
-    // Spawning a thread can still fail after `probe_thread_limit` succeeds. In that case tokio panics, and
-    // may hang while unwinding. This panic hook exits the process before unwinding starts.
+    // Spawning a thread can fail even though `probe_thread_limit` succeeded. tokio then panics, and may hang
+    // while unwinding. Install a panic hook that exits the process before unwinding starts.
     std::panic::set_hook(Box::new(|_| {
         log_fatal(&spawn_error_message(&io::ErrorKind::WouldBlock.into()));
         std::process::exit(EXIT_USAGE.into());

@@ -28,8 +28,8 @@ pub(super) struct Target {
     /// port 8001 or the port in SHOAL_LISTEN]
     #[arg(long, value_name = "ADDR", env = "SHOAL_NODE")]
     node: Option<List<HostPort>>,
-    /// File containing the API key [default: /etc/shoal/access/admin-key from the Debian package, unless
-    /// --node is set]
+    /// File containing the API key [default: /etc/shoal/access/admin-key, if it is readable and --node is not
+    /// set]
     #[arg(long, value_name = "FILE", env = "SHOAL_KEY_FILE")]
     key_file: Option<PathBuf>,
     /// CA certificates for verifying the node, in PEM format [default: plain HTTP without TLS]
@@ -48,8 +48,9 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Returns a client for the first healthy node. Falls back to the first node that responded, and then to
-    /// the first address. The command's own request then shows what is wrong with that node.
+    /// Returns a client for the first healthy node. If no node is healthy, uses the first node that
+    /// responded, or else the first address. Health check errors are ignored: the caller's request will
+    /// report any problem.
     pub(super) async fn client(&self) -> Result<NodeClient, Failure> {
         let (addresses, access) = (self.addresses()?, self.access()?);
         let mut responding = None;
@@ -80,8 +81,8 @@ impl Target {
         self.cluster_with(self.access()?)
     }
 
-    /// Like [`Self::cluster`], but for high request rates. Nodes rate-limit requests that use an encrypted
-    /// API key, so this client turns off `Access::encrypts_key`.
+    /// Like [`Self::cluster`], but for high request rates. The returned client does not encrypt the API key,
+    /// because nodes rate-limit requests that carry an encrypted key.
     pub(super) fn high_rate_cluster(&self) -> Result<Client, Failure> {
         self.cluster_with(Access { encrypts_key: false, ..self.access()? })
     }
@@ -91,8 +92,9 @@ impl Target {
         Ok(Client::with_config(ClientConfig { addresses, access, ..ClientConfig::default() }))
     }
 
-    /// Returns the node addresses; the list is never empty. The default comes from `SHOAL_LISTEN`. Inside a
-    /// node's container, commands therefore reach that node without `--node`.
+    /// Returns the node addresses; the list is never empty. Without `--node`, uses the address in
+    /// `SHOAL_LISTEN`. A node's container usually sets that variable, so commands run in the container find
+    /// the node automatically.
     fn addresses(&self) -> Result<Vec<String>, Failure> {
         if let Some(List(nodes)) = &self.node {
             let addresses: Vec<String> = nodes.iter().map(|node| node.as_str().into()).collect();

@@ -17,7 +17,7 @@ use crate::runtime::timestamp;
 
 /// Delay between reconnection rounds. Each round tries all known nodes.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
-/// Number of failed reconnection rounds before the command gives up.
+/// How many times to retry all known nodes before the command gives up.
 const RECONNECT_ROUNDS_MAX: usize = 30;
 
 pub(super) async fn run(target: &Target) -> Result<(), Failure> {

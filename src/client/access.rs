@@ -22,7 +22,8 @@ pub struct Access {
     /// wrong server: only a node that already has the key's hash can decrypt it.
     ///
     /// This option is intended for command-line tools, and works with or without TLS. The client's clock must
-    /// be within 30 s of the node's clock. Each node accepts at most 2000 such requests per second.
+    /// be within 30 s of the node's clock. Each node accepts at most 2000 requests per second with an
+    /// encrypted API key.
     pub encrypts_key: bool,
     /// The TLS configuration, if the nodes use TLS.
     pub tls: Option<ClientTls>,

@@ -20,8 +20,8 @@ use super::{Client, ClientError, Hit, Result, Version};
 const PATH: &str = "/api/v1/batch";
 /// The API's limit on the number of operations in one batch request.
 const OPERATIONS_MAX: usize = 1000;
-/// The client's limit on the total value size in one batch request. It keeps large requests from delaying
-/// small ones.
+/// The client's limit on the total size of the values in one batch request. Larger requests would delay
+/// other, small requests.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Serialize)]

@@ -146,8 +146,8 @@ impl Client {
         Delete::new(self, key)
     }
 
-    /// Returns one node's view of the cluster. Requires an API key with the `operate` right. Local clients
-    /// need no API key if the node has none configured.
+    /// Returns one node's view of the cluster. Requires an API key with the `operate` right. If the node has
+    /// no API keys, clients on localhost do not need one.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -166,7 +166,7 @@ impl Client {
     }
 
     /// Returns the most frequently requested keys in the cluster, up to `limit` (1 to 100). Requires an API
-    /// key with the `operate` right. Local clients need no API key if the node has none configured.
+    /// key with the `operate` right. If the node has no API keys, clients on localhost do not need one.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -180,7 +180,7 @@ impl Client {
     }
 
     /// Returns the metrics of all reachable members, in the Prometheus text format. Requires an API key with
-    /// the `metrics` right. Local clients need no API key if the node has none configured.
+    /// the `metrics` right. If the node has no API keys, clients on localhost do not need one.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -191,7 +191,7 @@ impl Client {
     }
 
     /// Subscribes to cluster events from one node. The first event is a snapshot of the cluster. Requires an
-    /// API key with the `operate` right. Local clients need no API key if the node has none configured.
+    /// API key with the `operate` right. If the node has no API keys, clients on localhost do not need one.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -249,8 +249,8 @@ impl Client {
         let deadline = Instant::now() + router.config.call_timeout;
         let (mut tried, mut backoff, mut ambiguous_error, mut last_error) =
             (Vec::new(), BACKOFF[0], None, None);
-        // The minimum wait before the next round of attempts. If every node in this round was overloaded, it
-        // is their shortest `Retry-After` delay. Otherwise, it is zero.
+        // The minimum wait before the next pass over the nodes. If every node was overloaded, this is the
+        // shortest `Retry-After`. Otherwise, it is zero.
         let mut retry_delay = Duration::MAX;
         loop {
             let Some(node) = router.choose(call.slot, &tried) else {

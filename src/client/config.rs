@@ -82,7 +82,7 @@ pub struct Attempt<'a> {
     pub method: &'a str,
     /// The time from the start of the attempt until it failed or the full response was read.
     pub duration: Duration,
-    /// The reason the attempt failed. `None` if the node's response was final: a success, or an error that
-    /// the client does not retry.
+    /// The reason the attempt failed. `None` if the node responded with a success, or with an error that the
+    /// client does not retry.
     pub error: Option<&'a ClientError>,
 }

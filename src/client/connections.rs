@@ -68,7 +68,8 @@ impl ConnectionPool {
     /// Creates a connection pool for the node at `address` (`host:port`). The pool allows up to
     /// `max_connections` concurrent calls, and connects on first use.
     pub(super) fn new(address: &str, access: &Access, max_connections: usize) -> ConnectionPool {
-        // Keep a malformed address as it is. The first call then fails with an error that shows it.
+        // Do not reject a malformed address here. The first call will fail with an error that includes the
+        // address.
         let address = shoal_types::host_port(address).unwrap_or_else(|| address.into());
         ConnectionPool {
             headers: headers(&address, access.api_key.as_deref().filter(|_| !access.encrypts_key)),
@@ -226,16 +227,15 @@ impl ConnectionPool {
         let connected = http1::handshake(TokioIo::new(stream)).await;
         let (sender, connection) = connected.map_err(|error| self.unreachable(&error))?;
         tokio::spawn(async move {
-            // Ignore the result. A connection error also fails the in-flight request, which reports the error
-            // to the caller.
+            // Ignore connection errors here. The caller receives them as the result of its request.
             let _ = connection.await;
         });
         Ok(sender)
     }
 
-    /// Encrypts the API key for one request. This requires the node's ID, so the method first asks the node
-    /// for it. Both requests use the same connection (`sender`), because a load balancer could route a second
-    /// connection to a different node.
+    /// Encrypts the API key for one request. Encryption needs the receiving node's ID, so this method first
+    /// fetches the ID over `sender`. The caller must send its request over `sender` too, because a load
+    /// balancer could route another connection to a different node.
     async fn encrypted_key(
         &self,
         sender: &mut Sender,
@@ -250,7 +250,8 @@ impl ConnectionPool {
         let response = self.send(sender, &Call::new(Method::GET, PROBES[0], JSON), deadline).await;
         let alive = timeout_at(deadline, read(response.map_err(|failure| failure.error)?)).await;
         let alive = alive.map_err(|_| self.unreachable_with("timed out waiting for a response".into()))??;
-        // Reconnect if necessary: a node that is shutting down closes each connection after one response.
+        // A node that is shutting down closes the connection after each response. In that case, open a new
+        // connection for the caller's request.
         if alive.head.headers.get(CONNECTION).is_some_and(|value| value == "close") {
             *sender = self.connect(deadline).await?;
         }

@@ -45,7 +45,7 @@ pub struct Diagnosis {
     pub faults: Vec<Fault>,
     /// The number of file descriptors that the node needs, and the system's limit on open files.
     pub open_files: ResourceLimit,
-    /// The maximum amount of memory that the node may need, and the system's memory limit. Both are in bytes.
+    /// The node's worst-case memory usage and the system's memory limit, in bytes.
     pub memory: ResourceLimit,
 }
 

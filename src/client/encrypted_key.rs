@@ -1,8 +1,8 @@
 //! Encrypts an API key, so that a client can send it to a node without first verifying the node's identity.
 //!
 //! The encryption key is derived from the SHA-256 hash of the API key. Nodes store that hash, so they can
-//! decrypt the API key. A stolen hash does not grant access by itself: the attacker would also have to
-//! impersonate a node to obtain the API key.
+//! decrypt the API key. A stolen hash alone is not enough to authenticate, because nodes require the API key
+//! itself. However, an attacker who has the hash can decrypt the API key from a captured request.
 //!
 //! An intercepted ciphertext is valid only for the same node, method and path, and only for 30 s. The request
 //! body is not authenticated, so this scheme does not replace TLS.
@@ -14,8 +14,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 /// The scheme name in the `Authorization` header for encrypted API keys.
 pub const SCHEME: &str = "Shoal-Key";
-/// The length of a key ID in bytes. The ID is the start of the API key's hash, and tells the node which hash
-/// to decrypt with.
+/// The length of an API key's ID, in bytes. The ID is a prefix of the API key's hash. It tells the node which
+/// stored hash to derive the decryption key from.
 const ID_BYTES: usize = 8;
 
 type Hash = [u8; 32];
@@ -50,10 +50,10 @@ pub fn encrypt(api_key: &str, context: RequestContext<'_>) -> String {
     format!("{id}.{}.{:x}.{ciphertext}", context.at_ms, context.nonce)
 }
 
-/// Decrypts an API key. Returns `(API key, request timestamp, nonce)`, or `None` if the key is unknown or was
-/// encrypted for a different request.
+/// Decrypts an API key. Returns `(API key, request timestamp, nonce)`, or `None` if the API key is unknown or
+/// was encrypted for a different request.
 ///
-/// `hash_of` looks up an API key's full hash by its first bytes.
+/// `hash_of` receives the first `ID_BYTES` bytes of an API key's hash, and returns the full hash.
 pub fn decrypt(
     text: &str,
     (node, method, target): (&str, &str, &str),
@@ -70,8 +70,8 @@ pub fn decrypt(
     Some((String::from_utf8(plaintext.to_vec()).ok()?, context.at_ms, context.nonce))
 }
 
-/// Derives the encryption key for one request. Each request gets a different key, so it is safe to use a
-/// constant AEAD nonce.
+/// Derives the encryption key for one request. Each encryption key is used only once, so a constant AEAD
+/// nonce is safe.
 fn cipher(hash: &[u8], context: RequestContext<'_>) -> LessSafeKey {
     let RequestContext { node, method, target, at_ms, nonce } = context;
     // No field can contain a newline, so joining the fields with newlines is unambiguous.

@@ -126,8 +126,8 @@ impl ClientError {
     /// Returns how long to wait before a retry. This is the `Retry-After` delay if the node is overloaded,
     /// and zero otherwise.
     ///
-    /// Other errors usually clear up before their `Retry-After` delay ends. For example, a dead node's slots
-    /// are reassigned within a second.
+    /// `Retry-After` is ignored for other errors, because they usually clear up sooner than the header says.
+    /// For example, a dead node's slots are reassigned within a second.
     pub(super) fn retry_delay(&self) -> Duration {
         match self {
             ClientError::Refused { error, retry_after, .. } if error == "overloaded" => {

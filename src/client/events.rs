@@ -28,7 +28,8 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 /// A cluster event.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Event {
-    /// A per-node sequence number. A gap means that events were lost.
+    /// The event's sequence number, as text. Each node numbers its own events. A gap in the numbers means
+    /// that this stream missed events.
     pub id: String,
     /// The event type, such as `snapshot`, `member_up` or `ring_changed`.
     pub kind: String,

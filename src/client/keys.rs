@@ -9,8 +9,8 @@ use serde::Deserialize;
 use super::call::{Call, ESCAPED, JSON};
 use super::{Client, ClientError, Result};
 
-/// The number of keys to request per page. Each page makes the nodes scan part of their stores, so the client
-/// requests the largest pages that the API allows.
+/// The number of keys to request per page. This is the API's maximum. Every page request makes the nodes scan
+/// part of their stores, so fewer, larger pages are cheaper.
 const PAGE_KEYS: usize = 50_000;
 
 /// An unordered listing of the keys that start with a prefix; see [`Client::keys`].
@@ -64,8 +64,8 @@ impl Client {
 }
 
 impl Keys {
-    /// Returns the next key, or `None` at the end of the listing. Skips keys that are not valid UTF-8. Only
-    /// other clients can create such keys; use `next_bytes` to list them.
+    /// Returns the next key, or `None` at the end of the listing. Skips keys that are not valid UTF-8, such
+    /// as binary keys written by a Redis client. Use `next_bytes` to include them.
     ///
     /// # Errors
     /// See [`ClientError`]. After an error, calling this method again retries the failed page request, so no

@@ -117,7 +117,7 @@ impl NodeClient {
     /// Returns the reasons why the node is not ready, or an empty list if it is ready. Requires no API key.
     ///
     /// A node is not ready while it is joining or leaving. It is also not ready while it may be missing
-    /// entries, or while another replica may be missing entries from it.
+    /// entries, or may hold entries that another replica is missing.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).

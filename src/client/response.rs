@@ -92,7 +92,7 @@ pub struct HotKey {
     pub rate: f64,
     /// The size of the value, in bytes.
     pub bytes: u64,
-    /// The node that receives most of the requests for this key.
+    /// The ID of the node that received the most requests for this key.
     pub node_id: String,
 }
 

@@ -11,8 +11,8 @@ use shoal_types::Slot;
 use super::connections::ConnectionPool;
 use super::{ClientError, Result};
 
-/// The node index for a slot whose primary is unknown. An index is one byte, so this value is also used if
-/// the primary is not among the first 255 nodes.
+/// The node index that means "primary unknown". Node indexes are one byte, so a primary beyond the first 255
+/// nodes is also reported as unknown.
 const UNKNOWN_PRIMARY: u8 = u8::MAX;
 
 /// The body of `GET /api/v1/ring`.

@@ -1,5 +1,5 @@
-//! Atomic read-modify-write operations, and flushes. The client does not retry these operations if a failed
-//! attempt may have been applied.
+//! Atomic read-modify-write operations, and flushes. These operations are not idempotent, so the client
+//! retries them only if it knows that the failed attempt had no effect.
 
 use std::time::Duration;
 

@@ -27,8 +27,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const RING_WAIT: Duration = Duration::from_secs(20);
 /// The `Prefer` header (RFC 7240).
 const PREFER: HeaderName = HeaderName::from_static("prefer");
-/// The slowest upload rate that the client tolerates. Each attempt's timeout is extended by the request
-/// body's size divided by this rate.
+/// The slowest upload rate that the client tolerates. Each attempt's timeout is extended by the time needed
+/// to upload the request body at this rate.
 const BYTES_PER_SECOND_MIN: f64 = 1e6;
 
 /// A client's routing state for one cluster.
@@ -95,8 +95,8 @@ impl Router {
                 .map_or(Ok(response), Err)
         });
         if result.as_ref().is_err_and(|error| self.is_remote_rejection(node, error)) {
-            // Mark the node as failing, but do not probe it. The node will keep rejecting this client until
-            // an operator restarts it with different settings.
+            // The node serves only local clients, so avoid it from now on. Do not probe it: it will keep
+            // rejecting this client until an operator restarts it with different settings.
             node.set_failing(true);
         }
         if result.as_ref().is_err_and(ClientError::is_node_failure) {
@@ -114,10 +114,10 @@ impl Router {
     }
 
     /// Returns `true` if `node` rejected the request because it serves only local clients. The caller should
-    /// then retry on another node. Always returns `false` for a seed node.
+    /// then retry on another node.
     ///
-    /// A node without API keys serves only local clients. It still appears in the ring, so remote clients may
-    /// send requests to it.
+    /// The ring lists such nodes too, so a remote client may send requests to them. Always returns `false`
+    /// for a seed node: the application configured that address, so it should see the error.
     pub(super) fn is_remote_rejection(&self, node: &Node, error: &ClientError) -> bool {
         let is_seed = self.config.addresses.iter().any(|seed| seed == node.connections.address());
         error.is_local_only() && !is_seed
@@ -175,8 +175,8 @@ pub(super) async fn watch_ring(router: Arc<Router>) {
         let polled_at = Instant::now();
         let polled = tokio::select! {
             polled = router.poll_ring() => polled,
-            // A node has failed, and it may be the node that this task is polling. Restart the poll on a
-            // healthy node, so that the new ring arrives promptly.
+            // The failed node may be the one that this task is polling. Restart the poll on a healthy node,
+            // so that the new ring arrives promptly.
             () = router.node_failed.notified() => continue,
         };
         match polled {
@@ -186,8 +186,8 @@ pub(super) async fn watch_ring(router: Arc<Router>) {
                 continue;
             }
             Ok(None) => {}
-            // This error is not fatal. Without a ring, the client sends requests to any node, which forwards
-            // them to the owner.
+            // This error is not fatal. Without a ring, the client can still send a request to any node, and
+            // that node forwards it to the key's owner.
             Err(error) => tracing::debug!(%error, "failed to fetch the ring"),
         }
         // Back off if the long poll returned early. This happens if the node is shutting down, or if a proxy

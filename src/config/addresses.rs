@@ -59,8 +59,7 @@ fn with_defaults(listen: &str) -> String {
         let has_ipv6 = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok();
         return if has_ipv6 { format!("[::]{listen}") } else { format!("0.0.0.0{listen}") };
     }
-    // A host name must contain a letter. Otherwise `8001` would be treated as a host name, instead of failing
-    // with a "must be host:port" error.
+    // Require a letter, so that a bare port such as `8001` is not mistaken for a host name.
     let is_name = listen.parse::<HostName>().is_ok() && listen.contains(|c: char| c.is_ascii_alphabetic());
     if is_name { format!("{listen}:{DEFAULT_PORT}") } else { listen.to_string() }
 }
@@ -91,8 +90,8 @@ impl FromStr for Advertise {
     }
 }
 
-/// Resolves the address to advertise. Returns `None` if the node should advertise its listen address. If the
-/// returned port is 0, it is replaced with the actual listen port once the socket is bound.
+/// Resolves the address to advertise. Returns `None` if the node should advertise its listen address. Port 0
+/// in the result is a placeholder for the actual listen port, which is known once the socket is bound.
 pub(super) fn advertised(
     advertise: Option<&Advertise>,
     listen: SocketAddr,
@@ -143,8 +142,8 @@ fn detect_address(listen: SocketAddr, seeds: &[String]) -> Result<IpAddr, Config
         return Ok(listen.ip());
     }
     let known = seeds.iter().filter_map(|seed| seed.to_socket_addrs().ok()).flatten();
-    // A seed may resolve to a loopback address, for example if the seed is this node's own host name. Other
-    // machines cannot reach a loopback address, so use it only as a last resort.
+    // Advertise a loopback address only as a last resort, because other machines cannot reach it. A seed can
+    // resolve to loopback if, for example, the seed is this node's own host name.
     let (loopback_seeds, seeds): (Vec<_>, Vec<_>) = known.partition(|seed| seed.ip().is_loopback());
     let route_probes = ROUTE_PROBES.map(|ip| SocketAddr::new(ip, DEFAULT_PORT));
     let mut own: Vec<_> =

@@ -31,13 +31,13 @@ pub struct LimitArgs {
     /// Timeout for receiving a request body or sending a response: 1s to 1h
     #[arg(long, value_name = "DURATION", default_value = "30s", env = "SHOAL_BODY_TIMEOUT")]
     pub body_timeout: Timeout,
-    /// Timeout for idle connections: 1s to 1h. Keep this above 60s, the idle timeout of the shoal client.
-    /// Does not apply to authenticated Redis connections
+    /// Timeout for idle connections: 1s to 1h. Keep this above 60s, because the shoal client keeps idle
+    /// connections that long. Does not apply to authenticated Redis connections
     #[arg(long, value_name = "DURATION", default_value = "75s", env = "SHOAL_IDLE_TIMEOUT")]
     pub idle_timeout: Timeout,
     /// Maximum total memory for large request bodies: 1MiB to 1TiB. Responses have a separate budget of the
-    /// same size. One value at a time may exceed the limit, so the limit does not restrict the size of a
-    /// value [default: 1/12 of --max-memory, between 4MiB and 256MiB]
+    /// same size. Values larger than this limit are accepted one at a time [default: 1/12 of --max-memory,
+    /// between 4MiB and 256MiB]
     #[arg(long, value_name = "SIZE", env = "SHOAL_MAX_BODY_MEMORY")]
     pub max_body_memory: Option<BodyMemory>,
     /// Maximum number of open connections: 1 to 1000000. At the limit, the node makes room for a new

@@ -1,7 +1,7 @@
 //! Computes a node's memory budgets for entries, request bodies and the whole process.
 //!
-//! System limits are read once, at startup. Invariant: under a container memory limit, a size may be raised
-//! above its default only if the process still fits within the limit.
+//! System limits are read once, at startup. Invariant: raising `--max-memory` or `--max-body-memory` above
+//! its default is an error if the process could then exceed the container's memory limit.
 
 use std::fmt;
 
@@ -10,8 +10,7 @@ use super::{ConfigError, invalid_flag};
 use crate::runtime::AvailableMemory;
 
 const MIB: usize = 1 << 20;
-/// The value of `--max-memory`. The minimum is 1 MiB, because a smaller store would use most of its memory
-/// for overhead.
+/// The value of `--max-memory`. The minimum is 1 MiB, because overhead would take up most of a smaller store.
 pub(super) type MaxMemory = Size<MIB, { usize::MAX }>;
 /// The default memory limit for entries when there is no container memory limit. The value is low because the
 /// node may share the host with other processes.
@@ -22,16 +21,16 @@ const ENTRIES_PERCENT: usize = 67;
 /// clamped to [`BODY_MEMORY_RANGE`]. Responses have a separate budget of the same size.
 const BODY_MEMORY_DIVISOR: usize = 12;
 const BODY_MEMORY_RANGE: [usize; 2] = [4 * MIB, 256 * MIB];
-/// The memory allowance per connection. The default connection limit is the available memory divided by this
-/// value.
+/// The default connection limit allows one connection per this many bytes of available memory.
 ///
-/// A connection uses 17 to 39 KiB (the maximum is with TLS and 16 KiB of headers). At the default limit,
+/// A connection uses from 17 KiB up to 39 KiB (with TLS and 16 KiB of headers). At the default limit,
 /// connections therefore use at most about 15% of the available memory.
 const BYTES_PER_CONNECTION: usize = 256 << 10;
 const CONNECTIONS_RANGE: [usize; 2] = [64, 8192];
 /// The number of memory budgets for large values: request bodies, responses, and transfers from other nodes.
-/// Each budget can use up to `--max-body-memory` bytes, plus one value of `--max-value-size`. [`process`]
-/// adds the memory for read-modify-write results separately.
+/// Each can use up to `--max-body-memory` plus `--max-value-size` bytes.
+///
+/// Read-modify-write results are counted separately: `process()` adds one `--max-value-size` for them.
 const BUFFER_KINDS: usize = 3;
 /// Fixed memory overhead of the process. It covers the 7 MiB that the process uses at startup, plus an
 /// allowance for connections.
@@ -58,11 +57,11 @@ pub(super) fn entries(available: AvailableMemory, given: Option<MaxMemory>) -> u
 /// `given` is the value of `--max-memory`, if set.
 ///
 /// # Errors
-/// Fails if `--max-memory` or `--max-body-memory` is raised so high that the process could exceed the
+/// Fails if `--max-memory` or `--max-body-memory` is above its default and the process could exceed the
 /// container's memory limit.
 ///
-/// Values up to the defaults are always accepted. In tests, nodes with default settings stayed within the
-/// limit, although no test filled all memory budgets at once.
+/// The default values are always accepted. In theory, they can exceed the container's limit if all memory
+/// budgets are full at once. This worst case is untested.
 pub(super) fn process(
     available: AvailableMemory,
     entries: usize,
@@ -75,7 +74,8 @@ pub(super) fn process(
     let process_bytes = entries.saturating_add(buffered).saturating_add(PROCESS_OVERHEAD_BYTES);
     if available.is_limited && process_bytes > available.bytes && bodies > self::bodies(entries) {
         let reason = format!(
-            "too large: the process could use up to {}MiB, but {available}; the default is {}MiB",
+            "too large for the available memory ({available}): the process could use up to {}MiB; the \
+             default is {}MiB",
             process_bytes / MIB,
             self::bodies(entries) / MIB
         );
@@ -88,8 +88,8 @@ pub(super) fn process(
     };
     if available.is_limited && process_bytes > available.bytes && entries > default_entry_bytes(available) {
         let reason = format!(
-            "too large: the process could use up to {}MiB, but {available}; use the default of {}MiB, or lower \
-             --max-value-size or --max-body-memory",
+            "too large for the available memory ({available}): the process could use up to {}MiB; use the \
+             default of {}MiB, or lower --max-value-size or --max-body-memory",
             process_bytes / MIB,
             default_entry_bytes(available) / MIB
         );
@@ -131,8 +131,7 @@ mod tests {
         AvailableMemory { bytes: mib * MIB, is_limited: true }
     }
 
-    /// Returns the memory limits for entries and for the process, in MiB. Assumes a maximum value size of 8
-    /// MiB.
+    /// Returns the memory limits for entries and for the process, in MiB, with `--max-value-size 8MiB`.
     fn memory(available: AvailableMemory, given: Option<&str>) -> Result<[usize; 2], String> {
         let given = given.map(|text| text.parse().unwrap());
         let bytes = entries(available, given);
@@ -181,8 +180,9 @@ mod tests {
         );
         assert_eq!(
             memory(container(128), Some("100MiB")).unwrap_err(),
-            "--max-memory \"100MiB\": too large: the process could use up to 172MiB, but the container allows 128MiB; use the \
-             default of 85MiB, or lower --max-value-size or --max-body-memory"
+            "--max-memory \"100MiB\": too large for the available memory (the container allows 128MiB): the \
+             process could use up to 172MiB; use the default of 85MiB, or lower --max-value-size or \
+             --max-body-memory"
         );
     }
 }

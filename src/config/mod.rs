@@ -42,8 +42,8 @@ use crate::telemetry::{LogFilter, LogFormat};
 use crate::types::{NodeId, splitmix};
 
 /// The value of `--request-timeout`. The minimum is 1 s, because an unresponsive replica can delay a write by
-/// 0.6 s: the write waits until the replica's permission to serve reads (its lease) expires. The maximum is
-/// 60 s, because clients time out well before then.
+/// 0.6 s (until the replica's read lease expires). The maximum is 60 s, because clients time out well before
+/// then.
 type RequestTimeout = Span<1000, 60_000>;
 /// The value of `--stop-delay` or `--drain-timeout`. The maximum is an hour, because service managers do not
 /// wait longer than that for a process to stop.
@@ -55,15 +55,15 @@ type Copies = Count<1, 8>;
 type QuorumSize = Count<0, 65_535>;
 /// The value of `--join-timeout`. The minimum is 1 s, so that the node has time for one connection attempt.
 type JoinTimeout = Span<1000, 3_600_000>;
-/// The value of `--max-value-size`. The maximum is 1 GiB, because every node that handles a value holds it in
-/// several buffers.
+/// The value of `--max-value-size`. The maximum is 1 GiB, because a node may need several times a value's
+/// size in buffer memory.
 type ValueSize = Size<1, { 1 << 30 }>;
 
 /// The flags of `shoal node`.
 #[derive(Args, Clone, Debug)]
 pub struct NodeArgs {
-    /// Configuration file in TOML format. Every flag below is also a key in the file; flags and environment
-    /// variables take precedence
+    /// Configuration file in TOML format. Every flag below can also be set in this file. Flags and
+    /// environment variables override the file
     #[arg(long, value_name = "FILE", env = "SHOAL_CONFIG")]
     pub config: Option<PathBuf>,
     /// Address to listen on for HTTP and Redis (TCP) and gossip (UDP): host:port, host (port 8001), or :port
@@ -89,8 +89,8 @@ pub struct NodeArgs {
     #[arg(long, value_name = "DURATION", default_value = "5s", env = "SHOAL_JOIN_TIMEOUT")]
     pub join_timeout: JoinTimeout,
     /// Minimum cluster size, for split-brain protection. Set this to a majority of the nodes, or to 0 to
-    /// disable the protection. A node is not ready until it has seen this many members. While the cluster is
-    /// below this size, the node rejects conditional writes, read-modify-writes and flushes
+    /// disable the protection. A new node becomes ready only after the cluster reaches this size. A node in a
+    /// smaller cluster rejects conditional writes, read-modify-writes and flushes
     #[arg(long, value_name = "N", default_value = "0", env = "SHOAL_QUORUM")]
     pub quorum: QuorumSize,
     /// Cluster name. Nodes with a different cluster name are ignored
@@ -123,9 +123,9 @@ pub struct NodeArgs {
     /// time, so that load balancers can remove the node
     #[arg(long, value_name = "DURATION", default_value = "0s", env = "SHOAL_STOP_DELAY")]
     pub stop_delay: StopTime,
-    /// Maximum time for a stopping node to hand off its entries, after --stop-delay: 0s to 1h. The rest of
-    /// the shutdown may take another 3 s. The defaults fit within the grace periods of docker stop (10 s) and
-    /// Kubernetes (30 s). If you raise this timeout, raise the grace period too
+    /// Maximum time for a stopping node to hand off its entries: 0s to 1h. A shutdown takes up to
+    /// --stop-delay, plus this timeout, plus 3 s. Keep that total within the grace period of docker stop (10
+    /// s by default) or Kubernetes (30 s by default)
     #[arg(long, value_name = "DURATION", default_value = "7s", env = "SHOAL_DRAIN_TIMEOUT")]
     pub drain_timeout: StopTime,
     /// Log format [default: text on a terminal, otherwise json]

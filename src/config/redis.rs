@@ -25,9 +25,9 @@ pub struct RedisArgs {
     /// appears to clients as a master with one slot range [default: none]
     #[arg(long, value_name = "ADDR", env = "SHOAL_REDIS_CLUSTER_LISTEN")]
     pub redis_cluster_listen: Option<Listen>,
-    /// Host to advertise to Redis Sentinel and Redis Cluster clients. If you enable Sentinel or Cluster but
-    /// not both, you can pass host:port to also set the port that clients send commands to [default: the host
-    /// of --advertise]
+    /// Host to advertise to Redis Sentinel and Redis Cluster clients. Use host:port to also set the port that
+    /// clients send commands to. A port is not allowed if both Sentinel and Cluster are enabled [default: the
+    /// host of --advertise]
     #[arg(long, value_name = "ADDR", env = "SHOAL_REDIS_ADVERTISE")]
     pub redis_advertise: Option<RedisAdvertise>,
 }

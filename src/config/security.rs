@@ -57,8 +57,8 @@ pub struct SecurityArgs {
     #[arg(long, value_name = "FILE", env = "SHOAL_API_KEYS_FILE")]
     pub api_keys_file: Option<PathBuf>,
     /// Additional host name that unauthenticated clients may use to address this node, for example the name
-    /// of a load balancer; repeatable or comma-separated [default: any IP address, localhost, and the names
-    /// in --listen, --advertise and --tls-server-name]
+    /// of a load balancer; repeatable or comma-separated. IP addresses, localhost, and the names in --listen,
+    /// --advertise and --tls-server-name are always allowed [default: none]
     #[arg(long, value_name = "NAME", env = "SHOAL_ALLOW_HOST")]
     pub allow_host: Vec<List<HostName>>,
     /// Allow remote clients to connect without an API key. Remote access to /admin and /metrics still

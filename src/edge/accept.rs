@@ -1,7 +1,6 @@
-//! The accept loop. It serves connections up to the configured limits. Connections over a limit receive an
-//! error response that explains the rejection.
+//! The accept loop. A connection that exceeds a connection limit receives an error that names the limit.
 //!
-//! Invariant: rejected clients never delay accepted clients.
+//! Invariant: handling rejected connections never delays the other connections.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,8 +16,8 @@ use super::protocol::Protocol;
 use super::state::{Edge, LogKind};
 use crate::runtime::{TcpListener, TcpStream, task};
 
-/// Maximum number of connections that are accepted over the connection limit, only to return an error or
-/// answer a health probe. Any further connection is closed without a response.
+/// Maximum number of rejected connections that may be open at once. They stay open only to receive an error
+/// or the answer to a health probe. Any further connection is closed without a response.
 const REJECTED_MAX: usize = 256;
 /// How long to wait after `accept` fails. The delay lets other connections close and release their file
 /// descriptors.

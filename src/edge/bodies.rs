@@ -15,8 +15,8 @@ use crate::node::NodeError;
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 use crate::telemetry::{Limit, Metrics};
 
-/// The size up to which a partially received request head or body is exempt from the memory budgets. Almost
-/// all heads (request line and headers) fit, even with a cache key of maximum length.
+/// A partially received request head or body of up to this size does not count against the memory budgets.
+/// Almost all heads (request line and headers) are smaller, even with a cache key of maximum length.
 pub(crate) const UNCOUNTED_BYTES: usize = 4 << 10;
 
 /// Enforces the memory and time limits for request bodies, across all connections.
@@ -54,13 +54,14 @@ impl BodyLimiter {
 
     /// Grows `permit` to cover `bytes`, the number of body bytes received so far.
     ///
-    /// A large body is always charged to the large-body budget. A small body (at most `SMALL_VALUE_BYTES`) is
-    /// charged only while it is incomplete and larger than `UNCOUNTED_BYTES`. Complete small bodies are
-    /// already limited by `--max-requests`.
+    /// A body larger than `SMALL_VALUE_BYTES` is charged to the large-body budget.
     ///
-    /// Small bodies use the small-body budget first, then the large-body budget. Even normal traffic can
-    /// exhaust the small-body budget, because a new TCP connection sends only about 14 KB in its first round
-    /// trip (RFC 6928). A burst of new connections therefore leaves many bodies incomplete.
+    /// A smaller body is charged to the small-body budget, but only while it is incomplete and larger than
+    /// `UNCOUNTED_BYTES`. Once it is complete, `--max-requests` limits it instead.
+    ///
+    /// If the small-body budget is full, the large-body budget is used. A burst of new connections can cause
+    /// this: TCP sends only about 14 KB in the first round trip (RFC 6928), so many bodies are incomplete at
+    /// the same time.
     ///
     /// # Errors
     /// Returns [`NodeError::Overloaded`] if the large-body budget is still exhausted after a short wait.

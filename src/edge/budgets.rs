@@ -10,8 +10,8 @@ use crate::telemetry::Metrics;
 
 /// The memory budgets for requests and responses.
 pub(crate) struct MemoryBudgets {
-    /// The budget for request heads (request line and headers). Unauthenticated clients can use up this
-    /// budget, so it is small and separate from the others.
+    /// The budget for request heads (request line and headers). A head is read before authentication, so any
+    /// client can exhaust this budget. It is therefore small and separate from the others.
     pub(super) heads: MemoryBudget,
     /// The budget for partially received small bodies. It is separate so that small requests still succeed
     /// when large uploads have used up `bodies`.

@@ -1,7 +1,7 @@
 //! The lifecycle of one client connection: optional TLS, timeouts, and dispatch to its protocol.
 //!
-//! Invariant: when the node shuts down, the connection finishes its in-flight request and accepts no new
-//! requests. The same applies when the client's CA is no longer trusted.
+//! Invariant: a connection accepts no new requests after shutdown begins, or after the CA of the client's
+//! certificate is no longer trusted. The in-flight request gets `DRAIN_TIMEOUT` to finish.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,11 +24,11 @@ use super::timeouts::ConnectionState;
 use crate::runtime::{TcpStream, peek_first_byte, set_dead_peer_timeout};
 use crate::security::{self, Session, Stream, TlsFailure};
 
-/// The grace period for an in-flight request when the node closes a connection: on shutdown, on eviction, or
-/// when the client's CA is no longer trusted.
+/// How long an in-flight request may continue after the node decides to close its connection. This happens on
+/// shutdown, on eviction, or when the client's CA is no longer trusted.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a client machine may be unreachable before the kernel closes its connection. Without this
-/// timeout, a dead client's event streams would keep counting toward this node's limits.
+/// timeout, a dead client's event stream would count toward `--max-event-streams` forever.
 const LOSS_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long a rejected client has to send its request and read the response.
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,22 +42,21 @@ pub(crate) struct Caller {
     /// The reason for rejecting this client, if any. The node still answers a rejected client's health
     /// probes, but no other requests.
     pub(crate) rejection: Option<Rejection>,
-    /// The permit that counts this connection toward the connection limits. It is held until all clones of
-    /// this `Caller` are dropped.
+    /// Counts this connection toward the connection limits until the last clone of this `Caller` is dropped.
     admission: Arc<Admission>,
 }
 
-/// Whether a new connection is within the connection limits. Rejected connections have their own limit, so
-/// both variants hold a permit until the connection closes.
+/// Whether a new connection is within the connection limits. A rejected connection stays open briefly to
+/// receive its error. The number of such connections is limited too, so both variants hold a permit.
 pub(super) enum Admission {
     Admitted(ConnectionPermit),
-    /// The client exceeded a limit and will be disconnected shortly.
-    Rejected(Rejection, #[expect(dead_code, reason = "held to count the connection")] OwnedSemaphorePermit),
+    /// A connection limit has been reached. The client will be disconnected shortly.
+    Rejected(Rejection, #[expect(dead_code, reason = "held only for its `Drop`")] OwnedSemaphorePermit),
 }
 
 impl Caller {
-    /// Waits until the connection is evicted or the node shuts down. For a rejected client, waits for
-    /// `REJECTION_TIMEOUT` instead.
+    /// Waits until it is time to close the connection. For a rejected client, that is after
+    /// `REJECTION_TIMEOUT`. For any other client, it is on eviction or shutdown.
     async fn until_evicted(&self) {
         match &*self.admission {
             Admission::Admitted(permit) if self.rejection.is_none() => permit.evicted().await,
@@ -109,8 +108,8 @@ pub(super) async fn serve<P: Protocol>(
         }
     });
     let next_check = || sleep(check_interval).map(|()| None).right_future();
-    // `FuturesUnordered` polls a future only after it has been woken. If the timer and `must_close` were
-    // separate `select!` branches, both would be polled on every request.
+    // Optimization: avoid polling the timer and `must_close` on every request. `select!` polls its branches
+    // on every wakeup, but `FuturesUnordered` polls a future only when that future was woken.
     let mut watched = FuturesUnordered::from_iter([must_close.left_future(), next_check()]);
     let served = loop {
         let reason = tokio::select! {
@@ -119,8 +118,8 @@ pub(super) async fn serve<P: Protocol>(
             Some(reason) = watched.next() => reason,
         };
         if let Some(reason) = reason {
-            // Let the current request finish. The wait needs a timeout, because an event stream never
-            // finishes.
+            // Let the current request finish, but limit the wait: the request may be an event stream, which
+            // never ends.
             state.close();
             match timeout(DRAIN_TIMEOUT, serving.as_mut()).await {
                 Ok(served) => break served,
@@ -168,8 +167,8 @@ async fn accept_tls<P: Protocol>(
     }
 }
 
-/// Sends `last` as the final message, then waits for the client to close the connection. Closing a socket
-/// with unread input sends a TCP reset, which could make the client lose the message.
+/// Sends the message `last`, then waits for the client to close the connection. Closing a socket that has
+/// unread input sends a TCP reset, which could make the client lose the message.
 pub(crate) async fn send_and_close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), last: &[u8]) {
     let send = async {
         stream.write_all(last).await?;

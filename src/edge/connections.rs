@@ -3,8 +3,8 @@
 //! At the total limit, the node makes room for a new connection by closing (evicting) one from the client
 //! with the most connections.
 //!
-//! Invariant: a connection counts toward the limits until its permit is dropped, even if it is upgraded to a
-//! node-to-node link.
+//! Invariant: a connection counts toward the limits until its permit is dropped. This includes connections
+//! from other nodes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -25,8 +25,8 @@ const RESERVED_FOR_MEMBERS: usize = 256;
 const CLOSING_MAX: usize = 256;
 /// The length of an IPv6 site prefix (/48), in 16-bit segments.
 ///
-/// An ISP may assign a whole /48 to one customer, so eviction treats a /48 as one client. If addresses were
-/// grouped by /64, that customer could pose as 65,536 clients.
+/// Eviction treats a /48 as one client, because an ISP may assign a whole /48 to one customer. That customer
+/// could otherwise pose as 65,536 clients, one per /64.
 const SITE_SEGMENTS: usize = 3;
 
 /// Tracks and limits open connections. Clones share the state.
@@ -49,12 +49,13 @@ struct Open {
     /// The number of evicted connections that are still open. They are included in `total`.
     closing: usize,
     last_number: u64,
-    /// The open connections that have not been evicted, by address and connection number. Canceling a
-    /// connection's token evicts it. Node-to-node links have no token, because they are never evicted.
+    /// The open connections, by address and connection number. Canceling a token evicts its connection.
+    /// Evicted connections are removed from this map. Node-to-node links have no token, because they are
+    /// never evicted.
     by_address: BTreeMap<IpAddr, BTreeMap<u64, Option<CancellationToken>>>,
 }
 
-/// Counts one open connection toward the connection limits until it is dropped.
+/// A guard that counts one open connection toward the connection limits.
 pub(super) struct ConnectionPermit {
     limiter: ConnectionLimiter,
     address: IpAddr,
@@ -104,9 +105,12 @@ impl Open {
     /// Tries to evict a connection to make room for a new connection from `address`. Returns `true` if a
     /// connection was evicted.
     ///
-    /// Connections are grouped by site: an IPv4 address or an IPv6 /48. The victim comes from the site with
-    /// the most connections, and is the newest connection of its busiest address. That site must have at
-    /// least two more connections than the site of `address`, or two sites could keep evicting each other.
+    /// Connections are grouped by site: an IPv4 address or an IPv6 /48. This method picks the site with the
+    /// most connections, then the address with the most connections in that site. It evicts that address's
+    /// newest connection.
+    ///
+    /// Evicts only if the chosen site has at least two more connections than the new client's site. With a
+    /// difference of one, two sites could take turns evicting each other's connections.
     fn evict_for(&mut self, address: IpAddr) -> bool {
         if self.closing >= CLOSING_MAX {
             return false;
@@ -136,7 +140,7 @@ impl Open {
 }
 
 impl ConnectionPermit {
-    /// Exempts the connection from eviction, unless it has already been evicted.
+    /// Exempts the connection from eviction. Has no effect if the connection was already evicted.
     pub(super) fn exempt_from_eviction(&self) {
         let mut open = self.limiter.0.open.lock();
         if let Some(evicted) =
@@ -205,7 +209,7 @@ mod tests {
     fn busiest_site_is_evicted_at_the_connection_limit() {
         let limiter = limiter(4, 4);
         let admit = |address: &str| limiter.admit(ip(address), false);
-        // One customer opens connections from two /64 networks in the same /48.
+        // One client opens connections from two /64 networks in the same /48.
         let greedy = ["2001:db8:1:1::1", "2001:db8:1:2::1", "2001:db8:1:2::2"]
             .map(|address| admit(address).ok().unwrap());
         let _modest = admit("10.0.0.1").ok().unwrap();

@@ -5,7 +5,8 @@
 //! the smallest count. Counts decay exponentially over time, using forward decay (Cormode, Shkapenyuk,
 //! Srivastava and Xu 2009).
 //!
-//! Invariant: a key's request count is never overestimated, and the counters use at most 64 KiB.
+//! Invariant: a reported rate includes only requests recorded for that key, so it is a lower bound. The
+//! counters use at most 64 KiB.
 
 use crate::types::{Key, UptimeMs, splitmix};
 
@@ -30,8 +31,8 @@ struct Counter {
     hash: u64,
     key: Box<[u8]>,
     weight: f64,
-    /// The part of `weight` that this counter inherited when it replaced another key's counter. The reported
-    /// rate excludes this part.
+    /// The initial `weight`, copied from the counter that this one replaced. It stems from requests for other
+    /// keys, so the reported rate excludes it.
     inherited: f64,
     value_bytes: u32,
 }
@@ -75,7 +76,7 @@ impl HotKeys {
     /// Returns up to `count` of the most requested keys.
     pub(crate) fn top(&self, count: usize, now: UptimeMs) -> Vec<HotKey> {
         let window = HotKeys::WINDOW_MS as f64 / 1000.0;
-        // Shortly after startup, the counters hold less than `WINDOW_MS` of history, so the rates would be
+        // Shortly after startup, the counters cover only part of the averaging window, so the rates would be
         // too low. Scale them up to compensate.
         let full = 1.0 - (-(now.0 as f64) / HotKeys::WINDOW_MS as f64).exp();
         let scale = 1.0 / (self.weight_at(now) * window * full.max(f64::EPSILON));

@@ -8,8 +8,8 @@ use std::time::Duration;
 /// small bodies have a separate budget of the same size.
 const PARTIAL_BUDGET_DIVISOR: usize = 16;
 
-/// The number of file descriptors reserved for node-to-node links, listening sockets and stdout. Client
-/// connections are counted separately.
+/// The number of file descriptors reserved for everything except client connections: node-to-node links,
+/// listening sockets and stdout.
 const OTHER_FILES: usize = 512;
 
 /// The limits that apply to clients. Each field corresponds to a `shoal node` flag.
@@ -26,9 +26,8 @@ pub struct Limits {
     pub body_timeout: Duration,
     /// Maximum time that a connection may stay open without a request.
     pub idle_timeout: Duration,
-    /// Maximum total size of buffered request bodies, in bytes. One body at a time may exceed this limit, so
-    /// that a body larger than the limit can still be received. Responses have a separate budget of the same
-    /// size.
+    /// Maximum total size of buffered request bodies, in bytes. Bodies larger than this limit are accepted
+    /// one at a time. Responses have a separate budget of the same size.
     pub body_memory_bytes: usize,
     /// Maximum number of open connections.
     pub connections: usize,

@@ -32,15 +32,15 @@ pub(crate) struct Completed<'a> {
     pub(crate) done: Done,
     /// When the operation completed.
     pub(crate) at: Now,
-    #[expect(dead_code, reason = "held to count the request until the response is ready")]
+    #[expect(dead_code, reason = "guard that counts the request as in flight until dropped")]
     in_flight: InFlight<'a>,
 }
 
 impl Edge {
     /// Executes an operation. `started` is the request's arrival time.
     ///
-    /// If the operation reads a large value, this method reserves response memory for it. `will_send` can
-    /// skip the reservation by returning `false` when the response will omit the value.
+    /// Reserves response memory for a large value that the operation reads. To skip the reservation, return
+    /// `false` from `will_send`, meaning that the response will omit the value.
     ///
     /// # Errors
     /// Returns the errors of [`crate::node::Node::perform`], and [`NodeError::Overloaded`] if too many
@@ -75,8 +75,8 @@ impl Edge {
         if let Outcome::Rmw(rmw_result) = &mut done.outcome
             && let Some(entry) = &mut rmw_result.entry
         {
-            // Send the result even if no memory can be reserved. The read-modify-write has already been
-            // applied, so a client that retried after an error would apply it twice.
+            // Send the result even if no memory can be reserved, because the read-modify-write has already
+            // been applied. An error could make the client retry and apply it twice.
             let held = self.budgets.responses.reserve(entry.value.len()).await.unwrap_or_default();
             entry.value = held.attach_to(std::mem::take(&mut entry.value));
         }
@@ -84,8 +84,8 @@ impl Edge {
     }
 
     /// Fast path that reads a key from the local store. The read never waits, so it does not count toward
-    /// `--max-requests`. It requires valid read leases, in which the other nodes confirm that this node's
-    /// copy is up to date.
+    /// `--max-requests`. It requires read leases: recent confirmations from other nodes that this node's copy
+    /// is up to date.
     ///
     /// Returns:
     /// - `Some(Some(value))` for a small string value.

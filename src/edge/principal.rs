@@ -84,7 +84,7 @@ impl Authorizer {
     }
 
     /// Authenticates a client. A client without an API key is accepted as anonymous in two cases:
-    /// - The node allows enough anonymous access: `self.open_to` is at least `required`.
+    /// - The node's settings allow this kind of request without an API key (`self.open_to >= required`).
     /// - The client is local, and the node has no API keys.
     fn identify(
         &self,
@@ -108,8 +108,10 @@ impl Authorizer {
         self.api_keys.is_some()
     }
 
-    /// Returns the full API key hash that starts with `hash_prefix`. A client may send its API key encrypted,
-    /// together with a prefix of the key's hash. The decryption key is derived from the full hash.
+    /// Returns the API key hash that starts with `hash_prefix`.
+    ///
+    /// The node needs the full hash to decrypt an encrypted API key, because the encryption key is derived
+    /// from the hash. The client sends only a prefix of the hash.
     pub(crate) fn hash_by_prefix(&self, hash_prefix: &[u8]) -> Option<Hash> {
         self.api_keys.as_ref()?.load().find_hash_by_prefix(hash_prefix)
     }
@@ -143,7 +145,7 @@ impl Principal {
         if let Principal::Client(grant) = self { Some(&grant.name) } else { None }
     }
 
-    /// Returns the key prefixes that the principal may read or write. An empty list means all keys.
+    /// Returns the key prefixes that the principal may read or write. An empty list means no restriction.
     pub(crate) fn prefixes(&self) -> &[String] {
         if let Principal::Client(grant) = self { grant.prefixes() } else { &[] }
     }
@@ -191,8 +193,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the authentication results for a client request and an admin request that have no API key.
-    /// `"."` means accepted.
+    /// Authenticates a client request and an admin request, both without an API key, and returns the two
+    /// results. `"."` means that the request was accepted.
     fn without_key(api_keys: bool, open_to: OpenTo, is_local: bool) -> [&'static str; 2] {
         let api_keys = api_keys.then(Arc::<ArcSwap<ApiKeys>>::default);
         let authorizer = Authorizer { api_keys, open_to };

@@ -12,9 +12,10 @@ pub(crate) trait Protocol: Send + Sync + 'static {
     /// Serves one connection until it closes.
     ///
     /// Implementations must:
-    /// - Answer all requests except health probes with the error in [`Caller::rejection`], if it is set.
-    /// - Call [`ConnectionState::begin`] for each request, so that a busy connection is not timed out as
-    ///   idle.
+    /// - Check [`Caller::rejection`]. If it is set, answer health probes normally and fail all other requests
+    ///   with that error.
+    /// - Call [`ConnectionState::begin`] for each request, so that the idle timeout does not close a busy
+    ///   connection.
     fn serve(
         &self,
         stream: TimeoutStream,

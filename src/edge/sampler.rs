@@ -11,8 +11,8 @@ use super::hot_keys::{HotKey, HotKeys};
 use crate::node::{Operation, Outcome};
 use crate::types::{UptimeMs, splitmix};
 
-/// Under load, one in every `SAMPLE_INTERVAL` requests is recorded, and each recorded request counts as
-/// `SAMPLE_INTERVAL` requests.
+/// Under load, only one in this many requests is recorded. Each recorded request then counts as this many
+/// requests.
 const SAMPLE_INTERVAL: u64 = 16;
 /// Sampling starts when the load exceeds this many requests per second. At lower rates, every request is
 /// recorded.
@@ -41,8 +41,8 @@ impl HotKeySampler {
     ) {
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
         let interval = if self.is_sampling.load(Ordering::Relaxed) { SAMPLE_INTERVAL } else { 1 };
-        // Hash the request number to pick samples pseudorandomly. If a client cycles through its keys in a
-        // fixed order, sampling every nth request might never pick some of them.
+        // Hash the request number to pick samples pseudorandomly. Sampling every nth request could miss some
+        // keys entirely if a client cycles through its keys in a fixed order.
         if !splitmix::mix(number).is_multiple_of(interval) {
             return;
         }

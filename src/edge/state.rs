@@ -117,8 +117,8 @@ impl Edge {
     /// Counts a request as in flight until the returned guard is dropped.
     ///
     /// Call this after the request body has arrived, so that slow uploads do not count toward
-    /// `--max-requests`. Skip it in handlers that respond immediately. Those handlers then stay available to
-    /// other nodes and operators during overload.
+    /// `--max-requests`. Do not call it for endpoints that respond immediately. Those endpoints should stay
+    /// available to other nodes and operators during overload.
     ///
     /// # Errors
     /// Returns [`NodeError::Overloaded`] if `--max-requests` is reached.
@@ -131,8 +131,8 @@ impl Edge {
         })
     }
 
-    /// Returns a description of the node's authentication and TLS requirements. Nodes with the same settings
-    /// return the same text.
+    /// Describes the node's authentication and TLS requirements. `shoal doctor` compares this text across
+    /// nodes to find mismatched settings.
     pub(crate) fn open_to(&self) -> String {
         let callers = self.authorizer.describe();
         match &self.tls {
@@ -144,8 +144,8 @@ impl Edge {
         }
     }
 
-    /// Counts a rejected request in the `overloaded` metric. Rejections while the node is joining or shutting
-    /// down are not counted, because they do not indicate overload.
+    /// Counts a rejected request in the `overloaded` metric. Rejections during joining or shutdown are not
+    /// counted, because load is not their cause.
     pub(crate) fn count_unavailable(&self) {
         if self.node.lifecycle.readiness() == Readiness::Serving {
             self.node.metrics.overloaded.inc();
@@ -178,7 +178,7 @@ impl Edge {
         self.hot_key_sampler.top(count, self.node.clock.uptime_ms())
     }
 
-    /// Records a request for hot key tracking.
+    /// Reports a key access to the hot-key tracker.
     pub(crate) fn record_key_access(&self, operation: &Operation, outcome: Option<&Outcome>) {
         self.hot_key_sampler.record(operation, outcome, || self.node.clock.uptime_ms());
     }

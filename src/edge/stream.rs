@@ -56,8 +56,8 @@ impl TimeoutStream {
         self.stream
     }
 
-    /// Adds `bytes` to the size of the current request head (request line and headers). Returns `false` if
-    /// the memory budget for heads is exhausted.
+    /// Records that `bytes` more bytes of the request head (request line and headers) have arrived. Returns
+    /// `false` if the memory budget for heads is exhausted.
     fn record_head_bytes(&mut self, bytes: usize) -> bool {
         match self.state.phase() {
             Phase::Idle => {
@@ -85,8 +85,8 @@ impl TimeoutStream {
         self.state.enter(Phase::Closed);
     }
 
-    /// Releases the request head's memory once the head is complete. Does nothing if the protocol has called
-    /// [`ConnectionState::keep_head`].
+    /// Releases the memory reserved for the request head, if the head is complete. Does nothing if the
+    /// protocol handler has called [`ConnectionState::keep_head`].
     fn release_head(&mut self) {
         if self.state.phase() != Phase::Head && !self.state.keeps_head() {
             self.head = MemoryPermit::default();
@@ -126,7 +126,8 @@ impl AsyncRead for TimeoutStream {
         let bytes = buf.filled().len() - before;
         self.first = self.first.or_else(|| buf.filled().get(before).copied());
         if bytes > 0 && !self.record_head_bytes(bytes) {
-            // Discard the bytes just read. The protocol handler then sees EOF, exits and frees its buffers.
+            // Discard the bytes just read. An empty read signals EOF, so the protocol handler exits and frees
+            // its buffers.
             buf.set_filled(before);
             self.state.metrics.refuse(Rejection::HeadMemory.limit());
             self.reject(cx, Rejection::HeadMemory);
@@ -155,8 +156,8 @@ impl AsyncWrite for TimeoutStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // Release the request head's memory on a flush as well as on a write, because the flush can come much
-        // earlier. A protocol handler flushes as soon as it starts serving a request.
+        // The protocol handler flushes when it starts serving a request, so this is an early chance to
+        // release the request head's memory. The response may not be written until much later.
         self.release_head();
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
         self.state.record_flush(flushed)

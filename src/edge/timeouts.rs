@@ -3,8 +3,8 @@
 //! Each connection's task checks for timeouts periodically, so request handling never needs to read the
 //! clock.
 //!
-//! Invariant: only the connection's task modifies its [`ConnectionState`], so a load followed by a store
-//! cannot lose an update.
+//! Invariant: only the connection's task modifies its [`ConnectionState`]. The atomic fields can therefore be
+//! updated with a separate load and store, without a race.
 
 use std::io;
 use std::sync::Arc;
@@ -38,12 +38,12 @@ pub(crate) struct ConnectionState {
     phase: AtomicU8,
     /// An activity counter, incremented whenever the connection makes progress.
     events: AtomicU32,
-    /// Odd while writes are blocked. Incremented when a write blocks, and again when the output has been
-    /// flushed. Unlike a flag, a counter lets the timeout check tell one long stall from several short ones.
+    /// Incremented when a write blocks, and again when the output has been flushed. An odd value means that
+    /// writes are blocked. Unlike a flag, a counter shows whether writes resumed between two timeout checks.
     blocked: AtomicU32,
     /// Whether to close the connection after the in-flight request.
     is_closing: AtomicBool,
-    /// Whether the memory for the request head stays reserved while the request is served.
+    /// Whether the request head's memory stays reserved until the connection closes; see `keep_head`.
     keeps_head: AtomicBool,
     may_have_large_head: AtomicBool,
     /// Whether the connection is exempt from the idle timeout.
@@ -54,7 +54,8 @@ pub(crate) struct ConnectionState {
 /// A guard that marks the connection as busy until the guard is dropped.
 pub(crate) struct Serving<'a>(&'a ConnectionState);
 
-/// The connection state as of the last timeout check, with the times at which it last changed.
+/// The connection state at the last timeout check. `since` and `blocked_since` record when a check last saw a
+/// change.
 pub(super) struct Snapshot {
     phase: Phase,
     events: u32,
@@ -84,20 +85,20 @@ impl ConnectionState {
         Serving(self)
     }
 
-    /// Records that more than `SMALL_VALUE_BYTES` bytes arrived while the node was reading the request head.
-    /// This is only a hint that the head is large, because the reads can include the start of the body.
+    /// Records that more than `SMALL_VALUE_BYTES` arrived while the request head was being read. The head
+    /// itself may be smaller, because some of those bytes may belong to the body.
     pub(super) fn record_large_head(&self) {
         self.may_have_large_head.store(true, Ordering::Relaxed);
     }
 
-    /// A cheap check of the request head's size. `false` means that the head is at most `SMALL_VALUE_BYTES`.
-    /// `true` means that the caller must measure the head to find out.
+    /// Returns `true` if the request head may be larger than `SMALL_VALUE_BYTES`. The caller must then
+    /// measure the head to be sure.
     pub(crate) fn may_have_large_head(&self) -> bool {
         self.may_have_large_head.load(Ordering::Relaxed)
     }
 
-    /// Keeps the memory for a large request head reserved until the connection closes. The parser holds on to
-    /// its buffer until then.
+    /// Keeps a large request head's memory reserved until the connection closes, because the HTTP parser
+    /// holds its buffer until then.
     ///
     /// Call this right after [`ConnectionState::begin`], and close the connection after the request.
     pub(crate) fn keep_head(&self) {
@@ -114,8 +115,8 @@ impl ConnectionState {
         self.keeps_head.load(Ordering::Relaxed)
     }
 
-    /// Clears the `is_closing` flag and returns its previous value. If it was set, the caller must close the
-    /// connection.
+    /// Clears the `is_closing` flag and returns its previous value. If the result is `true`, the caller must
+    /// close the connection.
     pub(crate) fn take_closing(&self) -> bool {
         let is_closing = self.is_closing();
         if is_closing {

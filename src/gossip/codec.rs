@@ -11,13 +11,13 @@ use serde::de::DeserializeOwned;
 
 use super::identity::Identity;
 
-/// Size limit for a single encoded value, such as a header or a member. It is never reached in practice,
-/// because a datagram payload is at most 1350 bytes.
+/// Size limit for one encoded item, such as a header or a member. Valid items never reach this limit, because
+/// a datagram payload is at most 1350 bytes.
 const ITEM_BYTES_MAX: usize = 2048;
 /// Maximum size of an encoded member list: 10,000 members of about 100 bytes each.
 const LIST_BYTES_MAX: usize = 1 << 20;
-/// Size limit for a decoded member list. Bincode's limit counts bytes in memory, not on the wire, and a
-/// one-byte varint can decode to eight bytes.
+/// Size limit for a decoded member list. Bincode applies its limit to the decoded size, which can be eight
+/// times the encoded size: a one-byte varint can decode to a `u64`.
 const LIST_DECODED_MAX: usize = 8 * LIST_BYTES_MAX;
 
 const ITEM: Configuration<LittleEndian, Varint, Limit<ITEM_BYTES_MAX>> =
@@ -185,8 +185,8 @@ mod tests {
     fn oversized_list_is_truncated_and_still_decodes() {
         for (name, count) in [("n", 100), (&*"n".repeat(64), 100), ("n", 60_000), (&*"n".repeat(64), 20_000)]
         {
-            // Large integers test the limit on the encoded size. Small integers test the limit on the decoded
-            // size: they take one byte on the wire, but bincode counts their full size in memory.
+            // Integers are encoded as varints. Large ones test the limit on the encoded size. Small ones test
+            // the limit on the decoded size, because one encoded byte can decode to eight.
             for (epoch, incarnation) in [(1, 0), (u64::MAX - 1, u16::MAX)] {
                 let member = Member::new(identity(name, epoch), incarnation, State::Alive);
                 let list = encode_list(&vec![member; count]).unwrap();

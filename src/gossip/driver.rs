@@ -1,8 +1,8 @@
 //! The gossip task, which owns the UDP socket and drives the protocol state machine.
 //!
 //! The task waits for datagrams, commands and the next timer; the protocol logic is in `machine`. Invariant:
-//! pending datagrams are read before any timer fires, so an ack that has already arrived is never treated as
-//! missing.
+//! the task reads pending datagrams (up to `DATAGRAMS_PER_ITERATION`) before it runs timers. Otherwise a
+//! probe could time out while its ack is waiting in the socket buffer.
 
 use std::io;
 use std::net::SocketAddr;
@@ -30,8 +30,7 @@ const DATAGRAMS_PER_ITERATION: usize = 1024;
 /// Capacity of the event channel. A subscriber that lags further behind loses the oldest events.
 const EVENT_CAPACITY: usize = 1024;
 const COMMANDS_MAX: usize = 64;
-/// How many times a node announces that it has left the cluster. It repeats the announcement because
-/// datagrams can be lost.
+/// How many times a node gossips its leave notice. Once is not enough, because datagrams can be lost.
 const LEAVE_ROUNDS: usize = 3;
 const LEAVE_INTERVAL: Duration = Duration::from_millis(20);
 

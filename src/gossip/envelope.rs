@@ -1,12 +1,11 @@
 //! The envelope that wraps every datagram. It carries the protocol version and identifies the cluster.
 //!
 //! With a cluster secret, the payload is encrypted with XChaCha20-Poly1305 and a random nonce. The cluster
-//! name and a timestamp are also authenticated, so that replayed datagrams can be rejected. Without a secret,
-//! the envelope holds a hash of the cluster name and a checksum. These detect misconfiguration and
-//! corruption, but do not stop an attacker.
+//! name is authenticated too, and an encrypted timestamp lets the receiver reject replayed datagrams.
 //!
-//! The envelope needs its own checksum because UDP's 16-bit checksum misses one in 65536 corrupted datagrams.
-//! A single flipped bit in an address would add a nonexistent member to the cluster.
+//! Without a secret, the envelope holds a hash of the cluster name and a checksum. These detect
+//! misconfiguration and corruption, but do not stop an attacker. UDP's own 16-bit checksum is too weak: it
+//! misses one in 65536 corrupted datagrams, and a corrupted address would add a nonexistent member.
 //!
 //! The payload is opaque to this module. Invariant: no payload is decoded before its envelope has been
 //! verified.
@@ -62,8 +61,8 @@ pub enum Rejected {
     /// Authentication failed: the datagram is forged, corrupted, or meant for a different cluster.
     #[error("decryption failed: datagram is forged, corrupted, or from a cluster with a different name")]
     Forged,
-    /// The datagram failed the replay check: its timestamp is out of range, or its nonce may have been seen
-    /// before.
+    /// The datagram may be a replay: its timestamp is too old or too far in the future, or its nonce was
+    /// already used.
     #[error("{0}")]
     Stale(#[from] ReplayError),
     /// The sender exceeded the per-source rate limit.
@@ -120,10 +119,10 @@ pub(super) struct Envelope {
 
 impl Envelope {
     /// Creates an envelope that generates its nonces from `seed`. Never reuse a seed with the same cluster
-    /// secret.
+    /// secret: the nonces would repeat, which breaks the encryption.
     pub(super) fn new(cluster: &str, keyring: SharedKeyring, seed: [u8; 32]) -> Envelope {
-        // A CRC is sufficient here: it only has to distinguish cluster names, and it is stable across
-        // releases.
+        // Hash the cluster name with a CRC, which is stable across releases. The hash only has to tell
+        // clusters apart, so it need not be cryptographic.
         let crc = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI).checksum(cluster.as_bytes());
         Envelope {
             cluster: cluster.into(),

@@ -13,8 +13,8 @@ use shoal_types::{NodeId, UnixMs};
 
 /// Identifies a running node process in gossip.
 ///
-/// A node that was wrongly declared dead rejoins with a higher `epoch` and the same `boot_id`. A node that
-/// restarted has a new `boot_id`, which tells its peers that it has lost its data. Slot ownership depends on
+/// A node that was wrongly declared dead rejoins with a higher `epoch` and the same `boot_id`. A restart
+/// changes the `boot_id`, so peers can tell that the node's data is gone. Slot ownership depends on
 /// `node_id`, not on `epoch` or `boot_id`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
@@ -61,8 +61,8 @@ impl foca::Identity for Identity {
 
     /// Returns this identity with its epoch incremented, so that the new identity supersedes the old one.
     ///
-    /// A restarted process normally has a higher epoch too. Its epoch starts at the current time in
-    /// milliseconds, and the clock advances much faster than renewals increment the epoch.
+    /// A restarted process uses its start time in milliseconds as its epoch. Renewals happen far less often
+    /// than once per millisecond, so a restart normally supersedes a renewed identity too.
     fn renew(&self) -> Option<Identity> {
         Some(self.superseding(self.epoch))
     }

@@ -1,8 +1,11 @@
 //! Leave notices, which distinguish a member that left from one that died.
 //!
 //! SWIM marks a member as "down" in both cases, so shoal piggybacks leave notices on gossip messages. A node
-//! sends a notice for itself when it leaves, and for a dead member when an operator removes that member. This
-//! module only stores and spreads the notices. Invariant: only the latest [`NOTICES_MAX`] notices are kept.
+//! sends its own notice when it leaves. Removing a dead member through the admin API also sends a notice for
+//! that member.
+//!
+//! This module only stores and spreads the notices. Invariant: only the latest [`NOTICES_MAX`] notices are
+//! kept.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;

@@ -107,7 +107,7 @@ pub struct GossipConfig {
 
 /// Key material for encrypting datagrams.
 pub struct GossipEncryption {
-    /// The cluster secrets. If `None`, datagrams are sent in plaintext.
+    /// The cluster secrets, or `None` to send datagrams in plaintext.
     pub keyring: SharedKeyring,
     /// Seed for nonce generation. It must be unique to this process.
     pub nonce_seed: [u8; 32],
@@ -124,15 +124,15 @@ pub enum GossipEvent {
     Stalled(Duration),
     /// A live member at the given address has the same node ID as this node.
     IdConflict(SocketAddr),
-    /// A datagram from the given address was dropped, because the sender's ring settings differ from this
-    /// node's.
+    /// A datagram from the given address was dropped, because the sender uses a different replication factor
+    /// or hash ring algorithm.
     Incompatible(SocketAddr),
     /// No member responds over UDP, although some members are still reachable over TCP.
     UdpLost,
     /// Members are responding over UDP again.
     UdpRestored,
-    /// The member at the given address responds over TCP but not over UDP. This node keeps it as a suspect
-    /// and does not declare it dead.
+    /// The member at the given address responds over TCP but not over UDP. It remains a suspect instead of
+    /// being declared dead.
     Silent(SocketAddr),
     /// The node at `address` echoed a challenge (a test datagram with a nonce), so UDP works in both
     /// directions.

@@ -1,15 +1,14 @@
 //! The gossip state machine, which wraps foca and adds shoal's extensions to SWIM.
 //!
-//! Foca is the external crate that implements SWIM. It probes members, suspects those that do not respond,
-//! and declares a suspect dead after a timeout. The state machine passes datagrams to foca and runs foca's
-//! timers.
+//! Foca is the external crate that implements SWIM. The state machine passes datagrams to foca and runs
+//! foca's timers.
 //!
 //! The inputs are datagrams, commands and the current time; the outputs are datagrams, events and the
 //! membership view. The state machine performs no I/O, so a test can run a whole cluster without sockets.
 //!
-//! Invariant: [`Machine::refresh`] updates the view after every step. A member is live in the view if foca
-//! lists it as alive or suspect. A member that is reported dead may stay live for a short grace period, which
-//! gives it time to refute the report.
+//! Invariant: [`Machine::refresh`] updates the view after every step. The live members in the view are those
+//! that foca lists as alive or suspect. As an exception, a member that is reported dead may stay live for a
+//! short time, so that it can refute the report.
 
 mod announce;
 mod inbound;
@@ -45,13 +44,13 @@ const TIMER_SLACK: Duration = Duration::from_millis(5);
 /// How often this node tries to contact seeds and former members while foca is idle, that is, not probing or
 /// gossiping. For example, foca is idle when this node has no peers.
 const WATCHDOG_PERIOD: Duration = Duration::from_secs(1);
-/// Limits how many nodes this node contacts per `WATCHDOG_PERIOD` to join or rejoin the cluster: up to this
-/// many seeds, plus up to this many former members.
+/// Maximum number of seeds to contact in one attempt to join or rejoin the cluster. The same limit applies
+/// separately to former members.
 const WATCHDOG_TARGETS_MAX: usize = 16;
-/// How often this node tries to reconnect to a dead member. It tries the addresses in `Machine::lost` in
-/// turn. Foca makes its own attempts, but gives up after one hour.
+/// Interval between attempts to reconnect to a dead member, cycling through `Machine::lost`. These attempts
+/// are needed because foca stops its own after one hour.
 const LOST_PERIOD: Duration = Duration::from_secs(30);
-/// Passed to `collect_output` as `step` when a probe starts, so that it records the outgoing ping.
+/// Passed to `collect_output` as `step` when foca starts a probe, so that the outgoing ping is recorded.
 const PROBE: &str = "probe";
 /// If the gossip task wakes up at least this long after its deadline, assume that the process stalled.
 pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(150);
@@ -61,7 +60,7 @@ pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(150);
 pub(super) struct ClockReading {
     /// Monotonic time, used for timers.
     pub(super) instant: Instant,
-    /// The node's uptime, used to track how long a member has been in its current status.
+    /// Time since this node started, used to timestamp changes in a member's status.
     pub(super) uptime: UptimeMs,
     /// Wall clock time, used for the timestamp in encrypted datagrams.
     pub(super) wall: UnixMs,
@@ -90,11 +89,10 @@ pub(super) struct Machine {
     seeds: Vec<SocketAddr>,
     watchdog_at: Instant,
     /// Addresses of the last [`WATCHDOG_TARGETS_MAX`] members that were declared dead and have not rejoined.
-    /// After a long network partition, this list may be this node's only way to find the nodes on the other
-    /// side.
+    /// After a long network partition, these addresses may be the only way to reach the other side.
     lost: VecDeque<SocketAddr>,
     lost_at: Instant,
-    /// Whether foca is probing and gossiping, as opposed to idle.
+    /// Whether foca is running its periodic probes and gossip. If `false`, foca is idle.
     is_active: bool,
     id_conflict: Option<SocketAddr>,
     has_left: bool,
@@ -236,8 +234,9 @@ impl Machine {
             Err(error) => return debug!(%error, "ignoring invalid member list"),
         };
         let me = self.foca.identity();
-        // While this node receives no acks, do not refute suspicions about it. It would miss the next ping
-        // and be suspected again, so its status would flap.
+        // The list may show this node as a suspect. If this node is receiving no UDP responses, ignore that
+        // entry instead of refuting it. Otherwise this node would flap: it would become healthy, miss the
+        // next ping and be suspected again.
         if self.health.is_isolated() {
             members.retain(|member| member.id() != me || member.state() != State::Suspect);
         }
@@ -245,15 +244,15 @@ impl Machine {
             .iter()
             .map(foca::Member::id)
             .filter(|id| id.address == me.address && id.boot_id != me.boot_id);
-        // Among identities with the same address, members keep the one with the highest epoch. Epochs start
-        // at the process start time, so a previous process whose clock ran ahead can win over this one. In
-        // that case, switch to an even higher epoch.
+        // For each address, peers keep only the identity with the highest epoch (initially the process start
+        // time). If the clock was set back, an earlier process at our address may have a higher epoch than
+        // ours. Raise our epoch above it, or peers would keep the old identity.
         if let Some(epoch) = previous.map(|id| id.epoch).max().filter(|epoch| *epoch >= me.epoch) {
             let result = self.foca.change_identity(me.superseding(epoch), &mut self.runtime);
             self.collect_output("supersede previous identity", result, now);
         }
-        // Ignore dead members that foca does not know. Foca removes a dead member after an hour, and a peer's
-        // member list must not add it back.
+        // Ignore dead members that are unknown to foca. Foca deletes dead members after an hour, and a peer's
+        // list must not add them back.
         let mut known: BTreeSet<SocketAddr> = BTreeSet::from([self.foca.identity().address]);
         known.extend(self.foca.iter_membership_state().map(|member| member.id().address));
         members.retain(|member| member.state() != State::Down || known.contains(&member.id().address));
@@ -297,8 +296,8 @@ impl Machine {
         self.has_left = true;
     }
 
-    /// Returns `true` if `timer` is the timeout for a suspicion that has since been refuted. The caller must
-    /// drop such a timer. If it fired, foca would wrongly tell the member that it was declared dead.
+    /// Returns `true` if `timer` is a suspicion timeout and the member has already refuted the suspicion. The
+    /// caller must drop the timer, or foca would send that member a false "you are down" message.
     fn is_refuted(&self, timer: &Timer<Identity>) -> bool {
         let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
         !self.foca.iter_membership_state().any(|member| {

@@ -2,8 +2,8 @@
 //!
 //! The failure detector (SWIM; Das, Gupta and Motivala 2002) supplies the set of active members. This module
 //! compares successive snapshots of that set and reports the changes. Dead members stay in the view for
-//! [`Members::DEAD_VISIBLE_MS`]. Invariant: each node ID appears only once in the view, even if gossip holds
-//! several identities with that ID.
+//! [`Members::DEAD_VISIBLE_MS`]. Invariant: each node ID appears only once in the view, even if several
+//! processes use the same ID.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ pub enum Status {
     Healthy,
     /// The member missed a probe but still owns its slots.
     Suspect,
-    /// The member was declared dead. It owns no slots but stays in the membership view for a limited time.
+    /// The member was declared dead and owns no hash slots. It stays in the member list for a limited time.
     Unhealthy,
 }
 
@@ -45,11 +45,11 @@ pub struct Member {
     pub boot_id: u64,
     /// The member's current status.
     pub status: Status,
-    /// The local node's uptime, in milliseconds, when the member's status last changed.
+    /// When the member's status last changed, in milliseconds since the local node started.
     pub since: UptimeMs,
 }
 
-/// A member that the failure detector considers alive or suspect, but not dead.
+/// A member that the failure detector considers alive or suspect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActiveMember {
     /// The member's node ID.
@@ -157,8 +157,8 @@ impl Members {
     /// Updates the view from `active`, a snapshot of all alive and suspect peers. Returns the changes since
     /// the previous snapshot.
     ///
-    /// Calls `absence` for each member that is missing from the snapshot, to find out why. If two peers have
-    /// the same node ID, keeps the one that started first, so that all nodes make the same choice.
+    /// If a known member is missing from `active`, the `absence` callback supplies the reason. If two peers
+    /// have the same node ID, the one that started first is kept, so that all nodes make the same choice.
     pub fn observe(
         &mut self,
         active: impl IntoIterator<Item = ActiveMember>,

@@ -2,7 +2,8 @@
 //!
 //! The design follows QUIC (RFC 9000, section 8.2). A challenge carries a nonce, and the response echoes it.
 //! The response is the same size as the challenge, which prevents amplification attacks. This module performs
-//! no I/O. Invariant: an address is valid only if it echoed a nonce that is at most [`VALID_FOR`] old.
+//! no I/O. Invariant: an address counts as validated only after echoing a nonce, and only until that nonce is
+//! [`VALID_FOR`] old.
 
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
@@ -19,16 +20,15 @@ use super::codec::{decode_item, encode_item};
 /// First byte of a path validation message. It distinguishes these messages from foca messages, which start
 /// with 0 or 1 (the address family tag).
 const MARKER: u8 = 0xFF;
-/// How long a challenge's nonce stays valid after it is first sent. An address that echoes the nonce is
-/// validated until the nonce expires.
+/// How long an address can stay validated, counted from when its nonce was first sent.
 ///
-/// The time is short, so that a member that is declared dead normally has to answer a new challenge before it
-/// can rejoin.
+/// The time is short, so that validation normally expires before a member is declared dead. To rejoin, the
+/// member then has to echo a new nonce, which proves that it can receive datagrams.
 const VALID_FOR: Duration = Duration::from_secs(1);
-/// How long the size of a received challenge is kept for `largest_challenge_from`.
+/// How long `largest_challenge_from` remembers a received challenge (echo request).
 const CHALLENGE_RETENTION: Duration = Duration::from_secs(3);
-/// After challenging an address with a new nonce, wait this long before repeating the challenge in reply to
-/// further datagrams.
+/// After a new nonce is sent to an address, datagrams from that address trigger no further challenge (echo
+/// request) for this long.
 const CHALLENGE_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of tracked addresses. The limit is needed because an attacker can spoof any number of
 /// addresses. The least recently used address is evicted first.
@@ -58,7 +58,8 @@ impl Message {
         (*marker == MARKER).then(|| decode_item(message).ok())?
     }
 
-    /// Encodes the message, padded to `bytes`. Returns `None` if it does not fit.
+    /// Encodes the message and pads it to a length of `bytes`. Returns `None` if the message is longer than
+    /// that.
     fn encode(&self, bytes: usize) -> Option<Vec<u8>> {
         let mut payload = vec![MARKER];
         payload.extend(encode_item(self).ok()?);
@@ -69,7 +70,7 @@ impl Message {
     }
 }
 
-/// The result of handling a path message.
+/// The result of handling a path validation challenge or response.
 #[derive(Debug, Default)]
 pub(super) struct PathOutcome {
     /// The response to send, with its destination.
@@ -85,8 +86,8 @@ struct Path {
     challenged: Option<(Instant, u64)>,
     is_valid: bool,
     buffered: Vec<Vec<u8>>,
-    /// The arrival time of the last challenge from this address, and the size of the largest recent
-    /// challenge.
+    /// Recent challenges (echo requests) from this address: when the last one arrived, and the size of the
+    /// largest one in bytes.
     received: Option<(Instant, usize)>,
 }
 
@@ -113,7 +114,7 @@ impl Paths {
         Paths { paths: LruCache::new(PATHS_MAX), rng: StdRng::seed_from_u64(seed) }
     }
 
-    /// Builds a challenge for the node at `to`, with `me` as the reply address. If `bytes` is set, the
+    /// Builds a challenge, which asks the node at `to` to echo a nonce back to `me`. If `bytes` is set, the
     /// challenge is padded to that size.
     pub(super) fn challenge(
         &mut self,
@@ -129,16 +130,16 @@ impl Paths {
             nonce
         });
         let message = Message { kind: Kind::Challenge, nonce, from: me };
-        // Add one byte for the marker and two bytes of padding. The response must fit in the size of the
-        // challenge, and the responder's port number may take up to two more bytes to encode than ours.
+        // Add one byte for the marker, and two bytes of padding so that the response fits. The response must
+        // not be larger than the challenge, but the peer's port can take two more bytes to encode than ours.
         let shortest = || 3 + encode_item(&message).map_or(0, |bytes| bytes.len());
         message.encode(bytes.unwrap_or_else(shortest))
     }
 
     /// Buffers a datagram until its source address is validated, and returns a challenge to send there.
     ///
-    /// Returns `None` if the address was just challenged. To prevent amplification attacks, also returns
-    /// `None` if the challenge would be larger than the datagram.
+    /// Returns `None` if the address was just challenged, or if the challenge would be larger than the
+    /// datagram. A larger reply would let an attacker amplify traffic by spoofing the source address.
     pub(super) fn buffer(
         &mut self,
         datagram: &[u8],
@@ -165,8 +166,8 @@ impl Paths {
         self.paths.peek(&address).is_some_and(|path| path.is_valid(now))
     }
 
-    /// Returns the size in bytes of the largest challenge recently received from `address`, or zero if there
-    /// was none.
+    /// Returns the size in bytes of the largest challenge (echo request) recently received from `address`, or
+    /// zero if there was none.
     pub(super) fn largest_challenge_from(&self, address: SocketAddr, now: Instant) -> usize {
         let received = self.paths.peek(&address).and_then(|path| path.received);
         received
@@ -174,7 +175,8 @@ impl Paths {
             .map_or(0, |(_, bytes)| bytes)
     }
 
-    /// Handles a path validation challenge or response. `bytes` is the size of the payload that contained it.
+    /// Handles a path validation challenge or response. `bytes` is the size of `message` as received,
+    /// including padding.
     pub(super) fn handle(
         &mut self,
         message: &Message,

@@ -90,8 +90,8 @@ impl World {
         for port in 1..=count {
             world.start_node(port, 0);
             world.with(port, |machine, now| machine.announce(&[address(1)], now));
-            // The seed node can validate only a limited number of addresses at a time, so start the nodes in
-            // batches of 100 and wait for each batch to join.
+            // Start the nodes in batches of 100, because the seed node can validate only a limited number of
+            // new addresses at a time (`PATHS_MAX`).
             if port % 100 == 0 {
                 world.run(Duration::from_millis(100));
             }

@@ -1,7 +1,7 @@
 //! Determines which credential a path requires, and extracts that credential from the request headers.
 //! [`crate::edge`] then validates it.
 //!
-//! If a request needs no credential, this module checks that it is not a cross-site browser request.
+//! If no credential is needed, this module rejects cross-site browser requests.
 //!
 //! Invariant: a path is public only if this module explicitly lists it as public.
 
@@ -33,8 +33,8 @@ pub(super) struct AccessRules {
     hosts: AllowedHosts,
     keyring: SharedKeyring,
     replays: Mutex<ReplayGuard>,
-    /// Recently seen nonces, used to reject replays of requests with an encrypted API key. Each API key has
-    /// its own history, indexed by the key's hash, so that one client cannot fill up another's.
+    /// The nonces of recent requests that sent their API key in encrypted form, for rejecting replays. The
+    /// map has one guard per API key (by hash), so that a client cannot fill another client's guard.
     key_replays: Mutex<BTreeMap<Hash, ReplayGuard>>,
 }
 
@@ -43,8 +43,8 @@ pub(super) struct AccessRules {
 pub(super) enum Admitted {
     /// The request runs with the permissions of this principal.
     As(Principal),
-    /// The request was signed by a member. The signature includes this hash of the body. The caller must
-    /// still check that the actual body matches the hash.
+    /// A member signed the request. Holds the body hash that the signature covers. The caller must still
+    /// check the actual body against this hash.
     Signed(Hash),
 }
 
@@ -130,8 +130,8 @@ impl AccessRules {
             (self.node_id.as_str(), request.method().as_str(), target),
             |first| edge.authorizer.hash_by_prefix(&first),
         );
-        // Treat a key that cannot be decrypted as an unknown key, by returning an empty string. Do not fail
-        // here, because a node without API keys may still allow the request.
+        // If decryption fails, return an empty API key, which is treated like any unknown API key. An error
+        // would be wrong here: a node that has no API keys configured may still allow the request.
         let Some((api_key, at_ms, nonce)) = decrypted else { return Ok(Some(String::new())) };
         let mut replays = self.key_replays.lock();
         let admitted = replays.entry(hash(api_key.as_bytes())).or_default().admit(
@@ -162,10 +162,11 @@ impl AccessRules {
 
     /// Rejects cross-site browser requests. Called only for requests that need no credential.
     ///
-    /// A malicious web page can make a browser send requests to any host that the browser can reach. Such
-    /// requests have an unexpected `Host` (DNS rebinding) or `Origin` (CSRF). An `Origin` that names another
-    /// member is allowed, because the web console switches to a different member if the node that served the
-    /// page goes down.
+    /// A malicious web page can make a browser send requests to this node. The attack shows up as an
+    /// unexpected `Host` (DNS rebinding) or `Origin` (CSRF).
+    ///
+    /// Another member's address is allowed as the `Origin`. If that member goes down, the web console that it
+    /// served sends its requests to this node instead.
     fn check_site(&self, fields: &Fields<'_>, edge: &Edge) -> Result<(), ApiError> {
         if let Some(host) = fields.host.filter(|host| !self.hosts.allows(*host)) {
             return Err(ApiError::forbidden(format!(
@@ -189,8 +190,8 @@ fn credential<'a>(fields: &Fields<'a>, scheme: &str) -> Option<&'a str> {
     actual_scheme.eq_ignore_ascii_case(scheme).then_some(token.trim())
 }
 
-/// Whether a browser marked the request as cross-site. Uses `Sec-Fetch-Site` (W3C Fetch Metadata) if present,
-/// and `Origin` (RFC 6454) otherwise. Only browsers send these headers.
+/// Whether a browser sent the request on behalf of another site. Uses `Sec-Fetch-Site` (W3C Fetch Metadata)
+/// if present, and `Origin` (RFC 6454) otherwise. Only browsers send these headers.
 fn is_cross_site(fields: &Fields<'_>) -> bool {
     if let Some(site) = fields.fetch_site {
         return site != "same-origin" && site != "none";

@@ -97,7 +97,7 @@ fn secret() -> String {
 /// Returns the seed corpus for the `batch` and `request` fuzz targets.
 pub(crate) fn corpus() -> Vec<Vec<u8>> {
     let keyring = Keyring::parse(&secret()).expect("secret should be valid");
-    // Sign with an expired timestamp, so that the signature is well-formed but fails verification.
+    // The timestamp is from 1970, so the signature parses but is rejected as expired.
     let signature = CALL.sign(&keyring, b"", UnixMs(1), 1);
     [
         r#"{"operations":[{"op":"put","key":"a","value":"v","ttl":60},{"op":"get","key":"a"}]}"#.to_string(),

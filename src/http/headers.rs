@@ -1,8 +1,9 @@
 //! Request header validation common to all paths, per RFC 9110 and RFC 9112. See `docs/http.md`.
 //!
-//! A header that affects the meaning of a request is never silently ignored: either the request handler
-//! honors it, or this module rejects the request. Invariant: a validated request has one `Host`, an
-//! unambiguous body length, and no content encoding.
+//! If a header affects the meaning of a request, either the handler honors the header or this module rejects
+//! the request.
+//!
+//! Invariant: a validated request has one `Host`, an unambiguous body length, and no content encoding.
 
 use hyper::header::{
     ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LANGUAGE, CONTENT_RANGE, CONTENT_TYPE, EXPECT,
@@ -25,8 +26,8 @@ const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const PROXY_HEADERS: [HeaderName; 2] =
     [HeaderName::from_static("x-forwarded-for"), HeaderName::from_static("x-real-ip")];
 
-/// The headers that are needed after validation, for example for authentication. They are collected in one
-/// pass to avoid repeated hash lookups.
+/// The request headers that later steps need, such as authentication. Validation collects them in one pass,
+/// to avoid repeated hash lookups.
 #[derive(Default)]
 pub(super) struct Fields<'a> {
     /// The request's host. Only an HTTP/1.0 request may omit it.
@@ -109,7 +110,7 @@ pub(super) fn check_unconditional(headers: &HeaderMap) -> Result<(), ApiError> {
     match [IF_MATCH, IF_NONE_MATCH].iter().find(|name| headers.contains_key(*name)) {
         None => Ok(()),
         Some(name) => Err(ApiError::invalid(format!(
-            "{name} is not supported for this path; it only applies to single-key requests (in a batch, use the if_match and if_none_match fields)"
+            "{name} is not supported for this path; use it on a single-key request, or set if_match or if_none_match on a batch operation"
         ))),
     }
 }
@@ -121,8 +122,8 @@ fn bad_host(sent: impl AsRef<[u8]>) -> ApiError {
     ))
 }
 
-/// Rejects any `Transfer-Encoding` other than `chunked`. The node cannot decode other encodings, so it would
-/// store the encoded bytes as the value.
+/// Rejects any `Transfer-Encoding` other than `chunked`, the only one that the node can decode. If the node
+/// accepted `gzip`, for example, it would store the compressed bytes as the value.
 fn check_transfer_coding(value: &HeaderValue) -> Result<(), ApiError> {
     let text = value.to_str().unwrap_or_default();
     let codings: Vec<&str> = text.split(',').map(str::trim).filter(|coding| !coding.is_empty()).collect();

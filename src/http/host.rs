@@ -12,8 +12,8 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use hyper::Uri;
 use hyper::header::HeaderValue;
 
-/// `localhost` is always allowed, because browsers resolve it to loopback without a DNS query (RFC 6761,
-/// section 6.3).
+/// `localhost` is always allowed. Browsers resolve it without a DNS query (RFC 6761, section 6.3), so it
+/// cannot be used for DNS rebinding.
 const LOCALHOST: &str = "localhost";
 
 /// The host that a request is addressed to.

@@ -46,12 +46,12 @@ use crate::runtime::SMALL_VALUE_BYTES;
 use crate::security::{self, Security};
 use crate::telemetry::{Limit, traces};
 
-/// hyper's default limit on the number of headers. With the default limit, hyper parses headers into a stack
-/// buffer. Setting any limit explicitly, even this one, makes hyper allocate a buffer for every request.
+/// hyper's default limit on the number of headers. Do not pass this value to `max_headers`: any call to that
+/// method makes hyper parse headers into a heap buffer instead of a stack buffer.
 const HEADERS_ON_STACK: usize = 100;
 
 /// Size and time limits for reading and discarding the body of a rejected request. The size limit is low
-/// because a large body grows hyper's read buffer, which never shrinks.
+/// because reading a large body would permanently grow the connection's read buffer in hyper.
 const DRAIN_BYTES_MAX: u64 = SMALL_VALUE_BYTES as u64;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -66,8 +66,8 @@ impl Protocol for Http {
     async fn serve(&self, stream: TimeoutStream, caller: &Caller, state: &ConnectionState) -> io::Result<()> {
         let io = HttpStream::new(stream, self.edge.node.metrics.clone());
         if traces::is_enabled() {
-            // Box the future that serves a connection with tracing, so that it does not enlarge this method's
-            // future when tracing is disabled.
+            // Box this branch's future. Otherwise it would make every connection's future larger, even with
+            // tracing disabled.
             let service = service_fn(|request| self.handle_traced(caller, state, request));
             return Box::pin(self.serve_with(service, io, state)).await;
         }
@@ -126,8 +126,8 @@ impl Http {
                 connection.as_mut().graceful_shutdown();
             }
             let served = connection.as_mut().poll(cx);
-            // Flush the buffered responses. `Pending` means that the client is not reading them yet. Do not
-            // wait for the client, so that hyper can keep reading requests.
+            // Flush the buffered responses. Ignore `Pending` (a slow client), so that hyper can keep reading
+            // requests.
             if let Poll::Ready(Err(error)) = write_buffer.poll_send(cx) {
                 return Poll::Ready(Err(error));
             }
@@ -154,8 +154,10 @@ impl Http {
         Ok(response)
     }
 
-    /// Authorizes and dispatches one request. The futures of rarely used handlers are boxed to keep this
-    /// future small, because hyper moves it several times per request.
+    /// Authorizes and dispatches one request.
+    ///
+    /// hyper moves the returned future several times per request. To keep the future small, rarely used
+    /// handlers are boxed.
     async fn handle(
         &self,
         caller: &Caller,
@@ -165,8 +167,8 @@ impl Http {
         let _serving = state.begin();
         let fields = headers::check(&request);
         // To prevent request smuggling, close the connection after any request that has `Transfer-Encoding`.
-        // A proxy may use `Content-Length` instead, and so disagree with this node about where the next
-        // request starts.
+        // A proxy might ignore that header and use `Content-Length`. The proxy and this node would then
+        // disagree about where the next request starts.
         let (mut should_close, origin) = match &fields {
             Ok(fields) => (fields.has_transfer_coding, fields.origin),
             Err(_) => (request.headers().contains_key(TRANSFER_ENCODING), request.headers().get(ORIGIN)),
@@ -205,8 +207,8 @@ impl Http {
         };
         should_close |= match unread {
             Some(body) => !body.is_end_stream() && !Box::pin(drain_body(body)).await,
-            // The handler owns the body, so the rest of it cannot be read here. A failed handler may have
-            // left part of the body unread, so close the connection in that case.
+            // The body was moved into the handler, so it cannot be drained here. If the handler failed, it
+            // may have left part of the body unread, so close the connection.
             None => has_body && !response.status().is_success(),
         };
         count_failure(&self.edge, &response);
@@ -232,8 +234,8 @@ impl Http {
         }
     }
 
-    /// Serves the console's static files. Also responds to CORS preflight requests, which a browser sends if
-    /// it loaded the console from another member.
+    /// Serves the console's static files and responds to CORS preflight requests. A browser sends a preflight
+    /// request when a console loaded from another member calls this node.
     fn handle_console(
         &self,
         caller: &Caller,
@@ -260,8 +262,8 @@ impl Http {
     ) -> Result<HttpResponse, Infallible> {
         let (head, body) = request.into_parts();
         let bytes_max = request::json_bytes_max(self.edge.value_bytes_max).max(batch::BODY_BYTES_MAX);
-        // Release the memory reservation that `read` returns. The handler calls `read` on the buffered body,
-        // so the body would otherwise count against the memory limit twice.
+        // Drop the memory reservation that `read` returns. The handler will call `read` again and make its
+        // own reservation, so keeping this one would count the body twice.
         let read = bodies::read(&self.edge.bodies, &head.headers, body, bytes_max).await;
         match read.map(|(body, _)| body) {
             Ok(body) if security::hash(&body) == expected => {
@@ -291,8 +293,8 @@ impl Http {
         if request.uri().path().starts_with(INTERNAL_PREFIX) {
             return Ok(internal::cache::serve(&self.edge, &principal, request).await);
         }
-        // Reject `If-Match` and `If-None-Match`, except on the ring endpoint. Single-key requests support
-        // these headers too, but were dispatched earlier.
+        // Single-key requests never get this far. Of the remaining endpoints, only `/api/v1/ring` accepts
+        // conditional requests.
         if request.uri().path() != RING
             && let Err(error) = headers::check_unconditional(request.headers())
         {

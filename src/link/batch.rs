@@ -1,8 +1,9 @@
 //! Splits a list of items into batches that each fit in one frame.
 //!
 //! A frame consists of an encoded message (the *head*) and raw values. The receiver limits the size of both
-//! parts, so each item is measured before it is added to a batch. Invariant: a batch with more than one item
-//! never exceeds any node's frame size limit.
+//! parts, so each item is measured before it is added to a batch.
+//!
+//! Invariant: only a single-item batch can exceed a receiver's frame size limit.
 
 use serde::Serialize;
 use smallvec::SmallVec;
@@ -27,7 +28,7 @@ impl ItemSize {
         ItemSize { head_bytes, value_bytes }
     }
 
-    /// Returns the total size of the item's values in bytes.
+    /// Returns the total size of the raw values that the item carries, in bytes.
     #[must_use]
     pub fn value_bytes(self) -> usize {
         self.value_bytes

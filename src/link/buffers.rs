@@ -34,18 +34,17 @@ const RECORD_BYTES: usize = 64 << 10;
 /// A queue of frames waiting to be written. Large values are queued by reference instead of being copied.
 #[derive(Debug)]
 pub(super) struct Outbox {
-    /// The queued frames whose values exceed `RECORD_BYTES` in total. To keep the order, each element also
-    /// holds the small frames that were queued before it.
+    /// The queued large frames, in order. A frame is large if its values add up to more than `RECORD_BYTES`.
     large: Vec<LargeFrame>,
     large_bytes: usize,
-    /// The frames that were queued after the last large frame.
+    /// The small frames that were queued after the last frame in `large`.
     rest: Records,
     is_encrypted: bool,
 }
 
 #[derive(Debug)]
 struct LargeFrame {
-    /// The preceding small frames, followed by the large frame without its values.
+    /// The small frames that were queued before this frame, then this frame without its values.
     records: Records,
     values: Values,
 }
@@ -198,8 +197,8 @@ impl Inbox {
         Inbox { decryptor, decrypted_bytes: 0, bytes_max, transit: Transit::default() }
     }
 
-    /// Decodes the first frame in `buffer` and removes it. If the frame is incomplete, reserves space for the
-    /// missing bytes and returns `None`. `now` is the time of the last socket read.
+    /// Removes and decodes the first frame in `buffer`. If the frame is incomplete, reserves space for the
+    /// missing bytes and returns `None`. Pass the time of the last socket read as `now`.
     pub(super) fn next<T: DeserializeOwned>(
         &mut self,
         buffer: &mut BytesMut,

@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use super::identity::{Nonces, PeerIdentity};
 use super::protocols::Protocols;
 
-/// The protocol name in the `Upgrade` header. Nodes with different names cannot connect, so incrementing this
-/// number rules out a rolling upgrade. For a backward-compatible change, add a version to [`Protocols`]
+/// The protocol name in the `Upgrade` header. Two nodes can connect only if they use the same name, so
+/// changing it breaks rolling upgrades. For a backward-compatible change, add a version to [`Protocols`]
 /// instead.
 pub const PROTOCOL: &str = "shoal-link/10";
 /// The prefix shared by all versions of the protocol name.
@@ -21,17 +21,19 @@ pub const PROTOCOL_FAMILY: &str = "shoal-link/";
 pub const PATH: &str = "/internal/link";
 /// The header that carries the cluster name. It prevents links between nodes of different clusters.
 pub const CLUSTER_HEADER: &str = "shoal-cluster";
-/// The header in which the connecting node sends its `RingSettings` (replication factor and ring algorithm
-/// version). If the settings differ, the other node rejects the link and sets this header to [`RING_MEMBER`]
-/// or `joining` in its response.
+/// The header that carries the connecting node's `RingSettings` (replication factor and ring algorithm
+/// version).
+///
+/// A node with different settings rejects the link. In that response, the header holds the rejecting node's
+/// state: [`RING_MEMBER`] or `joining`.
 pub const RING_HEADER: &str = "shoal-ring";
-/// The value of [`RING_HEADER`] in a rejection from a node that has already joined a cluster. It tells the
-/// connecting node that its settings conflict with those of a running cluster.
+/// The value of [`RING_HEADER`] in a rejection if the rejecting node has already joined a cluster. The
+/// connecting node then knows that its own settings conflict with a running cluster.
 pub const RING_MEMBER: &str = "member";
 /// The header in which each end advertises its maximum frame size.
 pub const FRAME_HEADER: &str = "shoal-frame";
 
-/// Maximum total size of the values in one batch, in either direction.
+/// Maximum total size of the values in one batch request or reply, in bytes.
 pub const BATCH_BYTES_MAX: usize = 32 << 20;
 /// Frames above this size use a separate connection, so that they do not delay small frames.
 pub const BULK_BYTES: usize = 64 << 10;
@@ -45,18 +47,17 @@ pub(super) const ONE_WAY_ID: u32 = 0;
 /// New requests are rejected once this many bytes are waiting to be written.
 pub(super) const QUEUED_BYTES_MAX: usize = 64 << 20;
 
-/// How long a peer may send nothing while a request is pending. After that, the peer is marked as *silent*:
-/// it is assumed to be stalled or unreachable.
+/// If a peer sends nothing for this long while a request is pending, the peer is assumed to be stalled or
+/// unreachable. Such a peer is called *silent*.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long requests to a peer fail immediately after it exceeds `SILENCE_TIMEOUT`. Any data from the peer
-/// ends this period early. Some requests are exempt; see
-/// [`Message::waits_for_deadline`](super::Message::waits_for_deadline).
+/// After a peer exceeds `SILENCE_TIMEOUT`, requests to it fail fast for this long, or until it sends data
+/// again. Some requests are exempt; see [`Message::waits_for_deadline`](super::Message::waits_for_deadline).
 pub(super) const SILENT_BACKOFF: Duration = Duration::from_secs(1);
 /// How long the kernel waits for an unresponsive peer before it closes a link's connection. Kept short so
 /// that links recover quickly after a network outage.
 pub const LOSS_TIMEOUT: Duration = Duration::from_secs(5);
-/// A timer that fires at least this late means that this process was paused. The peer may have responded
-/// during the pause, so the `SILENCE_TIMEOUT` countdown restarts.
+/// If a timer fires at least this late, this process is assumed to have been paused. The peer may have
+/// responded during the pause, so the `SILENCE_TIMEOUT` countdown restarts.
 pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(30);
 /// Timeout for connecting to a peer, including the HTTP upgrade.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

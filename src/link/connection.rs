@@ -28,8 +28,8 @@ use super::liveness::Liveness;
 use super::message::Message;
 use super::upgrade::Upgraded;
 
-/// How often `Connection::retire` checks whether the in-flight requests have finished. It closes the
-/// connection after at most `RETIRE_ROUNDS_MAX` checks. By then, every request has timed out.
+/// `Connection::retire` checks for in-flight requests at this interval, up to `RETIRE_ROUNDS_MAX` times. The
+/// total wait is long enough for every request to time out.
 const RETIRE_INTERVAL: Duration = Duration::from_secs(1);
 const RETIRE_ROUNDS_MAX: usize = 65;
 
@@ -101,8 +101,8 @@ impl<M: Message> Connection<M> {
         connection
     }
 
-    /// Returns `true` if the node at the other end is `target`. Without a cluster secret, peers are not
-    /// authenticated, so this always returns `true`.
+    /// Returns `true` if the node at the other end is `target`. Always returns `true` if the cluster has no
+    /// secret, because the peer's identity cannot be verified.
     pub(super) fn is_connected_to(&self, target: Target<'_>) -> bool {
         self.authenticated.as_ref().is_none_or(|(_, peer)| peer.matches_target(target))
     }
@@ -117,8 +117,8 @@ impl<M: Message> Connection<M> {
         self.session.as_ref().is_none_or(|session| tls.is_current(session))
     }
 
-    /// Waits a limited time for the in-flight requests to finish, then closes the connection. After calling
-    /// this method, do not use the connection for new requests.
+    /// Waits a limited time for the in-flight requests to finish, then closes the connection. The caller must
+    /// stop using the connection for new requests.
     pub(super) async fn retire(self: Arc<Connection<M>>) {
         for _ in 0..RETIRE_ROUNDS_MAX {
             // Sleep before the first check. A caller may already hold this connection and be about to send a
@@ -133,8 +133,7 @@ impl<M: Message> Connection<M> {
 
     /// Waits until the connection is closed. Dropping the future closes the connection.
     pub(super) async fn until_closed(&self) {
-        // If this future is dropped, the guard cancels `closed`, which makes the reader task fail the
-        // in-flight requests.
+        // Dropping this future cancels `closed`. The reader task then fails the in-flight requests.
         let _closing = self.closed.clone().drop_guard();
         self.closed.cancelled().await;
     }
@@ -174,13 +173,12 @@ impl<M: Message> Connection<M> {
             return Err(LinkError::Unsupported(self.address));
         }
         let trace = request.span().and_then(|_| traces::current());
-        // Read the send time before computing the time left. The peer subtracts the delay since the send time
-        // from the time left. In the opposite order, a pause between these two lines would go uncounted and
-        // extend the deadline.
+        // The order of these two lines matters. The peer computes the deadline as the send time (`now`) plus
+        // `left_ms`. If `now` were read second, a pause between the lines would extend the deadline.
         let now = self.clock.now().ms();
         let left_ms = deadline.map(|at| at.saturating_duration_since(Instant::now()).as_millis() as u32);
-        // Fail here instead of sending a deadline of zero. In a frame, zero means "no deadline", so the peer
-        // would serve the expired request.
+        // The deadline has passed, so fail here. Sending zero would not work: in a frame, zero means "no
+        // deadline".
         if left_ms == Some(0) {
             return Err(LinkError::DeadlineExceeded(self.address));
         }

@@ -88,8 +88,8 @@ impl<M: Message> Connector<M> {
         let connection =
             Connection::start(address, upgraded, liveness.clone(), sent_bytes_max, config, metrics);
         if let Some(previous) = self.current.swap(Some(connection.clone())) {
-            // The previous connection is normally unusable: it is already closed, or it leads to a node that
-            // is no longer at this address.
+            // Close the previous connection, which may still be open. For example, it may lead to a node that
+            // no longer has this address.
             previous.close();
         }
         connection
@@ -127,8 +127,9 @@ impl<M: Message> Connector<M> {
                 metrics.link_connects.inc();
                 liveness.record_contact();
                 let connection = self.start(address, lane, upgraded, &liveness, &config, &metrics);
-                // When the secrets or certificates change, the pool closes only the connections that are
-                // already open. It misses one that is still in its handshake, so handle that case here.
+                // If the secrets or certificates changed during the handshake, the new connection is already
+                // outdated. Close it here, because the pool checked only the connections that were open at
+                // the time of the change.
                 if unconstrained(change).now_or_never().is_some() {
                     self.retire_if(|open| std::ptr::eq(open, &*connection));
                 }
@@ -147,8 +148,8 @@ impl<M: Message> Connector<M> {
     }
 }
 
-/// A connection attempt can complete after the pool has removed the peer. Nothing else would close that
-/// connection, not even if its certificate or secret were revoked.
+/// Closes the connection on drop, in case a connection attempt completed after the pool removed the peer.
+/// Nothing else would close that connection, even if its certificate or secret were revoked.
 impl<M: Message> Drop for Connector<M> {
     fn drop(&mut self) {
         self.close();

@@ -73,8 +73,8 @@ pub enum LinkError {
 }
 
 impl LinkError {
-    /// Returns `true` if the error affects only this request. Other errors are likely to affect the next
-    /// request to the same peer too.
+    /// Returns `true` if the error affects only this request. Returns `false` if the next request to the same
+    /// peer is likely to fail too.
     #[must_use]
     pub fn is_request_specific(&self) -> bool {
         matches!(self, LinkError::DeadlineExceeded(_) | LinkError::Overloaded(_) | LinkError::TooLarge)

@@ -1,4 +1,5 @@
-//! The frame format: a fixed header, a bincode-encoded message (the *head*), and the message's raw values.
+//! The frame format: a fixed header, a bincode-encoded message (the *head*), and the message's *values*.
+//! Values are byte strings, such as cached values. They bypass bincode to avoid a copy.
 //!
 //! This is the only link module that depends on bincode. The header consists of five little-endian `u32`
 //! fields:
@@ -29,8 +30,8 @@ pub(super) const HEADER_BYTES: usize = 20;
 const HEAD_BYTES_MAX: usize = 4 << 20;
 /// How many bytes of a frame must arrive before memory is allocated for its full declared length.
 const TRUST_LENGTH_AFTER_BYTES: usize = 512 << 10;
-/// An encoded head of up to this size always fits in `HEAD_BYTES_MAX`, because decoding expands it at most 8
-/// times.
+/// A head of up to this many encoded bytes always decodes to at most `HEAD_BYTES_MAX` bytes. In the worst
+/// case, a 1-byte varint decodes to an 8-byte integer.
 pub(super) const HEAD_BYTES_GUARANTEED: usize = HEAD_BYTES_MAX / 8;
 const CONFIG: bincode::config::Configuration<
     bincode::config::LittleEndian,
@@ -79,14 +80,14 @@ impl Tag {
 pub(super) struct Frame<T> {
     pub(super) tag: Tag,
     pub(super) message: T,
-    /// How long the frame was delayed in transit; see [`Transit`].
+    /// How much longer the frame took to arrive than the fastest frame on the connection; see [`Transit`].
     pub(super) delay_ms: u32,
     /// The size of the whole frame.
     pub(super) bytes: usize,
 }
 
-/// Returns the encoded size of `message` without its values, and the total size of the values. If encoding
-/// fails, the first size is `usize::MAX`.
+/// Returns two sizes: that of the encoded `message` without its byte strings (such as cached values), and
+/// that of the byte strings. The first size is `usize::MAX` if encoding fails.
 pub(super) fn lengths(message: &impl Serialize) -> (usize, usize) {
     let encode = || bincode::serde::encode_into_std_write(message, &mut std::io::sink(), CONFIG);
     let (head_bytes, values) = wire::write(UptimeMs::default(), encode);
@@ -97,11 +98,11 @@ fn total(values: &Values) -> usize {
     values.iter().map(Bytes::len).sum()
 }
 
-/// Appends a frame's header and encoded message to `out`, with `now` as the send time. The message's values
-/// are not copied: they are returned, and the caller must append them.
+/// Appends a frame's header and encoded message to `out`, with `now` as the send time. Returns the message's
+/// values without copying them. The caller must append them.
 ///
-/// Returns `None` and leaves `out` unchanged if the peer would reject the frame: it is larger than
-/// `bytes_max`, or [`decode`] would fail.
+/// Returns `None` and leaves `out` unchanged if the frame exceeds `bytes_max`, or if the peer's [`decode`]
+/// would reject the frame.
 pub(super) fn encode<T: Serialize + DeserializeOwned>(
     out: &mut BytesMut,
     tag: Tag,
@@ -162,8 +163,8 @@ pub(super) fn reserve(buffer: &mut BytesMut, bytes: usize) {
     buffer.reserve(if is_length_trusted { missing } else { missing.min(2 * TRUST_LENGTH_AFTER_BYTES) });
 }
 
-/// Removes the first frame from `buffer` and decodes it. Returns `None` if `buffer[..length]` does not
-/// contain a complete frame.
+/// Removes the first frame from `buffer` and decodes it. Looks only at the first `length` bytes, and returns
+/// `None` if the frame is incomplete.
 pub(super) fn take<T: DeserializeOwned>(
     buffer: &mut BytesMut,
     length: usize,
@@ -191,8 +192,8 @@ pub(super) fn take<T: DeserializeOwned>(
     let delay_ms = transit.delay_ms(sent_ms);
     let sent_at = transit.now - u64::from(delay_ms);
     let (frame_bytes, value_bytes) = (HEADER_BYTES + bytes, bytes - head_end);
-    // Copy small values, so that they do not pin the receive buffer. A large value is not copied: it takes
-    // ownership of the buffer, and the connection gets a new, smaller buffer.
+    // Copy small values, so that they do not keep the whole receive buffer alive. A large value is not
+    // copied: it keeps the buffer's allocation, and the unread bytes move to a new buffer.
     let message = if value_bytes < BULK_BYTES || value_bytes < buffer.len() - frame_bytes {
         let values = Bytes::copy_from_slice(&frame[head_end..]);
         let message = decode_head(&frame[trace_bytes..head_end], Some(values), sent_at)?;
@@ -206,15 +207,15 @@ pub(super) fn take<T: DeserializeOwned>(
     Ok(Some(Frame { tag: Tag { id, deadline_ms, trace }, message, delay_ms, bytes: frame_bytes }))
 }
 
-/// Encodes a message without a frame header. Returns the encoded message (the head) and its raw values
-/// separately, or `None` if encoding fails.
+/// Encodes a message without a frame header. Returns the bincode data (the head) and the byte strings that
+/// follow it in a frame (the values). Returns `None` if encoding fails.
 pub(super) fn encode_head(message: &impl Serialize, now: UptimeMs) -> Option<(Vec<u8>, Values)> {
     let (head, values) = wire::write(now, || bincode::serde::encode_to_vec(message, CONFIG));
     Some((head.ok()?, values))
 }
 
-/// Decodes a message that was encoded by [`encode_head`] and sent at `sent_at`. To validate `head` without
-/// its values, pass `None` for `values`.
+/// Decodes a message from the `head` and `values` that [`encode_head`] produced. `sent_at` is the time when
+/// the message was sent. To check only that `head` is valid, pass `None` for `values`.
 pub(super) fn decode_head<T: DeserializeOwned>(
     head: &[u8],
     values: Option<Bytes>,
@@ -301,7 +302,7 @@ mod tests {
         encode(&mut frame, Tag::for_reply(7), &message("a", "value"));
         let decode_error = |change: i8| {
             let mut changed = frame.clone();
-            // Corrupt the value's length, which is stored in the byte just before the 5-byte value.
+            // The frame ends with a length byte and a 5-byte value. Corrupt the length byte.
             let length = changed.len() - 6;
             changed[length] = changed[length].wrapping_add_signed(change);
             decode::<Message>(&mut changed, 1000).unwrap_err().to_string()

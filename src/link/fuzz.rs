@@ -83,8 +83,8 @@ fn handshake(head: &str) {
         boot_id: 1,
     };
     if let Some(parsed) = PeerIdentity::parse(head) {
-        // Formatting normalizes case and leading zeros, so compare the parsed identities instead of the
-        // strings.
+        // Compare parsed identities, not strings. The formatted identity may differ from the input in letter
+        // case and leading zeros.
         assert_eq!(PeerIdentity::parse(&parsed.to_string()).as_ref(), Some(&parsed));
     }
     let _ = identity::is_target(head, &me);

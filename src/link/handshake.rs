@@ -1,8 +1,8 @@
 //! The link handshake, in which both ends authenticate with the cluster secret.
 //!
-//! 1. The initiator's upgrade request carries the secret's ID, the initiator's identity, the target and a
-//!    nonce.
-//! 2. The response carries the responder's identity, nonce and signature.
+//! 1. The connecting node (the initiator) sends an HTTP upgrade request. The request carries the secret's ID,
+//!    the initiator's identity, a nonce, and which node the initiator expects to reach.
+//! 2. The other node (the responder) replies with its identity, nonce and signature.
 //! 3. The initiator sends its signature as the first bytes on the upgraded connection, so the handshake adds
 //!    no round trip.
 //!
@@ -46,11 +46,11 @@ pub type Ciphers = Option<(Encryptor, Decryptor)>;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LinkRejection {
     /// The request is for a different cluster.
-    #[error("cluster mismatch: this node is not in cluster {0:?}")]
+    #[error("cluster mismatch: the connecting node is in cluster {0:?}, but the receiving node is not")]
     ClusterMismatch(String),
     /// The two nodes would build different rings.
     #[error(
-        "the connecting node has {theirs}, but the node at {here} has {ours}; all nodes must use the same ring settings"
+        "the connecting node has {theirs}, but the node at {here} has {ours}; these ring settings must match on all nodes"
     )]
     RingMismatch {
         /// The responder's address.
@@ -73,14 +73,14 @@ pub enum LinkRejection {
     #[error("the connecting node has a cluster secret, but this node has none")]
     UnexpectedSecret,
     /// The `shoal-from` or `shoal-to` header of the request is missing or invalid.
-    #[error("link request requires valid {FROM_HEADER} and {TO_HEADER} headers")]
+    #[error("missing or invalid {FROM_HEADER} or {TO_HEADER} header in link request")]
     MissingIdentity,
     /// The request is for a different member or address.
     #[error("link request is for {target}, but this node is {me}")]
     WrongTarget {
-        /// The responder's identity.
+        /// The identity of the node that received the request.
         me: String,
-        /// The requested target.
+        /// The node that the initiator expected to reach.
         target: String,
     },
     /// This node has connected to itself.
@@ -95,8 +95,8 @@ pub(super) struct Initiator<'a> {
     target: Target<'a>,
 }
 
-/// The initiator's handshake state in a cluster without a secret. Its only purpose is to detect that a node
-/// has connected to itself.
+/// The initiator's handshake state in a cluster without a secret. It holds only a nonce, which lets the node
+/// recognize its own request if it connects to itself.
 pub(super) struct PlainInitiator(OwnNonce);
 
 impl PlainInitiator {
@@ -246,16 +246,16 @@ pub fn respond<'a>(
     if theirs != config.cluster {
         return Err(LinkRejection::ClusterMismatch(theirs.into()));
     }
-    // Compare the ring settings only if the request includes them. Skipping the check is safe, because it
-    // only detects misconfiguration and is not a security measure.
+    // Skip the ring settings check if the header is missing. The check only detects misconfiguration, so
+    // bypassing it is not a security risk.
     if let Some(theirs) = header(RING_HEADER).filter(|theirs| *theirs != config.ring.to_string()) {
         let theirs = theirs.chars().take(100).collect();
         return Err(LinkRejection::RingMismatch { here: config.me.address, ours: config.ring, theirs });
     }
     let offered = header(Protocols::HEADER);
     let protocol = config.protocols.negotiate(offered)?;
-    // Both ends must sign the same string. An initiator that offered no versions signs a string without one,
-    // so `negotiated` must be `None` too.
+    // If the initiator sent no version header, leave the protocol versions out of the signature. The
+    // initiator does the same, and both ends must sign the same data.
     let negotiated = offered.map(|_| protocol.to_string());
     let mut headers: Vec<_> =
         negotiated.iter().map(|negotiated| (Protocols::HEADER, negotiated.clone())).collect();
@@ -320,8 +320,8 @@ pub fn respond<'a>(
 
 /// Returns the string that both ends sign to authenticate the protocol versions and the connection kind.
 ///
-/// `negotiated` is `None` if no version was negotiated: the responder does not support negotiation, or an
-/// intermediary stripped the header. The string then omits the versions, and both ends use version 1.
+/// `negotiated` is `None` if one end does not support negotiation, or if an intermediary removed the version
+/// header. Both ends then use version 1, and the string omits the versions.
 fn purpose(kind: ConnectionKind, offered: &str, negotiated: Option<&str>) -> String {
     match negotiated {
         Some(negotiated) => format!("{PROTOCOL} {offered} {negotiated} {}", kind.as_str()),

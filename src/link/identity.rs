@@ -35,8 +35,10 @@ impl PeerIdentity {
         fields.next().is_none().then_some(identity)
     }
 
-    /// Returns `true` if this identity has the node ID and address of `target`. A target without a node ID
-    /// matches any node, because a seed address may differ from the address that the node advertises.
+    /// Returns `true` if this identity has the node ID and address of `target`.
+    ///
+    /// A target without a node ID, such as a seed, matches any node. Its address is not compared, because a
+    /// seed's configured address may differ from the one it advertises.
     pub(super) fn matches_target(&self, target: Target<'_>) -> bool {
         target
             .node_id
@@ -94,20 +96,21 @@ fn is_same_address(a: SocketAddr, b: SocketAddr) -> bool {
     (a.ip().to_canonical(), a.port()) == (b.ip().to_canonical(), b.port())
 }
 
-/// The nonces of this node's in-progress outgoing handshakes, each with a "looped back" flag. The flag is set
-/// if an incoming request carries the nonce, which means that the node has connected to itself.
+/// The nonces of this node's unfinished outgoing handshakes. Each nonce maps to `true` once it has appeared
+/// in an incoming request, which means that the node has connected to itself.
 #[derive(Debug, Default)]
 pub struct Nonces(Mutex<BTreeMap<Hash, bool>>);
 
 impl Nonces {
-    /// Returns whether `nonce` belongs to one of this node's outgoing handshakes. If so, also sets the flag
-    /// that [`OwnNonce::looped_back`] returns.
+    /// Returns whether `nonce` belongs to one of this node's outgoing handshakes. If it does,
+    /// [`OwnNonce::looped_back`] returns `true` for that nonce from now on.
     pub(super) fn mark_if_own(&self, nonce: &Hash) -> bool {
         self.0.lock().get_mut(nonce).map(|looped_back| *looped_back = true).is_some()
     }
 }
 
-/// A newly generated nonce. It stays registered in [`Nonces`] until this value is dropped.
+/// The nonce of an outgoing handshake. The nonce stays registered in [`Nonces`] until this value is dropped,
+/// so that the node can detect a connection to itself.
 pub(super) struct OwnNonce {
     registry: Arc<Nonces>,
     nonce: Hash,

@@ -2,11 +2,11 @@
 //! connections, called lanes: the request lane for small messages and the bulk lane for large ones.
 //!
 //! A connection starts as an HTTP upgrade on the peer's HTTP port, then carries frames in both directions.
-//! Links are generic over the request type: they use only the [`Message`] trait, and pass received requests
-//! to a [`Service`]. They do not depend on cluster membership or on the contents of a request.
+//! This crate sends any request type that implements [`Message`], and passes received requests to a
+//! [`Service`]. It does not depend on cluster membership or on the contents of a request.
 //!
-//! If a node cannot reach a peer directly, another member (a relay) can forward its requests. Invariant: a
-//! request passes through at most one relay.
+//! If a node cannot reach a peer directly, another member (a relay) can forward the node's requests.
+//! Invariant: a request passes through at most one relay.
 
 #![forbid(unsafe_code)]
 

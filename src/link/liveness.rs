@@ -1,7 +1,7 @@
-//! Tracks when data was last received from a peer, on any connection, and whether the peer responds in time.
+//! Tracks when a peer last sent data, on any connection, and whether its responses are late.
 //!
-//! This state does not affect membership. Gossip decides membership; it reacts more slowly and also consults
-//! other members.
+//! This state never removes a member from the cluster. That is left to gossip, which reacts more slowly and
+//! also consults other members.
 //!
 //! A peer that stops responding is marked as *silent*, and requests to it fail fast. Invariant: any data
 //! received directly from the peer clears the mark.
@@ -24,12 +24,12 @@ pub(super) struct Liveness {
     silent_until_ms: AtomicU64,
     /// The last time that a response from the peer was late or missing.
     last_late_ms: AtomicU64,
-    /// When the current series of late responses started; see [`LATE_STREAK_GAP`].
+    /// The time of the first late response in the current series; see [`LATE_STREAK_GAP`].
     streak_start_ms: AtomicU64,
 }
 
-/// A peer counts as recovered after this long without a late response. The next late response starts a new
-/// series.
+/// Late responses belong to the same series (a streak) if they are at most this far apart. After a longer
+/// gap, the peer counts as recovered.
 const LATE_STREAK_GAP: Duration = Duration::from_millis(2500);
 
 impl Default for Liveness {
@@ -87,7 +87,7 @@ impl Liveness {
         self.last_late_ms.store(self.since_epoch(now), Ordering::Relaxed);
     }
 
-    /// Discards the history of late responses that is older than `max`.
+    /// Shortens the current series of late responses, so that it starts no earlier than `max` before now.
     pub(super) fn cap_late_streak(&self, max: Duration) {
         let since_ms = self.since_epoch(Instant::now()).saturating_sub(max.as_millis() as u64);
         self.streak_start_ms.fetch_max(since_ms, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Per-peer state: the two connections (lanes), and the timeouts for calls to the peer.
+//! Per-peer state: the two connections to a peer, and the timeouts for calls to that peer.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -18,9 +18,9 @@ use super::message::{Lane, Message};
 pub(super) struct Peer<M: Message> {
     pub(super) address: SocketAddr,
     pub(super) liveness: Arc<Liveness>,
-    /// Held by `Pool::serve_reversed`, so that only one such call runs per peer.
+    /// Ensures that at most one `Pool::serve_reversed` call runs for this peer.
     pub(super) serving_reversed: tokio::sync::Mutex<()>,
-    /// The connectors for the peer's two lanes, indexed by [`Lane`].
+    /// The connector for small messages and the connector for large ones, indexed by [`Lane`].
     pub(super) lanes: [Arc<Connector<M>>; 2],
     /// Notified to abort all calls that are waiting for a connection to the peer to open.
     pub(super) abandoned: Notify,
@@ -39,8 +39,9 @@ impl<M: Message> Peer<M> {
 
     /// Waits for `response` until the deadline.
     ///
-    /// Unless `waits_for_deadline` is set, fails early if the peer sends nothing for `SILENCE_TIMEOUT`. The
-    /// peer is pinged during the wait, so a slow request to a healthy peer does not fail early.
+    /// Fails early if the peer sends nothing for `SILENCE_TIMEOUT`. This method pings the peer while it
+    /// waits, so a healthy peer keeps sending data even if the request is slow. Set `waits_for_deadline` to
+    /// disable the early failure.
     pub(super) async fn wait_for<F: Future>(
         &self,
         response: F,
@@ -77,8 +78,8 @@ impl<M: Message> Peer<M> {
         }
     }
 
-    /// Fails all calls that are waiting for a connection or a reply. Open connections and connection attempts
-    /// are not affected.
+    /// Fails all calls that are waiting for a connection or a reply. Does not close connections or cancel
+    /// connection attempts.
     pub(super) fn abandon(&self) {
         self.abandoned.notify_waiters();
         self.lanes.iter().filter_map(|lane| lane.open()).for_each(|connection| connection.abandon());

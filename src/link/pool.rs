@@ -23,8 +23,8 @@ use super::message::{Lane, LinkReply, Message};
 use super::peer::Peer;
 use super::relay::Relays;
 
-/// The timeout multiplier grows by 1 for every this many slow members: it is 1 for 0 to 7 members, 2 for 8 to
-/// 15, and so on.
+/// The number of slow members that raises the timeout multiplier by 1. The multiplier is 1 for 0 to 7 slow
+/// members, 2 for 8 to 15, and so on.
 const LATE_PER_STEP: usize = 8;
 /// The upper limit of `Pool::timeout_multiplier`.
 const TIMEOUT_MULTIPLIER_MAX: usize = 8;
@@ -124,19 +124,18 @@ impl<M: Message> Pool<M> {
         connection.send_one_way(request)
     }
 
-    /// Sets the time of last contact with the peer at `address` to now, as if the peer had just sent data.
-    /// Call this to give a peer a fresh timeout, for example when it joins the cluster.
+    /// Restarts the timeouts for the peer at `address`, as if the peer had just sent data. Call this when a
+    /// peer joins the cluster, for example.
     pub fn record_contact(&self, address: SocketAddr) {
         self.peer(address).liveness.record_contact();
     }
 
-    /// Records that the peer at `address` responded to a request sent with [`Pool::send_one_way`]. The peer
-    /// sends its response as a separate request.
+    /// Records that the peer at `address` responded to a request sent with [`Pool::send_one_way`].
     ///
-    /// The response proves that the direct connection works, unless it may have come through a relay. That is
-    /// assumed in two cases:
+    /// The peer sends its response as a separate request, so this node cannot tell whether a relay forwarded
+    /// it. The response is assumed to be direct, unless one of these is true:
     ///
-    /// - This node reaches the peer through a relay.
+    /// - This node uses a relay to reach the peer.
     /// - `may_be_relayed` is set, and the peer's recent responses were late or missing.
     pub fn record_response(&self, address: SocketAddr, may_be_relayed: bool) {
         let is_doubtful = may_be_relayed && self.late_streak(address).is_some();
@@ -147,8 +146,8 @@ impl<M: Message> Pool<M> {
         }
     }
 
-    /// Closes the connections to all peers for which `wanted` returns `false`. `wanted` receives the peer's
-    /// address and whether a call to the peer is in flight.
+    /// Keeps only the peers for which `wanted(address, has_call_in_flight)` returns `true`. Closes the
+    /// connections to all other peers.
     pub fn retain(&self, wanted: impl Fn(&SocketAddr, bool) -> bool) {
         self.peers.write().retain(|address, peer| {
             // Each in-flight call holds a clone of the `Arc`, so a count above 1 means that the peer is in
@@ -161,10 +160,11 @@ impl<M: Message> Pool<M> {
         });
     }
 
-    /// Gracefully closes outdated connections whenever the cluster secrets or certificates change. The links
-    /// then reconnect with the first secret in the keyring and the current certificates.
+    /// Gracefully closes outdated connections whenever the cluster secrets or certificates change. New
+    /// connections use the current certificates and the current secret, which is the first one in the
+    /// keyring.
     ///
-    /// Runs for the lifetime of the node. Dropping the future also ends all `serve_reversed` calls.
+    /// Run this for the lifetime of the node. When it ends or is canceled, all `serve_reversed` calls return.
     pub async fn watch_credentials(&self) {
         let _stopped = self.stopped.clone().drop_guard();
         tokio::join!(self.watch_keyring(), self.watch_tls());
@@ -178,15 +178,14 @@ impl<M: Message> Pool<M> {
     }
 
     /// Replaces connections whenever the certificates change, even if only this node's certificate was
-    /// renewed. Otherwise, they would keep using the old certificate, and break when the peer stops trusting
-    /// the CA that issued it.
+    /// renewed. Otherwise, the old connections would break when peers stop trusting the old certificate's CA.
     async fn watch_tls(&self) {
         let Some(tls) = &self.config.tls else { return std::future::pending().await };
         self.retire_on_change(tls.reloads(), |connection| !connection.is_current(tls)).await;
     }
 
-    /// Gracefully closes outdated connections whenever `changes` is updated. Connections that are still in
-    /// their handshake are checked separately, in `Connector::connect`.
+    /// Gracefully closes outdated connections each time the `changes` channel receives an update.
+    /// Connections that are still in their handshake are skipped; `Connector::connect` checks those later.
     async fn retire_on_change<T>(
         &self,
         mut changes: watch::Receiver<T>,
@@ -216,11 +215,11 @@ impl<M: Message> Pool<M> {
         self.peer(address).liveness.record_relayed_contact();
     }
 
-    /// Sets the timeout multiplier from the number of members that currently respond late.
+    /// Computes the timeout multiplier from `members`, the number of members that are responding late.
     ///
-    /// Many slow members indicate an overloaded cluster. Treating them as failed would trigger relaying,
-    /// probes and ring changes, which add more load. The multiplier therefore extends the timeouts that are
-    /// checked with [`Pool::has_contact_within`], [`Pool::silent_for`] and [`Pool::is_linked`].
+    /// If many members are slow, the cluster is probably overloaded. Treating them as failed would trigger
+    /// relaying, probes and ring changes, which add more load. The pool lengthens its timeouts instead. This
+    /// affects [`Pool::has_contact_within`], [`Pool::silent_for`] and [`Pool::is_linked`].
     ///
     /// This is Lifeguard's local health multiplier (Dadgar, Phillips and Currey 2018).
     pub fn set_late_members(&self, members: usize) {
@@ -229,29 +228,30 @@ impl<M: Message> Pool<M> {
     }
 
     /// Divides `silence`, the time since a peer last sent data, by the timeout multiplier (see
-    /// `set_late_members`). With a multiplier of 2, a 1 s timeout on the result expires after 2 s.
+    /// `set_late_members`). For example, with a multiplier of 2, a silence of 2 s counts as 1 s.
     pub fn scale_silence(&self, silence: Duration) -> Duration {
         silence / self.timeout_multiplier.load(Ordering::Relaxed)
     }
 
     /// Returns `true` if the node at `address` has sent data in the last `within`, directly or through a
-    /// relay. `within` is extended while the cluster is overloaded; see `set_late_members`.
+    /// relay. The limit is longer while the cluster is overloaded; see `set_late_members`.
     ///
-    /// An unknown node is added to the pool and treated as if it had just sent data.
+    /// If the node is not in the pool yet, this method adds it and counts that as contact.
     pub fn has_contact_within(&self, address: SocketAddr, within: Duration) -> bool {
         self.scale_silence(self.time_since_contact(address)) < within
     }
 
     /// Returns the time since data was last received from the node at `address`, directly or through a relay.
-    /// Unlike `silent_for`, the result is not scaled down while the cluster is overloaded.
+    /// Unlike `silent_for`, this method does not apply the timeout multiplier.
     pub fn time_since_contact(&self, address: SocketAddr) -> Duration {
         self.peer(address).liveness.last_contact().elapsed()
     }
 
     /// Returns the time since data was last received directly from the node at `address`. If the node has
-    /// never sent data, the time is measured from the first request to it.
+    /// never sent data, the time is measured from when it was added to the pool.
     ///
-    /// The result is scaled down while the cluster is overloaded; see `scale_silence`.
+    /// The result is divided by the timeout multiplier, which gives the node more time to respond under
+    /// overload; see `set_late_members`.
     pub fn silent_for(&self, address: SocketAddr) -> Duration {
         self.scale_silence(self.peer(address).liveness.last_direct_contact().elapsed())
     }
@@ -261,20 +261,20 @@ impl<M: Message> Pool<M> {
         self.peer(address).liveness.record_late_response(Instant::now());
     }
 
-    /// Discards the history of late responses from the node at `address` that is older than `max`.
-    /// [`Pool::late_streak`] then returns at most `max`.
+    /// Reduces the duration that [`Pool::late_streak`] returns for `address` to at most `max`. Further late
+    /// responses increase the duration again.
     pub fn cap_late_streak(&self, address: SocketAddr, max: Duration) {
         self.peer(address).liveness.cap_late_streak(max);
     }
 
-    /// Returns how long the node at `address` has been responding late or not at all, or `None` if it has had
-    /// no such problem recently. An occasional timely response does not reset the duration.
+    /// Returns how long responses from the node at `address` have been late or missing. An occasional timely
+    /// response does not reset the duration. Returns `None` if all recent responses were on time.
     pub fn late_streak(&self, address: SocketAddr) -> Option<Duration> {
         self.peer(address).liveness.late_streak()
     }
 
-    /// Returns `true` if the request connection to the node at `address` is open, and the node has sent data
-    /// directly in the last `within`. `within` is extended while the cluster is overloaded; see
+    /// Returns `true` if the node at `address` has an open `Lane::Requests` connection and has sent data
+    /// directly in the last `within`. The limit is longer while the cluster is overloaded; see
     /// `set_late_members`.
     pub fn is_linked(&self, address: SocketAddr, within: Duration) -> bool {
         let Some(peer) = self.peers.read().get(&address).cloned() else { return false };

@@ -1,13 +1,12 @@
 //! Protocol version negotiation, which lets nodes that run consecutive releases work together.
 //!
 //! The connecting node sends its range of versions in a handshake header, and the peer picks the newest
-//! version that both support.
-//!
-//! Security must never depend on the negotiated version. The handshake signatures prevent a man in the middle
-//! from changing the header, but not from removing it. Without the header, both ends use version 1.
-//!
-//! Invariant: if two nodes have no version in common, the link is rejected with an error that lists both
+//! version that both support. If there is none, the peer rejects the link with an error that lists both
 //! ranges.
+//!
+//! Security must never depend on the negotiated version, because a man in the middle can force a downgrade to
+//! version 1 by removing the header. The handshake signatures detect only a modified header, not a missing
+//! one.
 
 use std::fmt;
 use std::str::FromStr;
@@ -25,8 +24,8 @@ impl Protocols {
     pub const HEADER: &str = "shoal-protocols";
 
     /// The versions that this release supports. Increment `newest` when a release sends messages that the
-    /// previous release cannot parse. To allow rolling upgrades, wait at least one more release before
-    /// incrementing `oldest`.
+    /// previous release cannot parse. Leave `oldest` unchanged in that release, so that old and new nodes
+    /// still share a version during a rolling upgrade.
     pub const SUPPORTED: Protocols = Protocols { oldest: 1, newest: 1 };
 
     /// The version range assumed for a peer that does not send `Protocols::HEADER`.

@@ -1,10 +1,13 @@
 //! Sends requests through another member (a relay) if this node cannot reach the target directly.
 //!
-//! [`Pool::set_relays`] assigns relays to peers. A relay forwards the request unchanged and keeps its
+//! [`Pool::set_relays`] assigns relays to peers. A relay forwards the request unchanged, with the same
 //! deadline.
 //!
-//! Invariant: a relayed request is never relayed again. A relay failure is never reported as
-//! [`LinkError::Refused`], because that error would make callers conclude that the target process has exited.
+//! Invariants:
+//!
+//! - A request passes through at most one relay.
+//! - A relayed call never returns [`LinkError::Refused`]. If the relay refused the connection, that error
+//!   would wrongly tell the caller that the target process has exited.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -63,7 +66,7 @@ impl<M: Message> Pool<M> {
                 Some(LinkReply::NotRelayed { is_ambiguous: true }) => Err(LinkError::Silent(target.address)),
                 Some(LinkReply::NotRelayed { is_ambiguous: false }) => Err(LinkError::unreachable(
                     target.address,
-                    format!("also unreachable from relay {relay}"),
+                    format!("relay {relay} cannot reach it either"),
                 )),
                 _ => {
                     self.record_relayed_contact(target.address);

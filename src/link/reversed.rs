@@ -1,8 +1,8 @@
 //! Reversed connections, which work around firewalls that allow connections in only one direction.
 //!
-//! After a normal handshake, the client and server roles are swapped: the node that opened the connection
-//! serves the requests. Invariant: a node sends requests over a reversed connection only while it has no
-//! working outgoing connection to the peer.
+//! If node A cannot connect to node B, then B connects to A. After a normal handshake, the two swap roles: A
+//! sends requests, and B serves them. Invariant: A uses the reversed connection only if it has no working
+//! outgoing connection to B.
 
 use std::sync::Arc;
 
@@ -21,14 +21,15 @@ use super::upgrade::{Upgraded, upgrade};
 
 /// An outgoing connection that has received nothing for this long is considered dead.
 const SILENT_AFTER: Duration = SILENCE_TIMEOUT.saturating_mul(3);
-/// The delay before each attempt to open the bulk lane.
+/// The delay before each attempt to open the bulk connection, which carries large messages.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The delay before reopening a bulk connection that closed quickly. The peer probably does not need it.
+/// The delay before reopening a bulk connection that closed quickly. A quick close usually means that the
+/// peer already has one.
 const UNNEEDED_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 impl<M: Message> Pool<M> {
-    /// Connects to a target that cannot connect to this node, and serves the target's requests over those
-    /// connections until they close. Does nothing if this node is already serving the target this way.
+    /// Opens reversed connections to `target`, a node that cannot connect to this one. Serves the target's
+    /// requests until the connections close. Does nothing if another call is already serving the same target.
     pub async fn serve_reversed<S: Service<Request = M>>(&self, target: Target<'_>, service: Arc<S>) {
         let peer = self.peer(target.address);
         let Ok(_guard) = peer.serving_reversed.try_lock() else { return };
@@ -37,18 +38,19 @@ impl<M: Message> Pool<M> {
             loop {
                 sleep(delay).await;
                 let started = Instant::now();
-                // Errors are not reported here. Without this connection, the peer's requests for large values
-                // fail, and the peer reports the errors.
+                // Ignore errors. Without a bulk connection, the peer's large requests fail, and the peer
+                // reports those failures.
                 let _ = self.serve_reversed_lane(Lane::Bulk, target, service.clone()).await;
-                // A quick close usually means that the peer already has a bulk connection, so wait longer
-                // before retrying.
+                // If the attempt ended quickly, the peer probably has a bulk connection already and closed
+                // the new one. Wait longer before retrying.
                 delay =
                     if started.elapsed() < UNNEEDED_RETRY_DELAY { UNNEEDED_RETRY_DELAY } else { RETRY_DELAY };
             }
         };
         tokio::select! {
             biased;
-            // Stop when the request lane closes or cannot be opened.
+            // Unlike the bulk connection, the request connection is not retried. Return when it closes or
+            // fails to open.
             _ = self.serve_reversed_lane(Lane::Requests, target, service.clone()) => {}
             () = bulk => {}
             () = self.stopped.cancelled() => {}
@@ -71,15 +73,14 @@ impl<M: Message> Pool<M> {
             // The secrets or certificates changed. Close the connection, so that its replacement uses the new
             // ones.
             () = change => {}
-            // Ignore errors from `serve`. The peer sees its requests fail and reports the failures.
+            // Ignore errors from `serve`. The peer sees its requests fail and reports the problem.
             _ = serve(stream, &buffered, (lane, peer_frame_bytes_max), service, ciphers, &self.config, &self.metrics) => {}
         }
         Ok(())
     }
 
-    /// Sends this node's requests to the peer over a connection that the peer opened. Returns when that
-    /// connection closes. If this node already has a working connection to the peer, this method closes the
-    /// new connection immediately.
+    /// Sends this node's requests over `stream`, a connection that the peer opened. Returns when `stream`
+    /// closes. Closes `stream` immediately if this node already has a working connection to the peer.
     pub async fn use_reversed(
         &self,
         stream: Stream,
@@ -92,8 +93,8 @@ impl<M: Message> Pool<M> {
         let Some(peer) = self.peers.read().get(&initiator.address).cloned() else { return };
         match lane {
             Lane::Requests if self.is_linked(initiator.address, SILENT_AFTER) => return,
-            // The outgoing request connection is dead, so close both outgoing connections. If the old bulk
-            // connection stayed open, the next match arm would reject the peer's replacement for it.
+            // This node has no working request connection to the peer. Close both old connections. If the old
+            // bulk connection stayed open, the next match arm would reject its replacement.
             Lane::Requests => peer.close(),
             Lane::Bulk if peer.lanes[lane as usize].open().is_some() => return,
             Lane::Bulk => {}
@@ -111,7 +112,7 @@ impl<M: Message> Pool<M> {
         let connector = &peer.lanes[lane as usize];
         let connection =
             connector.start(initiator.address, lane, upgraded, &peer.liveness, &self.config, &self.metrics);
-        // Probe the peer now, so that it is marked as directly reachable again as soon as it replies.
+        // Ping the peer now. When the reply arrives, the peer is marked as directly reachable again.
         connection.probe();
         connection.until_closed().await;
     }

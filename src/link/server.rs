@@ -51,9 +51,9 @@ type ReplyOf<S> = <<S as Service>::Request as Message>::Reply;
 pub enum ServiceReply<R> {
     /// The request was served synchronously.
     Ready(R),
-    /// The request is served by a future, concurrently with other requests on the connection. The future is
-    /// polled once before the next request is dispatched. Writes to the same key therefore start in the order
-    /// they arrived.
+    /// The request is served by a future, concurrently with other requests on the connection. The server
+    /// polls the future once before it dispatches the next request, so requests start in arrival order. This
+    /// matters for writes to the same key.
     Deferred(Pin<Box<dyn Future<Output = R> + Send>>),
 }
 
@@ -132,8 +132,7 @@ pub async fn serve<S: Service>(
             }
         }
         connection.flush(&mut stream, metrics).await?;
-        // The buffer may have no capacity left, because a large decoded value takes ownership of the buffer's
-        // allocation.
+        // Decoding a large value replaces `buffer` with a new one, which may have no spare capacity.
         buffer.reserve(4 << 10);
         tokio::select! {
             biased;
@@ -141,8 +140,8 @@ pub async fn serve<S: Service>(
                 Ok(0) if buffer.is_empty() => return Ok(()),
                 Ok(0) => return Err(ServeError::Truncated),
                 Ok(bytes) => metrics.link_received_bytes.inc_by(bytes as u64),
-                // The peer disconnected without a TLS `close_notify`. This is harmless, because no partial
-                // frame is buffered.
+                // The peer disconnected without a TLS `close_notify`. The buffer is empty, so no frame was
+                // cut short. Treat this as a normal close.
                 Err(error) if buffer.is_empty() && error.kind() == ErrorKind::UnexpectedEof => return Ok(()),
                 Err(error) => return Err(error.into()),
             },
@@ -180,8 +179,8 @@ impl<S: Service> ServerConnection<S> {
     }
 
     fn serve_one(&mut self, Frame { tag, message, delay_ms, .. }: Frame<S::Request>) {
-        // Drop the request if its deadline passed in transit. The peer has already retried on another node or
-        // returned an error to its client.
+        // Drop the request if its deadline passed in transit, because the peer has stopped waiting for the
+        // reply.
         if tag.deadline_ms > 0 && delay_ms >= tag.deadline_ms {
             return;
         }

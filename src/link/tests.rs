@@ -97,7 +97,8 @@ fn test_deadline() -> Instant {
     Instant::now() + Duration::from_secs(5)
 }
 
-/// Reads and accepts an upgrade request. Returns whether it was for the bulk lane.
+/// Reads and accepts an upgrade request. Returns `true` if the request is for `Lane::Bulk`, the connection
+/// for large messages.
 async fn accept(stream: &mut TcpStream) -> bool {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {

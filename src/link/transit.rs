@@ -1,14 +1,13 @@
 //! Estimates how long frames were delayed in transit.
 //!
 //! A stalled process or a network partition can delay a frame. The two nodes' clocks are not synchronized, so
-//! the absolute delay is unknown. As in LEDBAT (RFC 6817), the fastest frame on the connection serves as the
-//! baseline. Invariant: a burst of delayed frames never changes the baseline.
+//! the absolute delay is unknown. As in LEDBAT (RFC 6817), delays are therefore measured against a baseline:
+//! the fastest frame on the connection. Invariant: a burst of delayed frames never changes the baseline.
 
 use shoal_types::UptimeMs;
 
-/// If the delay stays steady for this many milliseconds, it is treated as normal, and later delays are
-/// measured relative to it. A steady delay indicates a lasting change: one node's clock was paused, or the
-/// network latency increased.
+/// A transit delay that stays steady for this many milliseconds becomes the new baseline. Such a delay
+/// indicates a lasting change, such as higher network latency or a clock that was paused.
 const STEADY_MS: u32 = 1000;
 /// The delay counts as steady while it varies by at most this many milliseconds.
 const STEADY_WITHIN_MS: u32 = 50;
@@ -21,10 +20,10 @@ pub(super) struct Transit {
     /// The current time on the local clock.
     pub(super) now: UptimeMs,
     // The remaining fields are in milliseconds, modulo 2^32.
-    /// The `(offset, arrival time)` of the fastest frame, where `offset` is the local arrival time minus the
-    /// peer's send time. Another frame's delay is the amount by which its offset exceeds this one.
+    /// The `(offset, arrival time)` of the fastest frame. A frame's offset is its local arrival time minus
+    /// the peer's send time. A frame's delay is its offset minus the fastest frame's offset.
     fastest: Option<(u32, u32)>,
-    /// The time when the delay last changed by more than `STEADY_WITHIN_MS`, and the new delay.
+    /// The `(time, new delay)` of the last change in delay that exceeded `STEADY_WITHIN_MS`.
     steady: (u32, u32),
 }
 

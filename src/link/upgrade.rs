@@ -140,7 +140,7 @@ async fn read_head(stream: &mut Stream, address: SocketAddr) -> Result<(String, 
         }
         let read = stream.read_buf(&mut response).await;
         if read.map_err(|error| LinkError::unreachable(address, error.to_string()))? == 0 {
-            return Err(LinkError::unreachable(address, "connection closed during the upgrade"));
+            return Err(LinkError::unreachable(address, "connection closed during the HTTP upgrade"));
         }
     }
 }

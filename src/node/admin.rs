@@ -57,8 +57,8 @@ impl Node {
         Routes { version, members, ring }
     }
 
-    /// Returns the Redis endpoints of the nodes that are serving clients, sorted by node ID. A member is
-    /// omitted as soon as it stops responding or starts to shut down, even if it is still in the ring.
+    /// Returns the Redis endpoints of the nodes that are serving clients, sorted by node ID. Omits members
+    /// that are unresponsive or shutting down, even if they are still in the ring.
     #[must_use]
     pub fn endpoints(&self) -> Vec<(NodeId, Arc<Endpoints>)> {
         let serving_endpoints = |(member, address): (NodeId, SocketAddr)| {
@@ -134,9 +134,8 @@ impl Node {
 
     /// Returns the reasons why this node is not ready, or an empty list if it is ready.
     ///
-    /// Operators should wait until this node is ready before they stop another node. While it is not ready,
-    /// it may be out of sync with the other owners, so some keys may have only one replica. Stopping the node
-    /// that holds that replica would lose data.
+    /// Operators should wait until this node is ready before they stop another node. Until then, some keys
+    /// may have only one up-to-date replica, so stopping a node could lose data.
     #[must_use]
     pub fn why_not_ready(&self) -> Vec<String> {
         if self.lifecycle.readiness() == Readiness::Stopping {

@@ -15,8 +15,8 @@ use crate::store::StoreError;
 use crate::types::rmw::RmwError;
 use crate::types::{Flushes, NodeId, Version};
 
-const OUT_OF_MEMORY: &str = "out of memory: this key's shard of the store (--max-memory) is full of keys without a TTL, \
-    and --eviction-policy volatile-lru does not evict them; delete keys, set TTLs or add memory";
+const OUT_OF_MEMORY: &str = "out of memory: --eviction-policy volatile-lru found no key with a TTL to evict; \
+    delete keys, set TTLs or raise --max-memory";
 
 /// The reason an operation failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -24,13 +24,13 @@ pub enum NodeError {
     /// The value exceeds a size limit, so retrying cannot help. Nothing changed.
     #[error("{0}")]
     TooLarge(String),
-    /// The condition of the write does not hold. Nothing changed.
+    /// The precondition of a conditional write was not met. Nothing changed.
     #[error("{0}")]
     PreconditionFailed(String),
     /// The read-modify-write cannot be applied to the stored value. Nothing changed.
     #[error("{0}")]
     InvalidValue(RmwError),
-    /// The cluster is already tracking the maximum number of flushes. Nothing changed.
+    /// The cluster has reached its limit on the number of flushed key prefixes. Nothing changed.
     #[error(
         "too many flushes: the limit is {} prefixes per day; to make room, flush a shorter prefix that covers several earlier flushes",
         Flushes::COUNT_MAX
@@ -114,15 +114,15 @@ pub enum Refusal {
     /// The value is too large for its owner, or the response is too large for a frame.
     #[error("{0}")]
     TooLarge(String),
-    /// The condition of a write does not hold.
+    /// The precondition of a conditional write was not met.
     #[error("{0}")]
     PreconditionFailed(String),
     /// This node does not own the key. The coordinator's ring differs from this node's ring, which is a
     /// temporary condition during a ring change.
     #[error("the node does not own the key")]
     NotOwner,
-    /// This node owns the key, but other owners may have newer writes. The coordinator must query all owners
-    /// before it retries.
+    /// This node owns the key, but may be missing the latest write to it. The coordinator must collect the
+    /// key's records from all owners before it retries.
     #[error("the node may be missing the latest write to the key")]
     NotSynced,
     /// This node applied the write, but the other owners did not confirm it. The write may be lost, for
@@ -132,16 +132,15 @@ pub enum Refusal {
     /// Too many requests are in flight.
     #[error("node overloaded: too many requests in flight")]
     Overloaded,
-    /// The outcome of a conditional write is unknown. One owner applied the write, but the condition may not
-    /// have held on the other owners. The possible causes are:
-    /// - Another owner did not apply the write.
-    /// - Another owner had a different record for the key.
-    /// - An earlier attempt of the same write already evaluated the condition.
+    /// The outcome of a conditional write is unknown: the write may have been applied. Possible causes:
+    /// - This node applied the write, but another owner did not.
+    /// - Another owner had a different record for the key, so the precondition may have been false there.
+    /// - This is a retry, and the outcome of an earlier attempt is unknown.
     #[error("conditional write outcome unknown: another replica may have accepted a conflicting write")]
     Indeterminate,
     /// The key's stored version is greater than or equal to the write's version. Contains the stored version.
     /// The write must be retried with a greater version.
-    #[error("superseded by a concurrent write to the key")]
+    #[error("write superseded by a concurrent write to the same key")]
     Superseded(Version),
     /// The read-modify-write cannot be applied to the stored value.
     #[error("{0}")]

@@ -1,9 +1,9 @@
 //! The node's local data: its store, its version clock, and its history of recent writes.
 //!
-//! `Local` is independent of ownership and replication. Nodes compare an 8-byte digest per slot to check
-//! whether they hold the same records.
+//! `Local` is independent of ownership and replication.
 //!
-//! Invariant: a record is stored under the version that its coordinator assigned.
+//! Invariant: a record is stored under the version that its coordinator assigned. The only exception is a
+//! read-modify-write, which may get a higher version; see `Local::rmw`.
 
 use std::sync::Arc;
 
@@ -42,28 +42,28 @@ pub(crate) struct Applied {
     pub(crate) record: Option<Record>,
     /// The version that the key had before the operation.
     pub(crate) base_version: Option<Version>,
-    /// Whether the key was missing or evicted on this node before the operation. If so, another owner may
-    /// still have had a value for it.
+    /// Whether the key was missing or had been evicted before the operation. In that case, this node cannot
+    /// tell whether the key existed on another owner.
     pub(crate) was_unknown: bool,
 }
 
 /// The result of applying a record from another node to the store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Received {
-    /// The version that conflicts with the received record, if any. There are two kinds of conflict, and the
-    /// first takes precedence:
-    /// - The record is a conditional write, and the primary evaluated the condition without seeing this
-    ///   version.
-    /// - This version is already stored and is newer than the record.
+    /// The version of a write that conflicts with the received record, if any. There are two kinds of
+    /// conflict, and the first takes precedence:
+    /// - The record is a conditional write, and the primary checked the condition without seeing the other
+    ///   write.
+    /// - The store already has a newer version of the key.
     pub(crate) conflict: Option<Version>,
-    /// Whether the record was stored for a key that was missing or evicted on this node.
+    /// Whether storing the record added a key that was missing or had been evicted.
     pub(crate) is_new_key: bool,
     /// Whether the record replaced a value.
     pub(crate) replaced_value: bool,
-    /// Whether the record was rejected as possibly stale: this node may have had a newer version of the key,
-    /// and evicted or dropped it.
+    /// Whether the record was rejected because it may be stale. This happens if the store may have already
+    /// discarded a newer version of the key.
     pub(crate) is_doubtful: bool,
-    /// Whether the entry was dropped because the store is out of memory.
+    /// Whether the record was rejected because the store is out of memory.
     pub(crate) is_dropped: bool,
 }
 
@@ -74,12 +74,12 @@ pub(crate) struct Local {
     pub(crate) versions: Clock,
     /// The writes that this node recently applied, including replicated writes.
     pub(crate) recent: Recent,
-    /// Barriers that block conditional writes to a prefix while a flush of that prefix is in progress.
+    /// The key prefixes that are being flushed. Conditional writes to matching keys are blocked.
     pub(crate) flush_barriers: FlushBarriers,
-    /// The slots in which another owner is out of memory.
+    /// The slots for which another owner has run out of memory.
     pub(crate) full_replicas: FullReplicas,
-    /// Notified when the store has queued keys that clients recently read. A background task reports these
-    /// reads to the keys' other owners, so that they do not evict the keys as unused.
+    /// Wakes the task that reports recently read keys to their other owners. Without these reports, the other
+    /// owners would evict the keys as unused.
     pub(crate) reads_queued: Notify,
     /// Limits the memory used by large read-modify-write results that have not been replicated yet. The limit
     /// is needed because a request of a few bytes can produce a value of several megabytes.
@@ -87,7 +87,6 @@ pub(crate) struct Local {
     metrics: Arc<Metrics>,
 }
 
-// All times are this node's uptime in milliseconds, unless a name has another unit suffix, such as `_us`.
 impl Local {
     pub(crate) fn new(node_id: &NodeId, config: StoreConfig, metrics: Arc<Metrics>) -> Local {
         let (store, versions) = (Store::new(config), Clock::new(node_id));
@@ -107,7 +106,7 @@ impl Local {
         }
     }
 
-    /// The timestamp of the latest version that this node has seen.
+    /// The highest version timestamp that this node has assigned or seen.
     pub(crate) fn latest(&self) -> u64 {
         self.versions.latest()
     }
@@ -153,7 +152,7 @@ impl Local {
     /// Applies an operation to the store. For a conditional write, the check and the update are atomic.
     ///
     /// # Errors
-    /// Returns [`Refusal::NotSynced`] if a flush in progress blocks the key. Can also return
+    /// Returns [`Refusal::NotSynced`] for a conditional write to a key that is being flushed. Can also return
     /// [`Refusal::PreconditionFailed`], [`Refusal::TooLarge`], [`Refusal::OutOfMemory`],
     /// [`Refusal::InvalidValue`] or [`Refusal::Superseded`]. The store is unchanged in all cases.
     pub(crate) fn apply(
@@ -199,8 +198,8 @@ impl Local {
         })
     }
 
-    /// Reserves memory for the value that a read-modify-write may produce. Returns `None` if the budget is
-    /// exhausted.
+    /// Reserves memory for the result of a read-modify-write. Returns `None` if `rmw_memory` has too little
+    /// left.
     #[inline]
     pub(crate) fn reserve_rmw_memory(
         &self,
@@ -211,15 +210,16 @@ impl Local {
         let old =
             if let Some(Record::Entry(entry)) = self.store.peek(key, now()) { entry.value.len() } else { 0 };
         let offset = if let Change::SetRange(offset, _) = rmw.change { offset } else { 0 };
-        // Do not reserve memory for the operation's payload, which is already counted as part of the request.
+        // Reserve the size of the old value, or the `SETRANGE` offset if that is larger. The bytes that the
+        // operation adds are already counted as part of the request.
         self.rmw_memory.try_reserve(offset.max(old as u64).min(self.store.value_bytes_max() as u64) as usize)
     }
 
     /// Applies a read-modify-write with optimistic concurrency control. The new value may be large, so it is
     /// computed outside the store's lock, and recomputed if the key changed in the meantime.
     ///
-    /// The new record's version is raised above the stored version if necessary. Otherwise, an update to a
-    /// hot counter could lose to a newer concurrent write on every attempt.
+    /// The new record gets version `id`, or a version just above the stored one if that is higher. Without
+    /// this adjustment, an increment of a hot counter could keep losing to newer writes.
     fn rmw(&self, key: &Key, rmw: &Rmw, id: Version, now: UptimeMs) -> Result<Applied, Refusal> {
         for _ in 0..RMW_ATTEMPTS_MAX {
             let held = self.store.peek(key, now);
@@ -311,17 +311,16 @@ impl Local {
                 self.count_evicted(evicted);
                 received.is_new_key = is_unknown(replaced);
                 received.replaced_value = replaced.is_some_and(Current::is_live);
-                // Owners discard tombstones independently, so this node may have a tombstone that the primary
-                // no longer has. Such a tombstone is not a conflict if the primary saw the key as absent or
-                // flushed: both nodes agree that the key had no value.
+                // Replacing a tombstone is not a conflict if the primary found the key absent or flushed.
+                // Both nodes agree that the key had no value; the primary may just have purged its tombstone
+                // earlier.
                 let was_empty = || base.and_then(BaseVersion::version) <= self.store.flushed_at(key);
                 let older = replaced.map(|replaced| replaced.version).filter(is_unseen);
                 received.conflict =
                     older.filter(|_| received.replaced_value || !was_empty()).inspect(record_unseen);
             }
-            // The store already has a newer write, or this same write if this is a retry. Either way, the
-            // version that preceded this write has been overwritten, so look for a conflict in `recent`
-            // instead.
+            // The store already has this version or a newer one, so it no longer shows which write came
+            // before this one. Ask `recent` instead whether the primary missed a write to the key.
             Ok(Put::Stale { held }) => {
                 let unseen = self.recent.unseen(key).filter(is_unseen).map(|unseen| unseen.min(version));
                 received.conflict = unseen.or((held > version).then_some(held));
@@ -330,18 +329,19 @@ impl Local {
             Ok(Put::TooOld) => {}
             Ok(Put::Dropped) => {
                 received.is_dropped = true;
-                // `Origin::Read` means that another owner resent the entry after a client read it. Do not
-                // count it again: it was counted when this node first dropped it.
+                // Count each dropped entry only once. With `Origin::Read`, another owner is resending an
+                // entry that this node has dropped before.
                 self.metrics.dropped_entries.inc_by((!matches!(origin, Origin::Read { .. })).into());
             }
-            // The record fit in the sender's store but is too large for this one. Mark the key as evicted at
-            // this version, so that this node does not keep serving an older value.
+            // The record is too large for this node's store. Mark the key as evicted at this version, so that
+            // this node stops serving the old value.
             Err(_) => self.store.remember(key, version, now),
         }
         received
     }
 
-    /// Splits `slots` into chunks, so that the keys and versions of each chunk fit in memory.
+    /// Splits `slots` into chunks of about `RECORDS_PER_CHUNK` records. Listing keys one chunk at a time
+    /// limits memory use.
     pub(crate) fn chunks(&self, slots: &SlotSet) -> Vec<SlotSet> {
         self.store.parts(slots, RECORDS_PER_CHUNK)
     }
@@ -356,7 +356,8 @@ impl Local {
         block_in_place(|| self.store.largest(count, now))
     }
 
-    /// Returns the digest of each non-empty slot in `slots`.
+    /// Returns the digest of each non-empty slot in `slots`. Nodes compare digests to check whether they hold
+    /// the same records.
     pub(crate) fn digests(&self, slots: &SlotSet) -> Vec<(Slot, u64)> {
         let held = self.store.slot_states(slots).into_iter().filter(|(_, state)| state.records > 0);
         held.map(|(slot, state)| (slot, state.digest)).collect()
@@ -379,12 +380,13 @@ impl Local {
 /// Converts the `Origin` of a record from another node into a `Source`, which tells the store how to treat
 /// the record.
 fn source_of(origin: Origin, record: &Record, now: UptimeMs) -> Source {
-    // `current_at` is on this node's uptime clock, which restarts from zero with the process. A value from
-    // before a restart can therefore be in the future, so clamp it to `now`.
+    // `current_at` is a time on this node's uptime clock, as estimated by the sender. A restart resets that
+    // clock, so the estimate can be in the future. Clamp it to `now`.
     let clamped = |current_at: Moment| current_at.min(now.into());
     match origin {
-        // A replicated write can arrive late if its sender was paused, and the key may have been deleted
-        // since. Treat a late write as a possibly stale copy, so that it does not resurrect the key.
+        // A replicated write can arrive late, for example if its sender was paused. By then, the key may have
+        // been deleted and its tombstone purged. `Source::InUse` makes the store check for this, so that the
+        // write does not resurrect the key.
         Origin::Write(at) if now > at + IN_FLIGHT_MS && matches!(record, Record::Entry(_)) => {
             Source::InUse { current_at: at.into() }
         }
@@ -396,8 +398,7 @@ fn source_of(origin: Origin, record: &Record, now: UptimeMs) -> Source {
     }
 }
 
-/// Returns whether the key is missing or evicted on this node. If so, other nodes may still have a value for
-/// it.
+/// Returns whether the key is missing or has been evicted. Such a key may still exist on other nodes.
 fn is_unknown(current: Option<Current>) -> bool {
     current.is_none_or(|current| current.cause == Some(Cause::Evicted))
 }

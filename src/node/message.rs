@@ -1,6 +1,7 @@
-//! The messages that nodes exchange. This module also defines whether each request is idempotent, and which
-//! of a peer's two TCP connections (*lanes*) it uses: the one for small requests or the one for bulk
-//! transfers.
+//! The messages that nodes exchange.
+//!
+//! This module also defines which requests are idempotent, and which *lane* each request uses. A lane is one
+//! of the two TCP connections to a peer: one carries small requests, and the other carries bulk transfers.
 //!
 //! Each feature's module defines its own payload types and handlers. Values and slot sets are sent as raw
 //! bytes after the message; see [`wire`]. Invariant: the order of variants and fields defines the wire
@@ -34,7 +35,7 @@ pub enum Request {
     Execute {
         /// The first operation.
         first: Operation,
-        /// The remaining operations of a batch. Usually empty.
+        /// The other operations, if the request is a batch. Usually empty.
         more: Vec<Operation>,
         /// Metadata from the coordinator: its ring fingerprint, the version of the write, and what happened
         /// in earlier attempts.
@@ -52,8 +53,9 @@ pub enum Request {
         /// Whether the read is on behalf of a client. If so, it counts as a use of the key for LRU eviction.
         is_use: bool,
     },
-    /// Requests a lease and a sync report from the receiver. The report lists the slots in which the sender
-    /// may be missing writes. This request is sent on every heartbeat; see `SyncState`.
+    /// Requests a lease from the receiver. The response lists the slots in which the sender may have missed
+    /// some of the receiver's writes. For all other slots, the lease confirms for a limited time that the
+    /// sender is up to date. Sent on every heartbeat; see `SyncState`.
     Lease {
         /// The sender's state.
         sender: SenderState,
@@ -69,8 +71,8 @@ pub enum Request {
     /// own.
     Digests(Vec<(Slot, u64)>),
     /// Offers records to the receiver by key and version. The receiver replies with the ones that are missing
-    /// or outdated in its store. If it already has the same version, it adopts the sender's LRU access time
-    /// if that is later.
+    /// or outdated in its store. For a record with the same version on both nodes, the receiver keeps the
+    /// later of the two LRU access times.
     Versions {
         /// The offered records.
         offered: Vec<Offered>,
@@ -93,7 +95,7 @@ pub enum Request {
     Leave,
     /// Relays a request to a member that the sender cannot reach.
     Relay {
-        /// The destination of the inner request, and the options for sending it.
+        /// The destination of the inner request, and the options for the hop to the relay.
         route: RelayRoute,
         /// The encoded inner request, without its values. This field holds bytes rather than a `Request`, so
         /// that a deeply nested message cannot cause unbounded recursion in the decoder.
@@ -102,9 +104,9 @@ pub enum Request {
         #[serde(with = "wire::value")]
         values: Bytes,
     },
-    /// Asks the receiver to sync other members on the sender's behalf, because the sender cannot. Each pair
-    /// is a member and the slots in which that member may be missing writes. The sender must first transfer
-    /// its own records to the receiver.
+    /// Asks the receiver to sync other members on the sender's behalf, because the sender cannot reach them
+    /// or is stopping. Each pair is a member and the slots in which that member may be missing writes. Before
+    /// asking, the sender must transfer its own records to the receiver.
     Delegate(Vec<(NodeId, SlotSet)>),
     /// Asks the receiver for the size of the largest UDP probe that it recently received from the sender.
     UdpReceived {
@@ -119,9 +121,9 @@ pub enum Request {
         first: Position,
         /// The maximum number of keys in the page.
         keys_max: u32,
-        /// `true` if the sender is querying the primary of each slot and merging the results. With `n`
-        /// members, the receiver then returns about `keys_max / n` keys. It refuses the request unless it
-        /// knows that it is up to date in those slots.
+        /// `true` if the receiver is the primary of the requested slots. It then refuses the request unless
+        /// it is known to be up to date in those slots. It also returns only its share of the page: about
+        /// `keys_max / n` keys in a cluster of `n` members.
         is_primary: bool,
     },
     /// Runs a GET request against the receiver's admin API, as if an operator had sent it.
@@ -137,24 +139,24 @@ pub enum Request {
         scope: Scope,
         /// The slots to count.
         slots: SlotSet,
-        /// `true` if the receiver is queried as the primary of the slots. It then refuses the request unless
-        /// it knows that it is up to date in all of them.
+        /// `true` if the receiver is the primary of `slots`. The receiver then refuses the request unless it
+        /// is known to be up to date in all of those slots.
         is_primary: bool,
     },
     /// Asks which of the given keys exist on the receiver.
     Holds {
         /// The keys.
         keys: Vec<Key>,
-        /// Set to the fingerprint of the sender's ring to ask only for keys that are up to date. The receiver
-        /// then omits the keys in slots where it has missed writes.
+        /// If set, the receiver skips the slots in which it has missed writes. The value is the fingerprint
+        /// of the sender's ring.
         ///
-        /// The receiver refuses the request if it cannot tell whether it is up to date. That happens if it
-        /// uses a different ring, or lacks a lease from another owner of the slot.
+        /// The receiver refuses the request if it cannot tell whether it has missed writes. To tell, it needs
+        /// the same ring as the sender and a lease from each of the slot's other owners.
         current_in: Option<Fingerprint>,
     },
-    /// The last step of a sync. Tells the receiver, for each slot, up to what time the sender may have
-    /// evicted or dropped records. The sync could not send those records, so the receiver may still hold
-    /// older versions of them. The receiver removes such entries and then replies.
+    /// Asks the receiver to remove its stale entries, as the last step of a sync. A sync cannot send records
+    /// that the sender has evicted or dropped, so the receiver may still hold older versions of them. The
+    /// receiver replies once it has removed those versions.
     LowWaterMarks(LowWaterMarks),
     /// Asks whether the receiver has enough memory to store a value for the key. The `usize` is the value's
     /// size in bytes. The receiver replies with `Reply::Ack` or refuses.
@@ -177,9 +179,8 @@ pub enum Reply {
     Wanted {
         /// The indexes of the records that the responder needs.
         indexes: Vec<u32>,
-        /// The responder's uptime when it replied. The requester uses this as a reference point on the
-        /// responder's clock. With each record that it sends next, it states when on that clock the record
-        /// was last known to be up to date.
+        /// The responder's uptime when it replied. When the requester sends the records, it uses `at` to
+        /// convert their "up to date as of" timestamps to the responder's clock.
         at: UptimeMs,
     },
     /// Reply to `Request::Ping`.
@@ -245,10 +246,10 @@ pub enum Reply {
     },
     /// Reply to `Request::Flush`.
     Flushed {
-        /// The greatest version that the responder has ever stored.
+        /// The highest version that the responder has ever stored.
         newest: Option<Version>,
-        /// `true` if the responder's ring differs from the sender's. Also `true` until all leases that the
-        /// responder granted under a different ring have expired. See also [`ReplicaAck`].
+        /// `true` if the responder's ring differs from the sender's. Also `true` while a lease that the
+        /// responder granted under an earlier ring is still valid. See also [`ReplicaAck`].
         ring_mismatch: bool,
     },
     /// Reply to `Request::Holds`: the index and version of each requested key that exists on the responder,
@@ -297,7 +298,7 @@ impl Message for Request {
             | Request::CallBack { .. }
             | Request::UdpReceived { .. }
             | Request::Leave => true,
-            // No client is waiting for a bulk request, so it need not fail fast if the peer is unresponsive.
+            // Bulk transfers run in the background. No client is waiting, so they do not need to fail fast.
             _ => self.lane() == Lane::Bulk,
         }
     }
@@ -353,8 +354,8 @@ impl Message for Request {
     }
 }
 
-/// The destination of a relayed request, and how to send it. The relay does not decode the request, so the
-/// flags repeat what its [`Message`] methods return.
+/// The destination of a relayed request, and the options for the hop from the sender to the relay. The flags
+/// come from the inner request's [`Message`] methods, so that `Request::Relay` is sent in the same way.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RelayRoute {
     /// The destination member.

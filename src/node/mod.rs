@@ -1,9 +1,9 @@
 //! Routes requests to the owners of their keys, replicates writes and repairs replicas. Client protocols
 //! reach the cluster only through [`Node`].
 //!
-//! A node holds the store, the ring and the links to its peers, and follows the membership view that gossip
-//! publishes. Invariant: a record keeps the version that its coordinator assigned, and never replaces a newer
-//! one.
+//! A node holds the store, the ring and the connections to its peers. It learns about membership changes from
+//! gossip. Invariant: a record keeps the version that its coordinator assigned, and never replaces a newer
+//! record.
 //!
 //! | directory | responsibility |
 //! | --- | --- |

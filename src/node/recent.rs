@@ -1,7 +1,7 @@
-//! A fixed-size table of the arrival times of recent writes and the outcomes of conditional writes.
+//! A fixed-size cache of recent writes: when they arrived, and whether the conditional ones committed.
 //!
 //! A coordinator retries a write when it gets no response, so this node may receive the same write twice. The
-//! table lets it recognize the duplicate. Writes are indexed by version or by key hash.
+//! cache lets this node recognize the duplicate.
 //!
 //! Invariant: a lookup never returns data for a different write. A lookup can miss even for a recent write,
 //! because newer writes may have evicted it; see [`Recent::may_have_forgotten`].
@@ -21,8 +21,7 @@ const CAPACITY: usize = 8192;
 /// evicted within the next 150 writes. With four, the chance is about one in a million.
 const WAYS: usize = 4;
 
-/// The memory budget for cached read-modify-write results. This fits `CAPACITY` small results, or fewer if
-/// the results include the key's value.
+/// The memory budget for cached read-modify-write results. It fits `CAPACITY` results that carry no value.
 const RESULTS_BYTES_MAX: usize = 2 << 20;
 /// The overhead of a cached result in bytes, including its share of a B-tree node.
 const RESULT_OVERHEAD_BYTES: usize = 256;
@@ -32,8 +31,8 @@ const RESULT_OVERHEAD_BYTES: usize = 256;
 pub(crate) enum Decision {
     /// The write is in progress and its outcome is not known yet.
     Open,
-    /// The write was applied locally, but at least one owner is missing it. The write will be committed once
-    /// all owners have it.
+    /// The write was applied locally, but has not reached all of the key's owners yet. It commits once it has
+    /// reached them all.
     Incomplete,
     /// The write is committed.
     Granted,
@@ -51,7 +50,7 @@ pub enum BaseVersion {
     Unconditional,
     /// The condition was evaluated when the key had no version.
     Absent,
-    /// The condition was evaluated against this version.
+    /// The key had this version when the write's condition was evaluated.
     Version(Version),
 }
 
@@ -94,14 +93,14 @@ impl Recent {
     /// Starts an attempt to apply the conditional write `write`. Returns the outcome of the previous attempt,
     /// if one is recorded.
     ///
-    /// A new or `Incomplete` write becomes `Open`. Any other write keeps its outcome.
+    /// Sets the outcome to `Open` on the first attempt, or if the previous outcome was `Incomplete`.
     pub(crate) fn begin(&self, write: Version) -> Option<Decision> {
         let is_final = |earlier: &Decision| *earlier != Decision::Incomplete;
         self.decided.change(write, |earlier| earlier.filter(is_final).unwrap_or(Decision::Open))
     }
 
-    /// Checks whether the outcome of `write` may have been evicted from this cache. If so, returns an upper
-    /// bound on the versions evicted from the cache set that `write` maps to. Otherwise, returns `None`.
+    /// Checks whether the outcome of `write` may have been evicted. If so, returns an upper bound on the
+    /// versions evicted from the cache set that `write` maps to.
     pub(crate) fn may_have_forgotten(&self, write: Version) -> Option<Version> {
         let forgotten = self.decided.set(write).lock().1;
         (write.time() <= forgotten).then_some(Version::new(forgotten, u32::MAX))
@@ -148,25 +147,24 @@ impl Recent {
         self.unseen.change(cache_key(key), |earlier| earlier.map_or(write, |earlier| earlier.max(write)));
     }
 
-    /// Returns the newest version that [`Recent::record_unseen`] has recorded for `key`, if it is still
-    /// cached. The store may already hold a newer version of the key.
+    /// Returns the version of the newest write to `key` that the key's primary may not have seen, if it is
+    /// still cached. The store may already hold a newer version of the key.
     pub(crate) fn unseen(&self, key: &Key) -> Option<Version> {
         self.unseen.find(cache_key(key))
     }
 
-    /// Returns the base version of a recent write, if it is still cached.
+    /// Returns the `BaseVersion` that was recorded for `write`, if it is still cached.
     pub(crate) fn base_version(&self, write: Version) -> Option<BaseVersion> {
         self.arrived.find(write).map(|arrival| arrival.base_version)
     }
 
-    /// Decides whether `write` can be acknowledged although the store already holds a newer write, `greater`.
-    /// If it can, `write` is treated as if it had been applied first and then overwritten. `since` is the
-    /// time at which the client sent `write`.
+    /// Tries to order `write` before `greater`, a newer write that is already in the store. On success, the
+    /// caller can acknowledge `write` as if `greater` had overwritten it. `since` is when the client sent
+    /// `write`.
     ///
-    /// Returns the version to acknowledge `write` with, or `None` if `write` cannot be ordered first:
+    /// Returns the version to use in the acknowledgment. Returns `None` in either of these cases:
     /// - `greater` arrived before `since`, so the two writes are not concurrent.
-    /// - `greater` is a conditional write, and its condition may have been checked without seeing `write`.
-    ///   This does not apply if `greater` is known never to commit.
+    /// - `greater` is a conditional write that may commit and was possibly evaluated without seeing `write`.
     ///
     /// # Errors
     /// Returns [`Unknown`] if `greater` is not among the recent writes.
@@ -180,20 +178,20 @@ impl Recent {
         loop {
             match arrival.base_version {
                 _ if arrival.at < since => return Ok(None),
-                // `version` is a conditional write whose condition was checked without seeing `write`. That
-                // is harmless, because `version` will never be committed. Order `write` before it. The
-                // alternative is to apply `write` again, but readers may already have seen it once.
+                // `version` is a conditional write that was evaluated without seeing `write`. That is
+                // harmless, because `version` will never commit, so order `write` first. The alternative is
+                // to retry `write`, but readers could then see it take effect twice.
                 base_version
                     if base_version.version() < Some(write)
                         && self.decided.find(version) == Some(Decision::Indeterminate) =>
                 {
                     return Ok(Some(version.previous(write)));
                 }
-                // `version` is an unconditional write. Order `write` immediately before it. No conditional
-                // write comes between the two, so no condition could have depended on `write`.
+                // `version` is an unconditional write, so its result does not depend on earlier writes. Order
+                // `write` immediately before it, so that no conditional write falls between the two.
                 BaseVersion::Unconditional => return Ok(Some(version.previous(write))),
-                // `version` is a conditional write that replaced `on`, so nothing can be ordered between the
-                // two. `write` is older than `on`, so try to order it before `on` instead.
+                // `version` is a conditional write, so nothing may come between it and the version that it
+                // replaced (`on`). Try to order `write` before that older version instead.
                 BaseVersion::Version(on) if on > write && on < version => match self.arrived.find(on) {
                     Some(earlier) => (version, arrival) = (on, earlier),
                     None => return Ok(None),
@@ -205,8 +203,7 @@ impl Recent {
     }
 }
 
-/// Converts a key to a `VersionCache` index. The index must be a `Version`, so this wraps the key's hash in
-/// one.
+/// Wraps the hash of `key` in a `Version`, so that it can be used as a `VersionCache` key.
 fn cache_key(key: &Key) -> Version {
     Version::new(splitmix::hash(0, key.as_bytes()), 0)
 }
@@ -215,8 +212,8 @@ fn cache_key(key: &Key) -> Version {
 #[derive(Debug)]
 struct VersionCache<T>(Box<[CacheSet<T>]>);
 
-/// One set of the cache: `(entries, highest evicted time)`. The most recent entry comes first. The time is a
-/// [`Version::time`].
+/// One set (bucket) of the cache. Holds the entries, most recently updated first, and the highest
+/// [`Version::time`] of any entry evicted from the set.
 type CacheSet<T> = Mutex<([Option<(Version, T)>; WAYS], u64)>;
 
 impl<T> Default for VersionCache<T> {

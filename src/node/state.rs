@@ -94,8 +94,8 @@ pub struct Components {
     pub(crate) rebalancing: tokio::sync::Mutex<()>,
     /// Delivers admin requests received from other members to the local HTTP API.
     pub(crate) admin_requests: mpsc::Sender<PeerAdminRequest>,
-    /// Ensures that only one scan reads the store at a time. The value is the time spent scanning since the
-    /// last throttling sleep.
+    /// Ensures that only one scan reads the store at a time. Holds the time spent scanning since the last
+    /// pause, which determines how long the next pause lasts. The pauses limit the CPU usage of scans.
     pub(crate) scanning: tokio::sync::Mutex<Duration>,
     /// Rate-limits log messages that peers can trigger repeatedly. Each kind of message is limited
     /// separately.
@@ -144,8 +144,8 @@ impl Node {
         let (view, events) = (node.clone(), node.lifecycle.gossip.events());
         tasks.spawn(task(critical_forever("membership", ring_change::watch_view(view))));
         tasks.spawn(task(critical_forever("membership", ring_change::watch_events(node.clone(), events))));
-        // Unlike the other tasks, the credentials watcher is allowed to exit. It exits only after the
-        // channels for keyring and certificate updates have both closed.
+        // Use `critical` rather than `critical_forever`: this task returns normally once the channels for
+        // keyring and certificate updates have both closed.
         let links = node.links.clone();
         tasks.spawn(task(critical("links", async move { links.watch_credentials().await })));
         tasks.spawn(task(critical_forever("leases", lease::run(node.clone()))));
@@ -198,9 +198,8 @@ impl Node {
         *self.last_move.lock()
     }
 
-    /// Sends a request to a member and waits for the reply until `deadline`. Looks up the member's address in
-    /// the current placement. The link verifies the peer's node ID, in case a different node now uses that
-    /// address.
+    /// Sends a request to a member and waits for the reply until `deadline`. The peer's node ID is verified,
+    /// in case a different node has taken over the member's address.
     ///
     /// # Errors
     /// See [`LinkError`], which indicates whether the request may have been executed.

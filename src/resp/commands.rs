@@ -330,7 +330,8 @@ const UNSUPPORTED: [(&str, &str); 5] = [
     ),
 ];
 
-/// Plans a command, or queues it if a transaction is open.
+/// Validates a command and returns a `Plan` for executing it. Inside a transaction, queues the command
+/// instead.
 pub(super) fn plan(session: &mut Session<'_>, command: Command) -> Planned {
     let spec = validate(session, &command).inspect_err(|_| session.transaction.fail())?;
     if session.transaction.is_open()
@@ -394,8 +395,8 @@ impl Spec {
         TABLE.iter().find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
     }
 
-    /// Returns whether the command is available on `port`. `SENTINEL` is restricted to the Sentinel port,
-    /// because some clients send it to every server and treat any server that accepts it as a sentinel.
+    /// Returns whether the command is available on `port`. `SENTINEL` works only on the Sentinel port,
+    /// because some clients use that command to detect whether a server is a sentinel.
     fn is_available_on(&self, port: Port) -> bool {
         match port {
             Port::Sentinel => matches!(self.class, Class::Server | Class::NoAuth),

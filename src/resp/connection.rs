@@ -28,8 +28,8 @@ use crate::telemetry::Limit;
 
 /// The number of commands that a connection processes before it yields to other tasks.
 const YIELD_AFTER_COMMANDS: usize = 512;
-/// Maximum number of replies that `EXEC` holds back in case the transaction aborts. Once `EXEC` starts to
-/// send replies, the transaction can no longer abort.
+/// Maximum number of replies that `EXEC` buffers before it starts sending them. Once sending starts, the
+/// transaction cannot abort, because an abort replaces all of the replies with a single null.
 const BUFFERED_REPLIES_MAX: usize = 16;
 
 pub(super) struct Connection<'a> {
@@ -62,9 +62,8 @@ impl<'a> Connection<'a> {
         Ok(())
     }
 
-    /// Executes the commands in the input buffer and sends their replies. Returns when the connection is idle
-    /// or closing. A connection is not idle while it holds a partial command, or a transaction large enough
-    /// to count against the memory budget.
+    /// Executes the commands in the input buffer and sends their replies. If the client is partway through a
+    /// command or a large transaction, waits for the rest. Returns when the connection is idle or closing.
     async fn serve_input(&mut self, state: &ConnectionState) -> io::Result<()> {
         let (mut deadline, mut last_processed) = (None, self.processed);
         loop {
@@ -138,10 +137,10 @@ impl<'a> Connection<'a> {
     /// The fast path for `GET`. It skips building an execution plan, which would cost more than the read
     /// itself.
     ///
-    /// Returns `None`, without recording metrics, if the command must take the normal path because it:
-    /// - is not a `GET`,
-    /// - would fail, or
-    /// - would have to wait for an earlier command, another node or memory.
+    /// Returns `None`, without recording metrics, if the command must take the normal path:
+    /// - The command is not a `GET`, or would fail.
+    /// - An earlier command is still pending.
+    /// - The read needs another node, or would have to wait for memory.
     fn try_fast_get(&self, command: &Command) -> Option<Reply> {
         let is_get = command.len() == 2 && command.get(0).eq_ignore_ascii_case(b"get");
         if !(is_get && self.pipeline.is_empty() && self.session.is_plain()) {
@@ -159,8 +158,8 @@ impl<'a> Connection<'a> {
         {
             return Box::pin(self.close_with_error(error.into())).await;
         }
-        // Do not reply `MOVED` to a pipelined command. The client would resend that command after the rest of
-        // the pipeline had already run, which would reorder its commands.
+        // Do not reply `MOVED` to a pipelined command, because that would reorder the pipeline: the client
+        // resends the redirected command after the later commands have run.
         let is_unpipelined = self.pipeline.is_empty() && self.wire.input.is_empty();
         let moved = is_unpipelined.then(|| cluster::moved(&mut self.session, &command)).flatten();
         let plan = moved.map_or_else(|| commands::plan(&mut self.session, command), Err);
@@ -195,8 +194,9 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Sends `reply` after the replies to all earlier commands. A small reply joins the pending batch if
-    /// there is room. Otherwise, the batch is executed first.
+    /// Sends `reply` after the replies to all earlier commands. If commands are still pending, a small reply
+    /// is queued behind them. If the reply is large or the queue is full, the pending commands are executed
+    /// first.
     async fn reply(&mut self, reply: CommandResult, mode: ReplyMode) -> io::Result<()> {
         let is_small = !matches!(reply, Ok(Reply::Array(_) | Reply::Map(_) | Reply::Text(_)));
         if is_small && !self.pipeline.is_empty() && self.pipeline.can_batch(&[]) {
@@ -240,9 +240,10 @@ impl<'a> Connection<'a> {
 
     /// Executes a transaction's commands in order, or aborts if a watched key has changed.
     ///
-    /// Another client can still modify a watched key while the commands run. The first write to each watched
-    /// key therefore checks the key's version. A failed check aborts the transaction if nothing has been
-    /// written or sent yet. Otherwise, only that command fails, and the remaining commands still run.
+    /// Another client can still modify a watched key while the commands run, so the first write to each
+    /// watched key checks its version again. If the version has changed:
+    /// - The transaction aborts, provided that it has not written a key or sent a reply yet.
+    /// - Otherwise, only that command fails, and the remaining commands still run.
     async fn exec(
         &mut self,
         commands: Vec<Command>,
@@ -292,8 +293,10 @@ impl<'a> Connection<'a> {
     }
 
     /// Executes one command of a transaction. Returns `Conflict` if the command writes a watched key that has
-    /// changed since `WATCH`. Each written key is removed from `watched`, so that the transaction does not
-    /// conflict with its own write.
+    /// changed since `WATCH`.
+    ///
+    /// Removes each written key from `watched`, so that the transaction's own write does not cause a conflict
+    /// for its later writes to that key.
     async fn execute_watched(
         &mut self,
         plan: Result<Plan, Error>,
@@ -323,7 +326,7 @@ impl<'a> Connection<'a> {
 
 /// A write in a transaction failed because its key has changed since `WATCH`.
 struct Conflict {
-    /// Whether the failed command left all of its keys unmodified. A multi-key command may have written some
-    /// of them.
+    /// Whether the failed command left all keys unchanged. A multi-key command such as `MSET` may write some
+    /// keys before it fails.
     nothing_written: bool,
 }

@@ -44,8 +44,8 @@ impl Error {
         Error::with_code("ERR", message)
     }
 
-    /// Converts a node error for a read-only command. Reads are always safe to retry, so the error becomes
-    /// `TRYAGAIN` if the outcome is unknown.
+    /// Converts the `NodeError` of a failed read to an error reply. Reads are always safe to retry, so the
+    /// reply is `TRYAGAIN` if the outcome is unknown.
     pub(super) fn for_read(error: NodeError) -> Error {
         if error.may_be_applied() { Error::with_code(TRY_AGAIN, error.to_string()) } else { error.into() }
     }

@@ -1,12 +1,15 @@
 //! The Redis protocol (RESP2 and RESP3): translates commands into key operations, and their outcomes into
 //! replies.
 //!
-//! [`crate::edge`] handles connections, limits and credentials. `parser` and `reply` are the codec, and
-//! `wire` does the socket I/O. `connection` processes commands in order. A handler in `commands` turns each
-//! command into a *plan*, without doing I/O. `pipeline` batches the plans of pipelined commands, and
-//! `requester` executes their operations concurrently.
+//! - [`crate::edge`] handles connections, limits and credentials.
+//! - `parser` and `reply` are the codec, and `wire` does the socket I/O.
+//! - `connection` processes commands in order.
+//! - `commands` turns each command into a *plan* that describes what to execute. This step does no I/O.
+//! - `pipeline` batches the plans of pipelined commands, and `requester` executes their operations
+//!   concurrently.
 //!
-//! Invariant: replies are sent in command order, and commands on the same key execute in that order.
+//! Invariant: replies are sent in the order in which the commands arrived. Commands on the same key also
+//! execute in arrival order.
 
 mod commands;
 mod connection;
@@ -31,10 +34,9 @@ use crate::edge::{Caller, ConnectionState, Edge, Protocol, Rejection, TimeoutStr
 use crate::node::Endpoints;
 use crate::telemetry::LogLimiter;
 
-/// The kind of Redis client that a port serves: standalone, Sentinel or Cluster. Each kind needs its own
-/// port, because different kinds of client expect different replies to the same command. For example, a Redis
-/// Cluster client sums `DBSIZE` over all nodes, while a standalone client expects a single node to return the
-/// total.
+/// The Redis mode that a port emulates: standalone, Sentinel or Cluster. Each mode needs its own port,
+/// because the reply to a command can depend on the mode. For example, `DBSIZE` counts the whole cluster in
+/// standalone mode, but Redis Cluster clients call it on every node and add up the replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Port {
     Plain,

@@ -20,8 +20,8 @@ use crate::types::rmw::integer;
 const INLINE_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of a length prefix such as `$12`: a type byte, a sign, 19 digits and CRLF.
 const LENGTH_BYTES_MAX: usize = 23;
-/// The approximate memory overhead per argument while a command executes. Each argument may need its own
-/// operation and result.
+/// The approximate memory overhead per argument while a command executes. In a command such as `MGET`, each
+/// argument needs its own operation and result.
 const ARGUMENT_OVERHEAD_BYTES: usize = 256;
 
 /// The size limits for a command.
@@ -171,8 +171,8 @@ impl Parser {
             return if self.read < bytes_max { Ok(None) } else { Err(ParseError::InlineLength) };
         };
         let command = words(&input.split_to(std::mem::take(&mut self.read) + end + 1))?;
-        // Only unauthenticated clients can hit this limit. For other clients, a line reaches its maximum
-        // length before it has too many arguments.
+        // Only unauthenticated clients can exceed the argument limit here. A line of `INLINE_BYTES_MAX` bytes
+        // is too short to reach the limit for authenticated clients.
         if command.len() > limits.arguments {
             Err(ParseError::Unauthenticated("inline"))
         } else {

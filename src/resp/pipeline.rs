@@ -3,8 +3,8 @@
 //! If the values that a batch reads do not fit in the memory budget, they are discarded. The reads are then
 //! retried one command at a time, as the client consumes the replies.
 //!
-//! Invariant: a write never joins a batch that already reads the same key. Otherwise, in `GET k` followed by
-//! `SET k v`, a retried `GET` would return `v`.
+//! Invariant: a write never joins a batch that already reads the same key. Suppose that `GET k` and a later
+//! `SET k v` shared a batch. A retry of the `GET` would run after the `SET` and wrongly return `v`.
 
 use std::io;
 use std::mem::take;
@@ -20,9 +20,8 @@ use crate::edge::Edge;
 use crate::node::{NodeError, Operation};
 use crate::runtime::SMALL_VALUE_BYTES;
 
-/// A connection reuses its batch buffers if they have room for at most this many commands, and frees larger
-/// ones. Reuse matters because the allocator returns freed pages to the OS immediately, which makes
-/// reallocation slow.
+/// Maximum capacity, in commands, of a batch buffer that is kept for the next batch. Reuse saves time: the
+/// allocator returns freed pages to the OS immediately, which makes allocating them again slow.
 const RETAINED_CAPACITY: usize = 16;
 
 /// How to send a command's reply. The settings are copied from the connection when the command arrives.
@@ -31,7 +30,8 @@ pub(super) struct ReplyMode {
     pub(super) resp_version: RespVersion,
     /// Whether the client has disabled replies with `CLIENT REPLY`.
     pub(super) is_muted: bool,
-    /// Whether the command is part of a transaction. If so, its errors are reported as non-retryable.
+    /// Whether the command is part of a transaction. If so, its errors are reported as non-retryable, because
+    /// other commands in the transaction may already have been applied.
     pub(super) is_in_transaction: bool,
 }
 
@@ -73,8 +73,8 @@ impl Pipeline {
                 read.key().slot() == write.key().slot() && !read.is_write() && read.key() == write.key()
             })
         };
-        // A read-modify-write that returns a value, such as `GETDEL`, runs in a batch by itself. Unlike a
-        // read, it cannot be retried if other commands in the batch use up the memory for its reply.
+        // A batch that runs out of memory discards the values it has read, and reads them again later. A
+        // write that returns a value, such as `GETDEL`, cannot be repeated, so it runs in a batch by itself.
         let needs_own_batch =
             |operations: &[Operation]| operations.first().is_some_and(Operation::returns_entry);
         (self.operations.is_empty() || !needs_own_batch(new) && !needs_own_batch(&self.operations))
@@ -132,8 +132,8 @@ impl Pipeline {
 }
 
 impl Effects {
-    /// Returns whether all values that the batch read fit in the memory budget. Reserves memory for the small
-    /// values. The large ones were reserved when they were read.
+    /// Tries to reserve memory for the small values in the results; large values already have a reservation.
+    /// Returns whether all of the values fit in the memory budget.
     fn fits_in_memory(&self) -> bool {
         let is_too_large = |result: &Result<Effect, _>| matches!(result, Err(NodeError::TooLarge(_)));
         let lengths =

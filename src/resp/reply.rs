@@ -1,7 +1,7 @@
 //! The reply type and its RESP2 and RESP3 encodings.
 //!
-//! Invariant: large values are sent zero-copy, directly from the store or from the buffer that received them
-//! from another node.
+//! Invariant: a large value is never copied. It is sent straight from the store or, if it came from another
+//! node, from the receive buffer.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -70,8 +70,8 @@ impl From<Option<Bytes>> for Reply {
 /// Encoded replies waiting to be sent.
 #[derive(Debug, Default)]
 pub(super) struct Output {
-    /// The chunks to send, in order. Each large value is a separate chunk, so that it is never copied. The
-    /// other chunks hold the encoded bytes in between.
+    /// The chunks to send, in order. Each large value is a separate chunk, so that it is never copied.
+    /// Everything else, such as headers and small values, is copied into shared chunks.
     parts: VecDeque<Bytes>,
     /// The most recently encoded bytes, which are sent after `parts`.
     tail: BytesMut,

@@ -51,8 +51,9 @@ pub(super) struct Effects {
 }
 
 impl Requester {
-    /// Checks the client's permissions for an operation. Most read-modify-writes require both the `read` and
-    /// the `write` permission, because the reply reveals the key's value.
+    /// Checks the client's permissions for an operation. A read-modify-write needs `read` as well as `write`
+    /// permission, because its reply can reveal the key's value. A blind write, such as `SET XX`, needs only
+    /// `write`.
     pub(super) fn check(&self, operation: &Operation) -> Result<(), Error> {
         let key = operation.key().as_bytes();
         let name = &key[Database::of(key).prefix().len()..];

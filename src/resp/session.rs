@@ -35,7 +35,7 @@ pub(super) struct Session<'a> {
     pub(super) replies: Replies,
     pub(super) transaction: Transaction,
     /// The version of the Redis Cluster slot table when the client connected or last received `MOVED`. If the
-    /// table has changed since, `cluster::moved` redirects the client to make it fetch the new one.
+    /// table has changed since then, `cluster::moved` sends `MOVED` to make the client fetch the new table.
     pub(super) table_version: u64,
     /// Whether to close the connection after this command.
     pub(super) is_closing: bool,
@@ -101,7 +101,8 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Authenticates the connection with an API key. `name` must be the key's name or `default`.
+    /// Authenticates the connection with an API key. `name` is the Redis username. It must be `default`, or
+    /// the client name listed for this key in the API keys file.
     pub(super) fn authenticate(&mut self, name: &[u8], api_key: &[u8]) -> Result<(), Error> {
         let api_key = String::from_utf8_lossy(api_key);
         let name_matches = |requester: &Requester| {
@@ -138,8 +139,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Returns whether the client has operator permission, which is the permission that the `/admin` HTTP API
-    /// requires.
+    /// Returns whether the client is an operator, that is, whether it may use the `/admin` HTTP API.
     pub(super) fn is_operator(&self) -> bool {
         let is_local = || is_local(self.caller);
         self.shared.edge.authorizer.operator(self.api_key.as_deref(), is_local, Right::Operate).is_ok()

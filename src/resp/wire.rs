@@ -1,7 +1,7 @@
 //! Buffered I/O for one connection, with memory accounting.
 //!
-//! Invariant: no reply is added while the output buffer is full. This applies backpressure to clients that do
-//! not read their replies.
+//! Invariant: a full output buffer is flushed before more replies are added to it. This applies backpressure
+//! to clients that do not read their replies.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -70,8 +70,7 @@ impl<'a> Wire<'a> {
         self.may_read_ahead && self.edge.bodies.try_count(self.permit.get_or_insert_default(), bytes)
     }
 
-    /// Reserves memory for the input buffer and for the commands that have already been parsed. `taken` is
-    /// the size of those commands in bytes.
+    /// Reserves memory for the input buffer, plus `taken` bytes for commands that are already parsed.
     ///
     /// # Errors
     /// Fails if the shared memory budget for large requests is exhausted.
@@ -83,8 +82,8 @@ impl<'a> Wire<'a> {
         Ok(())
     }
 
-    /// Releases the memory reservation once the connection holds at most `SMALL_VALUE_BYTES` of input.
-    /// `taken` is the size in bytes of the commands that are already parsed, which count as input too.
+    /// Releases the memory reservation if the input buffer and the connection's transaction together fit in
+    /// `SMALL_VALUE_BYTES`. `taken` is the transaction's size in bytes.
     pub(super) fn shrink(&mut self, taken: usize) {
         if self.input.len() + taken <= SMALL_VALUE_BYTES && self.permit.take().is_some() {
             self.input = BytesMut::from(&self.input[..]);

@@ -1,9 +1,9 @@
-//! Selects the members that a node polls on each heartbeat. A poll requests a *lease*: a short-lived
-//! confirmation that the node has all of the member's writes, except in the slots that the lease lists.
+//! Selects the members that a node polls on each heartbeat. A poll asks a member for a *lease*: a short-lived
+//! guarantee that the node has all of that member's writes, except in the slots that the lease lists.
 //!
-//! A node needs leases only from its *co-owners* (the members that share a slot with it), so it polls every
-//! co-owner on every heartbeat. This scales well: with a replication factor of 2, a node has at most about
-//! 115 co-owners at any cluster size.
+//! A node needs leases only from its *co-owners* (the members that share a slot with it), so it polls them on
+//! every heartbeat. Even in a large cluster, a node has a limited number of co-owners, because it owns few
+//! slots. With a replication factor of 2, the maximum is about 115.
 //!
 //! The other members are polled in round-robin order, and also on demand: for example, while a member is
 //! suspect or unreachable, or may be missing writes. Invariant: an unanswered poll is repeated on every
@@ -18,20 +18,20 @@ use crate::Ring;
 /// The minimum number of heartbeats between two round-robin polls of the same member (three seconds).
 const ROUND_HEARTBEATS_MIN: usize = 15;
 
-/// A node's heartbeat schedule for one ring.
+/// Decides which members a node polls on each heartbeat. Create a new one whenever the ring changes.
 #[derive(Debug)]
 pub struct Heartbeat {
-    /// The members that share no slot with this node, each with the time when its latest poll was scheduled
-    /// (uptime in microseconds). A member is polled until it grants a request sent at or after that time.
+    /// The members that share no slot with this node, each with the time at which it was last due for a poll
+    /// (uptime in microseconds). A member is polled until it answers a poll sent at or after that time.
     non_co_owners: BTreeMap<NodeId, u64>,
     turn: usize,
 }
 
 impl Heartbeat {
-    /// Creates the polling schedule for node `me`. The node polls every member on every heartbeat if:
+    /// Creates the polling state for node `me`. In two cases, the node polls every member on every heartbeat:
     ///
-    /// - the replication factor is 1, because it then needs a lease from every member to serve reads, or
-    /// - it is not in the ring, because it may then have records to hand off to any member.
+    /// - The replication factor is 1, so the node needs a lease from every member to serve reads.
+    /// - The node is not in the ring, so it may have to hand off its records to any member.
     pub fn new(me: &NodeId, ring: &Ring) -> Heartbeat {
         let mut non_co_owners = BTreeMap::new();
         if ring.copies().get() > 1 && ring.has_member(me) {
@@ -45,15 +45,15 @@ impl Heartbeat {
     }
 
     /// Returns whether this node and `member` poll each other on every heartbeat. If so, `member` can save a
-    /// message by sending its response together with its own next poll.
+    /// message by answering this node's poll together with its own next poll.
     pub fn is_mutual(&self, member: &NodeId) -> bool {
         !self.non_co_owners.contains_key(member)
     }
 
-    /// Advances the schedule and returns the members to skip on this heartbeat.
+    /// Starts a new heartbeat. Returns the members that do not need to be polled this time.
     ///
-    /// `granted_us(member)` must return the send time of the last lease request that `member` granted, or
-    /// `None` to force a poll of `member`.
+    /// The callback `granted_us` takes a member and returns the send time of the latest poll that the member
+    /// answered with a lease. If the callback returns `None`, the member is always polled.
     pub fn tick(&mut self, now_us: u64, granted_us: impl Fn(&NodeId) -> Option<u64>) -> BTreeSet<NodeId> {
         self.turn = (self.turn + 1) % self.non_co_owners.len().max(ROUND_HEARTBEATS_MIN);
         let mut skipped = BTreeSet::new();

@@ -12,10 +12,11 @@
 //! 3. A node accepts at most 1.05 times the mean number of slots per round. A full node keeps its
 //!    highest-scoring slots, and each rejected slot tries its next node.
 //!
-//! Slots and nodes rank each other by the same score, so the result is unique.
+//! The result does not depend on the order in which slots are processed: slots and nodes rank each other by
+//! the same score, so only one stable matching exists.
 //!
-//! A slot that every candidate rejects goes to its highest-scoring candidate, even though that node is full.
-//! This happens in the last rounds if the cluster size is close to the replication factor.
+//! If every node rejects a slot, the slot goes to the highest-scoring node that does not own it yet. This
+//! happens in the last rounds if the cluster size is close to the replication factor.
 
 #![forbid(unsafe_code)]
 
@@ -77,8 +78,8 @@ impl Ring {
             matching.fill(rank);
         }
         let mut owners = matching.owners.into_boxed_slice();
-        // Test-only layout: a slot's owners are neighbors in the member list. Some pairs of members then
-        // share no slots, as in a large cluster, so a small simulation can cover that case.
+        // For tests only: assign each slot to consecutive members. Some members of a small simulated cluster
+        // then share no slots, which normally happens only in large clusters.
         if shoal_types::is_injected("few-co-owners") {
             for at in (0..owners.len()).filter(|at| at % width > 0) {
                 owners[at] = (owners[at - 1] + 1) % members.len() as u16;
@@ -178,7 +179,8 @@ impl Default for RingSettings {
     }
 }
 
-/// Formats the settings in human-readable form. Peers also compare this string when they open a link.
+/// Formats the settings in human-readable form. This string is also part of the protocol: two nodes compare
+/// it when they connect.
 impl fmt::Display for RingSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "--copies {} and ring algorithm {}", self.copies, self.algorithm)
@@ -257,8 +259,8 @@ pub struct FingerprintError;
 struct Score(u64);
 
 impl Score {
-    /// A placeholder that is lower than any real score. The lower 16 bits of a real score would be zero only
-    /// for node index 65535, which is never used.
+    /// A placeholder that is lower than any real score. A real score is never zero: node indices are below
+    /// 65535, so their 16-bit complement is at least 1.
     const NONE: Score = Score(0);
 
     fn new(mixed: u64, node: u16) -> Score {
@@ -270,9 +272,9 @@ impl Score {
     }
 }
 
-/// The number of top scores cached per slot. A slot rarely needs more candidates, and then recomputes all of
-/// its scores. A larger cache costs more than it saves: with 100 nodes and 3 replicas, caching eight scores
-/// makes a ring take 1.5 times as long to build.
+/// The number of top scores cached per slot. In the rare case that a slot needs more, all of its scores are
+/// recomputed. A larger cache is slower: with 100 nodes and 3 replicas, caching eight scores makes a ring
+/// take 1.5 times as long to build.
 const CACHED_SCORES: usize = 4;
 
 /// The working state for building a ring.
@@ -300,8 +302,8 @@ impl Matching {
     /// All lower ranks must already be assigned.
     fn fill(&mut self, rank: usize) {
         let mut held: Vec<BinaryHeap<Reverse<(Score, Slot)>>> = vec![BinaryHeap::new(); self.seeds.len()];
-        // Gale-Shapley stable matching: each slot tries the nodes in descending order of score.
-        // `last_proposal` records how far each slot has got, as the score of the last node it tried.
+        // Gale-Shapley stable matching: each slot tries the nodes in descending order of score. For each
+        // slot, `last_proposal` holds the score of the last node tried.
         let mut last_proposal: Vec<Option<Score>> = vec![None; SLOTS];
         for start in Slot::all() {
             let mut next = Some(start);
@@ -331,8 +333,8 @@ impl Matching {
         best.find(open).or_else(|| scores(&self.seeds, slot).filter(open).max())
     }
 
-    /// Chooses an owner for a slot when all candidate nodes have reached the cap on slots per node. Ignores
-    /// the cap and returns the highest-scoring candidate.
+    /// Chooses an owner for a slot that every eligible node has rejected as full. Returns the highest-scoring
+    /// node that does not own the slot yet, even though that node will exceed `cap`.
     fn fallback_owner(&self, slot: Slot, rank: usize) -> u16 {
         self.next_choice(slot, rank, None).map_or(0, Score::node)
     }

@@ -113,7 +113,8 @@ fn replica_usually_succeeds_dead_primary() {
     }
 }
 
-/// If this test fails, the ring has changed and `RingSettings::ALGORITHM` must be incremented.
+/// If this test fails, the ring algorithm now produces different results. Increment
+/// `RingSettings::ALGORITHM`.
 #[test]
 fn the_ring_never_changes_between_releases() {
     let ring = ring(&nodes(5), 2);
@@ -150,7 +151,7 @@ fn print_rebuild_time_for_100_nodes_and_3_replicas() {
     println!("rebuild, 100 nodes, 3 replicas: median {:?}, slowest {:?}", times[10], times[20]);
 }
 
-/// The maximum number of slots that may lose all of their owners in one membership change. This is an
+/// The maximum number of slots whose owners may all be replaced when one member joins or fails. This is an
 /// empirical bound for clusters of up to 21 members.
 const LOST_MAX: usize = 4;
 
@@ -217,8 +218,8 @@ proptest! {
     /// Checks that nearly every slot keeps at least one of its owners when a member joins or fails. A few
     /// slots may get entirely new owners, because the limit on slots per node changes too.
     ///
-    /// Such a slot stays consistent as long as one of its old owners is still a member. That member withholds
-    /// the leases that the new owners need until the other old owners have stopped serving reads.
+    /// Such a slot is still safe as long as one old owner remains in the cluster. That node grants the new
+    /// owners no lease to serve the slot until all old owners have stopped serving it.
     #[test]
     fn single_member_change_keeps_an_owner_for_nearly_every_slot(
         names in prop::collection::btree_set(any::<u32>(), 4..=21),

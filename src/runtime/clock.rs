@@ -127,7 +127,8 @@ impl NodeClock {
         })
     }
 
-    /// Milliseconds since the process started. Leases and TTLs use this monotonic clock.
+    /// Milliseconds since the process started. This clock is monotonic, so it is used for expiry times such
+    /// as TTLs.
     #[must_use]
     pub fn uptime_ms(&self) -> UptimeMs {
         self.now().ms()

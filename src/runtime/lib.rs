@@ -103,7 +103,8 @@ fn exit_process(reason: &str, panic: Option<Box<dyn Any + Send>>) -> ! {
 /// Fails if the connection is already closed.
 pub fn set_dead_peer_timeout(stream: &TcpStream, within: Duration) -> io::Result<()> {
     use rustix::net::sockopt;
-    // Simulated connections need no timeout, because delayed data is delivered as soon as a partition heals.
+    // Skip simulated connections. They have no retransmission backoff, so they recover as soon as a partition
+    // heals and do not need to be closed.
     #[cfg(feature = "testing")]
     let Some(stream) = stream.as_real() else { return Ok(()) };
     sockopt::set_socket_keepalive(stream, true)?;
@@ -169,9 +170,8 @@ pub fn prefix(address: IpAddr, segments: usize) -> IpAddr {
     }
 }
 
-/// Attaches `future` to the current simulated process in simulation builds, and returns it unchanged in other
-/// builds. Call this function on every future that is spawned on a `JoinSet`. [`spawn`] calls it
-/// automatically.
+/// Lets a simulation pause and kill `future` together with its node. This is a no-op in production builds.
+/// Call it on every future that is spawned on a `JoinSet`; [`spawn`] calls it automatically.
 #[cfg(not(feature = "testing"))]
 pub fn task<F: Future>(future: F) -> F {
     future

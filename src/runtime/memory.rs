@@ -12,8 +12,8 @@ use shoal_telemetry::{Limit, Metrics};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
-/// Values up to this size normally do not count against the budget. The limit on concurrent requests already
-/// bounds the memory that they can use.
+/// Values up to this size do not count against the budget, unless the caller uses `charge` or `try_charge`.
+/// The limit on concurrent requests already bounds the memory that small values can use.
 pub const SMALL_VALUE_BYTES: usize = 16 << 10;
 /// Number of bytes per semaphore permit.
 const BYTES_PER_PERMIT: usize = 1 << 10;
@@ -33,8 +33,8 @@ pub struct MemoryBudget {
     metrics: Arc<Metrics>,
 }
 
-/// A memory reservation that is released on drop. It may be empty, because small values normally do not count
-/// against the budget.
+/// A memory reservation that is released on drop. Reserving a small value (see `SMALL_VALUE_BYTES`) returns
+/// an empty reservation.
 #[derive(Debug, Default)]
 pub struct MemoryPermit {
     permit: Option<OwnedSemaphorePermit>,
@@ -55,8 +55,8 @@ impl MemoryBudget {
         MemoryBudget { semaphore, permits, overdraft, metrics }
     }
 
-    /// Returns the number of bytes currently reserved. Never more than the budget, even while one reservation
-    /// is allowed to exceed it.
+    /// Returns the number of bytes currently reserved. One reservation at a time may exceed the budget, but
+    /// its excess bytes are not counted here.
     #[must_use]
     pub fn reserved_bytes(&self) -> usize {
         (self.permits - self.semaphore.available_permits()) * BYTES_PER_PERMIT
@@ -79,7 +79,7 @@ impl MemoryBudget {
         (bytes <= SMALL_VALUE_BYTES || self.try_charge(&mut reservation, bytes)).then_some(reservation)
     }
 
-    /// Like `charge`, but does not wait. Returns `false` if the budget is exhausted.
+    /// Like `charge`, but returns `false` instead of waiting if the budget is exhausted.
     pub fn try_charge(&self, reservation: &mut MemoryPermit, bytes: usize) -> bool {
         reservation.overdraft.is_some() || self.try_acquire(reservation, bytes).is_ok()
     }
@@ -149,7 +149,7 @@ impl MemoryPermit {
         if let Some(permit) = other.permit {
             self.add(permit);
         }
-        // There is only one overdraft permit, so at most one of the two reservations holds it.
+        // Only one reservation at a time may exceed the budget, so at most one `overdraft` is `Some`.
         self.overdraft = self.overdraft.take().or(other.overdraft);
     }
 

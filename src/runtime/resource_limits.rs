@@ -59,8 +59,8 @@ fn cgroup_limit(groups: &str, mount_point: &Path) -> Option<usize> {
     let limits = files.flat_map(|(hierarchy, file, path)| {
         let groups = Path::new(path.trim_start_matches('/')).ancestors();
         groups.filter_map(move |group| {
-            // An unlimited cgroup needs no special case: v2 reports `max`, which fails to parse, and v1
-            // reports a number larger than any machine's memory.
+            // An unlimited cgroup needs no special case. cgroup v2 reports `max`, which is skipped because it
+            // is not a number. cgroup v1 reports a number larger than any machine's memory.
             fs::read_to_string(mount_point.join(hierarchy).join(group).join(file)).ok()?.trim().parse().ok()
         })
     });

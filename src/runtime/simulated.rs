@@ -106,11 +106,11 @@ impl Process {
         self.0.lock().datagrams = faults;
     }
 
-    /// Sets the hosts that reject connections from this process. This simulates a firewall that resets
-    /// connections even though the remote process is running.
+    /// Sets the hosts that reject connections from this process. This simulates a firewall that answers with
+    /// a TCP reset while the server behind it is still running.
     pub fn set_refusing(&self, refusing: BTreeSet<IpAddr>) {
         // Wake tasks only if the set has changed. An extra wakeup would change the order in which tasks run,
-        // and existing seeds would no longer reproduce the same runs.
+        // so a saved random seed would no longer reproduce its simulation run.
         if self.0.lock().refusing != refusing {
             self.change(|state| state.refusing = refusing);
         }
@@ -138,8 +138,7 @@ impl Process {
         self.0.lock().refusing.contains(&host)
     }
 
-    /// Returns the process's run state, and registers `waker` to be woken when the process's state next
-    /// changes.
+    /// Returns the run state, and registers `waker` to be woken on the next state change.
     fn check(&self, task: u64, waker: &Waker) -> RunState {
         let mut state = self.0.lock();
         let known = state.wakers.get(&task).is_some_and(|known| known.will_wake(waker));

@@ -1,8 +1,8 @@
 //! Detects process stalls (pauses or CPU starvation). During a stall, other nodes may take over this node's
 //! slots.
 //!
-//! The caller supplies the current time. Invariant: every thread that calls `tick` after a stall sees the
-//! stall. To ensure this, `tick` records the stall before it updates `last_tick_ms`.
+//! The caller supplies the current time. Invariant: after a stall, `tick` reports it to every calling thread.
+//! This holds because `tick` records the stall before it updates `last_tick_ms`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -33,8 +33,8 @@ impl StallDetector {
         StallDetector { threshold_ms, last_tick_ms: AtomicU64::new(0), resumed_ms: AtomicU64::new(0) }
     }
 
-    /// Records that the process resumed from a stall at `now`. Also called when a node rejoins after its
-    /// peers declared it dead, because it may have missed writes in the same way.
+    /// Records that the process resumed from a stall at `now`. Also called when this node rejoins after its
+    /// peers declared it dead. In both cases, the node may have missed writes.
     pub fn mark_resumed(&self, now: UptimeMs) {
         self.resumed_ms.fetch_max(now.0, Ordering::AcqRel);
     }

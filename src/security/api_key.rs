@@ -1,4 +1,4 @@
-//! API keys, which grant a client rights on a set of cache keys.
+//! API keys. Each one authenticates a client and determines which cache entries the client may access.
 //!
 //! An API key can be any unguessable string; `shoal key` generates one from the client name and 32 random
 //! bytes. The API keys file stores only the SHA-256 hash of each API key. Unlike a password, a 256-bit random
@@ -108,8 +108,8 @@ pub struct Grant {
 }
 
 impl Grant {
-    /// Generates a new API key. Returns the plaintext key, to be given to the client, and the corresponding
-    /// grant.
+    /// Generates a new API key. Returns the plaintext key for the client, and the `Grant` to add to the API
+    /// keys file.
     ///
     /// # Errors
     /// Fails if the name or a prefix contains characters that the file format does not allow.
@@ -183,8 +183,8 @@ impl FromStr for Grant {
     }
 }
 
-/// Returns whether `text` looks like an API key. Used to keep an API key out of error messages when a user
-/// passes it in place of a file path.
+/// Returns whether `text` looks like an API key. A user may pass a key by mistake where a file path is
+/// expected, and the error message must not reveal that key.
 #[must_use]
 pub fn looks_like_api_key(text: &str) -> bool {
     let is_base64url = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
@@ -232,7 +232,7 @@ impl ApiKeys {
         Ok(ApiKeys(keys))
     }
 
-    /// Returns the grant for an API key, or `None` if the key is unknown.
+    /// Returns the client name and permissions for an API key, or `None` if the key is unknown.
     #[must_use]
     pub fn grant(&self, key: &str) -> Option<Arc<Grant>> {
         self.0.get(&hash(key.as_bytes())).cloned()
@@ -246,14 +246,15 @@ impl ApiKeys {
         self.0.range(lower_bound..).next().map(|(hash, _)| *hash).filter(|hash| hash.starts_with(prefix))
     }
 
-    /// Returns whether `grant` is still in this set of API keys and has not been modified.
+    /// Returns whether the API key of `grant` is still in this set, with the same client name and
+    /// permissions.
     #[must_use]
     pub fn is_current(&self, grant: &Grant) -> bool {
         self.0.get(&grant.hash).is_some_and(|current| **current == *grant)
     }
 
-    /// Returns a short hash of all grants, regardless of their order. Used to check whether two sets of API
-    /// keys are identical.
+    /// Returns a short hash of all API keys and their permissions, regardless of their order in the file.
+    /// Used to check whether two sets of API keys are identical.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         let mut lines: Vec<String> = self.0.values().map(ToString::to_string).collect();

@@ -211,9 +211,8 @@ mod tests {
             assert_eq!(decrypted(&mut decryptor, &record).unwrap(), b"value");
             accepted += usize::from(decrypted(&mut non_rotating, &record).is_ok());
         }
-        // `non_rotating` can decrypt only the records sent before the first key rotation. The rotation comes
-        // after three records, because each counts as 37 bytes (5 + `RECORD_EXTRA_BYTES`) toward the limit of
-        // 100.
+        // Each record counts as 37 bytes (5 + `RECORD_EXTRA_BYTES`), so the key reaches its 100-byte limit
+        // after three records. `non_rotating` keeps the first key and can decrypt only those three.
         assert_eq!(accepted, 3);
     }
 

@@ -6,10 +6,9 @@
 //! - Directories with the sticky bit are accepted.
 //! - Files may also be accessible to the process's groups, because Kubernetes grants a pod access to its
 //!   secrets through a group (`fsGroup`).
-//! - The checks are relaxed on read-only mounts, where owners and modes cannot be changed from inside the
-//!   container. A file on such a mount may have any owner and be world-readable, as Docker secrets are.
-//!   Directories on such a mount are not checked, because the kubelet creates ConfigMap volumes with mode
-//!   2777.
+//! - Read-only mounts are checked less strictly, because a container cannot change their owners or modes.
+//!   Files there may have any owner and be world-readable, like Docker secrets. Directories there are not
+//!   checked, because Kubernetes creates ConfigMap volumes with mode 2777.
 //!
 //! Invariant: errors name the path and the problem, but never include file contents.
 
@@ -30,7 +29,7 @@ const WRITE: u32 = 0o222;
 const STICKY: u32 = 0o1000;
 /// Maximum number of symbolic links to follow in a path, as in Linux.
 const SYMLINKS_MAX: usize = 40;
-/// Symlinks under this directory are not followed when a path is checked. They refer to open files, such as
+/// The path check does not follow symlinks under this directory, because they point to open files, such as
 /// pipes, rather than to real paths.
 const PROC_DIR: &str = "/proc";
 
@@ -72,7 +71,7 @@ pub enum FileError {
     InsecureDirectory {
         /// The offending directory.
         dir: PathBuf,
-        /// The file being read.
+        /// The file that other users could replace.
         path: PathBuf,
         /// The directory's permissions.
         mode: u32,
@@ -181,8 +180,8 @@ pub(super) fn read(path: &Path, access: Access) -> Result<String, FileError> {
     Ok(text)
 }
 
-/// Returns whether a mount is read-only. If it is, the owners and permissions of its files cannot be changed
-/// from inside the container.
+/// Returns whether a mount is read-only. Checks are relaxed on such mounts, because a container cannot fix
+/// the owners or permissions of their files.
 fn is_read_only(mount: rustix::io::Result<StatVfs>) -> bool {
     mount.is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
 }
@@ -224,7 +223,8 @@ fn check_path(path: &Path, user: &User) -> Result<(), FileError> {
         if current.starts_with(PROC_DIR) {
             return Ok(());
         }
-        // Any user can create a symlink in a sticky directory, so check the link's owner too.
+        // Check the symlink's owner too. A world-writable directory such as `/tmp` passes the check above if
+        // it has the sticky bit, so any user could have created the symlink.
         if is_writable {
             check_owner(&next, &metadata, user)?;
         }

@@ -2,8 +2,8 @@
 //! secret and derive the link's encryption keys.
 //!
 //! All keys are derived with HKDF-SHA256 (RFC 5869) from the secret, a nonce from each end, and the
-//! [`HandshakeParams`]. These parameters identify both ends and, if the link uses TLS, the TLS connection.
-//! They also contain the node ID and address that the initiator dialed.
+//! [`HandshakeParams`]. The parameters identify both ends, the node ID and address that the initiator dialed,
+//! and the TLS connection, if there is one.
 //!
 //! Invariant: authentication fails if an attacker forwards a handshake to another node or over another
 //! connection.

@@ -40,8 +40,8 @@ pub use self::signature::{
 pub use self::stream::Stream;
 pub use self::tls::{FIRST_BYTE, RENEWAL_DAYS, Tls, TlsConfig, TlsFailure};
 
-/// A watch channel with the current cluster secrets, or `None` if the node was started without a secret.
-/// Adding the first secret requires a restart.
+/// A watch channel with the current cluster secrets. `None` if the node was started without a secret; such a
+/// node must be restarted to use one.
 pub type SharedKeyring = Option<watch::Receiver<Arc<Keyring>>>;
 
 /// Minimum length of an API key. Shorter keys could be guessed.
@@ -52,8 +52,8 @@ const KEY_CHARS_MIN: usize = 20;
 pub enum SecretSource {
     /// A file that other users must not be able to access.
     File(PathBuf),
-    /// A credential file provided by the service manager, such as systemd. The service manager controls
-    /// access to the file.
+    /// A credential file provided by a service manager such as systemd. Its permission bits are not checked,
+    /// because the service manager controls access.
     Credential(PathBuf),
     /// Secrets read from an environment variable. They cannot be reloaded.
     Environment(Arc<Keyring>),

@@ -1,8 +1,9 @@
 //! Replay protection for encrypted datagrams and signed requests. A message is accepted only if its timestamp
 //! is within a time window and its nonce has not been seen before.
 //!
-//! The caller supplies the current time. Invariant: a nonce is never accepted twice. Once a nonce has been
-//! evicted from the history, all messages with the same or an older timestamp are rejected.
+//! The caller supplies the current time. Invariant: a nonce is never accepted twice. Old nonces are evicted
+//! from the history, so replays of those messages cannot be recognized. A message is therefore accepted only
+//! if it is newer than all evicted messages.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +30,7 @@ pub enum ReplayError {
     /// The message is too old to check for replay, because its nonce may already have been evicted from the
     /// history.
     #[error(
-        "message is too old to check for replay, possibly because of a traffic burst; if this node's clock was set back, restart the node"
+        "message is too old to check for replay; this can happen during a traffic burst or after this node's clock is set back; if the clock was set back, restart the node"
     )]
     Evicted,
 }

@@ -8,8 +8,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::signature::Hash;
 
-/// The details of a TLS connection. They are kept to check whether the connection is still trusted after the
-/// certificate files are reloaded.
+/// The details of a TLS connection. Used after a certificate reload to check whether the connection is still
+/// trusted.
 #[derive(Debug)]
 pub struct Session {
     channel: Hash,

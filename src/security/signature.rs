@@ -46,7 +46,7 @@ pub enum SignatureError {
     )]
     Missing,
     /// The request was signed with a secret that is not in this node's keyring.
-    #[error("request is signed with an unknown cluster secret (key ID {0})")]
+    #[error("request is signed with an unknown cluster secret (key ID {0}): sign it with this node's secret")]
     UnknownKey(KeyId),
     /// The signature does not match the request.
     #[error(

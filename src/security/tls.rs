@@ -149,8 +149,8 @@ impl Tls {
         let state = self.state.load();
         let Some(peer) = &session.peer else { return true };
         let Some((certificate, intermediates)) = peer.chain.split_first() else { return false };
-        // Verify the certificate as of the time of the original handshake. A certificate that has expired
-        // since then is still accepted.
+        // Verify the certificate as of the time of the original handshake. This check is only about whether
+        // the CA is still trusted, so a certificate that has since expired is accepted.
         match (&peer.name, &state.clients) {
             (Some(name), _) => state
                 .peers
@@ -163,16 +163,16 @@ impl Tls {
         }
     }
 
-    /// Returns whether a session is still valid after a reload. This node's certificate must be the one used
-    /// in the handshake, and the remote end's certificate must still be trusted.
+    /// Returns whether a session is still valid after a reload: this node's certificate has not changed since
+    /// the handshake, and the remote end's certificate is still trusted.
     #[must_use]
     pub fn is_current(&self, session: &Session) -> bool {
         session.local_chain == self.state.load().chain && self.accepts(session)
     }
 
     /// Returns the earliest expiry time of the node's certificate, its intermediates and the CA certificate.
-    /// If the CA file has several certificates, only the one that expires last is considered, because the
-    /// others may no longer be in use.
+    /// If the CA file has several certificates, only the one that expires last counts. The others may be left
+    /// over from a CA rotation.
     #[must_use]
     pub fn expiry(&self) -> Option<UnixMs> {
         self.state.load().expiry
@@ -260,7 +260,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
     let text = files::read(path, Access::Private)?;
     PrivateKeyDer::from_pem_slice(text.as_bytes())
-        .map_err(|error| FileError::contents(path, format!("no private key found: {error}")))
+        .map_err(|error| FileError::contents(path, format!("no private key found in PEM format: {error}")))
 }
 
 /// Builds a verifier for peer certificates from the CA file at `path`.

@@ -257,13 +257,13 @@ impl Server {
         self.edge.set_access_log(enabled);
     }
 
-    /// Waits until the node requests its own shutdown.
+    /// Waits until the node needs to stop, because it was asked to leave the cluster or hit a fatal error.
     pub async fn stop_requested(&self) -> Stop {
         self.edge.node.lifecycle.stop_requested().await
     }
 
-    /// Shuts down gracefully: keeps serving for `--stop-delay`, then leaves the cluster, hands off entries,
-    /// and finishes in-flight requests.
+    /// Shuts down gracefully. The node keeps serving for `--stop-delay`. It then leaves the cluster,
+    /// transfers its entries to their new owners, and finishes in-flight requests.
     pub async fn shutdown(mut self) {
         self.edge.node.lifecycle.announce_stop();
         if !self.stop_delay.is_zero() {

@@ -1,7 +1,8 @@
-//! Serves HTTP and Redis on one port, by detecting the protocol from a connection's first line.
+//! Serves HTTP and Redis on one port, by detecting the protocol from a connection's first line. This works
+//! because the client sends first in both protocols.
 //!
-//! In both protocols, the client sends data before the server does. Invariant: anything that a browser can
-//! send is classified as HTTP, so a malicious web page cannot run Redis commands.
+//! Invariant: anything that a browser can send is classified as HTTP, so a malicious web page cannot run
+//! Redis commands.
 
 use std::io;
 
@@ -62,8 +63,8 @@ impl Protocol for SharedPort {
 fn is_http(first: &[u8], searched: usize) -> Option<bool> {
     match *first.first()? {
         b'*' => return Some(false),
-        // The client is starting a TLS handshake on a plaintext port. A handshake may contain no newline, so
-        // do not wait for one. The HTTP handler rejects the connection immediately.
+        // The client is starting a TLS handshake on a plaintext port. Do not wait for a newline, which may
+        // never arrive. The HTTP handler rejects the connection immediately.
         security::FIRST_BYTE => return Some(true),
         _ => {}
     }

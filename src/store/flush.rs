@@ -47,7 +47,7 @@ impl Store {
         self.shard(key).lock().flushes.tombstone(key.as_bytes(), None).map(|tombstone| tombstone.version)
     }
 
-    /// Returns the highest version of any record or flush that the store has held.
+    /// Returns the highest version among the active flushes and all records ever stored.
     pub fn newest(&self) -> Option<Version> {
         self.shards.iter().map(|shard| shard.lock().newest()).max().flatten()
     }
@@ -58,8 +58,8 @@ impl Store {
         flushing.is_due || flushing.at.is_some()
     }
 
-    /// Scans the next LRU list and frees its flushed entries. Returns the number of entries freed, or `None`
-    /// if there are no more lists to scan. Each call takes at most about a millisecond.
+    /// Runs one step of the background pass that frees flushed entries. A step scans one LRU list and takes
+    /// at most about a millisecond. Returns the number of entries freed, or `None` if there is no work left.
     pub fn free_flushed(&self) -> Option<usize> {
         let at = {
             let mut flushing = self.flushing.lock();

@@ -1,8 +1,10 @@
 //! The hash function for a shard's hash tables.
 //!
 //! It is optimized for short keys and uses one multiplication per 8 bytes. The initial state and the
-//! multiplier are secret, to prevent hash flooding by untrusted clients. The hasher also counts the keys it
-//! hashes, so that the shard can detect when a table is rehashed.
+//! multiplier are secret, to prevent hash flooding by untrusted clients.
+//!
+//! The hasher also counts the keys it hashes. A rehash hashes every key in the table again, so callers can
+//! detect it by a jump in the count.
 //!
 //! Invariant: a key's hash depends only on the key and the seed.
 
@@ -12,8 +14,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use shoal_types::splitmix::mix;
 
-/// The number of keys hashed so far. Updates happen under the shard's lock, so a load and a store suffice
-/// instead of `fetch_add`.
+/// The number of keys hashed so far. It is updated under the shard's lock, so an atomic `load` and `store`
+/// can replace the slower `fetch_add`.
 #[derive(Clone, Default)]
 pub(super) struct Count(Arc<AtomicUsize>);
 

@@ -140,8 +140,8 @@ impl Item {
         self.usage.set(used_at.as_ms() << USED_AT_SHIFT | others);
     }
 
-    /// Returns when the other owners last learned of a use of this item, as a period number. Reads are
-    /// reported at most once per period; see [`super::reads`].
+    /// Returns the reporting period in which a use of this item was last reported to the other owners. Each
+    /// item is reported at most once per period; see [`super::reads`].
     pub(super) fn reported_in(&self) -> u8 {
         self.usage.get() as u8
     }

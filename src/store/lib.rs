@@ -12,12 +12,12 @@
 //! A tombstone holds the version of a delete or of an expired entry, and is replicated like an entry.
 //! Tombstones have a separate budget, 1/32 of the total, so entries and tombstones never evict each other.
 //!
-//! For each slot, the store keeps a *low-water mark*: the latest last-use time of any record that it has
-//! evicted or dropped. It still has a record of every write made after that time. The mark matters when
-//! another node sends a copy of a key that is missing here, because the store may have evicted a newer
-//! version. The store accepts the copy only if it is known to have been up to date after the mark.
+//! Once a record is evicted, its version is lost, so a stale copy from another node could take its place. To
+//! prevent this, each slot has a *low-water mark*: the latest last-use time among its evicted records. Each
+//! copy comes with a time at which it was known to be up to date. If the store has no record of the key, it
+//! accepts the copy only if that time is after the mark.
 //!
-//! A flush acts as a tombstone for every key it covers; see [`Store::flush`].
+//! A flush (prefix delete) acts as a tombstone for every key with that prefix; see [`Store::flush`].
 //!
 //! The store is sharded by slot, with one lock per shard. Memory accounting includes allocator overhead, so
 //! that resident memory stays close to the budget; see `store/cost.rs`.
@@ -58,10 +58,10 @@ pub use self::table::Sweep;
 /// Which entries a full store evicts. The names and meanings are those of Redis' `maxmemory-policy`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EvictionPolicy {
-    /// The least recently used entries.
+    /// Evicts the least recently used entries.
     #[default]
     AllKeysLru,
-    /// The least recently used entries that have a TTL.
+    /// Evicts the least recently used entries that have a TTL.
     VolatileLru,
 }
 
@@ -89,8 +89,8 @@ pub struct StoreConfig {
     /// The memory budget in bytes. It covers keys, values, hash tables and allocator overhead, but not the
     /// rest of the process. 1/32 of the budget is reserved for tombstones.
     pub memory_bytes_max: usize,
-    /// The maximum value size in bytes. A higher limit results in fewer shards, because each shard must fit
-    /// five maximum-size entries.
+    /// The maximum value size in bytes. A higher limit results in fewer, larger shards, because each shard is
+    /// sized to hold at least five maximum-size entries.
     pub value_bytes_max: usize,
     /// The random seed for the hash tables. It is secret, so that untrusted clients cannot choose keys that
     /// collide. Each process uses a new seed.
@@ -133,7 +133,7 @@ const ENTRIES_PER_SHARD_MIN: usize = 5;
 /// table that may be half empty.
 const SHARDS_MAX: usize = 36;
 
-/// The memory limit, in bytes, for the queue of reads that are waiting to be reported to other owners.
+/// The memory limit, in bytes, for the queue of recently read keys; see `Store::take_reads`.
 const QUEUED_READS_BYTES_MAX: usize = 1 << 20;
 
 impl Store {
@@ -166,8 +166,8 @@ impl Store {
         self.shard(key).lock().get(key, now)
     }
 
-    /// Marks a key's record as most recently used, without reporting the read to the other owners. Use this
-    /// when every owner receives the read anyway.
+    /// Marks a key's record as most recently used. Unlike `get`, this does not queue the key for
+    /// `take_reads`, so use it when the other owners already know about the read.
     pub fn touch(&self, key: &Key, now: UptimeMs) {
         self.shard(key).lock().touch(key, now.into(), now);
     }
@@ -187,7 +187,7 @@ impl Store {
         }
     }
 
-    /// Returns the version and state of the key's record without copying its value. Ignores flushed records.
+    /// Returns the version and state of the key's record, or `None` if the record is missing or flushed.
     pub fn current(&self, key: &Key, now: UptimeMs) -> Option<Current> {
         self.shard(key).lock().own(key, now)
     }
@@ -201,8 +201,8 @@ impl Store {
     /// wins even if writes are reordered or duplicated.
     ///
     /// # Errors
-    /// Returns [`StoreError::TooLarge`] if the entry exceeds a size limit. Only for [`Source::Client`],
-    /// returns [`StoreError::OutOfMemory`] if the eviction policy leaves no space for the entry.
+    /// - [`StoreError::TooLarge`] if the entry exceeds a size limit.
+    /// - [`StoreError::OutOfMemory`] if `source` is [`Source::Client`] and eviction cannot free enough space.
     pub fn put_if_newer(
         &self,
         key: &Key,
@@ -218,7 +218,7 @@ impl Store {
     /// the write are atomic. If `precondition` returns `Err`, the store is unchanged.
     ///
     /// # Errors
-    /// Same as [`Store::put_if_newer`]. If the store returns an error, it has not called `precondition`.
+    /// Same as [`Store::put_if_newer`]. These errors are detected before `precondition` is called.
     pub fn put_if<E>(
         &self,
         key: &Key,
@@ -232,7 +232,7 @@ impl Store {
             Source::Transfer { used_at, .. } => Shard::reported_use(used_at, now),
             Source::Client { .. } | Source::Replica | Source::InUse { .. } => now.into(),
         };
-        // This copies the value, so it happens before the shard is locked.
+        // Build the item before locking the shard, because copying the value can be slow.
         let item = Item::new(key, record, used_at);
         check(item.cost(), Shard::item_bytes_max(self.shard_bytes_max))?;
         let mut shard = self.shard(key).lock();
@@ -250,7 +250,7 @@ impl Store {
     }
 
     /// Removes a key's entry or tombstone if it has exactly this version. Returns whether a record was
-    /// removed. Unlike `discard`, this does not count as an eviction, so it does not raise `low_water_mark`.
+    /// removed. Unlike with `discard`, the removal does not count as an eviction.
     pub fn remove_version(&self, key: &Key, version: Version) -> bool {
         self.shard(key).lock().remove_version(key, version)
     }
@@ -262,8 +262,8 @@ impl Store {
 
     /// Records that the key was just written with `version`, without storing the value.
     ///
-    /// The store inserts a tombstone, as if it had stored the value and then evicted it. If it already has
-    /// that version or a newer one, it only marks the existing record as used.
+    /// This inserts an "evicted" tombstone, which keeps older values of the key out of the store. If the
+    /// store already has the same or a newer version, that record is only marked as recently used.
     pub fn remember(&self, key: &Key, version: Version, now: UptimeMs) {
         let mut shard = self.shard(key).lock();
         if shard.current(key, now).is_some_and(|current| current.version >= version) {
@@ -274,40 +274,40 @@ impl Store {
         }
     }
 
-    /// Returns whether this store wants the record that another node has `offered`.
+    /// Returns whether another node should send the record that `offered` describes.
     ///
-    /// The store wants a newer version of any record that it has. Unless `only_older` is set, it also wants a
-    /// record that it is missing, provided that the record is recent enough to keep.
-    ///
-    /// If the store already has the same entry, it keeps the later of the two last-use times.
+    /// - If this store has an older version of the key, returns `true`.
+    /// - If this store is missing the record, returns `true` unless `only_older` is set or the record is too
+    ///   old to be worth storing.
+    /// - If this store has the same entry, returns `false` and keeps the later of the two last-use times.
     pub fn consider(&self, offered: &Summary, only_older: bool, now: UptimeMs) -> bool {
         self.shard(&offered.key).lock().consider(offered, only_older, now) || is_injected("no-versions")
     }
 
-    /// Returns whether [`Store::take_reads`] would return any reads.
+    /// Returns whether any recently read keys are queued for [`Store::take_reads`].
     pub fn has_reads(&self) -> bool {
         self.shards.iter().any(|shard| !shard.lock().reads.is_empty())
     }
 
-    /// Drains the queue of keys that clients have recently read. The caller reports these reads to the keys'
-    /// other owners, so that all owners evict the same keys. Each key is queued at most once per reporting
-    /// period; see `store/reads.rs`.
+    /// Drains the queue of keys that clients have recently read. The caller sends the keys to their other
+    /// owners, so that all owners keep about the same LRU order. Repeated reads of a key are rate-limited;
+    /// see `store/reads.rs`.
     pub fn take_reads(&self) -> Vec<Summary> {
         self.shards.iter().flat_map(|shard| shard.lock().reads.take()).collect()
     }
 
-    /// Returns the latest low-water mark of any slot, or `None` if no slot has one yet.
+    /// Returns the latest last-use time among all evicted entries and dropped tombstones, if there are any.
+    /// Keys written after that time have not been evicted.
     ///
-    /// A slot's low-water mark is the latest last-use time of any record that the store has evicted or
-    /// dropped from the slot. If a key was written after that time, the store still has a record of it.
+    /// The store tracks this time for each slot, as the slot's *low-water mark*.
     pub fn low_water_mark(&self) -> Option<Moment> {
         self.shards.iter().filter_map(|shard| shard.lock().slots.latest_mark()).max()
     }
 
-    /// Raises a slot's low-water mark to `mark`, as if the store had evicted a record last used at that time.
+    /// Acts as if a record last used at `mark` had been evicted from `slot`; see `Store::low_water_mark`.
     ///
-    /// Call this with the sender's mark when copying a slot from another node. The records that the sender
-    /// has evicted or dropped are missing from the copy too.
+    /// When copying a slot from another node, pass that node's mark for the slot. The copy lacks the records
+    /// that the other node has evicted, so this store must treat them as evicted too.
     pub fn raise_low_water_mark(&self, slot: Slot, mark: Moment) {
         self.shards[self.shard_of(slot)].lock().slots.forget(slot, mark);
     }
@@ -337,14 +337,15 @@ impl Store {
         replaced >= Some(value_bytes) || shard.fits(value_bytes)
     }
 
-    /// Returns whether a value is large enough that the caller must ask the other owners for space before
-    /// writing it. Such a value might not fit even on an owner that has not reported being out of memory.
+    /// Returns whether a value is so large that it might not fit even on an owner that is not yet full.
+    /// Before writing such a value, the caller must ask the other owners whether they have space.
     pub fn may_overfill(&self, value_bytes: usize) -> bool {
         self.policy == EvictionPolicy::VolatileLru && value_bytes > self.shard_bytes_max / 256
     }
 
-    /// Frees expired entries, one LRU list per lock acquisition, until it has visited `visits_max` entries.
-    /// Returns `false` if it stopped early. The next call then starts at the next shard.
+    /// Frees expired entries, releasing the shard's lock after each LRU list. Returns `false` if the sweep
+    /// stopped early because it had visited `visits_max` entries. The next call then starts at the next
+    /// shard.
     pub fn sweep(&self, sweep: Sweep, visits_max: usize, now: UptimeMs) -> bool {
         let (start, mut visited) = (self.sweep_cursor.load(Ordering::Relaxed), 0);
         for number in (start..start + self.shards.len()).map(|turn| turn % self.shards.len()) {
@@ -359,12 +360,12 @@ impl Store {
         true
     }
 
-    /// Drops the tombstones left by expired entries, if their last-use time is earlier than `before`. Stops
-    /// after about `limit` tombstones. Returns `false` if it stopped early.
+    /// Drops the tombstones of expired entries that were last used before `before`. Returns `false` if it
+    /// stopped early, which happens after about `limit` tombstones.
     ///
-    /// `clock` is a lower bound on the [`Version::time`] of new writes. Clock skew can leave a tombstone with
-    /// a version later than `clock`. Such a tombstone is kept as a delete tombstone, because the key's next
-    /// write needs it to choose a greater version.
+    /// `clock` is the lowest [`Version::time`] that a new write can get. With clock skew, a tombstone's
+    /// version can be ahead of `clock`. Such a tombstone is converted to a delete tombstone and kept, so that
+    /// the key's next write still gets a higher version.
     pub fn forget_expired(&self, before: Moment, clock: u64, limit: usize) -> bool {
         let limit = limit.div_ceil(self.shards.len());
         let stopped =
@@ -373,7 +374,7 @@ impl Store {
     }
 
     /// Runs the store's periodic maintenance. Call this every few seconds. Returns the number of expired
-    /// entries that sweeps and writes have freed since the last call.
+    /// entries freed since the last call, excluding those freed by `get`.
     pub fn tick(&self, now: UptimeMs) -> usize {
         self.flush(&[], now);
         self.shards.iter().map(|shard| shard.lock().tick(now)).sum()

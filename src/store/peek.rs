@@ -31,7 +31,7 @@ pub(super) fn peek<R>(
 trait Probe {
     fn key(&self) -> &[u8];
 
-    /// Called with the stored item when its key equals the lookup key.
+    /// Receives the stored item that matches the lookup key.
     fn found(&self, _equal: &dyn Probe) {}
 
     fn item(&self) -> Option<&Item> {

@@ -1,13 +1,13 @@
-//! Selects the reads that a shard reports to the other owners, so that all owners evict the same keys.
+//! Queues the keys that clients read, so that the node can report each key to its other owners. All owners
+//! then keep a similar LRU order and evict the same keys.
 //!
-//! To limit traffic, time is divided into periods, and only a key's first read in each period is reported.
+//! To limit traffic, time is divided into *reporting periods*, and a key is reported at most once per period.
 //! The key's last-use time on other owners therefore lags by at most one period.
 //!
-//! A period ends when an eighth of the shard's capacity has been written. An unused key stays cached for
-//! about eight periods at any write rate, so the lag is small in comparison.
+//! A period ends once the bytes written add up to an eighth of the shard's capacity. It takes about eight
+//! periods for an unused key to be evicted, so a lag of one period has little effect on eviction.
 //!
-//! Invariant: the queue is bounded. A read that does not fit is not marked as reported, so the key's next
-//! read is queued instead.
+//! Invariant: the queue is bounded. If it is full, the key is skipped, and its next read tries again.
 
 use shoal_types::{Key, UptimeMs, is_injected};
 
@@ -15,9 +15,9 @@ use super::Summary;
 use super::item::Item;
 
 const PERIODS_PER_TURNOVER: usize = 8;
-/// The maximum length of a period. Without it, a period would never end if there were no writes, and repeated
-/// reads would go unreported. Owners need the same LRU order even then, because a node failure can later
-/// force them to evict.
+/// The maximum length of a reporting period. Normally writes end a period, so a read-only workload needs this
+/// limit to keep reporting keys. LRU order matters even without writes: if a node fails, the others take over
+/// its keys and may have to evict.
 const PERIOD_MS_MAX: u64 = 60_000;
 
 pub(super) struct Reads {
@@ -49,8 +49,8 @@ impl Reads {
         self.queue.push(Summary { key: key.clone(), version, used_at, is_live: true });
     }
 
-    /// Records that the other owners know about the latest read or write of `item`. Further reads in this
-    /// period are not reported to them.
+    /// Records that the other owners know about the latest read or write of `item`. Further reads of `item`
+    /// are not reported until the next reporting period.
     pub(super) fn record_shared(&self, item: &Item) {
         item.set_reported_in(self.period);
     }
@@ -60,8 +60,8 @@ impl Reads {
         item.set_reported_in(self.period.wrapping_sub(1));
     }
 
-    /// Adds `bytes` to the amount written in this period, and starts the next period if it is due. `capacity`
-    /// is the shard's memory for evictable entries, in bytes.
+    /// Counts `bytes` as written, and starts a new reporting period if enough data has been written or enough
+    /// time has passed. `capacity` is the shard's memory for evictable entries, in bytes.
     pub(super) fn advance(&mut self, bytes: usize, capacity: usize, now: UptimeMs) {
         self.written_bytes += bytes;
         if self.written_bytes > capacity / PERIODS_PER_TURNOVER || now >= self.started + PERIOD_MS_MAX {

@@ -15,20 +15,20 @@ pub enum Source {
     },
     /// A new write that another owner has already applied.
     Replica,
-    /// A copy of a record that a client has just used on another node. A newer version may exist.
+    /// A copy of a record that a client has just read or written on another node. The copy may be stale.
     ///
-    /// Rejecting this copy does not count as an eviction, so it does not raise `Store::low_water_mark`. The
-    /// store receives the original write separately, through replication or sync.
+    /// The store can reject this copy without raising `Store::low_water_mark`, because replication or repair
+    /// delivers the original write separately.
     InUse {
-        /// A time when this record was known to be the latest version of the key.
+        /// A time at which this record is known to have been the key's latest version.
         current_at: Moment,
     },
-    /// An existing record from another node's store. Rejecting it counts as an eviction, and raises
-    /// `Store::low_water_mark`.
+    /// An existing record copied from another node's store. If this store cannot keep the record, the effect
+    /// is the same as storing and then evicting it; see `Store::low_water_mark`.
     Transfer {
         /// When the key was last written or read.
         used_at: Moment,
-        /// A time when this record was known to be the latest version of the key.
+        /// A time at which this record is known to have been the key's latest version.
         current_at: Moment,
     },
 }
@@ -48,14 +48,14 @@ pub enum Put {
         /// The currently stored version.
         held: Version,
     },
-    /// The copy from another node was not stored, because it may be stale: this store may have evicted or
-    /// dropped a newer version of the key.
+    /// The copy from another node was not stored, because it may be stale. This store may have had a newer
+    /// version of the key and evicted it.
     Doubtful,
-    /// The copy from another node was not stored, because the store is full and its evictable entries were
-    /// used more recently.
+    /// The copy from another node was not stored, because the store is full and the copy would be the next
+    /// entry evicted.
     TooOld,
-    /// The record was not stored, because the store is full of non-evictable entries. The key now has no
-    /// record.
+    /// The record was not stored, because the store is full of non-evictable entries. Any older record of the
+    /// key has been removed.
     Dropped,
 }
 
@@ -96,9 +96,9 @@ pub enum Held {
     Record(Record, Moment),
     /// The store has no record of the key.
     Nothing {
-        /// If the key was flushed, a tombstone with the version of the newest matching flush.
+        /// The tombstone of the newest flush (prefix delete) that matches the key, if any.
         flush: Option<Record>,
-        /// The latest last-use time of any record evicted or dropped from the key's slot; see
+        /// If the key was evicted, it was last used at or before this time; see
         /// [`Store::low_water_mark`](super::Store::low_water_mark).
         low_water_mark: Option<Moment>,
     },
@@ -136,10 +136,10 @@ pub enum Lookup {
     Hit(Entry),
     /// The entry had expired and has now been removed.
     Expired,
-    /// The key has no value, and eviction is not the reason. Other owners with the same writes have no value
-    /// either.
+    /// The key has no value and was not evicted. Unless this node has missed a write, the other owners have
+    /// no value either.
     Absent,
-    /// The key was not found, but it may have been evicted, so another owner may still have it. The field is
-    /// the evicted version, if known. A copy older than that version is stale.
+    /// The key was not found here, but it may have been evicted, so another owner may still have it. Contains
+    /// the evicted version, if known; any older version on another owner is stale.
     Miss(Option<Version>),
 }

@@ -1,4 +1,4 @@
-//! Reads the store by slot, for key listings, counts, sync and handoff.
+//! Scans the store by slot, to list and count keys and to copy records to other nodes.
 //!
 //! A scan is not a snapshot: it releases the shard's lock after each LRU list, to keep lock hold times under
 //! a millisecond. Invariant: a key that has a value throughout a scan is visited exactly once.
@@ -28,8 +28,8 @@ impl Store {
         self.map_slots(slots.iter(), |shard, slot| (slot, *shard.slots.get(slot))).collect()
     }
 
-    /// Returns the slots in which the store has ever evicted an entry or rejected one from another node. In
-    /// any other slot, an entry can be missing only if this node missed the write.
+    /// Returns the slots in which the store has ever evicted an entry or declined a copy from another node.
+    /// No other slot has lost an entry for lack of memory.
     pub fn evicted_slots(&self) -> SlotSet {
         let mut slots = SlotSet::empty();
         self.shards.iter().for_each(|shard| slots.add(&shard.lock().slots.evicted));
@@ -37,8 +37,9 @@ impl Store {
     }
 
     /// Returns the number of entries that `database` has in each of `slots`, without scanning. The counts
-    /// include expired entries that have not been freed. Returns `None` while flushed entries are still being
-    /// freed, because the counts would include them.
+    /// include expired entries that have not been freed.
+    ///
+    /// Returns `None` after a flush, until the flushed entries have been freed. The counts would be too high.
     pub fn count(&self, database: Database, slots: &SlotSet) -> Option<Vec<u32>> {
         let counts = || self.map_slots(slots.iter(), |shard, slot| shard.slots.entries(database, slot));
         (!self.is_freeing()).then(|| counts().collect())
@@ -59,8 +60,8 @@ impl Store {
         })
     }
 
-    /// Splits `slots` into groups of consecutive slots. Each group except the last holds at least `records`
-    /// records.
+    /// Splits `slots` into groups of consecutive slots. `records` is the minimum number of records per group,
+    /// but the last group may have fewer.
     pub fn parts(&self, slots: &SlotSet, records: usize) -> Vec<SlotSet> {
         let (mut parts, mut counted): (Vec<SlotSet>, _) = (Vec::new(), records);
         for (slot, state) in self.slot_states(slots) {
@@ -76,7 +77,7 @@ impl Store {
 
     /// Returns where a scan of `slots` that starts at `first` should end to cover at least `records` records.
     /// Only whole slots are counted, so the result is always the start of a slot. Returns `None` if the scan
-    /// must run to the end of the keyspace.
+    /// would reach the end of the keyspace.
     pub fn position_after(&self, first: Position, slots: &SlotSet, records: usize) -> Option<Position> {
         let (slots, mut counted) = (slots.within(first.slot()..Slot::COUNT.into()), 0);
         let mut sizes = self.map_slots(slots, |shard, slot| (slot, shard.slots.get(slot).records));
@@ -127,8 +128,8 @@ impl Store {
     /// step. Each step scans one LRU list.
     ///
     /// Calls `visitor` with the position and key of each live entry that matches `filter`, ignoring the
-    /// filter's pattern. Pattern matching can be slow, so the caller must do it afterwards, when the shard is
-    /// no longer locked.
+    /// filter's glob pattern. The caller must match the pattern afterwards, because pattern matching is too
+    /// slow to run under the shard's lock.
     pub fn keys_at(
         &self,
         (first, end): (Position, Option<Position>),
@@ -144,8 +145,8 @@ impl Store {
         })
     }
 
-    /// Visits the selected items up to the end of an LRU list, skipping flushed items. Returns the position
-    /// at which the scan continues.
+    /// Runs one step of a scan: calls `visitor` on the selected items in one LRU list per table, skipping
+    /// flushed items. Returns the position for the next step.
     fn visit(&self, selection: Selection<'_>, mut visitor: impl FnMut(&Item)) -> Option<Position> {
         let Selection { tables, slots, first, end, share } = selection;
         let (number, after_shard) = first.shard(self.shards.len());
@@ -197,6 +198,6 @@ struct Selection<'a> {
     slots: &'a SlotSet,
     first: Position,
     end: Option<Position>,
-    /// Limits the scan to the most recently used fraction (`1 / share`) of each LRU list.
+    /// The scan visits only the most recently used `1 / share` of each LRU list. 1 means the whole list.
     share: usize,
 }

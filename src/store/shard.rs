@@ -1,13 +1,13 @@
-//! One shard of the store. A shard holds the entries and tombstones for a range of slots, keeps them within
-//! its budget, and applies flushes to them. Locking is left to the caller.
+//! One shard of the store: the entries and tombstones for a range of slots, kept within a memory budget. The
+//! caller is responsible for locking.
 //!
 //! Invariants:
 //!
 //! - A key has at most one record.
-//! - Expired entries and flushed records are treated as tombstones even before they are freed, so freeing
-//!   them does not affect lookups.
-//! - Removing a record without replacing it counts as an eviction, and raises `Store::low_water_mark`. The
-//!   exceptions are flushed records and records that were handed off to a new owner.
+//! - Lookups treat expired entries and flushed (prefix-deleted) records as tombstones, whether or not their
+//!   memory has been freed yet.
+//! - The shard treats any record that it removes as evicted (see `Store::low_water_mark`), unless the record
+//!   was replaced, flushed, or removed by `Store::remove_version`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,11 +23,12 @@ use super::{Current, Evicted, EvictionPolicy, Held, Lookup, Put, Source, Summary
 /// Each shard reserves `1 / TOMBSTONES_SHARE` of its budget for tombstones. With 16-byte keys, that is enough
 /// for about 300 tombstones per MiB of store memory.
 const TOMBSTONES_SHARE: usize = 32;
-/// Clients cannot fill the last `1 / HEADROOM_SHARE` of a shard with non-evictable entries. This headroom is
-/// for writes that other owners accept before they learn that the shard is full.
+/// The last `1 / HEADROOM_SHARE` of a shard is headroom, which clients cannot fill with non-evictable
+/// entries. It absorbs the writes that other owners replicate before they learn that the shard is full.
 const HEADROOM_SHARE: usize = 16;
-/// A last-use time from another node is rounded up to now if it is at most this many milliseconds old.
-/// Reported reads always arrive slightly late, and their exact times would leave the LRU lists unsorted.
+/// A last-use time from another node is rounded up to now if it is at most this many milliseconds old. The
+/// network always adds a small delay. Without rounding, these items would be inserted out of LRU order, and
+/// the lists would need frequent sorting.
 const RECENT_MS: u64 = 250;
 
 // The indexes of a shard's tables.
@@ -49,7 +50,7 @@ pub(super) struct Shard {
     tombstones_budget: usize,
     /// The highest version ever stored.
     newest: Option<Version>,
-    /// The number of expired entries freed since the last call to `tick`.
+    /// The number of expired entries freed since the last `tick`, excluding those freed by `get`.
     expirations: usize,
 }
 
@@ -81,7 +82,7 @@ impl Shard {
         self.tables[tables].iter().map(Table::bytes).sum()
     }
 
-    /// Returns the highest version of any record or flush that the shard has held.
+    /// Returns the highest version among the active flushes and all records ever stored in the shard.
     pub(super) fn newest(&self) -> Option<Version> {
         self.newest.max(self.flushes.newest())
     }
@@ -127,8 +128,8 @@ impl Shard {
         })
     }
 
-    /// Returns a summary of the record stored for the key. Unlike `current`, this does not fall back to a
-    /// flush that covers the key.
+    /// Returns the version and state of the key's stored record. Unlike `current`, this returns `None` for a
+    /// flushed key.
     pub(super) fn own(&self, key: &Key, now: UptimeMs) -> Option<Current> {
         self.read(key, |item| Current { version: item.version(), cause: item.cause(now) })
     }
@@ -155,8 +156,8 @@ impl Shard {
         self.tables[PROTECTED].bytes() > self.protected_bytes_max()
     }
 
-    /// Returns whether the shard has space for another `bytes` of non-evictable entries. Half of the space
-    /// reserved by `HEADROOM_SHARE` counts as available.
+    /// Returns whether another `bytes` of non-evictable entries would fit and still leave half of the shard's
+    /// headroom free; see `HEADROOM_SHARE`.
     pub(super) fn fits(&self, bytes: usize) -> bool {
         self.tables[PROTECTED].bytes().saturating_add(bytes)
             <= self.entries_budget - self.entries_budget / HEADROOM_SHARE / 2
@@ -166,9 +167,9 @@ impl Shard {
         self.entries_budget - self.entries_budget / HEADROOM_SHARE
     }
 
-    /// Returns whether there is enough memory for a client to write `item`. Even a full shard allows writes
-    /// that need no extra memory, such as deletes and counter updates. Removing a TTL counts as extra memory,
-    /// because the entry becomes non-evictable.
+    /// Returns whether there is enough memory for a client to write `item`. A full shard still allows writes
+    /// that need no extra memory, such as deletes and counter updates. The exception is removing a TTL, which
+    /// would make the entry non-evictable.
     pub(super) fn has_space_for(&self, key: &Key, item: &Item, is_replica_full: bool) -> bool {
         if self.policy == EvictionPolicy::AllKeysLru && !is_replica_full || item.stored_cause().is_some() {
             return true;
@@ -185,7 +186,8 @@ impl Shard {
         needs_no_more || gains_ttl || !is_replica_full && kept + item.cost() <= self.protected_bytes_max()
     }
 
-    /// Converts a last-use time reported by another node to the time to use in this shard's LRU order.
+    /// Returns the last-use time to store when another node reports `used_at`. A very recent time is rounded
+    /// up to `now`; see `RECENT_MS`.
     pub(super) fn reported_use(used_at: Moment, now: UptimeMs) -> Moment {
         if used_at.age_ms(now) <= RECENT_MS || is_injected("transfer-is-use") { now.into() } else { used_at }
     }
@@ -220,12 +222,12 @@ impl Shard {
             return false;
         }
         if !offered.is_live {
-            // The store rejects copies from before the slot's low-water mark anyway (see `Put::Doubtful`), so
-            // it needs only the tombstones from after the mark.
+            // A tombstone is only needed to reject older copies of its key. The shard already rejects copies
+            // from before the slot's `low_water_mark`, so request the tombstone only if it is more recent.
             return Some(offered.used_at) > self.slots.get(key.slot()).low_water_mark();
         }
-        // The offer does not include the entry's size or TTL. Decline the entry only if it would certainly be
-        // the next one evicted.
+        // The summary has no size or TTL, so the shard cannot tell for sure whether the entry fits. Decline
+        // the entry only if it would be the next one evicted.
         let is_nearly_full = self.bytes(ENTRIES) > self.entries_budget - self.entries_budget / 256;
         let is_declined = self.policy == EvictionPolicy::AllKeysLru
             && is_nearly_full
@@ -236,8 +238,8 @@ impl Shard {
         !is_declined
     }
 
-    /// Stores a record. It must be newer than `current`, which describes the key's existing record or the
-    /// flush that covers the key.
+    /// Stores `item` without comparing versions. The caller must check that `item` is newer than `current`,
+    /// the record being replaced. `current` is returned in `Put::Stored`.
     pub(super) fn put(
         &mut self,
         key: &Key,
@@ -296,8 +298,8 @@ impl Shard {
             (if is_protected { PROTECTED } else { EVICTABLE }, item.cost(), item.used_at());
         let needed = |shard: &Shard| cost + shard.tables[table].growth_at(key.position());
         let capacity = self.entries_budget.saturating_sub(self.tables[PROTECTED].bytes());
-        // Drop the entry if it would not fit even after evicting everything. An evictable entry needs no
-        // extra space for hash table growth, because its table would then be empty.
+        // Drop the entry if it would not fit even after evicting all evictable entries. The evictable hash
+        // table would then be empty, so table growth matters only for a non-evictable entry.
         if capacity < if is_protected { needed(self) } else { cost } {
             return Put::Dropped;
         }
@@ -306,8 +308,8 @@ impl Shard {
                 if evicted.entries == 0 {
                     return Put::TooOld;
                 }
-                // All remaining evictable entries were used more recently than the new one, so it would be
-                // evicted next. Treat it as stored and then immediately evicted.
+                // All older entries have been evicted, so the new entry would be next. Report it as stored,
+                // but treat it as evicted.
                 self.record_lost_entry(key, used_at);
                 return Put::Stored { evicted, replaced: None };
             }
@@ -329,7 +331,8 @@ impl Shard {
         Put::Stored { evicted, replaced: None }
     }
 
-    /// Frees expired entries, or else evicts one entry. Returns `false` if nothing may be evicted.
+    /// Frees some expired entries if that is cheap, and otherwise evicts one entry. Returns `false` if there
+    /// is nothing to evict.
     fn make_space(&mut self, evicted: &mut Evicted, now: UptimeMs) -> bool {
         self.tables[EVICTABLE].is_between_evictions() && self.sweep(Sweep::Dense, now).is_some()
             || self.evict(evicted, now)
@@ -358,8 +361,8 @@ impl Shard {
         self.slots.evicted.insert(key.slot());
     }
 
-    /// Inserts a tombstone, and drops old tombstones if they exceed their budget. Deletes and expirations
-    /// each get half of that budget, and can borrow each other's unused space.
+    /// Inserts a tombstone, and drops the oldest tombstones if the tombstone budget is exceeded. The
+    /// `DELETED` and `EXPIRED` tables each get half of the budget, and can borrow each other's unused space.
     fn insert_tombstone(&mut self, position: Position, item: Item) {
         if is_injected("no-tombstones") {
             return;
@@ -380,8 +383,8 @@ impl Shard {
         }
     }
 
-    /// Frees up to `limit` tombstones of expired entries; see [`Store::forget_expired`]. Returns how many it
-    /// examined.
+    /// Removes up to `limit` tombstones from the `EXPIRED` table, and returns the number removed; see
+    /// [`Store::forget_expired`].
     ///
     /// [`Store::forget_expired`]: super::Store::forget_expired
     pub(super) fn forget_expired(&mut self, before: Moment, clock: u64, limit: usize) -> usize {
@@ -417,8 +420,8 @@ impl Shard {
         used_at.inspect(|used_at| self.record_lost_entry(key, *used_at)).is_some()
     }
 
-    /// Frees the expired entries of one LRU list. Returns the number of entries visited, or `None` if `sweep`
-    /// selects no list.
+    /// Frees the expired entries of one LRU list. Returns the number of entries visited, or `None` if no list
+    /// has enough expired entries for the `sweep` mode.
     pub(super) fn sweep(&mut self, sweep: Sweep, now: UptimeMs) -> Option<usize> {
         let (expired, visited) = self.tables[EVICTABLE].take_expired(sweep, now)?;
         self.expirations += expired.len();
@@ -431,8 +434,8 @@ impl Shard {
         Some(visited)
     }
 
-    /// Runs the shard's periodic maintenance. Returns the number of expired entries that were freed since the
-    /// last call.
+    /// Runs the shard's periodic maintenance. Returns the number of expired entries freed since the last
+    /// call, excluding those freed by `get`.
     pub(super) fn tick(&mut self, now: UptimeMs) -> usize {
         self.reads.advance(0, self.entries_budget, now);
         std::mem::take(&mut self.expirations)

@@ -11,13 +11,13 @@ pub(super) struct Slots {
     /// The number of the shard's first slot.
     first: usize,
     states: Box<[SlotState]>,
-    /// The slots in which an entry was evicted or rejected. This is a bitmap because every cache miss checks
-    /// it, so it should fit in the CPU cache.
+    /// The slots in which the shard has evicted an entry or declined to store one. Every lookup of a missing
+    /// key checks this bitmap, which is small enough to stay in the CPU cache.
     pub(super) evicted: SlotSet,
     /// For each database, the number of entries in each slot. The vector is empty if the database was never
     /// used.
     entries: [Vec<u32>; Database::COUNT as usize],
-    /// The latest `low_water_mark` of any slot in this shard.
+    /// The maximum of `SlotState::low_water_mark` over this shard's slots.
     latest_mark: Option<Moment>,
 }
 
@@ -29,14 +29,14 @@ pub struct SlotState {
     pub digest: u64,
     /// The number of entries and tombstones.
     pub records: u32,
-    /// When the slot last changed: the latest last-use time with which a record was stored, or
-    /// `low_water_mark` if that is later.
+    /// Approximately when the slot last changed: the latest last-use time that any record had when it was
+    /// stored or evicted.
     pub changed_at: Moment,
     low_water_mark: Moment,
 }
 
 impl SlotState {
-    /// Returns the latest last-use time of any record evicted or dropped from the slot; see
+    /// Returns the latest last-use time among the slot's evicted entries and dropped tombstones; see
     /// [`Store::low_water_mark`](super::Store::low_water_mark).
     pub fn low_water_mark(&self) -> Option<Moment> {
         Some(self.low_water_mark).filter(|mark| *mark > Moment::EARLIEST)
@@ -92,8 +92,8 @@ impl Slots {
         }
     }
 
-    /// Records that the store has evicted or dropped a record that was last used at `used_at`. Raises the
-    /// slot's `low_water_mark` to that time.
+    /// Raises the slot's `low_water_mark` to `used_at`, the last-use time of an evicted entry or a dropped
+    /// tombstone.
     pub(super) fn forget(&mut self, slot: Slot, used_at: Moment) {
         if is_injected("no-low-water-mark") {
             return;

@@ -4,9 +4,9 @@
 //! split when it grows too long. Short lists keep scans, sorts and table resizes fast, and make it possible
 //! to scan a few slots without visiting the others.
 //!
-//! Items are ordered by last-use time. An item from another node arrives with a last-use time in the past,
-//! but an LRU list can only insert at its ends. The insert therefore leaves the list unsorted, and the list
-//! is sorted before its next eviction.
+//! Items are ordered by last-use time. An item copied from another node may belong in the middle of a list,
+//! but a list only supports insertion at its ends. Such an item is inserted at the front, and the list is
+//! sorted before its next eviction.
 //!
 //! There is no index of expiration times. Instead, each list tracks its earliest few expiration times and
 //! uses them to decide when a scan for expired items is worthwhile.
@@ -25,45 +25,45 @@ use super::hasher::{Count, Seeded};
 use super::item::Item;
 use super::peek::peek;
 
-/// An LRU list is split when its length reaches a multiple of this value. A list of `SPLIT_AT` items fills a
-/// 2048-bucket hash table and can be sorted in under half a millisecond.
+/// An LRU list is split when its length reaches a multiple of this value. This many items fill a 2048-bucket
+/// hash table and can be sorted in under half a millisecond.
 const SPLIT_AT: usize = capacity(2048);
 /// Adjacent LRU lists are merged when their combined length is at most this value.
 const MERGED_MAX: usize = SPLIT_AT / 8;
-/// To amortize the search for the oldest item, eviction removes up to `1 / EVICTED_SHARE` of an LRU list
-/// before it searches the lists again.
+/// Finding the list with the oldest item requires checking every list. To amortize that cost, eviction takes
+/// a batch of items from the list: up to `1 / EVICTED_SHARE` of its length.
 const EVICTED_SHARE: usize = 64;
-/// Last-use times that are out of order by at most this many milliseconds count as sorted.
+/// A list still counts as sorted if its last-use times are out of order by at most this many milliseconds.
 const JITTER_MS: u64 = 20;
 /// The number of expiration times that a list tracks.
 const TRACKED_EXPIRIES: usize = 64;
-/// A scan for expired items is worthwhile if it visits at most this many items for each one that it frees.
+/// The maximum cost of a worthwhile scan for expired items, in items visited per item freed.
 const VISITS_PER_EXPIRY: usize = 2 * SPLIT_AT / TRACKED_EXPIRIES;
 
 pub(super) struct Table {
     /// The LRU lists, sorted by start position. Each covers one range of key positions. There is always at
     /// least one list.
     lists: Vec<List>,
-    /// The first position of each list. It is separate from `lists`, so that a search reads few cache lines.
+    /// The first position of each list. Stored apart from `lists`, so that the binary search in `list_at`
+    /// reads few cache lines.
     starts: Vec<Position>,
     hash_seed: u64,
     /// The eviction cursor: the index of the current list, and the number of items still to evict from it.
     evicting: (usize, usize),
-    /// Eviction leaves the current list early when it reaches an item used after this time. Otherwise, it
-    /// could evict hot keys: keys with the same hash tag share a list, so one list can be much hotter than
-    /// the others.
+    /// The current batch of evictions takes only items last used at or before this time. The cutoff protects
+    /// recently used keys if most of a list is hot, as can happen when many keys share a hash tag.
     evicting_until: Moment,
     len: usize,
     /// The size of the items and the hash tables in bytes.
     bytes: usize,
 }
 
-/// Selects the LRU lists in which a sweep looks for expired entries.
+/// Selects which LRU lists to scan for expired entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sweep {
-    /// Only lists with enough expired entries to keep the scan's cost per freed entry low.
+    /// Scans only the lists with enough expired entries to make a scan worthwhile.
     Dense,
-    /// All lists with an expired entry.
+    /// Scans every list that has an expired entry.
     All,
 }
 
@@ -77,8 +77,7 @@ struct List {
     /// The earliest last-use time among the items. If the list is not sorted, this is only a lower bound.
     oldest: Option<Moment>,
     is_sorted: bool,
-    /// The earliest expiration times in the list. They may include the times of items that were removed since
-    /// the last scan.
+    /// The earliest expiration times in the list. Removing an item leaves its time here until the next scan.
     expiries: BinaryHeap<UptimeMs>,
     first_expiry: UptimeMs,
 }
@@ -98,8 +97,7 @@ impl Table {
     }
 
     /// Returns the size in bytes of the largest item that fits in `budget`, including the item's overhead.
-    /// Part of the budget is reserved for the hash table, which needs at most 8 buckets to hold a single
-    /// item.
+    /// This leaves space for an 8-bucket hash table, which is enough for one item.
     pub(super) fn item_bytes_max(budget: usize) -> usize {
         budget.saturating_sub(cost::table(8))
     }
@@ -185,7 +183,7 @@ impl Table {
         self.list_to_evict().and_then(|list| self.lists[list].oldest)
     }
 
-    /// Removes and returns one of the least recently used items.
+    /// Removes and returns the least recently used item. The LRU order across lists is approximate.
     pub(super) fn take_oldest(&mut self) -> Option<Item> {
         let list = self.list_to_evict()?;
         self.evicting.1 -= 1;
@@ -228,8 +226,8 @@ impl Table {
         Some(list)
     }
 
-    /// Scans one list and removes its expired items. Returns them and the number of items visited, or `None`
-    /// if `sweep` selects no list.
+    /// Scans one list and removes its expired items. Returns those items and the number of items visited.
+    /// Returns `None` if no list has enough expired items for the `sweep` mode.
     pub(super) fn take_expired(&mut self, sweep: Sweep, now: UptimeMs) -> Option<(Vec<Item>, usize)> {
         let due = self.lists.iter().enumerate().filter(|(_, list)| list.is_due(sweep, now));
         let (list, _) = due.min_by_key(|(_, list)| list.first_expiry)?;
@@ -338,8 +336,8 @@ impl List {
     }
 
     /// Updates `oldest` after an item was removed or moved to the front. `moved` is the item's previous
-    /// last-use time. Reading the list's tail usually misses the CPU cache, so it is read only if the item
-    /// may have been the oldest.
+    /// last-use time. To avoid a CPU cache miss, the list's tail is read only if the item may have been the
+    /// oldest.
     fn update_oldest(&mut self, moved: Moment) {
         if self.is_sorted && Some(moved - JITTER_MS) <= self.oldest || self.lru.is_empty() {
             self.oldest = self.lru.peek_lru().map(|(item, ())| item.used_at());
@@ -355,7 +353,7 @@ impl List {
 
     fn push(&mut self, item: Item) {
         let used_at = item.used_at();
-        // Threads read the clock before they take the shard's lock, so their times can be slightly out of
+        // Threads read the clock before taking the shard's lock, so last-use times can arrive slightly out of
         // order. Such small differences do not justify sorting the list.
         let is_newest =
             self.lru.peek_mru().is_none_or(|(newest, ())| newest.used_at() - JITTER_MS <= used_at);
@@ -371,11 +369,11 @@ impl List {
         if self.buckets == 0 {
             self.buckets = buckets_for(len);
         } else if rebuilt && len > capacity(self.buckets) / 2 {
-            // The table has grown: hashbrown grows a table during a rehash if it is more than half full. See
-            // `reserve_rehash_inner` in hashbrown.
+            // The table has grown, because hashbrown rehashes in place only if a table is at most half full.
+            // See `reserve_rehash_inner` in hashbrown.
             self.buckets = buckets_for(len.max(capacity(self.buckets) + 1));
-            // Removed items leave deletion markers, which can make the table grow without holding more items.
-            // Undo such growth if the smaller table would be at most 75% full. A fuller table would soon grow
+            // Deletion markers left by removed items can trigger growth even though the items still fit.
+            // Shrink the table back if it would then be at most 75% full. Above that, it would soon grow
             // again.
             if len <= capacity(self.buckets / 2) / 4 * 3 {
                 self.shrink_table();
@@ -400,11 +398,12 @@ impl List {
         self.buckets = self.buckets.min(buckets_for(self.lru.len()));
     }
 
-    /// Splits the list in two. Returns the upper part and its first position, or `None` if too many items have
-    /// the same position.
+    /// Splits the list in two. Returns the upper part and its first position, or `None` if too many items
+    /// have the same position.
     ///
-    /// The parts are unequal, so that the lists grow at different times. A hash table is half empty just
-    /// after it grows. Staggering the growth lowers the tables' peak memory from 41 to 30 bytes per item.
+    /// The split is uneven (30/70), so that the lists' hash tables grow at different times. A table is half
+    /// empty just after it grows, so memory use would spike if all tables grew at once. Staggering the growth
+    /// lowers peak table memory from 41 to 30 bytes per item.
     fn split(&mut self, hash_seed: u64) -> Option<(Position, List)> {
         let mut positions: Vec<Position> = self.iter().map(Item::position).collect();
         let (lower, middle, _) = positions.select_nth_unstable(self.lru.len() * 3 / 10);
@@ -418,8 +417,8 @@ impl List {
     }
 }
 
-/// Adds the expiration time `at` to `expiries`, which keeps only the `TRACKED_EXPIRIES` earliest times.
-/// Updates `first`, the earliest of them.
+/// Adds the expiration time `at` to `expiries`, keeping only the earliest `TRACKED_EXPIRIES` times. Also
+/// lowers `first` to `at` if `at` is earlier.
 fn track(expiries: &mut BinaryHeap<UptimeMs>, first: &mut UptimeMs, at: UptimeMs) {
     if at == UptimeMs::NEVER {
         return;
@@ -439,8 +438,9 @@ mod tests {
     use super::*;
     use shoal_types::{Entry, Record, Version};
 
-    /// Compares the tracked capacity with the capacity of a standard `HashMap`, which grows by the same
-    /// rules. The `HashMap` may report less, because it does not count buckets that hold deletion markers.
+    /// Checks `List::buckets` against the capacity of a standard `HashMap`, which grows by the same rules.
+    /// The `HashMap` may report a lower capacity, because it does not count buckets that hold deletion
+    /// markers.
     #[test]
     fn tracked_table_size_matches_hash_map() {
         let mut list = List::new(7);

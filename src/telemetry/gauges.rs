@@ -89,8 +89,8 @@ pub struct PeerSnapshot {
 }
 
 impl Gauges {
-    /// Updates the labeled gauges from `snapshot`, and removes the time series for old rings and former
-    /// members.
+    /// Rebuilds the labeled gauges from `snapshot`. This removes stale time series, such as those of members
+    /// that have left.
     fn set_families(&self, snapshot: &NodeSnapshot) {
         for family in [&self.ring, &self.clock_offset, &self.round_trip, &self.silence] {
             family.reset();

@@ -1,8 +1,8 @@
 //! Per-node Prometheus metrics. Process-wide logging is in `logs`, and tracing is in `traces`.
 //!
 //! Each node creates its own [`Metrics`] registry at startup, so nodes that share a process (as in tests)
-//! have separate metrics. Metric handles are looked up in advance, so incrementing a counter on the request
-//! path costs a single atomic add. Invariant: label values never come from client input.
+//! have separate metrics. The request path uses cached metric handles, so incrementing a counter costs a
+//! single atomic add. Invariant: label values never come from client input.
 
 #![forbid(unsafe_code)]
 
@@ -110,7 +110,7 @@ label! {
     }
 }
 
-/// Error codes whose counters are initialized to zero at startup.
+/// The error codes that `shoal_errors_total` reports from startup, with a count of zero.
 const ERRORS: [&str; 6] =
     ["forward_failed", "node_not_found", "decode_failed", "overloaded", "joining", "undecided"];
 

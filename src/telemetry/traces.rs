@@ -192,8 +192,8 @@ pub fn client_request_span(method: &Method, route: &'static str, headers: &Heade
     let tracer = TRACER.get()?;
     let extracted =
         TraceContextPropagator::new().extract_with_context(&Context::new(), &HeaderExtractor(headers));
-    // Keep only the IDs and flags from the client's trace context, and drop the variable-length `tracestate`.
-    // Spans stay in memory until they are exported, so a client must not be able to inflate them.
+    // Keep only the IDs and flags from the client's trace context, and drop `tracestate`. Spans stay in
+    // memory until they are exported, so a client could waste memory by sending a large `tracestate`.
     let parent = TraceContext::of(extracted.span().span_context()).span();
     let parent = parent.map_or_else(Context::new, |parent| Context::new().with_remote_span_context(parent));
     let method = METHODS.into_iter().find(|known| method == known).unwrap_or("_OTHER");

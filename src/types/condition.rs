@@ -6,23 +6,22 @@ use serde::{Deserialize, Serialize};
 
 use super::version::Version;
 
-/// The precondition of a write. The primary evaluates the condition and applies the write atomically.
+/// The precondition of a write. The key's primary checks it and applies the write in one atomic step.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {
     /// The write is unconditional.
     #[default]
     Always,
-    /// The key has no live entry.
+    /// The key does not exist. An expired or deleted key counts as absent.
     Absent,
-    /// The key has a live entry, of any version.
+    /// The key exists, with any version.
     Present,
-    /// The key has a live entry with one of these versions. An empty list never matches.
+    /// The key exists and has one of these versions. An empty list never matches.
     Versions(Vec<Version>),
 }
 
 impl Condition {
-    /// Evaluates the condition. `live` is the version of the key's live entry, or `None` if there is no live
-    /// entry.
+    /// Evaluates the condition. `live` is the key's current version, or `None` if the key does not exist.
     pub fn holds(&self, live: Option<Version>) -> bool {
         match (self, live) {
             (Condition::Always, _) | (Condition::Absent, None) | (Condition::Present, Some(_)) => true,

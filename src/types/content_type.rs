@@ -1,4 +1,4 @@
-//! The Content-Type of a raw value, which is a value uploaded over HTTP as plain bytes.
+//! The Content-Type of a value that was uploaded over HTTP as raw bytes.
 //!
 //! The string is not parsed, and is returned exactly as the client sent it. Invariant: its length is limited,
 //! so a value's metadata cannot grow without bound.

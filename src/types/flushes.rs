@@ -1,5 +1,5 @@
-//! The flushes known to a node. A flush is a range tombstone for all keys in a scope (a key prefix or a Redis
-//! database).
+//! The flushes known to a node. A flush, such as `FLUSHDB`, deletes all keys in a scope (a key prefix or a
+//! Redis database). It is stored as a range tombstone.
 //!
 //! The store checks each record against the list of flushes. Invariants:
 //!
@@ -39,7 +39,7 @@ impl Flush {
     }
 }
 
-/// The flushes from the last 24 hours.
+/// The flushes (bulk deletes such as `FLUSHDB`) from the last 24 hours.
 #[derive(Clone, Debug, Default)]
 pub struct Flushes {
     /// The flushes, sorted by scope.
@@ -82,18 +82,18 @@ impl Flushes {
 
     /// Returns whether the list has room to flush every scope in `scopes`.
     ///
-    /// A new flush replaces the older flushes within its scope. Afterward, the list must either be within
-    /// [`Flushes::COUNT_MAX`] or be no longer than it is now.
+    /// A new flush replaces the older flushes within its scope. There is room if the resulting list has at
+    /// most [`Flushes::COUNT_MAX`] flushes, or if the list does not grow.
     pub fn has_capacity_for(&self, scopes: &[Scope]) -> bool {
         let is_kept = |flush: &&Flush| !scopes.iter().any(|scope| scope.contains(&flush.scope));
         self.list.iter().filter(is_kept).count() + scopes.len() <= Flushes::COUNT_MAX.max(self.list.len())
     }
 
-    /// Returns a tombstone if `key` was flushed after its stored version, `held`, was written. The tombstone
-    /// has the version of the newest flush that covers the key.
+    /// Returns a tombstone if a flush covers `key` and is newer than `held`, the key's stored version. The
+    /// tombstone has the version of the newest flush that covers the key.
     ///
-    /// The tombstone's cause is `Evicted` rather than `Deleted`, because the key may still exist: another
-    /// owner may have received a write after the flush.
+    /// The key may have been written again after the flush, on another replica. The tombstone's cause is
+    /// therefore `Evicted` (missing on this node) rather than `Deleted`.
     pub fn tombstone(&self, key: &[u8], held: Option<Version>) -> Option<Tombstone> {
         if held >= self.newest {
             return None;
@@ -103,7 +103,7 @@ impl Flushes {
         Some(Tombstone::for_evicted(flush.version))
     }
 
-    /// Returns whether a flush hides this version of the key.
+    /// Returns whether this version of the key was deleted by a later flush.
     pub fn hides(&self, key: &[u8], version: Version) -> bool {
         self.tombstone(key, Some(version)).is_some()
     }

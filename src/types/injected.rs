@@ -1,8 +1,9 @@
 //! Bug injection for testing the simulation. Each injected bug disables one protocol rule, and `make prove`
 //! checks that the simulation detects the bug.
 //!
-//! One value, `few-co-owners`, is not a bug, so the simulation must still pass with it. It changes the ring
-//! so that some pairs of nodes share no slots, as in a large cluster.
+//! The `INJECTED_BUG` environment variable selects the bug. `INJECTED_BUG=few-co-owners` is special: it
+//! injects no bug, so the simulation must still pass. It changes the ring so that some pairs of nodes share
+//! no slots, as in a large cluster.
 
 /// Returns `true` if the `INJECTED_BUG` environment variable is set to `bug`. The variable is read only in
 /// builds with the `testing` feature.

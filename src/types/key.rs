@@ -15,8 +15,8 @@ use crate::{Position, splitmix};
 /// The CRC implementation. It uses an 8 KiB lookup table to process 16 bytes per step.
 static CRC: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
-/// One of the 16384 hash slots of the keyspace. Data is assigned to nodes and synchronized by slot, not by
-/// key.
+/// One of the 16384 hash slots of the keyspace. Slots are the unit in which data is assigned to nodes and
+/// synchronized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u16", into = "u16")]
 pub struct Slot(u16);
@@ -46,7 +46,7 @@ impl Slot {
         (number < Slot::COUNT).then_some(Slot(number))
     }
 
-    /// Returns the slot number as an index into a table of [`Slot::COUNT`] rows.
+    /// Returns the slot number as an array index, which is less than [`Slot::COUNT`].
     pub fn index(self) -> usize {
         usize::from(self.0)
     }
@@ -88,7 +88,7 @@ impl TryFrom<u16> for Slot {
     }
 }
 
-/// A key of 1 to 1024 arbitrary bytes. Its slot and listing position are computed once and cached.
+/// A key of 1 to 1024 arbitrary bytes. It caches its slot and its position in the `SCAN` order.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Key {
     bytes: Box<[u8]>,

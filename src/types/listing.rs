@@ -52,8 +52,8 @@ impl Position {
         (self.0 >> HASH_BITS) as usize
     }
 
-    /// Returns the index of the shard that contains this position, and the first position after that shard.
-    /// `shards` is the total number of shards.
+    /// Returns the index of the store shard (lock stripe) that contains this position, and the position at
+    /// which the next shard starts. `shards` is the total number of shards.
     pub fn shard(self, shards: usize) -> (usize, Option<Position>) {
         let shard = shard_of(self.slot(), shards);
         (shard, Position::first_of(((shard + 1) * SLOTS).div_ceil(shards)))
@@ -68,8 +68,8 @@ impl From<Position> for u64 {
 
 const SLOTS: usize = Slot::COUNT as usize;
 
-/// Returns the index of the shard that contains `slot`, given the total number of shards. Each shard holds a
-/// contiguous range of slots.
+/// Returns the index of the store shard (lock stripe) that contains `slot`. The store has `shards` shards,
+/// and each holds a contiguous range of slots.
 pub fn shard_of(slot: usize, shards: usize) -> usize {
     slot * shards / SLOTS
 }
@@ -103,15 +103,15 @@ impl From<Scope> for Filter {
     }
 }
 
-/// One page of a key listing. It holds a limited number of consecutive keys, starting at a given position.
+/// One page of a key listing: a limited number of consecutive keys, starting at a given position.
 #[derive(Clone, Debug)]
 pub struct Listing {
     first: Position,
     keys: BTreeSet<(Position, Box<[u8]>)>,
     bytes: usize,
     keys_max: usize,
-    /// The position at which the page ends (exclusive). The page contains every key between `first` and this
-    /// position.
+    /// The end of the page (exclusive), or `None` if the page has no upper bound yet. The page contains every
+    /// key in `first..end`.
     end: Option<Position>,
 }
 
@@ -151,9 +151,9 @@ impl Listing {
         while self.keys.len() > self.keys_max || self.bytes > Listing::BYTES_MAX {
             let Some((last, key)) = self.keys.pop_last() else { break };
             self.bytes -= key.len();
-            // Keys share a position if their hashes collide, and a cursor cannot point between such keys.
-            // Normally, all keys at `last` move to the next page. If they alone overflow a page, return the
-            // ones that fit and skip the rest.
+            // Keys with colliding hashes share a position, and a cursor cannot point between them. So all
+            // keys at `last` move to the next page together. The exception is a group too large for one page:
+            // keep the keys that fit, and skip the rest.
             let is_first = self.keys.first().is_none_or(|(first, _)| *first == last);
             self.end_at(if is_first { Position(last.0 + 1) } else { last });
         }

@@ -57,8 +57,8 @@ pub enum Cause {
     Deleted,
     /// The entry's TTL elapsed.
     Expired,
-    /// The record was evicted, was flushed, or could not be stored on this node. The key may still exist on
-    /// another node.
+    /// This node has no value for the key, but another node may have one. The value was evicted, removed by a
+    /// flush such as `FLUSHDB`, or could not be stored here.
     Evicted,
 }
 
@@ -68,8 +68,8 @@ impl Tombstone {
         Tombstone { version, cause: Cause::Deleted }
     }
 
-    /// Creates a tombstone with the cause `Evicted`. It hides older versions of the key, but does not mean
-    /// that the key was deleted.
+    /// Creates a tombstone with the cause `Evicted`. Like any tombstone, it supersedes older versions of the
+    /// key. However, another node may still have the value.
     pub fn for_evicted(version: Version) -> Tombstone {
         Tombstone { version, cause: Cause::Evicted }
     }

@@ -1,9 +1,9 @@
 //! Read-modify-write operations: writes computed from the current entry, such as an increment or a TTL
 //! update.
 //!
-//! Like conditional writes, these operations are applied by the key's primary. Numbers and byte ranges behave
-//! as documented for Redis 7. A successful operation writes at most one record, and a failed operation writes
-//! nothing.
+//! Like conditional writes, these operations are applied by the key's primary. Operations such as `INCRBY`
+//! and `SETRANGE` behave as in Redis 7. A successful operation writes at most one record, and a failed
+//! operation writes nothing.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,9 +18,9 @@ use super::{
 /// A read-modify-write operation on one key. The default is a no-op.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Rmw {
-    /// The operation is rejected if this condition fails.
+    /// A precondition on the key's version. If it is not met, the operation is rejected.
     pub condition: Condition,
-    /// Additional checks on the current entry. If any guard fails, the operation succeeds but writes nothing.
+    /// Checks such as the `NX` in `SET NX`. A failed check skips the write, but is not an error.
     pub guards: Vec<Guard>,
     /// How to update the value.
     pub change: Change,
@@ -69,8 +69,8 @@ pub enum Change {
     /// Sets fields of a hash. The argument holds the field-value pairs, in the same encoding as a stored
     /// hash. [`RmwResult::number`] is the number of fields added.
     SetFields(#[serde(with = "wire::value")] Bytes),
-    /// Deletes fields of a hash. The argument is an encoded hash of the fields to delete; its values are
-    /// ignored. [`RmwResult::number`] is the number of fields deleted.
+    /// Deletes fields of a hash. The argument has the same encoding as for `SetFields`, but only the field
+    /// names are used. [`RmwResult::number`] is the number of fields deleted.
     DeleteFields(#[serde(with = "wire::value")] Bytes),
     /// Increments the integer in a hash field. [`RmwResult::number`] is the new value.
     AddToField(#[serde(with = "wire::value")] Bytes, i64),
@@ -84,8 +84,8 @@ pub enum Ttl {
     Keep,
     /// Replaces the TTL. `None` removes it.
     Set(Option<Duration>),
-    /// Expires the key at a Unix time. The `Duration` is the equivalent TTL, computed by the node that
-    /// received the client's request (the coordinator).
+    /// Expires the key at a Unix time. The `Duration` is the time left until then, according to the clock of
+    /// the coordinator (the node that received the client's request).
     Until(UnixMs, Duration),
     /// Sets the TTL only if the entry has none.
     SetIfNone(Duration),
@@ -152,8 +152,8 @@ enum Changed {
 }
 
 impl Rmw {
-    /// Returns `true` for a blind write, which replaces the value without reading it. The only guards allowed
-    /// are `Absent` and `Present`, as in `SET NX` and `SET XX`.
+    /// Returns `true` for a blind write: one that replaces the value without reading it. `SET NX` and
+    /// `SET XX` count as blind, because they only check whether the key exists.
     pub fn is_blind(&self) -> bool {
         let is_blind = |guard: &Guard| matches!(guard, Guard::Absent | Guard::Present);
         matches!(self.change, Change::Set(_))
@@ -181,9 +181,9 @@ impl Rmw {
         }
         let unix_time = entry.as_ref().and_then(Entry::unix_expiry);
         let remaining = match (self.ttl, unix_time) {
-            // A guard may compare the current TTL with the new one, as in `EXPIREAT GT`. The new TTL was
-            // computed on the coordinator's clock, which read `end - remaining`. Compute the current TTL from
-            // the same reading, so that clock skew cannot affect the comparison.
+            // `EXPIREAT GT` compares the current TTL with the new one. The new TTL was measured from the
+            // coordinator's time, which is `end - remaining`. Measure the current TTL from that time too, so
+            // that clock skew cannot affect the comparison.
             (Ttl::Until(end, remaining), Some(unix_time)) => {
                 Some(Duration::from_millis((unix_time + remaining.as_millis() as u64).since(end)))
             }
@@ -234,8 +234,7 @@ impl Guard {
 }
 
 impl Ttl {
-    /// Applies this update to an entry's remaining TTL and absolute expiration time ([`Expiry::unix_time`]),
-    /// and returns the new values of both.
+    /// Takes an entry's remaining TTL and its [`Expiry::unix_time`], and returns their updated values.
     fn apply(
         self,
         remaining: Option<Duration>,

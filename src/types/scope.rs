@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Key, KeyError};
 
 /// One of the 16 databases available through `SELECT`. Keys in databases 1 to 15 are stored with a prefix:
-/// the database number between two NUL bytes. All other keys belong to database 0.
+/// the database number between two NUL bytes. Keys in database 0 have no prefix.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Database(u8);
 
@@ -55,7 +55,7 @@ impl Database {
         Database::all().skip(1).find(|database| key.starts_with(database.prefix())).unwrap_or_default()
     }
 
-    /// Returns the database number as an index into a table of [`Database::COUNT`] rows.
+    /// Returns the database number as an array index, which is less than [`Database::COUNT`].
     pub fn index(self) -> usize {
         self.0.into()
     }
@@ -96,8 +96,8 @@ impl fmt::Display for Database {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Scope {
     prefix: Box<[u8]>,
-    /// Restricts the scope to database 0. Set only when `prefix` could also match keys in other databases, as
-    /// the empty prefix does.
+    /// Restricts the scope to database 0. Set only if `prefix` alone is not enough. For example, the empty
+    /// prefix matches the keys of every database.
     is_database_0_only: bool,
 }
 

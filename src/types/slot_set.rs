@@ -117,8 +117,8 @@ impl SlotSet {
 
     /// Encodes the set in its wire format.
     pub fn to_bytes(&self) -> Vec<u8> {
-        // Converting whole words is ten times faster than converting single bytes. Speed matters here,
-        // because a node sends a set to every member when the ring changes.
+        // Encode the bitmap one `u64` at a time, which is ten times faster than byte by byte. Speed matters
+        // here, because a node sends a slot set to every member when the ring changes.
         let words = self.0.as_deref().filter(|words| **words != NO_WORDS);
         words.map(|words| words.map(u64::to_le_bytes).as_flattened().to_vec()).unwrap_or_default()
     }
@@ -146,8 +146,7 @@ impl PartialEq for SlotSet {
 
 impl Eq for SlotSet {}
 
-/// Writes only the bitmap's length into the peer message. The bitmap itself is sent after the message; see
-/// `wire::value`.
+/// The bitmap is sent after the peer message, and the message holds only its length; see `wire::value`.
 impl Serialize for SlotSet {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         wire::value::serialize(&self.to_bytes().into(), serializer)

@@ -59,13 +59,14 @@ impl Version {
         text
     }
 
-    /// Returns the version at index `number` in a range reserved by [`Clock::next_versions`]. `self` must be
-    /// the first version of the range.
+    /// Returns the version `number` steps after `self`. Use it on the result of [`Clock::next_versions`] to
+    /// get the other reserved versions.
     pub fn nth(self, number: usize) -> Version {
         Version { time: self.time.saturating_add(number as u64), ..self }
     }
 
-    /// Returns a new version for `write` that sorts just before `self`.
+    /// Returns a version just below `self`. Use it to order another write immediately before `self`. `write`
+    /// is that write's original version.
     ///
     /// The result has the same timestamp as `self` and a lower `node` field. That field is derived from a
     /// hash of `write`, so that different writes get different versions.
@@ -76,8 +77,9 @@ impl Version {
     /// Returns `self` if it is greater than the stored version `held`. Otherwise returns a version just above
     /// `held`.
     ///
-    /// This deliberately ignores the current time. Suppose that this node pauses just before the call, while
-    /// other nodes write the key. A version based on the current time would win over those newer writes.
+    /// The result deliberately does not depend on the current time. Suppose that this node stalls just before
+    /// the call, and other nodes accept newer writes to the key. With a fresh timestamp, the stalled write
+    /// would overwrite them.
     pub fn above(self, held: Option<Version>) -> Version {
         match held {
             Some(held) if held >= self => {
@@ -87,8 +89,8 @@ impl Version {
         }
     }
 
-    /// Returns a hash of the version. Every node computes the same hash. It includes `node` as well as
-    /// `time`, because two nodes can generate the same timestamp.
+    /// Returns a hash of the version, which is the same on every node. Both `time` and `node` are hashed,
+    /// because two nodes can generate the same timestamp.
     pub fn hash64(self) -> u64 {
         splitmix::mix(self.time ^ u64::from(self.node) << 32)
     }
@@ -139,14 +141,13 @@ pub struct VersionError;
 #[derive(Debug)]
 pub struct Clock {
     last: AtomicU64,
-    /// A counter that keeps versions unique when two writes get the same timestamp; see `next_version_after`.
+    /// A tie-breaker for `next_version_after`, which can give two writes the same timestamp.
     steps: AtomicU32,
     node: u32,
 }
 
 impl Clock {
-    /// The maximum accepted clock skew: how far a peer's time may be ahead of the local time, in
-    /// milliseconds.
+    /// How far a peer's clock may be ahead of the local clock, in milliseconds.
     pub const AHEAD_MS_MAX: u64 = 60_000;
 
     /// Creates a clock for `node`.
@@ -174,9 +175,9 @@ impl Clock {
 
     /// Like [`Clock::next_version`], but the result is also greater than `existing`.
     ///
-    /// The clock does not catch up with a version that is more than [`Clock::AHEAD_MS_MAX`] in the future.
-    /// Otherwise, one key with a bad timestamp would skew the versions of all other keys. In that case, the
-    /// result is just above `existing`.
+    /// Normally, the clock first advances to `existing`. If `existing` is more than [`Clock::AHEAD_MS_MAX`]
+    /// in the future, the clock ignores it, and the result is just above `existing`. This keeps one key's bad
+    /// timestamp from skewing the versions of all other keys.
     pub fn next_version_after(&self, now: UnixMs, existing: Version) -> Version {
         if existing.time <= limit_at(now) {
             self.last.fetch_max(existing.time, Ordering::Relaxed);
@@ -185,8 +186,8 @@ impl Clock {
         if version > existing {
             return version;
         }
-        // Two writes with the same `existing` version get the same timestamp here. Mix a counter into the
-        // `node` field to keep their versions distinct.
+        // `existing` is too far ahead of the clock, so use its timestamp plus 1. Two writes could get the
+        // same timestamp this way. Mix a counter into the `node` field to keep their versions distinct.
         let step = self.steps.fetch_add(1, Ordering::Relaxed);
         let node = splitmix::mix(u64::from(self.node) << 32 | u64::from(step)) as u32;
         Version { time: existing.time.saturating_add(1), node }

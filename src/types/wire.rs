@@ -2,8 +2,8 @@
 //!
 //! The state holds two things:
 //!
-//! - The message's values, which are byte strings such as cached values. To avoid copying, they are sent out
-//!   of band: the message contains only their lengths, and their bytes follow the message.
+//! - The message's byte strings, called *values* here. To avoid copying, they are sent out of band: the
+//!   message contains only their lengths, and their bytes follow the message.
 //! - The current time. Nodes do not share a clock, so an expiration time is sent as the time remaining.
 //!
 //! Fields that use this state must be serialized inside [`write()`] and deserialized inside [`read`].
@@ -32,8 +32,8 @@ thread_local! {
     };
 }
 
-/// A sentinel for `Message::bytes`. It means that the caller passed no `values` to `read`, so every value
-/// decodes as empty.
+/// The sentinel in `Message::bytes` when `read` is called with `values: None`. Decoding then skips the length
+/// check and returns every value as empty.
 const ANY: usize = usize::MAX;
 
 /// Calls the `write` closure to encode a message at local time `now`. Returns the closure's result and the
@@ -51,9 +51,9 @@ pub fn write<T>(now: UptimeMs, write: impl FnOnce() -> T) -> (T, Values) {
 /// Decodes a message by calling the `read` closure. Returns the closure's result and the number of unread
 /// bytes in `values`.
 ///
-/// - `then` is when the sender encoded the message, converted to this node's clock.
-/// - `values` holds the bytes that follow the message. Pass `None` to validate the message without them.
-///   Every value then decodes as empty.
+/// - `then` is the time at which the sender encoded the message, on this node's clock.
+/// - `values` holds the bytes that follow the message. Pass `None` to validate only the message itself. Every
+///   value then decodes as empty.
 pub fn read<T>(then: UptimeMs, values: Option<Bytes>, read: impl FnOnce() -> T) -> (T, usize) {
     MESSAGE.with(|message| {
         message.now.set(then);

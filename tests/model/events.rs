@@ -23,9 +23,8 @@ impl Model {
         done.collect()
     }
 
-    /// Returns `true` if the two put-if-absent writes can no longer both succeed, so this state need not be
-    /// explored further. Either one write has failed, or the second write is certain to find that the key
-    /// exists.
+    /// Returns `true` if the search can stop here, because the two put-if-absent writes can no longer both
+    /// succeed. This is the case once a write has failed, or is certain to find that the key exists.
     fn is_finished(&self, world: &World) -> bool {
         let is_create = |op: &Op| op.kind == Kind::Create;
         let is_settled =
@@ -214,8 +213,8 @@ impl Model {
                 is_allowed.then_some(())?;
                 world.changes_left -= 1;
                 world.view |= only(node);
-                // The rejoining node learns that it was declared dead. The owners may be missing its writes,
-                // so it must sync them.
+                // The node learns that it was declared dead. The owners may have missed its writes, so it
+                // must send its record to each owner.
                 world.nodes[node].lagging |= world.owners(world.nodes[node].ring) & !only(node);
                 if self.has(Rule::DiscardLeasesOnResume) {
                     resume(world, node);
@@ -239,8 +238,8 @@ impl Model {
                         each(world.owners(ring)).filter(|successor| world.reaches(node, *successor));
                     let successors: Vec<_> = successors.collect();
                     // The members in `lagging` may be missing the leaving node's writes, but the new owners
-                    // may not know that yet. A lease from a new owner could let such a member serve stale
-                    // reads, so delay the exit until those leases expire.
+                    // do not know that yet. A lease from a new owner could therefore let such a member serve
+                    // stale reads. Delay the exit until those leases expire.
                     let misleads = |successor: &usize| {
                         each(lagging).any(|member| world.nodes[*successor].granted[member].left > 0)
                     };
@@ -259,8 +258,8 @@ impl Model {
     }
 }
 
-/// Sends an operation from the coordinator to an owner. The operation gets a new version unless an owner may
-/// already have applied it.
+/// Sends an operation from the coordinator to an owner. If an earlier attempt may have been applied, the
+/// operation keeps its version. Otherwise, it gets a new one.
 fn send(world: &mut World, op: usize, phase: Phase, owner: usize, ring: Set) {
     let version = if world.ops[op].is_tried { world.ops[op].version } else { next_version(world) };
     world.ops[op] = Op { phase, owner, ring, version, ..world.ops[op] };

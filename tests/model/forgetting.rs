@@ -1,14 +1,14 @@
 //! A model of how eviction and dropped tombstones affect reads. It checks rule 11 in `docs/consistency.md`:
 //! dropping a record may cause a miss, but never a stale read.
 //!
-//! A node "forgets" a write when it drops the record. Its low-water mark is the highest version that it may
-//! have dropped.
-//!
-//! This model assumes that an owner always knows when it has missed a write, which the main model verifies.
-//! Unlike in the main model, nodes can drop records at any time, and records in flight can be delayed.
-//!
 //! There are three nodes and one key. The clock counts writes, so the nth write happens at time n and has
-//! version n. Deletes are modeled as ordinary writes.
+//! version n. Deletes are modeled as ordinary writes. Each node tracks two values:
+//!
+//! - `low_water_mark` is the highest version that the node may have dropped.
+//! - `synced_at` is the last time at which the node was known to be up to date.
+//!
+//! This model assumes that an owner always knows when it has missed a write. The main model (`lib.rs`)
+//! verifies that. Here, nodes can also drop records at any time, and records in flight can be delayed.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -19,23 +19,24 @@ const ALL: Set = 0b111;
 /// The safeguards that prevent a stale read after a record is dropped. Each can be disabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Part {
-    /// A node with no record of the key rejects an incoming record if it may have dropped a newer one. It may
-    /// have done so if its `low_water_mark` is later than the sender's `synced_at`.
+    /// A node with no record rejects an incoming record if the node may have dropped a newer version. For
+    /// example, the node dropped version 2, and the sender was last up to date at time 1.
     RejectTransfers,
-    /// When a node accepts a record for a key that it does not have, it lowers its `synced_at` to the
-    /// sender's. The record is only as up to date as the sender was.
+    /// When a node with no record accepts one, it lowers its `synced_at` (the time when it was last up to
+    /// date) to the sender's. The record cannot be more up to date than its sender was.
     AdoptTime,
-    /// At the end of a sync, the receiver discards its record if the sender may have dropped a newer one. The
-    /// sender may have done so if its `low_water_mark` is later than the receiver's `synced_at`.
+    /// At the end of a sync, the receiver discards its record if the sender may have dropped a newer one. For
+    /// example, the sender dropped version 2, and the receiver was last up to date at time 1.
     ///
-    /// The record is kept if the sender or an up-to-date owner holds the same or an older version, because
-    /// this shows that the record is not stale.
+    /// The receiver keeps its record if the sender or an up-to-date owner confirms it. A node confirms a
+    /// record by holding the same version or an older one.
     Discard,
-    /// At the end of a sync, the receiver raises its `low_water_mark` to the sender's.
+    /// At the end of a sync, the receiver raises its `low_water_mark` to match the sender's. This field is
+    /// the highest version that a node may have dropped.
     AdoptMark,
-    /// A read that queries all nodes returns a miss if one of them may have dropped a newer record. For
-    /// example, A returns a record and was last in sync at time 1. B has no record, and its `low_water_mark`
-    /// is 2. The read ignores A's record, unless another node with a record was in sync at time 2 or later.
+    /// A read that queries all nodes ignores a record if a responding node may have dropped a newer one. For
+    /// example, node A holds the only record and was last up to date at time 1. Node B has dropped version 2,
+    /// so the read returns a miss.
     IgnoreInFailover,
 }
 
@@ -66,7 +67,7 @@ impl Node {
     }
 }
 
-/// A record in flight, and the time at which its sender was last in sync.
+/// A record in flight. `current_at` is the time when the sender was last known to be up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Transfer {
     to: usize,
@@ -85,8 +86,8 @@ struct World {
 }
 
 impl World {
-    /// Returns whether the node is a running owner that has missed no writes, and so may serve reads locally.
-    /// In the real protocol, such a node holds the read leases.
+    /// Returns whether the node may serve reads from its own store: it must be a running owner that has
+    /// missed no writes. The real protocol uses leases to establish this.
     fn is_current(&self, node: usize) -> bool {
         has(self.owners & self.running, node) && !self.nodes.iter().any(|other| has(other.behind, node))
     }
@@ -140,8 +141,7 @@ impl World {
             Event::FinishSync { from, to } => self.finish_sync(from, to, disabled)?,
         }
         for node in each(ALL) {
-            // A running node without a record also counts as in sync, because it has nothing that could be
-            // stale.
+            // A running node with no record has nothing stale to serve, so it counts as up to date too.
             if self.is_current(node) || self.nodes[node].record.is_none() && has(self.running, node) {
                 self.nodes[node].synced_at = self.now;
             }
@@ -189,8 +189,8 @@ impl World {
         Some(())
     }
 
-    /// Returns whether a read could return a stale value, either from one owner's local store or by querying
-    /// all running nodes.
+    /// Returns whether a read could return a stale value. Checks both kinds of read: from one owner's local
+    /// store, and from a query to all running nodes.
     fn has_stale_read(&self, disabled: Option<Part>) -> bool {
         let responders = || each(self.running).map(|node| self.nodes[node]);
         let synced_at = responders().filter(|node| node.record.is_some()).map(|node| node.synced_at).max();

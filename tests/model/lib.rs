@@ -1,14 +1,16 @@
-//! A model checker for leases, pauses, ring changes and conditional writes, with three or four nodes, one
-//! slot and one key. Writes may be retried, and an owner may still apply an earlier attempt.
+//! A model checker for leases, pauses, ring changes and conditional writes. It models three or four nodes,
+//! one slot and one key. Writes may be retried, and an owner may still apply an earlier attempt.
+//!
+//! The checker tries every order of events and verifies a two-part invariant:
+//!
+//! - At most one put-if-absent of the key succeeds.
+//! - If the protocol treats a read as up to date, that read sees every acknowledged write.
 //!
 //! `rules.rs` defines the protocol rules, `world.rs` the state and its predicates, `events.rs` the enabled
 //! events, `protocol.rs` the node actions, `tick.rs` the passage of time, and `search.rs` the state search.
 //! `forgetting.rs` is a separate, smaller model of eviction and dropped tombstones.
 //!
-//! The checker tries every order of events and verifies this invariant: at most one put-if-absent of the key
-//! succeeds, and a read that the protocol considers up to date sees every acknowledged write.
-//!
-//! The ignored tests visit millions of states; run them with `make model`. The model is a separate crate
+//! The `#[ignore]` tests visit millions of states; run them with `make model`. The model is a separate crate
 //! because it needs a much higher optimization level than the other crates.
 
 #![cfg(test)]
@@ -26,11 +28,11 @@ use crate::search::{SearchResult, search};
 use crate::world::Kind;
 
 const TWO_CREATES: &[Kind] = &[Kind::Create, Kind::Create];
-/// The state limit for an exhaustive search. It is high enough that no exhaustive search reaches it.
+/// The state limit for a search that must visit every state. It is only a safety net, and is never reached.
 const EXHAUSTIVE_LIMIT: usize = 30_000_000;
 /// The state limit for a long, non-exhaustive search.
 const LONG_LIMIT: usize = 8_000_000;
-/// The state limit for a search that should finish in a few seconds.
+/// The maximum number of states to visit in a search that should take only a few seconds.
 const SHORT_LIMIT: usize = 300_000;
 
 fn model(copies: usize, ops: &[Kind], fault_kinds: &[Fault], changes: u8) -> Model {
@@ -104,7 +106,7 @@ fn assert_safe_up_to(models: impl IntoIterator<Item = Model>, states: usize) {
     }
 }
 
-/// Asserts that `rule` is necessary: without it, some sequence of events violates the invariant.
+/// Asserts that `rule` is necessary: with the rule disabled, the search must find a violation.
 fn assert_rule_is_needed(mut model: Model, rule: Rule) {
     model.disabled_rules.push(rule);
     let found = search(&model, EXHAUSTIVE_LIMIT);
@@ -158,8 +160,8 @@ fn two_ring_changes_never_hide_write() {
 #[test]
 #[ignore = "visits 14 million states (not exhaustive)"]
 fn skipping_drained_nodes_in_failover_never_hides_write() {
-    // Do not allow ring changes in these models. Declaring the unreachable node dead would split the cluster
-    // in two. Both sides would serve requests, so reads could be stale.
+    // These two models allow no ring changes. Otherwise, the unreachable node could be declared dead while it
+    // still serves requests. That is a split brain, in which reads may be stale.
     let unreachable = [Fault::Isolate, Fault::BlockPort].map(|fault| model(2, &[Kind::Put], &[fault], 0));
     let faults = [Fault::Pause, Fault::BreakLink, Fault::Kill, Fault::FalseDeath];
     let more = [
@@ -176,9 +178,9 @@ fn skipping_drained_nodes_in_failover_never_hides_write() {
 #[ignore = "visits 12 million states (not exhaustive)"]
 fn write_acknowledged_under_old_ring_leases_stays_visible() {
     let stored = [Event::Send { op: 0, coordinator: 0 }, Event::Serve { op: 0 }];
-    // The leaving node never exits in these models, because that would trigger a known limitation (see
-    // `docs/consistency.md`). Suppose that one owner of the key exits and the other is declared dead. The new
-    // owners then serve reads without waiting for a handoff, and can miss the write.
+    // The leaving node never exits in these models, because that would hit a known limitation (see
+    // `docs/consistency.md`). If one owner exits and the other is declared dead, the new owners serve reads
+    // before they have received the write.
     for node in 0..3 {
         let after = [stored, [Event::Leave { node }, Event::Learn { node: 0, of: node }]].concat();
         let models = [Kind::Create, Kind::Put].map(|kind| model(2, &[kind], &[Fault::FalseDeath], 2));

@@ -14,8 +14,8 @@ impl Model {
             return Some(());
         }
         let rings_match = ring == world.nodes[owner].ring;
-        // The primary may be missing the key's record, so it queries all members before it commits a
-        // put-if-absent.
+        // Another member may hold the key even if the primary does not. The primary therefore queries all
+        // members before it commits a put-if-absent.
         if phase == Phase::Sent && kind == Kind::Create && rings_match && world.holds_all_leases(owner) {
             let found = world.query_all(owner, !self.has(Rule::RefusedIsNotGone));
             if found.conclusive {
@@ -42,9 +42,9 @@ impl Model {
         let node = &world.nodes[owner];
         let unreported = each(world.others(owner) & !node.reported);
         let mut missing = unreported.filter(|member| world.reaches(owner, *member));
-        // With `--copies 1`, no second owner can catch a write made under an outdated ring. The owner
-        // therefore also needs an unexpired lease from every reachable member, which shows that they use the
-        // same ring.
+        // With `--copies 1`, there is no second owner to notice an outdated ring. Instead, the owner needs an
+        // unexpired lease from every reachable member. Members grant leases only to nodes that use the same
+        // ring.
         let is_stale = |member: usize| world.reaches(owner, member) && node.lease[member] == 0;
         let has_stale_lease = world.copies == 1 && each(world.others(owner)).any(is_stale);
         let has_reports =
@@ -72,8 +72,8 @@ impl Model {
             }
             let has_leases = world.has_read_leases(owner) || former_leases > 0;
             let is_doubtful = (had > version || ring_mismatch) && !has_leases;
-            // The primary committed the put-if-absent because it found no record. A different record on
-            // another owner means that the key did exist, so the put-if-absent must fail.
+            // The primary stored the put-if-absent because it found no record. If another owner holds a
+            // different record, the key did exist, so the put-if-absent fails.
             let has_conflict = is_owner && had != 0 && had != version;
             if kind == Kind::Create && has_conflict {
                 phase = Phase::Failed;
@@ -95,8 +95,8 @@ impl Model {
         Some(())
     }
 
-    /// Continues a write whose coordinator has already timed out. The owner applies the write if it has not
-    /// done so yet, and then replicates it.
+    /// Runs the rest of a write after the coordinator has stopped waiting for it. The owner applies the write
+    /// if necessary, and then replicates it.
     pub(crate) fn apply_late(&self, world: &mut World, op: usize) -> Option<()> {
         let Op { late, version, kind, .. } = world.ops[op];
         let Late { owner, coordinator_ring, mut left } = late?;
@@ -128,8 +128,9 @@ impl Model {
     pub(crate) fn request_lease(&self, world: &mut World, from: usize, to: usize) -> Option<()> {
         (world.reaches(from, to)).then_some(())?;
         let coordinator = &world.nodes[from];
-        // A non-owner requests leases only for the sync reports that come with them, so it stops once it has
-        // all the reports. With `skips_drained`, it needs the leases too.
+        // A non-owner requests leases only to find out whether it has missed writes, so it stops once every
+        // member has told it. With `skips_drained` it never stops, because `query_all` needs a valid lease
+        // from each node that it skips.
         (world.is_owner(from) || !coordinator.complete || self.skips_drained).then_some(())?;
         let ring = coordinator.ring;
         if world.nodes[to].granted[from].left > 0 {
@@ -152,7 +153,8 @@ impl Model {
 }
 
 impl Node {
-    /// Discards all sync reports and leases after a pause or a ring change.
+    /// Discards the node's leases, and everything that other members have told it about writes it missed.
+    /// Called after a pause or a ring change.
     pub(crate) fn discard_leases(&mut self) {
         (self.complete, self.reported, self.out_of_sync, self.lease) = (false, 0, 0, [0; NODES]);
     }
@@ -162,15 +164,16 @@ impl Node {
 fn commit(world: &mut World, op: usize) {
     let Op { owner, kind, is_tried, .. } = world.ops[op];
     let held = world.nodes[owner].store;
-    // A put-if-absent fails if any record exists, even one from its own earlier attempt. That attempt was
-    // never confirmed, so the key may already have existed on another owner.
+    // A put-if-absent fails if any record exists, even a record written by its own earlier attempt. That
+    // attempt does not prove that the key was absent: it may have missed an owner that had the key.
     if kind == Kind::Create && held != 0 {
         world.ops[op].phase = Phase::Failed;
         return;
     }
     if held > world.ops[op].version {
-        // The owner already holds a newer version. A write that may have been applied before counts as
-        // overwritten, so replicate the owner's version. Any other write gets a new, higher version.
+        // The owner holds a newer version. A write that was never applied just gets a higher version. But if
+        // an earlier attempt may have applied the write, the newer version may have overwritten it. In that
+        // case, replicate the newer version instead.
         world.ops[op].version = if is_tried { held } else { next_version(world) };
     }
     let phase = Phase::Replicating { left: replication_targets(world, owner), wait: 0, degraded: false };
@@ -191,7 +194,8 @@ pub(crate) fn replication_targets(world: &World, owner: usize) -> Set {
     (world.owners(node.ring) | unreported) & !only(owner)
 }
 
-/// Stores a record on node `to`. If that node does not own the slot, it marks the slot for handoff.
+/// Stores a record on node `to`. If `to` is not an owner or is leaving, it must later pass the record on to
+/// the owners.
 pub(crate) fn receive(world: &mut World, to: usize, version: u8) {
     let owners = world.owners(world.nodes[to].ring);
     let node = &mut world.nodes[to];
@@ -226,8 +230,8 @@ pub(crate) fn learn(world: &mut World, me: usize, of: usize) -> Option<()> {
     Some(())
 }
 
-/// Discards the leases of node `me`, and restarts any put-if-absent replication that it has in progress.
-/// Called when the other nodes may have declared `me` dead.
+/// Called when node `me` may have been declared dead. Discards its leases, and restarts the replication of
+/// its pending put-if-absent writes.
 pub(crate) fn resume(world: &mut World, me: usize) {
     world.nodes[me].discard_leases();
     let left = replication_targets(world, me);

@@ -7,35 +7,35 @@ pub(crate) enum Rule {
     /// After switching rings, a node grants no new leases until those that it granted under the old ring have
     /// expired.
     SingleRingLeases,
-    /// If a write does not reach an owner, the acknowledgment is delayed until that owner's lease has
-    /// expired.
+    /// If owner A cannot replicate a write to owner B, A waits for the lease that it granted to B to expire.
+    /// Only then does A acknowledge the write.
     WaitForLease,
-    /// After a node is paused or declared dead, it discards all its sync reports and leases, and requests new
-    /// ones.
+    /// A node discards its leases when it resumes from a pause or learns that it was declared dead. It also
+    /// discards what the other members have told it about writes it missed.
     DiscardLeasesOnResume,
-    /// Before an owner applies a `FailOver` write, every reachable member must have told it whether it may be
-    /// missing writes (a sync report). A pause or a ring change invalidates these reports.
+    /// Before an owner applies an `Event::FailOver` write, every reachable member must have told it whether
+    /// it missed any writes. After a pause or a ring change, the owner must ask again.
     ReportsBeforeFailover,
-    /// After switching rings, an owner applies no `FailOver` writes until the leases that it granted under
-    /// the old ring have expired.
+    /// After switching rings, an owner waits for the leases that it granted under the old ring to expire.
+    /// Until then, it rejects `Event::FailOver` writes.
     NoOldLeasesInFailover,
     /// A member that refuses connections is not treated as dead, because it may still be running.
     RefusedIsNotGone,
-    /// A sender with a different ring may replicate a write to the wrong owners. The receiver therefore
-    /// assumes that the owners in its own ring are missing the write, and syncs them.
+    /// An owner with a different ring may have replicated a write to the wrong nodes. A node that receives
+    /// such a write therefore syncs it to the owners in its own ring.
     MarkForeignWrites,
-    /// An owner's response to a replicated write says whether a lease that it granted under another ring is
-    /// still valid. The holder of such a lease may be serving reads without the write. In that case, the
-    /// sender must hold the read leases itself to acknowledge the write.
+    /// Suppose owner A replicates a write to owner B, and node C still holds a lease that B granted under
+    /// another ring. C could serve reads that miss the write, so B warns A. A then acknowledges the write
+    /// only if A has missed no writes and holds leases from all other owners.
     ReportConflictingLease,
-    /// During a sync, the sender also lists the other members that may be missing its writes. The receiver
-    /// then syncs those members too.
+    /// When node A syncs its record to node B, A also lists the other members that may be missing the record.
+    /// B then syncs the record to those members.
     HandOffMarks,
     /// A put-if-absent is acknowledged only after every owner has applied it. If an owner is unreachable, the
     /// write stays pending and is replicated again after the next ring change.
     AllOwnersApply,
-    /// If a quorum is configured, a put-if-absent is never retried on another primary once it may have been
-    /// applied. This rule is part of [`Rule::AllOwnersApply`].
+    /// Once a primary may have applied a put-if-absent, all retries go to that same primary. This rule
+    /// extends [`Rule::AllOwnersApply`], and applies only if a quorum is configured.
     OnePrimary,
 }
 
@@ -146,11 +146,11 @@ pub(crate) struct Model {
     pub(crate) fault_kinds: Vec<Fault>,
     pub(crate) faults: u8,
     pub(crate) changes: u8,
-    /// Whether a query to all members skips the non-owners that have handed off all their records. Modeling
-    /// this optimization enlarges the state space.
+    /// Enables an optimization: when a node queries all members, it skips non-owners that have handed off all
+    /// their records. Modeling this enlarges the state space.
     pub(crate) skips_drained: bool,
     pub(crate) disabled_rules: Vec<Rule>,
-    /// Events to apply before the search starts, so that the search can reach deeper states.
+    /// Events to apply before the search starts, in order to reach longer sequences within the state limit.
     pub(crate) initial_events: Vec<Event>,
 }
 
@@ -179,7 +179,7 @@ impl Model {
     }
 
     pub(crate) fn violation(&self, world: &World) -> Option<String> {
-        // Reads have no guarantees during a partition, so check only the invariants for put-if-absent writes.
+        // Reads may be stale during a partition, so check only the put-if-absent invariants.
         if self.fault_kinds.contains(&Fault::Partition) {
             let is_superseded = self.quorum > 0 && world.has_superseded_create();
             let superseded = is_superseded.then(|| "a granted create is superseded by another".into());

@@ -31,8 +31,8 @@ pub(crate) fn tick(world: &mut World) -> Option<()> {
     for op in &mut world.ops {
         op.former_leases = op.former_leases.saturating_sub(1);
         match &mut op.phase {
-            // The coordinator chose the owner after querying all members. In the real protocol, the responses
-            // to that query are valid for only 100 ms, so here they expire on the next tick.
+            // The coordinator queried all members before it sent this operation. In the real protocol, their
+            // responses are valid for only 100 ms, so after one tick the coordinator must start over.
             Phase::FailingOver => op.phase = Phase::Idle,
             Phase::Replicating { wait, .. } => *wait = wait.saturating_sub(1),
             _ => {}
@@ -42,8 +42,7 @@ pub(crate) fn tick(world: &mut World) -> Option<()> {
 }
 
 impl Model {
-    /// Applies the state changes that need no messages between nodes. They take effect immediately after each
-    /// event.
+    /// Applies the local state changes that immediately follow every event. None of them needs a message.
     pub(crate) fn settle(&self, world: &mut World) {
         for me in each(world.all()).filter(|me| world.is_running(*me)).collect::<Vec<_>>() {
             let mut missing = each(world.others(me) & !world.nodes[me].reported);
@@ -67,7 +66,8 @@ impl Model {
             if is_create && world.nodes[owner].store != version {
                 world.ops[op].phase = Phase::Failed;
             } else if is_create && self.has(Rule::AllOwnersApply) && (degraded || !has_leases) {
-                // Leave the put-if-absent pending until the ring changes.
+                // Leave the put-if-absent pending, because an owner was unreachable or the primary lacks a
+                // lease. A ring change restarts its replication.
             } else {
                 world.ops[op].phase = Phase::Acknowledged;
                 world.ops[op].acked_while_connected = world.blocked == [0; NODES] && world.refusing == 0;
@@ -80,8 +80,8 @@ impl Model {
         }
         // Reset state that is no longer relevant, so that equivalent states compare equal.
         if self.changes == 0 && !self.skips_drained {
-            // The ring never changes in this model, so the only leases that matter are those needed for local
-            // reads. Clear the others.
+            // With no ring changes, leases matter only for local reads. Those reads use only the leases
+            // between nodes in `needed`, so clear all other leases.
             let needed = if world.copies == 1 { world.all() } else { world.owners(world.view) };
             for (me, node) in world.nodes.iter_mut().enumerate() {
                 for other in (0..NODES).filter(|other| !has(needed, me) || !has(needed, *other)) {
@@ -100,8 +100,8 @@ impl Model {
         renumber(world);
     }
 
-    /// Restarts the replication of a put-if-absent after its owner has switched rings. The restart is
-    /// postponed while the owner's old leases are valid, unless replication to another owner has failed.
+    /// Restarts the replication of a put-if-absent after its owner has switched rings. If every owner has
+    /// been reachable so far, the restart is delayed until the leases from the old ring expire.
     fn replicate_again(&self, world: &mut World, op: usize) {
         let Op { owner, phase, kind, ring, former_leases, .. } = world.ops[op];
         if matches!(phase, Phase::Replicating { degraded: false, .. }) && former_leases > 0 {
@@ -112,8 +112,8 @@ impl Model {
             && matches!(phase, Phase::Replicating { .. })
             && ring != world.nodes[owner].ring
         {
-            // If the new ring has no quorum, the owner stops replicating and the put-if-absent stays
-            // unacknowledged.
+            // If the new ring has fewer members than the quorum, the owner stops replicating and does not
+            // acknowledge the put-if-absent.
             let phase = match self.has_quorum(world, owner, kind) {
                 true => {
                     Phase::Replicating { left: replication_targets(world, owner), wait: 0, degraded: false }

@@ -7,11 +7,11 @@
 pub(crate) const NODES: usize = 4;
 /// Length of a lease, in ticks.
 pub(crate) const LEASE: u8 = 2;
-/// The number of ticks without contact after which `query_all` no longer needs a response from a member.
-/// Slightly shorter than a lease.
+/// If none of the responding nodes has heard from a member for this many ticks, `query_all` stops waiting for
+/// that member. This is slightly shorter than a lease.
 const SILENT_AFTER: u8 = 1;
-/// The number of ticks without contact after which a node stops waiting for a member's sync report. A sync
-/// report comes with each lease, and tells the lease holder whether it may be missing writes.
+/// How many ticks a node waits to hear from an unreachable member whether the node has missed any writes.
+/// Members include this information in each lease that they grant.
 pub(crate) const REPORT_TIMEOUT: u8 = 3;
 /// The maximum length of a pause, in ticks.
 pub(crate) const PAUSE_MAX: u8 = REPORT_TIMEOUT;
@@ -58,14 +58,14 @@ pub(crate) struct Node {
     pub(crate) ring: Set,
     /// The members that have left the ring but are still handing off their records.
     pub(crate) departed: Set,
-    /// The members that may be missing this node's record, and that this node must therefore sync.
+    /// The members that may be missing this node's record. This node must send the record to each of them.
     pub(crate) lagging: Set,
-    /// The non-owners that are known to have handed off all their records. Until the next tick, this node
-    /// skips them when it queries all members.
+    /// The non-owners that are known to have handed off all their records, so `query_all` can skip them.
+    /// Cleared on every tick.
     pub(crate) drained: Set,
     pub(crate) complete: bool,
-    /// The members that have told this node whether it may be missing their writes (a sync report).
-    /// `out_of_sync` holds those that said it may.
+    /// The members that have told this node whether it missed any of their writes. `out_of_sync` holds those
+    /// that answered "possibly".
     pub(crate) reported: Set,
     pub(crate) out_of_sync: Set,
     /// The number of ticks left on the lease that this node holds from each member.
@@ -88,11 +88,11 @@ pub(crate) enum Phase {
     Idle,
     /// The operation is in flight to the primary, or is waiting in the primary's socket buffer.
     Sent,
-    /// The coordinator has queried the members. It has sent the operation to one owner, along with the newest
-    /// record that it found.
+    /// The coordinator has queried all members, and has sent both the operation and the newest record to one
+    /// owner.
     FailingOver,
-    /// The owner has stored the write and is replicating it to the nodes in `left`. If a node is unreachable,
-    /// the acknowledgment is delayed until its lease expires, in `wait` ticks.
+    /// The owner has stored the write and is replicating it to the nodes in `left`. The acknowledgment is
+    /// delayed for `wait` more ticks, so that the leases granted to unreachable nodes can expire.
     Replicating {
         left: Set,
         wait: u8,
@@ -106,7 +106,8 @@ pub(crate) enum Phase {
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq, PartialOrd, Ord)]
 pub(crate) struct Late {
     pub(crate) owner: usize,
-    /// The coordinator's ring, or `None` if the owner has already applied the write.
+    /// The coordinator's ring, or `None` if the write has already been applied. The owner applies the write
+    /// only if its own ring is the same.
     pub(crate) coordinator_ring: Option<Set>,
     /// The remaining replication targets. Used only if the owner has already applied the write.
     pub(crate) left: Set,
@@ -119,19 +120,20 @@ pub(crate) struct Op {
     pub(crate) owner: usize,
     /// The ring under which the operation was committed. Before the commit, this is the coordinator's ring.
     pub(crate) ring: Set,
-    /// The version assigned by the coordinator. A retry reuses it if an owner may have applied the write.
+    /// The version that the coordinator assigned to the write. It is reused on a retry if an earlier attempt
+    /// may have been applied.
     pub(crate) version: u8,
-    /// If the owner switched rings during this operation, the number of ticks until its leases from the old
-    /// ring expire. Otherwise 0.
+    /// The number of ticks left on the leases that the owner held under its previous ring. This is 0 unless
+    /// the owner switched rings during this operation.
     pub(crate) former_leases: u8,
-    /// Whether an owner may have applied the write.
+    /// Whether any attempt so far may have applied the write on an owner.
     pub(crate) is_tried: bool,
     /// An earlier attempt that the coordinator has stopped waiting for. The owner may still apply or
     /// replicate it at any time.
     pub(crate) late: Option<Late>,
     /// Whether the write was acknowledged while all nodes could reach each other.
     pub(crate) acked_while_connected: bool,
-    /// Whether the write was acknowledged by a node that the others had declared dead.
+    /// Whether the owner that acknowledged the write had already been removed from another member's ring.
     pub(crate) acked_by_dead_node: bool,
 }
 
@@ -204,7 +206,7 @@ impl World {
         self.is_running(to) && (from == to || !has(self.blocked[from] | self.refusing, to))
     }
 
-    /// Returns the number of ticks since `from` last received anything from `to`.
+    /// Returns how many ticks node `to` has been silent, as seen by node `from`.
     fn silent_for(&self, from: usize, to: usize) -> u8 {
         let silent = self.nodes[to].silent.unwrap_or(0);
         if has(self.blocked[from] | self.refusing, to) { silent.max(self.blocked_for) } else { silent }
@@ -215,7 +217,8 @@ impl World {
             || self.nodes[to].presence == Presence::Gone && !has(self.nodes[from].ring, to)
     }
 
-    /// Returns the members from which a node requests sync reports.
+    /// Returns the other members that node `me` knows of, including those that have left its ring but are
+    /// still handing off their records.
     pub(crate) fn others(&self, me: usize) -> Set {
         (self.nodes[me].ring | self.nodes[me].departed) & !only(me)
     }
@@ -224,7 +227,7 @@ impl World {
         self.nodes[me].presence == Presence::Member && has(self.owners(self.nodes[me].ring), me)
     }
 
-    /// Returns whether node `me` has granted an unexpired lease under a ring other than its current one.
+    /// Returns whether a member may still be using a lease that node `me` granted under a different ring.
     /// Ignores the lease granted to `coordinator`.
     pub(crate) fn has_conflicting_lease(&self, me: usize, coordinator: Option<usize>) -> bool {
         let node = &self.nodes[me];
@@ -232,8 +235,8 @@ impl World {
         (0..NODES).any(|other| Some(other) != coordinator && conflicts(&node.granted[other]))
     }
 
-    /// Returns whether the node is an owner that is not known to be missing writes. Every member must have
-    /// sent its sync report or timed out.
+    /// Returns whether the node is an owner that believes it is up to date. For this, every other member must
+    /// have reported no missed writes, or timed out.
     pub(crate) fn is_synced(&self, me: usize) -> bool {
         let node = &self.nodes[me];
         self.is_owner(me) && node.complete && node.out_of_sync == 0
@@ -244,12 +247,12 @@ impl World {
     }
 
     /// Returns `true` if node `me` holds all the leases that it needs to commit a put-if-absent. Unlike
-    /// `has_read_leases`, this does not require the node to be in sync.
+    /// `has_read_leases`, this does not require the node to be up to date.
     pub(crate) fn holds_all_leases(&self, me: usize) -> bool {
         self.all_leases_held_for(me) > 0
     }
 
-    /// Returns the number of ticks for which `holds_all_leases` remains true.
+    /// Returns how many more ticks `holds_all_leases` will stay `true` if no lease is renewed.
     pub(crate) fn all_leases_held_for(&self, me: usize) -> u8 {
         let node = &self.nodes[me];
         let grantors = if self.copies == 1 { node.ring } else { self.owners(node.ring) } & !only(me);
@@ -257,12 +260,12 @@ impl World {
         if self.is_owner(me) && node.complete { shortest } else { 0 }
     }
 
-    /// Queries all members for their record. If `refused_is_gone` is set, a member that refuses the
-    /// connection is treated as dead.
+    /// Asks every member which version of the key it holds. If `refused_is_gone` is set, a member that
+    /// refuses the connection is treated as dead.
     pub(crate) fn query_all(&self, me: usize, refused_is_gone: bool) -> Responses {
         let ring = self.nodes[me].ring;
-        // Skip the non-owners that have handed off their records, but only while `me` holds their leases.
-        // After its lease expires, such a node may become an owner in another ring and apply new writes.
+        // Skip a non-owner that has handed off its records, but only while its lease to `me` is valid. After
+        // that, the non-owner could switch rings, become an owner and apply new writes.
         let is_bound = |node: &usize| self.nodes[me].lease[*node] > 0 && has(ring, me);
         let skipped: Set = each(self.nodes[me].drained).filter(is_bound).map(only).sum();
         let mut queried = self.others(me) & !skipped | only(me);
@@ -289,8 +292,8 @@ impl World {
 
     /// Queries all members from node `me`, and returns the non-owners that have handed off all their records.
     ///
-    /// Returns an empty set if a responder uses a different ring, or if a node that did not respond could
-    /// hold a newer record.
+    /// Returns an empty set if a responding node uses a different ring, or if an unreachable node could hold
+    /// a newer record.
     pub(crate) fn drained(&self, me: usize) -> Set {
         let (ring, found) = (self.nodes[me].ring, self.query_all(me, false));
         let is_settled = found.conclusive && each(found.responded).all(|node| self.nodes[node].ring == ring);
@@ -303,9 +306,10 @@ impl World {
         self.blocked_for >= REPORT_TIMEOUT && self.blocked[node] == self.all() & !only(node)
     }
 
-    /// Returns `true` if a put-if-absent was acknowledged, but some node holds a newer version. If the key is
-    /// used as a lock, replicating the newer version would give the lock to a different client. Always
-    /// returns `false` if the model includes other kinds of operation.
+    /// Returns `true` if one put-if-absent was acknowledged, but a node holds a newer version from a second
+    /// put-if-absent. If the key is a lock, replicating that version would hand the lock to another client.
+    ///
+    /// Always returns `false` if the model also has unconditional writes.
     pub(crate) fn has_superseded_create(&self) -> bool {
         let mut granted = self.ops.iter().filter(|op| op.phase == Phase::Acknowledged);
         self.ops.iter().all(|op| op.kind == Kind::Create)
@@ -346,12 +350,10 @@ impl World {
     /// Returns `true` if a read on node `reader` must see the write `op`. In general, this is the case if
     /// `reader` can reach a member that holds the write.
     ///
-    /// There are two special cases:
+    /// There are two exceptions:
     ///
-    /// - The write may be lost if the only node that holds it acknowledges it and is then falsely declared
-    ///   dead.
-    /// - During a network partition both sides serve requests, so a reader need not see the other side's
-    ///   writes.
+    /// - The write may be lost if the only node that holds it is falsely declared dead.
+    /// - During a network partition, both sides serve requests. A read may miss the other side's writes.
     fn must_see(&self, op: &Op, reader: usize) -> bool {
         each(self.all()).any(|holder| {
             let is_member = has(self.nodes[reader].ring, holder)

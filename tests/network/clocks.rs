@@ -10,7 +10,7 @@ use shoal_kit::process::{WAIT_TIMEOUT, run};
 
 /// The number of the node that runs with a fake wall clock.
 const SKEWED_NODE: usize = 3;
-/// Number of keys in each batch.
+/// The number of keys that each call to `put_with_ttl` writes.
 const KEYS: usize = 30;
 /// How long to wait for a clock change to take effect. The fake clock reloads its setting only once per
 /// second.
@@ -127,8 +127,8 @@ fn clock_jump_does_not_affect_ttls() {
     if !is_in_private_network("clocks::clock_jump_does_not_affect_ttls") {
         return;
     }
-    // Run without a cluster secret. With one, nodes would reject messages whose timestamp is two minutes in
-    // the future.
+    // Run without a cluster secret. A secret enables timestamp checks on messages, and those checks would
+    // fail after the clock jumps.
     let net =
         Net::start(3, NetOptions { clock: Some(SKEWED_NODE), without_secret: true, ..NetOptions::default() });
     for (name, ahead) in [("forward", 120), ("back", -3600)] {

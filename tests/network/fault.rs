@@ -11,7 +11,7 @@ use shoal_kit::http;
 use shoal_kit::net::Direction::{self, Both, In, Out};
 use shoal_kit::net::{INBOUND_TCP, Net, NetOptions, PORT};
 
-/// A fault that stays active until it is healed.
+/// The definition of a fault: the cluster size, the affected nodes, and the steps that inject it.
 pub(crate) struct Fault {
     /// The fault's name. Put it in the `ONLY` environment variable to select this fault.
     pub(crate) name: &'static str,
@@ -23,24 +23,24 @@ pub(crate) struct Fault {
     pub(crate) steps: &'static [Step],
 }
 
-/// One step of a fault, applied to one node. In each variant, the first field is the node's number. If the
-/// variant has a slice, the slice lists the affected peers. Client traffic is never affected.
+/// One step of a fault, applied to one node. The first field of each variant is the node's number, and a
+/// `&[usize]` field lists the affected peers. Packets to and from clients are never filtered.
 #[derive(Clone, Copy)]
 pub(crate) enum Step {
-    /// Drops the matching packets.
+    /// Drops packets of the given kind and direction between the node and these peers.
     DropPackets(usize, Direction, Packets, &'static [usize]),
     /// Rejects inbound connections from these peers with a TCP RST, including connections that are already
     /// established.
     Refuse(usize, &'static [usize]),
-    /// Resets the connections with these peers once.
+    /// Resets the existing connections to these peers. The nodes can reconnect afterwards.
     Reset(usize, &'static [usize]),
     /// Moves the wall clock forward by this many seconds.
     Clock(usize, i32),
-    /// Pauses the process once per second, for this many milliseconds.
+    /// Pauses the process once per second. The second field is the length of each pause, in milliseconds.
     Stall(usize, u64),
     /// Exhausts file descriptors, so that no file or socket can be opened.
     ExhaustFds(usize),
-    /// Fills the node's listen backlog. The second field is the backlog length.
+    /// Fills the node's listen backlog with idle connections. The second field is the backlog length.
     FullBacklog(usize, usize),
 }
 
@@ -69,7 +69,7 @@ const fn node_fault(name: &'static str, reaches_majority: bool, steps: &'static 
     Fault { name, nodes: 4, affected: &[1], reaches_majority, steps }
 }
 
-/// A fault that affects two nodes out of three.
+/// A fault on the link between nodes 1 and 2 of a three-node cluster.
 const fn link_fault(name: &'static str, steps: &'static [Step]) -> Fault {
     Fault { name, nodes: 3, affected: &[1, 2], reaches_majority: true, steps }
 }
@@ -177,8 +177,8 @@ impl Step {
             Refuse(node, peers) => peers.iter().for_each(|peer| net.refuse(node, *peer)),
             Reset(node, peers) => {
                 peers.iter().for_each(|peer| net.reset(node, *peer));
-                // Keep the reset rules in place for several heartbeats, so that every connection sends a
-                // packet and is reset.
+                // An iptables rule resets a connection only when the connection sends a packet. Wait for
+                // several heartbeats, so that every connection sends one.
                 sleep(Duration::from_millis(500));
                 net.clear_rules();
             }
@@ -221,9 +221,8 @@ fn pid(net: &Net, node: usize) -> Pid {
 }
 
 impl Packets {
-    /// Returns the iptables arguments that match these packets. The same arguments work in the input and
-    /// output chains, because `--dport` always matches packets to the listener and `--sport` matches packets
-    /// from it.
+    /// Returns the iptables arguments that match these packets. The same arguments work in both the INPUT and
+    /// OUTPUT chains, because all nodes listen on the same port.
     fn iptables_args(self) -> &'static [&'static str] {
         match self {
             All => &[],
@@ -232,7 +231,7 @@ impl Packets {
             ToListener => INBOUND_TCP,
             FromListener => &["-p", "tcp", "--sport", PORT],
             Udp => &["-p", "udp"],
-            // The length includes the 20-byte IP header and the 8-byte UDP header.
+            // 1229 bytes is a 1201-byte payload plus the IP header (20 bytes) and the UDP header (8 bytes).
             LargeUdp => &["-p", "udp", "-m", "length", "--length", "1229:65535"],
         }
     }

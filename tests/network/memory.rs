@@ -88,9 +88,9 @@ struct Workload<'a> {
 struct Outcome {
     /// The highest peak memory usage of any node, as reported by its cgroup.
     peak_mib: usize,
-    /// The total size of the values on the emptiest node, excluding per-entry overhead. `counted_mib` is the
-    /// store size that the same node reports, which includes the overhead.
+    /// The total size of the values, without per-entry overhead. Measured on the node with the least data.
     held_bytes: usize,
+    /// The reported store size, including per-entry overhead. Measured on the node with the least data.
     counted_mib: usize,
     refused: usize,
     killed: usize,
@@ -141,7 +141,8 @@ impl Workload<'_> {
         let (next, refused) = (AtomicUsize::new(0), AtomicUsize::new(0));
         let send = |node: usize, method: &str, path: &str, body: &[u8]| {
             let to = nodes[node % nodes.len()];
-            // Ignore I/O errors. They mean that the node was killed, which `Outcome::killed` reports.
+            // Retry on 503, and ignore I/O errors. An I/O error means that the node was killed, and
+            // `Outcome::killed` already counts that.
             while let Ok(Response { status: 503, .. }) = http::request(to, method, path, &[], body) {
                 refused.fetch_add(1, Ordering::Relaxed);
                 sleep(Duration::from_millis(10));
@@ -193,13 +194,13 @@ fn run(workload: &Workload) -> Outcome {
 #[test]
 fn default_config_fits_and_uses_the_container_memory_limit() {
     const LIMIT_MIB: usize = 128;
-    /// Minimum utilization of the memory limit, in percent.
+    /// The store must fill at least this percentage of the memory limit.
     const MIN_USED_PERCENT: usize = 54;
-    /// Maximum number of rejected requests. This is about 10% of the requests in the run with three nodes and
-    /// one-byte values.
+    /// The maximum number of rejected requests. The run with three nodes and one-byte values sends about ten
+    /// times this many.
     ///
-    /// This is a regression check. Nodes at their memory limit used to reject client requests because they
-    /// spent all their time syncing a few missed writes.
+    /// This limit guards against a past bug. Full nodes spent all their time syncing a few missed writes,
+    /// became overloaded, and rejected client requests.
     const MAX_REFUSED: usize = 600;
     print_header();
     let mut failures = Vec::new();
@@ -207,16 +208,16 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
         for (value_bytes, request_bytes) in
             [(1, MIB), (1000, MIB), (20_000, 6 * MIB), (MIB, MIB), (7 * MIB, MIB)]
         {
-            // Each value is stored on two nodes, so filling three nodes takes less than three times as much
-            // data as filling one.
+            // Write enough to overfill the cluster. Three nodes hold only 1.5 times as much as one node,
+            // because each value is stored twice.
             let sent_mib = if nodes == 1 { 160 } else { 280 };
             let limit_mib = Some(LIMIT_MIB);
             let workload =
                 Workload { nodes, limit_mib, flags: &[], value_bytes, request_bytes, writers: 40, sent_mib };
             let Outcome { held_bytes, counted_mib, killed, refused, .. } = run(&workload);
-            // Estimate how much memory the store uses. Tiny entries are mostly overhead, so use the size that
-            // the node reports. For larger values, use their total size plus one value, because a full store
-            // can have a gap that is too small for another value.
+            // Check that the store makes good use of the memory limit. Tiny entries are mostly overhead, so
+            // use the store size that the node reports. For larger entries, sum the value sizes, and add one
+            // value because a full store can have almost that much space left.
             let used =
                 if value_bytes < OVERHEAD_BYTES { counted_mib * MIB } else { held_bytes + value_bytes };
             if killed > 0 || used * 100 < LIMIT_MIB * MIB * MIN_USED_PERCENT || refused > MAX_REFUSED {

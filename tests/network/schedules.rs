@@ -1,8 +1,8 @@
 //! Regression tests that run on real nodes. Each test injects a single fault that once caused the nodes to
 //! violate a guarantee.
 //!
-//! A bug may show up only on the first attempt in each slot, so each test uses many keys, spread over many
-//! slots. A failing test reports how many keys had a violation.
+//! Some bugs can be triggered only once per slot, so each test uses many keys, spread over many slots. A
+//! failing test reports how many keys had a violation.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -56,16 +56,15 @@ fn peers_sync_an_owner_that_a_leaving_node_could_not_reach() {
     if !is_in_private_network("schedules::peers_sync_an_owner_that_a_leaving_node_could_not_reach") {
         return;
     }
-    // Use a short drain timeout, so that n1 exits while it is still trying to reach n2. With a longer
-    // timeout, n1 would give up on n2 and send n2's records to n4 instead.
+    // Use a short drain timeout, so that n1 exits while it is still trying to hand off records to n2. Given
+    // more time, n1 would give up on n2 and send those records to n4 instead.
     let mut net = Net::start(4, NetOptions { flags: &["--drain-timeout", "1s"], ..NetOptions::default() });
     let keys = keys_owned_by_n1_n2(&net.cluster, 10);
     keys.iter().for_each(|key| put(&net.cluster[3], key, "former"));
     inject(&mut net, DropPackets(1, Both, Tcp, &[2]));
     keys.iter().for_each(|key| put(&net.cluster[3], key, "latter"));
     net.cluster.terminate(1);
-    // The remaining nodes wait for n1 to tell them which writes they are missing. Sleep until that wait has
-    // timed out.
+    // The remaining nodes keep waiting for n1 to report which writes they missed. Sleep until they give up.
     sleep(Duration::from_secs(8));
     let is_hidden = |key: &&String| (2..=4).any(|node| value(&net.cluster[node], key) != "latter");
     assert_no_violations(&keys.iter().filter(is_hidden).collect::<Vec<_>>(), &keys, "stale read");
@@ -100,7 +99,7 @@ fn key_is_created_once_while_its_primary_drops_inbound_connections() {
     let mut net = Net::start(3, NetOptions::default());
     let keys = keys_owned_by_n1_n2(&net.cluster, 24);
     inject(&mut net, DropPackets(1, In, ToListener, &[2, 3]));
-    // This request makes n3 mark n1 as unresponsive, so that n3 sends later requests directly to n2.
+    // This request never reaches n1. As a result, n3 marks n1 as unresponsive and sends later requests to n2.
     create(&net.cluster[3], "scheduled", "before");
     let cluster = &net.cluster;
     let mut attempts = 0;
@@ -134,12 +133,13 @@ fn key_is_created_once_while_its_primary_pauses_briefly() {
         assert!(poll(WAIT_TIMEOUT, || cluster.is_converged()), "{}", cluster[1].log().tail(5));
         cluster[1].signal(Signal::STOP);
         std::thread::scope(|scope| {
-            // Make n3 and n2 mark n1 as unresponsive, so that they do not send the next write to n1.
+            // n1 is paused, so this write stalls. n2 and n3 then mark n1 as unresponsive, and the next write
+            // bypasses it.
             scope.spawn(|| create(&cluster[3], other, "before"));
             sleep(Duration::from_millis(230));
             let first = scope.spawn(|| create(&cluster[3], key, "first").status);
             sleep(Duration::from_millis(10 * attempts));
-            // Resume n1 before its lease expires.
+            // Resume n1 before its lease expires, and send it a competing write.
             cluster[1].signal(Signal::CONT);
             let second = create(&cluster[1], key, "second").status;
             (first.join().expect("client thread should not panic"), second) == (204, 204)
@@ -303,8 +303,8 @@ fn member_recovers_quickly_after_a_long_partition() {
     }
     let mut net = Net::start(3, NetOptions::default());
     inject(&mut net, DropPackets(1, Both, Tcp, &[2, 3]));
-    // End the fault during a long TCP backoff, so that the nodes cannot rely on a retransmission to recover.
-    // A segment sent at the start of the fault is resent at 25 s, and then not until 51 s.
+    // End the fault in a long gap between TCP retransmissions, so that the nodes must recover without one. A
+    // segment sent at the start of the fault is resent at 25 s, and then not until 51 s.
     sleep(Duration::from_secs(28));
     net.clear_rules();
     let healed = Instant::now();

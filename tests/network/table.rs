@@ -4,8 +4,8 @@
 //! The SLO applies to nodes that can reach a majority:
 //!
 //! - No request fails.
-//! - No read is stale. However, if a node that cannot reach a majority acknowledges a write, other nodes need
-//!   not see that write until the fault ends.
+//! - No read is stale. However, until the fault ends, reads may miss writes that were acknowledged by a node
+//!   cut off from the majority.
 //! - After the first five seconds of the fault, the p99 latency is at most 50 ms.
 
 use std::fmt::Write as _;
@@ -90,7 +90,7 @@ struct Measurement {
     /// The number of packets that matched the fault's iptables rules.
     packets: u64,
     recovery_time: Option<Duration>,
-    /// For each node, the number of keys that returned a stale value or an error after recovery.
+    /// For each node, the number of keys that it served stale or failed to return after recovery.
     bad_reads: Vec<usize>,
 }
 
@@ -145,7 +145,7 @@ impl Measurement {
         ]
     }
 
-    /// Returns the samples for the nodes in `group` that have a scheduled time in `from..until`.
+    /// Returns the samples of the requests that were sent to `group` and scheduled in `from..until`.
     fn samples_in(
         &self,
         group: &Group,

@@ -66,7 +66,7 @@ impl Coverage {
         *self.0.entry(kind).or_default() += count;
     }
 
-    /// Returns the schedule kinds whose coverage is below the minimum.
+    /// Returns the schedule kinds whose coverage (the fraction of strict reads) is below the minimum.
     pub(crate) fn below_minimum(&self) -> Vec<ScheduleKind> {
         let sampled = self.0.iter().filter(|(_, count)| count.reads >= READS_MIN);
         sampled.filter(|(kind, count)| share(count) < kind.min_coverage()).map(|(kind, _)| *kind).collect()

@@ -19,9 +19,9 @@ use crate::schedule::{AllowedAnomalies, Anomaly, AnomalyCounts, Schedule, Verdic
 /// Maximum response time: the node's request deadline plus a margin for the network.
 pub(crate) const RESPONSE_MS_MAX: u64 = 2_500;
 
-/// A pending write that started this many milliseconds ago is assumed to be in transit from the coordinator
-/// to the owner. `is_forwarded` searches only the last `FORWARDED_MAX` operations.
+/// A write that started this many milliseconds ago is assumed to be in transit from coordinator to owner.
 const FORWARDED_MS: std::ops::RangeInclusive<u64> = 2..=5;
+/// How many of the most recent operations `is_forwarded` searches.
 const FORWARDED_MAX: usize = 32;
 
 /// A violation of a consistency or availability guarantee.

@@ -58,7 +58,7 @@ pub(crate) enum Outcome {
     NotSent,
     /// The node has not joined the cluster yet. The write was not applied.
     Joining,
-    /// An error or a timeout. The write may have been applied or may be applied later, but at most once.
+    /// An error or a timeout. The write is applied at most once, possibly after the client has given up.
     Unknown(String),
 }
 
@@ -119,8 +119,8 @@ impl Operation {
             && !matches!(self.outcome(), Some(Outcome::ConditionFailed | Outcome::NotSent | Outcome::Joining))
     }
 
-    /// Returns `true` if this is a conditional write that failed with "the write may have been applied". This
-    /// happens, for example, if a retry fails its condition because the first attempt succeeded.
+    /// Returns `true` if this is a conditional write that failed with "the write may have been applied". For
+    /// example, a retried put-if-absent finds a value, but cannot tell whether its first attempt wrote it.
     pub(crate) fn is_ambiguous(&self) -> bool {
         let has_marker = |text: &str| text.contains("the write may have been applied, but");
         self.action.is_conditional()
@@ -150,7 +150,7 @@ impl Operation {
         matches!(self.action, Action::PutWithTtl(_, ttl) if ms >= self.start.ms + ttl * 1000)
     }
 
-    /// Returns `true` if the written value must have expired by time `ms`, assuming no clock skew.
+    /// Returns `true` if the written value has definitely expired by time `ms`, assuming no clock skew.
     pub(crate) fn must_be_expired_at(&self, ms: u64) -> bool {
         let expired = |ttl| self.acknowledged().is_some_and(|at| ms > at.ms + ttl * 1000);
         matches!(self.action, Action::PutWithTtl(_, ttl) if expired(ttl))

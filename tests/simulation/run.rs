@@ -38,9 +38,8 @@ const CLIENTS_FULL_CACHE: usize = 3;
 /// keys are written only every few seconds, so that reads can detect a lost or stale value before it is
 /// overwritten.
 const KEYS: usize = 40;
-/// Number of keys in schedules with a short drain timeout. It can take seconds for a read to reveal that a
-/// replica missed a write, and overwriting the key in that time would hide the bug. With many keys, each key
-/// is rarely overwritten.
+/// Number of keys in schedules with a short `--drain-timeout`. It is large so that each key is rarely
+/// overwritten. Reads can take seconds to hit a stale replica, and an overwrite would repair it first.
 const KEYS_SHORT_DRAIN: usize = 400;
 const HOT_KEYS: usize = 4;
 /// A client's think time between two operations.
@@ -78,8 +77,8 @@ pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> RunResult {
     if schedule.is_full_cache() {
         world.shrink_memory();
     }
-    // Half of the runs of each kind use a cluster secret, unless the schedule has clock skew. A node rejects
-    // encrypted messages whose timestamp is too far from its own clock.
+    // Half of the runs of each kind use a cluster secret. Runs with clock skew never do, because a node
+    // rejects encrypted messages whose timestamp is too far from its own clock.
     let access = Access::new(seed, seed / 16 % 2 == 1 && !schedule.has_skew());
     world.set_secret(&access);
     let workload = Rc::new(Workload {

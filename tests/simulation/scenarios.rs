@@ -37,7 +37,8 @@ fn write_is_visible_after_clock_rollback_restart_and_eviction() {
         cluster.restart(0);
         cluster.world.shrink_memory();
         cluster.restart(1);
-        // For one minute after a ring change, evictions leave tombstones. Wait for that period to end.
+        // For one minute after a ring change, an evicted key leaves a tombstone. Wait until that minute is
+        // over, so that the evictions below leave nothing behind.
         cluster.wait(65_000);
         cluster.put(1, FILLERS, "filler");
         cluster.put(1, KEYS, "new");
@@ -106,15 +107,15 @@ fn key_deleted_during_an_eleven_minute_pause_stays_deleted() {
     cluster.assert_value(0..3, None);
 }
 
-/// The other nodes close their connections to a node that they declare dead. When that node resumes, its
-/// first requests to them fail. It must not conclude that they are down and serve its own replicas.
+/// A node is paused and declared dead, so its peers close their connections to it. When it resumes, its first
+/// requests to those peers fail. The node must not assume that the peers are down and serve stale local data.
 #[test]
 fn resumed_node_serves_no_stale_value_before_it_reconnects() {
     for seed in seeds() {
         let (mut cluster, [paused, other, _]) = (Cluster::new(seed, 3), nodes_by_role());
         cluster.start(0..3);
         cluster.put(other, 0..1, "old");
-        // Hold back TCP until shortly after the pause, which stands in for a slow reconnect.
+        // Simulate a slow reconnect: block TCP until shortly after the node resumes.
         cluster.block_tcp(paused, Direction::Both);
         cluster.world.pause(paused, true);
         cluster.wait(3_000);
@@ -133,8 +134,7 @@ fn resumed_node_serves_no_stale_value_before_it_reconnects() {
 #[test]
 fn slow_node_stops_delaying_other_nodes_after_five_seconds() {
     const SLOW: usize = 3;
-    // With 60 ms each way, a round trip takes longer than the 100 ms after which the coordinator retries on
-    // another owner.
+    // A round trip takes 120 ms. The coordinator waits only 100 ms before it retries on another owner.
     let late = vec![(Fault::Slow { node: SLOW, ms: 60 }, 1_000..WORKLOAD_MS)];
     let stall = |start_ms| (Fault::Pause { node: SLOW }, start_ms..start_ms + 200);
     let stalling = (1_000..WORKLOAD_MS).step_by(1_000).map(stall).collect();
@@ -159,7 +159,8 @@ fn last_member_to_recover_from_overload_is_not_reported_unreachable() {
         cluster.world.set_latency(NODES - 1, 60);
         cluster.wait(1_000);
         cluster.world.set_latency(NODES - 1, 1);
-        // Wait long enough for a false "unreachable" report to appear, but not so long that it is withdrawn.
+        // A wrong `unreachable_from` entry in the cluster status would expire after a while. Check before it
+        // does.
         cluster.wait(3_000);
         cluster.assert_none_reported_unreachable();
     }
@@ -234,8 +235,8 @@ fn excluded_node_serves_immediately_after_restart_at_new_address() {
         cluster.world.set_network_faults(NetworkFaults::default());
         cluster.world.relocate(MOVING);
         cluster.world.start(MOVING, 2);
-        // Wait just long enough for the old process to be declared dead. The write below checks that no node
-        // still uses the old address. It can detect this only within 5 s of the fault.
+        // The write checks that no node still waits for the old address. Such a wait would time out 5 s after
+        // TCP was blocked, hiding the bug. So write as soon as the old process has been declared dead.
         cluster.wait(2_700);
         cluster.put(MOVING, KEYS, "moved");
     }
@@ -249,8 +250,8 @@ fn keys_evicted_by_a_small_new_owner_stay_readable() {
         cluster.put(0, KEYS, "kept");
         cluster.world.shrink_memory();
         cluster.start(2..3);
-        // Make the small node evict so many keys that it also has to drop the tombstones that the evictions
-        // leave.
+        // Just after a ring change, each eviction leaves a tombstone. Make node 2 evict so many keys that it
+        // must also drop tombstones. Reads must still find `KEYS` on the other owners.
         cluster.put(0, 100..400, "x");
         cluster.assert_value(0..3, Some("kept"));
     }
@@ -320,9 +321,8 @@ fn a_degraded_write_is_visible_after_its_only_holder_has_left() {
         let (mut cluster, [leaving, lagging, successor]) = (Cluster::new(seed, 3), nodes_by_role());
         cluster.start(0..3);
         cluster.put(successor, 0..1, "old");
-        // Make `lagging` miss the write by blocking its link to `leaving`. Also block its link to
-        // `successor`, which could otherwise relay the write. That link is restored before the cluster can
-        // remove `lagging` from the ring.
+        // Make `lagging` miss the write: block its links to `leaving` and to `successor`, which could relay
+        // the write. The link to `successor` is restored soon, so that `lagging` stays in the ring.
         let blocked = |nodes: &[usize]| NetworkFaults {
             tcp: nodes.iter().flat_map(|node| [(*node, lagging), (lagging, *node)]).collect(),
             ..NetworkFaults::default()
@@ -392,8 +392,9 @@ fn read_modify_write_carries_no_old_value_past_a_flush() {
         cluster.start(0..3);
         cluster.world.set_latency(third, 5);
         let addresses = cluster.world.addresses();
-        // Clients keep appending on the primary while the flush is in flight. The primary is the last node to
-        // receive the flush. In the final round, the coordinator initially cannot reach the primary at all.
+        // An append that races with the flush must not preserve the old value. To provoke the race, clients
+        // keep appending on the primary, which receives the flush last. In the final round, the link between
+        // the flush's coordinator and the primary is also broken.
         for (round, coordinator) in [other, third].repeat(3).into_iter().enumerate() {
             let call =
                 async move |address, command| redis(address, command).await.expect("node should respond");

@@ -20,14 +20,14 @@ use rand::{RngExt, SeedableRng};
 pub(crate) use self::anomalies::{AllowedAnomalies, Anomaly, AnomalyCounts, Verdict, allow_all};
 use crate::world::SMALL_NODE_BYTES;
 
-/// Maximum recovery time. A fault must have no visible effect once this much time has passed since it ended.
+/// Maximum time for the cluster to recover after a fault ends.
 pub(crate) const RECOVERY_MS: u64 = 10_000;
 /// Maximum time from the end of an outage until the node holds all of its replicas again.
 const SYNC_MS: u64 = 5_000;
 /// Maximum time for the two ends of a broken link to switch to a relay.
 const RELAY_MS: u64 = 1_000;
-/// How long a starting node may reject requests in an otherwise healthy cluster. It waits for the other nodes
-/// to add it to their ring, and for their leases under the old ring to expire.
+/// How long a starting node may reject requests in an otherwise healthy cluster. During this time, the other
+/// nodes add the new node to the ring, and the leases granted under the old ring expire.
 pub(crate) const ADMISSION_MS: u64 = 1_500;
 /// Like [`ADMISSION_MS`], but for a node that restarts at a new address. This takes longer, because the
 /// cluster rejects the node ID until all members have declared the old process dead.
@@ -122,15 +122,15 @@ pub(crate) struct Schedule {
     /// The `--quorum` setting of every node: either a majority of the nodes, or 0 for no quorum.
     pub(crate) quorum: usize,
     pub(crate) events: Vec<Event>,
-    /// The key that most operations use, if any. Each pause fault is then delayed until a write to this key
-    /// is in transit to the node being paused.
+    /// An optional hot key that receives most operations. If set, each pause is delayed until a write to this
+    /// key is in transit to the node that will be paused.
     pub(crate) target_key: Option<usize>,
     pub(crate) memory: Memory,
     /// The node that receives the requests for the hot keys of the full-cache workload. `None` spreads the
     /// reads over all nodes.
     pub(crate) hot_reader: Option<usize>,
-    /// Whether the nodes run with a `--drain-timeout` of one second. A leaving node may then exit before it
-    /// has handed off its records to a member that it cannot reach.
+    /// Whether the nodes run with a `--drain-timeout` of one second. A leaving node may then exit before its
+    /// handoff to an unreachable member completes.
     pub(crate) has_short_drain: bool,
 }
 
@@ -180,7 +180,8 @@ impl Fault {
 impl Schedule {
     /// Generates a schedule from `seed`, with faults in the time range `0..end_ms`.
     ///
-    /// The seed's remainder determines the kind of schedule, so `FIRST` and `STEP` can select one:
+    /// `seed % 16` determines the kind of schedule. `make simulate` runs the seeds `FIRST`, `FIRST + STEP`
+    /// and so on, so these two environment variables can select a kind:
     ///
     /// | `STEP` | `FIRST` | schedules |
     /// | --- | --- | --- |
@@ -249,8 +250,8 @@ impl Schedule {
         }
     }
 
-    /// Restarts one node after another until `end_ms`. Each node leaves as soon as the previous node is
-    /// serving again, even if the previous node has not received all of its replicas yet.
+    /// Adds a rolling restart that lasts until `end_ms`. The next node shuts down as soon as the previous one
+    /// accepts requests again, without waiting for it to receive all of its replicas.
     fn add_rolling_restart(&mut self, random: &mut StdRng, start_ms: u64, end_ms: u64) {
         let (nodes, mut node) = (self.nodes, random.random_range(0..self.nodes));
         self.repeat(start_ms, end_ms - LEAVE_MS, || {

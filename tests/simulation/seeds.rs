@@ -12,8 +12,8 @@ const DEFAULT_SEEDS: u64 = 60;
 ///
 /// - `first`: the first seed. Defaults to a value derived from the current time.
 /// - `seeds`: the number of seeds.
-/// - `step`: the increment between seeds. The seed modulo 16 determines the kind of faults, so a step of 4 or
-///   16 runs only some kinds; see [`crate::schedule::Schedule::generate`].
+/// - `step`: the increment between seeds. `seed % 16` selects the kind of faults, so a step of 16 tests a
+///   single kind. See [`crate::schedule::Schedule::generate`].
 pub(crate) fn choose(first: Option<u64>, seeds: Option<u64>, step: usize) -> Vec<u64> {
     let first = first.unwrap_or_else(|| {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

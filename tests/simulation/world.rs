@@ -1,7 +1,7 @@
 //! A cluster of real nodes on a simulated network, with functions for injecting faults.
 //!
-//! Each node is a simulated process on its own host. All clients share one additional host, which is never
-//! partitioned from a running node.
+//! Each node is a simulated process on its own host. All clients share one additional host. Network
+//! partitions separate nodes from each other, but not from the clients.
 //!
 //! Invariant: all randomness is derived from the seed.
 
@@ -33,14 +33,14 @@ pub(crate) use self::access::Access;
 pub(crate) use self::network::NetworkFaults;
 
 const PORT: u16 = 8001;
-/// The memory available for entries on each node after [`World::shrink_memory`], in bytes. The rest of the 1
-/// MiB limit is reserved for fragmentation and tombstones.
+/// The bytes available for entries on each node after [`World::shrink_memory`]. The rest of the 1 MiB limit
+/// is reserved for fragmentation and tombstones.
 pub(crate) const SMALL_NODE_BYTES: usize = (1 << 20) / 16 * 15 / 32 * 31;
 /// The name of every simulated cluster.
 pub(crate) const CLUSTER: &str = "simulated";
 /// The start time of every simulation, in Unix milliseconds (2026-01-01).
 const EPOCH_MS: u64 = 1_767_225_600_000;
-/// The tick of the simulated clock, which is also the minimum latency of a message.
+/// The tick of the simulated clock. Message latencies are rounded up to whole ticks.
 const TICK: Duration = Duration::from_millis(1);
 const LATENCY: [Duration; 2] = [Duration::from_micros(200), Duration::from_millis(3)];
 /// Maximum number of segments or datagrams queued at a socket.
@@ -136,7 +136,8 @@ impl World {
         self.security.secret = access.keyring.clone().map(SecretSource::Environment);
     }
 
-    /// Reduces the drain timeout to one second for nodes started after this call.
+    /// Reduces `--drain-timeout`, the time limit for a leaving node's handoff, to one second. Applies to
+    /// nodes started after this call.
     pub(crate) fn shorten_drain(&mut self) {
         self.drain = "1s";
     }
@@ -257,8 +258,8 @@ impl Host {
     fn new(sim: &mut Sim<'static>, name: &str) -> Host {
         let address = SocketAddr::new(sim.lookup(name), PORT);
         let (launches, inbox) = mpsc::unbounded_channel();
-        // The receiver can be taken only once. That is enough, because turmoil reruns the closure below only
-        // after a host crash, and this simulation never crashes a host.
+        // The closure below can run only once, because it takes the receiver. turmoil would rerun it only
+        // when restarting a host. This simulation restarts node processes, but never hosts.
         let inbox = RefCell::new(Some(inbox));
         sim.host(name, move || supervise(inbox.borrow_mut().take()));
         Host { address, launches, launched: 0, skew_ms: Arc::default(), process: None, killed_at_ms: None }

@@ -227,8 +227,8 @@ fn node_without_api_keys_serves_only_local_clients() {
     // addresses.
     let setup = "ip link set lo up && ip addr add 192.0.2.1/32 dev lo && ip addr add 192.0.2.2/32 dev lo && exec \"$@\"";
     let name = "access::node_without_api_keys_serves_only_local_clients";
-    // This test must run as root. The node checks who owns each parent directory of a secret file, and in an
-    // unprivileged user namespace, `/` belongs to `nobody`.
+    // This test must run as root. Otherwise, `/` appears to belong to `nobody` inside the namespace, and the
+    // node rejects a secret file if another user owns one of its parent directories.
     if skip_if_missing(&[Root, Tool("ip")]) || !is_inside_of(name, &["--map-root-user", "--net"], setup) {
         return;
     }

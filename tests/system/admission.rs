@@ -22,8 +22,8 @@ fn lock(address: SocketAddr, key: &str) -> u16 {
         .status
 }
 
-/// Kills n2 and immediately starts a replacement with the same ID at another address. Then tries to acquire
-/// and read each of `locks` through the replacement. Returns the two HTTP statuses for each lock.
+/// Kills n2 and immediately starts a replacement with the same ID at another address. Then sends the
+/// replacement a lock request and a GET for each key in `locks`. Returns both HTTP statuses for each key.
 fn replace_immediately(cluster: &mut Cluster, locks: &[String]) -> Vec<(u16, u16)> {
     let seeds = [cluster[1].address.to_string(), cluster[3].address.to_string()].join(",");
     cluster.kill(2);
@@ -78,7 +78,7 @@ fn duplicate_id_cannot_join_while_original_is_unreachable() {
     let health = duplicate.get("/api/v1/health");
     assert_eq!((health.status, &health.json()["status"]), (503, &json!("joining")), "{}", health.text());
     assert_eq!((duplicate.read("key").status, lock(duplicate.address, "key")), (503, 503));
-    // The duplicate must not start its own cluster when the five-second join timeout expires.
+    // The second n2 must not start its own cluster when the five-second join timeout expires.
     assert!(!poll(Duration::from_secs(6), || duplicate.is_healthy()), "{}", duplicate.log().tail(8));
 }
 
@@ -149,8 +149,8 @@ fn node_with_different_ring_settings_is_rejected() {
     assert_rejected(&cluster, &Node::start("n4", &flags));
     assert!(cluster.is_converged(), "the rejected node should not appear in the membership");
 
-    // Restart n1 with the wrong `--copies` and without `--join`. The other members still know its address and
-    // connect to it, so the mismatch must be detected this way too.
+    // Restart n1 with the wrong `--copies` and without `--join`. This time, the other members make first
+    // contact, because they still know n1's address. n1 must still be rejected.
     cluster.kill(1);
     assert_rejected(&cluster, &Node::start_at("n1", cluster[1].address, &flags[..4]));
 }

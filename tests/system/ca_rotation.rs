@@ -125,8 +125,8 @@ fn removing_a_ca_closes_its_peer_links() {
     let mut nodes = [first, second];
     let see_each_other = |nodes: &[Node]| nodes.iter().all(|node| members(node, &client) == Some(2));
     assert!(poll(WAIT_TIMEOUT, || see_each_other(&nodes)), "{}", nodes[1].log().tail(5));
-    // n1 switches to trusting only the new CA. n2 keeps its old certificate, like an attacker who has stolen
-    // a node's private key.
+    // n1 switches to trusting only the new CA. n2 plays an attacker with a stolen private key, and keeps
+    // using its certificate from the old CA.
     let before = local_addresses_connected_to(nodes[1].address);
     assert!(!before.is_empty(), "n1 should have links to n2");
     configure_tls(&new, &dirs[0], &[&new]);
@@ -177,8 +177,8 @@ fn mutual_tls_rotation_under_load_fails_no_request() {
     dir.write("cert", &cert);
     dir.write("key", &key);
     reload(&mut nodes);
-    // Wait for the links to switch to the new certificates. A link switches once it has no requests in
-    // flight.
+    // Wait for the connections between nodes to switch to the new certificates. Each connection switches once
+    // it has no requests in flight.
     sleep(Duration::from_millis(1500));
     trust(&[&new]);
     reload(&mut nodes);

@@ -63,7 +63,8 @@ fn lock_evicted_by_one_owner_survives_a_ring_change() {
     let (mut cluster, lock) = lock_evicted_at_its_primary();
     cluster.add(&[]);
     cluster.wait_until("all nodes agree on the membership", WAIT_TIMEOUT, || cluster.is_converged());
-    // Make the nodes compare their replicas now. The lock must survive, even though n1 has evicted it.
+    // Make the nodes compare their replicas now. They must not mistake n1's eviction of the lock for a delete
+    // and remove n2's copy.
     for node in cluster.running() {
         node.request("POST", "/admin/cluster/rebalance", &[], b"").expect(200);
     }
@@ -92,9 +93,8 @@ fn evicted_keys_are_found_on_the_other_owner_while_a_member_is_down() {
     let evicted: Vec<_> =
         (0..6000).map(|number| format!("key-{number}")).filter(is_evicted).take(100).collect();
     assert_eq!(evicted.len(), 100);
-    // Pause n2 until it is declared dead, and write a new key to the slot of each evicted key. n2 misses
-    // these writes, so n1 syncs those slots to n2 when it rejoins. The sync must not delete the evicted keys
-    // from n2.
+    // Pause n2 until it is declared dead. Meanwhile, write a new key to the slot of each evicted key. When n2
+    // rejoins, n1 syncs those slots to n2. n2 must keep its copies of the keys that n1 evicted.
     let put = |key: &String| json!({"op": "put", "key": format!("{{{key}}}late"), "value": "late"});
     let (address, late) = (cluster[1].address, evicted.iter().map(put).collect::<Vec<_>>());
     cluster.stop(2);
@@ -107,8 +107,8 @@ fn evicted_keys_are_found_on_the_other_owner_while_a_member_is_down() {
     cluster.wait_until("n2 catches up", WAIT_TIMEOUT, || cluster.is_replicated());
     for key in evicted {
         for node in cluster.running() {
-            // Only n2 has the key, so a read may return a miss until n2 has fully rejoined. The conditional
-            // write needs no retry, because it waits for n2 to respond.
+            // Only n2 has the key, so retry the read until n2 has fully rejoined. The conditional write needs
+            // no retry, because it always waits for n2's response.
             assert!(poll(WAIT_TIMEOUT, || node.value(&key).is_some()), "{key} at {}", node.id);
             assert_eq!(
                 put_if(node, &key, "again", ("if-none-match", "*")).status,

@@ -110,7 +110,7 @@ fn doctor_does_not_blame_a_firewall_for_a_rejected_certificate() {
     n3_dir.write("cert", &cert);
     n3_dir.write("key", &key);
     tls::reload(&mut nodes[2..]);
-    // Open links keep using n3's old certificate, so restart n2 to force a new handshake with n3.
+    // Existing connections keep using n3's old certificate, so restart n2 to force a new handshake with n3.
     nodes[1].restart();
     let (node, ca) = (nodes[1].address.to_string(), dir.path("ca"));
     let doctor = ["doctor", "--node", &node, "--tls-ca", ca.to_str().expect("path should be UTF-8")];

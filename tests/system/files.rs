@@ -71,7 +71,7 @@ fn secret_another_user_could_replace_is_rejected_with_a_fix() {
             &["open has insecure permissions "],
         );
     }
-    // The owner of a symlink is checked too, because that user can replace the symlink even in a sticky
+    // Rejected: the symlink is owned by another user. That user could replace the symlink, even in a sticky
     // directory.
     dir.set_mode("open", 0o1777);
     let foreign_link = dir.path("open/lent");
@@ -142,8 +142,8 @@ fn secret_checks_consider_permissions_and_mount_options() {
         (&kubernetes, None),
         (&config_map, None),
         (&SecretMount { is_read_only: false, ..config_map }, Some("has insecure permissions 2777")),
-        // The node accepts a file owned by another user if the mount is read-only. Such a file typically
-        // belongs to an unprivileged user on the host, who cannot `chown` it to the node's user.
+        // On a read-only mount, the node accepts a file owned by another user. This is common with Docker:
+        // the file keeps its owner from the host, and only root could `chown` it to the node's user.
         (&SecretMount { owner: 1_000, ..docker }, None),
         (&SecretMount { owner: 1_000, is_read_only: false, ..docker }, Some("is owned by user 1000")),
         (&SecretMount { mode: 0o640, is_read_only: false, ..kubernetes }, None),

@@ -40,8 +40,8 @@ fn join_under_heavy_deletes_revives_no_key_and_loses_none() {
 fn leave_under_heavy_deletes_revives_no_key_and_loses_none() {
     let _exclusive = run_exclusively();
     let leave = |cluster: &mut Cluster| assert!(cluster.terminate(4).success());
-    // Use many keys to make the handoff slow. The nodes must run out of memory for tombstones while the
-    // handoff is still in progress.
+    // Use many keys to make the handoff slow, so that it is still in progress when the nodes run out of
+    // memory for tombstones.
     let mut cluster = Cluster::start_with(4, &["--max-memory=4MiB", "--max-value-size=64KiB"]);
     assert_intact(&full::delete_during_ring_change(&mut cluster, 20_000, DELETES, leave));
 }
@@ -59,8 +59,8 @@ fn rolling_restart_of_a_full_cluster_keeps_fresh_locks_and_counters() {
     assert_eq!(count(redis.pipeline(&take), Reply::Text("OK".into())), 300);
     assert_eq!(count(redis.pipeline(&increment), Reply::Integer(1)), 300);
 
-    // The locks and counters are the newest entries, so data moved between nodes must not evict them. Restart
-    // each node twice, because such a bug would lose entries slowly and might not show in one round.
+    // Each restart moves data between nodes, which causes evictions. The nodes must keep the locks and
+    // counters, which are the newest entries. Restart each node twice, to expose even a gradual loss.
     for number in [1, 2, 3, 1, 2, 3] {
         cluster.terminate(number);
         cluster.restart(number);
@@ -78,8 +78,8 @@ fn hot_keys_survive_the_crash_of_the_node_that_served_them() {
     let _exclusive = run_exclusively();
     let mut cluster = Cluster::start_with(3, SMALL);
     let (hot, _) = read_hot_keys_amid_evictions(&cluster);
-    // An owner may have evicted a hot key before hearing that the key was read on the other owner, because
-    // this test refills a store in under a second. Wait until each hot key has two replicas again.
+    // Only one owner serves a read, and reports the access to the other owner later. Eviction is so fast here
+    // that the other owner may drop a hot key first. Wait until each hot key has two replicas again.
     process::poll(WAIT_TIMEOUT, || hot.iter().all(|key| replicas(&cluster, key) == 2));
 
     cluster.kill(1);
@@ -161,8 +161,8 @@ fn volatile_lru_rejects_writes_until_a_delete_makes_room() {
     assert_replicated(&cluster, &stored);
 
     redis.retrying(stored.iter().step_by(2).map(|key| format!("DEL {key}")));
-    // Retry the write. It can still be rejected until the next heartbeat, when the owners tell each other
-    // that they have free memory again.
+    // Retry the write until it succeeds. The owners learn from each other's next heartbeat that memory is
+    // free again, and may reject the write until then.
     let write = format!("SET {} {}", rejected[0], before.text());
     cluster.wait_until("a write succeeds", WAIT_TIMEOUT, || redis.query(&write) == Reply::Text("OK".into()));
     assert_replicated(&cluster, &rejected[..1]);

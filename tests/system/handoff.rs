@@ -117,7 +117,8 @@ fn keys_stay_readable_while_a_node_joins() {
         );
     }
     let moved: u64 = [1, 2, 3].map(|number| moved_keys(&cluster[number])).iter().sum();
-    // The exact count varies, because keys that read repair moves first are not counted.
+    // The exact count varies. Read repair copies some keys before the handoff does, and those keys are not
+    // counted.
     assert!(moved > 0, "no node reported any moved keys");
 }
 
@@ -187,7 +188,8 @@ fn node_joining_during_a_handoff_misses_no_key() {
     for path in &paths {
         assert_eq!(cluster[1].request("PUT", path, &[], &value).status, 204);
     }
-    // n2 holds about half of the keys, so its handoff takes a second or two.
+    // n2 holds about half of the keys, so its handoff takes a second or two. The new node joins during that
+    // time.
     cluster.request_shutdown(2);
     let newcomer = cluster.add(&flags);
     cluster.wait_until("the new node is ready", WAIT_TIMEOUT, || cluster[newcomer].is_healthy());

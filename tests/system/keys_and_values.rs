@@ -1,4 +1,5 @@
-//! Tests which keys and values a node accepts, and that both owners and non-owners return them unchanged.
+//! Tests which keys and values a node accepts. Every node must return them unchanged, whether or not it owns
+//! the key.
 
 use std::time::Duration;
 
@@ -88,8 +89,8 @@ fn batch_results_keep_request_order_across_owners() {
         assert_eq!(result["key"], operation["key"]);
         let status = if operation["key"] == "absent" { 404 } else { 200 };
         assert_eq!(result["status"], status, "{result}");
-        // Accept a response from any owner. Right after nodes join, the primary may still be catching up, so
-        // another owner may serve the key.
+        // Accept a response from any owner. Right after nodes join, the primary may not have received its
+        // keys yet, so another owner may respond instead.
         let owners = cluster.owners_of(operation["key"].as_str().expect("key should be a string"));
         assert!(
             owners.iter().any(|owner| result["node_id"] == *owner),

@@ -268,8 +268,9 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
         &vec![b'y'; 16_000],
     ]
     .concat();
-    // Request heads (the request line and headers) and bodies have separate memory budgets. A partial body
-    // can exhaust either one, because body bytes that arrive with the head count as part of the head.
+    // Request heads (the request line and headers) and bodies have separate memory budgets. Count the
+    // rejections for both, because body bytes that arrive together with the head are charged to the head
+    // budget.
     let memory_rejections = |node: &Node| refused(node, "head_memory") + refused(node, "body_memory");
     for (bytes, what, memory, kept_at_least) in
         [(&head, "heads", "160MiB", 100), (&body, "bodies", "8MiB", 500)]
@@ -290,7 +291,8 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
         println!("peak RSS grew by {} MiB, {count} {what} rejected", peak >> 20);
         assert!(peak < 44 << 20, "partial {what} grew peak RSS by {} MiB", peak >> 20);
         assert!(count <= 1000 - kept_at_least, "{count} {what} rejected");
-        // Small requests, and requests that arrive in one piece, still succeed.
+        // While the partial requests hold the memory, the node still serves requests that are small or that
+        // arrive in one piece.
         cluster[1].put("short", "value");
         assert_eq!(cluster[1].value("key").as_deref(), Some("value"));
         let long_key = "%61".repeat(1024);
@@ -309,9 +311,8 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
 #[test]
 fn requests_waiting_for_an_owner_do_not_use_header_memory() {
     const CLIENTS: usize = 300;
-    // With `--max-body-memory 16MiB`, the node has 1 MiB for incomplete headers, enough for 128 large
-    // requests. All 300 requests can therefore succeed only if each one releases that memory before it waits
-    // for an owner.
+    // `--max-body-memory 16MiB` gives the node a 1 MiB budget for reading headers, enough for only 128 of
+    // these requests. Each of the 300 must release its header memory before it waits for the paused owner.
     let mut cluster = Cluster::start_with(2, &["--max-body-memory", "16MiB"]);
     cluster.stop(2);
     let (node, value) = (&cluster[1], vec![b'x'; 20 << 10]);
@@ -494,8 +495,8 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
         for _ in 0..200 {
             others.push(connect_from(modest, to).await.expect("connect should succeed"));
         }
-        // The node is now at its connection limit. To accept a new client, it closes a connection from
-        // `greedy`, the address with the most connections. It rejects new connections from `greedy`.
+        // The node is now at its connection limit, and `greedy` has the most connections. The node makes room
+        // for a new client by closing one of those, and rejects new connections from `greedy`.
         let mut another = connect_from([127, 0, 0, 4], to).await.expect("connect should succeed");
         another
             .write_all(b"GET /api/v1/stats HTTP/1.1\r\nhost: localhost\r\n\r\n")

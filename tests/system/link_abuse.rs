@@ -87,8 +87,9 @@ fn malformed_frame_closes_only_its_link() {
     assert_eq!(cluster[2].value("key").as_deref(), Some("value"));
 }
 
-/// Encodes a record with a one-byte value, in bincode format. `node` is the node hash in the record's
-/// version. bincode encodes an integer below 251 as one byte, and prefixes a larger one with a size marker.
+/// Encodes a record with a one-byte value, in bincode format. `node` is the hash of the node that assigned
+/// the version. bincode encodes an integer below 251 as one byte, and prefixes a larger one with a size
+/// marker.
 fn record(node: u32, key: &str, version: u64, content_type: &str) -> Vec<u8> {
     let time = [&[253], &version.to_le_bytes()[..]].concat();
     let node = if node < 251 { vec![node as u8] } else { [&[252], &node.to_le_bytes()[..]].concat() };
@@ -112,16 +113,14 @@ fn sync(stream: &mut TcpStream, records: &[Vec<u8>]) {
     stream.read_exact(&mut response).expect("node should respond");
     let mut body = vec![0; u32::from_le_bytes([response[0], response[1], response[2], response[3]]) as usize];
     stream.read_exact(&mut body).expect("node should send the frame body");
-    // The response must confirm that the records were stored and that the node held no newer version of any
-    // of them.
+    // Check that the node stored the records and reported no newer versions.
     assert_eq!((body.first(), body.last()), (Some(&1), Some(&0)), "{body:?}");
 }
 
 #[test]
 fn write_supersedes_a_future_version_on_another_owner() {
-    // Store entries on n2 only, with versions one hour in the future. This can happen in production: all
-    // clocks are set back by an hour, so existing versions lie in the future. The nodes then restart, which
-    // resets their logical clocks, and n1 evicts its replicas.
+    // Store entries on n2 only, with versions one hour in the future. In production, this can happen if all
+    // clocks are set back an hour, and n1 then loses its copies and restarts with a fresh logical clock.
     let cluster = Cluster::start(2);
     let in_an_hour = SystemTime::now().duration_since(UNIX_EPOCH).expect("clock should be after 1970")
         + Duration::from_secs(3600);

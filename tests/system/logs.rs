@@ -56,8 +56,8 @@ fn faulty_stderr(fault: LogFault) -> (Stdio, Option<PipeReader>) {
 fn fill(pipe: &PipeWriter) {
     let mut pipe = pipe.try_clone().expect("pipe should be cloned");
     std::thread::spawn(move || while pipe.write_all(&[b'\n'; 4096]).is_ok() {});
-    // Give the thread time to fill the pipe. There is no way to detect a full pipe, but a nearly full one is
-    // sufficient.
+    // Give the thread time to fill the pipe. A fixed sleep is enough, because the tests also work with a
+    // nearly full pipe.
     std::thread::sleep(Duration::from_millis(50));
 }
 

@@ -1,7 +1,7 @@
-//! Man-in-the-middle attacks on the link handshake.
+//! Man-in-the-middle attacks on the handshake between two nodes.
 //!
-//! The attacker does not have the cluster secret and cannot intercept traffic. Instead, it listens on an
-//! address that one member connects to, and forwards that member's handshake to a second member. Once the two
+//! The attacker does not have the cluster secret, and sees only the connections made to its own address. It
+//! gets one member to connect to that address, and forwards the handshake to a second member. Once the two
 //! members have authenticated each other, the attacker injects forged frames.
 
 use std::io::{self, Read, Write};
@@ -26,15 +26,15 @@ use crate::tls::{TestCa, strs};
 
 /// How long to wait for a node to respond to a frame.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the attack runs. It must exceed the failure detection time, so that the attacker receives every
-/// attempt to reconnect to the killed node.
+/// How long the attacker accepts connections on the killed node's address. This is longer than the other
+/// members keep trying to reconnect to that address.
 const ATTACK_DURATION: Duration = Duration::from_secs(4);
 
 /// A rewrite that the attacker applies to the link upgrade request before relaying it.
 type Rewrite = fn(&str, SocketAddr) -> String;
 
-/// The rewrites to try: leave the request unchanged, set `Shoal-To` to the node under attack, and remove
-/// `Shoal-To`.
+/// The attacker tries three versions of the upgrade request: unchanged, with the `Shoal-To` header set to the
+/// node under attack, and without that header.
 const REWRITES: [Rewrite; 3] = [
     |head, _| head.to_string(),
     |head, to| replace_field(head, "shoal-to", Some(&to.to_string())),
@@ -160,7 +160,8 @@ fn assert_relay_attack_fails(nodes: usize, to: usize) {
         if relayed.is_err() {
             continue;
         }
-        // Keep `initiator` open until now, because closing it earlier would abort the handshake.
+        // Close `initiator` only after the handshake has finished. Closing it earlier would abort the
+        // handshake.
         drop(initiator);
         let responses = send_forged_requests(&mut responder);
         assert!(responses.is_empty(), "attacker got responses on attempt {attempts}: {responses:#?}");
@@ -216,8 +217,8 @@ fn authenticated_link_rejects_forged_and_replayed_frames() {
     for round in 0..3 {
         let (mut initiator, _) = listener.accept().expect("node should open a link");
         let (before, mut responder) = (rejected(), connect(cluster[1].address));
-        // Relay the handshake from n2 to n1. It succeeds because n2 is joining: n2 does not know which node
-        // ID to expect at this address, so it accepts any.
+        // Relay the handshake from n2 to n1. A joining node does not know its seed's node ID, so n2 cannot
+        // tell that the handshake was redirected.
         relay(&mut initiator, &mut responder, str::to_string).expect("handshake should succeed");
         let mut sent = [0; 1024];
         let length = initiator.read(&mut sent).expect("node should send a frame");

@@ -55,8 +55,8 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring() {
             cluster[number].view().is_some_and(|view| view.members.contains_key("n5"))
         });
     }
-    // After a membership change, each node waits to hear from every other member. n4 is unreachable over TCP,
-    // so sleep until that wait has timed out.
+    // After n5 joins, each node asks every other member about missed writes. n4 is unreachable over TCP, so
+    // sleep until the requests to n4 time out.
     sleep(Duration::from_secs(3));
     keys.iter().for_each(|key| cluster[2].put(key, "after"));
     let exclusive = crate::run_exclusively();

@@ -1,7 +1,7 @@
 //! A TCP and UDP proxy in front of a node, used to inject network faults.
 //!
-//! The node advertises the proxy's address, so all inbound peer traffic passes through the proxy. Datagrams
-//! are forwarded one way only: each gossip message contains its sender's address, and the node replies there.
+//! The node advertises the proxy's address, so all inbound peer traffic passes through the proxy. UDP replies
+//! bypass the proxy: each gossip message contains its sender's address, and the node replies there directly.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};

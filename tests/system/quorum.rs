@@ -20,8 +20,8 @@ fn node_is_not_ready_until_it_sees_a_quorum() {
     let reason = cluster[1].read("key").expect_error(503, "joining");
     assert!(reason.contains("1 of 2 members seen (--quorum)"), "{reason}");
 
-    // The second node joins and serves requests. It reports itself as not ready until there are three
-    // members, because it has `--quorum 3`.
+    // The second node has `--quorum 3`. It joins and serves reads, but its health check fails until the
+    // cluster has three members.
     cluster.add(&["--quorum", "3"]);
     cluster.wait_until("the first node is ready", WAIT_TIMEOUT, || cluster[1].is_healthy());
     cluster[1].put("key", "value");
@@ -50,7 +50,8 @@ fn below_quorum_only_plain_reads_and_writes_are_served_until_a_reload() {
         &["INCR counter", "SET lock me NX", "EXPIRE counter 1", "MSETNX a 1 b 2", "FLUSHALL"]
             .map(|command| (command, refused)),
     );
-    // Below quorum, `EXEC` fails if the transaction uses `WATCH` or contains a command such as `INCR`.
+    // Below quorum, `EXEC` fails if the transaction uses `WATCH` or contains one of the commands rejected
+    // above.
     let (multi, set) = (("MULTI", "OK"), ("SET plain 1", "QUEUED"));
     redis.expect(&[multi, set, ("INCR counter", "QUEUED"), ("EXEC", refused)]);
     redis.expect(&[("WATCH plain", "OK"), multi, set, ("EXEC", refused), ("GET plain", "nil")]);

@@ -18,8 +18,7 @@ use crate::redis::{Redis, port};
 const REDIS_PORTS: [&str; 4] =
     ["--redis-sentinel-listen", "127.0.0.1:0", "--redis-cluster-listen", "127.0.0.1:0"];
 
-/// Asserts that all of the node's health checks agree with `role`. The checks must pass if `role` is
-/// `master`, and must fail otherwise.
+/// Asserts that all of the node's health checks pass if `role` is `master`, and that they all fail otherwise.
 #[track_caller]
 fn assert_all_checks_report(node: &Node, role: &str) {
     let serves = role == "master";
@@ -137,8 +136,8 @@ fn haproxy_example_routes_only_to_ready_nodes() {
     };
     assert!(haproxy.log().wait_for("shoal/node3 is DOWN"), "{}", haproxy.log().text());
     assert_served_by(&["n1", "n2"]);
-    // The CLI asks for the node's ID, then encrypts the API key for that node. Check that this still works
-    // through a load balancer.
+    // The CLI asks for the node's ID, then sends the API key encrypted for that node. Check that both
+    // requests reach the same node through the load balancer.
     let key_file = files.write("web-key", &password);
     let get = |node: SocketAddr| run(&["get", "key", "--node", &node.to_string(), "--key-file", &key_file]);
     assert_eq!([front; 4].map(|front| get(front).stderr), [""; 4]);

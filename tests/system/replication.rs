@@ -135,10 +135,11 @@ fn owner_crash_delays_writes_by_one_lease_at_most() {
             sent_at.elapsed()
         })
         .collect();
-    // The time limit is one lease duration, plus slack for a busy machine.
+    // n2's read lease outlives the crash by up to 600 ms, and writes wait for the lease to expire. The rest
+    // of the time limit is slack for a busy machine.
     assert!(killed.elapsed() < Duration::from_millis(1500), "all writes took {latencies:?}");
-    // At most one write may wait for the killed node's lease to expire. Count only delays over 300 ms (half a
-    // lease), because a busy machine can cause shorter ones.
+    // The lease expires only once, so at most one write should be slow. Ignore delays of up to 300 ms,
+    // because a busy machine can cause those.
     let waited = latencies.iter().filter(|time| **time > Duration::from_millis(300)).count();
     assert!(waited <= 1, "{latencies:?}");
     keys.iter().for_each(|key| assert_eq!(cluster[3].value(key).as_deref(), Some("after"), "{key}"));
@@ -217,7 +218,7 @@ fn rebalance_repairs_and_counts_missing_replicas() {
     (0..20).for_each(|number| write_locally(number, "alone"));
     assert_eq!(rebalance(), 20);
     assert_eq!(cluster[2].value(&key(7)).as_deref(), Some("alone"));
-    // Two concurrent rebalances must together report each moved key exactly once.
+    // Run two rebalances concurrently. Each moved key must be counted by exactly one of them.
     (0..500).for_each(|number| write_locally(number, "again"));
     let moved: u64 = std::thread::scope(|scope| {
         let both = [scope.spawn(rebalance), scope.spawn(rebalance)];
@@ -239,8 +240,8 @@ fn scrub_repairs_an_undetected_stale_replica() {
     }
     let held = |node: usize, number| cluster[node].get(&path(number)).expect(200)["value"].clone();
     assert_eq!((held(1, 0), held(2, 0)), (json!("new"), json!("old")));
-    // The background comparison of replicas (the scrub) checks only some slots every five seconds. Waiting
-    // for all keys would take too long, so wait for the first repaired key.
+    // The background comparison of replicas (the scrub) runs every five seconds and covers only some of the
+    // slots each time. Repairing all keys would take too long, so wait for just one.
     let is_found = || (0..KEYS).any(|number| held(2, number) == "new");
     cluster.wait_until("n2 receives a newer version", WAIT_TIMEOUT, is_found);
 }

@@ -84,7 +84,7 @@ fn secret_can_come_from_environment_or_systemd_credential() {
     // controls who can read the file.
     dir.set_mode("shoal-cluster-secret", 0o440);
     let credentials = dir.path("").display().to_string();
-    // Create an invalid credential: its path exists, but is a directory.
+    // Create an invalid systemd credential: a directory in place of the secret file.
     std::fs::create_dir_all(dir.path("wrong/shoal-cluster-secret")).expect("mkdir should succeed");
     let invalid_credentials = dir.path("wrong").display().to_string();
     let arguments = ["node", "--listen", "127.0.0.1:0", "--log-format", "json", "--id", "n1"];
@@ -249,7 +249,7 @@ fn internal_api_requires_a_single_use_request_signature() {
     let good = sign("PUT", path, &ours);
     put(&[("shoal-proof", &good)], b"other").expect_error(401, "unauthorized");
     assert_eq!(cluster[1].value("key"), None);
-    // Signatures are single-use, and the rejected request above has already used the signature in `good`.
+    // A signature is valid only once. The rejected request above has already used up `good`.
     put(&[("shoal-proof", &good)], b"value").expect_error(401, "unauthorized");
     let good = sign("PUT", path, &ours);
     assert_eq!(put(&[("shoal-proof", &good)], b"value").status, 204);
@@ -308,8 +308,8 @@ fn unauthenticated_link_is_closed_before_any_frame_is_read() {
         let mut response = Vec::new();
         let _ = std::io::Read::read_to_end(&mut stream, &mut response);
         let response = String::from_utf8_lossy(&response).into_owned();
-        // The node must send nothing after the 101 response. After a payload, the response may even be empty,
-        // because the node can close the connection before the client reads the 101.
+        // The node must send nothing after the 101 response. A guessed signature can make the node close the
+        // connection before the client reads the 101, so also accept an empty response in that case.
         let is_bare = response.starts_with("HTTP/1.1 101 ") && response.ends_with("\r\n\r\n");
         assert!(is_bare || response.is_empty() && !payload.is_empty(), "{response:?}");
     }

@@ -52,8 +52,8 @@ fn whole_cluster_shuts_down_within_three_seconds() {
         let log = |number: usize, message: &str| cluster[number].log().with_message(message).len();
         let outcomes: Vec<_> =
             (1..=nodes).map(|node| (log(node, NO_MEMBER_LEFT), log(node, "handoff complete"))).collect();
-        // Each node logs exactly one of the two messages. A node waits one second before it logs "handoff
-        // complete". If all other members leave first, it logs `NO_MEMBER_LEFT` instead.
+        // Each node logs exactly one of the two messages, depending on timing. A node waits one second after
+        // its handoff, and logs `NO_MEMBER_LEFT` if all other members have left by then.
         assert!(outcomes.iter().all(|(lost, kept)| lost + kept == 1), "{outcomes:?}");
         assert_eq!(outcomes[nodes - 1], (1, 0), "{}", cluster[nodes].log().tail(20));
     }

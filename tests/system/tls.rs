@@ -247,7 +247,7 @@ fn node_with_an_untrusted_certificate_cannot_join() {
     });
     assert!(logged_errors, "{}\n{}", untrusted.log().tail(3), plaintext.log().tail(3));
     assert!(nodes[0].log().wait_for("TLS handshake failed"), "{}", nodes[0].log().tail(5));
-    // The untrusted node has the cluster secret and can gossip, but it must not be able to open a link.
+    // The untrusted node has the cluster secret and can gossip over UDP, but its TLS connections must fail.
     sleep(Duration::from_secs(3));
     assert_eq!(members(&nodes[0], &ours.client(None)), Some(2));
     assert_eq!(members(&untrusted, &theirs.client(None)), Some(1));
@@ -281,7 +281,8 @@ fn client_ca_makes_client_certificates_mandatory() {
     let foreign = ca.client(Some(other.issue(&["client"])));
     request(&foreign, nodes[0].address, "GET", "/api/v1/stats", b"")
         .expect_err("node should reject the untrusted client certificate");
-    // The node rate-limits handshake failure logs per reason, so it must log this second kind of failure too.
+    // Fail a second handshake for a different reason. The node must log both failures, because each reason
+    // has its own log rate limit.
     let junk =
         TcpStream::connect(nodes[0].address).and_then(|mut stream| stream.write_all(b"\x16junk\r\n\r\n"));
     junk.expect("write should succeed");
@@ -405,7 +406,8 @@ fn secret_and_certificate_rotation_under_load_fails_no_request() {
     {
         dir.write("secret", &secrets);
         reload(&mut nodes);
-        // Wait for the links to switch to the new secret. A link switches once it has no requests in flight.
+        // Wait for the connections between nodes to switch to the new secret. Each connection switches once
+        // it has no requests in flight.
         sleep(Duration::from_millis(1500));
     }
     // Rotate the CA in three steps: trust both CAs, switch to a certificate from the new CA, then remove the

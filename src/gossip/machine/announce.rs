@@ -21,10 +21,11 @@ impl Machine {
 
     /// If foca is idle (not probing or gossiping), sends join requests to seeds and former members.
     ///
-    /// Without these requests, foca could stay idle forever in two cases:
-    /// - This node has no live peers. Two nodes that lost contact would never reconnect.
-    /// - This node was declared dead and took a new identity. Foca then waits for a datagram addressed to
-    ///   that identity. If this happened to all members at once, each would wait for the others.
+    /// Foca stays idle until it hears from a peer, so without these requests it could wait forever. For
+    /// example:
+    /// - Two nodes lose contact and have no other peers. Neither sends anything, so they never reconnect.
+    /// - All members are declared dead at once and take new identities. No member knows the others' new
+    ///   identities, and foca drops datagrams that are addressed to an old one.
     pub(super) fn announce_if_idle(&mut self, now: ClockReading) {
         if self.has_left || self.is_active {
             return;
@@ -39,10 +40,11 @@ impl Machine {
         }
     }
 
-    /// Sends a join request to a peer that still uses an old identity of this node. Foca drops that peer's
-    /// datagrams without replying. The request makes the peer respond with its member list.
+    /// If foca is idle and a peer still addresses this node by an old identity, sends that peer a join
+    /// request.
     ///
-    /// Does nothing while foca is probing and gossiping.
+    /// The peer's reply is addressed to this node's current identity, which makes foca resume probing.
+    /// Datagrams for an old identity cannot do that, because foca drops them.
     pub(super) fn announce_if_misaddressed(&mut self, header: &foca::Header<Identity>, now: ClockReading) {
         if self.is_active {
             return;

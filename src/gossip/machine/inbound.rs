@@ -4,9 +4,9 @@
 //! Foca treats any datagram as evidence that its sender is alive. Without path validation, a node that can
 //! send but not receive would flap: it would join, be declared dead for missing pings, and join again.
 //!
-//! Invariant: a datagram from another node reaches foca only if two conditions hold. The sender must have the
-//! same ring settings as this node. The sender must also be a live member or have just passed path
-//! validation.
+//! Invariant: a datagram from another node reaches foca only if both of these hold:
+//! - The sender has the same replication factor and hash ring algorithm as this node.
+//! - The sender is a live member, or has recently echoed a nonce.
 
 use std::net::SocketAddr;
 
@@ -16,8 +16,8 @@ use super::{ClockReading, Machine};
 
 impl Machine {
     pub(super) fn handle_payload(&mut self, payload: &[u8], now: ClockReading) {
-        // Ignore all datagrams after leaving. Otherwise foca would learn that this node is down, renew its
-        // identity and rejoin the cluster.
+        // Ignore all datagrams after leaving. Peers now report this node as down, and foca would react to
+        // such a report by rejoining the cluster with a new identity.
         if self.has_left {
             return;
         }
@@ -59,8 +59,7 @@ impl Machine {
         self.collect_output("datagram", result, now);
     }
 
-    /// Returns the sender's address if it still needs path validation, that is, it must echo a nonce. Returns
-    /// `None` if the sender's datagrams can be processed immediately.
+    /// Returns the sender's address if the sender has to echo a nonce before its datagrams are processed.
     fn unvalidated_sender(&self, src: &Identity, now: ClockReading) -> Option<SocketAddr> {
         let is_self = src.address == self.foca.identity().address;
         let is_validated = is_self
@@ -97,8 +96,8 @@ impl Machine {
         }
     }
 
-    /// Returns the size in bytes of the largest challenge recently received from `address`, or zero if there
-    /// was none.
+    /// Returns the size in bytes of the largest challenge (echo request) recently received from `address`, or
+    /// zero if there was none.
     pub(in super::super) fn largest_challenge_from(&self, address: SocketAddr, now: ClockReading) -> usize {
         self.paths.largest_challenge_from(address, now.instant)
     }

@@ -5,12 +5,12 @@
 //! this node checks whether other nodes respond over UDP, and whether the member responds over TCP (the
 //! [`LivenessCheck`]).
 //!
-//! Invariant: this node never declares a member dead while the member responds over TCP. If no node responds
-//! over UDP, such a member does not even become a suspect.
+//! Invariant: a missed ack never makes this node declare a member dead while that member responds over TCP.
+//! If all UDP responses have stopped, the member is not even marked as suspect.
 //!
-//! Another node may have been cut off and declared healthy members dead. It gossips these false reports when
-//! it reconnects. This node therefore accepts a report only after a grace period, which gives the member time
-//! to refute it.
+//! Reports of a death can be false: a node that is cut off from the network may declare healthy members dead,
+//! and gossip these deaths after it reconnects. A member that is reported dead therefore gets a grace period
+//! to refute the report.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,8 +29,8 @@ use crate::{Member, Status};
 /// After a missed ack, this node tests its own connectivity by asking this many other members to echo a nonce
 /// over UDP.
 const CHALLENGE_FANOUT: usize = 3;
-/// This node reports a UDP outage after this many consecutive probes (about one second) without a response
-/// from any node.
+/// Number of consecutive probes with no response from any node before a UDP outage is reported. Five probes
+/// take about one second.
 const OUTAGE_AFTER_PROBES: u32 = 5;
 
 /// How long to wait before accepting a report that a member is dead. The delay applies only if the member was
@@ -59,7 +59,7 @@ impl fmt::Debug for LivenessCheck {
     }
 }
 
-/// Tracks whether this node is receiving responses to its datagrams.
+/// Tracks whether other nodes are responding to this node over UDP.
 #[derive(Debug)]
 pub(super) struct LocalHealth {
     liveness: LivenessCheck,
@@ -89,7 +89,7 @@ impl LocalHealth {
         std::mem::take(&mut self.silent_probes) >= OUTAGE_AFTER_PROBES
     }
 
-    /// Returns whether the last probe ended without a response from any node.
+    /// Returns whether UDP responses from all nodes have stopped for at least one full probe period.
     pub(super) fn is_isolated(&self) -> bool {
         self.silent_probes > 0
     }
@@ -104,7 +104,7 @@ impl LocalHealth {
         self.last_response_at.is_none_or(|at| at <= ping.at)
     }
 
-    /// Ends the current probe. Returns the probe's ping if no node has responded since the ping was sent.
+    /// Ends the current probe. If no node has responded since the probe began, returns the unanswered ping.
     fn finish_probe(&mut self) -> Option<Ping> {
         let ping = self.ping.take().filter(|ping| self.is_silent(ping))?;
         self.silent_probes = self.silent_probes.saturating_add(1);
@@ -112,8 +112,8 @@ impl LocalHealth {
     }
 }
 
-/// Members that were reported dead by other nodes but are still within the grace period. Maps each node ID to
-/// the time of the first report.
+/// Members that were reported dead, but still have time (`DEATH_GRACE_PERIOD`) to refute the report. Maps
+/// each node ID to the time of the first report.
 #[derive(Debug, Default)]
 pub(super) struct UnconfirmedDeaths(BTreeMap<NodeId, Instant>);
 
@@ -122,13 +122,13 @@ impl UnconfirmedDeaths {
         self.0.is_empty()
     }
 
-    /// Clears the set and returns a closure that refills it. Call the closure once for each member that foca
-    /// considers dead.
+    /// Returns a closure that decides whether a member's death is still unconfirmed. Call the closure once
+    /// for each member that foca considers dead, to rebuild this map.
     ///
-    /// The closure returns `true` and adds the member to the set if all of these hold:
-    /// - The member is still healthy in the view.
-    /// - It responds over TCP.
-    /// - Its grace period has not ended.
+    /// A death is unconfirmed if all of these hold:
+    /// - This node's membership view still shows the member as `Healthy`.
+    /// - The member responds over TCP.
+    /// - The first report of the death is less than `DEATH_GRACE_PERIOD` old.
     pub(super) fn start_pass(&mut self, health: &LocalHealth, now: Instant) -> impl FnMut(&Member) -> bool {
         let reported_at = std::mem::take(&mut self.0);
         move |member| {
@@ -147,9 +147,9 @@ impl UnconfirmedDeaths {
 impl Machine {
     /// Ends the current probe.
     ///
-    /// If no node responded over UDP but the probed member responds over TCP (the [`LivenessCheck`]), the
-    /// fault is probably local. The member must then not become a suspect. Foca cannot cancel a probe, so
-    /// this function fakes an ack from the member.
+    /// If no node responded over UDP but the probed member responds over TCP, this node's own network is
+    /// probably at fault. Foca cannot cancel a probe, so this function fakes an ack to keep the member from
+    /// becoming a suspect.
     pub(super) fn finish_probe(&mut self, now: ClockReading) {
         let Some(Ping { target, number, .. }) = self.health.finish_probe() else { return };
         if !self.health.is_alive(target.address) {
@@ -169,9 +169,9 @@ impl Machine {
 
     /// If `payload` is an outgoing ping, records it as the current probe.
     ///
-    /// If the target is a suspect, also notifies it of the suspicion. The target can then refute the
-    /// suspicion as soon as it is reachable again. This is the "buddy system" from the Lifeguard paper.
-    /// Regular gossip is not enough, because it spreads a suspicion only for a short time.
+    /// If the ping's target is a suspect, also tells the target that it is suspected (the "buddy system" from
+    /// the Lifeguard paper). Gossip spreads a suspicion only briefly, so an unreachable target could miss it.
+    /// A reminder with every ping lets the target refute the suspicion once the network recovers.
     pub(super) fn record_ping(&mut self, payload: &[u8], now: ClockReading) {
         let Ok(header) = codec::decode_item::<foca::Header<Identity>>(payload) else { return };
         let Message::Ping(number) = header.message else { return };
@@ -185,9 +185,8 @@ impl Machine {
         }
     }
 
-    /// Checks whether this node has lost its own connectivity. If no node has responded since the last ping,
-    /// asks a few members other than the ping's target to echo a nonce over UDP. If they do not respond
-    /// either, the fault is probably local.
+    /// Tests this node's own connectivity after a missed ack, by asking a few other members to echo a nonce
+    /// over UDP. Skips the test if any node has responded during the current probe.
     pub(super) fn challenge_other_members(&mut self, now: ClockReading) {
         let Some(ping) = self.health.ping.as_ref().filter(|ping| self.health.is_silent(ping)) else { return };
         let others = self.foca.iter_members().map(foca::Member::id).filter(|id| **id != ping.target);

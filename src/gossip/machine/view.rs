@@ -11,9 +11,10 @@ use crate::{Absence, ActiveMember, Change, GossipEvent, Identity, Member};
 impl Machine {
     /// Updates the membership view. Returns `true` if it changed.
     pub(crate) fn refresh(&mut self, now: ClockReading) -> bool {
-        // Skip the rebuild if the hash of the live members is unchanged. Dead members are not in that hash,
-        // but must be removed when they expire or their leave notice arrives. So while there are dead
-        // members, also make the hash change every second and with every new leave notice.
+        // Rebuild the view only when `view_hash` changes. The hash covers the live members.
+        //
+        // A dead member must be removed from the view when its entry expires or its leave notice arrives. So
+        // while there are dead members, `extra` changes the hash every second and with each new notice.
         let has_dead = self.members.counts().unhealthy > 0;
         let extra = if has_dead { now.uptime.0 / 1000 + self.leave_notices.count() as u64 } else { 0 };
         let view_hash = self.hash_members().wrapping_add(extra);

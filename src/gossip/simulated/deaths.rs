@@ -7,7 +7,7 @@ fn timely_refutation_prevents_down_notification() {
     let mut suspected = 0;
     for seed in 0..20 {
         let mut world = World::formed(3, seed * 100);
-        // Pause the node long enough for it to be suspected, but resume it in time to refute the suspicion.
+        // Pause node 2 until its peers suspect it. Resume it before they declare it dead.
         world.pause(2);
         world.run(Duration::from_millis(700));
         world.resume(2);
@@ -196,8 +196,8 @@ fn slower_profile_detects_later_and_tolerates_longer_pauses() {
     let [fast, lan, relaxed] =
         [Detection::Fast, Detection::Lan, Detection::Relaxed].map(median_detection_time);
     assert!(fast < Duration::from_millis(700) && fast < lan && lan < relaxed, "{fast:?} {lan:?} {relaxed:?}");
-    // For each failure detector profile, pause a node for the length of the suspicion timeout. The node must
-    // not be declared dead.
+    // A pause as long as the profile's suspicion timeout must not get a node declared dead, because the
+    // timeout starts only after the node misses a probe.
     for (detection, pause) in [(Detection::Fast, 300), (Detection::Lan, 600), (Detection::Relaxed, 1000)] {
         let mut world = World::formed_with(detection, 5, 1);
         world.pause(3);

@@ -1,12 +1,12 @@
 //! Large-cluster tests that measure gossip and lease traffic. A node needs leases from other members to serve
 //! reads locally, and its [`Heartbeat`] decides when to request them.
 //!
-//! Lease messages are only counted, not sent. A running member is assumed to grant a lease immediately if it
-//! uses the same ring as the requester. Data transfers between replicas are not counted, because they depend
-//! on the stored data.
+//! Lease messages are counted but not sent. The tests assume that a running member grants a lease immediately
+//! if both nodes have the same hash ring. Data transfers between replicas are not counted, because they
+//! depend on the stored data.
 //!
-//! A node occasionally misses a gossip update. Like a real node, it catches up by pulling the member list
-//! from any member that uses a different ring.
+//! A node that misses a gossip update ends up with a different ring from its peers. Like a real node, it then
+//! catches up by fetching a peer's member list.
 
 use std::num::NonZeroU8;
 
@@ -51,8 +51,8 @@ fn agree_on_deaths(count: u16, messages_max: u64) {
         );
         assert!(before.max(after) <= messages_max);
         cluster.world.run(killed_at + Duration::from_secs(5) - cluster.world.now);
-        // Allow more datagrams when more nodes are killed, because every node immediately gossips each death
-        // to three peers.
+        // Check the datagrams per node per second. Allow more when many nodes were killed, because every
+        // survivor immediately gossips each death to three peers.
         let datagrams = (cluster.world.sent - datagrams) / u64::from(count) / 5;
         assert!(datagrams <= dead.len().max(50) as u64, "{datagrams} datagrams per second");
     }
@@ -67,8 +67,7 @@ struct Cluster {
 /// The state that one simulated node keeps to request leases from the other members.
 struct Exchange {
     heartbeat: Heartbeat,
-    /// The `Heartbeat` for the ring built by `expect_ring`. It replaces `heartbeat` when this node adopts
-    /// that ring.
+    /// Replaces `heartbeat` as soon as this node's member list matches the running nodes.
     next: Option<Heartbeat>,
     /// Hash of the members in this node's ring.
     ring: u64,
@@ -79,8 +78,10 @@ struct Exchange {
 }
 
 impl Cluster {
-    /// Builds the ring that the running nodes should converge on. Intermediate rings are not modeled: a node
-    /// that has seen only some of the changes requests leases from all members.
+    /// Builds the hash ring of the running nodes, and prepares each node's `Heartbeat` for that ring.
+    ///
+    /// A real node also builds intermediate rings as it learns of each death. A simulated node skips them,
+    /// and requests leases from all members until its member list is up to date.
     fn expect_ring(&mut self) {
         let ring = Ring::build(self.world.hosts.keys().copied().map(name), NonZeroU8::new(2).unwrap());
         self.leases.retain(|port, _| self.world.hosts.contains_key(port));

@@ -151,8 +151,8 @@ fn udp_only_partition_declares_no_member_dead() {
             later < initial * 3 / 2,
             "seed {seed}: traffic grew from {initial} to {later} datagrams per 10 s"
         );
-        // Add node 6 and block UDP between it and nodes 3 to 5. Node 6 and those nodes must learn about each
-        // other through member lists.
+        // Add node 6, with UDP blocked to and from nodes 3 to 5. Simulate an exchange of member lists over
+        // TCP, so that all nodes still discover each other.
         world.start_node(6, 0);
         (3..=5).for_each(|port| world.drop_inbound(port, [6]));
         world.drop_inbound(6, 3..=5);
@@ -199,7 +199,7 @@ fn node_without_inbound_udp_learns_joins_and_leaves_from_lists() {
         world.run(Duration::from_secs(1));
         let list = world.hosts[&1].machine.list();
         world.with(4, |machine, now| machine.apply(&list, now));
-        // The list says that node 3 is down. Node 4 accepts such a report only after a grace period.
+        // Node 1's member list shows node 3 as down. Node 4 first gives node 3 time to refute this, so wait.
         world.run(Duration::from_secs(1));
         let healthy_at_node_4 = [2, 3, 5].map(|port| world.status_at(4, port) == Some(Status::Healthy));
         assert_eq!(healthy_at_node_4, [true, false, true], "seed {seed}");

@@ -16,7 +16,7 @@ fn cluster_survives_simultaneous_renewal_of_all_nodes() {
         world.with(port, |machine, now| machine.receive(&datagram, now).unwrap());
         assert_eq!(world.count(port, renewed), 1);
     }
-    // Every node now has a new identity, but still addresses its peers by their old ones.
+    // Every node now has a new identity, but knows only the old identities of its peers.
     world.run(Duration::from_secs(1));
     let identities: Vec<_> = (1..=4).map(|port| world.identity(port)).collect();
     for port in 1..=4 {

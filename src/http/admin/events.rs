@@ -29,7 +29,7 @@ pub(crate) async fn serve(
         ApiError::overloaded("too many open event streams (--max-event-streams)")
     })?;
     let (snapshot, updates) = edge.node.events();
-    // Send keep-alives often enough to avoid the idle timeout.
+    // Send keep-alives often enough that the server does not close the connection as idle.
     let keep_alive = KEEP_ALIVE.min(edge.limits.idle_timeout / 3);
     let stopping = edge.stopping.clone();
     let events = stream::once(async move { snapshot })

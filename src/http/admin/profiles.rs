@@ -1,8 +1,7 @@
-//! Caches each member's profile for `/admin/nodes`. A profile holds the member's shoal version and the
-//! settings that should match on all nodes.
+//! Caches each member's profile for `/admin/nodes`. A profile holds the member's shoal version, replication
+//! factor and memory limit.
 //!
-//! Invariant: a cached profile is refetched only after the member restarts, because a profile cannot change
-//! at runtime.
+//! Invariant: a profile cannot change at runtime, so it is refetched only after the member restarts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,8 +29,8 @@ pub(crate) struct Profile {
     max_memory: usize,
 }
 
-/// The cached `Profile` of each member, with the member's boot ID. The boot ID changes when the member
-/// restarts, which invalidates the cache entry.
+/// The cached `Profile` of each member, with the member's boot ID. A restart changes the boot ID and so
+/// invalidates the cached profile.
 #[derive(Default)]
 pub(crate) struct Profiles(Mutex<BTreeMap<NodeId, (u64, Profile)>>);
 

@@ -26,8 +26,7 @@ struct Params {
     /// Whether to rank keys across all members.
     #[serde(default)]
     cluster: bool,
-    /// The `node=` parameter, which selects the target member. It is ignored here, because proxying happens
-    /// before this handler runs.
+    /// Accepted but unused. The proxy has already handled `node=` by the time this handler runs.
     #[serde(rename = "node")]
     _node: Option<String>,
 }
@@ -42,8 +41,8 @@ struct Ranked {
     #[serde(skip_serializing_if = "Option::is_none")]
     rate: Option<f64>,
     bytes: usize,
-    /// The ID of the node that received the most requests for the key (in the hot key list), or of a node
-    /// that stores the key (in the largest key list).
+    /// For hot keys, the node that received the most requests for the key. For largest keys, a node that
+    /// stores the key.
     node_id: String,
 }
 
@@ -99,8 +98,8 @@ fn parse_params(uri: &Uri) -> Result<Params, ApiError> {
     }
 }
 
-/// Returns the top keys by size or request rate. In a cluster-wide ranking, a key's rate is the sum over all
-/// nodes, and members that do not respond are skipped.
+/// Returns the top keys by size or request rate. A cluster-wide ranking adds up the rates that the members
+/// report for each key. Members that do not respond are skipped.
 async fn rank(
     node: &Node,
     path: &str,

@@ -27,24 +27,24 @@ use crate::security::Right;
 use crate::telemetry::{self, Limit, Route};
 use crate::types::Condition;
 
-/// Maximum size of a batch request body. It allows for `BATCH_BYTES_MAX / 2` bytes of values, doubled in size
-/// by JSON escaping.
+/// Maximum size of a batch request body. `BATCH_BYTES_MAX / 2` bytes of values fit, even if JSON escaping
+/// doubles their size.
 pub(crate) const BODY_BYTES_MAX: usize = request::json_bytes_max(BATCH_BYTES_MAX / 2);
 
 /// Upper bound on the memory that one operation uses while it executes.
 const WORK_BYTES: usize = 4 << 10;
-/// Minimum size of one operation in JSON.
+/// Minimum size of one operation in a JSON request body, in bytes.
 const OPERATION_BYTES_MIN: usize = 20;
 /// Approximate size of one error in the response.
 const ERROR_BYTES: usize = 200;
-/// How long a batch waits for semaphore permits when too many batch operations are already running. After
-/// this timeout, the batch is rejected as overloaded.
+/// How long a batch waits to start when too many operations are already running. After this timeout, the
+/// batch fails with `overloaded`.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns how many batch operations can run at once within `--max-body-memory`. The result is at least
-/// `BATCH_OPERATIONS_MAX`, so that the largest batch can always run.
+/// Returns how many operations can run at once, across all batches, within `--max-body-memory`. The result is
+/// at least `BATCH_OPERATIONS_MAX`, so that the largest batch can always run.
 ///
-/// Further batches wait for their turn. A waiting batch has not been parsed yet, so it uses little memory.
+/// At this limit, new batches wait. They use little memory while waiting, because they are not parsed yet.
 pub(crate) fn max_concurrent_operations(body_memory_bytes: usize) -> usize {
     (body_memory_bytes / WORK_BYTES).clamp(BATCH_OPERATIONS_MAX, Semaphore::MAX_PERMITS)
 }
@@ -219,7 +219,7 @@ pub(crate) async fn serve(
         return Err(ApiError::overloaded("node overloaded: too many batches in flight (--max-body-memory)"));
     };
     let (parsed, count) = parse_body(&body, edge.value_bytes_max, &principal)?;
-    // Free the raw body, but keep its memory reservation. The reservation now covers the parsed operations.
+    // Free the raw body. Keep `_held`, its share of the memory limit, to account for the parsed operations.
     drop(body);
     let limit = edge.limits.batch_operations;
     if count > limit {
@@ -228,8 +228,8 @@ pub(crate) async fn serve(
             "batch too large: {count} operations, limit is {limit} (--max-batch-size)"
         )));
     }
-    // Execute only the valid operations. `positions` has one element per operation in the request: `Ok` or
-    // its parse error. It is used below to put the results and the errors back in request order.
+    // Execute only the valid operations. For each operation in the request, `positions` holds `Ok` or the
+    // parse error, so that results and errors can be merged back in request order.
     let (mut operations, mut positions) =
         (Vec::with_capacity(parsed.len()), Vec::with_capacity(parsed.len()));
     for parsed_item in parsed {
@@ -266,8 +266,8 @@ async fn response_body(
     budget: &ReadBudget,
 ) -> Result<Bytes, ApiError> {
     // The operations have already run, but there may be no memory for the response. Clients retry on
-    // `overloaded`, which would apply a read-modify-write twice. So if the batch contains a
-    // read-modify-write, report `forward_failed` instead.
+    // `overloaded`, and a retry would apply a read-modify-write twice. A batch with a read-modify-write
+    // therefore fails with `forward_failed`, which means that the writes may have been applied.
     let has_rmw = results.iter().flatten().any(|(operation, _)| matches!(operation, Operation::Rmw(..)));
     let out_of_memory = |error: NodeError| {
         let reason = format!("the operations were executed, but the response could not be built: {error}");

@@ -1,9 +1,10 @@
 //! Conditional requests: `If-Match` and `If-None-Match` in headers and batch operations (RFC 9110, section
 //! 13).
 //!
-//! This module parses the preconditions of both reads and writes, but evaluates them only for reads. For a
-//! write, the key's primary evaluates them. Invariant: an entity tag that is not a shoal version, such as
-//! `"abc"`, is accepted but never matches.
+//! This module parses all preconditions and evaluates those of reads. The key's primary evaluates those of
+//! writes.
+//!
+//! Invariant: an entity tag that is not a shoal version, such as `"abc"`, is accepted but never matches.
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
@@ -22,7 +23,7 @@ enum Tags {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Tag {
     weak: bool,
-    /// The text between the tag's quotes. It is not necessarily a valid shoal version.
+    /// The text between the tag's quotes. A client can send any text here, not just an entry version.
     opaque: Box<str>,
 }
 
@@ -137,8 +138,8 @@ pub(crate) fn for_batch_item(
 }
 
 impl Tags {
-    /// Returns `true` if any tag matches `version`. Weak tags match only if `allow_weak` is set, which is
-    /// permitted only for reads (RFC 9110, section 13.1).
+    /// Returns `true` if any tag matches `version`. Weak tags match only if `allow_weak` is set. Only reads
+    /// may set it (RFC 9110, section 13.1).
     fn matches(&self, version: &str, allow_weak: bool) -> bool {
         match self {
             Tags::Any => true,
@@ -149,8 +150,8 @@ impl Tags {
     fn into_condition(self) -> Condition {
         match self {
             Tags::Any => Condition::Present,
-            // Writes ignore weak tags (`W/"…"`), because `If-Match` requires strong comparison (RFC 9110,
-            // section 13.1.1).
+            // A weak tag (`W/"…"`) never matches on a write, because `If-Match` requires strong comparison
+            // (RFC 9110, section 13.1.1).
             Tags::Listed(tags) => Condition::Versions(
                 tags.iter().filter(|tag| !tag.weak).filter_map(|tag| tag.opaque.parse().ok()).collect(),
             ),

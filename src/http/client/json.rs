@@ -1,8 +1,7 @@
 //! Serializes JSON responses for key operations directly into one buffer. Large values are streamed as the
 //! client reads them.
 //!
-//! Invariant: a response uses only slightly more memory than the value that it contains, even if the value
-//! needs heavy escaping.
+//! Invariant: a response uses about as much memory as the unescaped value, however much escaping expands it.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -40,8 +39,8 @@ pub(crate) fn fits(value: &[u8], bytes: usize) -> bool {
     value.len() <= bytes && (6 * value.len() <= bytes || json_bytes(value) <= bytes)
 }
 
-/// Returns the length of `value` when encoded as a JSON string, excluding the quotes. A value that is not
-/// UTF-8 is encoded as base64.
+/// Returns the length of `value` as a JSON string, excluding the quotes. If `value` is not UTF-8, returns its
+/// length in base64.
 pub(crate) fn json_bytes(value: &[u8]) -> usize {
     let escaped_len = |byte: &u8| match byte {
         b'"' | b'\\' | b'\n' | b'\r' | b'\t' | 0x08 | 0x0c => 2,

@@ -23,8 +23,8 @@ use crate::runtime::Now;
 use crate::security::Right;
 use crate::types::{ContentType, Entry, Key, UptimeMs};
 
-/// Serves a request for a single key. The path must start with [`PREFIX`] for `Routing::Cluster`, or with
-/// [`INTERNAL_PREFIX`] for the local store.
+/// Serves a request for a single key. The path must start with [`PREFIX`] if `reach` is `Routing::Cluster`,
+/// and with [`INTERNAL_PREFIX`] otherwise.
 pub(crate) async fn serve<B>(
     edge: &HttpEdge,
     reach: Routing,
@@ -84,8 +84,8 @@ where
             match negotiation::choose(&accepted, entry.content_type.as_ref().map(ContentType::as_str)) {
                 Choice::Json => reply::to_response(&operation, done, now),
                 Choice::Raw => reply::raw(entry, now).map(response::buffered),
-                // The client accepts neither JSON nor the value's content type, but the write has already
-                // been applied. Fall back to JSON, because a 406 would suggest that the write failed.
+                // The client accepts neither JSON nor the value's content type. Send JSON anyway: this PATCH
+                // has already been applied, and a 406 would suggest that it failed.
                 Choice::Neither if operation.is_write() => reply::to_response(&operation, done, now),
                 Choice::Neither => return Err(not_acceptable(entry)),
             }
@@ -97,9 +97,10 @@ where
     })
 }
 
-/// Builds the JSON response for a key that holds a Redis hash. By default, the response has the same format
-/// as for any other key. If the client asks for `application/octet-stream`, the response is a JSON object
-/// with only the hash's fields. The body is fully buffered and counts against the response memory budget.
+/// Builds the response for a key that holds a Redis hash. The default is the usual JSON response. For
+/// `Accept: application/octet-stream`, the body is just the hash, as a JSON object.
+///
+/// The body is fully buffered and counts against the response memory budget.
 async fn hash_response(
     edge: &HttpEdge,
     operation: &Operation,
@@ -127,8 +128,8 @@ async fn hash_response(
     Ok(reply::with_headers(held.attach_to(body.into()), entry, now).map(response::buffered))
 }
 
-/// Evaluates a read's preconditions. Returns `None` if the value should be sent, and a 304 response or a 412
-/// error otherwise.
+/// Evaluates a read's preconditions. Returns `None` if they pass, or a 304 response if the client already has
+/// this version. Fails with 412 if `If-Match` does not match.
 fn check_preconditions(
     done: &Done,
     conditions: Option<&ReadConditions>,
@@ -155,7 +156,7 @@ fn not_acceptable(entry: &Entry) -> ApiError {
 
 /// The format of the response.
 enum ResponseFormat {
-    /// JSON.
+    /// A JSON body.
     Json,
     /// An empty body. Used to respond to a PUT of raw bytes.
     Raw,
@@ -164,8 +165,8 @@ enum ResponseFormat {
     Negotiated(Box<str>),
 }
 
-/// Parses a request into an operation. Takes the request by value, because hyper cannot reuse the
-/// connection's read buffer until the request is dropped.
+/// Parses a request into an operation. Consumes the request, because dropping it early lets hyper reuse the
+/// connection's read buffer.
 async fn parse_request<B>(
     edge: &HttpEdge,
     reach: Routing,
@@ -189,8 +190,8 @@ where
         Method::PUT => {
             let format = request::format(&head.headers)?;
             let (bytes_max, bodies) = (edge.value_bytes_max, &edge.bodies);
-            // Box the `new_value` future. Otherwise it would enlarge this function's future, which GET
-            // requests also use.
+            // Box the `new_value` future. Otherwise it would make this function's future larger for every
+            // request, including GETs.
             let query = head.uri.query();
             let new = Box::pin(value::new_value(&key, format, &head.headers, query, body, bytes_max, bodies))
                 .await?;
@@ -227,8 +228,8 @@ where
     }
 }
 
-/// Rejects a `ttl` query parameter, which only PUT supports. All other parameters are ignored, because some
-/// clients add a parameter for cache busting.
+/// Rejects the `ttl` query parameter. Called for methods other than PUT. Other parameters are ignored,
+/// because some clients add one for cache busting.
 fn check_query(query: Option<&str>) -> Result<(), ApiError> {
     let is_ttl = |parameter: &str| parameter.split('=').next() == Some("ttl");
     if query.is_some_and(|query| query.split('&').any(is_ttl)) {

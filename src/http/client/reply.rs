@@ -1,5 +1,5 @@
-//! Builds the HTTP responses for key operations. The responses include security headers that stop browsers
-//! from executing stored values.
+//! Builds the HTTP responses for key operations. Security headers stop a browser from running a stored value
+//! as a script or web page.
 
 use bytes::Bytes;
 use http_body_util::Either;
@@ -63,8 +63,8 @@ pub(crate) fn raw(entry: &Entry, now: UptimeMs) -> Response<Bytes> {
     // as binary otherwise.
     let untyped = || if str::from_utf8(&entry.value).is_ok() { TEXT } else { ContentType::OCTETS };
     let content_type = entry.content_type.as_ref().map_or_else(untyped, ContentType::as_str);
-    // A replicated entry can carry a content type that this node has not validated. Fall back to
-    // `application/octet-stream` if it is not a valid header value.
+    // This node does not validate the content type of entries replicated from other nodes. If the content
+    // type is not a valid header value, fall back to `application/octet-stream`.
     let content_type =
         HeaderValue::from_str(content_type).unwrap_or(HeaderValue::from_static(ContentType::OCTETS));
     response.headers_mut().insert(CONTENT_TYPE, content_type);
@@ -106,8 +106,8 @@ pub(crate) fn with_headers(body: Bytes, entry: &Entry, now: UptimeMs) -> Respons
     *headers = ENTRY_HEADERS.with(Clone::clone);
     headers.insert(ETAG, etag(entry.version));
     if let Some(left) = entry.ttl_left(now) {
-        // Report the remaining TTL in `max-age`. HTTP caches must still revalidate, because `no-cache` is
-        // set.
+        // `max-age` only tells the client the remaining TTL. `no-cache` still makes HTTP caches revalidate on
+        // every use.
         let control = HeaderValue::from_str(&format!("private, no-cache, max-age={}", ceil_seconds(left)));
         headers.insert(CACHE_CONTROL, control.unwrap_or(HeaderValue::from_static("no-store")));
     }

@@ -26,8 +26,10 @@ pub(crate) struct JsonRmw {
     pub(crate) ttl: Option<JsonTtl>,
 }
 
-/// The integer that an `increment` adds to the value. JSON does not distinguish integers from floats, so a
-/// float such as `2.0` is also accepted if it is a whole number and its absolute value is below 10^14.
+/// The integer that an `increment` adds to the value.
+///
+/// JSON does not distinguish integers from floats, so `2.0` is accepted as 2. Such a float must be a whole
+/// number between -10^14 and 10^14, exclusive.
 #[derive(Deserialize)]
 #[serde(try_from = "Number")]
 pub(crate) struct Delta(i64);
@@ -52,8 +54,8 @@ impl JsonRmw {
         rmw.into_rmw(condition, "")
     }
 
-    /// Validates the operation and converts it to an `Rmw`. If `op` is unknown, the error message lists
-    /// `others` followed by `NAMES`. A batch uses `others` to add `get`, `put` and `delete` to that list.
+    /// Validates the operation and converts it to an `Rmw`. `others` lists any other operation names that the
+    /// caller supports, such as `get` in a batch. It is used only in the error message for an unknown `op`.
     pub(crate) fn into_rmw(self, condition: Condition, others: &str) -> Result<Rmw, ApiError> {
         let ttl = self.ttl.map(JsonTtl::into_duration).transpose()?;
         let invalid = |requirement: &str| Err(ApiError::invalid(format!("\"{}\" {requirement}", self.op)));
@@ -79,9 +81,8 @@ impl JsonRmw {
     }
 }
 
-/// Converts the outcome of a read-modify-write so that the GET response code can serialize it. The outcome
-/// becomes `Hit` if the operation returned an entry, or `Miss` if the key was not found. Otherwise it is
-/// unchanged.
+/// Converts the outcome of a read-modify-write to that of a read, so that it can be serialized like a GET
+/// response. A returned entry becomes `Hit`, and a missing key becomes `Miss`. Other outcomes are unchanged.
 pub(crate) fn convert_to_read(done: &mut Done) {
     if let Outcome::Rmw(result) = &mut done.outcome {
         match result.entry.take() {

@@ -49,8 +49,7 @@ pub(crate) async fn serve(
         return Err(ApiError::invalid(format!("invalid limit {limit}: must be between 1 and {KEYS_MAX}")));
     }
     let _in_flight = edge.begin()?;
-    // Reserve twice the maximum size of a page of keys: once for the members' responses, and once for the
-    // merged result.
+    // Reserve memory for two full pages of keys: one for the members' responses, one for the merged result.
     let held = edge.budgets.responses.reserve(2 * Listing::BYTES_MAX).await.map_err(NodeError::from)?;
     let page = edge.node.scan(&Scope::new(prefix.as_bytes()).into(), first, limit).await?;
     let body = block_in_place(|| {

@@ -33,7 +33,8 @@ fn redact_unless_local(caller: &Caller, reason: String) -> String {
     }
 }
 
-/// `GET /livez`: always succeeds. No check is needed, because the process exits if a critical task fails.
+/// `GET /livez`: always succeeds. The process exits if a critical task fails, so any response shows that the
+/// node is alive.
 pub(crate) async fn alive(State(edge): State<HttpEdge>) -> Response<Body> {
     probe_response(&edge.node, StatusCode::OK, json!({"status": "alive"})).map(Body::new)
 }

@@ -14,8 +14,8 @@ use crate::http::shared::error::{ApiError, excerpt};
 /// Maximum TTL: about 30 years.
 const SECONDS_MAX: f64 = 1e9;
 
-/// A TTL field in a JSON body. A non-numeric value may be large, so only a short description of it is kept
-/// for the error message.
+/// The `ttl` field of a JSON body. If the field is not a number, `Other` holds a short description for the
+/// error message. The field itself is not kept, because it could be large.
 pub(crate) enum JsonTtl {
     Seconds(Number),
     Other(String),

@@ -70,8 +70,8 @@ where
     }
 }
 
-/// The JSON body of a PUT. Fields that appear only in responses are ignored, so that a client can send a GET
-/// response back as a PUT body. Any other unknown field is rejected.
+/// The JSON body of a PUT. Response fields such as `found` are ignored, so that a client can reuse a GET
+/// response as a PUT body. Unknown fields are rejected.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct PutBody {

@@ -18,8 +18,7 @@ use crate::node::Node;
 
 /// The path of the console page.
 const PAGE: &str = "/console";
-/// Maximum number of member ports listed in the content security policy. The console uses these ports to
-/// reach another member if this node goes down.
+/// Maximum number of ports that `content_security_policy` allows the console to connect to.
 const PORTS_MAX: usize = 50;
 
 macro_rules! files {
@@ -75,8 +74,9 @@ pub(crate) fn serve<B>(node: &Node, request: &Request<B>, is_tls: bool) -> Optio
 }
 
 /// Builds the content security policy. The policy allows requests to other members, so that the console keeps
-/// working if this node goes down. Unauthenticated clients can read the policy, so it hides the members'
-/// hosts behind a wildcard, as in `http://*:PORT`.
+/// working if this node goes down.
+///
+/// Members are listed as `http://*:PORT`, to avoid revealing their hosts to unauthenticated clients.
 fn content_security_policy(node: &Node, is_tls: bool) -> HeaderValue {
     let scheme = if is_tls { "https" } else { "http" };
     let members = node.members();

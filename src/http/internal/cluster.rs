@@ -14,8 +14,7 @@ use crate::http::shared::{bodies, request, status};
 use crate::runtime::{resolve, timestamp};
 use crate::types::{NodeId, host_port};
 
-/// The body of a join request. A member object from `/admin/nodes` is also a valid body; only its `node_id`
-/// and `address` are used.
+/// The body of a join request. `status`, `last_seen` and `response_time` are accepted but ignored.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Join {

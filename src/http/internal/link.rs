@@ -18,10 +18,10 @@ use crate::http::shared::stream::HttpStream;
 use crate::link::{self, ConnectionKind, LinkRejection, Responder};
 use crate::runtime::{set_dead_peer_timeout, spawn_critical};
 
-/// `GET /internal/link`: upgrades the connection to a link.
+/// `GET /internal/link`: upgrades the connection to a node-to-node link.
 ///
-/// If this node rejects a request that has the correct cluster name, it echoes the name in a response header.
-/// This tells the connecting node that the rejection came from its own cluster, not from an unrelated server.
+/// If the request has the correct cluster name, an error response echoes that name in a header. The
+/// connecting node can then tell a rejection by its own cluster from an error sent by an unrelated server.
 pub(crate) async fn upgrade(
     State(edge): State<HttpEdge>,
     Extension(caller): Extension<Caller>,
@@ -124,8 +124,7 @@ async fn run_link(
         Err(error) => return log_rejected_link(&edge, &caller, LogKind::Upgrade, &error),
     };
     let Some(mut stream) = parts.io.into_inner().into_inner() else { return };
-    // Ignore the error. Setting the timeout fails only if the connection is already closed, which the first
-    // read will detect.
+    // This fails only if the connection is already closed. The first read detects that, so ignore the error.
     let _ = set_dead_peer_timeout(stream.tcp(), link::LOSS_TIMEOUT);
     let mut buffered = BytesMut::from(&parts.read_buf[..]);
     let ciphers = match handshake.authenticate(&mut stream, &mut buffered).await {

@@ -1,7 +1,7 @@
 //! Reads a request body into one buffer, enforcing limits on size, time and memory.
 //!
-//! Invariant: an oversized body is discarded, and a large `Content-Length` does not cause a large allocation
-//! until the client actually sends data.
+//! Invariants: an oversized body is discarded. A client cannot cause a large allocation just by sending a
+//! large `Content-Length`.
 
 use std::fmt;
 use std::pin::pin;
@@ -16,10 +16,10 @@ use super::error::ApiError;
 use crate::edge::{BodyLimiter, BodyPermit};
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 
-/// How many bytes of a large body must arrive before its buffer is grown to the full `Content-Length`.
+/// Once this many bytes of a body have arrived, the buffer is grown to the full `Content-Length`.
 const PREALLOCATE_AFTER_BYTES: usize = 512 << 10;
 
-/// Returns the maximum number of bytes to drain from an oversized body before rejecting the request.
+/// Returns how many bytes of an oversized body to read and discard before responding with 413.
 fn drain_bytes_max(bytes_max: usize) -> usize {
     bytes_max.saturating_mul(4)
 }
@@ -27,8 +27,8 @@ fn drain_bytes_max(bytes_max: usize) -> usize {
 /// Reads a body of at most `bytes_max` bytes. The body counts against the memory limit until the returned
 /// permit is dropped.
 ///
-/// If an oversized body is at most four times `bytes_max`, it is drained before it is rejected, so that the
-/// client can read the error response. A larger body is rejected without being fully read.
+/// A client that is still sending may miss the error response. An oversized body is therefore read to the end
+/// and discarded, unless it exceeds four times `bytes_max`.
 ///
 /// # Errors
 /// 413 if the body is too large, 408 if it times out, 503 if the body memory limit is reached, 400 if it is
@@ -94,8 +94,8 @@ where
         if let Some(whole) =
             content_length.filter(|whole| bytes >= PREALLOCATE_AFTER_BYTES && *whole <= bytes_max)
         {
-            // Allocate the full `Content-Length` now. If the buffer grew by repeated doubling, it could end
-            // up twice as large as the body.
+            // Reserve the full `Content-Length` in one step. Growing the buffer by doubling could make it
+            // twice as large as the body.
             rest.reserve(whole.saturating_sub(rest.len()));
         }
         rest.extend_from_slice(&data);

@@ -63,8 +63,8 @@ impl ApiError {
         ApiError::new(StatusCode::NOT_FOUND, "not_found", format!("{name} is not a member"))
     }
 
-    /// Creates a 405 error. `allowed` is the value of the `Allow` header, or `None` if the router sets that
-    /// header.
+    /// Creates a 405 error. `allowed` is the value of the `Allow` header. Pass `None` if axum's router will
+    /// add the header.
     pub(crate) fn method_not_allowed(message: impl Into<String>, allowed: Option<&'static str>) -> ApiError {
         let error = ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", message);
         ApiError { hint: allowed.map(|methods| (ALLOW, methods)), ..error }

@@ -3,9 +3,9 @@
 //! A key has two representations: a JSON document and the raw value. To request the raw value, a client lists
 //! the value's content type or `application/octet-stream` in `Accept`.
 //!
-//! Invariant: JSON is the default, unless the client excludes it with `q=0`. For example, `Accept: text/html`
-//! gets JSON for a key that holds an image. This is for backward compatibility, and RFC 9110 permits it
-//! (section 12.5.1).
+//! Invariant: if `Accept` lists neither representation, the response is JSON. For example,
+//! `Accept: text/html` gets JSON for a key that holds an image. This is for backward compatibility, and RFC
+//! 9110 permits it (section 12.5.1). A client can still refuse JSON with `q=0`.
 
 use hyper::HeaderMap;
 use hyper::header::{ACCEPT, HeaderName};
@@ -54,8 +54,8 @@ pub(crate) fn choose(accept: &str, stored: Option<&str>) -> Choice {
     let stored = essence(stored.unwrap_or(TEXT));
     let (mut raw, mut json) = (Weight::default(), Weight::default());
     for (range, weight) in elements(accept) {
-        // `image/*` selects the raw bytes of a stored image. `*/*` and `application/*` also match JSON, so
-        // they never select raw bytes.
+        // A wildcard can select the raw bytes: for example, `image/*` does so for a stored image. The
+        // exceptions are `*/*` and `application/*`, which select JSON.
         let top_level = range.strip_suffix("/*");
         if range == ContentType::OCTETS || range == stored {
             // A client can request raw bytes with either the stored content type or
@@ -101,8 +101,8 @@ fn has_top_level_type(stored: &str, kind: &str) -> bool {
     !kind.is_empty() && kind != "*" && stored.split('/').next() == Some(kind)
 }
 
-/// The client's preference for one representation, as a `q` value multiplied by 1000. If several elements of
-/// the header match the representation, the most specific one applies.
+/// The client's preference for one representation, as a `q` value multiplied by 1000. The most specific match
+/// applies: for example, `application/json` overrides `*/*`.
 #[derive(Default)]
 struct Weight {
     specificity: u8,

@@ -13,7 +13,7 @@ use super::error::{ApiError, excerpt};
 use super::response;
 use crate::types::{ContentType, ContentTypeError, Key};
 
-/// Maximum length of a JSON parser error, which may quote client input.
+/// Maximum length of a JSON parser's error message, in characters. The message may quote client input.
 const REASON_CHARS_MAX: usize = 300;
 /// The `charset` values accepted for JSON.
 const UTF8: [&str; 3] = ["utf-8", "utf8", "us-ascii"];
@@ -107,8 +107,8 @@ pub(crate) fn invalid_content_type(error: &ContentTypeError) -> ApiError {
     ApiError::invalid(error.to_string())
 }
 
-/// Validates the `Content-Type` of a body that must be JSON. For backward compatibility, a missing header is
-/// accepted, as are the default content types of curl and browsers.
+/// Validates the `Content-Type` of a body that must be JSON. For backward compatibility, also accepts a
+/// missing header, form data (curl's default) and `text/plain` (the browser default).
 pub(crate) fn check_is_json(headers: &HeaderMap) -> Result<(), ApiError> {
     let text = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let essence = text.split(';').next().unwrap_or_default().trim();

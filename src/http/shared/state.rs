@@ -17,14 +17,15 @@ use crate::telemetry::LogLimiter;
 pub struct HttpConfig {
     /// Maximum value size, in bytes.
     pub value_bytes_max: usize,
-    /// The names allowed in the `Host` header, in addition to IP addresses and `localhost`. This check
-    /// prevents DNS rebinding attacks, and applies only to requests that need no credential.
+    /// The names allowed in the `Host` header of an unauthenticated request, as a defense against DNS
+    /// rebinding. IP addresses and `localhost` are always allowed.
     pub hosts: Vec<String>,
     /// The memory budget of the whole process, in bytes.
     pub process_bytes_max: usize,
 }
 
-/// An [`Edge`] plus the HTTP-specific state that handlers need. Clones share the same state.
+/// The state that HTTP handlers need: the [`Edge`] that all client protocols share, plus HTTP-specific
+/// fields. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct HttpEdge {
     edge: Edge,

@@ -1,13 +1,15 @@
 //! The I/O stream given to hyper. It coalesces small responses, and replaces hyper's built-in error responses
 //! with API errors.
 //!
-//! hyper makes one `write` system call per response, even for pipelined requests. In measurements, that call
-//! accounted for half the cost of a pipelined GET. This stream therefore buffers responses until hyper's
-//! connection future returns `Pending` or completes. hyper's own `pipeline_flush` is unsuitable, because it
-//! delays responses while a partial request is buffered.
+//! hyper makes one `write` system call per response. That call was measured at half the cost of a pipelined
+//! GET. This stream therefore buffers responses until hyper's connection future returns `Pending` or
+//! completes. hyper's own `pipeline_flush` option is unsuitable: it holds back responses while the next
+//! request is only partly received.
 //!
-//! hyper responds to a malformed request with an empty body and has no hook to customize the response, so
-//! this stream substitutes a JSON error. Invariant: all other bytes pass through unchanged and in order.
+//! hyper responds to a malformed request with an empty body, and has no hook to change that. This stream
+//! substitutes a JSON error.
+//!
+//! Invariant: all other bytes pass through unchanged and in order.
 
 use std::io;
 use std::pin::Pin;
@@ -52,7 +54,7 @@ impl HttpStream {
         (HttpStream(inner.clone()), WriteBuffer(inner))
     }
 
-    /// Takes the underlying stream, without the HTTP wrappers.
+    /// Returns the underlying TCP or TLS stream, for use after a protocol upgrade.
     pub(crate) fn into_inner(self) -> Option<Stream> {
         self.0.lock().stream.take().map(TimeoutStream::into_inner)
     }
@@ -175,8 +177,8 @@ impl AsyncWrite for HttpStream {
         true
     }
 
-    /// Deliberately does not flush buffered responses. [`WriteBuffer::poll_send`] sends them after each poll
-    /// of hyper's connection future.
+    /// Does not flush buffered responses, because that would prevent coalescing them.
+    /// [`WriteBuffer::poll_send`] sends them later.
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut inner = self.0.lock();
         if inner.buffer.is_empty() { inner.stream()?.poll_flush(cx) } else { Poll::Ready(Ok(())) }

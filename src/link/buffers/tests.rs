@@ -92,8 +92,7 @@ fn encrypted_frames_round_trip_with_any_fragmentation() {
 
 #[test]
 fn queued_frames_share_a_record_until_it_is_full() {
-    // Each frame also encodes the length of its value, which takes 1 byte for the small values and 5 bytes
-    // for the large ones.
+    // Each frame also has a length field for its value: 1 byte for a small value, 5 bytes for a large one.
     let [small, large] =
         [&[&b""[..]; 10][..], &[&[7; RECORD_BYTES][..]; 3]].map(|values| encrypt_frames(&[values])[0].len());
     assert_eq!(small, 10 * (HEADER_BYTES + 1) + LENGTH_BYTES + TAG_BYTES);

@@ -54,8 +54,8 @@ impl<M: Message> Connection<M> {
         }
     }
 
-    /// Yields to the scheduler while requests keep arriving, so that they can be sent in one write. Does not
-    /// yield if only one-way requests are queued, because those do not arrive in bursts.
+    /// Yields to the scheduler while requests keep arriving, so that they can be sent in one write. Returns
+    /// immediately if no request is waiting for a reply, because one-way requests do not arrive in bursts.
     async fn coalesce(&self) {
         let mut queued_bytes = {
             let queue = self.queue.lock();

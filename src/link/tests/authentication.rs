@@ -165,7 +165,7 @@ fn wrong_target_rejects_the_link_and_fails_verification() {
         let rejection = handshake.respond(&theirs, None).err();
         assert!(matches!(rejection, Some(LinkRejection::WrongTarget { .. })), "{rejection:?}");
         // Simulate a man in the middle who rewrites the target in the request and the identity in the
-        // response. The signature check must still fail.
+        // response. The responder now accepts the request, but the initiator must reject the signature.
         let changed = Target::from((&theirs.me.node_id, theirs.me.address)).to_string();
         handshake.request = handshake.request.replace(&target.to_string(), &changed);
         let (_, head) = handshake.respond(&theirs, None).unwrap();
@@ -175,8 +175,8 @@ fn wrong_target_rejects_the_link_and_fails_verification() {
             assert!(error.contains("invalid handshake signature"), "{error}");
         }
     }
-    // The signature proves only that the responder has the secret, so any node with the secret can
-    // impersonate another node.
+    // Known limitation: the signature proves only that the responder has the secret. A node that has the
+    // secret can therefore impersonate any other node.
     let target = Target::from((&dead.node_id, dead.address));
     let handshake = TestHandshake::new(&ours, target);
     let responder_config = LinkConfig { me: PeerIdentity { boot_id: 1, ..dead.clone() }, ..theirs.clone() };
@@ -190,8 +190,8 @@ fn node_rejects_a_link_to_itself() {
     let mut handshake = TestHandshake::new(&ours, theirs.me.address.into());
     assert_eq!(handshake.respond(&ours, None).err(), Some(LinkRejection::SelfConnection));
     assert!(handshake.initiator.looped_back());
-    // A node detects a self-connection when the request contains its own nonce or its own identity. To test
-    // each condition separately, replace the identity in one request and the nonce in another.
+    // A node recognizes a request from itself by either the nonce or the identity. Test the nonce alone by
+    // replacing the identity. Then test the identity alone by replacing the nonce.
     handshake.request = handshake.request.replace(&ours.me.to_string(), &theirs.me.to_string());
     assert_eq!(handshake.respond(&ours, None).err(), Some(LinkRejection::SelfConnection));
     let mut handshake = TestHandshake::new(&ours, theirs.me.address.into());

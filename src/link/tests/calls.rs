@@ -152,7 +152,8 @@ async fn request_is_not_sent_after_its_deadline() {
     let call = async |deadline| {
         let before = metrics.link_sent_bytes.get();
         let late = pool.call(peer, &get("late"), deadline).await;
-        // The connection preserves order, so once this call returns, any earlier request has been sent.
+        // Send a second request to flush the first. Requests are sent in order, so after this call the metric
+        // includes the first request, if it was sent at all.
         pool.call(peer, &get("next"), test_deadline()).await.unwrap();
         (late.is_ok(), metrics.link_sent_bytes.get() - before)
     };

@@ -17,7 +17,7 @@ pub(super) enum TestRequest {
     Ping,
     /// A one-way request, which gets no reply.
     Notification,
-    /// Wraps a request for a relay.
+    /// Asks the receiver to forward the enclosed request to the node `to`.
     Relay {
         to: NodeId,
         head: Vec<u8>,

@@ -63,7 +63,7 @@ async fn member_is_unreachable_if_its_relay_cannot_reach_it() {
     pool.set_relays([(gone, (relay, relay_to(gone).await))].into());
     let error = pool.call((&node_id, gone), &get("a"), test_deadline()).await.unwrap_err();
     assert!(matches!(error, LinkError::Unreachable { .. }), "{error:?}");
-    assert!(error.to_string().ends_with("also unreachable from relay n2"), "{error}");
+    assert!(error.to_string().ends_with("relay n2 cannot reach it either"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -45,8 +45,8 @@ async fn node_that_cannot_connect_calls_over_reversed_connections() {
     let server_pool = Arc::new(Pool::<TestRequest>::new(server_config, metrics()));
     let serve_peer = || server_pool.serve_reversed(listen_address.into(), Arc::new(Echo));
     let call_peer = async {
-        // Wait for data from the peer before sending a request. A real node would also wait, and would send
-        // its requests through a relay in the meantime.
+        // Wait for data from the peer before sending a request, as a real node does. (A real node uses a
+        // relay in the meantime.)
         let wait_for_contact = async {
             while !pool.is_linked(target.address, silent_since.elapsed()) {
                 sleep(Duration::from_millis(10)).await;

@@ -1,11 +1,11 @@
 //! The leases that this node has granted to other members (Gray and Cheriton 1989).
 //!
-//! A lease lets a member serve reads locally for [`Leases::LEASE_MS`]. It does not cover the slots in which
-//! the member may have been missing writes at grant time; see [`SyncState`](super::sync_state::SyncState).
-//! Times are in milliseconds since process start.
+//! A lease lets a member serve reads locally for [`Leases::LEASE_MS`]. Each lease lists the slots in which
+//! the member may be missing writes, and is not valid for those slots; see
+//! [`SyncState`](super::sync_state::SyncState). Times are in milliseconds since process start.
 //!
-//! Invariant: after a ring change, this node grants no leases until each earlier lease has expired or its
-//! holder has switched to the new ring.
+//! Invariant: after a ring change, this node grants no new lease while an old one may be in use. An old lease
+//! is in use until it expires or its holder switches to the new ring.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ struct Lease {
     requested_us: u64,
     /// The ring that the member used for its latest request.
     their_ring: Fingerprint,
-    /// The ring and grant time of the member's most recent lease, or `None` if no lease has been granted yet.
+    /// The most recent lease granted to the member, as `(ring, grant time)`. `None` until the first grant.
     last: Option<(Fingerprint, UptimeMs)>,
 }
 
@@ -40,16 +40,16 @@ impl Leases {
     /// a failed member's lease to expire.
     pub(crate) const LEASE_MS: u64 = 600;
 
-    /// Returns whether the member has already sent a request with this boot ID.
+    /// Returns whether the member's latest lease request had this boot ID.
     pub(crate) fn knows(&self, member: &NodeId, boot_id: u64) -> bool {
         let is_same =
             |lease: &Lease| lease.boot_id == boot_id || crate::types::is_injected("restart-is-renewal");
         self.granted.get(member).is_some_and(is_same)
     }
 
-    /// Returns whether a lease request is stale: the member has since sent a newer request or has restarted.
-    /// Requests can arrive out of order after a reconnect, because frames may still be read from the old
-    /// connection.
+    /// Returns whether a lease request is stale, which means that the member has since sent a newer request
+    /// or restarted. For example, after a reconnect, a request on the old connection can arrive after one on
+    /// the new connection.
     pub(super) fn is_stale(
         &self,
         member: &NodeId,
@@ -60,9 +60,9 @@ impl Leases {
         if boot_id == lease.boot_id {
             return requested_us < lease.requested_us;
         }
-        // A request from the member's previous process is normally stale. But that process may still be
-        // running, if the apparent restart was a duplicate node with the same ID that then exited. So accept
-        // its new requests once the duplicate's lease has expired.
+        // A request with the previous boot ID normally comes from a process that has exited, so it is stale.
+        // But that process may still be alive, if a duplicate with the same node ID ran briefly. So accept
+        // new requests from the previous process once the current process's lease has expired.
         let is_active = lease.last.is_some_and(|(_, at)| now <= at + Leases::LEASE_MS);
         lease
             .previous
@@ -91,26 +91,25 @@ impl Leases {
         }
     }
 
-    /// Grants `member` a lease under `ring`. Returns `false` and grants nothing if an earlier lease conflicts
-    /// with `ring`; see `has_conflicting_lease`.
+    /// Grants `member` a lease that is valid only for `ring`. Returns `false` and grants nothing if a lease
+    /// for another ring may still be in use; see `has_conflicting_lease`.
     pub(super) fn grant(&mut self, member: &NodeId, ring: &Ring, now: UptimeMs) -> bool {
         let ours = ring.fingerprint();
         if self.has_conflicting_lease(ours, now) {
             return false;
         }
-        // Track the lease only if `member` is in the ring. Otherwise `member` owns no slots, so it cannot use
-        // the lease to serve keys.
+        // A node outside the ring owns no slots and cannot use its lease to serve keys, so that lease does
+        // not need to be tracked.
         if let Some(lease) = self.granted.get_mut(member).filter(|_| ring.has_member(member)) {
             lease.last = Some((ours, now));
         }
         true
     }
 
-    /// Returns whether an active lease conflicts with `ring`. A lease conflicts if it was granted under a
-    /// different ring and its holder has not switched to `ring` yet.
+    /// Returns whether a member may still be using a lease for a ring other than `ring`.
     ///
-    /// For example, a lease granted under ring A conflicts with ring B even if its holder has moved to ring
-    /// C. The holder may still rely on that lease to acknowledge in-flight writes.
+    /// Such a lease counts until it expires or its holder switches to `ring`. Switching to a third ring is
+    /// not enough: the holder may still use the old lease to acknowledge in-flight writes.
     pub(crate) fn has_conflicting_lease(&self, ring: Fingerprint, now: UptimeMs) -> bool {
         let conflicts = |(under, at): (Fingerprint, UptimeMs)| under != ring && now <= at + Leases::LEASE_MS;
         self.granted.values().any(|lease| lease.their_ring != ring && lease.last.is_some_and(conflicts))
@@ -118,11 +117,10 @@ impl Leases {
 
     /// Returns the expiry time of the last lease granted to `member`.
     ///
-    /// A lease that this node granted before it restarted may still be valid. The returned time is therefore
-    /// never earlier than one lease duration after this process started.
+    /// This node may have granted a lease just before a restart and forgotten it. The result is therefore
+    /// never earlier than one lease duration after process start.
     pub(crate) fn expiry_of(&self, member: &NodeId) -> UptimeMs {
-        // Ignore the lease if the member has since switched rings, because it then stops using the lease for
-        // reads.
+        // A member that has switched rings no longer serves reads with its old lease, so ignore that lease.
         let last =
             self.granted.get(member).and_then(|lease| lease.last.filter(|last| last.0 == lease.their_ring));
         // Add 1 ms. Both nodes truncate their clocks to milliseconds, so the holder may consider the lease

@@ -1,11 +1,10 @@
-//! The lease exchange. A node requests leases from other members and grants leases to them.
+//! Requests leases from other members and grants leases to them.
 //!
 //! [`Leases`] tracks the leases that this node has granted. [`Placement`] tracks the leases that this node
 //! holds. [`Heartbeat`] chooses which members to skip on each heartbeat.
 //!
-//! Lease frames are one-way messages. Each frame carries the sender's own lease request, and piggybacks the
-//! response to the receiver's last request. Nodes also use the frames to measure the RTT and to share their
-//! version clocks, join status and cache flushes.
+//! Lease frames are one-way messages. A frame from A to B carries A's lease request, and also A's response to
+//! B's last request. Nodes also use the frames to measure the RTT and to share their state (`SenderState`).
 //!
 //! Heartbeats are aligned to the wall clock, so that a node can handle the frames from all members in a
 //! single wakeup. Between heartbeats, a node sends a request only if a lease renewal is overdue. Such a
@@ -14,7 +13,7 @@
 //! Invariants:
 //! - A lease never expires later for the holder than for the grantor, because the holder measures the lease
 //!   from the time it sent the request.
-//! - A slow or silent member never delays the exchange with other members.
+//! - A slow or unresponsive member never delays the exchange with other members.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -39,8 +38,8 @@ use crate::runtime::spawn;
 use crate::types::{NodeId, Slot, UptimeMs, is_injected};
 
 impl Node {
-    /// Returns a callback that gossip uses to check whether a member is responding over its link. Links carry
-    /// traffic several times a second, so the callback always has up-to-date information.
+    /// Returns a callback that tells gossip whether this node has recently heard from a member over a link.
+    /// Links carry traffic several times a second, so the answer is always up to date.
     #[must_use]
     pub fn liveness_check(links: &Arc<Links>) -> LivenessCheck {
         let links = Arc::downgrade(links);
@@ -49,11 +48,11 @@ impl Node {
         })
     }
 
-    /// Sends a lease request to `member`. If `member` is waiting for a response to its own lease request, the
-    /// same frame carries that response.
+    /// Sends a lease request to `member`. The same frame carries the response to any pending request from
+    /// `member`.
     ///
-    /// If `respond_now` is set, the member responds immediately. Otherwise it piggybacks the response on its
-    /// next request.
+    /// If `respond_now` is set, the member responds immediately. Otherwise, the member piggybacks the
+    /// response on its own next lease request.
     fn request_lease(&self, placement: &Placement, member: &NodeId, respond_now: bool) {
         let Some(address) = placement.addresses.get(member).copied() else { return };
         let pending = self.health.update(member, |peer| peer.pending_request.take());
@@ -73,8 +72,7 @@ impl Node {
         }
         let (links, member) = (self.links.clone(), member.clone());
         let deadline = Instant::now() + Duration::from_millis(Leases::LEASE_MS);
-        // Discard the result of the call. The lease response arrives separately, with the member's next lease
-        // request.
+        // The result of the call is not needed. The member sends its lease response in a separate frame.
         spawn(async move { links.call((&member, address), &request, deadline).await });
     }
 
@@ -116,8 +114,8 @@ impl Node {
         }
     }
 
-    /// Updates the version clock, the reachability state and the sender's out-of-memory slots from the
-    /// `SenderState` of a lease frame.
+    /// Updates local state from a lease frame. Advances this node's version clock, and records the members
+    /// that the sender cannot reach and the slots in which the sender is out of memory.
     pub(crate) fn observe_sender(&self, sender: &SenderState) {
         self.local.observe(sender.clock, self.clock.wall());
         self.reachability.lock().receive(&sender.node_id, &sender.unreachable, self.clock.uptime_ms());
@@ -217,15 +215,14 @@ impl Node {
         self.ownership.can_serve_locally(placement, slot, self.clock.uptime_ms())
     }
 
-    /// Returns `true` if this node holds all the leases required to commit a conditional write in `slot`.
-    /// Only one node at a time can commit conditional writes in a slot.
+    /// Returns `true` if this node holds all the leases required to commit a conditional write in `slot`. The
+    /// leases ensure that only one node at a time commits conditional writes in a slot.
     pub(crate) fn holds_all_leases(&self, placement: &Placement, slot: Slot) -> bool {
         self.ownership.holds_all_leases(placement, slot, self.clock.uptime_ms())
     }
 
-    /// Returns `true` if this node may run an operation in a *failover*, which is the coordinator's retry
-    /// after an owner could not serve the key. Returns `false` if this process has stalled since `placement`
-    /// was installed. See `Placement::may_act_in_failover` for the other conditions.
+    /// Like `Placement::may_act_in_failover`, but also returns `false` if this process has stalled since
+    /// `placement` took effect.
     pub(crate) fn may_act_in_failover(&self, placement: &Placement) -> bool {
         let now = self.clock.uptime_ms();
         self.ownership.is_current(placement, now)
@@ -240,16 +237,17 @@ impl Node {
 
     /// Returns `true` if this process has been running for `duration` without a message from `address`.
     ///
-    /// A stalled process receives nothing, so the time before it resumed does not count. Otherwise, it would
-    /// assume that all other members are down, and serve its stale records.
+    /// Time spent in a stall does not count, because a stalled process receives no messages. Otherwise, every
+    /// member would look down after a stall, and this node would serve its own stale records without
+    /// consulting the members.
     fn is_silent_for(&self, address: SocketAddr, duration: Duration) -> bool {
         let running_for = Duration::from_millis(self.clock.uptime_ms().since(self.resumed_at()));
         (running_for >= duration || is_injected("stall-is-silence"))
             && !self.links.has_contact_within(address, duration)
     }
 
-    /// Returns the members that neither respond to this node nor send requests to it. A member that still
-    /// sends requests is not included, because it may still be serving clients.
+    /// Returns the members from which this node receives nothing: no responses and no requests. A member that
+    /// still sends requests may still be serving clients, so it does not count.
     pub(crate) fn silent_members(&self, placement: &Placement) -> Vec<NodeId> {
         let (reachability, now) = (self.reachability.lock(), self.clock.uptime_ms());
         let silent = placement
@@ -266,8 +264,8 @@ impl Node {
         placement.refresh(!bound, |address| self.is_silent_for(address, REPORT_TIMEOUT));
     }
 
-    /// Returns the members to skip on this heartbeat. Also refreshes their last-contact times, so that
-    /// skipped members are not considered unresponsive.
+    /// Chooses which members get no lease request on this heartbeat. Refreshes their last-contact times, so
+    /// that skipping them does not make them look unresponsive.
     fn choose_skipped(&self, heartbeat: &mut Heartbeat, placement: &Placement) -> BTreeSet<NodeId> {
         let now = self.clock.uptime_ms();
         let fails_over = placement.undrained.expire(now);
@@ -286,8 +284,9 @@ impl Node {
     /// Returns the members that must be contacted on this heartbeat, even if they share no slot with this
     /// node.
     ///
-    /// If `fails_over` is set, returns all members. The flag means that a recent key lookup had to query
-    /// every member. Later lookups can skip a member only while this node holds a lease from it.
+    /// If `fails_over` is set, returns all members. The flag means that this node has cached which members
+    /// hold records in some slot (`UndrainedCache`). That cache is valid only while this node keeps renewing
+    /// its leases from the members.
     fn members_to_contact(&self, placement: &Placement, fails_over: bool) -> BTreeSet<NodeId> {
         let (view, links) = (self.members(), &self.links);
         let needs_contact = |(member, address): &(&NodeId, SocketAddr)| {
@@ -304,7 +303,7 @@ impl Node {
         must_contact
     }
 
-    /// Stops waiting for former members to hand off their records if they have exited or stopped responding.
+    /// Stops waiting for a handoff from any former member that has exited or stopped responding.
     fn remove_departed(&self, placement: &Placement) {
         for (member, address) in placement.others().filter(|(member, _)| !placement.is_member(member)) {
             let is_gone = self.has_left(member) || self.is_silent_for(address, DEPARTED_TIMEOUT);
@@ -315,16 +314,15 @@ impl Node {
     }
 }
 
-/// The base interval for retrying a lease request that was not granted. The interval is short because most
-/// refusals are caused by a ring mismatch, which resolves quickly. It is multiplied by the cluster size, so
-/// that retries do not overload a large cluster.
+/// A refused lease request is retried after this duration multiplied by the number of nodes. The delay is
+/// short because the usual cause, a ring mismatch, resolves quickly. It grows with the cluster so that
+/// retries do not overload a large cluster.
 const RETRY_PERIOD_PER_NODE: Duration = Duration::from_millis(5);
-/// This node stops waiting for a former member to hand off its records after receiving nothing from it for
-/// this long.
+/// How long a former member can be unresponsive before this node stops waiting for it to hand off records.
 const DEPARTED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the heartbeat loop, which periodically requests leases from the members of the current ring. After a
-/// process stall, the loop discards all leases and sync reports and requests new ones.
+/// process stall, the loop discards the leases that this node holds and requests new ones.
 pub(crate) async fn run(node: Node) {
     let mut rings = node.ownership.watch_ring();
     let (mut heartbeat_at, mut skipped) = (Instant::now(), BTreeSet::new());

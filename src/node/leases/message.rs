@@ -39,7 +39,7 @@ pub struct LeaseRequest {
     pub ring: Fingerprint,
     /// The requester's uptime in microseconds. Strictly increases from one request to the next.
     pub requested_us: u64,
-    /// A digest of the list of cache flushes that the requester knows about.
+    /// A digest of the flushes (deletes by key prefix) that the requester knows about.
     pub flushes: u64,
 }
 
@@ -57,10 +57,11 @@ pub struct LeaseResponse {
     /// The sync report: the slots in which the requester may be missing writes. `None` if the lease was not
     /// granted; a later request may succeed.
     pub out_of_sync: Option<SlotSet>,
-    /// The subset of `out_of_sync` in which the responder has applied writes that the requester may have
-    /// missed.
+    /// The subset of `out_of_sync` in which the requester may hold outdated values. In the remaining slots,
+    /// it can only be missing keys.
     pub missed: SlotSet,
-    /// The cache flushes that the responder knows about. Empty if the digest in the request shows that the
-    /// requester has the same list. The requester must apply these flushes before it uses the lease.
+    /// The flushes (deletes by key prefix) that the responder knows about. Empty if the requester already has
+    /// the same list, according to the digest in its request. The requester must apply these flushes before
+    /// it uses the lease.
     pub flushes: Vec<Flush>,
 }

@@ -1,11 +1,11 @@
 //! Tracks the slots in which other members may be missing writes.
 //!
-//! If a member may be missing a record that this node holds, the record's slot is marked as *out of sync* for
-//! that member (the term is from DRBD). This node then pushes the slot's records to the member.
+//! If a member may be missing a record that this node holds, this node marks the record's slot as *out of
+//! sync* for that member (the term is from DRBD). This node then pushes the slot's records to the member.
 //!
-//! Invariant: a mark is cleared in only two cases:
-//! - The member has acknowledged every record that was in the slot when the push started.
-//! - The member no longer owns the slot.
+//! Invariant: a slot stays marked until one of these happens:
+//! - The member acknowledges every record that was in the slot when the push started.
+//! - The member stops owning the slot.
 
 use std::collections::BTreeMap;
 
@@ -18,25 +18,25 @@ pub(crate) struct OutOfSync {
     members: BTreeMap<NodeId, Pending>,
 }
 
-/// The out-of-sync slots of one member.
+/// The slots in which one member may be missing writes.
 #[derive(Debug, Default)]
 struct Pending {
     slots: SlotSet,
-    /// The slots that were marked after the latest sync to the member started. That sync may not include
-    /// their new writes, so its acknowledgement does not clear them.
+    /// The slots that were added to `slots`, or added again, since the latest push started. That push may
+    /// lack their newest writes, so they need another push.
     marked: SlotSet,
-    /// The subset of `slots` in which the member may have missed writes that this node applied, so its
-    /// records may be stale. In the rest of `slots`, it may only lack records, for example as a new owner.
+    /// The subset of `slots` in which the member may hold outdated values, because it may have missed writes.
+    /// In the remaining slots it can only be missing keys, for example because it has just become an owner.
     missed: SlotSet,
 }
 
 impl OutOfSync {
-    /// Marks `slot` as out of sync for `member`.
+    /// Records that `member` may be missing writes in `slot`.
     pub(crate) fn mark(&mut self, slot: Slot, member: &NodeId) {
         self.mark_all(&SlotSet::from_iter([slot]), member);
     }
 
-    /// Marks `slots` as out of sync for `member`.
+    /// Records that `member` may be missing writes in `slots`.
     pub(crate) fn mark_all(&mut self, slots: &SlotSet, member: &NodeId) {
         if !slots.is_empty() {
             let pending = self.members.entry(member.clone()).or_default();
@@ -45,7 +45,8 @@ impl OutOfSync {
         }
     }
 
-    /// Marks `slots` as out of sync for `member`, because it may have missed writes that this node applied.
+    /// Records that `member` may have missed writes in `slots`. Unlike `mark_all`, this implies that the
+    /// member may hold outdated values, and not just lack some keys.
     pub(crate) fn mark_missed(&mut self, slots: &SlotSet, member: &NodeId) {
         self.mark_all(slots, member);
         if let Some(pending) = self.members.get_mut(member) {
@@ -53,23 +54,23 @@ impl OutOfSync {
         }
     }
 
-    /// Returns the out-of-sync slots in which `member` may have missed writes; see
+    /// Returns the slots in which the member's records may be stale because of missed writes; see
     /// [`OutOfSync::mark_missed`].
     pub(crate) fn missed(&self, member: &NodeId) -> SlotSet {
         self.members.get(member).map_or_else(SlotSet::empty, |pending| pending.missed.clone())
     }
 
-    /// For every other member, marks all the slots that it owns as out of sync.
+    /// Records that every other member may be missing writes in all the slots that the member owns.
     pub(crate) fn mark_everything(&mut self, me: &NodeId, ring: &Ring) {
         for (member, share) in ring.slots_by_member().iter().filter(|(member, _)| **member != me) {
             self.mark_all(share, member);
         }
     }
 
-    /// Updates which slots must be pushed to which members after a ring change:
-    /// - If this node owns a slot in the new ring, it must push the slot to the newly added owners.
-    /// - Otherwise, it must push the slot to all owners.
-    /// - It stops pushing a slot to a member that no longer owns it.
+    /// Updates the slots that this node must push to other members after a ring change:
+    /// - If this node owns a slot in `new`, it pushes the slot only to the members that just became owners.
+    /// - It pushes every other slot to all of that slot's owners.
+    /// - It cancels a pending push if the recipient no longer owns the slot.
     pub(crate) fn change_ring(&mut self, me: &NodeId, old: &Ring, new: &Ring) {
         let (mut shares, former) = (new.slots_by_member(), old.slots_by_member());
         self.members.retain(|member, pending| {
@@ -87,8 +88,8 @@ impl OutOfSync {
         }
     }
 
-    /// Returns the members that may be missing writes in `slots`, each with the affected slots. Considers
-    /// only the members selected by `is_away`, and skips `member`.
+    /// Returns the nodes other than `member` that may be missing writes in `slots`, each with its affected
+    /// slots. Only nodes that match the `is_away` filter are included.
     pub(crate) fn of_others(
         &self,
         member: &NodeId,
@@ -100,24 +101,24 @@ impl OutOfSync {
         found.filter(|(_, slots)| !slots.is_empty()).collect()
     }
 
-    /// Returns the slots that are out of sync for `member`.
+    /// Returns the slots in which `member` may be missing writes.
     pub(crate) fn of(&self, member: &NodeId) -> SlotSet {
         self.members.get(member).map_or_else(SlotSet::empty, |pending| pending.slots.clone())
     }
 
-    /// Returns the slots that are out of sync for at least one member.
+    /// Returns the slots in which at least one member may be missing writes.
     pub(crate) fn slots(&self) -> SlotSet {
         let mut slots = SlotSet::empty();
         self.members.values().for_each(|pending| slots.add(&pending.slots));
         slots
     }
 
-    /// Returns the members that have at least one out-of-sync slot.
+    /// Returns the members that may be missing writes.
     pub(crate) fn members(&self) -> impl Iterator<Item = &NodeId> {
         self.members.keys()
     }
 
-    /// Records that a sync to `member` is starting, and returns the out-of-sync slots to send.
+    /// Records that this node is starting to push records to `member`, and returns the slots to push.
     pub(crate) fn start_push(&mut self, member: &NodeId) -> SlotSet {
         if let Some(pending) = self.members.get_mut(member) {
             pending.marked = SlotSet::empty();
@@ -125,8 +126,8 @@ impl OutOfSync {
         self.of(member)
     }
 
-    /// Marks `slots` as in sync for `member` after a successful sync. If a slot was marked as out of sync
-    /// again after `start_push`, it stays out of sync.
+    /// Records that `member` has acknowledged the records pushed for `slots`. If the member may have missed
+    /// more writes in a slot since `start_push`, that slot still needs another push.
     pub(crate) fn acknowledge(&mut self, member: &NodeId, slots: &SlotSet) {
         if let Some(pending) = self.members.get_mut(member) {
             let mut done = slots.clone();
@@ -137,8 +138,8 @@ impl OutOfSync {
         self.members.retain(|_, pending| !pending.slots.is_empty());
     }
 
-    /// Records that none of `member`'s records in `slots` are stale. The member still lacks some keys, so the
-    /// slots remain marked as out of sync.
+    /// Records that `member` no longer holds outdated values in `slots`. It may still lack some keys
+    /// entirely, so the slots need another push.
     pub(crate) fn acknowledge_missed(&mut self, member: &NodeId, slots: &SlotSet) {
         if let Some(pending) = self.members.get_mut(member) {
             let mut done = slots.clone();
@@ -147,7 +148,7 @@ impl OutOfSync {
         }
     }
 
-    /// Returns whether all members are in sync.
+    /// Returns `true` if no member needs records from this node.
     pub(crate) fn is_empty(&self) -> bool {
         self.members.is_empty()
     }

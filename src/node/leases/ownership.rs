@@ -1,8 +1,8 @@
 //! Tracks which slots this node owns and whether it can serve them locally. Also tracks the *out-of-sync*
 //! slots, in which another owner may be missing writes that this node holds.
 //!
-//! `Ownership` performs no I/O. Invariant: the ring and the out-of-sync state are updated together in one
-//! atomic step. A lease therefore always lists the out-of-sync slots for the ring under which it was granted.
+//! `Ownership` performs no I/O. Invariant: the ring and the out-of-sync slots are updated together,
+//! atomically. A lease response carries both, and they must be consistent with each other.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,14 +20,14 @@ use crate::runtime::StallDetector;
 use crate::store::Store;
 use crate::types::{Moment, NodeId, Slot, SlotSet, UptimeMs, is_injected};
 
-/// The minimum process pause that counts as a stall. A stall is detected by the first request or heartbeat
-/// after the pause.
+/// The minimum process pause that counts as a stall. The first request or heartbeat after the pause detects
+/// the stall.
 ///
-/// Shorter pauses are safe to ignore: they are shorter than a lease, so no other node can take over this
-/// node's slots in that time.
+/// A shorter pause is safe to ignore. It does not outlast a lease, so no other node can take over this node's
+/// slots during the pause.
 const STALLED_MS: u64 = 2 * HEARTBEAT_PERIOD.as_millis() as u64;
 
-/// The node's ring, leases and out-of-sync state.
+/// This node's ring and leases, and the slots in which other members may be missing writes.
 pub(crate) struct Ownership {
     me: NodeId,
     /// The current ring and the leases received under it. Replace it only while holding the `sync_state`
@@ -35,7 +35,7 @@ pub(crate) struct Ownership {
     placement: ArcSwap<Placement>,
     sync_state: Mutex<SyncState>,
     stalls: StallDetector,
-    /// Whether the other members are in sync with this node, so that it has no records to push to them.
+    /// Whether this node has no records left to push to other members.
     in_sync: watch::Sender<bool>,
     /// Notified when the ring changes.
     rings: watch::Sender<()>,
@@ -57,7 +57,7 @@ impl Ownership {
         }
     }
 
-    /// Borrows the current ring and its leases for short-lived use.
+    /// Borrows the current ring and its leases. Do not hold the guard for long.
     pub(crate) fn placement(&self) -> Guard<Arc<Placement>> {
         self.placement.load()
     }
@@ -79,11 +79,11 @@ impl Ownership {
         while !condition(&self.placement_full().ring) && rings.changed().await.is_ok() {}
     }
 
-    /// Installs a new ring. `on_change` runs before any sync starts under the new ring. `last_contact`
-    /// returns this node's last contact with a given member; see [`RingChange`].
+    /// Installs a new ring, and records which members may have missed writes that this node applied.
     ///
-    /// `is_admitted` is `false` until this node has joined the cluster. Until then, it has applied no writes,
-    /// so no member can have missed any.
+    /// - `is_admitted` is whether this node has joined the cluster. If not, it has applied no writes.
+    /// - `last_contact` returns this node's last contact with a given member; see [`RingChange`].
+    /// - `on_change` runs before this node pushes any records based on the new ring.
     pub(crate) fn change_ring(
         &self,
         store: &Store,
@@ -106,7 +106,7 @@ impl Ownership {
         self.rings.send_replace(());
     }
 
-    /// Discards all received leases and sync reports, but keeps the current ring. Call this when other nodes
+    /// Discards all the leases that this node holds, but keeps the current ring. Call this when other nodes
     /// may have taken over this node's slots, for example after a process stall.
     pub(crate) fn reset_placement(&self, now: UptimeMs) -> Arc<Placement> {
         self.update(|state, placement| {
@@ -117,7 +117,8 @@ impl Ownership {
         })
     }
 
-    /// Records a lease and a sync report from `member`; see [`Placement::renew`].
+    /// Records a lease from `member`, along with the slots in which this node may be missing writes; see
+    /// [`Placement::renew`].
     pub(crate) fn renew(
         &self,
         placement: &Placement,
@@ -133,10 +134,10 @@ impl Ownership {
         placement.renew(member, out_of_sync, missed, requested_us)
     }
 
-    /// Returns how long this node may have been missing writes in `slot`, in milliseconds.
+    /// Returns how far this node may lag behind the other owners of `slot`, in milliseconds.
     ///
-    /// The lag is zero while this node holds the slot's leases, because the other owners then cannot
-    /// acknowledge a write without it. The exception is a slot in which a member has reported a missed write.
+    /// The lag is zero if this node holds the slot's leases and no member has reported a missed write. While
+    /// the leases are valid, the other owners replicate each write to this node before they acknowledge it.
     pub(crate) fn lag_ms(&self, slot: Slot, now: UptimeMs) -> u64 {
         let placement = self.placement.load();
         let is_current = self.is_current(&placement, now) && placement.is_complete();
@@ -147,11 +148,11 @@ impl Ownership {
         state.synced_at.get(&self.placement.load(), slot, now).age_ms(now).max(1)
     }
 
-    /// Moves the slot's sync time back to `current_at`, if it is later. The sync time is the last time when
-    /// this node was known to have missed no write in the slot.
+    /// Records that `slot` is only known to be up to date as of `current_at`. Does nothing if an earlier time
+    /// is already recorded.
     ///
-    /// Call this after copying a missing or evicted key from another node. The copy was known to be up to
-    /// date at `current_at`, but a later write may have superseded it.
+    /// Call this after copying a missing or evicted key from another node. The copy was up to date at
+    /// `current_at`, but the key may have been overwritten since.
     pub(crate) fn adopt(&self, slot: Slot, current_at: Moment) {
         self.sync_state.lock().synced_at.adopt(slot, current_at);
     }
@@ -161,8 +162,8 @@ impl Ownership {
         inspect(&self.sync_state.lock())
     }
 
-    /// Calls `change` with the locked sync state and the current placement. The placement cannot be replaced
-    /// during the call.
+    /// Locks the `SyncState`, and calls `change` with it and the current `Placement`. No other thread can
+    /// replace the `Placement` during the call.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut SyncState, &Placement) -> T) -> T {
         let mut state = self.sync_state.lock();
         let result = change(&mut state, &self.placement.load());
@@ -170,15 +171,14 @@ impl Ownership {
         result
     }
 
-    /// Updates the sync state and wakes the sync task, which sends other nodes any records that they are
-    /// missing.
+    /// Calls `update`, and then wakes the task that sends other members the records that they are missing.
     pub(crate) fn update_and_sync(&self, mark: impl FnOnce(&mut SyncState, &Placement)) {
         self.update(mark);
         self.sync_needed.notify_one();
     }
 
-    /// Updates the `in_sync` flag from `state`, and notifies waiting tasks if the flag changed. The caller
-    /// must hold the `sync_state` lock.
+    /// Sets `in_sync` to whether this node has finished pushing records to other members, and wakes waiting
+    /// tasks if the value changed. The caller must hold the `sync_state` lock.
     fn publish(&self, state: &SyncState) {
         let now_in_sync = state.out_of_sync.is_empty();
         if self.in_sync.send_if_modified(|in_sync| std::mem::replace(in_sync, now_in_sync) != now_in_sync) {
@@ -186,13 +186,13 @@ impl Ownership {
         }
     }
 
-    /// Whether the other members are in sync with this node, so that it has no records to push to them.
+    /// Whether this node has no records left to push to other members.
     pub(crate) fn is_in_sync(&self) -> bool {
         *self.in_sync.borrow()
     }
 
-    /// Returns `true` if this node does not own `slot` and has handed off all of its records in the slot to
-    /// the owners.
+    /// Returns `true` if `slot` belongs to other nodes, and this node has no records left to hand off to them
+    /// in that slot.
     pub(crate) fn is_drained(&self, slot: Slot) -> bool {
         let (state, placement) = (self.sync_state.lock(), self.placement.load());
         let is_behind = |owner| state.out_of_sync.of(owner).contains(slot);
@@ -215,7 +215,7 @@ impl Ownership {
         }
     }
 
-    /// Wakes the sync task if any slot is out of sync.
+    /// Wakes the sync task if there are records to push to a member.
     pub(crate) fn trigger_sync(&self) {
         if !self.is_in_sync() {
             self.sync_needed.notify_one();
@@ -225,8 +225,8 @@ impl Ownership {
     /// Handles a lease request from `member`. `requested_us` is the send time on the member's clock.
     ///
     /// Returns the current ring's fingerprint. If the lease was granted, also returns two slot sets:
-    /// - The slots in which the member may be missing records.
-    /// - The subset of those slots in which it may have missed writes that this node applied.
+    /// - The slots in which the member may be missing writes.
+    /// - The subset of those in which the member may hold outdated values, and not just lack some keys.
     pub(crate) fn grant(
         &self,
         member: &NodeId,
@@ -245,8 +245,8 @@ impl Ownership {
         (ring.fingerprint(), slots.map(|slots| (slots, state.out_of_sync.missed(member))))
     }
 
-    /// Returns `true` if a member may still rely on a lease that this node granted under a ring other than
-    /// `ring`. Members that have already switched to `ring` do not count.
+    /// Returns `true` if this node granted a lease for a ring other than `ring`, and that lease may still be
+    /// in use.
     pub(crate) fn is_bound_to_other_ring(&self, ring: Fingerprint, now: UptimeMs) -> bool {
         self.inspect(|state| state.leases.has_conflicting_lease(ring, now))
     }
@@ -262,8 +262,8 @@ impl Ownership {
         self.stalls.tick(now)
     }
 
-    /// Returns `true` if this process has not stalled since `placement` was installed. A stall invalidates
-    /// all leases in `placement`.
+    /// Returns `true` if this process has not stalled since `placement` took effect. A stall invalidates all
+    /// the leases that `placement` holds.
     pub(crate) fn is_current(&self, placement: &Placement, now: UptimeMs) -> bool {
         placement.since >= self.resumed_at(now) || is_injected("no-wake")
     }
@@ -271,8 +271,7 @@ impl Ownership {
     /// Returns `true` if this node holds all the leases required to commit a conditional write in `slot`. The
     /// leases ensure that only one node at a time commits conditional writes in a slot.
     ///
-    /// Only the slot's current owners are checked. A former owner may still have records to hand off to this
-    /// node.
+    /// The result can be `true` while a former owner of the slot is still handing off records to this node.
     pub(crate) fn holds_all_leases(&self, placement: &Placement, slot: Slot, now: UptimeMs) -> bool {
         self.is_current(placement, now)
             && placement.is_complete()
@@ -280,7 +279,8 @@ impl Ownership {
             && placement.is_synced_with_owners(slot)
     }
 
-    /// Whether this node can serve the slot locally: its read leases are valid and the slot is in sync.
+    /// Whether this node can serve the slot locally: it holds valid leases for the slot and is not missing
+    /// any writes in the slot.
     pub(crate) fn can_serve_locally(&self, placement: &Placement, slot: Slot, now: UptimeMs) -> bool {
         self.is_current(placement, now) && placement.has_read_leases(slot, now)
     }

@@ -1,5 +1,4 @@
-//! The *placement*: this node's current ring, the members' addresses, and the leases received under that
-//! ring.
+//! Tracks the current ring, the members' addresses, and the leases that this node holds.
 //!
 //! Each lease comes with a *sync report*, which lists the slots in which this node may be missing writes (see
 //! [`SyncState`](super::sync_state::SyncState)).
@@ -7,11 +6,11 @@
 //! This node can serve a slot locally while three conditions hold:
 //! - Every member has either sent a sync report or timed out.
 //! - No sync report lists the slot.
-//! - The node holds a valid lease from each of the slot's other owners. If the slot has only one owner, that
-//!   owner needs a lease from every other member, because any member could take over the slot.
+//! - This node holds a valid lease from each of the slot's other owners. A sole owner instead needs a lease
+//!   from every other member, because any member could take over the slot.
 //!
-//! Invariant: the placement for a new ring starts with no leases. Leases are also discarded after this
-//! process stalls or is declared dead, because other nodes may have taken over its slots.
+//! Invariant: every new ring starts with no leases. Leases are also discarded after this node stalls or is
+//! declared dead, because other nodes may have taken over its slots.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -28,20 +27,20 @@ use crate::types::{NodeId, Slot, SlotSet, UptimeMs};
 
 /// The interval between heartbeats.
 pub(crate) const HEARTBEAT_PERIOD: Duration = Duration::from_millis(200);
-/// A member is considered silent if nothing has been received from it for this long.
+/// A member is considered unresponsive if nothing has been received from it for this long.
 ///
-/// The timeout must exceed two heartbeat periods, because a healthy member can take that long between lease
-/// responses. A member does not respond right away, but piggybacks the response on its next heartbeat.
+/// The timeout must exceed two heartbeat periods. A healthy member piggybacks each lease response on its next
+/// heartbeat, so two responses can be up to two periods apart.
 pub(crate) const SILENT_AFTER: Duration = HEARTBEAT_PERIOD
     .checked_mul(5)
     .expect("duration should not overflow")
     .checked_div(2)
     .expect("divisor should be nonzero");
-/// After a ring change, this node waits for a lease and sync report from every member. It stops waiting for a
-/// member once it has received nothing from that member for this long.
+/// After a ring change, this node waits for a lease from every member. It stops waiting for a member once
+/// that member has been unresponsive for this long.
 ///
-/// This is about the time it takes to remove an unresponsive member from the ring. Conditional writes are
-/// blocked during the wait, so a longer timeout would make them miss their deadlines.
+/// Removing an unresponsive member from the ring takes about as long. Conditional writes are blocked during
+/// the wait, so a longer timeout would make them miss their deadlines.
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_millis(1300);
 
 /// A ring and the leases received under it. Each lease comes with a sync report, which lists the slots in
@@ -55,7 +54,7 @@ pub(crate) struct Placement {
     me: NodeId,
     /// This node's index in the ring's member list, or `None` if it is not in the ring.
     my_index: Option<u16>,
-    /// The uptime at which this placement was installed. All times in this module are relative to process
+    /// The uptime at which this `Placement` took effect. All times in this module are relative to process
     /// start.
     pub(crate) since: UptimeMs,
     /// When each member's lease expires. The indices match the ring's member list.
@@ -64,7 +63,7 @@ pub(crate) struct Placement {
     all_leases: AtomicU64,
     /// One bit per slot, set while another member may have newer records in the slot.
     out_of_sync: Box<[AtomicU64]>,
-    /// Whether the wait for the members' initial sync reports is over; see `refresh`.
+    /// Whether this node has finished waiting for the first lease from each member; see `refresh`.
     complete: AtomicBool,
     reports: Mutex<Reports>,
     pub(crate) undrained: UndrainedCache,
@@ -73,8 +72,7 @@ pub(crate) struct Placement {
 /// Node addresses by node ID.
 pub(crate) type Addresses = BTreeMap<NodeId, SocketAddr>;
 
-/// The latest sync report from each node that is expected to send one, or `None` if no report has arrived
-/// yet.
+/// The latest `Report` from each other node. The value is `None` until the node's first lease arrives.
 type Reports = BTreeMap<NodeId, Option<Report>>;
 
 /// A member's sync report, which lists the slots in which this node may be missing writes. `requested_us`
@@ -82,14 +80,15 @@ type Reports = BTreeMap<NodeId, Option<Report>>;
 #[derive(Debug)]
 struct Report {
     out_of_sync: SlotSet,
-    /// The subset of `out_of_sync` in which the member has applied writes that this node may have missed.
+    /// The subset of `out_of_sync` in which this node may hold outdated values. In the remaining slots, it
+    /// can only be missing keys.
     missed: SlotSet,
     requested_us: u64,
 }
 
 impl Placement {
-    /// Creates a placement whose ring consists of `members`. `departed` lists the nodes that have left the
-    /// ring but may still hold records.
+    /// Builds a ring from `members`, with no leases yet. `departed` lists the nodes that have left the ring
+    /// but may still hold records.
     pub(crate) fn new(
         me: &NodeId,
         members: &Addresses,
@@ -104,7 +103,7 @@ impl Placement {
         Placement::with_ring(me, ring, addresses, expected, now)
     }
 
-    /// Returns a placement for the same ring with no leases or sync reports.
+    /// Returns a new `Placement` with the same ring and no leases.
     pub(crate) fn reset(&self, now: UptimeMs) -> Placement {
         let expected = self.reports.lock().keys().cloned().collect();
         // Set `since` to `now + 1` so that the new placement rejects leases requested in the current
@@ -134,8 +133,8 @@ impl Placement {
         }
     }
 
-    /// Returns `true` if the ring consists of exactly `members`, and the placement already has every address
-    /// in `members` and `departed`.
+    /// Returns `true` if the ring consists of exactly `members`, and `self.addresses` already contains every
+    /// entry of `members` and `departed`.
     pub(crate) fn has_members(&self, members: &Addresses, departed: &Addresses) -> bool {
         let is_listed = |(member, address)| self.addresses.get(member) == Some(address);
         self.ring.members().iter().eq(members.keys()) && members.iter().chain(departed).all(is_listed)
@@ -169,16 +168,16 @@ impl Placement {
         self.my_index.is_some_and(|index| self.ring.owner_indices(slot).contains(&index))
     }
 
-    /// Returns `true` if, according to the latest sync reports, this node has every acknowledged write in
-    /// `slot`. The result is meaningful only if this node owns the slot. It does not cover writes that were
-    /// accepted after the reports were sent.
+    /// Returns `true` if the members' latest lease responses show that this node has every acknowledged write
+    /// in `slot`. Writes made after those responses are not covered. Only meaningful if this node owns the
+    /// slot.
     pub(crate) fn is_synced(&self, slot: Slot) -> bool {
         let (word, bit) = (slot.index() / 64, 1 << (slot.index() % 64));
         self.out_of_sync[word].load(Ordering::Acquire) & bit == 0
     }
 
-    /// Returns `true` unless another owner of `slot` has reported that this node may be missing writes in it.
-    /// Ignores former owners, which may still have records to hand off.
+    /// Like `is_synced`, but considers only reports from the current owners of `slot`. The result can be
+    /// `true` while a former owner is still handing off records.
     pub(crate) fn is_synced_with_owners(&self, slot: Slot) -> bool {
         self.is_synced(slot) || {
             let reports = self.reports.lock();
@@ -192,8 +191,8 @@ impl Placement {
         self.out_of_sync.iter().map(|word| word.load(Ordering::Acquire).count_ones() as usize).sum()
     }
 
-    /// Returns `true` if this node can serve `slot` locally. The node must hold valid leases for the slot,
-    /// and the slot must be in sync.
+    /// Returns `true` if this node can serve `slot` locally: it holds valid leases for the slot and is not
+    /// missing any writes in the slot.
     pub(crate) fn has_read_leases(&self, slot: Slot, now: UptimeMs) -> bool {
         self.has_leases(slot, now) && self.is_synced(slot)
     }
@@ -213,8 +212,10 @@ impl Placement {
         is_owner && all_granted
     }
 
-    /// Returns the latest time when this node was known to have every acknowledged write in `slot`, based on
-    /// the leases from the slot's other owners. Returns `None` if the current leases prove no such time.
+    /// Returns the last time that this node was known to be up to date in `slot`, or `None` if unknown.
+    ///
+    /// Each lease from another owner shows that this node was up to date when it requested the lease. The
+    /// result is the earliest of those request times.
     pub(crate) fn confirmed_at(&self, slot: Slot, now: UptimeMs) -> Option<UptimeMs> {
         if !self.is_complete() || !self.owns(slot) || self.has_missed(slot) {
             return None;
@@ -225,53 +226,54 @@ impl Placement {
         expiry.checked_sub(Leases::LEASE_MS).map(|requested| now.min(UptimeMs(requested)))
     }
 
-    /// Returns whether any member has reported that this node missed writes in `slot`.
+    /// Returns whether this node may hold outdated values in `slot`, according to any member's report.
     pub(crate) fn has_missed(&self, slot: Slot) -> bool {
         !self.is_synced(slot)
             && self.reports.lock().values().flatten().any(|report| report.missed.contains(slot))
     }
 
-    /// Returns the slots in which this node missed writes, according to the latest sync report from `member`.
+    /// Returns the slots in which this node may have missed writes, as reported by `member` with its latest
+    /// lease.
     pub(crate) fn missed_from(&self, member: &NodeId) -> SlotSet {
         let reports = self.reports.lock();
         reports.get(member).and_then(Option::as_ref).map(|report| report.missed.clone()).unwrap_or_default()
     }
 
-    /// Returns `true` if this node holds a valid lease from `member`. By granting the lease, the member
-    /// promised not to serve requests under a different ring until the lease expires.
+    /// Returns `true` if this node holds a valid lease from `member`. The lease is the member's promise not
+    /// to serve requests under a different ring.
     pub(crate) fn has_lease_from(&self, member: &NodeId, now: UptimeMs) -> bool {
         let index = self.my_index.and(self.index_of(member));
         index.is_some_and(|index| self.leases[index].load(Ordering::Acquire) > now.0)
     }
 
-    /// Returns `true` if this node may run an operation in a *failover*. In a failover, an owner could not
-    /// serve the key, so the coordinator collects the key's records from the reachable owners and retries on
-    /// one of them.
+    /// Returns `true` if this node may serve a failover request. The coordinator sends one when an owner
+    /// cannot serve a key: it collects the key's records from the reachable owners, and then retries.
     ///
-    /// Right after a ring change, other nodes may still be serving the key under the previous ring. A
-    /// failover must therefore wait until [`Placement::is_complete`] returns `true`, or until both of these
-    /// hold:
-    /// - One lease duration has passed since the ring change.
-    /// - Every member has either sent a sync report or stopped responding (`is_silent`).
+    /// Right after a ring change, other nodes may still be serving the key under the previous ring. So this
+    /// returns `false` until one of these holds:
+    /// - [`Placement::is_complete`] is `true`.
+    /// - The ring change is more than one lease duration old, and every responsive member has granted a lease
+    ///   for this ring. `is_silent` identifies the unresponsive members.
     pub(crate) fn may_act_in_failover(&self, now: UptimeMs, is_silent: impl Fn(SocketAddr) -> bool) -> bool {
         self.is_complete()
             || now > self.since + Leases::LEASE_MS && self.have_reported(&self.reports.lock(), is_silent)
     }
 
-    /// Returns `true` if every member has sent a sync report or is exempt according to `is_exempt`.
+    /// Returns `true` if every other node has granted a lease for this ring. Skips the nodes for which
+    /// `is_exempt` returns `true`.
     fn have_reported(&self, reports: &Reports, is_exempt: impl Fn(SocketAddr) -> bool) -> bool {
         reports.iter().all(|(member, report)| {
             report.is_some() || self.addresses.get(member).is_some_and(|address| is_exempt(*address))
         })
     }
 
-    /// Whether this node has finished waiting for the other members to confirm this ring. Each member has
-    /// either sent a sync report or timed out; see `refresh`.
+    /// Whether this node has finished waiting for the other members to confirm this ring. A member confirms
+    /// the ring by granting a lease for it. Unresponsive members time out; see `refresh`.
     pub(crate) fn is_complete(&self) -> bool {
         self.complete.load(Ordering::Acquire)
     }
 
-    /// Returns the members that have not confirmed this ring with a sync report. They may be using another
+    /// Returns the nodes that have not yet granted this node a lease for this ring. They may be using another
     /// ring. Returns an empty list once this node has stopped waiting for them (`is_complete`).
     pub(crate) fn without_report(&self) -> Vec<NodeId> {
         if self.is_complete() {
@@ -281,21 +283,20 @@ impl Placement {
         reports.iter().filter(|(_, report)| report.is_none()).map(|(member, _)| member.clone()).collect()
     }
 
-    /// Returns the time at which this node requested the member's latest sync report, in microseconds of
-    /// uptime.
+    /// Returns the request time of the latest lease from `member`, in microseconds of this node's uptime.
     pub(crate) fn requested_us(&self, member: &NodeId) -> Option<u64> {
         Some(self.reports.lock().get(member)?.as_ref()?.requested_us)
     }
 
-    /// Whether the member's latest sync report lists any slot as out of sync for this node.
+    /// Whether `member` reported, with its latest lease, that this node may be missing writes.
     pub(crate) fn is_behind(&self, member: &NodeId) -> bool {
         matches!(self.reports.lock().get(member), Some(Some(report)) if !report.out_of_sync.is_empty())
     }
 
-    /// Records a lease granted by `member`, and replaces the member's sync report with `out_of_sync` and
-    /// `missed`. The lease period starts at `requested_us`. Out-of-order responses are ignored.
+    /// Records a lease granted by `member`, and replaces the member's `Report` with the one that came with
+    /// the lease. The lease period starts at `requested_us`. Out-of-order responses are ignored.
     ///
-    /// Returns `true` if the sync report changed.
+    /// Returns `true` if this is the member's first report, or if `out_of_sync` changed.
     pub(crate) fn renew(
         &self,
         member: &NodeId,
@@ -303,9 +304,9 @@ impl Placement {
         missed: SlotSet,
         requested_us: u64,
     ) -> bool {
-        // Hold the lock until the lease is stored. A reader that sees the lease must also see the
-        // `out_of_sync` bits that came with it. Without the lock, a second call with the same report would
-        // skip `merge`, and could store its lease before the first call has set the bits.
+        // A reader must never see a lease before the `out_of_sync` bits that came with it, so hold the lock
+        // until the lease is stored. Otherwise, a concurrent call could find the report unchanged and store
+        // its lease while this call is still setting the bits.
         let mut reports = self.reports.lock();
         let mut is_new = false;
         match reports.get_mut(member) {
@@ -335,25 +336,25 @@ impl Placement {
         is_new
     }
 
-    /// Drops a former member's sync report and stops waiting for new reports from that member. Returns
-    /// `false` if this placement was not tracking the member.
+    /// Stops waiting for a former member to hand off its records, and discards the member's `Report`. Returns
+    /// `false` if this node was not waiting for the member.
     pub(crate) fn remove_departed(&self, member: &NodeId) -> bool {
         self.reports.lock().remove(member).is_some()
     }
 
-    /// Whether `member` has left the ring and this node no longer waits for it to hand off records.
+    /// Whether `member` has left the ring, and this node has stopped waiting for the member to hand off its
+    /// records.
     pub(crate) fn is_removed(&self, member: &NodeId) -> bool {
         !self.is_member(member) && !self.reports.lock().contains_key(member)
     }
 
-    /// Recomputes, from the members' sync reports, the slots in which this node may be missing writes.
+    /// Recomputes the slots in which this node may be missing writes, from the members' `Report`s.
     ///
-    /// A new placement assumes that every slot may be missing writes. It becomes *complete*, and starts to
-    /// use the reports, once both of these hold:
-    /// - Every member has either sent a sync report or timed out.
-    /// - `is_unbound` is `true`: no member still relies on a lease that this node granted under another ring.
+    /// A new `Placement` assumes that writes are missing in every slot. This method does nothing until:
+    /// - every member has either sent a report or timed out, and
+    /// - `is_unbound` is `true`: none of the leases that this node granted for other rings is still in use.
     ///
-    /// From then on, each new report takes effect immediately.
+    /// From then on, `is_complete` is `true`, and each new report takes effect immediately.
     pub(crate) fn refresh(&self, is_unbound: bool, has_timed_out: impl Fn(SocketAddr) -> bool) {
         let reports = self.reports.lock();
         if self.is_complete() || is_unbound && self.have_reported(&reports, has_timed_out) {
@@ -375,11 +376,11 @@ impl Placement {
     }
 }
 
-/// Caches, for each slot, the members that may still hold records in that slot. A coordinator that is
-/// searching for a key's newest record can then skip the other members.
+/// Caches, for each slot, the members that may still hold records in that slot. When a coordinator needs the
+/// newest record for a key, it can use this list to avoid querying the whole cluster.
 ///
-/// The coordinator builds a slot's list by querying all members. The list is removed one lease duration after
-/// the first query was sent.
+/// The coordinator builds a slot's list by querying all members once. The list expires one lease duration
+/// after the coordinator started those queries.
 #[derive(Debug, Default)]
 pub(crate) struct UndrainedCache(Mutex<BTreeMap<Slot, (Vec<NodeId>, UptimeMs)>>);
 

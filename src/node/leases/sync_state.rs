@@ -1,11 +1,11 @@
 //! Tracks the slots in which other members may be missing writes, and the leases granted to those members.
 //!
-//! A lease (Gray and Cheriton 1989) lists the slots in which its holder may be missing writes. The holder may
-//! serve all other slots locally for [`Leases::LEASE_MS`] after requesting the lease.
+//! A lease (Gray and Cheriton 1989) lets a member serve reads from its own store for [`Leases::LEASE_MS`],
+//! counted from the lease request. The lease excludes the slots in which the member may be missing writes.
 //!
-//! A member that misses a write can serve the old value until its current lease expires. This node therefore
-//! waits for the lease to expire before acknowledging the write. The member's next lease lists the write's
-//! slot, so the member must then query other nodes to serve that slot.
+//! If a write does not reach a member, the member can keep serving the old value until its lease expires.
+//! This node therefore waits for that lease to expire before acknowledging the write. The next lease excludes
+//! the write's slot, so the member has to query other nodes for keys in that slot.
 
 use crate::node::leases::granted::Leases;
 use crate::node::leases::out_of_sync::OutOfSync;
@@ -32,9 +32,9 @@ impl SyncState {
     /// the slots that it owns, because its store is empty.
     ///
     /// Returns `None` and grants no lease in any of these cases:
-    /// - The request is stale.
+    /// - The member has restarted or sent a newer request since it sent this one.
     /// - The two nodes use different rings.
-    /// - A member may still be using a lease that this node granted under another ring.
+    /// - A lease that this node granted under an earlier ring may still be in use.
     pub(crate) fn grant(
         &mut self,
         member: &NodeId,

@@ -1,13 +1,14 @@
-//! Tracks each slot's *sync time*: the last time when this node was known to have missed no acknowledged
-//! write in the slot.
+//! Tracks each slot's *sync time*: the last time when this node's copy of the slot was known to be up to
+//! date.
 //!
-//! The sync time is used to detect stale records. Suppose that this node misses a delete, and the other owner
-//! later discards the tombstone. That owner can no longer send the delete, so it sends the time of the newest
-//! record that it has discarded (its *low-water mark*). If that time is after the sync time, this node's
-//! records in the slot may be stale; see [`low_water`](crate::node::repair::low_water).
+//! The sync time is used to detect stale records. For example, this node misses a delete, and the other owner
+//! later purges the tombstone. The delete can no longer be sent, so this node would keep the deleted value.
+//! To catch this, each owner reports how recent its purged and evicted records were. If any was in use after
+//! the sync time, this node's copy of the slot may be stale; see
+//! [`low_water`](crate::node::repair::low_water).
 //!
-//! The sync time advances with each lease that the slot's other owners grant. It stops advancing while this
-//! node has no leases, does not own the slot, or is reported to have missed writes.
+//! The sync time advances as the slot's other owners renew this node's leases. It stops advancing when the
+//! renewals stop, when this node loses the slot, or when a member reports that this node missed writes.
 //!
 //! # Partitions
 //! During a partition, sync times advance on both sides. When the partition heals:
@@ -15,7 +16,7 @@
 //! - A node that was in the majority ignores the minority's reports of missed writes. Otherwise, one isolated
 //!   node could make all the others discard their records as stale.
 //!
-//! Invariant: if this node holds a record, it has missed no newer write to that key that was acknowledged
+//! Invariant: each record on this node is at least as new as every write to its key that was acknowledged
 //! before the slot's sync time. Writes on the minority side of a partition are exempt.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,17 +30,18 @@ use crate::types::{Moment, NodeId, Slot, SlotSet, UptimeMs};
 /// If members drop out of the ring within this many milliseconds of each other, this node assumes that the
 /// same network partition cut them off.
 const SAME_PARTITION_MS: u64 = 10_000;
-/// The maximum number of absent members that a node remembers. Each takes 2 KiB.
+/// The maximum number of entries in `SyncedAt::absent`. Each takes 2 KiB.
 const ABSENT_MAX: usize = 512;
 
 #[derive(Debug)]
 pub(crate) struct SyncedAt {
-    /// Each slot's sync time as of the last time that it was saved. Leases received since then may have
-    /// advanced the actual sync time.
+    /// The last saved sync time of each slot. Lease renewals do not update it, so `get` may return a later
+    /// time.
     stopped: Box<[Moment]>,
     absent: BTreeMap<NodeId, Absence>,
-    /// The members that have rejoined after being on the minority side of a partition. This node ignores
-    /// their reports that it missed writes. A member is removed once it reports no missed writes.
+    /// The members that have rejoined from the minority side of a partition. If such a member reports that
+    /// this node missed writes, the report is ignored. The member leaves this set once it reports no missed
+    /// writes.
     outvoted: BTreeSet<NodeId>,
     /// The members that have rejoined the ring, each with two times: when contact with it was lost, and when
     /// it rejoined.
@@ -51,9 +53,10 @@ pub(crate) struct SyncedAt {
 struct Absence {
     last_contact: LastContact,
     removed_at: UptimeMs,
-    /// The slots that the member owned and had missed no writes in when it was removed from the ring.
+    /// The slots in which the member had every write when it was removed from the ring.
     complete: SlotSet,
-    /// The size of the ring before the network partition that cut off this member.
+    /// The size of the ring before the partition that cut the member off. Members that drop out within
+    /// `SAME_PARTITION_MS` of each other count as one partition.
     members_before: usize,
     /// The smallest size of this node's ring since the member was removed.
     members_min: usize,
@@ -72,7 +75,7 @@ pub(crate) struct RingChange<'a> {
     pub(crate) new: &'a Ring,
     /// The state of every slot in the store, in slot order.
     pub(crate) slots: &'a [(Slot, SlotState)],
-    /// Returns the last contact with a member, or `None` if the member has left gracefully.
+    /// Looks up when this node last heard from a member. Returns `None` if the member has left gracefully.
     pub(crate) last_contact: &'a dyn Fn(&NodeId) -> Option<LastContact>,
     pub(crate) now: UptimeMs,
 }
@@ -85,34 +88,35 @@ impl Default for SyncedAt {
 }
 
 impl SyncedAt {
-    /// Returns the sync time of `slot`: the last time when this node was known to have missed no writes in
-    /// it.
+    /// Returns the last time when this node's copy of `slot` was known to be up to date.
     pub(crate) fn get(&self, placement: &Placement, slot: Slot, now: UptimeMs) -> Moment {
         let stopped = self.stopped[slot.index()];
         placement.confirmed_at(slot, now).map_or(stopped, |confirmed| stopped.max(confirmed.into()))
     }
 
-    /// Saves the current sync times of `slots`, which are computed from the leases in `placement`. Call this
-    /// before replacing `placement` or marking those slots as having missed writes. After either change, the
-    /// times can no longer be computed.
+    /// Saves the current sync times of `slots`.
+    ///
+    /// Sync times are computed from the leases in `placement`. Call this before those leases stop applying:
+    /// before replacing `placement`, or before recording missed writes in `slots`.
     pub(crate) fn stop(&mut self, placement: &Placement, slots: impl Iterator<Item = Slot>, now: UptimeMs) {
         for slot in slots {
             self.stopped[slot.index()] = self.get(placement, slot, now);
         }
     }
 
-    /// Moves the slot's sync time back to `current_at`, if that is earlier. Call this after storing another
-    /// node's record for a key that was missing or evicted here. The record was known to be the latest
-    /// version at `current_at`, but may have been overwritten since.
+    /// Lowers the slot's sync time to at most `current_at`.
+    ///
+    /// Call this after fetching a missing or evicted key from another node. The fetched record may lack
+    /// writes made after `current_at`, and a slot is only as up to date as its stalest record.
     pub(crate) fn adopt(&mut self, slot: Slot, current_at: Moment) {
         let stopped = &mut self.stopped[slot.index()];
         *stopped = current_at.min(*stopped);
     }
 
-    /// Handles a report from `member` that this node missed writes in the `missed` slots. Freezes the sync
-    /// times of those slots, and returns `missed`.
+    /// Handles a report from `member` that this node missed writes in the `missed` slots. Stops the sync
+    /// times of those slots from advancing, and returns `missed`.
     ///
-    /// If the member was on the minority side of a partition, ignores the report and returns an empty set.
+    /// Ignores the report and returns an empty set if `member` was on the minority side of a partition.
     pub(crate) fn receive(
         &mut self,
         placement: &Placement,
@@ -131,22 +135,22 @@ impl SyncedAt {
         missed
     }
 
-    /// If `member` dropped out of the ring without leaving gracefully, returns when this node lost contact
-    /// with it. The time remains available for `SAME_PARTITION_MS` after the member rejoins.
+    /// Returns when this node lost contact with `member`, if the member dropped out of the ring without
+    /// leaving gracefully. Returns `None` once the member has been back for more than `SAME_PARTITION_MS`.
     pub(crate) fn separated_at(&self, member: &NodeId, now: UptimeMs) -> Option<UptimeMs> {
         let returned = self.returned.get(member).filter(|(_, at)| now <= *at + SAME_PARTITION_MS);
         self.absent.get(member).map(|absence| absence.last_contact.at).or(returned.map(|(lost, _)| *lost))
     }
 
-    /// Returns whether `member` has rejoined after being on the minority side of a partition. If so, this
-    /// node ignores the member when it reports that this node missed writes.
+    /// Returns whether `member` has rejoined from the minority side of a partition. Such a member's reports
+    /// of missed writes are ignored.
     pub(crate) fn is_outvoted(&self, member: &NodeId) -> bool {
         self.outvoted.contains(member)
     }
 
-    /// Updates the sync times for a ring change. Returns each member's newly assigned slots, leaving out
-    /// those in which it cannot have missed a write. Call this before updating `out_of_sync` for the new
-    /// ring.
+    /// Updates the sync times for a ring change. Call this before updating `out_of_sync` for the new ring.
+    ///
+    /// Returns the slots that each member gains, limited to those in which the member may be missing writes.
     pub(crate) fn change_ring(
         &mut self,
         change: &RingChange<'_>,

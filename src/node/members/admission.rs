@@ -1,8 +1,9 @@
 //! Admission: decides when this node may start serving requests.
 //!
 //! A node is *admitted* in one of two ways:
-//! - An admitted member grants it a lease, which proves that the two nodes use the same ring.
-//! - It *bootstraps*, that is, starts a new cluster. A node bootstraps only if it finds no admitted member
+//! - It joins a cluster. The join is complete when an admitted member grants it a lease. A lease is granted
+//!   only if the two nodes use the same ring.
+//! - It *bootstraps*, that is, starts a new cluster. A node bootstraps only if it finds no existing cluster
 //!   and has enough peers to meet its quorum.
 //!
 //! [`super::join`] contacts the seeds; this module only evaluates the results.
@@ -24,9 +25,8 @@ use super::message::{Admission, JoinResult};
 use crate::node::{Node, NodeError};
 use crate::types::is_injected;
 
-/// How long a node without seeds waits before it starts a new cluster. If the node has just restarted, this
-/// gives its former cluster time to contact it. Members probe each other several times a second, and try to
-/// contact dead members once a second.
+/// How long a node without seeds waits before it starts a new cluster. A cluster tries to reconnect to its
+/// dead members once a second, so a restarted node should hear from its former cluster within this time.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node that is ready to start a new cluster waits for its peers to become ready too.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,11 +36,11 @@ const POLL_PERIOD: Duration = Duration::from_millis(20);
 /// Whether this node has joined or started a cluster, and the results of its join attempts so far.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    /// Set once the node is admitted.
+    /// Set once this node has joined or started a cluster.
     pub(super) admitted: SetOnce<()>,
-    /// The address of a node that sent gossip with incompatible ring settings. This node may have been in
-    /// that node's cluster before restarting with new settings. The address is used as an extra seed, so that
-    /// this node finds the existing cluster instead of starting a second one.
+    /// The address of a node that sent gossip with incompatible ring settings, used as an extra seed. This
+    /// lets a node that was restarted with new settings find its former cluster instead of starting a second
+    /// one.
     pub(super) incompatible: watch::Sender<Option<SocketAddr>>,
     state: Mutex<State>,
 }
@@ -54,8 +54,8 @@ struct State {
 /// The results of one round of join attempts across all seeds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct JoinRound {
-    /// Each resolved seed address, with the result of the join attempt at that address. The result is `None`
-    /// if the address was skipped.
+    /// Each resolved seed address, with the result of the join attempt. The result is `None` if no attempt
+    /// was needed, for example because the address is already a peer.
     pub(crate) attempts: Vec<(SocketAddr, Option<JoinResult>)>,
     /// One error message for each seed that failed to resolve.
     pub(crate) unresolved: Vec<String>,
@@ -74,8 +74,8 @@ impl JoinRound {
         reason.or(self.unresolved.first().map(String::as_str))
     }
 
-    /// Returns one pair for each seed with incompatible ring settings: a description of the mismatch, and
-    /// whether the seed is already a cluster member.
+    /// Returns `(reason, is_member)` for each seed with incompatible ring settings; see
+    /// `JoinResult::Incompatible`.
     fn incompatible(&self) -> impl Iterator<Item = (&String, bool)> {
         self.attempts.iter().filter_map(|(_, result)| match result {
             Some(JoinResult::Incompatible { reason, is_member }) => Some((reason, *is_member)),
@@ -100,11 +100,11 @@ struct Bootstrapper {
     join_timeout: Duration,
     /// When this node last saw a sign that a cluster may already exist.
     member_seen_at: Instant,
-    /// When this node became ready to bootstrap.
+    /// When this node became ready to start a new cluster.
     ready_at: Option<Instant>,
-    /// The reason that an existing cluster rejected this node's ring settings. Once this field is set, this
-    /// node never starts a new cluster, even if the existing cluster stops responding. If the existing
-    /// cluster came back, it could not merge with the new one, because their ring settings would differ.
+    /// Why an existing cluster rejected this node's ring settings. After a rejection, this node never starts
+    /// a new cluster, even if the existing one stops responding. The two clusters could never merge, because
+    /// their settings would differ.
     rejected: Option<String>,
 }
 
@@ -112,7 +112,7 @@ struct Bootstrapper {
 struct Observation<'a> {
     me: SocketAddr,
     round: Option<&'a JoinRound>,
-    /// The live peers, each with the admission state that it last reported.
+    /// The live peers, each with its last reported progress in joining the cluster.
     peers: &'a [(SocketAddr, Option<Admission>)],
     quorum: usize,
 }
@@ -127,7 +127,7 @@ impl Observation<'_> {
 enum Verdict {
     /// Keep trying to join. The string explains why the node has not joined yet.
     Join(String),
-    /// The node is ready to bootstrap, but is waiting for its peers to become ready too.
+    /// This node is ready to start a new cluster, but is waiting for its peers to become ready too.
     AwaitPeers,
     /// Start a new cluster, either alone or with the other nodes that are starting.
     Bootstrap,
@@ -176,7 +176,7 @@ impl Bootstrapper {
             !observation.is_peer(peer_address)
         });
         let all_are_peers = round.unresolved.is_empty() && missing.count() == 0;
-        // A seed that points to this node itself does not count, because it leads to no other cluster.
+        // Ignore seeds that point to this node itself, because they cannot lead to an existing cluster.
         let has_other_seeds = self.has_seeds && others.count() > 0;
         let timeout = match (all_are_peers, has_other_seeds) {
             (true, true) => Duration::ZERO,
@@ -192,8 +192,8 @@ impl Bootstrapper {
             ));
         }
         let ready_at = *self.ready_at.get_or_insert(now);
-        // A node without seeds starts the cluster without waiting for its peers. The peers will join
-        // afterward.
+        // A node without seeds does not wait for the other starting nodes. It starts the cluster, and they
+        // join afterward.
         let all_agree = !has_other_seeds
             || observation.peers.iter().all(|(_, admission)| *admission == Some(Admission::Bootstrapping));
         if all_agree || now.duration_since(ready_at) >= AGREEMENT_TIMEOUT {
@@ -209,8 +209,8 @@ pub(super) fn waiting_for_quorum(members: usize, quorum: usize) -> String {
     format!("waiting for quorum: {members} of {quorum} members seen (--quorum)")
 }
 
-/// Checks whether any seed or peer may belong to an existing cluster. If so, returns a message that explains
-/// why this node has not joined the cluster yet.
+/// Looks for signs that a cluster already exists. Returns a message that says why this node has not joined
+/// that cluster yet, or `None` if there are no such signs.
 fn possible_member(observation: &Observation<'_>) -> Option<String> {
     let rejection =
         observation.round.into_iter().flat_map(|round| &round.attempts).find_map(|(address, result)| {
@@ -231,7 +231,7 @@ fn possible_member(observation: &Observation<'_>) -> Option<String> {
         Some(Admission::Joining | Admission::Bootstrapping) => None,
     });
     // When nodes with different ring settings start together, only the larger group may start a cluster. This
-    // node's group is itself plus its peers. It must be larger than the number of incompatible seeds.
+    // node's group (itself and its peers) must therefore outnumber the incompatible seeds.
     let outnumbered = observation.round.and_then(|round| round.incompatible().nth(observation.peers.len()));
     rejection.or(peer_reason).or(outnumbered.map(|(reason, _)| reason.clone()))
 }
@@ -255,13 +255,13 @@ pub(crate) async fn run(node: &Node) {
 }
 
 impl Progress {
-    /// Records the address of a node with different ring settings, replacing any earlier address. The first
-    /// call also makes this node retry joining immediately.
+    /// Records the address of a node with incompatible ring settings, replacing any earlier address. If there
+    /// was no earlier address, also starts a new join round immediately.
     pub(crate) fn record_incompatible(&self, address: SocketAddr) {
         let mut state = self.state.lock();
         if self.incompatible.send_if_modified(|known| known.replace(address).is_none()) {
-            // The previous join round did not try this address. Discard its results, so that this node cannot
-            // start a cluster before the next round finishes.
+            // Do not start a new cluster before trying this address. Clearing `round` makes the node wait for
+            // the next join round to finish.
             state.round = None;
         }
     }
@@ -279,7 +279,7 @@ impl Lifecycle {
         self.admission.admitted.initialized()
     }
 
-    /// Returns the reason that this node is not admitted yet, or `None` if it is admitted.
+    /// Returns why this node has not joined or started a cluster yet, or `None` if it has.
     #[must_use]
     pub fn why_not_admitted(&self) -> Option<String> {
         (!self.is_admitted()).then(|| match &self.admission.state.lock().verdict {
@@ -321,7 +321,7 @@ impl Lifecycle {
         let _ = self.admission.admitted.set(());
     }
 
-    /// Returns an error if this node is not admitted yet. Does not wait.
+    /// Returns an error if this node has not joined or started a cluster yet. Does not wait.
     pub(crate) fn check_admitted_now(&self) -> Result<(), NodeError> {
         self.why_not_admitted().map_or(Ok(()), |reason| {
             Err(NodeError::Joining(format!("this node has not joined a cluster yet: {reason}")))
@@ -332,8 +332,8 @@ impl Lifecycle {
 impl Node {
     /// Returns an error if this node has not joined or started a cluster yet.
     ///
-    /// If the node has no seeds and meets its quorum, it is about to start its own cluster. This method then
-    /// waits for that to happen, up to `deadline`.
+    /// A node that has no seeds and meets its quorum is about to start its own cluster. In that case, waits
+    /// for the cluster to start, but not past `deadline`.
     pub(crate) async fn check_admitted(&self, deadline: Instant) -> Result<(), NodeError> {
         if !self.lifecycle.is_admitted()
             && self.config.join.is_empty()

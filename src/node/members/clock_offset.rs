@@ -2,9 +2,9 @@
 //!
 //! Skew matters because versions are based on wall clocks: if two nodes write concurrently, the node whose
 //! clock is ahead wins. A large skew also causes encrypted datagrams and signed requests to be rejected.
-//! Durations are not affected, because they never use the wall clock.
+//! Timeouts and other durations are not affected, because they are measured with a monotonic clock.
 //!
-//! Invariant: a measured offset is not treated as skew if network delay could explain it.
+//! Invariant: network delay is never mistaken for clock skew.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ const SKEW_WARNING_MS: u64 = 1000;
 const SKEW_RECOVERED_MS: u64 = 500;
 
 /// The largest clock skew that this node compensates for when it assigns versions. Clocks that are further
-/// ahead are ignored. If the cluster uses a secret, such a member fails authentication anyway.
+/// ahead are ignored. If a cluster secret is set, a larger skew also makes authentication fail.
 pub(crate) const FOLLOWED_SKEW_MAX_MS: i64 = 30_000;
 
 /// The offset of a member's clock from this node's clock.
@@ -63,8 +63,8 @@ impl Offset {
 }
 
 impl Node {
-    /// Allocates `count` consecutive versions and returns the first; see [`Version::nth`]. The new versions
-    /// supersede every acknowledged write that this node knows about.
+    /// Allocates `count` consecutive versions and returns the first; see [`Version::nth`]. They are higher
+    /// than the version of any acknowledged write that this node has seen.
     pub(crate) fn next_versions(&self, count: usize) -> Version {
         // `count` is 0 if the request contains only reads. Return early to avoid contention on the shared
         // version clock.
@@ -79,11 +79,11 @@ impl Node {
         self.local.versions.next_version_after(self.version_time_ms(), held)
     }
 
-    /// Returns the timestamp for a new version: this node's current time, plus the offset of the member whose
-    /// clock is furthest ahead, if any.
+    /// Returns the timestamp for a new version: an estimate of the time on the clock that is furthest ahead
+    /// in the cluster.
     ///
-    /// The member whose clock is furthest ahead assigns the highest versions. Adding its offset lets a new
-    /// write on this node supersede that member's earlier writes, even after the member stops responding.
+    /// For example, if a member's clock is 2 s ahead, this node adds 2 s to its own time. Otherwise, a new
+    /// write on this node could lose to an earlier write on that member.
     pub(crate) fn version_time_ms(&self) -> UnixMs {
         self.clock.wall() + self.health.ahead_ms()
     }

@@ -1,7 +1,9 @@
 //! The stream of cluster events.
 //!
-//! A slow subscriber never blocks the node. Instead, the subscriber loses the oldest events. Invariant: event
-//! IDs are consecutive, and subscribers receive events in ID order.
+//! A slow subscriber never blocks the node. Instead, the subscriber loses the oldest events.
+//!
+//! Invariant: events are numbered consecutively and delivered in order, so a gap in the IDs means lost
+//! events.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -82,7 +84,7 @@ pub(crate) enum EventPayload {
     },
 }
 
-/// A past event in a snapshot. Unlike a live event, it includes the event type in its payload.
+/// An entry in the `recent` list of a snapshot. Adds the event type, which `Event` does not serialize.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct PastEvent {
     event: &'static str,
@@ -128,7 +130,7 @@ impl EventLog {
         EventLog { past: Mutex::default(), sender: broadcast::channel(CHANNEL_CAPACITY).0 }
     }
 
-    /// Returns the ID of the last event, the most recent events, and a receiver for all later events.
+    /// Returns the latest event ID, the recent event history, and a receiver for all later events.
     fn subscribe(&self) -> (u64, Vec<PastEvent>, broadcast::Receiver<Event>) {
         let past = self.past.lock();
         let recent = past.recent.iter().map(|data| PastEvent { event: data.kind, data: data.clone() });

@@ -2,7 +2,7 @@
 //!
 //! `Health` does not track membership and performs no I/O.
 //!
-//! Invariant: when a node is no longer a member, its entry is dropped once it stops sending lease messages.
+//! Invariant: a former member's entry is dropped once that node stops sending lease messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,8 +39,8 @@ pub(crate) struct Health {
 #[derive(Debug, Default)]
 pub(crate) struct Peer {
     pub(crate) contact: Contact,
-    /// The member's latest lease request, if this node has not responded yet. The response is piggybacked on
-    /// this node's next lease request.
+    /// The latest unanswered lease request from the member. This node piggybacks the response on the next
+    /// lease request that it sends to the member.
     pub(crate) pending_request: Option<PendingRequest>,
     pub(crate) endpoints: Option<Arc<Endpoints>>,
 }
@@ -87,9 +87,10 @@ impl Health {
         self.members.lock().retain(|member, _| keep(member));
     }
 
-    /// Counts the members that have never responded, or whose last RTT was at least `SILENCE_TIMEOUT`. A high
-    /// count suggests overload. A member that was fast and then stopped responding is not counted, because
-    /// that suggests a network partition instead.
+    /// Counts the slow members, as a measure of overload. A member is slow if it has never responded, or if
+    /// its last RTT was at least `SILENCE_TIMEOUT`.
+    ///
+    /// A fast member that suddenly stops responding is not counted, because the likely cause is a partition.
     pub(crate) fn count_late(&self, is_member: impl Fn(&NodeId) -> bool) -> usize {
         let is_late = |peer: &Peer| peer.contact.round_trip.is_none_or(|time| time >= SILENCE_TIMEOUT);
         self.members.lock().iter().filter(|(member, peer)| is_late(peer) && is_member(member)).count()
@@ -113,8 +114,8 @@ impl Health {
         });
     }
 
-    /// Records a member's response: the member's admission state, both nodes' wall-clock times, and the RTT.
-    /// Returns the member's clock offset if its `is_skewed` flag has changed.
+    /// Records a response from `member`. `clocks` holds the member's wall-clock time, then this node's.
+    /// Returns the new clock offset if the member's clock has just become skewed or has just recovered.
     pub(crate) fn record_response(
         &self,
         member: &NodeId,
@@ -135,8 +136,8 @@ impl Health {
         })
     }
 
-    /// Returns the largest clock offset among the members, in milliseconds, as of the last heartbeat. Returns
-    /// zero if no member's clock is ahead of this node's. Offsets above `FOLLOWED_SKEW_MAX_MS` are ignored.
+    /// Returns the largest amount by which a member's clock is ahead, in milliseconds, or zero if none is
+    /// ahead. Ignores clocks that are more than `FOLLOWED_SKEW_MAX_MS` ahead. Updated on every heartbeat.
     pub(crate) fn ahead_ms(&self) -> u64 {
         self.ahead_ms.load(Ordering::Relaxed)
     }
@@ -144,8 +145,8 @@ impl Health {
     /// Finds the member whose clock is furthest ahead, and stores its offset in `ahead_ms`. Called on every
     /// heartbeat.
     pub(crate) fn compare_clocks(&self, now: UptimeMs) {
-        // Ignore members that have not been seen for `FOLLOWED_SKEW_MAX_MS`. Their clocks were ahead by at
-        // most that much, so this node's clock has already passed the timestamps of their last writes.
+        // Ignore members that have not been seen for `FOLLOWED_SKEW_MAX_MS`. By then, this node's clock has
+        // passed the timestamps of their last writes, so new versions are higher even without an offset.
         let is_recent = |contact: &&Contact| {
             contact.seen_at.is_some_and(|seen_at| now <= seen_at + FOLLOWED_SKEW_MAX_MS as u64)
         };

@@ -1,14 +1,14 @@
 //! Joins the cluster and keeps the member list up to date.
 //!
 //! This node contacts the seeds (`--join`) until it has peers. It is normal for a seed to be unavailable at
-//! first. [`super::admission`] decides whether this node may serve requests before it has joined.
+//! first. [`super::admission`] decides when to stop waiting and start a new cluster.
 //!
 //! Gossip alone converges slowly, because each SWIM update describes only one member. This node therefore
 //! pulls a full member list from a peer when it joins, and periodically afterward.
 //!
 //! Invariants:
 //! - A seed accepts a join only if TCP and UDP work in both directions.
-//! - A node never applies a member list in which its own ID appears with another address.
+//! - A node rejects any member list that maps its own ID to another address.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -32,18 +32,20 @@ use crate::node::{Node, Stop};
 use crate::runtime::resolve;
 use crate::types::NodeId;
 
-/// The interval between join attempts, and between member list pulls, until this node has joined. It is short
-/// so that a replacement node can join as soon as the node that it replaces is declared dead.
+/// The interval between join attempts, and between member list pulls, until this node has joined.
+///
+/// The interval is short so that a replacement node joins quickly. If the replacement reuses a failed node's
+/// ID, its attempts are rejected until the failed node is declared dead.
 const UNADMITTED_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval between join rounds while this node is serving without peers.
 const ALONE_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval between join rounds when frequent retries would not help: this node already has peers, or UDP
-/// is blocked.
+/// The interval between join rounds if this node already has peers or UDP is blocked. Frequent retries would
+/// not help in either case.
 const SLOW_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum interval between member list pulls.
 const PULL_INTERVAL_MAX: Duration = Duration::from_secs(30);
-/// How long to wait after detecting a ring mismatch before pulling a member list, as `[initial, maximum]`.
-/// Gossip usually resolves the mismatch within the initial delay.
+/// The minimum and maximum delay between detecting a ring mismatch and pulling a member list. Gossip usually
+/// resolves the mismatch within the minimum delay.
 const MISMATCH_BACKOFF: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
 /// Once the node has run for this long, a failed join is logged as a warning. Earlier failures are expected,
 /// because the other nodes may still be starting.
@@ -51,8 +53,7 @@ const WARN_AFTER: Duration = Duration::from_secs(10);
 /// The timeout for fetching a peer's member list, and for a join request to a seed.
 const PULL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs three loops concurrently. The first joins the cluster, the second pulls member lists from peers, and
-/// the third decides when this node may start serving requests.
+/// Joins or starts a cluster, and keeps the member list up to date.
 pub(crate) async fn run(node: Node) {
     if node.config.join.is_empty() {
         info!(
@@ -82,9 +83,11 @@ async fn pull_loop(node: &Node) {
             continue;
         }
         peers.shuffle(&mut random);
-        // If a member uses a different ring, pull from it first, because the other peers may be as out of
-        // date as this node. Try the member even if gossip has declared it dead: if UDP is blocked, only a
-        // pull over TCP can show that it is alive.
+        // Pull first from the member that reported a different ring. The other peers may be as out of date as
+        // this node.
+        //
+        // Do so even if gossip has declared the member dead. It may be alive with UDP blocked, and a pull
+        // uses TCP.
         if let Some(differing) = differing.take().and_then(|member| node.members().get(&member).cloned()) {
             peers.retain(|peer| peer.node_id != differing.node_id);
             peers.insert(0, differing);
@@ -158,8 +161,8 @@ fn log_join_failure(node: &Node, reason: &str) {
     }
 }
 
-/// Fetches and applies the member list of the node at `address`. The list is rejected if this node's ID
-/// appears in it with another address.
+/// Fetches and applies the member list of the node at `address`. Fails if the list maps this node's ID to
+/// another address.
 async fn pull(node: &Node, address: SocketAddr) -> Result<(), JoinResult> {
     let missing = |reason: String| {
         JoinResult::Rejected(format!("failed to fetch the member list from {address}: {reason}"))
@@ -171,8 +174,7 @@ async fn pull(node: &Node, address: SocketAddr) -> Result<(), JoinResult> {
     let identities = live_identities(&list).map_err(|error| missing(error.to_string()))?;
     let duplicate = identities.iter().find(|id| id.node_id == node.id && id.address != node.address);
     if let Some(duplicate) = duplicate {
-        // Skip the duplicate ID check if the node that shares this node's ID is leaving, because the ID will
-        // soon be free.
+        // If the other node is leaving, the ID will soon be free, so there is no need to stop this node.
         if !duplicate.is_leaving {
             check_duplicate_id(node, duplicate.address).await;
         }
@@ -202,13 +204,13 @@ pub(crate) async fn check_duplicate_id(node: &Node, address: SocketAddr) {
     node.lifecycle.stop.send_replace(Some(Stop::Fatal(reason)));
 }
 
-/// The delay before trying the next seed address while a join attempt is still pending. A hostname may
-/// resolve to machines that no longer exist, and connections to those machines hang instead of failing.
+/// How long to wait for a join attempt before also trying the seed's next address. An attempt can hang until
+/// its timeout if the address belongs to a machine that no longer exists.
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(100);
 /// The maximum number of concurrent join attempts per seed.
 const CONCURRENT_ADDRESSES_MAX: usize = 8;
-/// The time reserved for a seed's response to reach the joining node. The seed's connectivity check times out
-/// this much earlier than the join request.
+/// The time reserved for a seed's response to reach the joining node. The seed stops probing the joining node
+/// this long before the join request times out.
 const CALL_MARGIN: Duration = Duration::from_millis(500);
 
 /// Tries to join through all seeds concurrently, skipping those that are already peers. `found` is an extra
@@ -239,7 +241,7 @@ async fn try_seed(node: &Node, seed: &str, peers: &[SocketAddr]) -> JoinRound {
     JoinRound { attempts, unresolved: Vec::new() }
 }
 
-/// Tries the addresses until one of them accepts this node. The attempts are staggered and run concurrently.
+/// Tries the addresses concurrently, with staggered start times, until one of them accepts this node.
 async fn first_accepted<F: Future<Output = JoinResult>>(
     addresses: impl IntoIterator<Item = SocketAddr>,
     try_join: impl Fn(SocketAddr) -> F,
@@ -265,8 +267,7 @@ async fn first_accepted<F: Future<Output = JoinResult>>(
 }
 
 /// Tries to join the cluster through the seed at `address`. The seed first checks that it can reach this node
-/// over both TCP and UDP, because a member that is reachable over only one protocol would disrupt the whole
-/// cluster.
+/// over both TCP and UDP. A member with only one working protocol would disrupt the whole cluster.
 async fn try_join(node: &Node, address: SocketAddr) -> JoinResult {
     let request = Request::CallBack { node_id: node.id.clone(), address: node.address };
     let result = match node.links.call(address, &request, Instant::now() + PULL_TIMEOUT).await {
@@ -304,7 +305,7 @@ pub(crate) async fn call_back(node: &Node, node_id: &NodeId, address: SocketAddr
     };
     Reply::JoinChecked(if !node.lifecycle.is_admitted() {
         JoinResult::Isolated(format!(
-            "{here}, which has not joined a cluster yet, cannot reach this node: {reason}"
+            "{here} has not joined a cluster yet and cannot reach this node: {reason}"
         ))
     } else if has_tcp {
         if node.log_limiter.should_log("join refused") {

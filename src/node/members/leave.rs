@@ -18,14 +18,15 @@ use crate::node::Node;
 use crate::node::leases::ownership::Ownership;
 use crate::types::{NodeId, is_injected};
 
-/// How long a leaving node keeps responding after its handoff is complete. Members that have not yet received
-/// the leave notice may still send it records during this time.
+/// How long a leaving node keeps running after its handoff is complete. Some members may not know yet that
+/// the node is leaving, and may still send records to it.
 const LINGER: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Reclassifies `error`, returning [`LinkError::Refused`] only if the member is known to be down. A
-    /// refused connection alone does not prove this, because a firewall or load balancer can refuse
-    /// connections while the member is still running.
+    /// Reclassifies a connection error, so that [`LinkError::Refused`] is returned only if `member` is down.
+    ///
+    /// A firewall or load balancer can refuse connections to a running member, so a refusal alone is no
+    /// proof.
     pub(crate) fn refused_if_gone(&self, member: &NodeId, error: LinkError) -> LinkError {
         let is_dead = self.members().get(member).is_some_and(|seen| seen.status == Status::Unhealthy);
         let has_left = self.has_left(member);
@@ -49,8 +50,8 @@ impl Node {
         }
     }
 
-    /// Returns `true` if gossip reports that `member` has left and exited, but this node has not yet rebuilt
-    /// its ring to reflect that.
+    /// Returns `true` if gossip reports that `member` has left and exited, but the member is still in this
+    /// node's ring.
     pub(crate) fn has_left(&self, member: &NodeId) -> bool {
         let view = self.members();
         view.get(member).is_none()
@@ -65,8 +66,7 @@ impl Node {
         self.lifecycle.leaving.store(true, Ordering::Release);
         let (entries, skipped_before) = (self.local.store.len(), self.metrics.sync_skipped.get());
         self.lifecycle.gossip.withdraw().await;
-        // Wake the task that rebuilds the ring. The task watches `excluded`, so send a notification without
-        // changing the value.
+        // Trigger a ring rebuild. The rebuild task watches `excluded`, so a no-op update wakes it.
         self.health.excluded.send_modify(|_| ());
         let result = timeout(handoff_timeout, wait_for_handoff(&self.ownership, &self.id)).await;
         if result.is_err() {
@@ -93,11 +93,12 @@ impl Node {
     }
 }
 
-/// Waits until this node (`me`) has rebuilt its ring without itself and has handed off its records. Returns
-/// `false` if no member is left to take them.
+/// Waits until this node (`me`) has removed itself from its ring and handed off its records. Returns `false`
+/// if no member is left to take the records.
 async fn wait_for_handoff(ownership: &Ownership, me: &NodeId) -> bool {
-    // Wait for the ring change first. Until then, there is nothing to transfer, so the handoff would look
-    // complete before it has started. On a busy machine, the ring change can take longer than `LINGER`.
+    // Wait for the ring change first, because the transfers start only after it. On a busy machine, the
+    // change can take longer than `LINGER`. `wait_until_quiet` would mistake that delay for a finished
+    // handoff.
     ownership.wait_for_ring(|ring| !ring.has_member(me)).await;
     tokio::select! {
         biased;

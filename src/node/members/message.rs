@@ -50,10 +50,10 @@ pub enum JoinResult {
     Rejected(String),
     /// A node responded over TCP, but UDP between the two nodes is blocked.
     UdpBlocked(String),
-    /// The seed rejected the connection, or the seed is itself still joining and cannot reach this node.
+    /// The seed rejected the connection. Also used when a seed that is still joining cannot reach this node.
     ///
-    /// Either node could be the misconfigured one. If this node has no peers, it assumes that it is at fault
-    /// and does not start a new cluster.
+    /// Either node could be misconfigured. A node with no peers assumes that it is the one at fault, and does
+    /// not start a new cluster.
     Isolated(String),
     /// Nothing responds at the address, or the responder is not a node of this cluster.
     Absent(String),

@@ -1,6 +1,7 @@
-//! Drives the [`Reachability`](super::reachability::Reachability) state machine. On each heartbeat, this
-//! module passes it the connection statistics and applies its output: which members to ping, which ones to
-//! reach through another member, and which ones to exclude from the ring.
+//! Drives the [`Reachability`](super::reachability::Reachability) state machine.
+//!
+//! On each heartbeat, this module feeds the connection statistics to the state machine. The output says which
+//! members to ping, which ones to reach through a relay, and which ones to exclude from the ring.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -59,8 +60,8 @@ pub(crate) fn check_reachability(node: &Node, placement: &Placement, contacted: 
     }
 }
 
-/// Pings a member directly, bypassing any relay. Also opens connections on which the member can send requests
-/// to this node, because the member may be unable to open its own.
+/// Pings a member directly, bypassing any relay. The member may be unable to connect to this node, so this
+/// function also opens connections that the member can use for its requests.
 async fn probe(node: Node, member: NodeId, address: SocketAddr, is_continuous: bool) {
     let started = Instant::now();
     let ping = async {

@@ -4,12 +4,12 @@
 //! Gossip uses UDP, so it can work where TCP does not. If two nodes cannot connect to each other, they use a
 //! third member as a relay (see [`crate::link`]).
 //!
-//! Every lease message carries the sender's *reachability report*: the members that it cannot reach directly.
-//! If a member sends nothing for [`REPORT_AFTER`], its entry in the report is flagged. The member is then
-//! *reported as unreachable*, and the link to it counts as failed.
+//! With each heartbeat, a node sends its *reachability report*: a list of the members that it cannot reach
+//! directly. A short outage only puts a member on the list. After [`REPORT_AFTER`] without a response, the
+//! node also sets `is_reported` on the entry. Only then does the link count as failed, and the member as
+//! *reported as unreachable*.
 //!
-//! To dampen flapping, the flag is cleared only after the member has stayed reachable for a hold-down time.
-//! The hold-down time doubles with each repeated failure.
+//! To dampen flapping, `is_reported` is cleared only after the member has stayed reachable for a while.
 //!
 //! A member is excluded from the ring if its links to more than half of the other members have failed. It
 //! then hands off its records like a leaving node. If the failed links partition the cluster, each side
@@ -41,10 +41,10 @@ const RELAY_AFTER: Duration = SILENT_AFTER;
 /// - This node reports the member 1 s later, on the first heartbeat after `REPORT_AFTER` has elapsed.
 /// - The ring changes on the next heartbeat, another 200 ms later.
 pub(super) const REPORT_AFTER: Duration = Duration::from_millis(900);
-/// How long a member must keep responding late before this node reports it as unreachable.
+/// How long a member's responses can be slow before this node reports the member as unreachable.
 pub(super) const SLOW_AFTER: Duration = Duration::from_millis(2500);
-/// The grace period after this process resumes from a stall. During this period, no member is treated as
-/// unreachable. A stall suggests that this machine is overloaded, so missing responses may be its own fault.
+/// The grace period after this process stalls, during which no member counts as unreachable. A stall suggests
+/// that this machine is overloaded, so missing responses do not prove that a peer has failed.
 const STALL_GRACE: Duration = Duration::from_secs(1);
 /// The initial hold-down time: how long a member must stay reachable before this node stops reporting it as
 /// unreachable.
@@ -86,18 +86,16 @@ pub(crate) trait LinkStats {
     /// Returns the time since this node last received anything directly from the peer, adjusted for overload
     /// by [`LinkStats::scale`].
     fn silence(&self, address: SocketAddr) -> Duration;
-    /// Returns `true` if this node has received data from the peer, directly or through a relay, in the time
-    /// span given by `within`.
+    /// Returns `true` if the last data from the peer, direct or relayed, arrived at most `within` ago.
     fn is_alive(&self, address: SocketAddr, within: Duration) -> bool;
     /// How long the peer has been responding late, or `None` if it responds on time.
     fn lateness(&self, address: SocketAddr) -> Option<Duration>;
-    /// Adjusts `silence`, the time since a peer last sent anything, for overload. The result is shorter when
-    /// the cluster is overloaded, so a peer has more time before it counts as unreachable.
+    /// Scales down `silence` (the time since a peer last sent anything) if the cluster is overloaded. This
+    /// gives the peer more time before it counts as unreachable.
     fn scale(&self, silence: Duration) -> Duration;
     /// Restarts [`LinkStats::silence`] from zero.
     fn reset_silence(&self, address: SocketAddr);
-    /// Discards the peer's late responses that are older than `age`, so that [`LinkStats::lateness`] is at
-    /// most `age`.
+    /// Caps [`LinkStats::lateness`] at `age`. Late responses older than `age` no longer count.
     fn truncate_lateness(&self, address: SocketAddr, age: Duration);
 }
 
@@ -164,11 +162,11 @@ impl Reachability {
         self.reports.get(member).is_some_and(|report| report.is_valid(now))
     }
 
-    /// Returns the members that this node must contact on every heartbeat while a link is down.
+    /// Returns the members to contact on every heartbeat because of a connectivity problem.
     ///
-    /// Normally these are the members at both ends of each failed link. If this node is itself reporting a
-    /// member as unreachable, it contacts every member that has sent it a report. They all need this node's
-    /// report to decide which members to exclude.
+    /// These are the members at both ends of each link that is down. If this node itself reports a member as
+    /// unreachable, the whole cluster needs to know, in order to agree on whom to exclude from the ring. The
+    /// result is then every member that has sent this node a reachability report.
     pub(crate) fn disputed(&self, now: UptimeMs) -> BTreeSet<NodeId> {
         let is_reporting = self.unreachable.iter().any(|entry| entry.is_reported);
         let entries = self.valid_reports(now).flat_map(|(_, entries)| entries);
@@ -229,8 +227,8 @@ impl Reachability {
         });
     }
 
-    /// Returns `true` if the member appears unable to connect to this node. Either of two signs is enough:
-    /// the member has stopped sending requests, or it reports this node as unreachable.
+    /// Returns `true` if the member appears unable to connect to this node: its heartbeats have stopped
+    /// arriving, or it reports this node as unreachable.
     fn cannot_connect_here(&self, member: &NodeId, conditions: &Conditions, links: &impl LinkStats) -> bool {
         let is_quiet = links.scale(self.report_age(member, conditions.now)) > RELAY_AFTER;
         conditions.running_for >= RELAY_AFTER && is_quiet
@@ -274,11 +272,12 @@ impl Reachability {
             let address = live.get(member).and_then(|member| tick.placement.addresses.get(member));
             *member != me && address.is_none_or(|address| !links.is_alive(*address, REPORT_AFTER))
         };
-        // Assume a network partition if the failed links do not single out a minority of the members. Also
-        // assume one if this node is in that minority and receives nothing from the majority.
+        // Normally, exclude the isolated minority. Check for a network partition instead in two cases:
+        // - There is no such minority, for example because the cluster has split in half.
+        // - This node is in that minority and receives nothing from the majority.
         //
-        // In a partition, exclude the members on the other side. These are the ones that have stopped
-        // responding and that no chain of working links leads to.
+        // In a partition, exclude the other side: the unresponsive members that cannot be reached through any
+        // chain of working links.
         if excluded.is_empty() || excluded.contains(&me) && members.difference(&excluded).all(is_silent) {
             excluded = disconnected_from(me, &members, &failed);
             excluded.retain(is_silent);
@@ -318,12 +317,12 @@ impl PeerReport {
     }
 }
 
-/// Context for interpreting the link measurements of one tick. It prevents a local stall or cluster-wide
-/// overload from causing a member to be reported as unreachable.
+/// Signs that this node has stalled or that the cluster is overloaded. Each tick uses them to avoid reporting
+/// healthy members as unreachable.
 struct Conditions {
     now: UptimeMs,
-    /// How long this process has run since its last stall, minus `STALL_GRACE`. No member counts as
-    /// unresponsive for longer than this, so a local stall cannot make a member look unreachable.
+    /// The time since this process last stalled, minus `STALL_GRACE`. No member counts as unresponsive for
+    /// longer than this, so a local stall cannot make a member look unreachable.
     running_for: Duration,
     /// `false` if many members are responding late, which indicates a problem with this node or the network.
     /// While this is `false`, this node does not start reporting any member as unreachable.
@@ -338,12 +337,11 @@ impl Conditions {
         let is_late = |address| links.lateness(address).is_some() && links.silence(address) < RELAY_AFTER;
         let late = tick.placement.others().filter(|(_, address)| is_late(*address)).count();
         let is_reliable = late <= (tick.contacted / 10).max(1);
-        // Ignore late responses from before the last ring change, because the sync that follows a ring change
-        // slows down even healthy members.
+        // Ignore late responses from before the last ring change. A ring change triggers data transfers,
+        // which slow down even healthy members.
         //
-        // While many members are late at once, the cause is probably not any one of them. Count at most
-        // `SLOW_AFTER` of that time against a member. It is reported as unreachable only if it is still late
-        // after the others have recovered.
+        // If many members are late at once, they are probably not at fault, so also ignore late responses
+        // older than `SLOW_AFTER`. A member is then reported only if it stays late after the others recover.
         let ring_age = elapsed(tick.placement.since, tick.now);
         Conditions {
             now: tick.now,
@@ -386,8 +384,8 @@ impl Path {
         }
         let is_slow = conditions.is_reliable && links.lateness(address) >= Some(SLOW_AFTER);
         let silence = if is_slow { SLOW_AFTER } else { links.silence(address) }.min(conditions.running_for);
-        // Do not report suspects or members that have left, because gossip already handles them. Requests to
-        // those members can still use a relay.
+        // Report only members that gossip considers healthy. Gossip itself handles members that are suspect
+        // or have left. Requests to those members can still use a relay.
         let may_report = conditions.is_reliable && known.is_some_and(|known| known.status == Status::Healthy);
         let has_changed = self.update(boot_id, silence, may_report, conditions.now);
         has_changed.then_some(if self.is_reported { Action::Reported { is_slow } } else { Action::Withdrawn })
@@ -416,11 +414,11 @@ impl Path {
         reports
     }
 
-    /// Decides whether to probe the member. A probe is needed in two cases:
-    /// - The member is unreachable, responds late, or is still reported as unreachable. The probe checks
-    ///   whether it has recovered.
-    /// - The member responds, but cannot connect to this node. The probe opens connections from this node,
-    ///   and the member sends its requests over them.
+    /// Decides whether to probe the member. A probe has two purposes:
+    /// - To check whether a slow or unreachable member has recovered. Probes continue for as long as the
+    ///   member is reported as unreachable.
+    /// - To open connections for a member that cannot connect to this node. The member then sends its
+    ///   requests over those connections.
     fn probe(&mut self, is_late: bool, cannot_connect_here: bool, conditions: &Conditions) -> Option<Action> {
         let now = conditions.now;
         let is_continuous = conditions.is_reliable && (is_late || self.is_reported);
@@ -476,8 +474,8 @@ fn disconnected_from(me: u64, members: &BTreeSet<u64>, failed: &[(u64, u64)]) ->
     disconnected
 }
 
-/// Returns the isolated members. A member is isolated if more than half of its links, and at least two, have
-/// failed. Returns an empty set if half or more of the members are isolated.
+/// Returns the isolated members if they are a minority, and an empty set otherwise. A member is isolated if
+/// more than half of its links have failed. A single failed link is never enough.
 fn isolated_minority(members: &BTreeSet<u64>, failed: &[(u64, u64)]) -> BTreeSet<u64> {
     let is_isolated = |links: &&[(u64, u64)]| {
         let count = links.iter().filter(|(_, other)| members.contains(other)).count();

@@ -1,7 +1,7 @@
 //! Watches the membership view, rebuilds the ring after each change, and publishes membership events.
 //!
-//! This module only reads the view, which is maintained by gossip. Invariant: an excluded member is never
-//! assigned a slot.
+//! Gossip maintains the view, and this module only reads it. Invariant: a member that `reachability` has
+//! excluded from the ring is never assigned a slot.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -41,8 +41,8 @@ pub(crate) async fn watch_view(node: Node) {
         apply_view(&node, &members);
         update_member_metrics(&node, &members);
         node.observe_quorum();
-        // Start the interval now, not at the next membership change. Otherwise, one slow rebuild would delay
-        // the next one even if the next change came hours later.
+        // Start the minimum interval now, at the end of this rebuild. That way, a slow rebuild does not delay
+        // a membership change that comes hours later.
         let earliest = Instant::now() + (DEBOUNCE_FACTOR * started.elapsed()).min(DEBOUNCE_MAX);
         let is_open = tokio::select! {
             biased;
@@ -79,8 +79,7 @@ fn apply_view(node: &Node, members: &Members) {
 
 /// Closes the links to nodes that are neither in the ring nor still handing off records.
 ///
-/// A leaving node's link stays open until its handoff finishes. A joining node is not in the ring yet, but
-/// its link stays open while a call to it is in flight.
+/// Exception: a joining node is not in the ring yet, but its link stays open while a call is in flight.
 fn close_unused_links(node: &Node, previous: &Placement) {
     let addresses_of = |placement: &Placement| placement.addresses.values().copied().collect::<BTreeSet<_>>();
     let (used, previous) = (addresses_of(&node.ownership.placement()), addresses_of(previous));
@@ -93,13 +92,12 @@ fn install(node: &Node, members: &Members, owners: &Addresses, departed: &Addres
     if old.has_members(owners, departed) {
         return;
     }
-    // Build the ring on this background task, so that requests are not blocked. Building a ring of 100
-    // members takes at most a few milliseconds.
+    // This code runs in a background task, so it does not block requests. Building a ring of 100 members
+    // takes at most a few milliseconds.
     let new = Placement::new(&node.id, owners, departed, node.config.copies, node.clock.uptime_ms());
     let new = Arc::new(new);
-    // Reset the last-contact time of each new member. Calls to it may have failed before it joined, which
-    // would make it look unresponsive. This node could then stop waiting too early for the member to report
-    // which writes this node has missed.
+    // Reset each new member's last-contact time. Otherwise, failed calls from before it joined could make it
+    // look unresponsive, and this node would not wait for the member to report missed writes.
     let was_member = |member, address| old.is_member(member) && old.addresses.get(member) == Some(&address);
     for (member, address) in new.others().filter(|(member, _)| new.is_member(member)) {
         if !was_member(member, address) {
@@ -218,7 +216,8 @@ pub struct MemberView {
 }
 
 impl Node {
-    /// Returns the live members that have not reported `member` as unreachable.
+    /// Returns the live members that can reach `member`, meaning that they have not reported it as
+    /// unreachable.
     #[must_use]
     pub fn reachable_from(&self, member: &Member) -> BTreeSet<NodeId> {
         let unreachable_from = self.reachability.lock().reporters_of(&member.node_id, self.clock.uptime_ms());
@@ -245,8 +244,9 @@ impl Node {
         } else {
             self.health.contact(&member.node_id)
         };
-        // `last_seen` is the later of the last direct contact and the last gossip update. For a member that
-        // is not healthy, the gossip update is used only if there has never been direct contact.
+        // For a healthy member, `last_seen` is the last direct contact or the last gossip update, whichever
+        // is later. For any other member, it is the last direct contact, with the gossip update as a
+        // fallback.
         let use_gossip_time = member.status == Status::Healthy || contact.seen_at.is_none();
         let seen_at = contact.seen_at.max(use_gossip_time.then_some(member.since)).unwrap_or_default();
         let round_trip = contact.round_trip.unwrap_or_default();

@@ -1,8 +1,8 @@
 //! Checks that UDP works between this node and a joining node, and diagnoses failures.
 //!
-//! This node runs the check when a joining node contacts it over TCP. If the check fails, this node asks the
-//! joining node over TCP which datagrams arrived. Invariant: the error message states which protocol fails
-//! and in which direction.
+//! This node runs the check when a joining node contacts it over TCP. If the check fails, this node uses TCP
+//! to ask the joining node which datagrams arrived. Invariant: the error message names the failing protocol
+//! and the direction of the failure.
 
 use std::fmt;
 use std::net::SocketAddr;

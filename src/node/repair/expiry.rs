@@ -12,16 +12,16 @@ use crate::types::{Clock, Moment, UptimeMs, Version, is_injected};
 
 /// How often expired records are freed.
 const PERIOD: Duration = Duration::from_millis(250);
-/// The number of records that one step visits or frees, which takes about a millisecond.
+/// The number of records to visit or free in one batch. A batch takes about a millisecond.
 const STEP_RECORDS: usize = 2048;
 /// The minimum number of entries that each tick checks for expiry. This uses about 0.2% of one CPU.
 const SPARSE_VISITS_PER_TICK: usize = 8192;
 /// How long a healthy cluster keeps the tombstone of an expired entry, in milliseconds since the key's last
 /// use.
 ///
-/// This must be longer than a lease. Once a node drops a tombstone, it distrusts any replica that was last
-/// known to be up to date before the key's last use (see `low_water`). Even for a healthy replica, that
-/// knowledge can be as old as a lease.
+/// This must be longer than a lease. Even a healthy replica is only known to be up to date as of its last
+/// lease renewal. If this node dropped the tombstone of a key used since then, the replica's records in that
+/// slot would look stale (see `low_water`).
 const EXPIRED_KEPT_MS: u64 = 2000;
 /// How long the cluster must stay in sync before the tombstones of expired entries are freed, in
 /// milliseconds.
@@ -29,7 +29,7 @@ const SETTLE_MS: u64 = 2000;
 /// The safety margin for errors in a measured clock offset, in milliseconds.
 const OFFSET_ERROR_MS: u64 = 2000;
 
-/// The task slows down to save CPU when a step frees fewer than this many flushed entries.
+/// If a batch frees fewer flushed entries than this, the expiry task slows down to save CPU.
 const FEW_ENTRIES: usize = 100;
 
 pub(crate) async fn run(node: Node) {
@@ -48,9 +48,9 @@ pub(crate) async fn run(node: Node) {
         if !is_settled(&node) {
             unsettled_at = now;
         }
-        // Wait for `SETTLE_MS`, because the cluster briefly appears to be in sync just after a partition
-        // heals. Once this node has freed tombstones, it cannot tell whether an older write was superseded.
-        // It would then reject the writes from the other side of the partition as possibly stale.
+        // Wait for `SETTLE_MS` before freeing tombstones. Just after a partition heals, the cluster appears
+        // to be in sync, but writes from the other side have yet to arrive. Without the tombstones, this node
+        // could not tell which of those writes are stale, and would have to reject them.
         let settle_ms = if is_injected("forget-at-heal") { 1 } else { SETTLE_MS };
         if now >= unsettled_at + settle_ms && (is_clock_shared(&node) || is_injected("forget-ahead")) {
             let before = Moment::from(now) - EXPIRED_KEPT_MS;
@@ -64,8 +64,8 @@ pub(crate) async fn run(node: Node) {
 
 /// Runs `step` until it returns `None`, for at most half a [`PERIOD`].
 ///
-/// `step` returns a sleep factor, which limits CPU use. With a factor of 1, the task sleeps for as long as
-/// the step took (50% of one CPU). With 9, it sleeps nine times as long (10%).
+/// To limit CPU use, this function sleeps between steps. If `step` returns `Some(n)`, the sleep is `n` times
+/// as long as the step took. For example, 1 uses 50% of one CPU, and 9 uses 10%.
 async fn repeat(mut step: impl FnMut() -> Option<u32>) {
     let (started, mut owed) = (Instant::now(), Duration::ZERO);
     loop {
@@ -83,11 +83,11 @@ async fn repeat(mut step: impl FnMut() -> Option<u32>) {
     }
 }
 
-/// Returns `true` if no member is dead, excluded from the ring or known to be missing writes. In that case,
-/// no node still holds an older value of an expired key, so the key's tombstone can be freed.
+/// Returns `true` if all members appear up to date: none is dead, excluded from the ring or known to be
+/// missing writes. Tombstones of expired keys can then be freed, because no older values should remain.
 ///
-/// This check is only an optimization. If a node with stale records does appear, those records are detected
-/// and discarded; see `low_water`.
+/// This check is only an optimization. `low_water` still detects and discards any stale records that appear
+/// later.
 fn is_settled(node: &Node) -> bool {
     node.ownership.is_in_sync()
         && node.ownership.placement().out_of_sync_slots() == 0
@@ -97,8 +97,9 @@ fn is_settled(node: &Node) -> bool {
 
 /// Returns `false` if this node's hybrid logical clock is too far ahead of any member's wall clock.
 ///
-/// A member does not advance its clock to a timestamp that is too far in its future. Its new writes could
-/// therefore get lower versions than this node's tombstones, so the tombstones must be kept.
+/// A member does not advance its clock to a version that is too far in the future. Its next write to a key
+/// could then get a lower version than the key's tombstone on this node. This node needs the tombstone to
+/// detect that conflict, so that the write is retried with a higher version.
 fn is_clock_shared(node: &Node) -> bool {
     let members = node.members();
     let offsets = members.peers().filter_map(|member| node.clock_offset_ms(&member.node_id));

@@ -1,12 +1,11 @@
 //! Handoff: drops the records in slots that this node no longer owns.
 //!
-//! When this node loses a slot in a ring change, it marks the slot as *out of sync*, which means that the
-//! slot's owners may be missing some of its records. [`super::sync`] then sends them the records, and this
-//! module drops the local copies. Expired records are freed separately, by [`super::expiry`].
+//! When this node loses a slot in a ring change, [`super::sync`] sends the slot's records to the new owners.
+//! The slot is *out of sync* until the owners have all of those records, and *in sync* afterward.
 //!
-//! A background task lists the records to drop and waits briefly before it drops them. If any slot goes out
-//! of sync during the wait, the task starts over. Invariant: the task drops only the version that it listed,
-//! never a newer one.
+//! Once all slots are in sync, a background task lists the records to drop, waits briefly, and drops them. If
+//! a slot goes out of sync during the wait, the task starts over. Invariant: the task drops only the version
+//! that it listed, never a newer one.
 
 use std::time::Duration;
 
@@ -15,28 +14,27 @@ use tokio::time::timeout;
 use crate::node::Node;
 use crate::types::{Slot, SlotSet, is_injected};
 
-/// How long to keep foreign records (records in slots that this node does not own) after all slots are in
-/// sync. The delay lets nodes that still use the previous ring read them.
+/// How long this node keeps records after handing them off to their new owners. During this time, nodes that
+/// still use the previous ring can read the records here.
 const GRACE: Duration = Duration::from_secs(1);
 /// The delay between listing the records that this node does not own and dropping them.
 ///
-/// A write first stores its record, and then marks the slot as needing a sync. Without the delay, the record
-/// could be dropped between those two steps, and would never reach the slot's owners.
+/// A write stores its record first, and only then marks the slot as out of sync. Without the delay, this task
+/// could drop the record between those two steps, before it is sent to the slot's owners.
 const MARKED_WITHIN: Duration = Duration::from_millis(100);
 
 /// Drops the records that this node does not own, once all slots are in sync.
 pub(crate) async fn run(node: Node) {
-    // There is something to drop only after a ring change, or after a write to a slot that this node does not
-    // own. Both events start a sync, so it is enough to check whenever `in_sync` changes. The loop exits when
-    // the node stops.
+    // Watching `in_sync` is enough. There are new records to drop only after a ring change, or after this
+    // node stores a write for a slot that it does not own. Both events mark a slot as out of sync.
     let mut in_sync = node.ownership.watch_in_sync();
     while in_sync.changed().await.is_ok() {
         while !drop_foreign(&node).await {}
     }
 }
 
-/// Waits until all slots are in sync, then drops the records that this node does not own. Returns false if a
-/// slot goes out of sync before all of those records are dropped.
+/// Waits until the owners have every record that this node needs to send, then drops the records that this
+/// node does not own. Returns `false` if interrupted because there are new records to send.
 async fn drop_foreign(node: &Node) -> bool {
     if !is_injected("early-drop") {
         node.ownership.wait_until_quiet(GRACE).await;

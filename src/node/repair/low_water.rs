@@ -4,13 +4,14 @@
 //! has nothing to send for that key, so B would keep the deleted value. Evicting an entry has the same
 //! effect.
 //!
-//! To detect this, each node keeps a *low-water mark* per slot: the latest time at which any evicted or
-//! dropped record was used. A sends its marks at the end of the sync. If B started missing writes before a
-//! slot's mark, any of B's entries in that slot may be stale. B then keeps only the entries that A or an
-//! up-to-date owner also has. The rest were deleted, expired or evicted on those nodes, so B can safely
-//! remove them.
+//! To detect this, each node keeps a *low-water mark* per slot. Whenever it evicts or drops a record, it
+//! raises the mark to the time when that record was last used. A sends its marks at the end of the sync. If B
+//! started missing writes before a slot's mark, A may no longer have some of those writes.
 //!
-//! Invariant: until B has finished this check, A keeps reporting that B may be missing writes in the slot.
+//! In such a slot, B keeps only the entries that A or an up-to-date owner also has. The other entries were
+//! deleted, expired or evicted on those nodes, so B can safely remove them.
+//!
+//! Invariant: A does not consider B up to date in the slot until B has finished this check.
 
 use std::collections::BTreeMap;
 
@@ -31,13 +32,14 @@ use crate::types::{Key, Moment, NodeId, Slot, SlotSet, Version};
 /// replies.
 const SLOTS_MAX: usize = 256;
 
-/// A node's low-water marks for some slots. A slot's mark is a point in time: the node may have evicted or
-/// dropped records that were last used up to then, but no later ones.
+/// A node's low-water marks for some slots. A mark is a point in time: every record that the node has evicted
+/// or dropped from the slot was last used at or before that time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LowWaterMarks {
     sender: NodeId,
     ring: Fingerprint,
-    /// One tuple per slot: `(slot, age of the low-water mark in ms, receiver may have missed writes)`.
+    /// For each slot: the slot, the age of its mark in milliseconds, and whether the receiver may have missed
+    /// writes in the slot.
     marks: Vec<(Slot, u64, bool)>,
 }
 
@@ -57,9 +59,8 @@ pub(super) async fn send(node: &Node, member: &NodeId, slots: &SlotSet) -> Resul
             marks.iter().map(|(slot, mark)| (*slot, mark.age_ms(now), missed.contains(*slot))).collect();
         let ring = node.ring().fingerprint();
         let request = Request::LowWaterMarks(LowWaterMarks { sender: node.id().clone(), ring, marks });
-        // Stop waiting for the reply if this node's ring changes. The member delays its reply until it also
-        // uses `ring`, which may then never happen. Conditional writes in these slots would time out during
-        // that wait.
+        // Stop waiting if this node's ring changes. The member replies only once it uses `ring`, which may
+        // then never happen. The sync would stall, and conditional writes in these slots would time out.
         let is_outdated = node.ownership.wait_for_ring(|current| current.fingerprint() != ring);
         let reply = tokio::select! {
             biased;
@@ -75,8 +76,8 @@ pub(super) async fn send(node: &Node, member: &NodeId, slots: &SlotSet) -> Resul
     Ok(())
 }
 
-/// Handles `Request::LowWaterMarks`. Removes the local entries that may be stale. Then adopts each of the
-/// sender's marks that is later than this node's own.
+/// Handles `Request::LowWaterMarks`. Removes the local entries that may be stale. Then, for each slot, adopts
+/// the sender's low-water mark if it is later than this node's.
 pub(crate) async fn receive(node: &Node, theirs: LowWaterMarks, deadline: Instant) -> Reply {
     let now = Moment::from(node.clock.uptime_ms());
     let mut backoff = Backoff::until(deadline.min(Instant::now() + BATCH_TIMEOUT / 2));
@@ -102,8 +103,9 @@ async fn remove_stale(node: &Node, theirs: &LowWaterMarks, received: Moment) -> 
         };
         missed.filter(is_doubtful).map(|(slot, ..)| *slot).collect()
     });
-    // The comparison above is valid only if both nodes use the same ring. `synced_at` is when this node was
-    // last up to date in a slot, and a ring change can move that time backward.
+    // `doubtful` depends on `synced_at`, the time when this node was last up to date in each slot. A pending
+    // ring change could still move that time backward and add slots to `doubtful`. So refuse the request
+    // until both nodes use the same ring.
     let has_missed = theirs.marks.iter().any(|(.., missed)| *missed);
     if has_missed && theirs.ring != placement.ring.fingerprint() {
         return Err(Refusal::NotSynced.into());
@@ -117,8 +119,8 @@ async fn remove_stale(node: &Node, theirs: &LowWaterMarks, received: Moment) -> 
                 placement.ring.owners(slot).filter(|owner| ![node.id(), &theirs.sender].contains(owner));
             others.for_each(|owner| by_owner.entry(owner).or_default().insert(slot));
         }
-        // Keep the entries that the sender also has. If the sender had evicted or dropped a newer version of
-        // a key, it would not still have the older one.
+        // Keep an entry if the sender has the same or an older version of it. In that case, the sender never
+        // had a newer version that it could have evicted or dropped.
         entries = without_held(node, &theirs.sender, None, entries).await?;
         for (owner, shared) in by_owner {
             let (asked, others) = entries.into_iter().partition(|entry| shared.contains(entry.key.slot()));
@@ -131,8 +133,8 @@ async fn remove_stale(node: &Node, theirs: &LowWaterMarks, received: Moment) -> 
     Ok(())
 }
 
-/// Filters out the entries that `member` also has, in the same or an older version, and returns the rest.
-/// `current_in` is passed on in [`Request::Holds`].
+/// Filters out the entries that `member` has in the same or an older version, and returns the rest. For
+/// `current_in`, see [`Request::Holds`].
 async fn without_held(
     node: &Node,
     member: &NodeId,
@@ -185,9 +187,9 @@ pub(crate) fn held(node: &Node, keys: &[Key], current_in: Option<Fingerprint>) -
         };
         match current_in {
             Some(ring) if ring == placement.ring.fingerprint() && placement.has_missed(key.slot()) => {
-                // This node has missed writes in the slot, so its entry may be stale. Omit the key from the
-                // reply. The requester may then delete its own copy, even if that copy was up to date.
-                // Schedule a sync of the slot to the other owners, so that such a copy is restored.
+                // Omit the key, because this node has missed writes in the slot and its entry may be stale.
+                // The requester may then delete its own copy even if that copy is valid. Schedule a sync of
+                // the slot, which sends the entry to the other owners again.
                 node.mark_out_of_sync(key.slot());
             }
             Some(ring)

@@ -1,6 +1,6 @@
-//! Reports this node's reads to the other owners, so that they do not evict the keys that are read here.
+//! Tells the other owners which keys clients have read on this node, so that they do not evict those keys.
 //!
-//! The store selects the reads to report. This task offers those records to the other owners in batches; see
+//! The store selects the keys to report, and this task sends the keys and their versions in batches; see
 //! [`super::transfer`]. An owner that has the record moves it to the front of its LRU order. An owner that
 //! has evicted the record requests it again.
 //!
@@ -21,11 +21,12 @@ use crate::types::NodeId;
 
 /// The interval between batches while there are reads to report.
 const BATCH_PERIOD: Duration = Duration::from_millis(20);
-/// The memory limit for reads that are queued for slow members, in bytes. Each member gets an equal share.
+/// The memory limit for recently read keys that have not been reported yet, in bytes. Each member's queue
+/// gets an equal share.
 const BACKLOG_BYTES_MAX: usize = 4 << 20;
 
-/// Reports this node's reads to the other owners until the node stops. When there is nothing to report, this
-/// task sleeps until the expiry task wakes it.
+/// Reports recently read keys to the other owners until the node stops. Sleeps while there is nothing to
+/// report. The periodic task in `repair::expiry` wakes this task when the store has queued more keys.
 pub(crate) async fn run(node: Node) {
     let (mut backlogs, mut busy) = (BTreeMap::<NodeId, Backlog>::new(), BTreeSet::new());
     let mut reporting = JoinSet::new();
@@ -62,21 +63,22 @@ pub(crate) async fn run(node: Node) {
     }
 }
 
-/// The reads that are waiting to be reported to one member.
+/// One member's queue of recently read keys that have not been reported yet.
 #[derive(Default)]
 struct Backlog {
     reads: Vec<Summary>,
     bytes: usize,
 }
 
-/// Offers the recently read records to `member`. Returns the member's ID.
+/// Tells `member` which keys were recently read, and sends any records that it requests. Returns the member's
+/// ID.
 async fn report(node: Node, member: NodeId, reads: Vec<Summary>) -> NodeId {
     let offered = node.offer(&member, &reads, Purpose::Recency).await;
     if let Some(error) = &offered.error {
         debug!(%member, %error, "failed to send recently read keys to another owner");
     }
-    // The member may not have stored all the records that it requested. Mark those slots as out of sync, so
-    // that sync resends the records. Until then, the slots count as under-replicated.
+    // If the member requested records but did not store them, mark their slots as out of sync, so that sync
+    // resends the records.
     let mut lacking = offered.undelivered;
     lacking.add(&offered.doubtful);
     if !lacking.is_empty() {

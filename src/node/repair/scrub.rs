@@ -21,23 +21,23 @@ use crate::node::message::{Reply, Request};
 use crate::node::{Node, NodeError};
 use crate::types::{NodeId, Slot, Version};
 
-/// The interval between scrub rounds. Each round covers one range of slots, and takes a few milliseconds in a
+/// The interval between rounds. Each round compares one range of slots, which takes a few milliseconds in a
 /// store with a million entries. A full pass over all slots takes three minutes.
 const PERIOD: Duration = Duration::from_secs(5);
 const RANGES: usize = 36;
-/// The maximum number of record versions that one scrub round compares with each co-owner. A round takes
-/// these versions from at most `SLOTS_MAX` slots.
+/// The maximum number of record versions that one scrub round compares with each co-owner. The records come
+/// from at most `SLOTS_MAX` slots.
 const VERSIONS_MAX: usize = 1024;
 const SLOTS_MAX: usize = 256;
 /// The minimum age of a record for scrubbing. Newer records are skipped, because their replication may still
 /// be in progress.
 const MIN_AGE_MS: u64 = 5000;
 
-/// Scrubs one slot range per period for the lifetime of the node.
+/// Compares one range of slots with their other owners every `PERIOD`, until the node stops.
 pub(crate) async fn run(node: Node) {
     for round in 0.. {
         sleep(PERIOD).await;
-        // Skip this round while any slot is out of sync, because sync is already comparing replicas.
+        // Skip this round if a sync is pending, because sync already compares the replicas.
         if node.ownership.is_in_sync() && !node.lifecycle.is_leaving() {
             scrub(&node, round).await;
         }

@@ -1,11 +1,12 @@
 //! Sync: sends other members the records that they are missing.
 //!
-//! If a member may be missing a write, this node marks the write's slot as *out of sync* for that member. One
-//! task runs for each such member, called the *target* below. The task compares slot digests with the target,
+//! If a member may be missing a write, this node marks the write's slot as *out of sync* for that member.
+//! Each such member (the *target*) gets its own sync task. The task compares slot digests with the target,
 //! and transfers the records of the slots that differ; see [`super::transfer`].
 //!
-//! The most recently used entries across all slots go first, so that hot keys are fully replicated early. To
-//! finish a slot, the task has the target remove its stale entries; see [`super::low_water`].
+//! The most recently used entries across all slots go first, so that hot keys are fully replicated early. As
+//! the last step for each slot, the task asks the target to remove its stale entries; see
+//! [`super::low_water`].
 //!
 //! # Delegation
 //! Suppose that node A holds a write that B and C are both missing, and that A can reach only B. If A just
@@ -17,8 +18,8 @@
 //! A slot stays out of sync for the target until all of these conditions hold:
 //! - The target has acknowledged every record that this node held in the slot when the sync attempt started.
 //!   Records that the target can never store are exempt.
-//! - The target has removed its possibly stale entries. An entry can remain stale after the transfer if this
-//!   node has evicted or purged the newer record.
+//! - The target has removed its possibly stale entries. The transfer alone cannot replace them all, because
+//!   this node may have evicted or purged the newer records.
 //! - Any required delegation has finished. In the example, B has marked the slot as out of sync for C, and
 //!   B's earlier leases to C have expired. A slot that is empty on this node needs no delegation.
 
@@ -48,13 +49,14 @@ use crate::types::{NodeId, Slot, SlotSet, UptimeMs, is_injected};
 
 /// The delay before retrying a failed or incomplete sync with a member.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Sync transfers the most recently used entries first. They make up `1 / RECENT_SHARE` of all entries.
+/// Sync starts with the most recently used `1 / RECENT_SHARE` of the entries.
 const RECENT_SHARE: usize = 16;
-/// How long to delay a large transfer after a member is declared dead, in milliseconds. The member may only
-/// be paused. In a full cache, re-replicating its slots would needlessly evict many entries on the other
-/// nodes.
+/// How long to delay a large transfer after a member is declared dead, in milliseconds. The member might just
+/// be paused and return soon. In a full cache, re-replicating its slots would needlessly evict many entries
+/// from the other nodes.
 const RETURN_WAIT_MS: u64 = 3000;
-/// A transfer of fewer records than this is cheap enough to start at once.
+/// The number of records at which a transfer counts as large. Smaller transfers are never delayed by
+/// `RETURN_WAIT_MS`.
 const LARGE_TRANSFER: usize = 2048;
 /// A rebalance fails if it makes no progress for this long.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
@@ -120,8 +122,8 @@ impl Node {
         self.ownership.update(change)
     }
 
-    /// Schedules a sync of `slot` to its other owners. Called when this node holds a record that they may be
-    /// missing.
+    /// Schedules a sync of `slot` to its other owners. Called when those owners may be missing one of this
+    /// node's records.
     pub(crate) fn mark_out_of_sync(&self, slot: Slot) {
         self.ownership.update_and_sync(|state, placement| {
             let others = placement.ring.owners(slot).filter(|owner| **owner != self.id);
@@ -160,11 +162,11 @@ impl Node {
         let (members, slots) = (self.ownership.inspect(members).join(", "), self.under_replicated_slots());
         let seconds = STALLED_AFTER.as_secs();
         NodeError::ForwardFailed(format!(
-            "rebalance timed out after {seconds} s without progress; sync will continue in the background ({slots} slots are out of sync on {members})"
+            "rebalance timed out after {seconds} s without progress; sync will continue in the background ({slots} slots still need to be synced to {members})"
         ))
     }
 
-    /// Marks all slots as out of sync for their owners. Used when this node does not know which records the
+    /// Schedules a sync of every slot to its owners. Used when this node does not know which records the
     /// owners have.
     pub(crate) fn mark_all_out_of_sync(&self) {
         self.update_sync(|state, placement| state.out_of_sync.mark_everything(&self.id, &placement.ring));
@@ -203,11 +205,11 @@ async fn push(node: Node, member: NodeId) -> NodeId {
     }
 }
 
-/// Postpones a large transfer if another member was just declared dead, in case it is only paused. A dead
-/// member that refuses connections has crashed, so there is no reason to wait for it.
+/// Postpones a large transfer to `member` if a third node was recently declared dead. That node might just be
+/// paused and return soon. If it refuses connections, it has crashed, and nothing is postponed.
 ///
-/// Postpones only slots that this node owns and whose primary is not `member`. Clients do not notice a delay
-/// in those slots.
+/// A slot is postponed only if this node owns it and `member` is not its primary. Clients do not notice a
+/// delay in such a slot.
 ///
 /// Removes the postponed slots from `slots`. Returns the time at which to resume them, or `None` if nothing
 /// is postponed.
@@ -233,8 +235,8 @@ async fn defer_for_paused(node: &Node, member: &NodeId, slots: &mut SlotSet) -> 
 struct Attempt<'a> {
     node: &'a Node,
     member: &'a NodeId,
-    /// The slots in which an unreachable node may also be missing writes. This node asks `member` to take
-    /// over syncing them to that node.
+    /// The slots in which a third node may also be missing writes, but is unreachable from here. After the
+    /// transfer, this node asks `member` to sync the third node.
     to_delegate: SlotSet,
     is_done: bool,
 }
@@ -250,9 +252,9 @@ impl Attempt<'_> {
         if node.local.chunks(&differing).len() > 1 {
             self.offer_recent(&differing).await?;
         }
-        // A new owner may receive the same slots from both a former owner and a current owner. The former
-        // owner sends them in reverse order, so the two meet in the middle. Each then skips the remaining
-        // slots, because their digests already match.
+        // A new owner may receive the same slots from two senders: a current owner and a former owner. The
+        // former owner goes through the slots in reverse order, so the senders meet in the middle. From there
+        // on the digests already match, so neither sender repeats the other's work.
         let (mut kept, mut given_up) = (differing.clone(), differing);
         kept.retain(|slot| ring.owns(node.id(), slot));
         given_up.subtract(&kept);
@@ -267,8 +269,8 @@ impl Attempt<'_> {
             self.transfer(chunk).await?;
         }
         if !self.to_delegate.is_empty() {
-            // Recompute the slots, because the unreachable members may have missed more writes during the
-            // transfer.
+            // The unreachable members may have missed more writes during the transfer, so look up again which
+            // slots each of them needs.
             node.delegate(member, node.out_of_sync_for_unreachable(member, &self.to_delegate)).await?;
             node.update_sync(|state, _| state.out_of_sync.acknowledge(member, &self.to_delegate));
         }
@@ -305,11 +307,11 @@ impl Attempt<'_> {
         Ok(differing)
     }
 
-    /// Offers the most recently used entries in `slots` to the member.
+    /// Sends the member the most recently used entries in `slots`, unless it already has them.
     async fn offer_recent(&self, slots: &SlotSet) -> Result<(), NodeError> {
         let (node, store, mut slots) = (self.node, &self.node.local.store, slots.clone());
-        // If this node no longer owns a slot, leave it to the remaining owners. Send it anyway if this node
-        // is leaving or has the only replica.
+        // Leave the slots that this node no longer owns to their remaining owners. If this node is leaving or
+        // has the only replica, it sends those slots itself.
         if !node.lifecycle.is_leaving() && node.copies() > 1 {
             let placement = node.ownership.placement();
             slots.retain(|slot| placement.owns(slot));
@@ -322,8 +324,8 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Offers all records in `slots` to the member. Finishes syncing a slot if the member acknowledges every
-    /// record that it requested from that slot.
+    /// Sends the member the records that it needs in `slots`. A slot stays out of sync if any of its records
+    /// goes unacknowledged.
     async fn transfer(&mut self, mut slots: SlotSet) -> Result<(), NodeError> {
         let (node, member, count) = (self.node, self.member, slots.len());
         if count == 0 {
@@ -336,20 +338,21 @@ impl Attempt<'_> {
         slots.subtract(&unanswered);
         slots.subtract(&undelivered);
         low_water::send(node, member, &slots).await?;
-        // The member rejects an entry as possibly stale if it may have evicted or purged a newer version.
-        // With `--copies 1`, the entry is then lost. With more replicas, another owner sends it.
+        // The member rejects an entry as possibly stale if it may have evicted a newer entry or purged a
+        // newer tombstone. With `--copies 1`, the rejected entry is lost. With more replicas, another owner
+        // sends the entry.
         if doubtful_entries > 0 && node.copies() == 1 {
             node.metrics.sync_skipped.inc_by(doubtful_entries as u64);
             if node.log_limiter.should_log("doubtful entries") {
                 warn!(
                     %member, entries = doubtful_entries, log_rate_limited = true,
-                    "entries discarded during handoff: the new owner may have purged their tombstones"
+                    "entries discarded during handoff: the new owner cannot tell whether they are stale"
                 );
             }
         }
-        // Retry the slots with rejected records, but only those that this node owns. As an owner, it soon
-        // learns whether a record is stale, and then removes or resends it. A former owner never finds out,
-        // so it gives up. That is safe: the member has no older version of the key that it could serve.
+        // `doubtful` holds the slots in which the member rejected a record as possibly stale. Retry only the
+        // slots that this node owns. An owner soon learns whether the record is stale, but a former owner
+        // never does. Giving up causes no stale reads, because the member has no record of the key.
         let placement = node.ownership.placement_full();
         doubtful.retain(|slot| placement.owns(slot) && slots.contains(slot));
         node.update_sync(|state, _| state.out_of_sync.acknowledge_missed(member, &doubtful));
@@ -359,9 +362,10 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Marks `slots` as in sync for the member. Slots in which an unreachable node may also be missing writes
-    /// go to `to_delegate` instead. They stay out of sync until the member agrees to take over syncing that
-    /// node.
+    /// Records that the member has all of this node's writes in `slots`.
+    ///
+    /// If an unreachable third node may also be missing writes in a slot, adds the slot to `to_delegate`
+    /// instead. That slot stays out of sync until the member agrees to sync the third node.
     fn acknowledge(&mut self, mut slots: SlotSet) {
         for (_, behind) in self.node.out_of_sync_for_unreachable(self.member, &slots) {
             slots.subtract(&behind);
@@ -416,16 +420,16 @@ impl Node {
         let placement = self.ownership.placement();
         let is_unreachable = |lagging: &NodeId| {
             let address = placement.addresses.get(lagging);
-            // Use a fixed timeout, not one that grows under load. `lagging` waits only a limited time to hear
-            // from this node which writes it missed. Once it gives up, this node must treat it as
-            // unreachable.
+            // Use a fixed timeout, not one that grows under load. `lagging` waits only a limited time for
+            // this node, and then continues without the writes that it missed. This timeout must expire
+            // first, so that another member is asked to send those writes.
             address.is_none_or(|address| self.links.time_since_contact(*address) >= SILENT_AFTER)
         };
         self.ownership.inspect(|state| state.out_of_sync.of_others(member, slots, is_unreachable))
     }
 
-    /// Asks `member` to take over syncing other members. `unacknowledged` lists those members and their
-    /// out-of-sync slots.
+    /// Asks `member` to sync other nodes on this node's behalf. `unacknowledged` lists each of those nodes
+    /// with the slots in which it may be missing writes.
     ///
     /// # Errors
     /// Fails if `member` does not acknowledge the request.
@@ -433,8 +437,8 @@ impl Node {
         if unacknowledged.is_empty() || is_injected("undelegated") {
             return Ok(());
         }
-        // Send one request for all of those members. Each reply waits for leases to expire, so separate
-        // requests would repeat the wait.
+        // Send the whole list in one request. `member` waits for leases to expire before it replies, and
+        // separate requests would repeat that wait.
         let (request, deadline) = (Request::Delegate(unacknowledged), Instant::now() + BATCH_TIMEOUT);
         match self.call(member, &request, deadline).await? {
             Reply::Ack => Ok(()),
@@ -444,8 +448,8 @@ impl Node {
 
     /// Handles `Request::Delegate`: takes over syncing the listed slots to the listed members.
     ///
-    /// Those members may still hold leases from this node that say they are up to date in the slots. Replies
-    /// only after these leases have expired.
+    /// Replies only after the leases that this node granted to those members have expired. Until then, the
+    /// members could still serve stale reads from the slots.
     pub(crate) async fn accept_delegated(&self, delegated: Vec<Delegated>) -> Reply {
         if self.lifecycle.is_leaving() {
             return Reply::Leaving;
@@ -453,8 +457,8 @@ impl Node {
         let until = self.update_sync(|state, placement| {
             let mut until = UptimeMs::default();
             for (lagging, mut slots) in delegated {
-                // Skip slots that the lagging member does not own. If the member gains such a slot later, the
-                // ring change will mark the slot as out of sync.
+                // `lagging` is a member that may be missing writes. Skip the slots that it does not own. If
+                // it becomes an owner later, that ring change schedules the sync.
                 slots.retain(|slot| lagging != self.id && placement.ring.owns(&lagging, slot));
                 state.out_of_sync.mark_missed(&slots, &lagging);
                 if !slots.is_empty() {
@@ -468,8 +472,7 @@ impl Node {
         Reply::Ack
     }
 
-    /// Asks the remaining members to take over syncing all slots that are still out of sync. Called before
-    /// this node stops.
+    /// Asks the remaining members to take over this node's unfinished syncs. Called before this node stops.
     pub(crate) async fn delegate_all(&self) {
         let placement = self.ownership.placement_full();
         let delegations = placement.others().map(async |(member, _)| {

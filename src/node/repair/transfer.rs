@@ -1,12 +1,13 @@
-//! Transfers records to a member. A transfer, called an *offer*, has two steps: this node sends a list of
-//! keys and versions, and then sends the records that the member requests, in batches.
+//! Transfers records to a member. A transfer, called an *offer*, has two steps:
+//! 1. This node sends a list of keys and versions, and the member replies with the ones that it needs.
+//! 2. This node sends those records in batches.
 //!
-//! Both steps carry the time of each key's last use, so the member evicts the keys in the same order as this
-//! node. If the member's store is full, it does not request an entry that would be next in line for eviction.
+//! Both steps include each key's last access time, so that both nodes evict keys in the same order. A member
+//! with a full store does not request an entry that it would evict next.
 //!
-//! Invariant: one bad record never blocks the rest of its batch. If the member rejects a batch, the batch is
-//! bisected and resent until the bad record is isolated and can be skipped. A failure to reach the member
-//! does not count as a rejection.
+//! Invariant: one bad record never blocks the rest of its batch. If the member rejects a batch, this node
+//! bisects the batch until it finds the bad record, and skips that record. A failure to reach the member does
+//! not count as a rejection.
 
 use std::time::Duration;
 
@@ -50,9 +51,10 @@ pub struct Offered {
 pub(crate) enum Purpose {
     /// The member may be missing the records.
     Sync,
-    /// The member may have older versions of the records. Only the keys that it already has are sent.
+    /// The member may have older versions of the records. It requests only records that replace an older
+    /// version, not records that it is missing.
     Scrub,
-    /// Clients read the records on this node, so the member should treat them as recently used.
+    /// The records were recently read on this node, so the member should treat them as recently used.
     Recency,
 }
 
@@ -61,7 +63,8 @@ pub(crate) enum Purpose {
 pub(crate) struct OfferResult {
     /// Why the transfer ended early, if the member could not be reached.
     pub(crate) error: Option<NodeError>,
-    /// The slots for which the offer request failed, so it is unknown which records the member needs.
+    /// The slots in which this node could not find out which records the member needs, because the request
+    /// failed.
     pub(crate) unanswered: SlotSet,
     /// The slots in which the member requested a record, but did not acknowledge it.
     pub(crate) undelivered: SlotSet,
@@ -137,7 +140,8 @@ impl Offer<'_> {
         delivered.inspect_err(|_| self.result.undelivered.add(&keys().map(Key::slot).collect()))
     }
 
-    /// Sends the records for `keys`, which the member requested when its uptime was `asked_at`.
+    /// Sends the records for `keys` to the member. `asked_at` is the time of the member's request, on the
+    /// member's uptime clock.
     async fn deliver_all(
         &mut self,
         keys: impl Iterator<Item = &Key>,
@@ -145,9 +149,9 @@ impl Offer<'_> {
     ) -> Result<(), NodeError> {
         let (mut batch, mut now) = (Batch::new(BATCH_LIMITS), self.node.clock.uptime_ms());
         for key in keys {
-            // Read `lag_ms` (how long this node may have been missing writes) before reading the record.
-            // Otherwise, this node could catch up between the two reads, and a stale record would look
-            // current.
+            // `lag_ms` is how long this node may have been missing writes. Get it before the record. In the
+            // opposite order, this node could catch up in between, and a stale record would be sent as up to
+            // date.
             let lag_ms = self.node.ownership.lag_ms(key.slot(), now).saturating_add(IN_FLIGHT_MS);
             // Skip the record if it was evicted after its version was listed.
             let Held::Record(record, used_at) = self.node.local.store.held(key, now) else { continue };
@@ -223,7 +227,7 @@ impl Offer<'_> {
         outcome
     }
 
-    /// Skips a record that the member rejected even in a single-record request.
+    /// Skips a record that the member rejected even when it was sent alone.
     async fn skip_record(&mut self, item: Item, reason: &str) {
         let (key, version) = (&item.key, item.record.version());
         self.node.metrics.sync_skipped.inc();

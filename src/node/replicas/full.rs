@@ -1,7 +1,7 @@
 //! Tracks the slots in which another owner is out of memory. This node rejects a write if another owner would
 //! have no space for it. Only an owner with `--eviction-policy volatile-lru` can run out of memory.
 //!
-//! Owners report their full slots in every lease message, and when they acknowledge a write. The store keeps
+//! An owner reports these slots in every lease message, and when it acknowledges a write. The store keeps
 //! enough headroom for the small writes that arrive between reports. Before a large write, this node asks the
 //! other owners whether they have space.
 
@@ -21,7 +21,8 @@ use crate::types::{NodeId, Slot, SlotSet};
 
 #[derive(Debug, Default)]
 pub(crate) struct FullReplicas {
-    /// The slots that each member has reported as out of memory, including slots that it does not own.
+    /// For each member, the slots in which it reported being out of memory. May include slots that the member
+    /// does not own.
     reported: Mutex<BTreeMap<NodeId, SlotSet>>,
     /// The slots in which at least one other owner is out of memory. Every write checks this set.
     slots: ArcSwap<SlotSet>,
@@ -42,7 +43,8 @@ impl FullReplicas {
         }
     }
 
-    /// Recomputes the full slots from the members' reports, using the slot ownership in `ring`.
+    /// Recomputes the slots in which another owner is out of memory. A member's report counts only for the
+    /// slots that it owns in `ring`.
     pub(crate) fn update(&self, ring: &Ring) {
         let (mut reported, mut slots) = (self.reported.lock(), SlotSet::empty());
         reported.retain(|member, full| ring.has_member(member) && !full.is_empty());
@@ -51,8 +53,8 @@ impl FullReplicas {
     }
 }
 
-/// Returns the indexes of the large writes that would not fit in another owner's memory. An owner that does
-/// not respond is assumed to have enough space.
+/// Asks the other owners whether they have space for each large write. Returns the indexes of the writes that
+/// do not fit. An owner that does not respond is assumed to have enough space.
 pub(crate) async fn without_space(
     node: &Node,
     operations: &[Versioned<'_>],

@@ -1,4 +1,4 @@
-//! The messages that carry records between nodes: replicated writes, and responses to queries.
+//! The messages that carry records between nodes, for replication and for read repair.
 
 use std::net::SocketAddr;
 
@@ -20,22 +20,23 @@ pub struct Item {
     pub origin: Origin,
 }
 
-/// Where a record comes from. The receiver uses this to decide whether the record may be stale. The
-/// receiver may already have evicted a newer version of the key, or purged a newer tombstone.
+/// Where a record comes from. The receiver uses this to decide whether the record may be stale. It cannot
+/// always tell from versions alone, because it may have evicted a newer entry or purged a newer tombstone.
 ///
-/// `current_at` is a time when the record was known to be the latest version of the key. It uses the
+/// `current_at` is a time when the record was known to be the latest version of the key. This time is on the
 /// *receiver's* clock, so a network delay cannot make the record look more recent than it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
     /// A new write, which the sender applied at the given time.
     Write(#[serde(with = "wire::age")] UptimeMs),
-    /// A record sent by read repair. The receiver is not required to keep it.
+    /// A record sent by read repair, or sent to another owner because a client recently read the key. The
+    /// receiver is not required to store the record.
     Read {
         /// A time when the record was known to be the latest version of the key.
         current_at: Moment,
     },
-    /// A record sent by sync. The receiver must store it, or else count it as evicted, as if it had stored
-    /// the record first.
+    /// A record sent by sync or scrub. If the receiver does not store the record, it must count the record as
+    /// evicted. That way, older copies on other nodes can still be detected as stale.
     Sync {
         /// A time when the record was known to be the latest version of the key.
         current_at: Moment,
@@ -45,12 +46,12 @@ pub enum Origin {
 }
 
 /// The response to a replication request. `doubtful` and `dropped` list the records that the responder
-/// rejected. Each of the other records was stored, was not newer than the responder's own, or counts as
-/// evicted.
+/// rejected. For every other record, the responder either has that version or a newer one, or behaves as if
+/// it had stored the record and then evicted it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ReplicaAck {
-    /// `true` if the responder uses a different ring than the sender, or has granted an unexpired lease under
-    /// a different ring.
+    /// `true` if the responder's ring differs from the sender's. Also `true` if a member may still be using a
+    /// lease that the responder granted under an earlier ring.
     pub ring_mismatch: bool,
     /// The conflicts that the responder found, as pairs of record index and the responder's version of the
     /// key. There are two kinds:
@@ -65,8 +66,8 @@ pub struct ReplicaAck {
     pub doubtful: Vec<u32>,
     /// The indexes of the entries that the responder dropped because it was out of memory.
     pub dropped: Vec<u32>,
-    /// All slots in which the responder is out of memory. Empty if it still has space for every key in the
-    /// request.
+    /// All slots in which the responder is out of memory. Filled in only if a key in the request is in such a
+    /// slot, and empty otherwise.
     pub full: SlotSet,
 }
 
@@ -118,8 +119,8 @@ pub enum ReplicaState {
     /// The node may be missing acknowledged writes, or may hold writes that have not reached every owner.
     #[default]
     Unknown,
-    /// The node had all acknowledged writes when the other owners last reported to it. It may be missing
-    /// later ones.
+    /// The node had all acknowledged writes the last time it checked with the other owners. It may be missing
+    /// later writes.
     InSync,
     /// The node holds the slot's read leases, so no other node has a newer record in the slot.
     LeaseHolder,

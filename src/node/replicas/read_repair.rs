@@ -2,11 +2,15 @@
 //! newest record to those with a stale replica. `request::route` then chooses the owner that executes the
 //! operation.
 //!
-//! Invariant: if the owners' responses do not rule out a newer record elsewhere, the coordinator queries
-//! every node that may hold the key. These are the members of its own ring, the members of each responder's
-//! ring, and departed nodes that are still handing off records. A node is ignored in only two cases:
+//! Invariant: if a non-owner could have a newer record, the coordinator queries every node that may hold the
+//! key:
+//! - The members of its own ring.
+//! - The members of each responder's ring.
+//! - Nodes that have left the cluster but are still handing off records.
+//!
+//! The coordinator ignores a node in only two cases:
 //! - Neither the coordinator nor any responder has heard from the node recently.
-//! - The node does not own the slot, and recently reported that it has handed off all of its records in it.
+//! - The node does not own the slot, and recently reported that it has handed off all of the slot's records.
 //!
 //! Even the newest record in the responses may be stale. For example, node B misses the deletion of a key,
 //! and node A later drops the tombstone. Only B returns a record, but that record must be ignored; see
@@ -32,13 +36,12 @@ use crate::ring::Fingerprint;
 use crate::store::Held;
 use crate::types::{Key, Moment, NodeId, Record, Tombstone, UptimeMs, Version};
 
-/// The maximum number of missing records that one batch fetches concurrently.
+/// The maximum number of concurrent record fetches for one batch of conditional writes.
 const CONCURRENT_FETCHES_MAX: usize = 128;
 
 impl Node {
-    /// Queries all owners of a key. If their responses do not rule out a newer record on another node,
-    /// queries the other members too. May skip members that recently reported that they have handed off the
-    /// slot.
+    /// Queries all owners of a key. If a non-owner could have a newer record, queries the other members too.
+    /// May skip a member that recently reported having no records left in the slot.
     pub(crate) async fn query_owners(&self, key: &Key, deadline: Instant) -> Replies {
         let started = Instant::now();
         self.collect_responses(key, deadline).await.judged(started.elapsed())
@@ -48,8 +51,8 @@ impl Node {
         let (placement, slot, started) =
             (self.ownership.placement_full(), key.slot(), self.clock.uptime_ms());
         // `cached` lists the members that may still hold records in the slot. Read it before querying the
-        // owners. Otherwise, a member could hand off the record just after the owners respond, and drop off
-        // the list. The query would then find the record on neither the owners nor that member.
+        // owners. Otherwise, a member could hand off the record just after the owners report a miss. That
+        // member would drop off the list, and no query would find the record.
         let (ring, cached) = (placement.ring.fingerprint(), placement.undrained.get(slot));
         let responses = self.peek_all(ring, placement.owners(slot).collect(), (key, true), deadline).await;
         let mut found = Replies::of_owners(responses);
@@ -59,9 +62,9 @@ impl Node {
         let cached = cached.filter(|(_, at)| self.clock.uptime_ms() < *at + SILENT_AFTER.as_millis() as u64);
         let mut others = placement.addresses.clone();
         if let Some((undrained, _)) = &cached {
-            // Skip a member that has handed off the slot, but only while this node holds a lease from it. The
-            // lease shows that the member uses the same ring. Under another ring, it could be serving the
-            // slot.
+            // Skip members that have no records left in the slot, but only if they use this node's ring. A
+            // member with a different ring may still act as an owner. A valid lease from the member proves
+            // that the rings match.
             others
                 .retain(|member, _| undrained.contains(member) || !placement.has_lease_from(member, started));
         }
@@ -81,8 +84,9 @@ impl Node {
         found
     }
 
-    /// Queries all owners of a key except `known_owner`, which has already reported a miss while holding the
-    /// read leases. `evicted` is the version that `known_owner` evicted, if available.
+    /// Queries the remaining owners of a key after a miss on `known_owner`. That owner was up to date (it
+    /// held the read leases), but may have evicted the key. `evicted` is the version that it evicted, if
+    /// known.
     pub(crate) async fn query_other_owners(
         &self,
         key: &Key,
@@ -96,9 +100,9 @@ impl Node {
         let record = evicted.map(|version| Record::Tombstone(Tombstone::for_evicted(version)));
         let mut known =
             Ok(PeekResponse { record, state: ReplicaState::LeaseHolder, ..PeekResponse::default() });
-        // `known` is only a placeholder. Detecting and repairing a stale entry takes the full response from
-        // `known_owner`, so query it if another owner has an entry. This is rare: most misses are for keys
-        // that no owner has.
+        // `known` is a placeholder that saves a query to `known_owner`. If another owner has an entry, send
+        // that query after all: the staleness check and read repair need the real response. This is rare,
+        // because most misses are for keys that no owner has.
         if peeked(&responses).any(|(_, peeked)| matches!(peeked.record, Some(Record::Entry(_))))
             && let Some(address) = placement.addresses.get(known_owner)
         {
@@ -111,9 +115,9 @@ impl Node {
         Replies::of_owners(responses).judged(started.elapsed())
     }
 
-    /// Fetches the records that this primary needs to evaluate conditional writes. A record may be missing
-    /// here because it was evicted, or because a former owner has not handed it off yet. Returns the indexes
-    /// of the operations that cannot be evaluated yet.
+    /// Fetches missing records from other nodes, so that this primary can check conditional writes against
+    /// them. A record may be missing because it was evicted, or because a former owner has not sent it yet.
+    /// Returns the indexes of the operations whose conditions cannot be checked yet.
     pub(crate) async fn fetch_missing(&self, operations: &[Versioned<'_>], deadline: Instant) -> Vec<usize> {
         if !operations.iter().any(|(_, operation)| operation.is_conditional()) {
             return Vec::new();
@@ -127,9 +131,9 @@ impl Node {
             let (key, slot) = (operation.key(), operation.key().slot());
             let is_synced = placement.is_synced(slot);
             if placement.ring.primary(slot) != Some(self.id()) || !self.holds_all_leases(&placement, slot) {
-                // This node cannot commit the write yet, so skip the fetch. Defer the write explicitly: the
-                // missing leases could arrive at any moment, and the write would then check its condition
-                // without the record.
+                // This node is not the primary or lacks a lease, so it cannot commit the write yet. Skip the
+                // fetch and defer the write. If not deferred, the write could commit without the fetch as
+                // soon as the lease arrives.
                 deferred.push(index);
             } else if !is_synced || self.local.store.may_have_evicted(key, now) {
                 fetches.push(self.fetch_record(index, (key, *version), is_synced, deadline));
@@ -156,8 +160,8 @@ impl Node {
             (found, is_known)
         } else {
             let found = self.query_owners(key, deadline).await;
-            // This write may be a retry that this node has already applied once. Check whether a former owner
-            // has accepted a different write to the key in the meantime.
+            // If the write is a retry, this node may already have applied it. A former owner may have
+            // accepted a different write to the key in the meantime, so check for a conflict.
             let version =
                 self.local.recent.result(version).and_then(|result| result.version).unwrap_or(version);
             let base = self.local.recent.base_version(version);
@@ -196,8 +200,8 @@ impl Node {
         join_all(queries).await
     }
 
-    /// Builds this node's response to a peek request for `key`. `theirs` is the fingerprint of the
-    /// requester's ring.
+    /// Builds this node's response to `Request::Peek`, a query for its local record of `key`. `theirs` is the
+    /// fingerprint of the requester's ring.
     pub(crate) fn peek_locally(&self, key: &Key, theirs: Fingerprint, is_use: bool) -> PeekResponse {
         let placement = self.ownership.placement();
         let (slot, now) = (key.slot(), self.clock.uptime_ms());
@@ -212,8 +216,9 @@ impl Node {
         } else {
             ReplicaState::Unknown
         };
-        // Read `lag_ms` (how long this node may have been missing writes) before reading the record.
-        // Otherwise, the node could catch up between the two reads and report a stale record as up to date.
+        // `lag_ms` is how long this node may have been missing writes. Get it before the record. In the
+        // opposite order, this node could catch up in between, and a stale record would be reported as up to
+        // date.
         let lag_ms = self.ownership.lag_ms(slot, now);
         let (record, knowledge) = match self.local.store.held(key, now) {
             Held::Record(record, _) => (Some(record), Knowledge::Held { lag_ms }),
@@ -245,9 +250,9 @@ impl Node {
         let reply = self.links.call((member, address), &request, deadline).await;
         match reply.map_err(|error| self.refused_if_gone(member, error))? {
             Reply::Peeked(mut peeked) => {
-                // A responder whose ring has at most half as many members as this node's was on the minority
-                // side of a partition. It may underestimate how long it has been missing writes (`lag_ms`),
-                // so count at least from the start of the partition.
+                // If the responder's ring is at most half the size of ours, the responder was on the minority
+                // side of a partition. Its `lag_ms` may not count the majority's writes as missed, so raise
+                // `lag_ms` to at least the time since the partition began.
                 let is_minority = (1..=self.ring().members().len() / 2).contains(&peeked.members.len());
                 if let (Knowledge::Held { lag_ms }, true) = (&mut peeked.knowledge, is_minority) {
                     let now = self.clock.uptime_ms();
@@ -255,8 +260,8 @@ impl Node {
                         self.ownership.inspect(|state| state.synced_at.separated_at(member, now));
                     *lag_ms = separated_at.map_or(0, |at| now.since(at)).max(*lag_ms);
                 }
-                // Cache `base`, the version that the write's condition was checked against. Read repair sends
-                // it along with the record, so that the receiver can detect conflicts.
+                // Remember which version the write's condition was checked against (`base`). Read repair
+                // sends `base` with the record, so that the receiver can detect conflicts.
                 if let (Some(record), Some(base)) = (&peeked.record, peeked.base) {
                     self.local.recent.record_write(record.version(), base, self.clock.uptime_ms());
                 }
@@ -266,7 +271,7 @@ impl Node {
                 if self.log_limiter.should_log("peek") {
                     tracing::warn!(
                         error = %unexpected(member, &other),
-                        log_rate_limited = true, "unexpected response to a peek request"
+                        log_rate_limited = true, "unexpected response to a key lookup"
                     );
                 }
                 Err(LinkError::Broken(address))
@@ -274,8 +279,8 @@ impl Node {
         }
     }
 
-    /// Sends the newest record to all owners whose replica is stale or missing. Failures are ignored, because
-    /// the node that holds the record keeps it and syncs it later.
+    /// Sends the newest record to all owners whose replica is stale or missing. Failures are ignored: if an
+    /// owner missed the write, background sync sends it later.
     pub(crate) async fn repair(&self, key: &Key, found: &Replies, deadline: Instant) {
         let behind: Vec<_> = found.behind().collect();
         join_all(behind.into_iter().map(|owner| self.repair_owner(key, found, owner, deadline))).await;
@@ -314,7 +319,7 @@ impl PeekResponse {
     }
 }
 
-/// A member and its response to a peek request.
+/// A queried member, and its response or the error.
 pub(crate) type MemberResponse = (NodeId, Result<PeekResponse, LinkError>);
 
 /// The responses of the queried members. The owners come first, in ring order.
@@ -335,12 +340,12 @@ impl Replies {
 
     /// Removes the key's records from the responses if they may be stale.
     ///
-    /// For example, node B returns a record, but may have been missing writes for 10 s. Node A has no record,
-    /// but may have evicted or purged a write from 5 s ago. That write could have replaced B's record. If
-    /// several nodes return a record, the smallest lag counts.
+    /// For example, node B returns a record, but may have missed the last 10 s of writes (its *lag*). Node A
+    /// has no record, but may have evicted or purged a write from 5 s ago. That write could be newer than B's
+    /// record, so B's record is removed. If several nodes return a record, the smallest lag is used.
     ///
-    /// `elapsed` is how long the queries took. It is added to the lag, because the nodes may have responded
-    /// that far apart.
+    /// `elapsed` is how long the queries took. It is added to the lag, because the nodes did not all respond
+    /// at the same moment.
     fn judged(mut self, elapsed: Duration) -> Replies {
         self.elapsed_ms = elapsed.as_millis() as u64 + 1;
         let lag_ms =
@@ -389,10 +394,10 @@ impl Replies {
                 && self.not_queried().next().is_none()
     }
 
-    /// Returns the members that later queries for this slot must include. These are all queried members
-    /// except those that have finished handing off the slot.
+    /// Returns the queried members that may still hold records in the slot, so that later queries can skip
+    /// the rest.
     ///
-    /// Returns `None` if another node may hold a newer record, or if a responder uses a different ring.
+    /// Returns `None` if a newer record may exist elsewhere, or if a responder uses a different ring.
     fn undrained(&self) -> Option<Vec<NodeId>> {
         let is_settled = self.is_conclusive() && self.peeked().all(|(_, peeked)| peeked.members.is_empty());
         let is_undrained = |entry: &&MemberResponse| {
@@ -402,8 +407,8 @@ impl Replies {
             .then(|| self.responses.iter().filter(is_undrained).map(|(member, _)| member.clone()).collect())
     }
 
-    /// Returns the members of the responders' rings that have not been queried yet. The coordinator's own
-    /// ring may lack these members, for example after the coordinator has stalled.
+    /// Returns the members that are in a responder's ring but have not been queried yet. This node may not
+    /// know about them, for example because it was stalled when they joined.
     fn not_queried(&self) -> impl Iterator<Item = &(NodeId, SocketAddr)> {
         let listed = self.peeked().flat_map(|(_, peeked)| &peeked.members);
         listed.filter(|(member, _)| !self.responses.iter().any(|(queried, _)| queried == member))
@@ -447,8 +452,8 @@ impl Replies {
         records.reduce(|best, next| if rank(next.1) > rank(best.1) { next } else { best })
     }
 
-    /// Returns `true` if a responder holds a conflicting write. A write conflicts if its version is newer
-    /// than `base_version` and differs from `own`, the version of the caller's write.
+    /// Returns `true` if a responder holds a conflicting write: any version newer than `base_version`, other
+    /// than the caller's own write (`own`).
     pub(crate) fn has_conflict(&self, own: Version, base_version: Option<Version>) -> bool {
         let mut held = self.peeked().filter_map(|(_, peeked)| Some(peeked.record.as_ref()?.version()));
         held.any(|held| held != own && Some(held) > base_version)
@@ -481,8 +486,9 @@ pub(crate) fn is_definitive(response: &Result<PeekResponse, LinkError>) -> bool 
     matches!(response, Ok(_) | Err(LinkError::Refused(_)))
 }
 
-/// Returns a record's rank. The newest record has the highest rank. An entry ranks above a tombstone with the
-/// same version, because such a tombstone only means that one member evicted the entry.
+/// Returns a record's rank. The newest record has the highest rank. If an entry and a tombstone have the same
+/// version, the entry ranks higher. In that case the key was not deleted: the tombstone only marks that one
+/// member evicted the entry.
 fn rank(record: &Record) -> (Version, bool) {
     (record.version(), matches!(record, Record::Entry(_)))
 }

@@ -2,7 +2,7 @@
 //! sync also uses this module to send records.
 //!
 //! If another owner does not acknowledge a replicated write, this node:
-//! 1. Marks the slot as out of sync for that owner, so that background sync sends the write later.
+//! 1. Marks the write's slot as *out of sync*, so that background sync sends the write to that owner later.
 //! 2. Waits until the last lease granted to that owner expires, so that the owner can no longer serve the
 //!    slot locally.
 //! 3. Acknowledges the write to the client, and flags it as degraded (not on every owner yet).
@@ -29,10 +29,10 @@ use crate::node::recent::BaseVersion;
 use crate::ring::Fingerprint;
 use crate::types::{Key, NodeId, Record, Slot, SlotSet, UptimeMs, Version, is_injected};
 
-/// How long a write is assumed to take, at most, to reach the other owners, in milliseconds. Even an
-/// up-to-date owner can be this far behind.
+/// The assumed maximum time for a write to reach the other owners, in milliseconds. Even an up-to-date owner
+/// can be this far behind.
 ///
-/// If replication takes longer, the sender resets the write's arrival time; see `Node::remember`.
+/// If replication takes longer, the sender resets the write's arrival time; `Node::remember` explains why.
 pub(crate) const IN_FLIGHT_MS: u64 = SILENCE_TIMEOUT.as_millis() as u64;
 
 /// A write that this node has stored and still has to replicate.
@@ -41,12 +41,12 @@ pub(crate) struct PendingWrite<'a> {
     pub(crate) index: usize,
     pub(crate) key: &'a Key,
     pub(crate) record: Record,
-    /// When this node checked its leases and applied the write.
+    /// The time at which this node checked its leases and applied the write.
     applied_at: UptimeMs,
     /// Whether any owner is missing the write.
     pub(crate) degraded: bool,
-    /// Whether replication to any member failed. Unlike `degraded`, this includes former owners, which may
-    /// still be serving the key.
+    /// Whether the write failed to reach a member, even a former owner that may still serve the key.
+    /// `degraded` considers only the current owners.
     missed: bool,
     /// Whether the key's previous state is unknown, because this node may have evicted its value.
     pub(crate) was_unknown: bool,
@@ -115,9 +115,10 @@ impl Node {
                 ReplicateResult::Applied(ack) if ack.doubtful.is_empty() => {
                     let ReplicaAck { ring_mismatch, conflicts, deleted, dropped, full, .. } = ack;
                     unacknowledged.slots.clear();
-                    // Flag a write as degraded if an owner dropped it for lack of memory. Skip slots in which
-                    // an owner was already known to be full. A full owner cannot store the keys that it
-                    // lacks, but updates to those keys must still succeed.
+                    // The member is out of memory and dropped these writes. Flag them as degraded (not on
+                    // every owner), unless the slot was already known to be full. A degraded conditional
+                    // write fails, so without this exception clients could not increment a counter in a full
+                    // slot.
                     for index in dropped.iter().filter_map(|position| indexes.get(*position as usize)) {
                         let slot = written[*index].key.slot();
                         written[*index].degraded |=
@@ -138,31 +139,33 @@ impl Node {
                         }
                     }
                 }
-                // The member may have missed the writes, so wait for its lease to expire before acknowledging
-                // them. Even a refused connection does not prove that the member has stopped serving reads.
+                // The member may have missed the writes. It can serve the old values until its lease expires,
+                // so the reply to the client must wait until then. Even a member that refuses connections may
+                // still be serving reads.
                 _ => {
                     for &index in indexes {
                         let write = &mut written[index];
                         write.missed = true;
                         write.degraded |= placement.ring.owns(member, write.key.slot());
                     }
-                    // Until the slot is marked as out of sync, the member can renew its lease and appear up
-                    // to date. Reset the writes' arrival time to now, so that they fall after that period;
-                    // see `remember`. Do both under one lock, so that sync cannot start in between.
+                    // The member counts as up to date until `mark` runs, so reset the writes' arrival time to
+                    // that moment (see `remember`). The reset runs under `mark`'s lock, to keep sync from
+                    // starting first.
                     let remember = || indexes.iter().for_each(|&index| self.remember(&written[index]));
                     lease_expiry = lease_expiry.max(unacknowledged.mark(remember));
                 }
             }
         }
-        // Do not count conditional writes as degraded, because they are acknowledged only after they have
-        // reached every owner.
+        // Count the writes that are acknowledged without reaching every owner. Exclude conditional writes,
+        // because they fail instead.
         let degraded =
             written.iter().filter(|written| written.degraded && written.evaluation.is_none()).count();
         if degraded > 0 {
             self.metrics.degraded_writes.inc_by(degraded as u64);
         }
-        // If a member missed a write, wait until the lease granted to that member expires. Wait for
-        // non-owners too, because they may still be serving the slot under the previous ring.
+        // A member that missed a write can serve the old value until its lease from this node expires, so
+        // wait until then. This includes non-owners, which may still be serving the slot under the previous
+        // ring.
         if lease_expiry > UptimeMs::default() && !is_injected("no-wait") {
             let lease_expiry = self.clock.instant_at(lease_expiry);
             sleep_until(lease_expiry.min(deadline)).await;
@@ -177,15 +180,17 @@ impl Node {
 
     /// Resets a write's arrival time in the store to now, even if the store has since evicted the write.
     ///
-    /// A node that missed the write may have appeared up to date until now. If the write kept its original
-    /// time, that node would seem to have received it, and its older record would not be detected as stale.
+    /// Once a write is evicted, only its arrival time shows whether another owner may have missed it. For
+    /// example, node B misses a write at 1 s, but counts as up to date until 2 s. Unless the arrival time is
+    /// reset to 2 s, B's stale record passes as current.
     fn remember(&self, write: &PendingWrite<'_>) {
         self.local.store.remember(write.key, write.record.version(), self.clock.uptime_ms());
     }
 
-    /// Returns `true` if a conditional write can be committed. All owners must have the write. This node must
-    /// also hold the leases, and must not have stalled since it evaluated the condition. Otherwise, another
-    /// node may have taken over the slot.
+    /// Returns `true` if a conditional write can be committed, which requires that:
+    /// - All owners have the write.
+    /// - No other node can have taken over the slot: this node still holds its leases, and has not stalled
+    ///   since it evaluated the condition.
     ///
     /// `placement` must be the one that was used to replicate the write, even if the ring has changed since;
     /// see [`Leases::has_conflicting_lease`].
@@ -227,12 +232,12 @@ impl Node {
     }
 }
 
-/// An owner's acknowledgment of a replicated write, plus some local state. Together they determine whether
-/// this node may report success to the client.
+/// The facts that decide whether a write may be acknowledged to the client: another owner's response to the
+/// write, and this node's own state.
 #[derive(Clone, Copy)]
 struct Confirmation {
-    /// Whether the owner uses a different ring, or a lease that it granted under a previous ring may still be
-    /// active.
+    /// Whether the owner uses a different ring than this node, or may have granted a still-valid lease under
+    /// an earlier ring.
     ring_mismatch: bool,
     /// The conflicting version that the owner reported; see [`ReplicaAck::conflicts`].
     conflict: Option<Version>,
@@ -246,10 +251,11 @@ struct Confirmation {
 impl Confirmation {
     /// Returns `true` if the write must not be acknowledged to the client. There are three such cases:
     ///
-    /// - The write overwrote a version that its condition was not checked against. This is a lost update.
-    /// - The owner has a newer version, which this node has not seen.
-    /// - The owner reported a newer version or a ring mismatch, and this node has lost its leases. Another
-    ///   node may have taken over the slot while this node was stalled.
+    /// - A conditional write caused a lost update. For example, its condition was checked against version 1,
+    ///   but the write replaced version 2 on the other owner.
+    /// - The other owner has a newer version than the write, and this node has not seen that version.
+    /// - This node has lost its leases, and the other owner reported a newer version or a ring mismatch.
+    ///   Another node may have taken over the slot while this node was stalled.
     ///
     /// In all other cases, a newer version is harmless: it belongs to a concurrent or later write on this
     /// node.
@@ -293,8 +299,9 @@ impl<'a> PendingWrite<'a> {
 /// A member to replicate to, and the indexes of the writes that it needs.
 pub(crate) type Target = (NodeId, SmallVec<[usize; 1]>);
 
-/// Returns the members to replicate to. These are normally the other owners. Just after a ring change, they
-/// also include members that have not confirmed the new ring, and so may still be serving the old one.
+/// Returns the members to replicate to. These are normally the other owners. Just after a ring change, the
+/// list also includes members that have not confirmed the new ring. Those members may still be serving the
+/// slot under the previous ring.
 pub(crate) fn targets(
     placement: &Placement,
     me: &NodeId,
@@ -324,15 +331,16 @@ struct Unacknowledged<'a> {
 }
 
 impl Unacknowledged<'_> {
-    /// Marks the slots as out of sync for the member, and calls `on_mark` under the same lock.
+    /// Records that the member missed writes in the slots, and triggers a sync. Calls `on_mark` while still
+    /// holding the lock on the sync state.
     ///
     /// Returns the expiry time of the last lease granted to the member. After that time, the member cannot
     /// serve the slots locally.
     fn mark(&mut self, on_mark: impl FnOnce()) -> UptimeMs {
         let slots = std::mem::take(&mut self.slots);
         let lease_end = self.node.update_sync(|state, placement| {
-            // Skip slots that the member no longer owns. The ring change has already marked those slots as
-            // out of sync for their new owners.
+            // Skip slots that the member no longer owns. The ring change has already scheduled a sync of
+            // those slots to their new owners.
             let owned = slots.into_iter().filter(|slot| placement.ring.owns(self.member, *slot));
             state.out_of_sync.mark_missed(&owned.collect(), self.member);
             on_mark();
@@ -456,8 +464,8 @@ impl Node {
     ///
     /// `theirs` is the fingerprint of the sender's ring, or `None` for a background transfer.
     ///
-    /// A sender with a different ring may not know all of a record's owners. In that case, this node marks
-    /// the slot as out of sync before it replies, so that sync passes the record on to the owners in this
+    /// A sender with a different ring may not know all of a record's owners. In that case, this node
+    /// schedules a sync of the slot before it replies. Sync then passes the record on to the owners in this
     /// node's ring.
     pub(crate) fn handle_replicate(&self, theirs: Option<Fingerprint>, items: &[Item]) -> Reply {
         let (mut ack, mut is_full) = (ReplicaAck::default(), false);
@@ -499,12 +507,12 @@ impl Node {
         received
     }
 
-    /// Returns `true` if this node's ring differs from `theirs`, or if a member may still be using a lease
-    /// that this node granted under a different ring.
+    /// Returns `true` if this node's ring differs from `theirs`. Also returns `true` if a member may still be
+    /// using a lease that this node granted under an earlier ring.
     pub(crate) fn has_ring_mismatch(&self, theirs: Fingerprint) -> bool {
         let (placement, now) = (self.ownership.placement(), self.clock.uptime_ms());
-        // The lease check takes a lock, so run it only for two lease durations after a ring change
-        // (`placement.since`). By then, all leases from earlier rings have expired.
+        // Leases from earlier rings expire within two lease durations of the ring change (`placement.since`).
+        // After that, skip `is_bound_to_other_ring`, because it takes a lock.
         theirs != placement.ring.fingerprint()
             || now <= placement.since + 2 * Leases::LEASE_MS
                 && self.ownership.is_bound_to_other_ring(theirs, now)
@@ -558,7 +566,7 @@ mod tests {
         assert!(!CLEAN.invalidates(&written(Some(evaluation))));
         assert!(!must_not_ack(50), "the condition was evaluated against this version");
         assert!(must_not_ack(60), "this would be a lost update");
-        // Two writes from this node may arrive out of order.
+        // This node's writes may reach the other owner out of order, so a newer version can be harmless.
         assert!(!must_not_ack(200), "the newer write was committed here, after this one");
         let newer = Confirmation { conflict: Some(version("b", 200)), ..CLEAN };
         let must_not_ack = |ack: Confirmation| ack.invalidates(&written(Some(evaluation)));

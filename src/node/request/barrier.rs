@@ -12,7 +12,8 @@ use crate::types::{Key, Scope, UptimeMs};
 /// round normally removes the barrier before it expires.
 pub(super) const BARRIER_MS: u64 = 1000;
 
-/// The active barriers and their expiry times. There is one barrier for each flush in progress.
+/// The barriers that block conditional writes during a flush, each with its expiry time. There is one barrier
+/// for each flush in progress.
 #[derive(Debug, Default)]
 pub(crate) struct FlushBarriers(Mutex<Vec<(FlushRound, UptimeMs)>>);
 

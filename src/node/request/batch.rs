@@ -1,8 +1,8 @@
 //! Executes batches of operations. Operations that have the same primary are sent together in one frame.
 //!
-//! If the primary does not complete an operation, the coordinator handles that operation individually; see
-//! [`super::route`]. A read may miss because one owner has evicted the key. The coordinator checks all such
-//! keys with the other owners, in one frame per owner.
+//! If an operation fails on the primary, the coordinator retries it as a single request; see
+//! [`super::route`]. If an owner reports a miss for a key that it may have evicted, the coordinator asks the
+//! other owners. These follow-up queries are batched too, in one frame per owner.
 //!
 //! Invariants:
 //! - Operations on the same key run sequentially, in request order.
@@ -30,7 +30,8 @@ use crate::types::{NodeId, Version};
 
 /// The maximum number of operations in a batch.
 pub const BATCH_OPERATIONS_MAX: usize = 1000;
-/// The maximum number of single-operation retries that a batch runs concurrently for each primary.
+/// The concurrency limit, per primary, for retrying a batch's failed operations as individual requests. Also
+/// limits the concurrent fetches from other owners after cache misses.
 const FAILOVERS_MAX: usize = 64;
 
 /// The size limits of one batch frame.
@@ -72,8 +73,8 @@ impl Node {
         {
             let needs_own_request = |index: &usize| {
                 let operation = &operations[*index];
-                // Send a read-modify-write in its own request if it returns a value. The value might not fit
-                // in a batch's reply frame, and the operation cannot be repeated to fetch the value again.
+                // A read-modify-write that returns a value gets its own request. In a batch, the value might
+                // not fit in the reply frame, and repeating the operation to fetch it would write twice.
                 operation.returns_entry() || operation.is_write() && same_key.len() > 1
             };
             if same_key.iter().any(needs_own_request) {
@@ -153,8 +154,8 @@ impl Node {
         Ok(results.into_iter().map(|result| result.unwrap_or_else(failed)).collect())
     }
 
-    /// Checks whether another owner has the key for each read in `misses`, and fetches the value if so. The
-    /// checks are batched per owner. Returns each result with its operation's index.
+    /// Asks the other owners for the keys in `misses`, in one batch per owner, and fetches the values that
+    /// they have. Returns each result with its operation's index.
     async fn confirm_misses(
         &self,
         operations: &[Operation],
@@ -178,7 +179,7 @@ impl Node {
         });
         let asked = join_all(frames.map(async |(owner, frame)| {
             let keys = frame.iter().map(|index| operations[*index].key().clone()).collect();
-            // If an owner does not respond, assume that it has none of the keys. Unbatched reads do the same.
+            // As in unbatched reads, an owner that does not respond counts as a miss.
             let held = low_water::ask_held(self, owner, keys, None, deadline).await.unwrap_or_default();
             held.into_iter().filter_map(move |(position, _)| frame.get(position as usize).copied())
         }));
@@ -225,8 +226,7 @@ impl Node {
                 }
             }
         };
-        // Handle successful operations here. `complete` could handle them too, but each call creates a 3 KB
-        // future.
+        // Call `complete` only for failed operations, because its future is large (3 KB per call).
         let (mut results, mut misses, mut incomplete) =
             (Vec::with_capacity(indexes.len()), Vec::new(), Vec::new());
         for (index, version, outcome) in outcomes {
@@ -297,9 +297,8 @@ impl Node {
             Reply::Refused(refusal) => Err(refusal.into()),
             other => Err(Failure::Permanent(unexpected(primary, &other))),
         };
-        // If there is not enough memory for the returned values, `read.within` waits for memory and then
-        // resends the frame. Resending never repeats a write, because a frame that contains writes returns no
-        // values.
+        // If there is not enough memory for the returned values, `read.within` waits for memory and resends
+        // the frame. A frame of writes returns no values, so it is never resent.
         let bytes = |done: &Result<(_, Vec<_>), _>| {
             done.iter().flat_map(|(first, more)| once(first).chain(more)).flatten().map(value_bytes).sum()
         };

@@ -11,9 +11,11 @@
 //!
 //! A node that joins later receives the flush with its first lease; see `leases::lease`.
 //!
-//! Invariant: a flush is acknowledged only after every member has executed both rounds. In addition, every
-//! member must have confirmed the current ring or timed out (`Placement::is_complete`). From then on, a node
-//! that missed the flush can neither commit a read-modify-write nor serve a read locally.
+//! Invariant: a flush is acknowledged only after every member has executed both rounds.
+//!
+//! A node that was just removed from the ring can miss the flush and keep serving keys until its leases
+//! expire. The coordinator therefore also waits until each member has confirmed the new ring or timed out
+//! (`Placement::is_complete`). By then, those leases have expired.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -99,8 +101,8 @@ impl Node {
     /// Sends `round` to every node that may hold records, and returns the greatest version stored on any of
     /// them.
     ///
-    /// Returns `None` if the ring has no quorum, or if some node may still serve keys without having executed
-    /// the round.
+    /// Returns `None` if the round failed: either the ring is smaller than the quorum, or a node may have
+    /// missed the round and still be serving keys.
     async fn broadcast_round(&self, round: FlushRound, deadline: Instant) -> Option<Version> {
         let placement = self.ownership.placement_full();
         let (ring, mut greatest) = (placement.ring.fingerprint(), round.id);
@@ -121,9 +123,8 @@ impl Node {
                 {
                     greatest = greatest.max(newest.unwrap_or(greatest));
                 }
-                // Ignore failures on nodes outside the ring. `is_complete` below checks that every member has
-                // confirmed this ring or timed out. By then, the leases of nodes outside the ring have
-                // expired, so those nodes cannot serve flushed keys.
+                // Ignore a failed node that is not in the ring. It cannot serve keys once its leases expire,
+                // and the `is_complete` check below ensures that they have expired.
                 _ if !placement.is_member(member) || is_injected("flush-without-all") => {}
                 _ => return None,
             }
@@ -140,9 +141,9 @@ impl Node {
             self.merge_flushes(&round.scopes.iter().map(flush).collect::<Vec<_>>());
         }
         local.flush_barriers.update(round, now);
-        // Block conditional writes (above) before reading `newest`. Such a write checks `flush_barriers`
-        // while it holds its shard's lock. It is therefore either blocked, or finishes first and is included
-        // in `newest`.
+        // Add the barrier (above) before reading `newest`. A conditional write checks for a barrier while it
+        // holds the store's lock for its key. So the write either sees the barrier, or finishes in time to be
+        // included in `newest`.
         Reply::Flushed { newest: local.store.newest(), ring_mismatch: self.has_ring_mismatch(theirs) }
     }
 

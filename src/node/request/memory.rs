@@ -91,8 +91,8 @@ impl ReadBudget {
         Ok(found)
     }
 
-    /// Executes an operation and charges the returned value to the budget. Once the batch has exceeded its
-    /// read limit, operations that would return a value fail without being executed.
+    /// Executes an operation and counts the size of its returned value toward `bytes_max`. Once the batch has
+    /// exceeded `bytes_max`, any operation that returns a value fails without being executed.
     pub(crate) async fn bounded<F>(&self, operation: &Operation, perform: F) -> Result<Done, NodeError>
     where
         F: Future<Output = Routed>,
@@ -108,8 +108,9 @@ impl ReadBudget {
         let (done, _) = perform.await?;
         let bytes = value_bytes(&done.outcome);
         if operation.is_write() {
-            // The write has already been applied, so it must succeed even if no memory is available for its
-            // result. In that case, mark the batch as over its limit, so that later reads fail.
+            // The write has already been applied, so report success even if reserving memory for its result
+            // fails. After such a failure, push the total over `bytes_max`, so that the batch's later reads
+            // fail.
             let bytes = self.hold(bytes).await.map_or(self.bytes_max + 1, |()| bytes);
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             return Ok(done);

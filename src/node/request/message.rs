@@ -10,29 +10,30 @@ use crate::types::{Scope, UptimeMs, Version};
 pub struct RequestContext {
     /// The fingerprint of the ring that the coordinator used to choose the receiver.
     pub ring: Fingerprint,
-    /// Set only if the primary could not serve the request. The coordinator has then queried all reachable
-    /// owners for the key, and made sure that the receiver has the newest record.
+    /// Set if the primary could not serve the request and the coordinator fell back to any available owner.
+    /// In that case, the coordinator first reads the key from all reachable owners and sends the newest
+    /// record to the receiver.
     ///
-    /// The value is the receiver's uptime when it answered that query. The receiver rejects the request if
-    /// its answer is too old.
+    /// The value is the receiver's uptime at the time of that read. The receiver rejects the request if the
+    /// read is too old.
     pub failover: Option<UptimeMs>,
-    /// The version of the write, which is the same on every owner. In a batch, this is the first operation's
-    /// version, and the remaining operations use consecutive versions; see [`Version::nth`].
+    /// The version under which every owner stores the write. The operations in a batch get consecutive
+    /// versions, starting with this one; see [`Version::nth`].
     pub version: Version,
-    /// The time since the client sent the request, in milliseconds. Set for two kinds of retry:
-    /// - An earlier attempt may have been applied.
-    /// - An unconditional write was rejected because the key had a newer version.
+    /// The time since the client sent the request, in milliseconds. Set only when retrying:
+    /// - a write that may already have been applied, or
+    /// - an unconditional write that was rejected because the key had a newer version.
     pub retry_age_ms: Option<u32>,
 }
 
-/// The request for one of the two rounds of a flush. The first round blocks conditional writes in the scopes.
-/// The second round deletes the keys and unblocks the writes.
+/// The request for one of the two rounds of a flush. The first round blocks conditional writes to the keys
+/// being flushed. The second round deletes the keys and unblocks the writes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct FlushRound {
     /// Identifies this flush among concurrent flushes.
     pub(super) id: Version,
     /// The scopes to flush. An empty list aborts the flush and unblocks conditional writes.
     pub(super) scopes: Vec<Scope>,
-    /// The flush version, or `None` in the first round.
+    /// Records older than this version count as deleted. `None` in the first round, which deletes nothing.
     pub(super) version: Option<Version>,
 }

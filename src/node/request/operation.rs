@@ -47,10 +47,10 @@ pub struct NewValue {
 pub enum Outcome {
     /// A read found this entry.
     Hit(Entry),
-    /// A read found no entry, but another owner may have one, because this node may have evicted the key.
-    /// Holds the evicted entry's version, if known. Entries older than that version are stale.
+    /// A read found no entry, possibly because this node evicted it. Another owner may still have the key.
+    /// Holds the evicted entry's version, if known, so that the coordinator can ignore older copies.
     Miss(Option<Version>),
-    /// A read found no entry, and no other owner has a valid entry for the key either.
+    /// A read found no entry, and eviction is not the cause. There is no need to ask the other owners.
     Gone,
     /// A write stored its value.
     Stored {
@@ -124,7 +124,7 @@ pub struct Done {
 }
 
 impl Done {
-    /// Converts an outcome received from the node `holder` into the result for the client.
+    /// Builds the client's result from an outcome. `holder` is the node that produced the outcome.
     pub(crate) fn at(holder: &NodeId, outcome: Outcome) -> Done {
         Done { outcome: outcome.for_clients(), node_id: holder.clone() }
     }
@@ -165,8 +165,8 @@ impl Operation {
         !matches!(self, Operation::Get(_))
     }
 
-    /// Whether the operation is a conditional write or a read-modify-write. Such an operation must run on a
-    /// primary that holds leases from all other owners.
+    /// Whether the operation is a conditional write or a read-modify-write. Only the primary may execute
+    /// these.
     pub(crate) fn is_conditional(&self) -> bool {
         matches!(self, Operation::Rmw(..)) || *self.condition() != Condition::Always
     }

@@ -1,15 +1,15 @@
 //! The owner's side of a request: reads keys, stores writes, and replicates them.
 //!
-//! An owner executes a read or an unconditional write in two cases:
-//! - It holds the slot's *read leases*: short-lived guarantees from the other owners that it has all of their
-//!   writes (see [`Placement`](crate::node::leases::placement)).
-//! - The coordinator has just asked all reachable owners for the key's newest record. This is a *failover*;
-//!   see `route`.
+//! An owner may execute a read or an unconditional write only if one of these is true:
+//! - It holds the slot's *read leases*. With a lease, another owner guarantees for a short time that the
+//!   lease holder has every write (see [`Placement`](crate::node::leases::placement)).
+//! - The primary could not serve the request, and the coordinator has just read the key from all reachable
+//!   owners; see `route`.
 //!
 //! Only the primary commits conditional writes, and only while it holds leases from all other owners.
 //!
-//! The coordinator assigns each write its version, which makes retries idempotent. For a read-modify-write,
-//! that version identifies the operation, and the stored record may get a greater version.
+//! The coordinator assigns each write a version, so an owner can recognize a retry of the same write. A
+//! read-modify-write uses this version only as an ID, and may store its result under a greater version.
 //!
 //! Invariant: an owner that is not allowed to execute an operation leaves its store unchanged.
 
@@ -31,15 +31,16 @@ use crate::ring::Fingerprint;
 use crate::runtime::MemoryPermit;
 use crate::types::{Condition, Key, Record, Slot, UptimeMs, Version};
 
-/// When the primary cannot serve a write, the coordinator queries all owners for the key and then sends the
-/// write to one of them. That owner rejects the write if it answered the query more than this long ago.
+/// The maximum delay between the two steps of a fallback write. If the primary cannot serve a write, the
+/// coordinator (1) reads the key from the owners and (2) sends the write to one of them. That owner rejects
+/// the write if it arrives too long after the read.
 ///
-/// This value must not exceed the time that a coordinator waits for an unresponsive owner. Otherwise a
-/// stalled owner could apply the write after the coordinator has moved on to the next owner.
+/// Must not exceed the coordinator's timeout for an unresponsive owner. Otherwise, a stalled owner could
+/// apply the write after the coordinator has moved on to the next owner.
 const PEEK_AGE_MAX: Duration = crate::link::SILENCE_TIMEOUT;
 
-/// The clock skew tolerated when deciding whether two writes are concurrent. If a stored version is further
-/// in the future than this, it does not count as concurrent with an incoming write.
+/// The clock skew tolerated when deciding whether two writes are concurrent. If a stored timestamp is more
+/// than this far in the future, it says nothing about when the write happened.
 const FUTURE_TOLERANCE_MS: u64 = 1000;
 
 /// The result of each operation, in request order.
@@ -90,8 +91,9 @@ impl Node {
             }));
         }
         if !written.is_empty() {
-            // Look up the owners only after storing the writes. If the ring changes later, the background
-            // sync finds the writes in the store and sends them to the new owners.
+            // Store the writes before looking up the owners, so that a new owner cannot miss them. If the
+            // ring changes before the lookup, they are replicated to the new owner here. If it changes
+            // afterwards, the background sync finds them in the store.
             let placement = self.ownership.placement_full();
             for (index, refusal) in self.replicate(&placement, &mut written, deadline).await {
                 results[index] = Err(refusal);
@@ -103,8 +105,8 @@ impl Node {
                     (Ok(_), Some(evaluation)) if self.may_commit(&placement, write, evaluation) => {
                         Decision::Granted
                     }
-                    // The conditional write cannot be committed yet. Return an error so that the coordinator
-                    // retries until every owner has the write.
+                    // The write is stored here but cannot be committed yet, for example because another owner
+                    // has not received it. Return an error, so that the coordinator retries.
                     (Ok(_), Some(_)) => {
                         *result = Err(Refusal::Unconfirmed);
                         Decision::Incomplete
@@ -138,8 +140,7 @@ impl Node {
         if let Operation::Get(key) = operation {
             return self.read(key, context);
         }
-        // Box the write path's large future. Otherwise it would make this function's future larger, even for
-        // reads.
+        // Box the large `serve_all` future, so that reads do not pay for its size.
         let operations = [(context.version, operation)];
         let serving = Box::pin(async move { self.serve_all(&operations, context, deadline).await.pop() });
         serving.await.unwrap_or(Err(Refusal::NotSynced))
@@ -174,9 +175,10 @@ impl Node {
                 Ok((outcome, write))
             }
             Err(Refusal::Superseded(held)) => {
-                // The key already has the same or a newer version. A retried write may still succeed, as if
-                // it had been applied and then overwritten. In that case, replicate the stored record
-                // instead, because all owners must have it before the write is acknowledged.
+                // The key already has this version or a newer one, so the write was not stored. If the write
+                // is a retry, it may still be acknowledged as if it had been applied and then overwritten.
+                // Replicate the key's current record first, so that the other owners have it before the
+                // client gets the reply.
                 let effective =
                     self.effective_version(version, held, context, at).ok_or(Refusal::Superseded(held))?;
                 let held = self.local.store.peek(key, at).ok_or(Refusal::NotSynced)?;
@@ -190,11 +192,12 @@ impl Node {
         }
     }
 
-    /// Decides whether to acknowledge a write that was not stored because the key already has version `held`.
-    /// Returns the version to acknowledge, or `None` if the write must be retried with a new version.
+    /// Decides whether to acknowledge `write` when the key already has the same or a newer version, `held`.
+    /// The write is acknowledged in two cases:
+    /// - `held` equals `write`, so an earlier attempt stored the write.
+    /// - `write` is a retry and can be ordered just before `held`, as if `held` had overwritten it.
     ///
-    /// A write is acknowledged if it was already applied. A retry is also acknowledged if it can be treated
-    /// as having happened just before `held`.
+    /// Returns the version to acknowledge, or `None` if the write must be retried with a new version.
     fn effective_version(
         &self,
         write: Version,
@@ -206,9 +209,9 @@ impl Node {
             return Some(write);
         }
         let since = at - u64::from(context.retry_age_ms?);
-        // If `recent` does not know when `held` arrived, assume that the two writes are concurrent. The
-        // exception is a timestamp far in the future: it comes from a skewed clock, so `held` could be an old
-        // write.
+        // `recent` may not know when `held` arrived. In that case, assume that `held` and `write` are
+        // concurrent. The exception is a timestamp far in the future: it comes from a skewed clock, so `held`
+        // could be an old write.
         let is_later = || held.unix_ms() <= self.version_time_ms() + FUTURE_TOLERANCE_MS;
         let known = self.local.recent.before(held, write, since);
         known.unwrap_or_else(|Unknown| is_later().then(|| held.previous(write)))
@@ -236,15 +239,16 @@ impl Node {
             Some(Decision::Indeterminate) => return Err(Refusal::Indeterminate),
             None => {}
         }
-        // `recent` has no outcome for this write, but an earlier attempt may have applied it anyway. That
-        // attempt may have run on the previous primary, or before this node restarted, or so long ago that
-        // `recent` has dropped the outcome.
+        // This node has no recorded outcome for the write, but an earlier attempt may still have applied it:
+        // - on the previous primary,
+        // - on this node, before a restart, or
+        // - on this node, so long ago that the outcome has been evicted from `recent`.
         let forgotten = recent.may_have_forgotten(version);
         let was_tried_before_start =
             context.retry_age_ms.is_some_and(|retry_age_ms| at < UptimeMs(retry_age_ms.into()));
         let applied = match (operation, forgotten) {
-            // There is no way to tell whether this read-modify-write has already run, because `recent` may
-            // have evicted its outcome. Refuse it rather than risk applying it twice.
+            // This read-modify-write may have run already, and its outcome may have been evicted from
+            // `recent`. Refuse it rather than risk applying it twice.
             (Operation::Rmw(..), Some(forgotten)) => Err(Refusal::Superseded(forgotten)),
             (Operation::Rmw(..), None) if was_tried_before_start => Err(Refusal::Indeterminate),
             _ => self.local.apply(operation, version, at),
@@ -254,8 +258,9 @@ impl Node {
             let may_be_applied = self.local.store.peek(key, at).is_some_and(|held| held.version() == version)
                 || context.retry_age_ms.is_some() && is_unknown
                 || was_tried_before_start;
-            // Record `Refused` only if the write was certainly never applied. Even a first attempt is no
-            // proof: it may arrive late, after a retry has succeeded and been evicted from `recent`.
+            // Record `Refused` only if the write was certainly never applied. Even a first attempt needs the
+            // `forgotten` check, because attempts can arrive out of order. A retry may have succeeded
+            // earlier, and its outcome may have been evicted from `recent`.
             let is_refused = !may_be_applied && forgotten.is_none();
             recent.record_decision(
                 version,
@@ -303,11 +308,11 @@ impl Node {
         Ok((outcome, Some(PendingWrite::new(index, operation.key(), (record, at), Some(evaluation)))))
     }
 
-    /// Checks that this node may commit a conditional write in the slot. The node must be the primary, and
-    /// must hold a lease from every other owner. Leases alone are not enough, because several owners can hold
-    /// them at the same time.
+    /// Checks that this node may commit a conditional write in the slot. The node must be the primary and
+    /// hold a lease from every other owner. Leases alone are not enough, because they are not exclusive.
     ///
-    /// If this node has no record for the key, the caller must first fetch the record from the other nodes.
+    /// This does not check that the key's record is in the local store. The caller must first call
+    /// `fetch_missing`, which fetches records that were evicted or have not been handed off yet.
     fn check_may_commit(&self, slot: Slot, context: RequestContext, now: UptimeMs) -> Result<(), Refusal> {
         let placement = self.ownership.placement();
         let is_primary = placement.ring.primary(slot) == Some(&self.id);
@@ -325,8 +330,8 @@ impl Node {
         if !self.lifecycle.is_admitted() || !placement.owns(slot) {
             return Err(Refusal::NotOwner);
         }
-        // Reject the request if the coordinator uses a different ring. The checks below show that this node's
-        // data is up to date, but only if both nodes agree on who the owners are.
+        // The checks below assume that this node and the coordinator agree on who the owners are, so reject
+        // the request if their rings differ.
         if context.ring != placement.ring.fingerprint() {
             return Err(Refusal::NotSynced);
         }
@@ -340,8 +345,8 @@ impl Node {
 
     /// Applies one operation to the local store, even if this node does not own the key.
     ///
-    /// On an owner, a DELETE writes a tombstone, so the delete eventually reaches the other nodes too. On a
-    /// non-owner, an unconditional DELETE removes only the local record.
+    /// If this node owns the key, a DELETE writes a tombstone, which eventually reaches the other nodes.
+    /// Otherwise, an unconditional DELETE removes only the local record.
     ///
     /// # Errors
     /// [`NodeError::TooLarge`], [`NodeError::PreconditionFailed`] or [`NodeError::Joining`]. The store is
@@ -351,8 +356,8 @@ impl Node {
         if let Operation::Delete(key, Condition::Always) = operation
             && !self.ownership.placement().owns(key.slot())
         {
-            // Remove the record without writing a tombstone. A tombstone would be newer than the owners'
-            // records, so it would delete the key on the owners too.
+            // Remove the record without writing a tombstone. A tombstone would be handed off to the owners
+            // and would delete the key there too.
             let held = self.local.store.peek(key, self.clock.uptime_ms());
             let removed =
                 held.as_ref().is_some_and(|record| self.local.store.remove_version(key, record.version()));
@@ -425,9 +430,9 @@ pub(crate) fn batch_reply(
 impl Operation {
     /// Reconstructs the outcome of a write that was already applied under `version`.
     ///
-    /// A retried DELETE cannot tell whether the key existed, so it assumes that it did. The exception is when
-    /// a concurrent DELETE also removed the key (`deleted_by_another`): only one of the two may report
-    /// "found".
+    /// For a DELETE, the original result is lost, so this function assumes "found". After a concurrent DELETE
+    /// (`deleted_by_another`), it assumes "not found" instead, so that two clients do not both count the key
+    /// as removed.
     fn replayed_outcome(&self, version: Version, deleted_by_another: bool) -> Outcome {
         match self {
             Operation::Delete(_, condition) => Outcome::Deleted {

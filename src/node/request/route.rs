@@ -1,13 +1,15 @@
 //! The coordinator's side of a request: routes an operation to an owner of its key.
 //!
-//! The coordinator serves a read locally if it owns the key and holds the *read leases*: short-lived
-//! guarantees from the other owners that it has all of their writes (see
-//! [`Placement`](crate::node::leases::placement)). It sends every other operation to the primary.
+//! The coordinator serves a read locally if it owns the key and holds the *read leases*. Each lease is
+//! another owner's short-lived guarantee that the holder is not missing any writes (see
+//! [`Placement`](crate::node::leases::placement)). All other operations go to the primary.
 //!
-//! If the primary is unreachable or may be missing a write, the coordinator asks all owners for their record
-//! of the key. A read returns the newest record. A write runs on the first owner that responded, once that
-//! owner has the newest record. This fallback is called a *failover*, but it affects only one request and
-//! promotes no replica. Conditional writes never fail over; they wait until a primary can commit them.
+//! If the primary is unreachable or may be missing a write, the coordinator asks all owners for the key:
+//! - A read returns the newest record.
+//! - An unconditional write runs on one of the owners that responded, after read repair on that owner.
+//!
+//! The code calls this per-request fallback a *failover*, although no replica is promoted. Conditional writes
+//! have no fallback: they wait until a primary can commit them.
 //!
 //! Invariant: no step runs past the request deadline, and no wait for an unresponsive node exceeds
 //! [`SILENCE_TIMEOUT`].
@@ -26,9 +28,8 @@ use crate::runtime::Now;
 use crate::telemetry::Route;
 use crate::types::{NodeId, Record, is_injected};
 
-/// The initial and maximum delay between retries. If no owner can execute a request, the coordinator retries
-/// it, typically until the ring changes or a lease expires. Exponential backoff keeps these retries from
-/// overloading the nodes.
+/// The initial and maximum delay between retries. An outage can last until the cluster replaces a failed
+/// owner, so the coordinator backs off exponentially to avoid overloading the other nodes.
 const BACKOFF: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(100)];
 /// When less than this much time remains before the deadline, a read returns the newest record found so far,
 /// even if a node that has not responded might have a newer one.
@@ -39,8 +40,8 @@ pub(crate) type Routed = Result<(Done, Route), NodeError>;
 impl Node {
     /// Executes one operation on an owner of its key. Returns the result and the route taken.
     ///
-    /// `started` is any timestamp taken after the client sent the request. A local read uses it to check that
-    /// this node's leases have not expired, which saves reading the clock again.
+    /// `started` is a clock reading that the caller took after the client sent the request. Local reads check
+    /// lease expiry against `started`, to avoid reading the clock again.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -67,8 +68,8 @@ impl Node {
     /// Serves a read from the local store. Returns `None` for a write, or if this node cannot be sure that
     /// its data is up to date at `now`.
     ///
-    /// Also returns `None` if `accept` rejects the outcome. The caller then reads the key again, so this read
-    /// is not counted as a hit or miss.
+    /// Also returns `None` if `accept` rejects the outcome. The hit and miss counters then stay unchanged,
+    /// because the caller will repeat the read.
     pub(crate) fn read_locally(
         &self,
         operation: &Operation,
@@ -141,9 +142,9 @@ impl Node {
             match outcome {
                 Err(Failure::Superseded(held)) if Instant::now() < deadline => {
                     context.version = self.next_version_after(held);
-                    // On a hot key, clients that are closer to the owner could win every race and starve this
-                    // write. To prevent that, mark an unconditional write as a retry. If the retry loses to a
-                    // concurrent write, the owner treats it as applied and then overwritten.
+                    // On a hot key, faster clients could supersede this write on every attempt. To prevent
+                    // starvation, set `retry_age_ms` on an unconditional write. This lets the owner
+                    // acknowledge the write as if it had been applied and then overwritten.
                     context.retry_age_ms =
                         if operation.is_conditional() { context.retry_age_ms } else { Some(0) };
                 }
@@ -157,8 +158,8 @@ impl Node {
         }
     }
 
-    /// Completes an operation, given the result from the first owner that was tried. If that owner could not
-    /// execute the operation, retries it, possibly on another owner.
+    /// Completes an operation, given the result of its first attempt. If that attempt failed with a transient
+    /// error, retries the operation, possibly on another owner.
     pub(crate) async fn complete(
         &self,
         operation: &Operation,
@@ -174,8 +175,8 @@ impl Node {
             }
             Ok(outcome) => Ok((Done::at(holder, outcome), route)),
             Err(Failure::Permanent(error)) => Err(error),
-            // The owner already has a newer version of the key, so retry with a new version. This arm is for
-            // batched writes. `call_owner` retries other writes itself, until the deadline.
+            // The owner already has a newer version of the key, so retry with a new version. Only batched
+            // writes get here, because `call_owner` does this retry for single writes.
             Err(Failure::Superseded(_)) if Instant::now() < deadline => {
                 Box::pin(self.route_to_primary(operation, deadline)).await
             }
@@ -204,8 +205,8 @@ impl Node {
         let Outcome::Miss(evicted) = outcome else {
             return Done::at(holder, outcome);
         };
-        // Query the other owners, because `holder` may have evicted a record that they still have. The query
-        // is boxed to keep the future small for cache hits.
+        // `holder` may have evicted the key, so ask the other owners. Box this future, so that cache hits do
+        // not pay for its size.
         Box::pin(async move {
             let found = self.query_other_owners(operation.key(), (holder, evicted), deadline).await;
             self.finish_read(operation, &found, holder, deadline).await
@@ -215,15 +216,15 @@ impl Node {
 
     /// Retries a conditional write until a primary (the current one or its successor) can commit it.
     ///
-    /// An attempt is *ambiguous* if the primary may have applied the write without confirming it. Until an
-    /// attempt is ambiguous, each retry gets a new version. The write then wins over any unconfirmed writes
-    /// that a former primary applied during a partition.
+    /// Each retry normally gets a new version, so that it supersedes any uncommitted writes left by a former
+    /// primary.
     ///
-    /// After an ambiguous attempt, the write keeps its version, and the next step depends on the primary:
+    /// Once an attempt may have been applied (for example, it timed out), the write keeps its version. The
+    /// next step then depends on whether the primary has changed:
     /// - Same primary: retry. A primary evaluates each write only once.
     /// - New primary, read-modify-write: give up, because the write could be applied twice.
-    /// - New primary, other conditional write: give up if a quorum is configured, and retry otherwise. If the
-    ///   earlier attempt took effect, the retry fails its condition check.
+    /// - New primary, other conditional write: give up if a quorum is configured. Otherwise, retry; the
+    ///   condition check fails if the earlier attempt took effect.
     async fn retry_conditional(
         &self,
         operation: &Operation,
@@ -240,7 +241,7 @@ impl Node {
             }
             if !backoff.wait().await {
                 let reason = NodeError::from(failure).to_string();
-                // `Undecided` tells the client that the write was definitely not applied.
+                // Despite its name, `Undecided` means that the write was definitely not applied.
                 let is_ambiguous = !ambiguous_primaries.is_empty();
                 return Err(if is_ambiguous { ambiguous(&reason) } else { NodeError::Undecided(reason) });
             }
@@ -259,9 +260,9 @@ impl Node {
             let (outcome, target, route) = tried.map_err(|error| after_retries(error, context))?;
             failure = match outcome {
                 Ok(outcome) => return Ok((Done::at(&target, outcome), route)),
-                // A write can fail because of its own earlier attempt. For example, a create-if-absent finds
-                // the key that it created on the previous primary. If that may have happened, fall through to
-                // the next arm, which reports the outcome as unknown.
+                // If a previous primary applied the write, these errors would be misleading. For example, a
+                // retried create-if-absent can find the key that its first attempt created. When that is
+                // possible, the next arm reports an unknown outcome instead.
                 Err(Failure::Permanent(
                     error @ (NodeError::PreconditionFailed(_) | NodeError::InvalidValue(_)),
                 )) if !may_be_applied_elsewhere => {
@@ -286,11 +287,11 @@ impl Node {
         loop {
             let found = self.query_owners(operation.key(), deadline).await;
             let failure = match (operation, found.first()) {
-                // Complete a read only when the responses prove that no node has a newer record. A member
-                // that has not responded may have accepted writes while this node or an owner was paused.
+                // Complete a read once the responses prove that no node has a newer record. One response is
+                // not always enough: the responder may have stalled while other members accepted writes.
                 //
-                // Near the deadline, settle for the newest record found so far. If none was found, return an
-                // error rather than a miss, because an unresponsive member may hold the only replica.
+                // Near the deadline, settle for the newest record found so far. If there is none, the read
+                // fails rather than reporting a miss, because an unresponsive member may still have the key.
                 (Operation::Get(_), Some(first))
                     if found.is_conclusive()
                         || found.newest().is_some() && Instant::now() + BEST_EFFORT_MARGIN >= deadline =>
@@ -333,8 +334,8 @@ impl Node {
         }
     }
 
-    /// Tries a write on each owner that responded in `found`, until one executes it. An owner with a stale
-    /// record of the key is sent the newest record first.
+    /// Tries a write on one owner after another, until one executes it. Only owners with a response in
+    /// `found` are tried. If an owner's record of the key is stale, repairs the record first.
     async fn failover_write(
         &self,
         operation: &Operation,
@@ -374,8 +375,8 @@ impl Node {
     }
 }
 
-/// Returns the error to report after a write's last attempt has failed with `error`. If an earlier attempt
-/// may have applied the write, reports that the write's outcome is unknown instead.
+/// Returns the error to report for a write whose last attempt failed with `error`. If an earlier attempt may
+/// have been applied, the result is an "outcome unknown" error.
 fn after_retries(error: NodeError, context: RequestContext) -> NodeError {
     if context.retry_age_ms.is_none() || error.may_be_applied() {
         error

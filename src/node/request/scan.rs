@@ -4,8 +4,8 @@
 //!
 //! A scan keeps no state in the cluster: each page starts at a position that the caller supplies.
 //!
-//! Invariant: a key that exists throughout the scan is listed exactly once, even if the ring changes. A
-//! primary therefore lists a slot's keys only while its leases guarantee that it has every write in the slot.
+//! Invariant: a key that exists throughout the scan is listed exactly once, even if the ring changes. To
+//! avoid skipping keys, a primary refuses to list a slot in which it may be missing writes.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -63,8 +63,8 @@ impl Node {
     /// Counts the keys in `slots` that belong to `scope`. If the scope is a whole database, uses the owners'
     /// key counters. Any other scope requires a scan.
     ///
-    /// As in Redis, the counters may include some expired keys. A slot's owners can disagree because they
-    /// evict independently. In that case, the highest count is used.
+    /// As in Redis, the counters may include some expired keys. Owners evict independently, so their counts
+    /// for a slot can differ. The highest count is used.
     ///
     /// # Errors
     /// Same as [`Node::scan`].
@@ -123,8 +123,8 @@ async fn gather_page(
     Ok(page)
 }
 
-/// Adds up the owners' key counters. Returns `None` if a node is still freeing flushed keys, because its
-/// counters would be too high.
+/// Adds up the owners' key counters. Returns `None` if an owner's counters still include keys that were
+/// flushed but not yet freed.
 async fn gather_counts(
     node: &Node,
     scope: &Scope,
@@ -159,8 +159,8 @@ async fn gather_counts(
     Ok(Some(counts.into_iter().map(u64::from).sum()))
 }
 
-/// Groups the slots by owner. If `is_primary` is set, each slot is listed under its primary. Otherwise, it is
-/// listed under each of its other owners.
+/// Groups the slots by owner. Uses only each slot's primary if `is_primary` is set, and only the other owners
+/// if it is not.
 fn by_owner(ring: &Ring, slots: &SlotSet, is_primary: bool) -> Vec<(NodeId, SlotSet)> {
     let mut shares = vec![SlotSet::empty(); ring.members().len()];
     for slot in slots.iter() {
@@ -203,11 +203,11 @@ pub(crate) async fn list(
     keys_max: u32,
     is_primary: bool,
 ) -> Reply {
-    // Yield so that the scan does not delay later requests on the same link. The link's task runs each
-    // request handler inline until the handler first yields.
+    // Yield first, so that the scan does not delay other requests from the same peer. A request handler runs
+    // on the connection's task until its first yield.
     tokio::task::yield_now().await;
-    // Each primary aims for slightly less than its share of the page, so that the merged result rarely
-    // overflows. Keys that do not fit are discarded, and must be read again for the next page.
+    // With N members, each primary tries to return slightly less than 1/N of `keys_max`, so that the merged
+    // replies usually fit in one page. Any excess keys are discarded and read again for the next page.
     let (keys_max, members) = (keys_max as usize, node.ring().members().len().max(1));
     let wanted = if is_primary { (keys_max - keys_max / 8).div_ceil(members).max(1) } else { usize::MAX };
     let (at, page) = (first.next_in(&filter.slots), Listing::new(first, keys_max));
@@ -215,8 +215,8 @@ pub(crate) async fn list(
         Scan { node, filter, is_primary, wanted, span: wanted, at, until: at, candidates: Vec::new(), page };
     let started = Instant::now();
     loop {
-        // After each time slice, sleep for as long as the slice took. The lock is held during the sleep too,
-        // so all scans combined use at most half of one CPU.
+        // After each time slice, sleep for as long as the slice took. Keep holding `scanning` during the
+        // sleep, so that all scans together use at most half of one CPU.
         let mut owed = node.scanning.lock().await;
         let slice_started = Instant::now();
         let mut has_more = scan.step(started);
@@ -250,8 +250,8 @@ struct Scan<'a> {
     is_primary: bool,
     /// The target number of keys for the page.
     wanted: usize,
-    /// The store is read in ranges of slots, and this is the number of records for the next range. It doubles
-    /// with each range, until enough keys match.
+    /// The scan reads the store in ranges of whole slots. The next range covers at least this many records.
+    /// The number doubles after each range, to speed up scans in which few keys match.
     span: usize,
     /// The next position to read, or `None` at the end of the store.
     at: Option<Position>,

@@ -26,9 +26,9 @@ use crate::types::{NodeId, Slot, UptimeMs, splitmix};
 
 /// How long a slot table is cached before it is rebuilt.
 const TABLE_TTL_MS: u64 = 50;
-/// Minimum interval between `MOVED` replies to the same client. Each connection gets its own `MOVED`, so a
-/// client that retries on other pooled connections could be redirected several times in a row. Clients give
-/// up after a few redirects (three in go-redis).
+/// Minimum interval between `MOVED` replies to the same client. After a table change, each connection gets
+/// one `MOVED`. Without this interval, a client could retry one command on several pooled connections, get a
+/// `MOVED` on each, and give up (go-redis allows three redirects).
 const MOVED_INTERVAL_MS: u64 = 300;
 
 /// The cached slot table, and the time of the last `MOVED` reply to each client. A client is identified by

@@ -139,8 +139,8 @@ pub(super) fn flushall(call: &mut Call<'_, '_>) -> Planned {
     flush(call, if requester.principal.prefixes().is_empty() { vec![Scope::default()] } else { each })
 }
 
-/// Implements `FLUSHDB` and `FLUSHALL`. Memory is always freed in the background, so `ASYNC` and `SYNC`
-/// behave the same.
+/// Implements `FLUSHDB` and `FLUSHALL`. The `ASYNC` and `SYNC` options have no effect, because memory is
+/// always freed in the background.
 fn flush(call: &Call<'_, '_>, scopes: Vec<Scope>) -> Planned {
     if !matches!((call.len(), &*call.keyword(1)), (1, _) | (2, "async" | "sync")) {
         return Err(Error::SYNTAX);
@@ -152,7 +152,7 @@ fn flush(call: &Call<'_, '_>, scopes: Vec<Scope>) -> Planned {
     })
 }
 
-/// Returns the scopes (key prefixes) of `database` where the client has the permission `right`. The scopes do
+/// Returns the key prefixes in `database` for which the client has the permission `right`. The prefixes do
 /// not overlap.
 fn scopes(requester: &Requester, right: Right, database: Database) -> Result<Vec<Scope>, Error> {
     requester.principal.check_any(right).map_err(|denial| requester.deny(&denial))?;
@@ -175,8 +175,8 @@ fn slots(call: &Call<'_, '_>) -> SlotSet {
 pub(super) struct Search {
     requester: Requester,
     database: Database,
-    /// The pattern to match on this node. `None` if no matching is needed here: either the pattern is `*`, or
-    /// it is sent to the keys' owners in `filter`.
+    /// The pattern to match on this node. `None` if the pattern is `*`, or if the keys' owners do the
+    /// matching (see `filter.pattern`).
     pattern: Option<Box<[u8]>>,
     filter: Filter,
     pub(super) found: Vec<Bytes>,
@@ -192,9 +192,9 @@ impl Search {
         if pattern.len() > glob::BYTES_MAX {
             return Err(Error::new(format!("pattern too long: limit is {} bytes", glob::BYTES_MAX)));
         }
-        // Narrow the scan to the pattern's literal prefix (`user:` for `user:*`), but only if the client may
-        // read some keys with that prefix. The returned cursor depends on the keys found, so it could reveal
-        // that forbidden keys exist.
+        // Narrow the scan to the pattern's literal prefix (`user:` for `user:*`). Never scan a prefix that is
+        // entirely forbidden to the client: the returned cursor would reveal whether any keys have that
+        // prefix. Scan a permitted prefix instead.
         let wanted = database.scope(glob::prefix(pattern));
         let within: Vec<&Scope> = granted.iter().filter(|scope| wanted.contains(scope)).collect();
         let scope = match within[..] {
@@ -202,8 +202,9 @@ impl Search {
             [] if !granted.iter().any(|scope| scope.contains(&wanted)) => granted[0].clone(),
             _ => wanted,
         };
-        // Let the owners match the pattern only if the client may read all keys in the scope. Otherwise, the
-        // client could guess the names of forbidden keys by trying patterns and watching the cursor.
+        // Send the pattern to the owners only if the client may read every key in the scope. When the owners
+        // do the filtering, the returned cursor depends on which keys matched. By trying patterns and
+        // comparing cursors, a client could work out the names of forbidden keys.
         let pattern = (pattern != b"*").then(|| pattern.into());
         let is_readable = granted.iter().any(|granted| granted.contains(&scope));
         let (theirs, pattern) = if is_readable { (pattern, None) } else { (None, pattern) };

@@ -16,10 +16,11 @@ use crate::types::glob;
 const REDIS_VERSION: &str = "7.2.4";
 /// Maximum length of a client name or library name.
 const NAME_BYTES_MAX: usize = 256;
-/// Maximum number of `CONFIG GET` patterns, since each one is matched against every setting.
+/// Maximum number of `CONFIG GET` patterns. This bounds CPU time, because each pattern is matched against
+/// every setting.
 const PATTERNS_MAX: usize = 32;
 
-/// `HELLO [version [AUTH name key] [SETNAME name]]`
+/// `HELLO [version [AUTH username api-key] [SETNAME name]]`
 pub(super) fn hello(call: &mut Call<'_, '_>) -> Planned {
     let resp_version = match (call.len(), call.integer(1)) {
         (1, _) => call.session.resp_version,
@@ -60,7 +61,7 @@ pub(super) fn hello(call: &mut Call<'_, '_>) -> Planned {
     ]))
 }
 
-/// `AUTH [name] key`
+/// `AUTH [username] api-key`
 pub(super) fn auth(call: &mut Call<'_, '_>) -> Planned {
     let is_auth_disabled = call.session.requester.is_ok() && !call.session.shared.edge.authorizer.has_keys();
     match call.len() {
@@ -138,8 +139,9 @@ pub(super) fn client(call: &mut Call<'_, '_>) -> Planned {
         ("reply", "skip", 3) if call.session.replies == Replies::None => {}
         // Skip the replies to this command and the next one.
         ("reply", "skip", 3) => call.session.replies = Replies::Skip(2),
-        // Accept these options for compatibility, but ignore them. The connection can still be closed at the
-        // connection limit, and its reads still update the LRU order.
+        // Accept these options for compatibility, but ignore them. Despite `NO-EVICT`, the node may close
+        // this connection when it reaches the connection limit. Despite `NO-TOUCH`, reads still update the
+        // LRU order.
         ("no-evict" | "no-touch", "on" | "off", 3) => {}
         ("tracking", ..) => {
             return Err(Error::new("CLIENT TRACKING is not supported; disable client-side caching"));

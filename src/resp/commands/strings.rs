@@ -1,8 +1,10 @@
 //! String and counter commands.
 //!
-//! A write becomes a read-modify-write if it depends on the old value, or if it has an absolute expiry time
-//! (`Operation::Put` takes only a relative TTL). Every other write becomes a put. Puts are preferred because
-//! an unconditional put can run on another replica if the primary is unavailable.
+//! Writes use `Operation::Put` where possible, because an unconditional `Put` can run on another replica if
+//! the primary is unavailable. A write uses a read-modify-write instead in two cases:
+//!
+//! - It depends on the old value.
+//! - It has an absolute expiry time. `Put` takes only a relative TTL.
 
 use std::time::Duration;
 
@@ -127,8 +129,8 @@ fn pairs(call: &Call<'_, '_>) -> Result<Vec<(Key, Bytes)>, Error> {
 /// created.
 ///
 /// This is not atomic, because the keys may be on different nodes. If another client creates one of the keys
-/// first, this function deletes the keys that it has created. Readers may briefly see those keys. Of two
-/// concurrent calls that share a key, at most one succeeds.
+/// first, this call rolls back by deleting the keys that it created. Readers may see them before the
+/// rollback. If two concurrent calls share a key, at most one succeeds.
 pub(super) async fn create_all(
     requester: &Requester,
     pairs: Vec<(Key, Bytes)>,

@@ -55,8 +55,8 @@ impl Transaction {
         self.queued_bytes + self.watched.bytes
     }
 
-    /// Returns whether the transaction is large enough to count against the memory budget. A large
-    /// transaction has a deadline, so that a client cannot hold the memory indefinitely.
+    /// Returns whether the transaction is large enough to count against the memory budget. The client must
+    /// finish sending a large transaction by a deadline, so that it cannot hold the memory indefinitely.
     pub(crate) fn is_large(&self) -> bool {
         self.bytes() > SMALL_VALUE_BYTES
     }
@@ -114,8 +114,8 @@ pub(crate) fn guard(operation: Operation, watched: &mut Watched) -> (Operation, 
     let condition = version.map_or(Condition::Absent, |version| Condition::Versions(vec![version]));
     let guarded = match operation {
         Operation::Put(key, new, Condition::Always) => Operation::Put(key, new, condition),
-        // This is `SET NX` on a watched key, so it has two conditions. `Operation::Put` can hold only one, so
-        // use a read-modify-write instead.
+        // `SET NX` on a watched key must check both that the key is absent and that it has not changed since
+        // `WATCH`. `Operation::Put` can hold only one condition, so use a read-modify-write instead.
         Operation::Put(key, new, _) => {
             let (guards, ttl) = (vec![Guard::Absent], Ttl::Set(new.ttl));
             Operation::Rmw(key, Box::new(Rmw { condition, guards, ttl, ..change(Change::Set(new.value)) }))
@@ -142,8 +142,8 @@ pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
         }
         Transaction { queued, watched, .. } => {
             let (queued, node) = (queued.unwrap_or_default(), &call.session.shared.edge.node);
-            // Conditional writes fail while the cluster has fewer than `--quorum` nodes. Reject the whole
-            // transaction up front, so that it does not apply only its unconditional writes.
+            // While the cluster has fewer than `--quorum` nodes, conditional writes fail but unconditional
+            // writes succeed. Reject the whole transaction up front, so that it is not partially applied.
             if let Err(error) = node.lifecycle.quorum.check(&node.ring())
                 && queued.iter().any(|command| needs_quorum(call, command, &watched))
             {
@@ -155,8 +155,8 @@ pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
     }
 }
 
-/// Returns whether a queued command needs the cluster to have at least `--quorum` nodes. Reads never do.
-/// Plain writes such as `SET` and `DEL` do only if a key is watched. All other writes always do.
+/// Returns whether a queued command needs the cluster to have at least `--quorum` nodes. If any key is
+/// watched, all writes do. Otherwise, unconditional writes such as a plain `SET` or `DEL` are exempt.
 fn needs_quorum(exec: &mut Call<'_, '_>, command: &Command, watched: &Watched) -> bool {
     let Some(spec) = Spec::find(command.get(0)).filter(|spec| spec.class == Class::Write) else {
         return false;

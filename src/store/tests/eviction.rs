@@ -1,9 +1,10 @@
-//! Tests for eviction order, eviction policies, and the queue of reads to report to other replicas.
+//! Tests for eviction order and eviction policies. Also tests the queue of recently read keys, which a node
+//! reports to the other replicas.
 
 use super::*;
 
-/// Returns a full store and the number of keys written to it. The store has one shard and many LRU lists. Key
-/// `n` was written `n` milliseconds after [`NOW`].
+/// Returns a full store and the number of keys written to it. The store has a single shard (lock stripe),
+/// which contains many LRU lists. Key `n` was written `n` milliseconds after [`NOW`].
 fn full() -> (Store, usize) {
     let store = Store::new(config(4 << 20, 4 << 20));
     (0..30_000).for_each(|number| _ = put_at(&store, number, entry(1, 100), NOW + number as u64));
@@ -59,7 +60,8 @@ fn transferred_entries_are_evicted_by_the_time_of_their_last_use() {
     let send = |number, used_at| transfer(&store, number, entry(1, 100), [used_at, now], now);
     assert_eq!(send(100_000, NOW), Put::TooOld);
     assert!(!store.consider(&offer(100_000, NOW), false, now));
-    // Transfer twice as many entries as the store can hold. Only the first 1,000 were used recently.
+    // Receive twice as many entries from another node as the store can hold. Only the first 1,000 were used
+    // recently.
     (100_000..101_000).for_each(|number| _ = send(number, NOW + 28_000));
     (101_000..140_000).for_each(|number| _ = send(number, NOW + 20_000 + number as u64 % 1000));
     assert!(holds(&store, 22_000..written) && holds(&store, 100_000..101_000));

@@ -136,8 +136,8 @@ proptest! {
         }
     }
 
-    /// The store receives new writes, mixed with stale copies from nodes that missed those writes. A key must
-    /// never revert to an older version, even after its entry is evicted or its tombstone is dropped.
+    /// A key must never revert to an older version, even after its entry is evicted or its tombstone is
+    /// dropped. The test mixes new writes with stale copies from lagging nodes.
     #[test]
     fn transfers_never_bring_back_an_older_version(
         memory_bytes_max in 20_000..100_000_usize,
@@ -154,7 +154,8 @@ proptest! {
                 1 => _ = store.forget_expired(now.into(), u64::MAX, 5),
                 2 => _ = store.get(&key(number), now),
                 3 | 4 if !writes.is_empty() => {
-                    // Another node sends an earlier version of the key. That node missed all later writes.
+                    // Simulate a lagging node: it sends one of the key's past writes, and has missed all
+                    // later ones.
                     let index = earlier.index(writes.len());
                     let current_at = writes.get(index + 1).map_or(now, |(at, _)| *at).into();
                     let source = Source::Transfer { used_at: writes[index].0.into(), current_at };
@@ -187,8 +188,8 @@ fn kind() -> impl Strategy<Value = Kind> {
     prop_oneof![Just(Kind::Value), Just(Kind::Deleted), (0..200_u64).prop_map(Kind::Until)]
 }
 
-/// Returns a record written `ms` milliseconds after the test starts. Sizes vary so that the tests reach the
-/// memory budget.
+/// Returns a record written `ms` milliseconds after the test starts. Values are up to 4 KB, large enough for
+/// the tests to fill the store.
 fn record(ms: u64, kind: Kind) -> Record {
     let entry = Entry { version: at(NOW + ms), ..entry(ms, 40 * (ms as usize % 100)) };
     match kind {

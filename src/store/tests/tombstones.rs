@@ -1,6 +1,6 @@
-//! Tests for tombstones and low-water marks. A slot's low-water mark is the time of the newest record that
-//! the store has dropped from it. The mark lets the store reject a stale copy even after the tombstone is
-//! gone.
+//! Tests for tombstones and low-water marks. When the store evicts an entry or drops a tombstone, it raises
+//! the slot's *low-water mark* to that record's last-use time. A copy from another node may be stale if it
+//! predates the mark. The store can therefore reject stale copies even after the tombstone is gone.
 
 use super::*;
 
@@ -40,8 +40,8 @@ fn expired_entry_still_hides_older_versions() {
     assert!(is_stale(4), "already expired on arrival");
 }
 
-/// Each function writes key 0 at `NOW`, then makes the store drop every trace of that write. In order: a
-/// dropped tombstone, an eviction, an expired entry, and an expired flush.
+/// Four ways for the store to lose every trace of a write. Each function changes key 0 at `NOW`. Then,
+/// respectively: the tombstone is dropped, the entry is evicted, the entry expires, or the flush expires.
 const WAYS_TO_FORGET: [fn(&Store); 4] = [
     |store| (0..2000).for_each(|number| _ = delete(store, number, NOW + number as u64)),
     |store| (0..2000).for_each(|number| _ = put_at(store, number, entry(2, 1000), NOW + number as u64)),

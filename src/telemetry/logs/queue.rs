@@ -35,8 +35,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// put stderr in non-blocking mode.
 const WOULD_BLOCK_DELAY: Duration = Duration::from_millis(10);
 /// How long the writer thread sleeps after writing access log lines, so that the next batch is larger.
-/// Batching halves the cost per line. The delay is too short for the queue to fill, even at a million
-/// requests per second.
+/// Batching halves the cost per line. The queue does not fill up during the sleep, even at a million requests
+/// per second.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 const QUEUE_FULL: &str = "log queue full: lines were logged faster than they could be written";
 
@@ -129,8 +129,8 @@ impl Queue {
 
     /// Waits for queued lines and returns them as a batch. Reuses the buffer of the previous batch, `done`.
     ///
-    /// While a warning about dropped lines is pending, waits at most `RETRY_INTERVAL` and may return an empty
-    /// batch. This lets the writer retry the warning.
+    /// If lines were dropped and the writer has not logged a warning about them yet, the wait times out after
+    /// `RETRY_INTERVAL`. The batch is then empty, and the writer tries again to log the warning.
     fn take(&self, mut done: Batch) -> Batch {
         done.clear();
         let mut state = self.state.lock();

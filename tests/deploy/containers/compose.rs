@@ -145,7 +145,7 @@ pub(crate) fn is_healthy(node: SocketAddr, nodes: usize) -> bool {
 }
 
 /// A test step: `(name, number of nodes that receive client requests, action)`. The action either scales the
-/// cluster or injects a fault into the last node.
+/// cluster or injects a fault into one node. Its second argument is that node's container ID.
 type Step = (&'static str, usize, fn(&Compose, &str));
 
 const STEPS: &[Step] = &[

@@ -12,8 +12,8 @@ use crate::{DEBIAN, NODES, Report, docker, http, output, try_docker};
 /// `Type=notify-reload`.
 const IMAGES: [&str; 2] = [DEBIAN, "shoal-debian:trixie"];
 const NETWORK: &str = "shoal-machines";
-/// The `docker run` options that let systemd mount file systems and see all processes inside a container.
-/// systemd also needs a shared root mount, which the `INIT` command below sets up.
+/// The `docker run` options for running systemd in a container. They let systemd mount file systems and see
+/// all processes. `INIT` also makes `/` a shared mount, which systemd requires.
 const DOCKER_OPTIONS: &[&str] = &[
     "--cap-add=SYS_ADMIN",
     "--cap-add=SYS_PTRACE",

@@ -1,8 +1,8 @@
 //! End-to-end tests for the files in `deploy/`. Run with `make test-deploy`.
 //!
 //! Each test step disrupts one node or scales the cluster, while clients keep sending requests to the other
-//! nodes. No value may be lost, and no request may fail, with one exception. If a key's owner stops
-//! responding, a conditional write may report that its outcome is unknown; see `docs/guarantees.md`.
+//! nodes. A step fails if a value is lost or a request fails. One error is allowed: a conditional write may
+//! report an unknown outcome if the key's owner stops responding. See `docs/guarantees.md`.
 
 mod compose;
 mod machine;

@@ -11,8 +11,8 @@ use shoal_kit::process::poll;
 use crate::compose::{Compose, address};
 use crate::{KEYS, PER_SECOND, docker, http, output};
 
-/// The name of a test image that contains Debian's Prometheus binary. Its entrypoint passes the same
-/// arguments as the official Prometheus image.
+/// The name of a test image that contains Debian's Prometheus binary. It starts Prometheus with the same
+/// arguments as the official image does.
 const IMAGE: &str = "shoal-test-prometheus";
 const MAKE_IMAGE: &str = r#"
 root=$(mktemp -d) && trap 'rm -rf "$root"' EXIT && binary=$(command -v prometheus) &&

@@ -2,8 +2,8 @@
 //! response.
 //!
 //! Each client uses its own keys and counter and sends one request at a time, so it can compute the expected
-//! response. Requests are never retried. The value of a rejected write must never be read. A write with an
-//! unknown outcome, such as a timeout, may or may not take effect.
+//! response. Requests are never retried. The test fails if a read returns the value of a rejected write. A
+//! write with an unknown outcome, such as a timeout, may or may not take effect.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -37,8 +37,8 @@ pub(crate) enum Error {
     Refused(String),
     /// The request timed out, or the error response indicates that the request may have been applied.
     Ambiguous(String),
-    /// The response was wrong: for example, a missing value, a stale value or an incorrect counter. The check
-    /// allows for earlier writes whose outcome is unknown.
+    /// The response was wrong: for example, a missing value, a stale value or an incorrect counter. If a
+    /// write's outcome is unknown, both the old and the new value count as correct.
     Incorrect(String),
 }
 
@@ -76,8 +76,8 @@ impl Redis {
         Ok(redis)
     }
 
-    /// Sends a space-separated command and returns the flattened elements of the reply. A nil element is
-    /// `None`.
+    /// Sends a command such as `GET key`, and returns the reply as a list of strings. Nested arrays are
+    /// flattened, and nil becomes `None`.
     pub(crate) fn call(&mut self, command: &str) -> Result<Vec<Option<String>>, Error> {
         let words: Vec<_> = command.split(' ').map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
         self.0.get_mut().write_all(format!("*{}\r\n{}", words.len(), words.concat()).as_bytes())?;
@@ -310,8 +310,8 @@ impl Client {
         let round = turn / 4;
         match turn % 4 {
             0 => self.write(connection, round % KEYS, round as u64),
-            // Read the keys in a different order than they are written, to check both recent and old writes.
-            // The stride of 7 is coprime to `KEYS`, so every key is read.
+            // Read every 7th key, wrapping around, to check both recent and old writes. 7 is coprime to
+            // `KEYS`, so every key is eventually read.
             1 => self.read(connection, round * 7 % KEYS),
             2 => self.increment(connection),
             _ => {

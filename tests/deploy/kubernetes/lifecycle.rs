@@ -41,8 +41,8 @@ fn release_lifecycle_loses_no_key_and_duplicates_no_increment() {
     drop(release);
     namespace.run("helm uninstall shoal --wait; kubectl wait --for delete pod/shoal-{0,1,2} --timeout 1m");
     namespace.run(INSTALL);
-    // Start new clients with the old password, to check that it survives the reinstall. This also checks that
-    // the cache is now empty, because a new client reports any leftover key or counter as an error.
+    // Check that the old password still works after the reinstall. The new clients also verify that the cache
+    // is empty: they report any leftover key or counter as an error.
     Release::new(&namespace, &password).planned("uninstall and install", 3, "true");
 }
 

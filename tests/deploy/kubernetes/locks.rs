@@ -1,7 +1,7 @@
 //! Checks that pods form a single cluster when they start together, despite stale DNS results.
 //!
-//! DNS results are cached for 30 s, which matters in two scenarios. After `helm install`, DNS still returns
-//! NXDOMAIN. After all pods are deleted, DNS still returns the addresses of the old pods.
+//! DNS results are cached for 30 s, so they are stale in two cases. Just after `helm install`, lookups still
+//! return NXDOMAIN. Just after all pods are deleted, lookups still return the old pods' addresses.
 //!
 //! The `ROUNDS` environment variable sets the number of Helm releases to test, and `HELM_FLAGS` adds flags to
 //! `helm install`. To verify that the tests detect a split cluster, set
@@ -20,7 +20,8 @@ const CONCURRENT: usize = 5;
 /// Number of connections that contend for each lock. The Service distributes them across the ready pods.
 const CONTENDERS: usize = 6;
 const PAUSE: Duration = Duration::from_millis(200);
-/// Number of locks that must be granted after the cluster has formed, so that the test cannot pass vacuously.
+/// The number of locks that the test acquires after the cluster has formed. Without this check, a cluster
+/// that grants no locks at all would pass.
 const GRANTS_AFTER: usize = 5;
 
 #[test]
@@ -71,8 +72,8 @@ fn round(name: &str, replicas: usize) {
     assert_eq!(granted_twice, 0, "{name}: locks were granted more than once");
 }
 
-/// Makes several clients contend for a series of locks, during `event` and briefly afterward. Returns the
-/// number of times each lock was granted.
+/// Runs `event` while several clients compete for one lock after another. The clients continue briefly after
+/// `event` returns. Returns the number of times each lock was granted.
 fn contend_during(
     service: SocketAddr,
     password: &str,
@@ -99,8 +100,8 @@ fn contend_during(
 
 /// Tries to acquire `lock` over several connections and returns the number of attempts that succeeded.
 ///
-/// Opens all connections first, so that no attempt reaches a replacement pod. Replacing all pods loses the
-/// lock, so the new pods would rightly grant it a second time.
+/// Opens all connections before the first attempt, so that the attempts cannot span a restart of the cluster.
+/// A restart loses the lock, so a second grant would be legitimate, but would fail the test.
 fn contend(service: SocketAddr, password: &str, lock: &str) -> usize {
     let mut connections: Vec<_> =
         (0..CONTENDERS).map_while(|_| Redis::connect(service, password).ok()).collect();

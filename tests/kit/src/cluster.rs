@@ -169,7 +169,8 @@ impl Cluster {
     pub fn is_replicated(&self) -> bool {
         let mut running: Vec<&str> = self.running().map(|node| &*node.id).collect();
         running.sort_unstable();
-        // Also require that there are no suspects. A suspect still owns slots even though it may be down.
+        // Also wait until no member is suspected of having failed. Such a member still owns its slots, but
+        // may be down.
         self.agrees(|view| view.healthy() == running && !view.has_suspect())
             && self.running().all(|node| node.metric("shoal_under_replicated_slots") == 0)
     }

@@ -1,4 +1,5 @@
-//! Helpers that fill a cluster, and fault scenarios that create more tombstones than the nodes can keep.
+//! Helpers that fill a cluster to its memory limit, and fault scenarios for full clusters. The scenarios
+//! create more tombstones than the nodes can keep.
 //!
 //! The system tests run the scenarios with small stores, and `make bench-full` runs them at production sizes.
 
@@ -36,12 +37,12 @@ pub struct Outcome {
     pub changed: usize,
     /// The number of changed keys for which a node returned the old value.
     pub stale: usize,
-    /// The number of unchanged keys. The cluster has room for them, so they should all still exist.
+    /// The number of unchanged keys. None should be evicted, because the cluster has room for all of them.
     pub live: usize,
-    /// The number of unchanged keys that at least one node did not find.
+    /// The number of unchanged keys that were missing on at least one node.
     pub lost: usize,
-    /// The throughput of the background workload (`Churn`) in commands per second. If the scenario has no
-    /// such workload, this is the number of writes per second.
+    /// Throughput in commands per second. This measures the background workload (`Churn`) if the scenario has
+    /// one, and the scenario's own writes otherwise.
     pub per_second: f64,
 }
 
@@ -76,8 +77,8 @@ pub fn wait_until_replicated(cluster: &Cluster) {
     cluster.wait_until("all keys are fully replicated", REPAIR_TIMEOUT, || cluster.is_replicated());
 }
 
-/// Pauses node 3, deletes some keys, and overwrites others with short-lived values. Then runs the `churn`
-/// workload until it has sent at least `commands` commands, and resumes the node.
+/// Pauses node 3, deletes some keys, and overwrites others with short-lived values. Then sends at least
+/// `commands` commands from the background workload `churn`, and resumes node 3.
 pub fn delete_during_pause(cluster: &mut Cluster, churn: Churn, commands: usize) -> Outcome {
     let (changed, live) = (keys("changed", 0..CHANGED_KEYS), keys("live", 0..CHANGED_KEYS));
     let address = cluster[1].address;
@@ -88,15 +89,15 @@ pub fn delete_during_pause(cluster: &mut Cluster, churn: Churn, commands: usize)
         client.retrying(deleted.iter().map(|key| format!("DEL {key}")));
         client.set_all(overwritten, "new PX 300");
         let per_second = send_churn(address, churn, |_, next| next < commands);
-        // Expired entries become tombstones only when the periodic sweep finds them.
+        // Wait for the periodic sweep, which turns the expired entries into tombstones.
         sleep(Duration::from_secs(1));
         per_second
     });
     Outcome { per_second, ..observe(cluster, &changed, &live) }
 }
 
-/// Writes `expiries` short-lived keys and waits for them to expire. Then pauses node 3, overwrites some keys,
-/// writes enough to evict the new values, and resumes the node.
+/// Creates tombstones by letting `expiries` short-lived keys expire. Then pauses node 3 and overwrites some
+/// other keys. Finally, writes enough filler data to evict the new values, and resumes node 3.
 pub fn evict_during_pause(cluster: &mut Cluster, expiries: usize) -> Outcome {
     let mut client = Client::connect(cluster[1].address);
     client.retrying((0..expiries).map(EXPIRIES));
@@ -113,16 +114,17 @@ pub fn evict_during_pause(cluster: &mut Cluster, expiries: usize) -> Outcome {
     Outcome { per_second, ..observe(cluster, &changed, &[]) }
 }
 
-/// Stores `count` keys, then calls `change`, which must add or remove a node other than node 1. During the
-/// ring change, runs the `churn` workload and deletes up to half of the keys. The cluster must have room for
-/// all the keys.
+/// Stores `count` keys, then calls `change` to add or remove a node. During the ring change, runs the
+/// background workload `churn` and deletes up to half of the keys.
+///
+/// `change` must not remove node 1. The cluster must have room for all the keys.
 pub fn delete_during_ring_change(
     cluster: &mut Cluster,
     count: usize,
     churn: Churn,
     change: impl FnOnce(&mut Cluster),
 ) -> Outcome {
-    /// The number of stored keys to delete before each pipeline of `churn` commands.
+    /// The number of keys that a client deletes before each pipeline of the background workload.
     const STEP: usize = 8;
     let (all, address) = (keys("key", 0..count), cluster[1].address);
     Client::connect(address).set_all(&all, "old");
@@ -172,9 +174,11 @@ fn while_paused<T>(cluster: &mut Cluster, work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Sends `churn` commands as fast as the node accepts them, and returns the rate per second. Before each
-/// pipeline, a client calls `proceed` with its connection and the next command number. The client stops if
-/// `proceed` returns `false`.
+/// Sends the commands that `churn` generates as fast as the node accepts them. Returns the number of commands
+/// per second.
+///
+/// Uses `CLIENTS` connections. Before each pipeline, calls `proceed` with the connection and the next command
+/// number. That connection stops sending if `proceed` returns `false`.
 fn send_churn(address: SocketAddr, churn: Churn, proceed: impl Fn(&mut Client, usize) -> bool + Sync) -> f64 {
     let (next, started) = (AtomicUsize::new(0), Instant::now());
     let send = || {
@@ -194,8 +198,7 @@ fn send_churn(address: SocketAddr, churn: Churn, proceed: impl Fn(&mut Client, u
 fn observe(cluster: &Cluster, changed: &[String], live: &[String]) -> Outcome {
     let (mut stale, mut lost) = (BTreeSet::new(), BTreeSet::new());
     let read = |keys: &[String], wrong: Reply, found: &mut BTreeSet<String>| {
-        // Read in reverse order, to start with the node that has just resumed or joined. That node is the
-        // most likely to be stale.
+        // Start with the last node, which has just resumed or joined and is the most likely to be stale.
         for address in cluster.addresses().into_iter().rev() {
             let replies = Client::connect(address).retrying(keys.iter().map(|key| format!("GET {key}")));
             let keys = keys.iter().zip(replies).filter(|(_, reply)| *reply == wrong);

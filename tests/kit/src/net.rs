@@ -165,7 +165,7 @@ impl Net {
 
     /// Resets all connections between `node` and `peer` until the rules are cleared.
     pub fn reset(&self, node: usize, peer: usize) {
-        // Do not match RST packets. Otherwise, the INPUT and OUTPUT rules would block each other's resets.
+        // Exclude RST packets. Otherwise, each of the two rules would reject the RSTs that the other sends.
         let not_reset = &["-p", "tcp", "!", "--tcp-flags", "RST", "RST"];
         for chain in ["INPUT", "OUTPUT"] {
             self.add_rule(node, chain, peer, &[not_reset, RST].concat());
@@ -184,7 +184,7 @@ impl Net {
         }
     }
 
-    /// Returns the number of packets that the rules have dropped or rejected so far.
+    /// Returns the number of packets that the firewall rules have dropped or rejected so far, on all nodes.
     pub fn blocked_packets(&self) -> u64 {
         let listed = self.numbers().map(|node| self.exec_in(node, &["iptables", "-w", "-nvxL"]));
         let text: String = listed.collect();

@@ -69,8 +69,8 @@ impl Node {
         // MiB, which distorts memory measurements. Release builds use a different allocator that does not
         // have this problem.
         process.env("MALLOC_MMAP_THRESHOLD_", "131072");
-        // Use a different cluster name for each test. Members keep probing a dead node's address, and a
-        // concurrent test may reuse that address. If the names were the same, the two clusters could merge.
+        // Give each test its own cluster name, so that clusters from concurrent tests cannot merge. Members
+        // keep probing a dead node's address, and another test may reuse that address.
         process.env("SHOAL_CLUSTER", cluster_name());
         let owned = |args: &[&str]| args.iter().map(ToString::to_string).collect();
         Node {
@@ -251,8 +251,8 @@ impl View {
         self.members.values().any(|(status, _)| status == "suspect")
     }
 
-    /// Returns `true` if the ring contains exactly the live members. This is briefly `false` after a
-    /// membership change, until the ring is updated.
+    /// Returns `true` if the ring contains exactly the live members. After a membership change, the ring can
+    /// lag behind briefly.
     pub fn is_settled(&self) -> bool {
         let fits = |(status, slots): &(String, u64)| (status == "unhealthy") == (*slots == 0);
         self.members.values().all(fits) && self.members.values().map(|(_, slots)| slots).sum::<u64>() == SLOTS

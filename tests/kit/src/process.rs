@@ -123,7 +123,7 @@ impl Drop for Process {
     }
 }
 
-/// The lines that a process has written so far.
+/// The lines that a process has written to one output stream so far, and whether that stream is closed.
 #[derive(Clone, Default)]
 pub struct Log(Arc<Mutex<(Vec<String>, bool)>>);
 

@@ -46,7 +46,8 @@ impl Reply {
     }
 }
 
-/// A connection. Each command is a string of arguments separated by single spaces.
+/// A blocking Redis client with one connection. Commands are passed as strings, such as `SET key value`, and
+/// are split into arguments at each space.
 pub struct Client(BufReader<TcpStream>);
 
 impl Client {
@@ -72,8 +73,8 @@ impl Client {
         replies
     }
 
-    /// Like `pipeline`, but retries each command that fails with an error other than `OOM`, because faults
-    /// and overload cause timeouts. The commands must be idempotent and independent of each other.
+    /// Like `pipeline`, but retries failed commands, because faults and overload can cause timeouts. `OOM`
+    /// errors are not retried. The commands must be idempotent and independent of each other.
     #[track_caller]
     pub fn retrying(&mut self, commands: impl IntoIterator<Item = String>) -> Vec<Reply> {
         let commands: Vec<String> = commands.into_iter().collect();
@@ -170,9 +171,10 @@ pub fn connect(address: SocketAddr) -> TcpStream {
     stream
 }
 
-/// Measures the CPU time that the processes in `pids` use per pipeline, in microseconds. Sends the encoded
-/// `pipelines` in rotation for `duration` over 50 connections, each with one pipeline in flight. The response
-/// to each pipeline must be exactly `replies`.
+/// Returns the CPU time that the processes in `pids` use per pipeline, in microseconds.
+///
+/// Sends the encoded `pipelines` round-robin for `duration`. Each of 50 connections keeps one pipeline in
+/// flight. Panics if the response to a pipeline differs from `replies`.
 pub fn cpu_per_pipeline(
     address: SocketAddr,
     pids: &[u32],

@@ -58,7 +58,7 @@ pub(super) fn check(
 /// Returns `true` if `read` must see `write` or a newer write, ignoring allowed anomalies. `read` may also be
 /// a conditional write, which reads the current value to evaluate its condition.
 pub(super) fn should_see(read: &Operation, write: &Operation) -> bool {
-    // `read` cannot see a write that started after it ended. `is_before` alone does not rule this out: it
+    // A read cannot see a write that started after the read ended. `is_before` does not rule this out: it
     // also compares versions, and clock skew can give the later write a lower version.
     let is_later = || read.end.as_ref().is_some_and(|(end, _)| *end < write.start);
     write.acknowledged().is_some() && write.is_before(read) && !is_later()
@@ -67,8 +67,8 @@ pub(super) fn should_see(read: &Operation, write: &Operation) -> bool {
 /// Checks that each version has one value, and that each value is read with only one version. Every write
 /// uses a unique value, so a value with two versions means that one write was stored twice.
 ///
-/// Only the versions that reads return must agree. A write's own response may report a different version,
-/// because a write is retried with a new version if it meets a newer one.
+/// The response to a write may report a different version than a read of the same value. This is allowed,
+/// because a write is retried with a higher version if an owner already has a newer one.
 fn check_unique_versions(
     operations: &[&Operation],
     writes: &[&Operation],
@@ -245,7 +245,7 @@ fn check_rejection(
     }))
 }
 
-/// Returns `true` if `write` may have taken effect later than `acknowledged`, which is an acknowledged write.
+/// Returns `true` if `write` may have taken effect after the write `acknowledged`.
 fn may_follow(write: &Operation, acknowledged: &Operation) -> bool {
     match write.written_version() {
         Some(version) => acknowledged.written_version() < Some(version),
@@ -253,8 +253,8 @@ fn may_follow(write: &Operation, acknowledged: &Operation) -> bool {
     }
 }
 
-/// Returns `true` if one write was stored under two versions: the failed replace `rejected` expected the
-/// original version, but `seen` observed the same value with another version.
+/// Returns `true` if `seen` shows that one write was stored under two versions. `rejected` is a failed
+/// replace that expected the first version, and `seen` observed the same value under a second version.
 fn is_rewritten(seen: &Operation, rejected: &Operation, writes: &[&Operation]) -> bool {
     let Action::Replace(_, expected) = &rejected.action else { return false };
     let write = writes.iter().find(|write| write.written_version() == Some(expected));
@@ -263,8 +263,8 @@ fn is_rewritten(seen: &Operation, rejected: &Operation, writes: &[&Operation]) -
         && seen.version().is_some_and(|(version, observed)| version != expected && Some(observed) == value)
 }
 
-/// Returns the writes that removed the value of `put` before `later` started: deletes, and overwrites that
-/// have since expired. Includes `put` itself if it has expired.
+/// Returns the writes that left the key absent between `put` and the start of `later`: deletes, and writes
+/// whose values have expired. `put` itself is included if its value has expired.
 fn removals_before<'a>(
     put: &'a Operation,
     later: &'a Operation,

@@ -1,11 +1,14 @@
 //! Decides when a full cache may have evicted a key.
 //!
-//! A key is *recently used* after a write or a read hit, until clients have written another quarter of the
-//! cluster's capacity. A recently used key must not be evicted. The capacity is measured when the fewest
-//! nodes are up.
+//! A write or a read hit makes a key *recently used*, and such a key must not be evicted. The key stays
+//! recently used until further writes add up to a quarter of the cluster's capacity. If nodes go down, the
+//! smallest capacity during the run applies.
 //!
-//! The other three quarters are a safety margin. Shards fill unevenly, an owner learns of reads on other
-//! owners only after a delay, and frequently read entries take up part of the memory.
+//! The other three quarters are a safety margin, because eviction is not exact LRU:
+//!
+//! - The shards of a node's store fill unevenly.
+//! - An owner learns of reads on other owners only after a delay.
+//! - Frequently read entries take up part of the memory.
 //!
 //! Invariant: the result depends only on the schedule and the history, never on the state of the cluster.
 
@@ -41,7 +44,7 @@ pub(crate) struct Recency<'a> {
     /// cluster's smallest capacity. `None` if the cluster never evicts.
     recent_bytes: Option<usize>,
     /// One `(end, start_ms)` pair for each use of the key, sorted by `end`. `start_ms` is the latest start
-    /// time of this use and all uses before it.
+    /// time among this use and the uses before it.
     uses: Vec<(EventTime, u64)>,
 }
 
@@ -61,8 +64,9 @@ impl<'a> Recency<'a> {
             let last_ms = recency.uses.last().map_or(0, |(_, start_ms)| *start_ms);
             let is_use = match outcome {
                 Outcome::Stored { .. } => true,
-                // If the key was not recently used, some owners may have evicted it. A read hit restores
-                // their replicas, but a fault can interrupt this. The hit then does not count as a use.
+                // A hit counts as a use only if all owners hold the key afterwards. Either they still hold it
+                // because it was recently used, or read repair restores it. Read repair is reliable only when
+                // no fault is starting or ending.
                 Outcome::Found { .. } => {
                     recency.is_recent(last_ms, end.ms) || schedule.is_steady(start.ms, end.ms + RESTORE_MS)
                 }

@@ -12,8 +12,8 @@ fn check_and_count(lines: &[Line], events: &[(Fault, u64, u64)], used: &mut Anom
     violations(&history(lines), &schedule(events), used)
 }
 
-/// Checks a history against a full-cache schedule. At each time in `fills_ms`, writes to other keys replace a
-/// third of the cache's contents.
+/// Checks a history as if the cache were full. At each time in `fills_ms`, simulates writes to other keys
+/// that total a third of the cluster's capacity.
 fn check_full(lines: &[Line], events: &[(Fault, u64, u64)], fills_ms: &[u64]) -> Vec<String> {
     let (mut history, schedule) = (history(lines), Schedule { memory: Memory::Full, ..schedule(events) });
     let bytes = schedule.smallest_capacity_bytes().unwrap() / 3;
@@ -26,8 +26,7 @@ fn history(lines: &[Line]) -> History {
     let key = (0..).find(|key| schedule(&[]).owners(*key) == [0, 1]).unwrap();
     let mut history = History::default();
     for (start, end, action, outcome) in lines {
-        // Make `order` odd for start events and even for end events, so that an end event sorts before a
-        // start event in the same millisecond.
+        // Within one millisecond, end events (even `order`) sort before start events (odd `order`).
         let [start, end] =
             [(2 * start + 1, *start), (2 * end, *end)].map(|(order, ms)| EventTime { order, ms });
         let end = Some((end, outcome.clone()));
@@ -313,8 +312,8 @@ fn partition_allows_stale_reads_until_recovery() {
 
 #[test]
 fn earlier_delete_may_win_across_a_partition_with_clock_skew() {
-    // Node 0 loses TCP but not UDP. The checker then assumes that its requests may run on either side of the
-    // partition, so the put may not see the delete.
+    // The put and the delete both go to node 0, but the test needs them on different sides of a partition.
+    // Drop only node 0's TCP traffic: the checker then assumes that its requests may run on either side.
     let tcp_loss = (Fault::Filter { node: 0, drops: Traffic::Tcp, direction: Direction::Both }, 10, 20);
     let skew = (Fault::Skew { node: 0, ms: 1 }, 10, 20);
     let rejected = (10_021, 10_022, Action::Replace("b".into(), "a".into()), Outcome::ConditionFailed);

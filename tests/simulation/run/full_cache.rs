@@ -1,9 +1,8 @@
 //! The full-cache workload. It fills the cache, creates more tombstones than the nodes can keep, and reads a
 //! set of hot keys.
 //!
-//! Most of the traffic writes *fillers*: keys that only take up memory and are never read. The history
-//! records only their size. All other operations are part of the history, so the regular checker validates
-//! them.
+//! Most writes go to *fillers*: keys that only take up memory and are never read. For these writes, the
+//! history records only the number of bytes. All other operations are recorded and checked as usual.
 
 use std::ops::Range;
 
@@ -23,16 +22,16 @@ const CLIENT: usize = CLIENTS + 2;
 const FILLED_MS: u64 = 800;
 
 const FILLER_BYTES: usize = 2_000;
-/// The number of filler keys written in one pipeline. The checker counts a batch as written when it is sent.
-/// A batch is small relative to a node's memory, so the error is negligible.
+/// The number of filler keys written in one pipeline. The checker assumes that a batch is stored as soon as
+/// it is sent. This is accurate enough, because a batch is small relative to a node's memory.
 const FILLERS_PER_BATCH: usize = 12;
 /// The pause between filler batches. At this rate, the contents of a three-node cluster are replaced about
 /// every three seconds.
 const FILLER_PAUSE_MS: u64 = 50;
 const SHORT_LIVED_PER_BATCH: usize = 8;
 
-/// The duration of the burst of deletes that starts with each fault. The burst deletes thousands of keys per
-/// second. Even during a short handoff, this creates many times more tombstones than a node can keep.
+/// Each fault starts a burst of deletes that lasts this long. At thousands of deletes per second, the burst
+/// creates far more tombstones than a node can keep, even before a short handoff ends.
 const DELETE_BURST_MS: u64 = 1_500;
 const DELETES_PER_BATCH: usize = 200;
 const DELETE_PAUSE_MS: u64 = 15;
@@ -135,9 +134,9 @@ impl Workload {
         }
     }
 
-    /// Writes `keys` just before `fault` starts, deletes or overwrites most of them early in the fault, and
-    /// reads them after the fault ends. No other client writes these keys, so a stale value stays until a
-    /// read finds it.
+    /// Checks for stale values after `fault`. Writes `keys` just before the fault, deletes or overwrites most
+    /// of them during the fault, and reads all of them afterwards. No other client writes these keys, so
+    /// nothing overwrites a stale value before it is read.
     async fn invalidate(&self, fault: &Event, keys: Range<usize>, mut random: StdRng) {
         let lifecycle = async |key: usize, mut random: StdRng| {
             let change = match random.random_range(0..8) {
@@ -177,8 +176,8 @@ impl Workload {
         if serving.is_empty() { 0 } else { serving[random.random_range(0..serving.len())] }
     }
 
-    /// Whether `node` is serving requests now and will still be serving shortly. The workload avoids other
-    /// nodes, because a client that is waiting for a paused node generates no load.
+    /// Whether `node` is serving requests now and will still be serving shortly. The workload prefers such
+    /// nodes, because a client that waits for a paused node generates no load.
     fn is_serving(&self, node: usize) -> bool {
         const LOOKAHEAD_MS: u64 = 30;
         let now_ms = now_ms();

@@ -1,8 +1,8 @@
 //! The lock workload. Throughout the run, clients on all nodes contend for locks that are never released.
 //!
 //! Locks need a separate check, because the history checker can miss a change of holder. For example, client
-//! A acquires a lock, and the request of client B times out. If the lock later contains the token of B, the
-//! history checker assumes that the request succeeded, and reports nothing.
+//! A acquires a lock, and client B's request times out. If the lock later contains B's token, B has stolen
+//! it. But the history checker accepts this, because a request that timed out may have succeeded.
 
 use futures_util::future::join_all;
 use rand::RngExt;

@@ -1,9 +1,11 @@
 //! The flush and read-modify-write workloads. One client flushes a prefix, and others append to a single
 //! value over the Redis protocol.
 //!
-//! A flush is recorded in the history as a delete of each key that it covers, so the regular checker
-//! validates it. Each appended token is unique, so the final value shows how often each append was applied.
-//! An append is judged by the same rules as a conditional write.
+//! A flush is recorded in the history as a delete of each key that it covers, and is checked like any other
+//! delete.
+//!
+//! Each append adds a unique token, so the final value shows how often each append was applied. Appends are
+//! allowed the same anomalies as conditional writes.
 
 use std::collections::BTreeMap;
 use std::iter::once;
@@ -28,7 +30,7 @@ const APPEND_PAUSE_MS: std::ops::Range<u64> = 5..40;
 const APPEND_KEY: usize = 3_000;
 
 /// Returns `true` if the flush and append workloads run for this seed. They are disabled when the cache is
-/// full: a paused node could block all appending clients, and the idle key could then be evicted.
+/// full: a paused node can block all appending clients, and the idle `APPEND_KEY` could then be evicted.
 pub(super) fn is_enabled(seed: u64, schedule: &Schedule) -> bool {
     seed.is_multiple_of(3) && !schedule.is_full_cache() || schedule.quorum > 0
 }
@@ -93,8 +95,8 @@ impl Workload {
         let mut counts = BTreeMap::<&str, usize>::new();
         value.split(',').for_each(|token| *counts.entry(token).or_default() += 1);
         let count = |append: &Operation| *counts.get(append.action.value().unwrap_or_default()).unwrap_or(&0);
-        // An append is lost if another append overwrites the value without seeing it. Only the appends in the
-        // final value can be responsible.
+        // Collect the operations that can explain a lost append by having missed it: the final read, and the
+        // appends that are in the final value.
         let survivors = appends.iter().map(|(append, _)| append).filter(|append| count(append) > 0);
         let survivors: Vec<_> = once(&read).chain(survivors).collect();
         let anomalies = self.schedule.allowed_anomalies(APPEND_KEY);

@@ -139,11 +139,11 @@ fn delete_during_isolation(nodes: usize) {
     }
 }
 
-/// During a partition, node 1 writes some keys. Other keys in the same slots then expire on node 0 and leave
-/// tombstones.
+/// During a partition, node 1 writes some keys. Later, other keys in the same slots expire on node 0 and
+/// leave tombstones, which are newer than node 1's writes.
 ///
-/// Once a node drops a tombstone, it rejects older writes to that slot. Node 0 must therefore keep the
-/// tombstones while the partition heals, or it would reject node 1's writes.
+/// If node 0 dropped these tombstones, it could no longer tell which keys they covered, and would reject all
+/// older writes to those slots. It must therefore keep them until it has received node 1's writes.
 #[test]
 fn writes_from_the_other_side_survive_expirations_when_a_partition_heals() {
     // Heal the partition at different points in the expiry task's interval.
@@ -158,11 +158,11 @@ fn writes_from_the_other_side_survive_expirations_when_a_partition_heals() {
     }
 }
 
-/// Node 1 writes entries with a short TTL while its clock is ten minutes ahead. When they expire, their
-/// tombstones have versions that are still in the future for node 0.
+/// Node 1 writes keys with a short TTL while its clock is ten minutes ahead. The keys expire and leave
+/// tombstones whose versions are ahead of node 0's clock.
 ///
-/// Node 0 must keep these tombstones. Otherwise, as primary, it would accept a `SET NX` with a lower version
-/// than the tombstone on the replica.
+/// Node 0 must keep these tombstones, so that it gives a later `SET NX` a version higher than theirs. A
+/// version based only on node 0's clock would be too low, and the write would lose to node 1's tombstone.
 #[test]
 fn create_succeeds_after_an_entry_from_a_clock_far_ahead_expires() {
     for seed in seeds() {
@@ -176,8 +176,9 @@ fn create_succeeds_after_an_entry_from_a_clock_far_ahead_expires() {
     }
 }
 
-/// Two nodes leave in quick succession while node 1 is paused, so node 1 never uses the ring in between. Node
-/// 0 has already started to sync node 1 under that ring, and must start over instead of waiting.
+/// Two nodes leave in quick succession, so the ring changes twice. After the first change, node 0 starts to
+/// transfer records to node 1. But node 1 is paused and never sees that ring. Node 0 must restart the
+/// transfer under the final ring instead of waiting for node 1.
 #[test]
 fn creates_succeed_when_an_owner_skips_a_ring() {
     for seed in seeds() {
@@ -245,11 +246,11 @@ fn del_counts_every_key_that_get_finds() {
     }
 }
 
-/// A cluster of small nodes with a Redis client. Methods without a node parameter send their commands to node
-/// 0.
+/// A cluster of small-memory nodes, accessed over the Redis protocol. Commands go to node 0 unless the method
+/// takes a node.
 struct FullCluster {
     inner: Cluster,
-    /// The number that `unused_keys` puts in the next key name that it generates.
+    /// The counter that `unused_keys` uses to generate unique key names.
     unused_key: usize,
 }
 
@@ -317,7 +318,7 @@ impl FullCluster {
     }
 
     /// Deletes `keys` in small batches during a ring change, and then waits for the handoff to end. After
-    /// each batch, deletes many nonexistent keys, so that their tombstones evict the tombstones of the batch.
+    /// each batch, also deletes many nonexistent keys to push the batch's tombstones out of memory.
     fn delete_among_absent_keys(&mut self, keys: Range<usize>) {
         const KEYS_PER_ROUND: usize = 5;
         let started_ms = self.inner.world.now_ms();

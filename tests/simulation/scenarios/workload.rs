@@ -1,6 +1,6 @@
-//! Scenarios that run the standard workload and the full checker under a fixed schedule. They cover races
-//! that are too narrow to script one request at a time. Most of them keep a hot key busy while its owners
-//! fail.
+//! Scenarios that run random client requests under a fixed schedule of faults, and then check the history.
+//! They cover races that are too narrow to script one request at a time. Most of them keep a hot key busy
+//! while its owners fail.
 
 use std::ops::Range;
 
@@ -26,8 +26,8 @@ fn write_is_applied_once_when_its_primary_stalls() {
 
 #[test]
 fn conditional_write_sees_the_writes_of_a_failover() {
-    // The stalls are shorter than a lease (600 ms). The ring does not change, so the same primary commits
-    // writes again when it resumes.
+    // The stalls are too short to change the ring, because the primary's 600 ms leases do not expire. The
+    // same node is therefore still the primary when it resumes.
     let (schedule, owners) = cluster(3, 2);
     check(schedule, repeated(Fault::Pause { node: owners[0] }, &[150, 300, 550]));
 }

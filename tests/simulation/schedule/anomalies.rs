@@ -14,16 +14,10 @@
 //! - A node is *down* while it is crashed, paused, leaving or not accepting connections.
 //! - A *partition* separates two groups of nodes. Dropping only UDP does not count as a partition.
 //! - A *broken link* separates two individual nodes.
-//! - A *hidden* write is an acknowledged write that a later operation does not see.
+//! - A fault *hides* an acknowledged write if it keeps a later operation from seeing that write.
 //!
-//! A fault that takes a node down *exceeds the cluster's fault tolerance* for a key if it may leave no
-//! replica of the key available. This is always the case during a partition. Otherwise, both of these must
-//! hold:
-//!
-//! - At least `--copies` nodes are unavailable. This counts nodes that are down, were down within the last
-//!   [`SYNC_MS`], or have a broken link to the faulty node. If the only faults are graceful leaves and broken
-//!   links, all nodes must be leaving or joining at once.
-//! - Each owner of the key is affected by a fault, or may stop owning the key because the ring changes.
+//! A fault *exceeds the cluster's fault tolerance* for a key if it may leave no replica of the key available.
+//! `Schedule::exceeds_tolerance` has the exact rule.
 //!
 //! Invariant: the rules depend only on the schedule and the history, never on the state of the cluster.
 
@@ -51,52 +45,51 @@ macro_rules! anomalies {
 }
 
 anomalies! {
-    /// A conditional write does not see a concurrent unconditional write. This is allowed only during two
-    /// different, overlapping faults that both affect an owner of the key:
+    /// A conditional write does not see a concurrent unconditional write. This is allowed only if two
+    /// different faults overlap, and both affect an owner of the key:
     ///
     /// - One fault changes the ring: a node goes down or joins.
-    /// - The other can keep the unconditional write from reaching the primary: the network fails, or a node
-    ///   goes down without losing its data.
+    /// - The other fault can keep the unconditional write from reaching the primary: a network fault, a
+    ///   pause, or a node that does not accept connections.
     RacingPlainWrite = "Unconditional write racing a conditional write",
-    /// One unconditional write is read with two different versions. This is allowed only if it raced with a
-    /// conditional write that may have been applied. See [`Anomaly::RacingPlainWrite`].
+    /// Reads return two different versions for one unconditional write. This is allowed only if the write
+    /// raced with a conditional write, as in [`Anomaly::RacingPlainWrite`]. A conditional write that was
+    /// definitely not applied does not count.
     WriteAppliedTwice = "Write applied twice",
     /// A conditional write or a read-modify-write fails with "may have been applied". This is allowed while a
     /// fault affects an owner of the key. Joins and graceful leaves do not count as faults here.
     AmbiguousWrite = "Ambiguous writes",
 
-    /// An acknowledged write is lost permanently. This is allowed if a node loses its data while it may hold
-    /// the last available replica. The data must be lost after the write starts, and before the end of the
-    /// read that misses it.
+    /// An acknowledged write is lost permanently. This is allowed if a node loses its data, and that node may
+    /// have held the last available replica. The loss must occur between the start of the write and the end
+    /// of the read that misses the write.
     ReplicaLoss = "Loss of all replicas",
     /// A key or one of its replicas is missing from a full cache. This is allowed only if the key was not
     /// recently used; `history/recency.rs` has the rule. Eviction must never cause a read to return an older
     /// value.
     Eviction = "Eviction",
-    /// A read misses a write because the owners are paused. This is allowed during a pause that may leave no
-    /// replica of the key available. The write must have started before the pause.
+    /// A read misses a write because the key's owners are paused. This is allowed only if the write started
+    /// before the pause, and the pause may leave no replica available.
     OwnersPaused = "All owners paused",
-    /// A read returns a value after its TTL has elapsed. This is allowed only if another anomaly would allow
-    /// the same read to miss the write entirely.
+    /// A read returns a value after its TTL has elapsed. This is allowed only under faults that would also
+    /// allow the read to miss the write of that value.
     LateExpiration = "Late expiration",
 
-    /// A read or an unconditional write misses an earlier write because of a partition. The partition must be
-    /// active during the later operation. The rest of the rule depends on when the earlier write ran:
+    /// A read or an unconditional write misses an earlier write. This is allowed during a partition,
+    /// depending on when the earlier write ran:
     ///
-    /// - Before the partition: allowed if at least `--copies` nodes are down or on the other side. Also
-    ///   allowed if the reader's node started near the end of the partition, because it may have joined
-    ///   either side.
-    /// - In flight when the partition started: always allowed.
-    /// - During the partition: allowed if the two operations may have run on different sides.
+    /// - Before the partition: if at least `--copies` nodes are down or on the other side, or if the
+    ///   receiving node started as the partition healed (see `may_join_either`).
+    /// - In flight when the partition started: always.
+    /// - During the partition: if the two operations may have run on different sides.
     ///
-    /// If `is_protected_by_quorum` returns `true`, the rule is stricter: the majority side must see its own
-    /// writes and all writes from before the partition. Conditional writes count as running on the majority
-    /// side.
+    /// The rule is stricter when `is_protected_by_quorum` holds. The majority side must then see its own
+    /// writes, all conditional writes, and all writes from before the partition.
     PartitionedRead = "Stale reads in a partition",
     /// A conditional write misses an earlier write because of a partition, and no quorum is configured. This
     /// is allowed in the same cases as [`Anomaly::PartitionedRead`].
     NoQuorum = "Locks and counters without a quorum",
-    /// Like [`Anomaly::NoQuorum`], but with a quorum configured. The quorum does not help in three cases:
+    /// Like [`Anomaly::NoQuorum`], but with a quorum configured. This is allowed in any of these cases:
     ///
     /// - The minority side holds all replicas of a key.
     /// - Neither side has a quorum.
@@ -105,35 +98,38 @@ anomalies! {
     /// A conditional write does not see an unconditional write that was made on the minority side of a
     /// partition. This is allowed even with a quorum, because the quorum does not block unconditional writes.
     MinorityWrites = "Unconditional writes on the minority side",
-    /// A delete, a flush, or a write with an unknown outcome wins over a later write. This requires clock
-    /// skew, which can give the earlier operation the higher version. It also requires a fault, such as a
-    /// partition, that can hide the earlier operation from the later write.
-    SkewedDelete = "Deletes and flushes under clock skew",
-    /// An operation does not see a write, or a request fails. This is allowed if any of the operations
-    /// involved overlaps one of these combinations of faults:
+    /// A delete, a flush, or a write with an unknown outcome wins over a later write. This is allowed if both
+    /// of these conditions hold:
     ///
-    /// - A partition is active, together with either a second network fault or two pauses.
-    /// - One node stops accepting connections, and another node is down within [`RECOVERY_MS`] of that fault.
-    /// - A link is broken, and some node cannot reach a majority because its peers are disconnected or down.
+    /// - Clock skew can give the earlier operation the higher version.
+    /// - A fault, such as a partition, can keep the later write from seeing the earlier operation.
+    SkewedDelete = "Deletes and flushes under clock skew",
+    /// An operation does not see a write, or a request fails. This is allowed if the operation or the write
+    /// runs during one of these combinations of faults:
+    ///
+    /// - A partition and a second network fault.
+    /// - A partition and two pauses.
+    /// - One node not accepting connections and another node being down, at most [`RECOVERY_MS`] apart.
+    /// - A broken link, while some node cannot reach a majority of the cluster.
     OverlappingFaults = "Overlapping network faults",
 
-    /// A request fails or misses its deadline. This is allowed if the receiving node was not running at some
-    /// point during the request. Missed deadlines are not allowed in any other case.
+    /// A request fails or misses its deadline. This is allowed if the receiving node was down or had not
+    /// started at some point during the request. Missed deadlines are not allowed in any other case.
     NodeDown = "Requests to a failed node",
     /// A node rejects a request with the `joining` error. This is allowed for [`ADMISSION_MS`] after the node
     /// starts, or for [`MOVE_ADMISSION_MS`] if it restarted at a new address.
     NodeJoining = "Requests to a joining node",
-    /// A request fails while at least `--copies` nodes are down. The rule is stricter if the only active
-    /// faults are graceful leaves and broken links: all nodes must then be down.
+    /// A request fails while at least `--copies` nodes are down. If the only active faults are graceful
+    /// leaves and broken links, the failure is allowed only while all nodes are down.
     TooManyDown = "Errors with too many nodes down",
-    /// A request fails while a partition is active, and at least `--copies` nodes are down or on the other
-    /// side.
+    /// A request fails during a partition. This is allowed if at least `--copies` nodes are down or cut off
+    /// from the receiving node.
     PartitionError = "Errors in a partition",
-    /// A request fails because the receiving node has a broken link and no relay. Allowed within [`RELAY_MS`]
-    /// of the link failure, or while a node is down.
+    /// A request fails because the receiving node has a broken link, and no third node relays the request.
+    /// This is allowed within [`RELAY_MS`] of the link failure, or while any node is down.
     BrokenLink = "Errors on a broken link",
-    /// A request fails with "no quorum". This is allowed during a partition if the receiving node's side has
-    /// fewer nodes than the quorum.
+    /// A request fails with "no quorum". This is allowed if a partition leaves the receiving node on a side
+    /// with fewer than `--quorum` nodes.
     BelowQuorum = "Errors below the quorum",
 }
 
@@ -157,8 +153,8 @@ impl AllowedAnomalies<'_> {
     /// Returns the anomaly, if any, that allows a later operation to miss an acknowledged write.
     pub(crate) fn hidden_write(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
         let schedule = self.schedule;
-        // A pause can hide a write only if the write started before the pause. A write that starts later is
-        // stored on a node that is still running.
+        // A paused owner may hold the only replica of a write, so `read` may miss that write. This does not
+        // apply to writes that start after the pause begins, because they go to a running node.
         let is_paused = |pause: &Event| write.start_ms <= pause.start_ms && pause.affects(read);
         if let Some(anomaly) = self.lost_write(write.start_ms, read.end_ms) {
             Some(anomaly)
@@ -182,8 +178,8 @@ impl AllowedAnomalies<'_> {
     /// Returns the anomaly, if any, that allows `conditional` to miss the concurrent unconditional write
     /// `plain`.
     ///
-    /// The race has two possible results: `plain` keeps a version lower than that of `conditional`, or
-    /// `plain` is applied a second time with a higher version.
+    /// After the race, either `conditional` has overwritten `plain`, or `plain` is applied again with a
+    /// higher version.
     fn racing_write(&self, plain: &Operation, conditional: &Operation) -> Option<Anomaly> {
         let is_allowed = conditional.action.is_conditional()
             && !plain.action.is_conditional()
@@ -207,7 +203,7 @@ impl AllowedAnomalies<'_> {
     }
 
     /// Returns the anomaly, if any, that allows the `earlier` write to win over the `later` write. Applies
-    /// only to an `earlier` write whose version is unknown, such as a delete.
+    /// only if the version of `earlier` is unknown. For example, the response to a delete has no version.
     pub(crate) fn reordered_delete(&self, earlier: &Operation, later: &Operation) -> Option<Anomaly> {
         let is_allowed = earlier.written_version().is_none()
             && self.schedule.has_skew()
@@ -215,13 +211,13 @@ impl AllowedAnomalies<'_> {
         is_allowed.then_some(Anomaly::SkewedDelete)
     }
 
-    /// Returns the anomaly, if any, that allows the acknowledged `append` to be missing from the value that
-    /// `other` wrote or read. `other` is another append, or the final read.
+    /// Returns the anomaly, if any, that allows `other` to miss or overwrite the acknowledged `append`.
+    /// `other` is another append, or the final read.
     pub(crate) fn lost_append(&self, append: &Operation, other: &Operation) -> Option<Anomaly> {
         let (append, other) = (append.context(), other.context());
         let missed = (append.start_ms <= other.end_ms).then(|| self.hidden_write(append, other)).flatten();
-        // With clock skew, `other` can have the higher version even if it ran first. If `append` did not see
-        // `other`, the two wrote separate values, and the value of `other` wins.
+        // `append` can also be lost if it ran after `other` but did not see it. Clock skew can then give
+        // `other` the higher version, so `other` wins.
         let may_win = other.start_ms <= append.end_ms && self.schedule.has_skew();
         missed.or_else(|| may_win.then(|| self.hidden_write(other, append)).flatten())
     }
@@ -277,15 +273,15 @@ impl AllowedAnomalies<'_> {
         self.on_owners.iter().any(|event| event.affects(op) && !is_planned(&event.fault))
     }
 
-    /// Returns `true` if the faults during `op` allow `Anomaly::RacingPlainWrite`: one changes the ring,
-    /// while another can keep a write from reaching the primary.
+    /// Returns `true` if, during `op`, a ring change overlaps a second fault that can keep writes from
+    /// reaching the primary. This is the condition for `Anomaly::RacingPlainWrite`.
     fn blocks_write_during_ring_change(&self, op: OpContext) -> bool {
         let faults = || self.on_owners.iter().filter(|event| event.affects(op));
         let changes_ring = |fault: &Fault| fault.down_node().is_some() || matches!(fault, Fault::Join { .. });
         let blocks_write = |fault: &Fault| {
             fault.is_network_fault() || fault.down_node().is_some() && fault.loses_memory().is_none()
         };
-        // The ring changes once more when a node returns, shortly after its fault has ended.
+        // Add a margin, because the ring changes again when a node rejoins shortly after its fault ends.
         let overlap = |a: &Event, b: &Event| {
             a.overlaps(b.start_ms.saturating_sub(ADMISSION_MS), b.end_ms + ADMISSION_MS)
         };
@@ -320,8 +316,8 @@ impl AllowedAnomalies<'_> {
 /// violation.
 pub(crate) type Verdict<Violation = String> = Result<Option<Anomaly>, Violation>;
 
-/// Checks each conflict against `rule`. If all are allowed, returns the anomaly for the first conflict.
-/// Otherwise fails with the first conflict that is not allowed.
+/// Checks that `rule` allows each of the suspected violations in `conflicts`. Returns the anomaly for the
+/// first one, or fails with the first one that `rule` does not allow.
 pub(crate) fn allow_all<T: Copy>(
     mut conflicts: impl Iterator<Item = T>,
     rule: impl Fn(T) -> Option<Anomaly>,
@@ -370,8 +366,13 @@ impl Schedule {
         AllowedAnomalies { schedule: self, exceeds_tolerance, on_owners: self.faults_on_owners(key) }
     }
 
-    /// Returns `true` if the fault `event` exceeds the cluster's fault tolerance for `key`, as defined in the
-    /// module docs. Considers the time from the start of the fault until `data_at_risk_until_ms`.
+    /// Returns `true` if `event` takes a node down and may leave no replica of `key` available.
+    ///
+    /// During a partition, losing any node is enough. At other times, both of these conditions must hold:
+    ///
+    /// - Too many nodes are unavailable (see `has_too_many_down`). This includes nodes that were down within
+    ///   the last `SYNC_MS`, and nodes with a broken link to the faulty node.
+    /// - Each owner of the key is affected by a fault, or may stop owning the key because the ring changes.
     fn exceeds_tolerance(&self, event: &Event, key: usize) -> bool {
         let Some(node) = event.fault.down_node() else { return false };
         let (start_ms, end_ms) = (event.start_ms, event.data_at_risk_until_ms());
@@ -408,8 +409,8 @@ impl Schedule {
                     return false;
                 }
             }
-            // A node that has lost TCP connectivity forwards its requests to any member that it can reach.
-            // They may therefore run on either side of the partition.
+            // If the partition drops only TCP, a node that is cut off forwards requests to any member that it
+            // can still reach. Assume that these requests may run on either side.
             let has_lost_tcp = |op: OpContext| {
                 matches!(partition.fault, Fault::Filter { .. } | Fault::Partition { drops: Traffic::Tcp, .. })
                     && partition.fault.side(op.node) == Some(true)
@@ -428,8 +429,8 @@ impl Schedule {
         })
     }
 
-    /// Returns the side of `partition` that has both a quorum and a replica of every key. Returns `None` if
-    /// there is no such side, no quorum is configured, or the schedule has a second fault.
+    /// Returns the side of `partition` that has both a quorum and a replica of every key, if any. Always
+    /// returns `None` if no quorum is configured or the schedule has a second fault.
     ///
     /// The returned side has every write from before the partition, and is the only side that commits
     /// conditional writes.
@@ -459,9 +460,8 @@ impl Schedule {
         })
     }
 
-    /// Returns `true` if the checker cannot tell which side of `partition` the node that received `op` has
-    /// joined. This happens if the node started shortly before the partition healed, or while the two sides
-    /// were still merging.
+    /// Returns `true` if the node that received `op` started shortly before or after `partition` healed. Such
+    /// a node can reach both sides, so the checker cannot tell which side it joined.
     fn may_join_either(&self, partition: &Event, op: OpContext) -> bool {
         self.starts().any(|(node, at_ms, within_ms)| {
             let sees_both_sides =
@@ -485,8 +485,8 @@ impl Schedule {
         // Avoid allocating here, because this function runs for every write/read pair.
         let active = || self.active_faults(op.start_ms, op.end_ms);
         let count = |predicate: fn(&Fault) -> bool| active().filter(|event| predicate(&event.fault)).count();
-        // Two pauses can act as a second partition. If two nodes on the same side of the first partition
-        // pause one after the other, each declares the other dead.
+        // Two pauses can split one side of a partition again: if two of its nodes pause one after the other,
+        // each declares the other dead.
         let has_second_partition =
             || count(Fault::is_network_fault) > 1 || count(|fault| matches!(fault, Fault::Pause { .. })) > 1;
         count(Fault::is_partition) > 0 && has_second_partition()
@@ -521,8 +521,8 @@ impl Schedule {
             || has_no_majority(&staying, self.nodes.saturating_sub(leave.len()))
     }
 
-    /// Returns `true` if `event` blocks inbound connections to one node, and another node is down within
-    /// `RECOVERY_MS` of the event.
+    /// Returns `true` if `event` blocks inbound connections to one node, and another node is down at about
+    /// the same time (at most `RECOVERY_MS` before or after `event`).
     fn is_unreachable_with_another_down(&self, event: &Event) -> bool {
         let (from_ms, to_ms) = (event.start_ms.saturating_sub(RECOVERY_MS), event.end_ms + RECOVERY_MS);
         let is_another =
@@ -548,7 +548,7 @@ impl Schedule {
     pub(crate) fn has_just_started(&self, node: usize, ms: u64) -> bool {
         self.starts().filter(|(started, ..)| *started == node).any(|(_, at_ms, within_ms)| {
             // A node cannot join until the members can connect to it. If it is unreachable when it starts,
-            // count from the time when it becomes reachable.
+            // the time allowed for joining begins when it becomes reachable.
             let is_blocking =
                 |event: &&Event| event.fault == Fault::Unreachable { node } && event.overlaps(at_ms, at_ms);
             let reachable_ms = self.events.iter().find(is_blocking).map_or(at_ms, |event| event.end_ms);
@@ -556,7 +556,7 @@ impl Schedule {
         })
     }
 
-    /// Whether `node` was running and not paused for the whole interval.
+    /// Whether `node` had started and was not down at any point in the interval.
     pub(crate) fn was_up(&self, node: usize, start_ms: u64, end_ms: u64) -> bool {
         self.events.iter().all(|event| match &event.fault {
             Fault::Join { node: joined } => *joined != node || start_ms >= event.start_ms,
@@ -592,8 +592,8 @@ impl Schedule {
         self.events.iter().filter(move |event| event.affects_interval(start_ms, end_ms))
     }
 
-    /// Like `active_faults`, but assumes that a node has recovered `outage_ms` after its outage ends. A node
-    /// that restarts at a new address gets extra time to rejoin.
+    /// Like `active_faults`, but a node that was down takes `outage_ms` to recover instead of `RECOVERY_MS`.
+    /// A node that restarts at a new address gets extra time to rejoin.
     fn unrepaired_faults(&self, start_ms: u64, end_ms: u64, outage_ms: u64) -> impl Iterator<Item = &Event> {
         self.active_faults(start_ms, end_ms).filter(move |event| match event.fault {
             Fault::Move { .. } => start_ms <= event.end_ms + MOVE_ADMISSION_MS - ADMISSION_MS + outage_ms,
@@ -601,11 +601,12 @@ impl Schedule {
         })
     }
 
-    /// Whether at least `--copies` nodes are unavailable. This counts the nodes in `unreachable`, and the
-    /// nodes that are down during the interval or the `outage_ms` before it.
+    /// Whether at least `--copies` nodes are unavailable. A node is unavailable if it is in `unreachable`, or
+    /// is down during the interval or the `outage_ms` before it.
     ///
-    /// If the only faults are graceful leaves and broken links, all nodes must be unavailable, because any
-    /// one node can accept a handoff. A restarted node then counts as available as soon as it rejoins.
+    /// Exception: if the only faults are graceful leaves and broken links, returns whether all nodes are
+    /// unavailable. Leaving nodes can hand off their records to any node, even one that has just rejoined.
+    /// `outage_ms` is therefore ignored in this case.
     fn has_too_many_down(
         &self,
         unreachable: impl Iterator<Item = usize>,
@@ -638,8 +639,8 @@ impl Event {
         self.affects_interval(op.start_ms, op.end_ms)
     }
 
-    /// Returns the latest time at which the fault can cause a write to be lost or hidden. For a leave or a
-    /// pause, this is the fault's end time. For all other faults, it is the start time.
+    /// Returns the latest time at which the fault can cause a write to be lost or hidden. A leave or a pause
+    /// can do so until it ends. Other faults, such as a crash, can do so only at the moment when they start.
     fn data_at_risk_until_ms(&self) -> u64 {
         match self.fault {
             Fault::Leave { .. } | Fault::Pause { .. } => self.end_ms,
@@ -649,7 +650,7 @@ impl Event {
 }
 
 impl Fault {
-    /// Returns the node that is unavailable to its peers while the fault is active.
+    /// Returns the node that this fault makes unavailable to its peers, if any.
     pub(crate) fn down_node(&self) -> Option<usize> {
         match self {
             Fault::Pause { node } | Fault::Unreachable { node } | Fault::Refuse { node } => Some(*node),

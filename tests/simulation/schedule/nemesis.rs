@@ -9,8 +9,8 @@ use super::{Direction, Event, Fault, LEAVE_MS, Schedule, Traffic};
 /// The keys that a schedule may target. They are all hot keys.
 const KEYS: std::ops::Range<usize> = 0..4;
 
-/// The starting point for a targeted schedule. `schedule` has no faults yet. `start_ms` and `duration_ms` are
-/// random values for the first fault.
+/// The common setup for faults that target one key: a schedule with no faults yet, and a random start time
+/// and duration for the first fault.
 struct Target {
     schedule: Schedule,
     /// The owners of the target key, primary first.
@@ -49,8 +49,8 @@ pub(super) fn partition_with_quorum(random: &mut StdRng, _end_ms: u64) -> Schedu
 
 /// Repeatedly makes the primary unreachable for a short time, so that two owners apply writes concurrently.
 ///
-/// The primary keeps applying writes until its leases expire. Meanwhile, requests to the primary time out, so
-/// another owner starts applying writes too.
+/// The primary does not notice the fault at first, and keeps applying writes from its own clients. Meanwhile,
+/// the other nodes time out on the primary and send their writes to another owner.
 pub(super) fn flapping_primary(random: &mut StdRng, end_ms: u64) -> Schedule {
     let Target { mut schedule, owners, start_ms, .. } = Target::new(random);
     schedule.repeat(start_ms, end_ms - 2_000, || {
@@ -87,15 +87,15 @@ pub(super) fn fault_on_owners(random: &mut StdRng, end_ms: u64) -> Schedule {
             schedule.add(Fault::Filter { node: owners[0], drops, direction }, start_ms, duration_ms);
         }
         9..11 => schedule.repeat(start_ms, end_ms - 2_000, || {
-            // Requests to an unresponsive owner are retried on another owner after 100 ms, and a lease lasts
-            // 600 ms. Pause for either just under 100 ms, or between these two limits.
+            // Test pauses that are too short for the owner's read leases to expire (600 ms). Half of them end
+            // just before the coordinator retries on another owner (100 ms), and half end after.
             let range = if random.random() { 80..100 } else { 100..590 };
             let fault = Fault::Pause { node: owners[0] };
             (fault, random.random_range(range), random.random_range(400..1_000))
         }),
         _ => {
-            // Pause the first two owners at the same time. The pause is long enough for the other nodes to
-            // declare both dead and accept writes without them.
+            // Pause two of the target key's owners at the same time. The pause is long enough for the other
+            // nodes to declare both dead and accept writes without them.
             let duration_ms = random.random_range(1_100..1_700);
             for at_ms in [start_ms, start_ms + 12_000] {
                 owners
@@ -108,8 +108,8 @@ pub(super) fn fault_on_owners(random: &mut StdRng, end_ms: u64) -> Schedule {
     schedule
 }
 
-/// Blocks TCP between two owners, then makes one of them leave before they can reroute through a third node.
-/// The remaining owner therefore misses some writes that the leaving owner accepted.
+/// Blocks TCP between two owners, then makes one of them leave with a short `--drain-timeout`. The leaving
+/// owner has no time to send its latest writes through a third node, so the other owner misses them.
 pub(super) fn leave_with_short_drain(random: &mut StdRng, _end_ms: u64) -> Schedule {
     let Target { mut schedule, owners, start_ms, .. } = Target::new(random);
     (schedule.has_short_drain, schedule.target_key) = (true, None);
@@ -143,8 +143,8 @@ impl Schedule {
         self.target_key.is_some() && self.has(|fault| matches!(fault, Fault::Pause { .. }))
     }
 
-    /// Makes each pause start while a write to the paused node is in flight. Call this every millisecond. If
-    /// no such write is in flight, the pauses that are due at `now_ms` are postponed by 1 ms.
+    /// Postpones the pauses due at `now_ms` by 1 ms, unless a write is in flight to a node that is about to
+    /// be paused. Call this every millisecond, so that each pause interrupts a write.
     pub(crate) fn delay_pauses_until_write(&mut self, now_ms: u64, is_forwarded: impl Fn(&[usize]) -> bool) {
         let is_due =
             |event: &&mut Event| matches!(event.fault, Fault::Pause { .. }) && event.start_ms == now_ms;

@@ -21,8 +21,8 @@ impl Schedule {
         self.owners_among(&Vec::from_iter(0..self.nodes), key)
     }
 
-    /// Returns the owners of `key` for each membership that can occur during the run. Nodes in `absent` and
-    /// nodes that join later are optional members. All other nodes are always members.
+    /// Returns the owners of `key` for every possible set of members. The nodes in `absent` and the nodes
+    /// that join later may or may not be members. All other nodes are always members.
     pub(super) fn possible_owners(&self, key: usize, absent: &BTreeSet<usize>) -> Vec<Vec<usize>> {
         let mut memberships = vec![Vec::new()];
         for node in 0..self.total_nodes() {
@@ -35,8 +35,7 @@ impl Schedule {
         memberships.map(|members| self.owners_among(&members, key)).collect()
     }
 
-    /// Returns the faults that affect an owner of `key`. This includes nodes that could become owners when
-    /// the membership changes.
+    /// Returns the faults that affect any node that may own `key` at some point during the run.
     pub(super) fn faults_on_owners(&self, key: usize) -> Vec<&Event> {
         let affected = |event: &Event| event.fault.affected_nodes(self.total_nodes());
         let absent = self.events.iter().flat_map(affected).collect();

@@ -50,7 +50,8 @@ pub(super) fn generate(random: &mut StdRng, end_ms: u64) -> Schedule {
 }
 
 impl Schedule {
-    /// Makes several nodes leave within one second, so that they hand off to each other.
+    /// Makes several nodes leave within one second, so that a node may hand off its keys to another node that
+    /// is also leaving.
     fn add_leaves(&mut self, random: &mut StdRng, end_ms: u64) {
         let (first_ms, leavers) = (random.random_range(500..end_ms / 2), random.random_range(2..self.nodes));
         for node in 0..leavers {

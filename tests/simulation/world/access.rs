@@ -6,7 +6,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use shoal::security::{Keyring, Secret};
 
-/// The length range of padded values. Scenarios pad values to cause evictions with few writes.
+/// Scenarios can pad values to a length in this range, so that a few writes are enough to cause evictions.
 const PADDED_BYTES: std::ops::Range<usize> = 20_000..60_000;
 
 /// Client settings for building requests. If `keyring` is set, requests to `/internal` must be signed with

@@ -3,8 +3,8 @@
 //! Blocked TCP segments are delayed until the fault ends, which models retransmission. Blocked datagrams are
 //! dropped.
 //!
-//! Invariant: a fault may block only part of the traffic between two hosts, such as TCP but not UDP. The
-//! other traffic is then delivered on the next tick.
+//! Invariant: if a fault blocks only some traffic between two hosts, such as TCP, the remaining traffic is
+//! delivered on the next tick.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -80,8 +80,8 @@ impl World {
 
     /// Delivers the messages that turmoil is holding but that no fault blocks.
     ///
-    /// To block only TCP between two hosts, we make turmoil hold all of their messages, and release the rest
-    /// here. For an unreachable node, only TCP segments to or from its listening port stay blocked.
+    /// To block only TCP between two hosts, we make turmoil hold all of their messages, and deliver the UDP
+    /// datagrams here. For an unreachable node, only TCP segments to or from its listening port stay blocked.
     pub(super) fn deliver_unfiltered(&self) {
         let faults = &self.network_faults;
         if faults.unreachable.is_empty() && faults.tcp.is_empty() {

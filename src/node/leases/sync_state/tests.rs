@@ -21,7 +21,7 @@ fn owned(ring: &Ring, name: &str) -> SlotSet {
     Slot::all().filter(|slot| ring.owns(&id(name), *slot)).collect()
 }
 
-/// Returns a state in which node "b" (boot ID 1) is fully in sync and holds a lease granted at `now`.
+/// Returns a state in which node "b" (boot ID 1) is missing no writes and holds a lease granted at `now`.
 fn in_sync(ring: &Ring, now: UptimeMs) -> SyncState {
     let mut state = SyncState::default();
     state.grant(&id("b"), (1, 0), ring.fingerprint(), ring, now).unwrap();
@@ -135,8 +135,8 @@ fn leaving_node_reports_marks_of_unreachable_members() {
 }
 
 proptest! {
-    /// After any membership change, each former owner of a slot must assume that the slot's current owners
-    /// may be missing writes. The exception is when both nodes owned the slot before and after the change.
+    /// After a ring change, each old owner of a slot records that the slot's current owners may be missing
+    /// writes. The exception is a pair of nodes that both kept the slot.
     #[test]
     fn ring_change_marks_slots_for_every_new_owner(
         before in prop::collection::btree_set(0..8_u8, 1..6),
@@ -159,8 +159,8 @@ proptest! {
         }
     }
 
-    /// Changes the ring several times without copying any data. Each original owner of a slot must then
-    /// assume that each final owner may be missing writes. The exception is when both nodes owned the slot
+    /// Changes the ring several times without copying any data. Each original owner of a slot then records
+    /// that the final owners may be missing writes. The exception is a pair of nodes that both owned the slot
     /// throughout.
     #[test]
     fn marks_follow_current_owners_across_ring_changes(

@@ -18,7 +18,7 @@ struct Node {
 }
 
 impl Node {
-    /// Creates the node with a ring of `members`. Nodes "a" and "b" own the key in that ring.
+    /// Creates node "a" with a ring of `members`, and writes a key that is owned by both "a" and "b".
     fn new(members: &[&str]) -> Node {
         let placement = placement(members, Ms(0));
         let is_shared = |key: &Key| ["a", "b"].iter().all(|name| placement.ring.owns(&id(name), key.slot()));
@@ -46,8 +46,8 @@ impl Node {
         self.placement.refresh(true, |_| false);
     }
 
-    /// Changes the ring. Each member has the given boot ID, and last responded at 1000 ms. Returns whether
-    /// "b" may have missed writes to the key.
+    /// Switches to a ring of `members`. Every member has `boot_id` and last responded at 1000 ms. Returns
+    /// whether "b" may have missed writes to `self.key`.
     fn change_ring(&mut self, members: &[&str], boot_id: u64, now: Ms) -> bool {
         let (new, slots) = (placement(members, now), self.store.slot_states(&SlotSet::full()));
         let last_contact = &|_: &NodeId| Some(LastContact { boot_id, at: Ms(1000) });

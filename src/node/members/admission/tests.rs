@@ -101,7 +101,7 @@ fn node_bootstraps_after_five_seconds_without_a_response() {
 fn rejected_node_does_not_bootstrap_while_the_member_responds() {
     let mut duplicate = StartingNode::new(true).attempts(&[(1, rejected()), (2, absent())]);
     duplicate.joins_until(3_600_000);
-    // The member that rejected the node stops responding. Five seconds later, the node starts a new cluster.
+    // Now neither seed responds, so the node starts a new cluster five seconds later.
     let mut duplicate = duplicate.attempts(&[(1, absent()), (2, absent())]);
     assert!(matches!(duplicate.at(3_604_998), Verdict::Join(_)));
     assert_eq!(duplicate.at(3_604_999), Verdict::Bootstrap);
