@@ -150,15 +150,18 @@ impl Local {
     }
 
     /// Applies an operation to the store. For a conditional write, the check and the update are atomic.
+    /// `sent_at` is when the coordinator sent the operation.
     ///
     /// # Errors
-    /// Returns [`Refusal::NotSynced`] for a conditional write to a key that is being flushed. Can also return
-    /// [`Refusal::PreconditionFailed`], [`Refusal::TooLarge`], [`Refusal::OutOfMemory`],
-    /// [`Refusal::InvalidValue`] or [`Refusal::Superseded`]. The store is unchanged in all cases.
+    /// Returns [`Refusal::NotSynced`] for a conditional write to a key that is being flushed, and for a
+    /// delayed write that could bring back a deleted key. Can also return [`Refusal::PreconditionFailed`],
+    /// [`Refusal::TooLarge`], [`Refusal::OutOfMemory`], [`Refusal::InvalidValue`] or [`Refusal::Superseded`].
+    /// The store is unchanged in all cases.
     pub(crate) fn apply(
         &self,
         operation: &Operation,
         version: Version,
+        sent_at: UptimeMs,
         now: UptimeMs,
     ) -> Result<Applied, Refusal> {
         let (key, condition) = (operation.key(), operation.condition());
@@ -182,7 +185,11 @@ impl Local {
                 current.filter(|current| current.is_live()).map(|current| current.version),
             )
         };
-        let before = self.write(key, &record, operation.is_conditional(), now, evaluate)?;
+        // If the request was delayed, its coordinator may have completed the write on another owner. The key
+        // may have been deleted since then, and applying the write again would bring it back.
+        let is_delayed = is_late(&record, sent_at, now) && !is_injected("late-write-is-fresh");
+        let delayed_since = is_delayed.then(|| sent_at.into());
+        let before = self.write(key, &record, operation.is_conditional(), delayed_since, now, evaluate)?;
         let outcome = match operation {
             Operation::Delete(..) => {
                 Outcome::Deleted { found: before.is_some_and(Current::is_live), degraded: false }
@@ -232,7 +239,8 @@ impl Local {
                 current if current == base_version => Ok(()),
                 current => Err(Refusal::Superseded(current.unwrap_or(id))),
             };
-            match record.as_ref().map(|record| self.write(key, record, true, now, evaluate)).transpose() {
+            match record.as_ref().map(|record| self.write(key, record, true, None, now, evaluate)).transpose()
+            {
                 Err(Refusal::Superseded(_)) => {}
                 written => {
                     return written.map(|_| Applied {
@@ -254,6 +262,7 @@ impl Local {
         key: &Key,
         record: &Record,
         is_conditional: bool,
+        delayed_since: Option<Moment>,
         now: UptimeMs,
         evaluate: impl FnOnce(Option<Current>) -> Result<(), Refusal>,
     ) -> Result<Option<Current>, Refusal> {
@@ -279,14 +288,16 @@ impl Local {
             }
             Ok(())
         };
-        let source = Source::Client { is_replica_full: self.full_replicas.contains(key.slot()) };
+        let source =
+            Source::Client { is_replica_full: self.full_replicas.contains(key.slot()), delayed_since };
         match self.store.put_if(key, record, source, now, validate).map_err(Refusal::from)?? {
             Put::Stale { held } => Err(Refusal::Superseded(held)),
             Put::Stored { evicted, replaced } => {
                 self.count_evicted(evicted);
                 Ok(replaced)
             }
-            Put::Doubtful | Put::TooOld | Put::Dropped => Err(Refusal::OutOfMemory),
+            Put::Doubtful => Err(Refusal::NotSynced),
+            Put::TooOld | Put::Dropped => Err(Refusal::OutOfMemory),
         }
     }
 
@@ -387,9 +398,7 @@ fn source_of(origin: Origin, record: &Record, now: UptimeMs) -> Source {
         // A replicated write can arrive late, for example if its sender was paused. By then, the key may have
         // been deleted and its tombstone purged. `Source::InUse` makes the store check for this, so that the
         // write does not resurrect the key.
-        Origin::Write(at) if now > at + IN_FLIGHT_MS && matches!(record, Record::Entry(_)) => {
-            Source::InUse { current_at: at.into() }
-        }
+        Origin::Write(at) if is_late(record, at, now) => Source::InUse { current_at: at.into() },
         Origin::Write(_) => Source::Replica,
         Origin::Read { current_at } => Source::InUse { current_at: clamped(current_at) },
         Origin::Sync { current_at, idle_ms } => {
@@ -415,6 +424,12 @@ fn check_condition(condition: &Condition, live: Option<Version>) -> Result<(), R
     let found =
         live.map_or("it does not exist".to_string(), |version| format!("its version is \"{version}\""));
     Err(Refusal::PreconditionFailed(format!("{expected}; {found}")))
+}
+
+/// Returns whether `record` is an entry that has been in flight for longer than `IN_FLIGHT_MS`. A late
+/// tombstone is harmless, because it cannot bring back a deleted value.
+fn is_late(record: &Record, sent_at: UptimeMs, now: UptimeMs) -> bool {
+    matches!(record, Record::Entry(_)) && now.since(sent_at) > IN_FLIGHT_MS
 }
 
 #[cfg(test)]

@@ -236,9 +236,13 @@ impl Store {
         let item = Item::new(key, record, used_at);
         check(item.cost(), Shard::item_bytes_max(self.shard_bytes_max))?;
         let mut shard = self.shard(key).lock();
-        if matches!(source, Source::Client { is_replica_full } if !shard.has_space_for(key, &item, is_replica_full))
-        {
-            return Err(StoreError::OutOfMemory);
+        if let Source::Client { is_replica_full, delayed_since } = source {
+            if !shard.has_space_for(key, &item, is_replica_full) {
+                return Err(StoreError::OutOfMemory);
+            }
+            if delayed_since.is_some_and(|sent_at| shard.may_have_forgotten(key, sent_at, now)) {
+                return Ok(Ok(Put::Doubtful));
+            }
         }
         let evicted = Current { version: record.version(), cause: Some(Cause::Evicted) };
         let restores_evicted = |current: &Current| matches!(record, Record::Entry(_)) && *current == evicted;

@@ -12,6 +12,9 @@ pub enum Source {
         /// Whether another owner of the key is out of memory. If so, this store rejects the write as if it
         /// were out of memory itself.
         is_replica_full: bool,
+        /// Set if the write was delayed on its way to this node: the time when it was sent. The store rejects
+        /// the write if it may have evicted or dropped a newer record of the key since then.
+        delayed_since: Option<Moment>,
     },
     /// A new write that another owner has already applied.
     Replica,
@@ -48,8 +51,8 @@ pub enum Put {
         /// The currently stored version.
         held: Version,
     },
-    /// The copy from another node was not stored, because it may be stale. This store may have had a newer
-    /// version of the key and evicted it.
+    /// The record was not stored, because it may be stale. This store may have had a newer version of the key
+    /// and evicted it.
     Doubtful,
     /// The copy from another node was not stored, because the store is full and the copy would be the next
     /// entry evicted.

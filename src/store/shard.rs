@@ -146,6 +146,12 @@ impl Shard {
         self.flushes.hides(item.key(), item.version())
     }
 
+    /// Returns whether the shard may have evicted or dropped a record of `key` that was written at or after
+    /// `since`.
+    pub(super) fn may_have_forgotten(&self, key: &Key, since: Moment, now: UptimeMs) -> bool {
+        self.slots.get(key.slot()).low_water_mark() >= Some(since) && self.own(key, now).is_none()
+    }
+
     pub(super) fn may_have_evicted(&self, key: &Key, now: UptimeMs) -> bool {
         self.slots.evicted.contains(key.slot())
             && self.current(key, now).is_none_or(|current| current.cause == Some(Cause::Evicted))
@@ -252,8 +258,7 @@ impl Shard {
         let mut is_doubtful = false;
         if let Source::Transfer { current_at, .. } | Source::InUse { current_at } = source {
             is_lost = matches!(source, Source::Transfer { .. });
-            is_doubtful = self.slots.get(key.slot()).low_water_mark() >= Some(current_at)
-                && self.own(key, now).is_none();
+            is_doubtful = self.may_have_forgotten(key, current_at, now);
             self.reads.record_unshared(&item);
         } else {
             self.reads.record_shared(&item);

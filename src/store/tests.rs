@@ -9,7 +9,7 @@ mod tombstones;
 /// The current time in these tests.
 const NOW: UptimeMs = UptimeMs(100_000_000);
 
-const CLIENT: Source = Source::Client { is_replica_full: false };
+const CLIENT: Source = Source::Client { is_replica_full: false, delayed_since: None };
 
 fn config(memory_bytes_max: usize, value_bytes_max: usize) -> StoreConfig {
     StoreConfig { memory_bytes_max, value_bytes_max, hash_seed: 7, policy: EvictionPolicy::AllKeysLru }

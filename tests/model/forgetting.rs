@@ -38,6 +38,9 @@ enum Part {
     /// example, node A holds the only record and was last up to date at time 1. Node B has dropped version 2,
     /// so the read returns a miss.
     IgnoreInFailover,
+    /// An owner with no record of the key rejects a delayed client write if its `low_water_mark` is later than
+    /// the time when the write was sent.
+    RejectLateWrites,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -48,6 +51,7 @@ enum Event {
     Resume,
     ReplaceOwner { former: usize },
     Send { from: usize, to: usize },
+    DelayWrite { to: usize },
     Deliver,
     FinishSync { from: usize, to: usize },
 }
@@ -73,6 +77,8 @@ struct Transfer {
     to: usize,
     version: u8,
     current_at: u8,
+    /// Whether this is a client write that its coordinator has since completed on another owner.
+    is_client_write: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -100,6 +106,7 @@ impl World {
                 Event::Forget { node },
                 Event::Pause { node },
                 Event::ReplaceOwner { former: node },
+                Event::DelayWrite { to: node },
             ]);
             for to in each(self.owners & self.running & !only(node)).filter(|_| has(self.running, node)) {
                 events.extend([Event::Send { from: node, to }, Event::FinishSync { from: node, to }]);
@@ -113,10 +120,7 @@ impl World {
         match event {
             Event::Write => {
                 self.now = Some(self.now + 1).filter(|now| *now <= self.writes_max)?;
-                for owner in each(self.owners & self.running) {
-                    self.nodes[owner].record = Some(self.now);
-                    self.nodes[owner].behind |= self.owners & !self.running;
-                }
+                self.replicate(self.now);
             }
             Event::Forget { node } => self.nodes[node].forget(),
             Event::Pause { node } => {
@@ -134,10 +138,14 @@ impl World {
                 }
             }
             Event::Send { from, to } => self.in_flight = Some(self.transfer(from, to)?),
-            Event::Deliver => {
-                let transfer = self.in_flight.take()?;
-                self.receive(transfer, disabled);
+            Event::DelayWrite { to } => {
+                let version = Some(self.now).filter(|now| *now > 0)?;
+                self.in_flight = Some(Transfer { to, version, current_at: version, is_client_write: true });
             }
+            Event::Deliver => match self.in_flight.take()? {
+                write if write.is_client_write => self.apply_late_write(write, disabled)?,
+                transfer => self.receive(transfer, disabled),
+            },
             Event::FinishSync { from, to } => self.finish_sync(from, to, disabled)?,
         }
         for node in each(ALL) {
@@ -149,11 +157,28 @@ impl World {
         Some(self)
     }
 
-    fn transfer(&self, from: usize, to: usize) -> Option<Transfer> {
-        Some(Transfer { to, version: self.nodes[from].record?, current_at: self.nodes[from].synced_at })
+    fn replicate(&mut self, version: u8) {
+        for owner in each(self.owners & self.running) {
+            self.nodes[owner].record = self.nodes[owner].record.max(Some(version));
+            self.nodes[owner].behind |= self.owners & !self.running;
+        }
     }
 
-    fn receive(&mut self, Transfer { to, version, current_at }: Transfer, disabled: Option<Part>) {
+    fn apply_late_write(&mut self, write: Transfer, disabled: Option<Part>) -> Option<()> {
+        let node = self.nodes[write.to];
+        let is_doubtful = node.record.is_none()
+            && node.low_water_mark > write.current_at
+            && disabled != Some(Part::RejectLateWrites);
+        let is_accepted = self.is_current(write.to) && node.record < Some(write.version) && !is_doubtful;
+        is_accepted.then(|| self.replicate(write.version))
+    }
+
+    fn transfer(&self, from: usize, to: usize) -> Option<Transfer> {
+        let Node { record, synced_at, .. } = self.nodes[from];
+        Some(Transfer { to, version: record?, current_at: synced_at, is_client_write: false })
+    }
+
+    fn receive(&mut self, Transfer { to, version, current_at, .. }: Transfer, disabled: Option<Part>) {
         let node = &mut self.nodes[to];
         if node.record.is_none() {
             if node.low_water_mark > current_at && disabled != Some(Part::RejectTransfers) {
@@ -233,9 +258,14 @@ fn three_forgotten_writes_never_cause_a_stale_read() {
 
 #[test]
 fn every_part_of_the_low_water_rule_is_needed() {
-    for part in
-        [Part::RejectTransfers, Part::AdoptTime, Part::Discard, Part::AdoptMark, Part::IgnoreInFailover]
-    {
+    for part in [
+        Part::RejectTransfers,
+        Part::AdoptTime,
+        Part::Discard,
+        Part::AdoptMark,
+        Part::IgnoreInFailover,
+        Part::RejectLateWrites,
+    ] {
         let schedule = stale_read(2, Some(part));
         assert!(schedule.is_some(), "no stale read without {part:?}");
         println!("without {part:?}: {schedule:?}");

@@ -39,15 +39,15 @@ fn remote_version(after: u64) -> Version {
 fn failed_condition_or_superseded_write_changes_nothing() {
     let local = local();
     let first = local.versions.next_version(WALL);
-    assert_eq!(local.apply(&put(Condition::Absent), first, Ms(5)).unwrap().base_version, None);
+    assert_eq!(local.apply(&put(Condition::Absent), first, Ms(5), Ms(5)).unwrap().base_version, None);
     let later = local.versions.next_version(WALL);
-    let refused = local.apply(&put(Condition::Absent), later, Ms(6));
+    let refused = local.apply(&put(Condition::Absent), later, Ms(6), Ms(6));
     assert!(matches!(refused, Err(Refusal::PreconditionFailed(_))));
-    let superseded = local.apply(&put(Condition::Always), remote_version(0).min(first), Ms(6));
+    let superseded = local.apply(&put(Condition::Always), remote_version(0).min(first), Ms(6), Ms(6));
     assert_eq!(superseded, Err(Refusal::Superseded(first)));
     assert_eq!(local.store.peek(&key(), Ms(7)).map(|held| held.version()), Some(first));
     let base_version =
-        local.apply(&put(Condition::Versions([first].into())), later, Ms(8)).unwrap().base_version;
+        local.apply(&put(Condition::Versions([first].into())), later, Ms(8), Ms(8)).unwrap().base_version;
     assert_eq!(base_version, Some(first));
 }
 
@@ -55,7 +55,7 @@ fn failed_condition_or_superseded_write_changes_nothing() {
 fn newest_version_is_kept_and_reported_as_conflict() {
     let local = local();
     let (own, newer) = (local.versions.next_version(WALL), remote_version(100));
-    local.apply(&put(Condition::Always), own, Ms(5)).unwrap();
+    local.apply(&put(Condition::Always), own, Ms(5), Ms(5)).unwrap();
     assert_eq!(conflict_of(&local, record(newer), None, Ms(6)), None);
     assert_eq!(conflict_of(&local, record(own), None, Ms(8)), Some(newer), "the newer version is kept");
     assert!(
@@ -100,7 +100,7 @@ fn replicated_conditional_write_reports_unseen_version() {
     }
     for (base, conflict) in [(BaseVersion::Absent, None), (BaseVersion::Version(seen), Some(unseen))] {
         let deleted = local();
-        deleted.apply(&Operation::Delete(key(), Condition::Always), unseen, Ms(5)).unwrap();
+        deleted.apply(&Operation::Delete(key(), Condition::Always), unseen, Ms(5), Ms(5)).unwrap();
         assert_eq!(replicate(&deleted, conditional, Some(base)), conflict, "{base:?}");
     }
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ring::Fingerprint;
-use crate::types::{Scope, UptimeMs, Version};
+use crate::types::{Scope, UptimeMs, Version, wire};
 
 /// The metadata that a coordinator sends to an owner along with an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +24,10 @@ pub struct RequestContext {
     /// - a write that may already have been applied, or
     /// - an unconditional write that was rejected because the key had a newer version.
     pub retry_age_ms: Option<u32>,
+    /// When the coordinator sent the request, on the receiver's clock. The coordinator leaves this at
+    /// [`UptimeMs::NEVER`], which the receiver decodes as the time when the frame was sent.
+    #[serde(with = "wire::age")]
+    pub sent_at: UptimeMs,
 }
 
 /// The request for one of the two rounds of a flush. The first round blocks conditional writes to the keys

@@ -56,7 +56,7 @@ impl RequestContext {
     /// Creates the context for the first attempt of a request, with no failover or retry state.
     #[must_use]
     pub fn new(ring: Fingerprint, version: Version) -> RequestContext {
-        RequestContext { ring, failover: None, version, retry_age_ms: None }
+        RequestContext { ring, failover: None, version, retry_age_ms: None, sent_at: UptimeMs::NEVER }
     }
 }
 
@@ -165,7 +165,7 @@ impl Node {
             return self.apply_conditional(index, (version, operation), context, at);
         }
         self.check_may_serve(key.slot(), context, at)?;
-        match self.local.apply(operation, version, at) {
+        match self.local.apply(operation, version, context.sent_at, at) {
             Ok(Applied { outcome, record, was_unknown, .. }) => {
                 if context.failover.is_some() && record.is_some() {
                     self.local.recent.record_unseen(key, version);
@@ -251,7 +251,7 @@ impl Node {
             // `recent`. Refuse it rather than risk applying it twice.
             (Operation::Rmw(..), Some(forgotten)) => Err(Refusal::Superseded(forgotten)),
             (Operation::Rmw(..), None) if was_tried_before_start => Err(Refusal::Indeterminate),
-            _ => self.local.apply(operation, version, at),
+            _ => self.local.apply(operation, version, context.sent_at, at),
         };
         let Applied { outcome, record, base_version, .. } = applied.map_err(|refusal| {
             let is_unknown = matches!(refusal, Refusal::Superseded(_)) || forgotten.is_some();
@@ -366,7 +366,8 @@ impl Node {
         }
         let mut version = self.next_versions(1);
         let outcome = loop {
-            match self.local.apply(operation, version, self.clock.uptime_ms()) {
+            let now = self.clock.uptime_ms();
+            match self.local.apply(operation, version, now, now) {
                 Err(Refusal::Superseded(held)) => version = self.next_version_after(held),
                 result => break result?.outcome,
             }

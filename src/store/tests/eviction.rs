@@ -156,7 +156,7 @@ fn full_volatile_store_rejects_growth_and_never_evicts_protected_entries() {
     assert!(store.full_slots().is_empty() && write(100_000, entry(1, 100), CLIENT).is_ok());
     let is_replica_full = true;
     assert_eq!(
-        write(100_001, entry(1, 100), Source::Client { is_replica_full }),
+        write(100_001, entry(1, 100), Source::Client { is_replica_full, delayed_since: None }),
         Err(StoreError::OutOfMemory)
     );
 }

@@ -103,6 +103,22 @@ fn key_deleted_during_a_leave_stays_deleted_under_many_deletes() {
     }
 }
 
+/// Node 0 forwards writes over a blocked link, and then completes them on other owners. The original requests
+/// arrive when the link recovers. By then, the keys have been deleted and their tombstones dropped.
+#[test]
+fn deleted_key_stays_deleted_when_a_delayed_write_arrives() {
+    for seed in seeds() {
+        let mut cluster = FullCluster::start(seed, 3);
+        let tcp = [(0, 1), (1, 0)].into();
+        cluster.inner.world.set_network_faults(NetworkFaults { tcp, ..NetworkFaults::default() });
+        cluster.set(KEYS, "old");
+        cluster.delete(KEYS);
+        cluster.delete_absent_keys(OVERFLOW);
+        cluster.heal();
+        cluster.assert_values(0..3, KEYS, &[NIL]);
+    }
+}
+
 #[test]
 fn join_under_many_deletes_loses_no_live_key() {
     for seed in seeds() {
