@@ -33,7 +33,7 @@
 //! `edge` accepts the connection, and `http/client/keys.rs` parses the path into a [`types::Key`].
 //! [`node::Node::perform`] looks up the nodes that own the key's slot ([`ring::Ring::owners`]). An owner may
 //! serve reads from its local [`store::Store`] only while it holds a *read lease* from each of the other
-//! owners. By granting a lease, a node confirms for a short time that the holder has all of its writes.
+//! owners. A lease is a short-lived guarantee from another owner that the holder has not missed any writes.
 //!
 //! If this node cannot serve the read, it forwards the request to the primary over a `link`. If the primary
 //! does not respond or lacks the leases, this node queries all owners. It then returns the newest record and

@@ -146,8 +146,8 @@ fn to_args(key: &str, flag: &Arg, value: Value) -> Result<Vec<OsString>, String>
     }
 }
 
-/// Validates one setting from the configuration file. Once the setting is merged into the command line, a
-/// parse error could no longer be traced to the file.
+/// Validates one setting from the configuration file. After the setting is merged into the command line, an
+/// error can no longer be traced to the file.
 fn check(flag: &Arg, args: &[OsString]) -> Result<(), String> {
     let single_flag = Command::new("shoal").no_binary_name(true).arg(flag.clone().env(None::<&str>));
     let parsed = single_flag.try_get_matches_from(args);

@@ -14,8 +14,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 /// The scheme name in the `Authorization` header for encrypted API keys.
 pub const SCHEME: &str = "Shoal-Key";
-/// The length of an API key's ID, in bytes. The ID is a prefix of the API key's hash. It tells the node which
-/// stored hash to derive the decryption key from.
+/// The length of an API key's ID, in bytes. The ID is a prefix of the API key's hash. The node uses the ID to
+/// find the full hash, from which it derives the decryption key.
 const ID_BYTES: usize = 8;
 
 type Hash = [u8; 32];

@@ -116,8 +116,10 @@ impl NodeClient {
 
     /// Returns the reasons why the node is not ready, or an empty list if it is ready. Requires no API key.
     ///
-    /// A node is not ready while it is joining or leaving. It is also not ready while it may be missing
-    /// entries, or may hold entries that another replica is missing.
+    /// A node is not ready in these cases:
+    /// - It is joining or leaving.
+    /// - It may be missing entries.
+    /// - Another replica may be missing entries that this node holds.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).

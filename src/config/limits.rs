@@ -40,9 +40,8 @@ pub struct LimitArgs {
     /// between 4MiB and 256MiB]
     #[arg(long, value_name = "SIZE", env = "SHOAL_MAX_BODY_MEMORY")]
     pub max_body_memory: Option<BodyMemory>,
-    /// Maximum number of open connections: 1 to 1000000. At the limit, the node makes room for a new
-    /// connection by closing one from the client with the most connections [default: one per 256KiB of
-    /// available memory, up to 8192]
+    /// Maximum number of open connections: 1 to 1000000. At the limit, the client with the most connections
+    /// loses one to make room for a new connection [default: one per 256KiB of available memory, up to 8192]
     #[arg(long, value_name = "N", env = "SHOAL_MAX_CONNECTIONS")]
     pub max_connections: Option<LargeCount>,
     /// Maximum number of open connections per IP address or public IPv6 /64 network: 1 to 1000000

@@ -124,8 +124,8 @@ pub struct NodeArgs {
     #[arg(long, value_name = "DURATION", default_value = "0s", env = "SHOAL_STOP_DELAY")]
     pub stop_delay: StopTime,
     /// Maximum time for a stopping node to hand off its entries: 0s to 1h. A shutdown takes up to
-    /// --stop-delay, plus this timeout, plus 3 s. Keep that total within the grace period of docker stop (10
-    /// s by default) or Kubernetes (30 s by default)
+    /// --stop-delay, plus this timeout, plus 3 s. Keep that total within the grace period of docker stop
+    /// (10 s by default) or Kubernetes (30 s by default)
     #[arg(long, value_name = "DURATION", default_value = "7s", env = "SHOAL_DRAIN_TIMEOUT")]
     pub drain_timeout: StopTime,
     /// Log format [default: text on a terminal, otherwise json]

@@ -26,8 +26,8 @@ pub struct RedisArgs {
     #[arg(long, value_name = "ADDR", env = "SHOAL_REDIS_CLUSTER_LISTEN")]
     pub redis_cluster_listen: Option<Listen>,
     /// Host to advertise to Redis Sentinel and Redis Cluster clients. Use host:port to also set the port that
-    /// clients send commands to. A port is not allowed if both Sentinel and Cluster are enabled [default: the
-    /// host of --advertise]
+    /// clients send commands to. If both Sentinel and Cluster are enabled, specify only the host [default:
+    /// the host of --advertise]
     #[arg(long, value_name = "ADDR", env = "SHOAL_REDIS_ADVERTISE")]
     pub redis_advertise: Option<RedisAdvertise>,
 }

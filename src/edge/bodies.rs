@@ -15,8 +15,9 @@ use crate::node::NodeError;
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 use crate::telemetry::{Limit, Metrics};
 
-/// A partially received request head or body of up to this size does not count against the memory budgets.
-/// Almost all heads (request line and headers) are smaller, even with a cache key of maximum length.
+/// Up to this size, a partially received request is not charged to a memory budget. The threshold applies
+/// separately to the body and to the head (request line and headers). Almost all heads are smaller, even with
+/// a cache key of maximum length.
 pub(crate) const UNCOUNTED_BYTES: usize = 4 << 10;
 
 /// Enforces the memory and time limits for request bodies, across all connections.
@@ -54,14 +55,12 @@ impl BodyLimiter {
 
     /// Grows `permit` to cover `bytes`, the number of body bytes received so far.
     ///
-    /// A body larger than `SMALL_VALUE_BYTES` is charged to the large-body budget.
+    /// - A body larger than `SMALL_VALUE_BYTES` is charged to the large-body budget.
+    /// - A smaller, incomplete body is charged to the small-body budget once it exceeds `UNCOUNTED_BYTES`.
+    /// - A smaller, complete body is not charged, because `--max-requests` limits the number of such bodies.
     ///
-    /// A smaller body is charged to the small-body budget, but only while it is incomplete and larger than
-    /// `UNCOUNTED_BYTES`. Once it is complete, `--max-requests` limits it instead.
-    ///
-    /// If the small-body budget is full, the large-body budget is used. A burst of new connections can cause
-    /// this: TCP sends only about 14 KB in the first round trip (RFC 6928), so many bodies are incomplete at
-    /// the same time.
+    /// The small-body budget overflows into the large-body budget. A burst of new connections can leave many
+    /// bodies incomplete, because TCP sends only about 14 KB in the first round trip (RFC 6928).
     ///
     /// # Errors
     /// Returns [`NodeError::Overloaded`] if the large-body budget is still exhausted after a short wait.

@@ -31,8 +31,8 @@ struct Counter {
     hash: u64,
     key: Box<[u8]>,
     weight: f64,
-    /// The initial `weight`, copied from the counter that this one replaced. It stems from requests for other
-    /// keys, so the reported rate excludes it.
+    /// The part of `weight` that was taken over from the replaced counter. This part counts requests for
+    /// other keys, so the reported rate excludes it.
     inherited: f64,
     value_bytes: u32,
 }

@@ -47,7 +47,7 @@ pub(crate) enum Rejection {
     #[error("timed out reading the request")]
     HeadTimeout,
     /// The memory budget for partially received request heads is exhausted.
-    #[error("too many large requests in progress (--max-body-memory)")]
+    #[error("too many large requests are being received at once (--max-body-memory)")]
     HeadMemory,
 }
 

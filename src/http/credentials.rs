@@ -1,7 +1,8 @@
 //! Determines which credential a path requires, and extracts that credential from the request headers.
 //! [`crate::edge`] then validates it.
 //!
-//! If no credential is needed, this module rejects cross-site browser requests.
+//! A malicious web page could make a browser send requests that need no credential. This module rejects such
+//! cross-site requests.
 //!
 //! Invariant: a path is public only if this module explicitly lists it as public.
 
@@ -33,8 +34,8 @@ pub(super) struct AccessRules {
     hosts: AllowedHosts,
     keyring: SharedKeyring,
     replays: Mutex<ReplayGuard>,
-    /// The nonces of recent requests that sent their API key in encrypted form, for rejecting replays. The
-    /// map has one guard per API key (by hash), so that a client cannot fill another client's guard.
+    /// Rejects replays of requests that carry an encrypted API key. Each API key (indexed by its hash) has
+    /// its own nonce cache, so that one client cannot fill the cache for all others.
     key_replays: Mutex<BTreeMap<Hash, ReplayGuard>>,
 }
 
@@ -130,8 +131,8 @@ impl AccessRules {
             (self.node_id.as_str(), request.method().as_str(), target),
             |first| edge.authorizer.hash_by_prefix(&first),
         );
-        // If decryption fails, return an empty API key, which is treated like any unknown API key. An error
-        // would be wrong here: a node that has no API keys configured may still allow the request.
+        // If decryption fails, treat the API key as unknown by returning an empty one. Do not reject the
+        // request yet, because a node without API keys may allow it anyway.
         let Some((api_key, at_ms, nonce)) = decrypted else { return Ok(Some(String::new())) };
         let mut replays = self.key_replays.lock();
         let admitted = replays.entry(hash(api_key.as_bytes())).or_default().admit(
@@ -165,8 +166,8 @@ impl AccessRules {
     /// A malicious web page can make a browser send requests to this node. The attack shows up as an
     /// unexpected `Host` (DNS rebinding) or `Origin` (CSRF).
     ///
-    /// Another member's address is allowed as the `Origin`. If that member goes down, the web console that it
-    /// served sends its requests to this node instead.
+    /// Another member's address is allowed as the `Origin`, so that its web console can switch to this node
+    /// if that member goes down.
     fn check_site(&self, fields: &Fields<'_>, edge: &Edge) -> Result<(), ApiError> {
         if let Some(host) = fields.host.filter(|host| !self.hosts.allows(*host)) {
             return Err(ApiError::forbidden(format!(

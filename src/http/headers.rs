@@ -26,7 +26,7 @@ const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const PROXY_HEADERS: [HeaderName; 2] =
     [HeaderName::from_static("x-forwarded-for"), HeaderName::from_static("x-real-ip")];
 
-/// The request headers that later steps need, such as authentication. Validation collects them in one pass,
+/// The request headers that authentication and other later steps need. Validation collects them in one pass,
 /// to avoid repeated hash lookups.
 #[derive(Default)]
 pub(super) struct Fields<'a> {

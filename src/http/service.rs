@@ -46,12 +46,12 @@ use crate::runtime::SMALL_VALUE_BYTES;
 use crate::security::{self, Security};
 use crate::telemetry::{Limit, traces};
 
-/// hyper's default limit on the number of headers. Do not pass this value to `max_headers`: any call to that
-/// method makes hyper parse headers into a heap buffer instead of a stack buffer.
+/// hyper's default limit on the number of headers. Calling `max_headers`, even with this value, moves hyper's
+/// header buffer from the stack to the heap. Call it only to set a different limit.
 const HEADERS_ON_STACK: usize = 100;
 
-/// Size and time limits for reading and discarding the body of a rejected request. The size limit is low
-/// because reading a large body would permanently grow the connection's read buffer in hyper.
+/// Size and time limits for discarding the body of a rejected request. The size limit is low because hyper
+/// grows its read buffer for a large body, and the connection then keeps that memory.
 const DRAIN_BYTES_MAX: u64 = SMALL_VALUE_BYTES as u64;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -235,7 +235,7 @@ impl Http {
     }
 
     /// Serves the console's static files and responds to CORS preflight requests. A browser sends a preflight
-    /// request when a console loaded from another member calls this node.
+    /// if it loaded the console from another member and now calls this node.
     fn handle_console(
         &self,
         caller: &Caller,
@@ -331,8 +331,8 @@ fn head_bytes<B>(request: &Request<B>) -> usize {
 }
 
 /// Reads and discards an unused request body, so that the connection can be reused. Returns `false` if the
-/// body is too large, too slow or unreadable. hyper then closes the connection, so the caller must add
-/// `connection: close` to the response.
+/// body is too large, too slow or unreadable. In that case hyper will close the connection, so the caller
+/// must add `connection: close` to the response.
 async fn drain_body(mut body: Incoming) -> bool {
     if body.size_hint().upper().is_some_and(|bytes| bytes > DRAIN_BYTES_MAX) {
         return false;

@@ -25,7 +25,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use super::frame::{self, Frame, FrameError, HEADER_BYTES, Tag};
 use super::transit::Transit;
 
-/// Size of a record's length prefix.
+/// Size of the length prefix of an encrypted record.
 const LENGTH_BYTES: usize = 4;
 /// Once an encrypted record reaches this size, no more frames are added to it. The limit exists because the
 /// receiver must buffer a whole record before decrypting it.
@@ -44,7 +44,7 @@ pub(super) struct Outbox {
 
 #[derive(Debug)]
 struct LargeFrame {
-    /// The small frames that were queued before this frame, then this frame without its values.
+    /// Holds the preceding small frames, followed by this frame. This frame's values are kept in `values`.
     records: Records,
     values: Values,
 }
@@ -159,7 +159,7 @@ impl Outbox {
 }
 
 impl Records {
-    /// Finishes the last record: fills in its length prefix and reserves space for its tag.
+    /// Finishes the open record: fills in its length prefix and reserves space for its authentication tag.
     fn finish(&mut self) {
         if let Some(start) = self.open_record.take() {
             let length = (self.bytes.len() - start - LENGTH_BYTES) as u32;
@@ -185,7 +185,7 @@ impl Records {
 /// Decodes frames from received bytes.
 pub(super) struct Inbox {
     decryptor: Option<Decryptor>,
-    /// The number of unread bytes in the decrypted record at the front of the buffer.
+    /// The number of bytes at the front of the read buffer that are decrypted but not yet decoded.
     decrypted_bytes: usize,
     bytes_max: usize,
     transit: Transit,

@@ -24,11 +24,11 @@ pub const CLUSTER_HEADER: &str = "shoal-cluster";
 /// The header that carries the connecting node's `RingSettings` (replication factor and ring algorithm
 /// version).
 ///
-/// A node with different settings rejects the link. In that response, the header holds the rejecting node's
-/// state: [`RING_MEMBER`] or `joining`.
+/// If the receiving node has different settings, it rejects the link. Its response reuses this header to
+/// report its own state: [`RING_MEMBER`] or `joining`.
 pub const RING_HEADER: &str = "shoal-ring";
-/// The value of [`RING_HEADER`] in a rejection if the rejecting node has already joined a cluster. The
-/// connecting node then knows that its own settings conflict with a running cluster.
+/// The [`RING_HEADER`] value that means "the rejecting node has already joined a cluster". It tells the
+/// connecting node that its settings conflict with those of a running cluster.
 pub const RING_MEMBER: &str = "member";
 /// The header in which each end advertises its maximum frame size.
 pub const FRAME_HEADER: &str = "shoal-frame";
@@ -82,8 +82,8 @@ pub struct LinkConfig {
     pub protocols: Protocols,
     /// Maximum size of a value, in bytes.
     pub value_bytes_max: usize,
-    /// The node's clock. It timestamps frames, and converts between local expiration times and the remaining
-    /// TTLs that are sent on the wire.
+    /// The node's clock. Used to timestamp frames, and to convert expiration times to and from the relative
+    /// TTLs that frames carry.
     pub clock: NodeClock,
     /// A random seed for backoff jitter.
     pub seed: u64,

@@ -36,8 +36,8 @@ const RETIRE_ROUNDS_MAX: usize = 65;
 /// An open connection. When either side closes it, pending calls fail with [`LinkError::Broken`].
 pub(super) struct Connection<M: Message> {
     address: SocketAddr,
-    /// The ID of the secret used for authentication, and the peer's identity. `None` if the cluster has no
-    /// secret.
+    /// The ID of the cluster secret that authenticated the peer, and that peer's identity. `None` if the
+    /// cluster has no secret.
     authenticated: Option<(KeyId, PeerIdentity)>,
     /// The underlying TLS session, if any.
     session: Option<Session>,
@@ -121,8 +121,8 @@ impl<M: Message> Connection<M> {
     /// stop using the connection for new requests.
     pub(super) async fn retire(self: Arc<Connection<M>>) {
         for _ in 0..RETIRE_ROUNDS_MAX {
-            // Sleep before the first check. A caller may already hold this connection and be about to send a
-            // request on it.
+            // Sleep before the first check: another task may have just obtained this connection and not yet
+            // queued its request.
             sleep(RETIRE_INTERVAL).await;
             if self.queue.lock().outstanding.is_empty() {
                 break;
@@ -133,7 +133,7 @@ impl<M: Message> Connection<M> {
 
     /// Waits until the connection is closed. Dropping the future closes the connection.
     pub(super) async fn until_closed(&self) {
-        // Dropping this future cancels `closed`. The reader task then fails the in-flight requests.
+        // On drop, the guard cancels the `closed` token. The reader task then fails the in-flight requests.
         let _closing = self.closed.clone().drop_guard();
         self.closed.cancelled().await;
     }
@@ -173,12 +173,12 @@ impl<M: Message> Connection<M> {
             return Err(LinkError::Unsupported(self.address));
         }
         let trace = request.span().and_then(|_| traces::current());
-        // The order of these two lines matters. The peer computes the deadline as the send time (`now`) plus
-        // `left_ms`. If `now` were read second, a pause between the lines would extend the deadline.
+        // The peer computes the deadline as `now + left_ms`. Read `now` first, so that a pause between these
+        // two lines cannot extend the deadline.
         let now = self.clock.now().ms();
         let left_ms = deadline.map(|at| at.saturating_duration_since(Instant::now()).as_millis() as u32);
-        // The deadline has passed, so fail here. Sending zero would not work: in a frame, zero means "no
-        // deadline".
+        // Fail an expired request here. It cannot be sent, because the peer would read a `left_ms` of zero as
+        // "no deadline".
         if left_ms == Some(0) {
             return Err(LinkError::DeadlineExceeded(self.address));
         }

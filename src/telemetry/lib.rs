@@ -110,7 +110,7 @@ label! {
     }
 }
 
-/// The error codes that `shoal_errors_total` reports from startup, with a count of zero.
+/// The error codes whose `shoal_errors_total` counters are initialized to zero at startup.
 const ERRORS: [&str; 6] =
     ["forward_failed", "node_not_found", "decode_failed", "overloaded", "joining", "undecided"];
 
@@ -221,7 +221,7 @@ impl Metrics {
         self.connections.set(open as i64);
     }
 
-    /// Counts a client read by route and result.
+    /// Increments the counter of cache hits or misses for `route`.
     pub fn record_read(&self, route: Route, is_hit: bool) {
         self.reads[route as usize][usize::from(!is_hit)].inc();
     }

@@ -80,20 +80,20 @@ impl Flushes {
         Some(merged)
     }
 
-    /// Returns whether the list has room to flush every scope in `scopes`.
+    /// Returns whether the list has room for one new flush per scope in `scopes`.
     ///
-    /// A new flush replaces the older flushes within its scope. There is room if the resulting list has at
-    /// most [`Flushes::COUNT_MAX`] flushes, or if the list does not grow.
+    /// The limit is [`Flushes::COUNT_MAX`], or the list's current length if that is greater. Older flushes
+    /// within `scopes` do not count, because the new flushes replace them.
     pub fn has_capacity_for(&self, scopes: &[Scope]) -> bool {
         let is_kept = |flush: &&Flush| !scopes.iter().any(|scope| scope.contains(&flush.scope));
         self.list.iter().filter(is_kept).count() + scopes.len() <= Flushes::COUNT_MAX.max(self.list.len())
     }
 
-    /// Returns a tombstone if a flush covers `key` and is newer than `held`, the key's stored version. The
-    /// tombstone has the version of the newest flush that covers the key.
+    /// Finds the newest flush that covers `key`. If that flush is newer than `held` (the key's stored
+    /// version), returns a tombstone with the flush's version.
     ///
-    /// The key may have been written again after the flush, on another replica. The tombstone's cause is
-    /// therefore `Evicted` (missing on this node) rather than `Deleted`.
+    /// The tombstone's cause is `Evicted` rather than `Deleted`, because another replica may hold a value
+    /// that was written after the flush.
     pub fn tombstone(&self, key: &[u8], held: Option<Version>) -> Option<Tombstone> {
         if held >= self.newest {
             return None;
@@ -103,7 +103,7 @@ impl Flushes {
         Some(Tombstone::for_evicted(flush.version))
     }
 
-    /// Returns whether this version of the key was deleted by a later flush.
+    /// Returns whether a flush newer than `version` covers `key`.
     pub fn hides(&self, key: &[u8], version: Version) -> bool {
         self.tombstone(key, Some(version)).is_some()
     }

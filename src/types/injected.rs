@@ -1,9 +1,9 @@
-//! Bug injection for testing the simulation. Each injected bug disables one protocol rule, and `make prove`
-//! checks that the simulation detects the bug.
+//! Injects deliberate bugs to verify that the simulation tests catch them (`make prove`). Each bug disables
+//! one protocol rule.
 //!
-//! The `INJECTED_BUG` environment variable selects the bug. `INJECTED_BUG=few-co-owners` is special: it
-//! injects no bug, so the simulation must still pass. It changes the ring so that some pairs of nodes share
-//! no slots, as in a large cluster.
+//! The `INJECTED_BUG` environment variable selects the bug. One value, `few-co-owners`, selects a test
+//! scenario instead: some pairs of nodes share no slots, as in a large cluster. The tests must still pass in
+//! that scenario.
 
 /// Returns `true` if the `INJECTED_BUG` environment variable is set to `bug`. The variable is read only in
 /// builds with the `testing` feature.

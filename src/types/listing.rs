@@ -52,8 +52,8 @@ impl Position {
         (self.0 >> HASH_BITS) as usize
     }
 
-    /// Returns the index of the store shard (lock stripe) that contains this position, and the position at
-    /// which the next shard starts. `shards` is the total number of shards.
+    /// Locates this position in a store that has `shards` shards (lock stripes). Returns the index of its
+    /// shard and the first position of the next shard.
     pub fn shard(self, shards: usize) -> (usize, Option<Position>) {
         let shard = shard_of(self.slot(), shards);
         (shard, Position::first_of(((shard + 1) * SLOTS).div_ceil(shards)))
@@ -110,8 +110,7 @@ pub struct Listing {
     keys: BTreeSet<(Position, Box<[u8]>)>,
     bytes: usize,
     keys_max: usize,
-    /// The end of the page (exclusive), or `None` if the page has no upper bound yet. The page contains every
-    /// key in `first..end`.
+    /// The page's upper bound (exclusive). `None` until the page overflows or `end_at` is called.
     end: Option<Position>,
 }
 
@@ -151,9 +150,9 @@ impl Listing {
         while self.keys.len() > self.keys_max || self.bytes > Listing::BYTES_MAX {
             let Some((last, key)) = self.keys.pop_last() else { break };
             self.bytes -= key.len();
-            // Keys with colliding hashes share a position, and a cursor cannot point between them. So all
-            // keys at `last` move to the next page together. The exception is a group too large for one page:
-            // keep the keys that fit, and skip the rest.
+            // Keys with colliding hashes share a position, and a cursor cannot point between them. So end the
+            // page before position `last`. If that would leave the page empty, end it after `last` and skip
+            // the keys that do not fit.
             let is_first = self.keys.first().is_none_or(|(first, _)| *first == last);
             self.end_at(if is_first { Position(last.0 + 1) } else { last });
         }

@@ -57,8 +57,8 @@ pub enum Cause {
     Deleted,
     /// The entry's TTL elapsed.
     Expired,
-    /// This node has no value for the key, but another node may have one. The value was evicted, removed by a
-    /// flush such as `FLUSHDB`, or could not be stored here.
+    /// This node evicted the value, removed it in a flush such as `FLUSHDB`, or could not store it. Another
+    /// node may still have a value for the key.
     Evicted,
 }
 

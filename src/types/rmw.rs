@@ -181,9 +181,9 @@ impl Rmw {
         }
         let unix_time = entry.as_ref().and_then(Entry::unix_expiry);
         let remaining = match (self.ttl, unix_time) {
-            // `EXPIREAT GT` compares the current TTL with the new one. The new TTL was measured from the
-            // coordinator's time, which is `end - remaining`. Measure the current TTL from that time too, so
-            // that clock skew cannot affect the comparison.
+            // `EXPIREAT GT` compares the current TTL with the new one. Measure both on the coordinator's
+            // clock, so that clock skew cannot affect the result. That clock showed `end - remaining` when
+            // the coordinator computed the new TTL.
             (Ttl::Until(end, remaining), Some(unix_time)) => {
                 Some(Duration::from_millis((unix_time + remaining.as_millis() as u64).since(end)))
             }

@@ -79,7 +79,7 @@ impl Database {
         }
     }
 
-    /// Returns the scope of the keys in this database that start with `prefix`.
+    /// Returns a scope that matches `prefix` within this database.
     pub fn scope(self, prefix: &[u8]) -> Scope {
         let scope = Scope::new(&[self.prefix(), prefix].concat());
         Scope { is_database_0_only: self == Database(0) && scope.may_include_other_databases(), ..scope }
@@ -96,8 +96,8 @@ impl fmt::Display for Database {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Scope {
     prefix: Box<[u8]>,
-    /// Restricts the scope to database 0. Set only if `prefix` alone is not enough. For example, the empty
-    /// prefix matches the keys of every database.
+    /// Restricts the scope to database 0. This flag is set only if `prefix` could also match keys in other
+    /// databases, as the empty prefix does.
     is_database_0_only: bool,
 }
 

@@ -56,14 +56,14 @@ impl SlotSet {
         self.as_words()[word] & bit != 0
     }
 
-    /// Adds all slots of another set.
+    /// Adds the slots in `other` to this set.
     pub fn add(&mut self, other: &SlotSet) {
         if let Some(more) = &other.0 {
             self.as_words_mut().iter_mut().zip(more.iter()).for_each(|(word, more)| *word |= more);
         }
     }
 
-    /// Removes all slots of another set.
+    /// Removes the slots in `other` from this set.
     pub fn subtract(&mut self, other: &SlotSet) {
         if let (Some(words), Some(less)) = (&mut self.0, &other.0) {
             words.iter_mut().zip(less.iter()).for_each(|(word, less)| *word &= !less);

@@ -76,8 +76,8 @@ impl Moment {
         self.0
     }
 
-    /// Returns the milliseconds from this moment to `now`, or zero if this moment is in the future. Send this
-    /// age to other nodes instead of the moment itself, because nodes do not share a clock.
+    /// Returns the milliseconds from `self` to `now`, or zero if `self` is later than `now`. Nodes do not
+    /// share a clock, so they send each other this age instead of a `Moment`.
     #[must_use]
     pub fn age_ms(self, now: UptimeMs) -> u64 {
         Moment::from(now).0.saturating_sub(self.0).max(0).unsigned_abs()

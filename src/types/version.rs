@@ -59,14 +59,13 @@ impl Version {
         text
     }
 
-    /// Returns the version `number` steps after `self`. Use it on the result of [`Clock::next_versions`] to
-    /// get the other reserved versions.
+    /// Returns `self` with `number` added to its timestamp. [`Clock::next_versions`] returns only the first
+    /// version that it reserves; use this method to get the others.
     pub fn nth(self, number: usize) -> Version {
         Version { time: self.time.saturating_add(number as u64), ..self }
     }
 
-    /// Returns a version just below `self`. Use it to order another write immediately before `self`. `write`
-    /// is that write's original version.
+    /// Returns a version just below `self`, to be used in place of the version `write`.
     ///
     /// The result has the same timestamp as `self` and a lower `node` field. That field is derived from a
     /// hash of `write`, so that different writes get different versions.
@@ -74,12 +73,11 @@ impl Version {
         Version { node: (write.hash64() as u32).checked_rem(self.node).unwrap_or_default(), ..self }
     }
 
-    /// Returns `self` if it is greater than the stored version `held`. Otherwise returns a version just above
-    /// `held`.
+    /// Returns `self` if it is greater than `held`, the key's stored version. Otherwise returns a version
+    /// just above `held`.
     ///
-    /// The result deliberately does not depend on the current time. Suppose that this node stalls just before
-    /// the call, and other nodes accept newer writes to the key. With a fresh timestamp, the stalled write
-    /// would overwrite them.
+    /// This deliberately does not read the clock. If this node stalled in the middle of a write, a fresh
+    /// timestamp would let that old write overwrite newer ones that other nodes accepted during the stall.
     pub fn above(self, held: Option<Version>) -> Version {
         match held {
             Some(held) if held >= self => {
@@ -141,7 +139,7 @@ pub struct VersionError;
 #[derive(Debug)]
 pub struct Clock {
     last: AtomicU64,
-    /// A tie-breaker for `next_version_after`, which can give two writes the same timestamp.
+    /// A counter that `next_version_after` uses to keep versions distinct when their timestamps are equal.
     steps: AtomicU32,
     node: u32,
 }
@@ -175,9 +173,9 @@ impl Clock {
 
     /// Like [`Clock::next_version`], but the result is also greater than `existing`.
     ///
-    /// Normally, the clock first advances to `existing`. If `existing` is more than [`Clock::AHEAD_MS_MAX`]
-    /// in the future, the clock ignores it, and the result is just above `existing`. This keeps one key's bad
-    /// timestamp from skewing the versions of all other keys.
+    /// The clock advances to `existing`, unless `existing` is more than [`Clock::AHEAD_MS_MAX`] in the
+    /// future. In that case, only the returned version jumps ahead, so that one key's bad timestamp cannot
+    /// skew the versions of all other keys.
     pub fn next_version_after(&self, now: UnixMs, existing: Version) -> Version {
         if existing.time <= limit_at(now) {
             self.last.fetch_max(existing.time, Ordering::Relaxed);
@@ -186,8 +184,9 @@ impl Clock {
         if version > existing {
             return version;
         }
-        // `existing` is too far ahead of the clock, so use its timestamp plus 1. Two writes could get the
-        // same timestamp this way. Mix a counter into the `node` field to keep their versions distinct.
+        // `existing` is far ahead of the clock, so use its timestamp plus 1. Two calls with the same
+        // `existing` get the same timestamp, so mix a counter into the `node` field to keep the versions
+        // distinct.
         let step = self.steps.fetch_add(1, Ordering::Relaxed);
         let node = splitmix::mix(u64::from(self.node) << 32 | u64::from(step)) as u32;
         Version { time: existing.time.saturating_add(1), node }

@@ -32,8 +32,8 @@ thread_local! {
     };
 }
 
-/// The sentinel in `Message::bytes` when `read` is called with `values: None`. Decoding then skips the length
-/// check and returns every value as empty.
+/// A sentinel for `Message::bytes` that makes every value decode as empty, whatever its declared length.
+/// `read` sets it when `values` is `None`.
 const ANY: usize = usize::MAX;
 
 /// Calls the `write` closure to encode a message at local time `now`. Returns the closure's result and the
@@ -48,12 +48,12 @@ pub fn write<T>(now: UptimeMs, write: impl FnOnce() -> T) -> (T, Values) {
     })
 }
 
-/// Decodes a message by calling the `read` closure. Returns the closure's result and the number of unread
-/// bytes in `values`.
+/// Calls the `read` closure to decode a message. Returns the closure's result and the number of bytes left
+/// unread in `values`.
 ///
-/// - `then` is the time at which the sender encoded the message, on this node's clock.
-/// - `values` holds the bytes that follow the message. Pass `None` to validate only the message itself. Every
-///   value then decodes as empty.
+/// The argument `then` is the time at which the sender encoded the message, converted to this node's clock.
+/// `values` holds the bytes that follow the message. If it is `None`, only the message itself is validated,
+/// and every value decodes as empty.
 pub fn read<T>(then: UptimeMs, values: Option<Bytes>, read: impl FnOnce() -> T) -> (T, usize) {
     MESSAGE.with(|message| {
         message.now.set(then);

@@ -27,8 +27,8 @@ use crate::security::Right;
 use crate::telemetry::{self, Limit, Route};
 use crate::types::Condition;
 
-/// Maximum size of a batch request body. `BATCH_BYTES_MAX / 2` bytes of values fit, even if JSON escaping
-/// doubles their size.
+/// Maximum size of a batch request body. It leaves room for values totaling half of `BATCH_BYTES_MAX`, even
+/// if JSON escaping doubles their size.
 pub(crate) const BODY_BYTES_MAX: usize = request::json_bytes_max(BATCH_BYTES_MAX / 2);
 
 /// Upper bound on the memory that one operation uses while it executes.
@@ -44,7 +44,8 @@ const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns how many operations can run at once, across all batches, within `--max-body-memory`. The result is
 /// at least `BATCH_OPERATIONS_MAX`, so that the largest batch can always run.
 ///
-/// At this limit, new batches wait. They use little memory while waiting, because they are not parsed yet.
+/// While that many operations are running, new batches wait. A waiting batch uses little memory, because it
+/// is not parsed yet.
 pub(crate) fn max_concurrent_operations(body_memory_bytes: usize) -> usize {
     (body_memory_bytes / WORK_BYTES).clamp(BATCH_OPERATIONS_MAX, Semaphore::MAX_PERMITS)
 }
@@ -188,7 +189,7 @@ impl<'de> Deserialize<'de> for Item {
     }
 }
 
-/// Reads a field's value into `slot`, rejecting duplicate fields.
+/// Reads and stores the value of the JSON field `name`. Fails if the field has already been read.
 fn read_field_once<'de, T: Deserialize<'de>, A: MapAccess<'de>>(
     slot: &mut Option<T>,
     fields: &mut A,
@@ -219,7 +220,7 @@ pub(crate) async fn serve(
         return Err(ApiError::overloaded("node overloaded: too many batches in flight (--max-body-memory)"));
     };
     let (parsed, count) = parse_body(&body, edge.value_bytes_max, &principal)?;
-    // Free the raw body. Keep `_held`, its share of the memory limit, to account for the parsed operations.
+    // Free the raw body, but keep its memory reservation (`_held`) to cover the parsed operations.
     drop(body);
     let limit = edge.limits.batch_operations;
     if count > limit {
@@ -228,8 +229,8 @@ pub(crate) async fn serve(
             "batch too large: {count} operations, limit is {limit} (--max-batch-size)"
         )));
     }
-    // Execute only the valid operations. For each operation in the request, `positions` holds `Ok` or the
-    // parse error, so that results and errors can be merged back in request order.
+    // Execute only the valid operations. `positions` has one element per requested operation: `Ok` or a parse
+    // error. It is used later to put results and errors back in request order.
     let (mut operations, mut positions) =
         (Vec::with_capacity(parsed.len()), Vec::with_capacity(parsed.len()));
     for parsed_item in parsed {
@@ -265,9 +266,9 @@ async fn response_body(
     results: Vec<Result<(&Operation, Done), ApiError>>,
     budget: &ReadBudget,
 ) -> Result<Bytes, ApiError> {
-    // The operations have already run, but there may be no memory for the response. Clients retry on
-    // `overloaded`, and a retry would apply a read-modify-write twice. A batch with a read-modify-write
-    // therefore fails with `forward_failed`, which means that the writes may have been applied.
+    // The operations have already run, but there may be no memory for the response. The usual error is
+    // `overloaded`, which clients retry. A retry would apply a read-modify-write twice, so a batch that
+    // contains one fails with `forward_failed` ("may have been applied") instead.
     let has_rmw = results.iter().flatten().any(|(operation, _)| matches!(operation, Operation::Rmw(..)));
     let out_of_memory = |error: NodeError| {
         let reason = format!("the operations were executed, but the response could not be built: {error}");
@@ -307,8 +308,8 @@ async fn response_body(
     Ok(budget.keep(out.len()).attach_to(out.into()))
 }
 
-/// Parses a batch body. Returns a parse result for each of the first `BATCH_OPERATIONS_MAX` operations, and
-/// the total number of operations.
+/// Parses a batch body. Returns one result per operation, and the total operation count. Operations beyond
+/// `BATCH_OPERATIONS_MAX` are only counted.
 pub(crate) fn parse_body(
     body: &[u8],
     bytes_max: usize,

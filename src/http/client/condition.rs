@@ -1,8 +1,8 @@
 //! Conditional requests: `If-Match` and `If-None-Match` in headers and batch operations (RFC 9110, section
 //! 13).
 //!
-//! This module parses all preconditions and evaluates those of reads. The key's primary evaluates those of
-//! writes.
+//! This module parses all preconditions, but evaluates them only for reads. For a write, the key's primary
+//! evaluates them.
 //!
 //! Invariant: an entity tag that is not a shoal version, such as `"abc"`, is accepted but never matches.
 
@@ -138,8 +138,8 @@ pub(crate) fn for_batch_item(
 }
 
 impl Tags {
-    /// Returns `true` if any tag matches `version`. Weak tags match only if `allow_weak` is set. Only reads
-    /// may set it (RFC 9110, section 13.1).
+    /// Returns `true` if any tag matches `version`. Weak tags match only with `allow_weak`, which must be
+    /// `false` for writes (RFC 9110, section 13.1).
     fn matches(&self, version: &str, allow_weak: bool) -> bool {
         match self {
             Tags::Any => true,

@@ -1,7 +1,8 @@
 //! Serializes JSON responses for key operations directly into one buffer. Large values are streamed as the
 //! client reads them.
 //!
-//! Invariant: a response uses about as much memory as the unescaped value, however much escaping expands it.
+//! Invariant: a response uses about as much memory as the raw value, even if escaping makes the JSON much
+//! larger.
 
 use std::convert::Infallible;
 use std::pin::Pin;

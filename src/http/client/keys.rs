@@ -97,8 +97,8 @@ where
     })
 }
 
-/// Builds the response for a key that holds a Redis hash. The default is the usual JSON response. For
-/// `Accept: application/octet-stream`, the body is just the hash, as a JSON object.
+/// Builds the response for a key that holds a Redis hash. By default, the hash is wrapped in the same JSON
+/// envelope as any other value. With `Accept: application/octet-stream`, it is sent as a bare JSON object.
 ///
 /// The body is fully buffered and counts against the response memory budget.
 async fn hash_response(
@@ -165,8 +165,8 @@ enum ResponseFormat {
     Negotiated(Box<str>),
 }
 
-/// Parses a request into an operation. Consumes the request, because dropping it early lets hyper reuse the
-/// connection's read buffer.
+/// Parses a request into an operation. Takes the request by value in order to drop it early, which lets hyper
+/// reuse the connection's read buffer.
 async fn parse_request<B>(
     edge: &HttpEdge,
     reach: Routing,

@@ -13,7 +13,7 @@ use crate::runtime::SMALL_VALUE_BYTES;
 use crate::types::{ContentType, Entry, UptimeMs, Version};
 
 thread_local! {
-    /// The header template for responses that contain an entry. Cloning the template is twice as fast as
+    /// The headers common to responses that return a cache entry. Cloning this map is twice as fast as
     /// inserting the headers one by one.
     static ENTRY_HEADERS: HeaderMap = {
         let mut headers = HeaderMap::new();
@@ -106,7 +106,7 @@ pub(crate) fn with_headers(body: Bytes, entry: &Entry, now: UptimeMs) -> Respons
     *headers = ENTRY_HEADERS.with(Clone::clone);
     headers.insert(ETAG, etag(entry.version));
     if let Some(left) = entry.ttl_left(now) {
-        // `max-age` only tells the client the remaining TTL. `no-cache` still makes HTTP caches revalidate on
+        // Report the remaining TTL as `max-age`. Because of `no-cache`, HTTP caches must still revalidate on
         // every use.
         let control = HeaderValue::from_str(&format!("private, no-cache, max-age={}", ceil_seconds(left)));
         headers.insert(CACHE_CONTROL, control.unwrap_or(HeaderValue::from_static("no-store")));

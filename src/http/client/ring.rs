@@ -28,8 +28,8 @@ use crate::types::Slot;
 const PREFER: HeaderName = HeaderName::from_static("prefer");
 /// Maximum long-poll duration. It is well below the 60 s timeout that is common in proxies.
 const WAIT_SECONDS_MAX: u64 = 30;
-/// The response encodes each slot's primary as a one-byte index into the member list. `UNKNOWN_PRIMARY` is
-/// sent instead if the slot has no owner or the index does not fit in a byte.
+/// The response encodes each slot's primary as a one-byte index into the member list. This value means that
+/// the slot has no owner, or that the primary's index does not fit in a byte.
 const UNKNOWN_PRIMARY: u8 = u8::MAX;
 
 pub(crate) async fn serve(

@@ -28,8 +28,8 @@ pub(crate) struct JsonRmw {
 
 /// The integer that an `increment` adds to the value.
 ///
-/// JSON does not distinguish integers from floats, so `2.0` is accepted as 2. Such a float must be a whole
-/// number between -10^14 and 10^14, exclusive.
+/// JSON does not distinguish integers from floats, so whole floats such as `2.0` are accepted too, if their
+/// absolute value is below 10^14.
 #[derive(Deserialize)]
 #[serde(try_from = "Number")]
 pub(crate) struct Delta(i64);
@@ -54,8 +54,8 @@ impl JsonRmw {
         rmw.into_rmw(condition, "")
     }
 
-    /// Validates the operation and converts it to an `Rmw`. `others` lists any other operation names that the
-    /// caller supports, such as `get` in a batch. It is used only in the error message for an unknown `op`.
+    /// Validates the operation and converts it to an `Rmw`. The error for an unknown `op` lists the valid
+    /// names. Pass any additional names for that list in `others`, such as `get` for a batch.
     pub(crate) fn into_rmw(self, condition: Condition, others: &str) -> Result<Rmw, ApiError> {
         let ttl = self.ttl.map(JsonTtl::into_duration).transpose()?;
         let invalid = |requirement: &str| Err(ApiError::invalid(format!("\"{}\" {requirement}", self.op)));

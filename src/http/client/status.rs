@@ -29,7 +29,7 @@ fn redact_unless_local(caller: &Caller, reason: String) -> String {
     if is_local {
         reason
     } else {
-        "for details, see the node's log or run `shoal health` on the node's host".into()
+        "hidden from remote clients; see the node's log or run `shoal health` on the node's host".into()
     }
 }
 

@@ -70,8 +70,8 @@ where
     }
 }
 
-/// The JSON body of a PUT. Response fields such as `found` are ignored, so that a client can reuse a GET
-/// response as a PUT body. Unknown fields are rejected.
+/// The JSON body of a PUT. The fields of a GET response, such as `found`, are accepted and ignored, so that a
+/// client can send such a response back. Any other unknown field is rejected.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct PutBody {

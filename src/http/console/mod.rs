@@ -18,7 +18,7 @@ use crate::node::Node;
 
 /// The path of the console page.
 const PAGE: &str = "/console";
-/// Maximum number of ports that `content_security_policy` allows the console to connect to.
+/// Maximum number of member ports listed in the console's content security policy.
 const PORTS_MAX: usize = 50;
 
 macro_rules! files {

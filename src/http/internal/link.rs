@@ -20,8 +20,8 @@ use crate::runtime::{set_dead_peer_timeout, spawn_critical};
 
 /// `GET /internal/link`: upgrades the connection to a node-to-node link.
 ///
-/// If the request has the correct cluster name, an error response echoes that name in a header. The
-/// connecting node can then tell a rejection by its own cluster from an error sent by an unrelated server.
+/// Error responses echo the request's cluster name header, provided that the name is correct. This shows the
+/// connecting node that the error came from its own cluster and not from an unrelated server.
 pub(crate) async fn upgrade(
     State(edge): State<HttpEdge>,
     Extension(caller): Extension<Caller>,
@@ -124,7 +124,7 @@ async fn run_link(
         Err(error) => return log_rejected_link(&edge, &caller, LogKind::Upgrade, &error),
     };
     let Some(mut stream) = parts.io.into_inner().into_inner() else { return };
-    // This fails only if the connection is already closed. The first read detects that, so ignore the error.
+    // Ignore the error: it means that the connection is already closed, so the first read will fail too.
     let _ = set_dead_peer_timeout(stream.tcp(), link::LOSS_TIMEOUT);
     let mut buffered = BytesMut::from(&parts.read_buf[..]);
     let ciphers = match handshake.authenticate(&mut stream, &mut buffered).await {

@@ -27,8 +27,8 @@ fn drain_bytes_max(bytes_max: usize) -> usize {
 /// Reads a body of at most `bytes_max` bytes. The body counts against the memory limit until the returned
 /// permit is dropped.
 ///
-/// A client that is still sending may miss the error response. An oversized body is therefore read to the end
-/// and discarded, unless it exceeds four times `bytes_max`.
+/// An oversized body is read to the end and discarded, because a client may not see the 413 until it has
+/// finished sending. Bodies larger than four times `bytes_max` are not read to the end.
 ///
 /// # Errors
 /// 413 if the body is too large, 408 if it times out, 503 if the body memory limit is reached, 400 if it is
@@ -152,7 +152,7 @@ mod tests {
             StreamBody::new(pending.chain(futures_util::stream::pending()))
         };
         // Start four incomplete bodies of 12 KiB each. The first fills the 12 KiB memory budget for small
-        // bodies. The other three use 36 KiB of the 40 KiB budget for large bodies.
+        // bodies. The other three spill over into the 40 KiB budget for large bodies.
         let mut pending = Vec::from_iter((0..4).map(|_| Box::pin(read_whole(&bodies, slow()))));
         assert!(
             pending.iter_mut().all(|body| body.now_or_never().is_none()),

@@ -213,7 +213,7 @@ impl From<Denial> for ApiError {
     fn from(denial: Denial) -> ApiError {
         match denial {
             Denial::NoKey => ApiError::unauthorized(format!(
-                "{denial}; send it as `Authorization: Bearer KEY` or `X-API-Key: KEY`"
+                "{denial}; send the key as `Authorization: Bearer KEY` or `X-API-Key: KEY`"
             )),
             Denial::UnknownKey => ApiError::unauthorized(denial.to_string()),
             Denial::NoKeys => ApiError::new(StatusCode::FORBIDDEN, "no_keys", denial.to_string()),

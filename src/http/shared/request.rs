@@ -43,8 +43,8 @@ pub(crate) fn key_text(key: &[u8]) -> (Cow<'_, str>, Option<&'static str>) {
         .map_or_else(|_| (BASE64.encode(key).into(), Some("base64")), |text| (text.into(), None))
 }
 
-/// Decodes a base64 field of a JSON body. Takes the data field and its encoding field as (name, value) pairs,
-/// for example `("value", "aGk=")` and `("encoding", "base64")`.
+/// Decodes a base64 field of a JSON body. Each argument is a field's name and value: first the data, such as
+/// `("value", "aGk=")`, then its encoding, such as `("encoding", "base64")`.
 pub(crate) fn decode(
     (name, text): (&str, &str),
     (field, encoding): (&str, &str),

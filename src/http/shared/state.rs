@@ -44,11 +44,11 @@ pub(crate) struct HttpEdge {
 pub(crate) enum LogKind {
     /// A link handshake was rejected. Each rejection reason is rate-limited separately.
     Refused(Discriminant<LinkRejection>),
-    /// A peer requested an upgrade to an unsupported node-to-node link protocol.
+    /// A peer requested an unsupported version of the node-to-node protocol.
     Protocol,
-    /// A link failed authentication. Each failure reason is rate-limited separately.
+    /// A peer failed to authenticate while opening a link. Each failure reason is rate-limited separately.
     AuthFailed(Discriminant<InitiatorAuthError>),
-    /// A connection closed during the upgrade to a link.
+    /// The upgrade from HTTP to a node-to-node link failed because the connection was closed.
     Upgrade,
     /// A request had missing or invalid credentials.
     Credential,

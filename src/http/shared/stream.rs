@@ -1,10 +1,10 @@
 //! The I/O stream given to hyper. It coalesces small responses, and replaces hyper's built-in error responses
 //! with API errors.
 //!
-//! hyper makes one `write` system call per response. That call was measured at half the cost of a pipelined
-//! GET. This stream therefore buffers responses until hyper's connection future returns `Pending` or
-//! completes. hyper's own `pipeline_flush` option is unsuitable: it holds back responses while the next
-//! request is only partly received.
+//! hyper makes one `write` system call per response. In measurements, that call accounted for half the cost
+//! of a pipelined GET. This stream therefore buffers responses until hyper's connection future returns
+//! `Pending` or completes. hyper's own `pipeline_flush` option is unsuitable: it holds back responses while
+//! the next request is only partly received.
 //!
 //! hyper responds to a malformed request with an empty body, and has no hook to change that. This stream
 //! substitutes a JSON error.
@@ -127,8 +127,8 @@ impl Inner {
     }
 }
 
-/// Returns `true` if `bytes` is a response without a body. shoal's error responses always have a body, so an
-/// empty error response must come from hyper.
+/// Returns `true` if `bytes` is a response without a body. Used to recognize hyper's built-in errors, since
+/// shoal's own errors always have a body.
 fn is_empty_response(bytes: &[u8]) -> bool {
     let head_end = bytes.windows(4).position(|window| window == b"\r\n\r\n");
     head_end.is_some_and(|end| {

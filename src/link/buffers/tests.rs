@@ -107,8 +107,8 @@ fn any_flipped_bit_in_a_record_is_detected() {
             let mut changed = record.clone();
             changed[byte] ^= 1 << bit;
             let (values, error) = decrypt_frames(&mut inbox(1), &changed);
-            // A corrupted length prefix may make the reader wait for more bytes. Append padding, so that the
-            // reader attempts to decrypt the record.
+            // If the flipped bit increases the length prefix, the reader may wait for more bytes instead of
+            // failing. Supply those bytes as padding, to force an error.
             let (padded_values, padded_error) =
                 decrypt_frames(&mut inbox(1), &[changed, vec![0; 2 << 20]].concat());
             assert!(values.is_empty() && padded_values.is_empty(), "byte {byte}");

@@ -54,8 +54,9 @@ impl<M: Message> Connection<M> {
         }
     }
 
-    /// Yields to the scheduler while requests keep arriving, so that they can be sent in one write. Returns
-    /// immediately if no request is waiting for a reply, because one-way requests do not arrive in bursts.
+    /// Yields to the scheduler while requests keep arriving, so that they can be sent in one write. Does not
+    /// yield if all pending requests are one-way: those do not arrive in bursts, so waiting would gain
+    /// nothing.
     async fn coalesce(&self) {
         let mut queued_bytes = {
             let queue = self.queue.lock();

@@ -60,8 +60,8 @@ fn transferred_entries_are_evicted_by_the_time_of_their_last_use() {
     let send = |number, used_at| transfer(&store, number, entry(1, 100), [used_at, now], now);
     assert_eq!(send(100_000, NOW), Put::TooOld);
     assert!(!store.consider(&offer(100_000, NOW), false, now));
-    // Receive twice as many entries from another node as the store can hold. Only the first 1,000 were used
-    // recently.
+    // Transfer 40,000 entries, about twice the store's capacity: 1,000 that were used recently, then 39,000
+    // that were not.
     (100_000..101_000).for_each(|number| _ = send(number, NOW + 28_000));
     (101_000..140_000).for_each(|number| _ = send(number, NOW + 20_000 + number as u64 % 1000));
     assert!(holds(&store, 22_000..written) && holds(&store, 100_000..101_000));

@@ -1,6 +1,8 @@
-//! Tests for tombstones and low-water marks. When the store evicts an entry or drops a tombstone, it raises
-//! the slot's *low-water mark* to that record's last-use time. A copy from another node may be stale if it
-//! predates the mark. The store can therefore reject stale copies even after the tombstone is gone.
+//! Tests for tombstones and low-water marks.
+//!
+//! When the store evicts or drops a record, it raises the slot's *low-water mark* to the time the record was
+//! last used. Another node may later send a stale copy of that key. The store therefore accepts a copy of a
+//! missing key only if the copy was still up to date after the mark.
 
 use super::*;
 
@@ -40,8 +42,12 @@ fn expired_entry_still_hides_older_versions() {
     assert!(is_stale(4), "already expired on arrival");
 }
 
-/// Four ways for the store to lose every trace of a write. Each function changes key 0 at `NOW`. Then,
-/// respectively: the tombstone is dropped, the entry is evicted, the entry expires, or the flush expires.
+/// Four ways to make the store lose its record of a write. Each function writes or deletes key 0 at `NOW`.
+///
+/// 1. The key is deleted, and its tombstone is dropped to make room for others.
+/// 2. The key is written and then evicted.
+/// 3. The key is written with a TTL, expires, and is purged.
+/// 4. The key is flushed, and the store drops the flush after `Flush::LIFE_MS`.
 const WAYS_TO_FORGET: [fn(&Store); 4] = [
     |store| (0..2000).for_each(|number| _ = delete(store, number, NOW + number as u64)),
     |store| (0..2000).for_each(|number| _ = put_at(store, number, entry(2, 1000), NOW + number as u64)),

@@ -35,8 +35,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// put stderr in non-blocking mode.
 const WOULD_BLOCK_DELAY: Duration = Duration::from_millis(10);
 /// How long the writer thread sleeps after writing access log lines, so that the next batch is larger.
-/// Batching halves the cost per line. The queue does not fill up during the sleep, even at a million requests
-/// per second.
+/// Batching halves the cost per line. Even at a million requests per second, only 2,000 lines arrive during
+/// the sleep, far fewer than `LINES_MAX`.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 const QUEUE_FULL: &str = "log queue full: lines were logged faster than they could be written";
 
@@ -129,8 +129,8 @@ impl Queue {
 
     /// Waits for queued lines and returns them as a batch. Reuses the buffer of the previous batch, `done`.
     ///
-    /// If lines were dropped and the writer has not logged a warning about them yet, the wait times out after
-    /// `RETRY_INTERVAL`. The batch is then empty, and the writer tries again to log the warning.
+    /// If a warning about dropped lines is pending, this waits at most `RETRY_INTERVAL` and may return an
+    /// empty batch. The writer can then retry the warning even if no new lines arrive.
     fn take(&self, mut done: Batch) -> Batch {
         done.clear();
         let mut state = self.state.lock();

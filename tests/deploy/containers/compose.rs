@@ -144,8 +144,8 @@ pub(crate) fn is_healthy(node: SocketAddr, nodes: usize) -> bool {
         && metrics["migration_stats"]["under_replicated_slots"] == 0
 }
 
-/// A test step: `(name, number of nodes that receive client requests, action)`. The action either scales the
-/// cluster or injects a fault into one node. Its second argument is that node's container ID.
+/// A test step: its name, the number of nodes that receive client requests, and an action. The action scales
+/// the cluster or injects a fault into the container whose ID it is given.
 type Step = (&'static str, usize, fn(&Compose, &str));
 
 const STEPS: &[Step] = &[

@@ -2,8 +2,8 @@
 //! response.
 //!
 //! Each client uses its own keys and counter and sends one request at a time, so it can compute the expected
-//! response. Requests are never retried. The test fails if a read returns the value of a rejected write. A
-//! write with an unknown outcome, such as a timeout, may or may not take effect.
+//! response. Requests are never retried. If a write is rejected, reads must not return its value. If a
+//! write's outcome is unknown, as after a timeout, reads may return the old or the new value.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -37,8 +37,7 @@ pub(crate) enum Error {
     Refused(String),
     /// The request timed out, or the error response indicates that the request may have been applied.
     Ambiguous(String),
-    /// The response was wrong: for example, a missing value, a stale value or an incorrect counter. If a
-    /// write's outcome is unknown, both the old and the new value count as correct.
+    /// The response was wrong: for example, a missing value, a stale value or an incorrect counter.
     Incorrect(String),
 }
 

@@ -8,9 +8,9 @@ use shoal_kit::process::{binary, poll};
 use crate::clients::{Error, Redis};
 use crate::namespace::{Namespace, SMALL};
 
-/// How long to wait for an updated Secret to reach a node. The kubelet normally takes a minute or more. The
-/// commands in `docs/deploy.md` force an immediate update by annotating the pods. The timeout is under a
-/// minute, so that the test checks the forced update.
+/// How long to wait for an updated Secret to reach a node. The commands in `docs/deploy.md` annotate the pods
+/// to make the kubelet deliver it immediately. Delivery otherwise takes a minute or more, so this timeout
+/// catches a missing annotation.
 const KEY_DELIVERY: Duration = Duration::from_secs(45);
 
 /// The shell code blocks in the "Kubernetes" section of `docs/deploy.md`. This struct must have one field per

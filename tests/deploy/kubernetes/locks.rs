@@ -20,8 +20,8 @@ const CONCURRENT: usize = 5;
 /// Number of connections that contend for each lock. The Service distributes them across the ready pods.
 const CONTENDERS: usize = 6;
 const PAUSE: Duration = Duration::from_millis(200);
-/// The number of locks that the test acquires after the cluster has formed. Without this check, a cluster
-/// that grants no locks at all would pass.
+/// The number of locks that the cluster must grant after it has formed. Without this minimum, a cluster that
+/// grants no locks at all would pass the test.
 const GRANTS_AFTER: usize = 5;
 
 #[test]
@@ -100,8 +100,8 @@ fn contend_during(
 
 /// Tries to acquire `lock` over several connections and returns the number of attempts that succeeded.
 ///
-/// Opens all connections before the first attempt, so that the attempts cannot span a restart of the cluster.
-/// A restart loses the lock, so a second grant would be legitimate, but would fail the test.
+/// A restarted cluster has lost its locks and may legitimately grant `lock` again. To avoid counting that
+/// grant, all connections are opened before the first attempt, so that a restart breaks them.
 fn contend(service: SocketAddr, password: &str, lock: &str) -> usize {
     let mut connections: Vec<_> =
         (0..CONTENDERS).map_while(|_| Redis::connect(service, password).ok()).collect();
