@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use shoal_types::NodeId;
+use shoal_types::{NodeId, UptimeMs};
 use tokio::time::Instant;
 
 use super::error::LinkError;
@@ -84,14 +84,18 @@ impl<M: Message> Pool<M> {
     }
 
     /// Forwards an encoded request to `target`, on behalf of a node that cannot reach `target` directly.
+    ///
+    /// `sent_at` is when that node sent the request. Times in the request are encoded relative to it, so the
+    /// target learns of delays on both hops.
     pub async fn relay(
         &self,
         target: (&NodeId, SocketAddr),
         head: &[u8],
         values: Bytes,
+        sent_at: UptimeMs,
         deadline: Instant,
     ) -> M::Reply {
-        let request = match frame::decode_head::<M>(head, Some(values), self.config.clock.now().ms()) {
+        let request = match frame::decode_head::<M>(head, Some(values), sent_at) {
             Ok(request) if request.is_relayable() => request,
             _ => return LinkReply::NotRelayable.into(),
         };

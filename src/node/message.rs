@@ -103,6 +103,9 @@ pub enum Request {
         /// The raw values that follow the inner request.
         #[serde(with = "wire::value")]
         values: Bytes,
+        /// When the request was sent; see [`RequestContext::sent_at`].
+        #[serde(with = "wire::age")]
+        sent_at: UptimeMs,
     },
     /// Asks the receiver to sync other members on the sender's behalf, because the sender cannot reach them
     /// or is stopping. Each pair is a member and the slots in which that member may be missing writes. Before
@@ -340,7 +343,7 @@ impl Message for Request {
             waits_for_deadline: self.waits_for_deadline(),
             is_repeatable: self.is_idempotent(),
         };
-        Request::Relay { route, request: head, values }
+        Request::Relay { route, request: head, values, sent_at: UptimeMs::NEVER }
     }
 
     fn link_reply(reply: &Reply) -> Option<LinkReply> {
@@ -391,7 +394,7 @@ mod tests {
         let relayed = Request::Members.relay(&n1, vec![9], Bytes::new());
         for (frame, message) in [
             (frame(&Request::Ping), &[6][..]),
-            (frame(&relayed), &[10, 2, b'n', b'1', 0, 1, 1, 1, 9, 0]),
+            (frame(&relayed), &[10, 2, b'n', b'1', 0, 1, 1, 1, 9, 0, 0]),
             (frame(&Reply::from(LinkReply::Overloaded)), &[12, 6]),
         ] {
             assert_eq!(&frame[HEADER_BYTES..], message);

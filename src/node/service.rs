@@ -46,12 +46,12 @@ impl Service for Node {
             Request::Delegate(delegated) => {
                 return defer(self, async move |node| node.accept_delegated(delegated).await);
             }
-            Request::Relay { route, request, values } => {
+            Request::Relay { route, request, values, sent_at } => {
                 let Some(address) = self.ownership.placement().addresses.get(&route.to).copied() else {
                     return ServiceReply::Ready(Reply::NotRelayed { may_be_applied: false });
                 };
                 return defer(self, async move |node| {
-                    node.links.relay((&route.to, address), &request, values, deadline).await
+                    node.links.relay((&route.to, address), &request, values, sent_at, deadline).await
                 });
             }
             Request::Keys { filter, first, keys_max, is_primary } => {

@@ -16,9 +16,9 @@ impl Service for RelayService {
             panic!("expected a relay request, got {request:?}")
         };
         let (pool, member) = (self.pool.clone(), self.member);
-        ServiceReply::Deferred(Box::pin(
-            async move { pool.relay((&to, member), &head, values, deadline).await },
-        ))
+        ServiceReply::Deferred(Box::pin(async move {
+            pool.relay((&to, member), &head, values, pool.config.clock.now().ms(), deadline).await
+        }))
     }
 }
 
