@@ -341,8 +341,8 @@ async fn send_slow_headers(node: SocketAddr, time: Duration) -> (usize, usize) {
         for mut stream in streams {
             let mut response = [0; 64];
             let read = tokio::time::timeout(Duration::ZERO, stream.read(&mut response)).await;
-            // The request is incomplete, so the node responds only to reject it and close the connection. A
-            // response therefore counts as a close, just like EOF.
+            // Count a response as a close, like EOF. The request is incomplete, so any response is an error,
+            // after which the node closes the connection.
             if read.is_ok() || stream.write_all(b"y").await.is_err() {
                 closed += 1;
             } else {

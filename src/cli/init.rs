@@ -39,7 +39,7 @@ pub(super) async fn run(args: &InitArgs) -> Result<(), Failure> {
         format!(
             "Install the first two files on every node:\n\n  \
              {dir}/{SECRET}  authenticates the nodes to each other\n  \
-             {dir}/{API_KEYS}        clients and their rights; add one with `shoal key NAME --file {dir}/{API_KEYS}`\n  \
+             {dir}/{API_KEYS}        clients and their rights; add a client with `shoal key NAME --file {dir}/{API_KEYS}`\n  \
              {dir}/admin-key       API key with all rights; pass it to commands with --key-file\n  \
              {dir}/metrics-key     API key for Prometheus"
         )

@@ -34,8 +34,7 @@ pub(super) async fn run(args: KeyArgs) -> Result<(), Failure> {
         add(file, &grant).map_err(|error| Failure::Usage(error.to_string()))?;
         return output::line(&key).await;
     }
-    // Print the API key first. If that fails, do not print the entry for the API key file: the entry is
-    // useless without the key.
+    // Print the API key first, and stop if that fails: the API key file entry is useless without the key.
     output::stderr_line(&format!(
         "API key for {} (save it now; it is not stored anywhere): {key}",
         grant.name

@@ -80,7 +80,7 @@ fn build(mut builder: Builder) -> Result<Runtime, String> {
     match started {
         Ok(_) => Ok(runtime),
         Err(reason) => {
-            // Shut down without waiting. Dropping the runtime would block on a thread that failed to start.
+            // Shut down without waiting for the runtime's threads. A plain `drop` waits, and could hang.
             runtime.shutdown_background();
             Err(reason)
         }

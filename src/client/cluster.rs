@@ -146,8 +146,8 @@ impl Client {
         Delete::new(self, key)
     }
 
-    /// Returns one node's view of the cluster. Requires an API key with the `operate` right. If the node has
-    /// no API keys, clients on localhost do not need one.
+    /// Returns one node's view of the cluster. Requires an API key with the `operate` right, or a localhost
+    /// connection if API keys are not configured.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};
@@ -166,7 +166,7 @@ impl Client {
     }
 
     /// Returns the most frequently requested keys in the cluster, up to `limit` (1 to 100). Requires an API
-    /// key with the `operate` right. If the node has no API keys, clients on localhost do not need one.
+    /// key with the `operate` right, or a localhost connection if API keys are not configured.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -180,7 +180,7 @@ impl Client {
     }
 
     /// Returns the metrics of all reachable members, in the Prometheus text format. Requires an API key with
-    /// the `metrics` right. If the node has no API keys, clients on localhost do not need one.
+    /// the `metrics` right, or a localhost connection if API keys are not configured.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -191,7 +191,7 @@ impl Client {
     }
 
     /// Subscribes to cluster events from one node. The first event is a snapshot of the cluster. Requires an
-    /// API key with the `operate` right. If the node has no API keys, clients on localhost do not need one.
+    /// API key with the `operate` right, or a localhost connection if API keys are not configured.
     ///
     /// ```
     /// # use shoal_client::{Client, ClientError};

@@ -1,11 +1,10 @@
 //! Encrypts an API key, so that a client can send it to a node without first verifying the node's identity.
 //!
-//! The encryption key is derived from the SHA-256 hash of the API key. Nodes store that hash, so they can
-//! decrypt the API key. A stolen hash alone is not enough to authenticate, because nodes require the API key
-//! itself. However, an attacker who has the hash can decrypt the API key from a captured request.
+//! The encryption key is derived from the SHA-256 hash of the API key, which the nodes store. An attacker who
+//! steals that hash also needs a captured request to recover the API key.
 //!
-//! An intercepted ciphertext is valid only for the same node, method and path, and only for 30 s. The request
-//! body is not authenticated, so this scheme does not replace TLS.
+//! An encrypted API key is bound to one node, method and path, and expires after 30 s. The request body is
+//! not authenticated, so this scheme does not replace TLS.
 
 use ::ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ::ring::{digest, hmac};

@@ -17,8 +17,8 @@ pub(super) type MaxMemory = Size<MIB, { usize::MAX }>;
 const ENTRY_BYTES_WITHOUT_LIMIT: usize = 256 * MIB;
 /// Default percentage of the available memory to use for entries.
 const ENTRIES_PERCENT: usize = 67;
-/// The default budget for request bodies is the memory limit for entries divided by this value. The result is
-/// clamped to [`BODY_MEMORY_RANGE`]. Responses have a separate budget of the same size.
+/// By default, request bodies may use 1/12 as much memory as cache entries, clamped to [`BODY_MEMORY_RANGE`].
+/// Responses have a separate budget of the same size.
 const BODY_MEMORY_DIVISOR: usize = 12;
 const BODY_MEMORY_RANGE: [usize; 2] = [4 * MIB, 256 * MIB];
 /// The default connection limit allows one connection per this many bytes of available memory.
@@ -88,7 +88,7 @@ pub(super) fn process(
     };
     if available.is_limited && process_bytes > available.bytes && entries > default_entry_bytes(available) {
         let reason = format!(
-            "too large for the available memory ({available}): the process could use up to {}MiB; use the \
+            "too large for the available memory ({available}): the process could use up to {}MiB. Use the \
              default of {}MiB, or lower --max-value-size or --max-body-memory",
             process_bytes / MIB,
             default_entry_bytes(available) / MIB
@@ -181,7 +181,7 @@ mod tests {
         assert_eq!(
             memory(container(128), Some("100MiB")).unwrap_err(),
             "--max-memory \"100MiB\": too large for the available memory (the container allows 128MiB): the \
-             process could use up to 172MiB; use the default of 85MiB, or lower --max-value-size or \
+             process could use up to 172MiB. Use the default of 85MiB, or lower --max-value-size or \
              --max-body-memory"
         );
     }

@@ -73,8 +73,9 @@ impl SecurityArgs {
         let api_keys = self.api_keys_file.clone().or_else(|| credential(API_KEYS_CREDENTIAL));
         check_is_path("--api-keys-file", self.api_keys_file.as_ref())?;
         if secret.is_none() && !self.insecure && !listen.ip().is_loopback() {
-            let reason = "a non-loopback address requires a cluster secret: generate one with `shoal secret` and pass it \
-                          to every node with --cluster-secret-file, or use --insecure on a trusted network";
+            let reason = "a non-loopback address requires a cluster secret. Generate one with `shoal secret` \
+                          and pass it to every node with --cluster-secret-file. On a trusted network, you \
+                          can use --insecure instead";
             return Err(invalid_flag("listen", &listen.to_string(), reason));
         }
         if let (Some(path), None) = (&api_keys, &secret) {
@@ -161,14 +162,14 @@ fn credential(name: &str) -> Option<PathBuf> {
     (!matches!(path.try_exists(), Ok(false))).then_some(path)
 }
 
-/// Returns an error if `path` looks like a secret rather than a file path. Without this check, a later "file
-/// not found" error would print the secret.
+/// Fails if the user passed a secret instead of a file path. This keeps the secret out of the logs: a "file
+/// not found" error would include the path.
 pub(crate) fn check_is_path(flag: &str, path: Option<&PathBuf>) -> Result<(), ConfigError> {
     let is_secret = path.is_some_and(|path| {
         let text = path.to_string_lossy();
         Keyring::parse(&text).is_ok() || looks_like_api_key(&text)
     });
-    let reason = "expected the path of a file, but got a secret; other users may have seen it in the process list, so \
-                  generate a new one";
+    let reason = "expected the path of a file, but got a secret. Replace the secret, because other users \
+                  may have seen it in the process list";
     if is_secret { Err(ConfigError::redacted(flag, reason)) } else { Ok(()) }
 }

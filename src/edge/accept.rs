@@ -16,8 +16,8 @@ use super::protocol::Protocol;
 use super::state::{Edge, LogKind};
 use crate::runtime::{TcpListener, TcpStream, task};
 
-/// Maximum number of rejected connections that may be open at once. They stay open only to receive an error
-/// or the answer to a health probe. Any further connection is closed without a response.
+/// Maximum number of connections accepted beyond the connection limits. The node keeps them open just long
+/// enough to send an error or answer a health probe. Further connections are closed without a response.
 const REJECTED_MAX: usize = 256;
 /// How long to wait after `accept` fails. The delay lets other connections close and release their file
 /// descriptors.

@@ -1,7 +1,7 @@
 //! The lifecycle of one client connection: optional TLS, timeouts, and dispatch to its protocol.
 //!
-//! Invariant: a connection accepts no new requests after shutdown begins, or after the CA of the client's
-//! certificate is no longer trusted. The in-flight request gets `DRAIN_TIMEOUT` to finish.
+//! Invariant: a connection stops accepting requests when shutdown begins, or when the node stops trusting the
+//! CA that signed the client's certificate. The in-flight request gets `DRAIN_TIMEOUT` to finish.
 
 use std::io;
 use std::net::SocketAddr;

@@ -49,9 +49,8 @@ struct Open {
     /// The number of evicted connections that are still open. They are included in `total`.
     closing: usize,
     last_number: u64,
-    /// The open connections, by address and connection number. Canceling a token evicts its connection.
-    /// Evicted connections are removed from this map. Node-to-node links have no token, because they are
-    /// never evicted.
+    /// The open connections, by address and connection number, excluding evicted ones. Each value is the
+    /// token that evicts the connection, or `None` for a node-to-node link, which is never evicted.
     by_address: BTreeMap<IpAddr, BTreeMap<u64, Option<CancellationToken>>>,
 }
 

@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-/// The memory budget for incomplete request heads is `--max-body-memory` divided by this value. Incomplete
-/// small bodies have a separate budget of the same size.
+/// Partially received request heads may use 1/16 of `--max-body-memory` in total. Partially received small
+/// bodies have a separate budget of the same size.
 const PARTIAL_BUDGET_DIVISOR: usize = 16;
 
 /// The number of file descriptors reserved for everything except client connections: node-to-node links,

@@ -21,9 +21,9 @@ use crate::types::{Entry, Key, Scope};
 /// Where an operation is executed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Routing {
-    /// Routed to the node that owns the key.
+    /// The operation is routed to the node that owns the key.
     Cluster,
-    /// Applied only to this node's store.
+    /// The operation runs only on this node's store.
     Local,
 }
 
@@ -83,9 +83,8 @@ impl Edge {
         Ok(Completed { done, at, in_flight })
     }
 
-    /// Fast path that reads a key from the local store. The read never waits, so it does not count toward
-    /// `--max-requests`. It requires read leases: recent confirmations from other nodes that this node's copy
-    /// is up to date.
+    /// Fast path that reads a key from the local store, if the local copy is known to be up to date. The read
+    /// never waits, so it does not count toward `--max-requests`.
     ///
     /// Returns:
     /// - `Some(Some(value))` for a small string value.

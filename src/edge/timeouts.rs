@@ -54,13 +54,14 @@ pub(crate) struct ConnectionState {
 /// A guard that marks the connection as busy until the guard is dropped.
 pub(crate) struct Serving<'a>(&'a ConnectionState);
 
-/// The connection state at the last timeout check. `since` and `blocked_since` record when a check last saw a
-/// change.
+/// The connection state at the last timeout check.
 pub(super) struct Snapshot {
     phase: Phase,
     events: u32,
+    /// When a check first saw the current values of `phase` and `events`.
     since: Instant,
     blocked: u32,
+    /// When a check first saw the current value of `blocked`.
     blocked_since: Instant,
 }
 

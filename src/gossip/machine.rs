@@ -6,9 +6,9 @@
 //! The inputs are datagrams, commands and the current time; the outputs are datagrams, events and the
 //! membership view. The state machine performs no I/O, so a test can run a whole cluster without sockets.
 //!
-//! Invariant: [`Machine::refresh`] updates the view after every step. The live members in the view are those
-//! that foca lists as alive or suspect. As an exception, a member that is reported dead may stay live for a
-//! short time, so that it can refute the report.
+//! Invariant: [`Machine::refresh`] updates the view after every input. A member is live in the view if foca
+//! lists it as alive or suspect. A member reported dead may also stay live briefly, so that it has time to
+//! refute the report.
 
 mod announce;
 mod inbound;
@@ -234,9 +234,8 @@ impl Machine {
             Err(error) => return debug!(%error, "ignoring invalid member list"),
         };
         let me = self.foca.identity();
-        // The list may show this node as a suspect. If this node is receiving no UDP responses, ignore that
-        // entry instead of refuting it. Otherwise this node would flap: it would become healthy, miss the
-        // next ping and be suspected again.
+        // While this node receives no UDP responses, do not refute a peer's suspicion of it. This node would
+        // only fail the next probe, and flap between healthy and suspect.
         if self.health.is_isolated() {
             members.retain(|member| member.id() != me || member.state() != State::Suspect);
         }
@@ -245,14 +244,14 @@ impl Machine {
             .map(foca::Member::id)
             .filter(|id| id.address == me.address && id.boot_id != me.boot_id);
         // For each address, peers keep only the identity with the highest epoch (initially the process start
-        // time). If the clock was set back, an earlier process at our address may have a higher epoch than
-        // ours. Raise our epoch above it, or peers would keep the old identity.
+        // time). If the clock was set back, an earlier process at our address may outrank us. In that case,
+        // switch to a higher epoch.
         if let Some(epoch) = previous.map(|id| id.epoch).max().filter(|epoch| *epoch >= me.epoch) {
             let result = self.foca.change_identity(me.superseding(epoch), &mut self.runtime);
             self.collect_output("supersede previous identity", result, now);
         }
-        // Ignore dead members that are unknown to foca. Foca deletes dead members after an hour, and a peer's
-        // list must not add them back.
+        // Foca deletes a dead member after an hour, but the peer may still list it. To avoid adding it back,
+        // ignore dead members that foca does not know.
         let mut known: BTreeSet<SocketAddr> = BTreeSet::from([self.foca.identity().address]);
         known.extend(self.foca.iter_membership_state().map(|member| member.id().address));
         members.retain(|member| member.state() != State::Down || known.contains(&member.id().address));
@@ -296,8 +295,8 @@ impl Machine {
         self.has_left = true;
     }
 
-    /// Returns `true` if `timer` is a suspicion timeout and the member has already refuted the suspicion. The
-    /// caller must drop the timer, or foca would send that member a false "you are down" message.
+    /// Returns `true` if `timer` is the timeout of a suspicion that has ended, for example by being refuted.
+    /// The caller must drop such a timer: it would make foca tell a healthy member that it is down.
     fn is_refuted(&self, timer: &Timer<Identity>) -> bool {
         let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
         !self.foca.iter_membership_state().any(|member| {

@@ -131,8 +131,8 @@ impl AccessRules {
             (self.node_id.as_str(), request.method().as_str(), target),
             |first| edge.authorizer.hash_by_prefix(&first),
         );
-        // If decryption fails, treat the API key as unknown by returning an empty one. Do not reject the
-        // request yet, because a node without API keys may allow it anyway.
+        // If decryption fails, return an empty API key, which matches no client. This is not an error yet: a
+        // node without API keys may still serve the request.
         let Some((api_key, at_ms, nonce)) = decrypted else { return Ok(Some(String::new())) };
         let mut replays = self.key_replays.lock();
         let admitted = replays.entry(hash(api_key.as_bytes())).or_default().admit(
@@ -171,7 +171,7 @@ impl AccessRules {
     fn check_site(&self, fields: &Fields<'_>, edge: &Edge) -> Result<(), ApiError> {
         if let Some(host) = fields.host.filter(|host| !self.hosts.allows(*host)) {
             return Err(ApiError::forbidden(format!(
-                "host {} is not allowed without authentication: expected {}; use --allow-host to add a name",
+                "host {} is not allowed without authentication: expected {}. Use --allow-host to add a name",
                 excerpt(host.text),
                 self.hosts.accepted()
             )));

@@ -110,7 +110,7 @@ pub(super) fn check_unconditional(headers: &HeaderMap) -> Result<(), ApiError> {
     match [IF_MATCH, IF_NONE_MATCH].iter().find(|name| headers.contains_key(*name)) {
         None => Ok(()),
         Some(name) => Err(ApiError::invalid(format!(
-            "{name} is not supported for this path; use it on a single-key request, or set if_match or if_none_match on a batch operation"
+            "{name} is not supported for this path, only for single-key requests. In a batch, set if_match or if_none_match on each operation"
         ))),
     }
 }
@@ -158,7 +158,7 @@ fn check_content_coding(value: &HeaderValue) -> Result<(), ApiError> {
         return Ok(());
     }
     let reason = format!(
-        "unsupported Content-Encoding {}: only \"identity\" is supported; to store compressed data, omit this header and set a Content-Type such as application/gzip",
+        "unsupported Content-Encoding {}: only \"identity\" is supported. To store compressed data, omit this header and set a Content-Type such as application/gzip",
         excerpt(value)
     );
     Err(ApiError::unsupported(reason, Some((ACCEPT_ENCODING, "identity"))))

@@ -148,8 +148,8 @@ impl<M: Message> Connector<M> {
     }
 }
 
-/// Closes the connection on drop, in case a connection attempt completed after the pool removed the peer.
-/// Nothing else would close that connection, even if its certificate or secret were revoked.
+/// Closes the connection on drop. A connection attempt can complete after the pool has removed the peer. The
+/// pool no longer tracks such a connection, so it would otherwise stay open with outdated credentials.
 impl<M: Message> Drop for Connector<M> {
     fn drop(&mut self) {
         self.close();

@@ -16,11 +16,13 @@ use super::config::SILENT_BACKOFF;
 /// Liveness state shared by all connections to one peer.
 #[derive(Debug)]
 pub(super) struct Liveness {
+    /// The reference point for the `_ms` fields, which count milliseconds since this instant.
     epoch: Instant,
-    /// When data was last received directly from the peer. This field and the ones below are in milliseconds
-    /// since `epoch`.
+    /// When data was last received directly from the peer.
     direct_contact_ms: AtomicU64,
+    /// When data was last received through a relay.
     relayed_contact_ms: AtomicU64,
+    /// Requests to the peer fail fast until this time.
     silent_until_ms: AtomicU64,
     /// The last time that a response from the peer was late or missing.
     last_late_ms: AtomicU64,

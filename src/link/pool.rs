@@ -177,8 +177,9 @@ impl<M: Message> Pool<M> {
         self.retire_on_change(keyring.clone(), |connection| !uses_first_secret(connection)).await;
     }
 
-    /// Replaces connections whenever the certificates change, even if only this node's certificate was
-    /// renewed. Otherwise, the old connections would break when peers stop trusting the old certificate's CA.
+    /// Replaces connections whenever any certificate changes, including this node's own. An existing
+    /// connection still uses the old certificate, and would break once the peer stops trusting that
+    /// certificate's CA.
     async fn watch_tls(&self) {
         let Some(tls) = &self.config.tls else { return std::future::pending().await };
         self.retire_on_change(tls.reloads(), |connection| !connection.is_current(tls)).await;

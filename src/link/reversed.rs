@@ -93,8 +93,8 @@ impl<M: Message> Pool<M> {
         let Some(peer) = self.peers.read().get(&initiator.address).cloned() else { return };
         match lane {
             Lane::Requests if self.is_linked(initiator.address, SILENT_AFTER) => return,
-            // This node has no working request connection to the peer. Close both old connections. If the old
-            // bulk connection stayed open, the next match arm would reject its replacement.
+            // Close the broken request connection, and also the bulk connection (used for large messages).
+            // The next match arm accepts a new bulk connection only after the old one is closed.
             Lane::Requests => peer.close(),
             Lane::Bulk if peer.lanes[lane as usize].open().is_some() => return,
             Lane::Bulk => {}

@@ -185,8 +185,8 @@ impl Local {
                 current.filter(|current| current.is_live()).map(|current| current.version),
             )
         };
-        // If the request was delayed, its coordinator may have completed the write on another owner. The key
-        // may have been deleted since then, and applying the write again would bring it back.
+        // A delayed write may be a duplicate: the coordinator may have timed out and retried on another
+        // owner. If a client has since deleted the key, the duplicate must not bring the key back.
         let is_delayed = is_late(&record, sent_at, now) && !is_injected("late-write-is-fresh");
         let delayed_since = is_delayed.then(|| sent_at.into());
         let before = self.write(key, &record, operation.is_conditional(), delayed_since, now, evaluate)?;

@@ -97,8 +97,8 @@ pub enum Request {
     Relay {
         /// The destination of the inner request, and the options for the hop to the relay.
         route: RelayRoute,
-        /// The encoded inner request, without its values. This field holds bytes rather than a `Request`, so
-        /// that a deeply nested message cannot cause unbounded recursion in the decoder.
+        /// The encoded inner request. Its byte strings are sent separately, in `values`. The request stays
+        /// encoded so that deeply nested relays cannot cause unbounded recursion in the decoder.
         request: Vec<u8>,
         /// The raw values that follow the inner request.
         #[serde(with = "wire::value")]
@@ -124,9 +124,9 @@ pub enum Request {
         first: Position,
         /// The maximum number of keys in the page.
         keys_max: u32,
-        /// `true` if the receiver is the primary of the requested slots. It then refuses the request unless
-        /// it is known to be up to date in those slots. It also returns only its share of the page: about
-        /// `keys_max / n` keys in a cluster of `n` members.
+        /// `true` if the receiver is the primary of the requested slots. A primary refuses the request if it
+        /// may be missing writes in those slots. In a cluster of `n` members, each primary returns only about
+        /// `keys_max / n` keys.
         is_primary: bool,
     },
     /// Runs a GET request against the receiver's admin API, as if an operator had sent it.
@@ -142,8 +142,8 @@ pub enum Request {
         scope: Scope,
         /// The slots to count.
         slots: SlotSet,
-        /// `true` if the receiver is the primary of `slots`. The receiver then refuses the request unless it
-        /// is known to be up to date in all of those slots.
+        /// `true` if the receiver is the primary of `slots`. A primary refuses the request if it may be
+        /// missing writes in any of those slots.
         is_primary: bool,
     },
     /// Asks which of the given keys exist on the receiver.
@@ -182,8 +182,8 @@ pub enum Reply {
     Wanted {
         /// The indexes of the records that the responder needs.
         indexes: Vec<u32>,
-        /// The responder's uptime when it replied. When the requester sends the records, it uses `at` to
-        /// convert their "up to date as of" timestamps to the responder's clock.
+        /// The responder's uptime when it replied. The requester uses it to express timestamps on the
+        /// responder's clock when it sends the records.
         at: UptimeMs,
     },
     /// Reply to `Request::Ping`.

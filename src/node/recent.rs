@@ -17,8 +17,8 @@ use crate::types::{Key, UptimeMs, Version, splitmix};
 /// The number of writes to track (1.5 MiB of memory). A write must still be tracked when the coordinator
 /// retries it, which happens within 150 ms. At 16,000 writes per second, each write is tracked for 500 ms.
 const CAPACITY: usize = 8192;
-/// The number of entries per cache set. With one entry per set, an entry would have a 2% chance of being
-/// evicted within the next 150 writes. With four, the chance is about one in a million.
+/// The number of entries per set (bucket) of the set-associative cache. With four, the chance that an entry
+/// is evicted within 150 writes is about one in a million, compared with 2% for a direct-mapped cache.
 const WAYS: usize = 4;
 
 /// The memory budget for cached read-modify-write results. It fits `CAPACITY` results that carry no value.

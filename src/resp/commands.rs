@@ -117,8 +117,8 @@ impl<'a> Call<'a, '_> {
     }
 
     /// Returns the replication role to report to clients. Health checks and Sentinel clients expect `master`.
-    /// A node that is not serving reports `joining` or `stopping` rather than `slave`, because some clients
-    /// would cache `slave` and never send writes to the node.
+    /// A node that is not serving reports `joining` or `stopping`. It never reports `slave`, because some
+    /// clients cache that role and would keep treating the node as read-only.
     fn role(&self) -> &'static str {
         match self.readiness() {
             Readiness::Joining => "joining",

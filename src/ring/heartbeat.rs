@@ -52,8 +52,8 @@ impl Heartbeat {
 
     /// Starts a new heartbeat. Returns the members that do not need to be polled this time.
     ///
-    /// The callback `granted_us` takes a member and returns the send time of the latest poll that the member
-    /// answered with a lease. If the callback returns `None`, the member is always polled.
+    /// `granted_us(member)` returns the send time of the last poll that obtained a lease from `member`.
+    /// Returning `None` forces a poll.
     pub fn tick(&mut self, now_us: u64, granted_us: impl Fn(&NodeId) -> Option<u64>) -> BTreeSet<NodeId> {
         self.turn = (self.turn + 1) % self.non_co_owners.len().max(ROUND_HEARTBEATS_MIN);
         let mut skipped = BTreeSet::new();

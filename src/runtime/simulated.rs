@@ -109,8 +109,8 @@ impl Process {
     /// Sets the hosts that reject connections from this process. This simulates a firewall that answers with
     /// a TCP reset while the server behind it is still running.
     pub fn set_refusing(&self, refusing: BTreeSet<IpAddr>) {
-        // Wake tasks only if the set has changed. An extra wakeup would change the order in which tasks run,
-        // so a saved random seed would no longer reproduce its simulation run.
+        // Wake tasks only if `refusing` has changed. Extra wakeups reorder tasks, which stops saved random
+        // seeds from reproducing their simulation runs.
         if self.0.lock().refusing != refusing {
             self.change(|state| state.refusing = refusing);
         }
@@ -213,9 +213,8 @@ impl<F: Future> Future for Task<F> {
     }
 }
 
-/// In a simulation, turns a fatal error into a panic that the test can catch. Exiting the process would stop
-/// every simulated node, because they all share one OS process. Outside a simulation, returns the `panic`
-/// argument unchanged.
+/// In a simulation, panics so that the test can catch the fatal error. All simulated nodes share one OS
+/// process, so a failing node must not exit. Outside a simulation, returns `panic` unchanged.
 pub(super) fn unwind(reason: &str, panic: Option<Box<dyn Any + Send>>) -> Option<Box<dyn Any + Send>> {
     match panic {
         _ if !turmoil::in_simulation() => panic,

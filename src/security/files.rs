@@ -45,7 +45,7 @@ pub enum FileError {
         source: io::Error,
     },
     /// Other users can read or modify the file.
-    #[error("{path} has insecure permissions {mode:03o}: only root and this process's user and groups may {verb} it; run: {remedy}", path = .path.display())]
+    #[error("{path} has insecure permissions {mode:03o}: other users can {verb} it; run: {remedy}", path = .path.display())]
     InsecurePermissions {
         /// The path of the file.
         path: PathBuf,

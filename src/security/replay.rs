@@ -30,7 +30,7 @@ pub enum ReplayError {
     /// The message is too old to check for replay, because its nonce may already have been evicted from the
     /// history.
     #[error(
-        "message is too old to check for replay; this can happen during a traffic burst or after this node's clock is set back; if the clock was set back, restart the node"
+        "message is too old to check for replay (traffic burst or clock change); restart this node if its clock was set back"
     )]
     Evicted,
 }

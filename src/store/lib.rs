@@ -13,9 +13,9 @@
 //! Tombstones have a separate budget, 1/32 of the total, so entries and tombstones never evict each other.
 //!
 //! Once a record is evicted, its version is lost, so a stale copy from another node could take its place. To
-//! prevent this, each slot has a *low-water mark*: the latest last-use time among its evicted records. Each
-//! copy comes with a time at which it was known to be up to date. If the store has no record of the key, it
-//! accepts the copy only if that time is after the mark.
+//! prevent this, each slot has a *low-water mark*: the last time that any of its evicted records was used.
+//! Each copy carries an "up to date as of" timestamp. If the store has no record of the key, it accepts the
+//! copy only if this timestamp is after the low-water mark.
 //!
 //! A flush (prefix delete) acts as a tombstone for every key with that prefix; see [`Store::flush`].
 //!
@@ -308,7 +308,8 @@ impl Store {
         self.shards.iter().filter_map(|shard| shard.lock().slots.latest_mark()).max()
     }
 
-    /// Acts as if a record last used at `mark` had been evicted from `slot`; see `Store::low_water_mark`.
+    /// Raises the slot's eviction cutoff to `mark`: records last used at or before that time may have been
+    /// evicted. See `Store::low_water_mark`.
     ///
     /// When copying a slot from another node, pass that node's mark for the slot. The copy lacks the records
     /// that the other node has evicted, so this store must treat them as evicted too.
@@ -341,8 +342,8 @@ impl Store {
         replaced >= Some(value_bytes) || shard.fits(value_bytes)
     }
 
-    /// Returns whether a value is so large that it might not fit even on an owner that is not yet full.
-    /// Before writing such a value, the caller must ask the other owners whether they have space.
+    /// Returns whether a value is large enough to need a space check on the other owners before it is
+    /// written. Smaller values fit in the headroom that each shard reserves.
     pub fn may_overfill(&self, value_bytes: usize) -> bool {
         self.policy == EvictionPolicy::VolatileLru && value_bytes > self.shard_bytes_max / 256
     }

@@ -60,8 +60,8 @@ impl Reads {
         item.set_reported_in(self.period.wrapping_sub(1));
     }
 
-    /// Counts `bytes` as written, and starts a new reporting period if enough data has been written or enough
-    /// time has passed. `capacity` is the shard's memory for evictable entries, in bytes.
+    /// Counts `bytes` as written. After enough bytes or enough time, starts a new period, in which each key's
+    /// reads can be reported again. `capacity` is the shard's memory for evictable entries, in bytes.
     pub(super) fn advance(&mut self, bytes: usize, capacity: usize, now: UptimeMs) {
         self.written_bytes += bytes;
         if self.written_bytes > capacity / PERIODS_PER_TURNOVER || now >= self.started + PERIOD_MS_MAX {

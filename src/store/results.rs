@@ -12,26 +12,26 @@ pub enum Source {
         /// Whether another owner of the key is out of memory. If so, this store rejects the write as if it
         /// were out of memory itself.
         is_replica_full: bool,
-        /// Set if the write was delayed on its way to this node: the time when it was sent. The store rejects
-        /// the write if it may have evicted or dropped a newer record of the key since then.
+        /// When the write was sent, if it arrived late. The store rejects a late write if a newer record of
+        /// the key may have been evicted in the meantime.
         delayed_since: Option<Moment>,
     },
     /// A new write that another owner has already applied.
     Replica,
     /// A copy of a record that a client has just read or written on another node. The copy may be stale.
     ///
-    /// The store can reject this copy without raising `Store::low_water_mark`, because replication or repair
-    /// delivers the original write separately.
+    /// The store can reject this copy without counting it as evicted (see `Store::low_water_mark`). No write
+    /// is lost, because replication or repair delivers the same record separately.
     InUse {
-        /// A time at which this record is known to have been the key's latest version.
+        /// The record was up to date as of this time.
         current_at: Moment,
     },
-    /// An existing record copied from another node's store. If this store cannot keep the record, the effect
-    /// is the same as storing and then evicting it; see `Store::low_water_mark`.
+    /// An existing record copied from another node's store. A copy that this store cannot keep counts as
+    /// evicted; see `Store::low_water_mark`.
     Transfer {
         /// When the key was last written or read.
         used_at: Moment,
-        /// A time at which this record is known to have been the key's latest version.
+        /// The record was up to date as of this time.
         current_at: Moment,
     },
 }

@@ -39,7 +39,7 @@ impl Store {
     /// Returns the number of entries that `database` has in each of `slots`, without scanning. The counts
     /// include expired entries that have not been freed.
     ///
-    /// Returns `None` after a flush, until the flushed entries have been freed. The counts would be too high.
+    /// Returns `None` while flushed entries are being freed, because the counts still include them.
     pub fn count(&self, database: Database, slots: &SlotSet) -> Option<Vec<u32>> {
         let counts = || self.map_slots(slots.iter(), |shard, slot| shard.slots.entries(database, slot));
         (!self.is_freeing()).then(|| counts().collect())

@@ -6,8 +6,8 @@
 //! - A key has at most one record.
 //! - Lookups treat expired entries and flushed (prefix-deleted) records as tombstones, whether or not their
 //!   memory has been freed yet.
-//! - The shard treats any record that it removes as evicted (see `Store::low_water_mark`), unless the record
-//!   was replaced, flushed, or removed by `Store::remove_version`.
+//! - Removing a record counts as an eviction (see `Store::low_water_mark`). The exceptions are overwrites,
+//!   flushes and `Store::remove_version`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -26,9 +26,9 @@ const TOMBSTONES_SHARE: usize = 32;
 /// The last `1 / HEADROOM_SHARE` of a shard is headroom, which clients cannot fill with non-evictable
 /// entries. It absorbs the writes that other owners replicate before they learn that the shard is full.
 const HEADROOM_SHARE: usize = 16;
-/// A last-use time from another node is rounded up to now if it is at most this many milliseconds old. The
-/// network always adds a small delay. Without rounding, these items would be inserted out of LRU order, and
-/// the lists would need frequent sorting.
+/// If another node used a key within this many milliseconds, the shard treats the key as used just now.
+/// Otherwise, network delay would make most such keys arrive out of LRU order, and the LRU lists would need
+/// frequent sorting.
 const RECENT_MS: u64 = 250;
 
 // The indexes of a shard's tables.
@@ -174,8 +174,8 @@ impl Shard {
     }
 
     /// Returns whether there is enough memory for a client to write `item`. A full shard still allows writes
-    /// that need no extra memory, such as deletes and counter updates. The exception is removing a TTL, which
-    /// would make the entry non-evictable.
+    /// that need no extra memory, such as deletes and counter updates. Removing a TTL counts as needing
+    /// memory, because the entry becomes non-evictable.
     pub(super) fn has_space_for(&self, key: &Key, item: &Item, is_replica_full: bool) -> bool {
         if self.policy == EvictionPolicy::AllKeysLru && !is_replica_full || item.stored_cause().is_some() {
             return true;
@@ -185,8 +185,8 @@ impl Shard {
         let kept = self.tables[PROTECTED].bytes() - protected.unwrap_or_default();
         let grows_protected = evictable.is_some() && !item.has_ttl();
         let needs_no_more = Some(item.cost()) <= evictable.or(protected) && !grows_protected;
-        // Allow a client to add a TTL even if the shard is full. Storing the expiration time can take a few
-        // extra bytes, but the entry becomes evictable.
+        // Allow a client to add a TTL even if the shard is full. The TTL takes a few extra bytes, but it lets
+        // the shard evict the entry to free memory.
         let had_bytes = || self.tables[PROTECTED].peek(key, Item::value_bytes);
         let gains_ttl = item.has_ttl() && Some(item.value_bytes()) <= had_bytes();
         needs_no_more || gains_ttl || !is_replica_full && kept + item.cost() <= self.protected_bytes_max()
@@ -228,12 +228,12 @@ impl Shard {
             return false;
         }
         if !offered.is_live {
-            // A tombstone is only needed to reject older copies of its key. The shard already rejects copies
-            // from before the slot's `low_water_mark`, so request the tombstone only if it is more recent.
+            // A tombstone's only purpose is to block older copies of its key. The slot's `low_water_mark`
+            // already blocks all copies up to that time, so only a later tombstone is worth fetching.
             return Some(offered.used_at) > self.slots.get(key.slot()).low_water_mark();
         }
-        // The summary has no size or TTL, so the shard cannot tell for sure whether the entry fits. Decline
-        // the entry only if it would be the next one evicted.
+        // `offered` has no size or TTL, so the shard cannot tell whether the entry fits. Decline the entry
+        // only if it would be the next one evicted.
         let is_nearly_full = self.bytes(ENTRIES) > self.entries_budget - self.entries_budget / 256;
         let is_declined = self.policy == EvictionPolicy::AllKeysLru
             && is_nearly_full
@@ -303,8 +303,8 @@ impl Shard {
             (if is_protected { PROTECTED } else { EVICTABLE }, item.cost(), item.used_at());
         let needed = |shard: &Shard| cost + shard.tables[table].growth_at(key.position());
         let capacity = self.entries_budget.saturating_sub(self.tables[PROTECTED].bytes());
-        // Drop the entry if it would not fit even after evicting all evictable entries. The evictable hash
-        // table would then be empty, so table growth matters only for a non-evictable entry.
+        // Drop the entry if eviction cannot free enough space. A non-evictable entry also needs room for its
+        // hash table to grow. An evictable entry does not, because eviction can empty its table.
         if capacity < if is_protected { needed(self) } else { cost } {
             return Put::Dropped;
         }
@@ -313,8 +313,8 @@ impl Shard {
                 if evicted.entries == 0 {
                     return Put::TooOld;
                 }
-                // All older entries have been evicted, so the new entry would be next. Report it as stored,
-                // but treat it as evicted.
+                // There is still no room, and the new entry is now the least recently used. Treat it as
+                // stored and then immediately evicted.
                 self.record_lost_entry(key, used_at);
                 return Put::Stored { evicted, replaced: None };
             }

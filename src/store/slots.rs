@@ -36,8 +36,8 @@ pub struct SlotState {
 }
 
 impl SlotState {
-    /// Returns the latest last-use time among the slot's evicted entries and dropped tombstones; see
-    /// [`Store::low_water_mark`](super::Store::low_water_mark).
+    /// Returns how recent the slot's discarded records are: no evicted entry or dropped tombstone was used
+    /// after this time. See [`Store::low_water_mark`](super::Store::low_water_mark).
     pub fn low_water_mark(&self) -> Option<Moment> {
         Some(self.low_water_mark).filter(|mark| *mark > Moment::EARLIEST)
     }

@@ -25,8 +25,8 @@ use super::hasher::{Count, Seeded};
 use super::item::Item;
 use super::peek::peek;
 
-/// An LRU list is split when its length reaches a multiple of this value. This many items fill a 2048-bucket
-/// hash table and can be sorted in under half a millisecond.
+/// An LRU list is split when its length reaches a multiple of this value, the capacity of a 2048-bucket hash
+/// table. Sorting a list of this length takes under half a millisecond.
 const SPLIT_AT: usize = capacity(2048);
 /// Adjacent LRU lists are merged when their combined length is at most this value.
 const MERGED_MAX: usize = SPLIT_AT / 8;
@@ -50,8 +50,8 @@ pub(super) struct Table {
     hash_seed: u64,
     /// The eviction cursor: the index of the current list, and the number of items still to evict from it.
     evicting: (usize, usize),
-    /// The current batch of evictions takes only items last used at or before this time. The cutoff protects
-    /// recently used keys if most of a list is hot, as can happen when many keys share a hash tag.
+    /// The current eviction batch stops at the first item that was used after this time. This keeps the batch
+    /// from evicting hot keys when its list has only a few cold ones.
     evicting_until: Moment,
     len: usize,
     /// The size of the items and the hash tables in bytes.
@@ -372,9 +372,9 @@ impl List {
             // The table has grown, because hashbrown rehashes in place only if a table is at most half full.
             // See `reserve_rehash_inner` in hashbrown.
             self.buckets = buckets_for(len.max(capacity(self.buckets) + 1));
-            // Deletion markers left by removed items can trigger growth even though the items still fit.
-            // Shrink the table back if it would then be at most 75% full. Above that, it would soon grow
-            // again.
+            // Removed items leave deletion markers in their buckets, so a table can grow while it still has
+            // room. Undo the growth if the items fit in 75% of the old capacity. A fuller table would soon
+            // grow again.
             if len <= capacity(self.buckets / 2) / 4 * 3 {
                 self.shrink_table();
             }

@@ -49,8 +49,8 @@ fn delete(store: &Store, number: usize, now: UptimeMs) -> Put {
     store.put_if_newer(&key(number), &tombstone(at(now)), CLIENT, now).unwrap()
 }
 
-/// Stores an entry copied from another node. The entry was last used at `used_at`, and is known to have been
-/// up to date at `current_at`.
+/// Stores an entry copied from another node. The entry was last used at `used_at` and was still up to date at
+/// `current_at`.
 fn transfer(
     store: &Store,
     number: usize,

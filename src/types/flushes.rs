@@ -49,8 +49,8 @@ pub struct Flushes {
 }
 
 impl Flushes {
-    /// The maximum number of flushes in the list. A node rejects a new flush that would exceed this limit.
-    /// However, the list can grow past the limit when nodes merge their lists after a network partition.
+    /// A node rejects a new flush if its list would grow past this length. The limit does not apply when
+    /// nodes merge their lists, for example after a network partition.
     pub const COUNT_MAX: usize = 1000;
     /// The maximum length of a flush prefix in bytes. This limit ensures that [`Flushes::COUNT_MAX`] flushes
     /// fit in one RPC message.

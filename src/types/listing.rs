@@ -150,9 +150,9 @@ impl Listing {
         while self.keys.len() > self.keys_max || self.bytes > Listing::BYTES_MAX {
             let Some((last, key)) = self.keys.pop_last() else { break };
             self.bytes -= key.len();
-            // Keys with colliding hashes share a position, and a cursor cannot point between them. So end the
-            // page before position `last`. If that would leave the page empty, end it after `last` and skip
-            // the keys that do not fit.
+            // A cursor cannot point between keys with the same position (a hash collision), so leave all keys
+            // at `last` for the next page. If the page has no other keys, keep those that fit and skip the
+            // rest.
             let is_first = self.keys.first().is_none_or(|(first, _)| *first == last);
             self.end_at(if is_first { Position(last.0 + 1) } else { last });
         }

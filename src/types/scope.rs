@@ -96,8 +96,8 @@ impl fmt::Display for Database {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Scope {
     prefix: Box<[u8]>,
-    /// Restricts the scope to database 0. This flag is set only if `prefix` could also match keys in other
-    /// databases, as the empty prefix does.
+    /// Restricts the scope to database 0. Set only for prefixes that also match keys in other databases, such
+    /// as the empty prefix.
     is_database_0_only: bool,
 }
 

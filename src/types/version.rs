@@ -76,8 +76,8 @@ impl Version {
     /// Returns `self` if it is greater than `held`, the key's stored version. Otherwise returns a version
     /// just above `held`.
     ///
-    /// This deliberately does not read the clock. If this node stalled in the middle of a write, a fresh
-    /// timestamp would let that old write overwrite newer ones that other nodes accepted during the stall.
+    /// The result does not depend on the current time, so a write that stalls on this node does not gain a
+    /// newer timestamp from the delay.
     pub fn above(self, held: Option<Version>) -> Version {
         match held {
             Some(held) if held >= self => {

@@ -5,10 +5,10 @@
 //! version n. Deletes are modeled as ordinary writes. Each node tracks two values:
 //!
 //! - `low_water_mark` is the highest version that the node may have dropped.
-//! - `synced_at` is the last time at which the node was known to be up to date.
+//! - `synced_at` is the last time that the node was up to date.
 //!
-//! This model assumes that an owner always knows when it has missed a write. The main model (`lib.rs`)
-//! verifies that. Here, nodes can also drop records at any time, and records in flight can be delayed.
+//! Nodes can drop records at any time, and records in flight can be delayed. The model assumes that an owner
+//! always knows when it has missed a write. The main model (`lib.rs`) verifies this assumption.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -22,8 +22,8 @@ enum Part {
     /// A node with no record rejects an incoming record if the node may have dropped a newer version. For
     /// example, the node dropped version 2, and the sender was last up to date at time 1.
     RejectTransfers,
-    /// When a node with no record accepts one, it lowers its `synced_at` (the time when it was last up to
-    /// date) to the sender's. The record cannot be more up to date than its sender was.
+    /// A node that fills a missing record from another node lowers its `synced_at` to the sender's. The copy
+    /// is only as up to date as the sender was.
     AdoptTime,
     /// At the end of a sync, the receiver discards its record if the sender may have dropped a newer one. For
     /// example, the sender dropped version 2, and the receiver was last up to date at time 1.
@@ -31,15 +31,15 @@ enum Part {
     /// The receiver keeps its record if the sender or an up-to-date owner confirms it. A node confirms a
     /// record by holding the same version or an older one.
     Discard,
-    /// At the end of a sync, the receiver raises its `low_water_mark` to match the sender's. This field is
-    /// the highest version that a node may have dropped.
+    /// At the end of a sync, the receiver raises its `low_water_mark` (the highest version that it may have
+    /// dropped) to match the sender's.
     AdoptMark,
     /// A read that queries all nodes ignores a record if a responding node may have dropped a newer one. For
     /// example, node A holds the only record and was last up to date at time 1. Node B has dropped version 2,
     /// so the read returns a miss.
     IgnoreInFailover,
-    /// An owner with no record of the key rejects a delayed client write if its `low_water_mark` is later than
-    /// the time when the write was sent.
+    /// An owner with no record rejects a delayed client write if the owner may have dropped a newer version.
+    /// For example, the write of version 1 arrives after the owner has dropped version 2.
     RejectLateWrites,
 }
 
@@ -71,7 +71,7 @@ impl Node {
     }
 }
 
-/// A record in flight. `current_at` is the time when the sender was last known to be up to date.
+/// A record in flight. It was up to date at time `current_at`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Transfer {
     to: usize,

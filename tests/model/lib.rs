@@ -178,9 +178,8 @@ fn skipping_drained_nodes_in_failover_never_hides_write() {
 #[ignore = "visits 12 million states (not exhaustive)"]
 fn write_acknowledged_under_old_ring_leases_stays_visible() {
     let stored = [Event::Send { op: 0, coordinator: 0 }, Event::Serve { op: 0 }];
-    // The leaving node never exits in these models, because that would hit a known limitation (see
-    // `docs/consistency.md`). If one owner exits and the other is declared dead, the new owners serve reads
-    // before they have received the write.
+    // The leaving node never exits in these models, to avoid a known limitation (see `docs/consistency.md`):
+    // if one owner exits and the other is declared dead, the new owners serve reads without the latest write.
     for node in 0..3 {
         let after = [stored, [Event::Leave { node }, Event::Learn { node: 0, of: node }]].concat();
         let models = [Kind::Create, Kind::Put].map(|kind| model(2, &[kind], &[Fault::FalseDeath], 2));

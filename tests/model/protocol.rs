@@ -42,9 +42,8 @@ impl Model {
         let node = &world.nodes[owner];
         let unreported = each(world.others(owner) & !node.reported);
         let mut missing = unreported.filter(|member| world.reaches(owner, *member));
-        // With `--copies 1`, there is no second owner to notice an outdated ring. Instead, the owner needs an
-        // unexpired lease from every reachable member. Members grant leases only to nodes that use the same
-        // ring.
+        // With `--copies 1`, no second owner can tell this owner that its ring is outdated. So the owner
+        // needs a valid lease from every reachable member. A lease shows that both nodes use the same ring.
         let is_stale = |member: usize| world.reaches(owner, member) && node.lease[member] == 0;
         let has_stale_lease = world.copies == 1 && each(world.others(owner)).any(is_stale);
         let has_reports =
@@ -128,9 +127,9 @@ impl Model {
     pub(crate) fn request_lease(&self, world: &mut World, from: usize, to: usize) -> Option<()> {
         (world.reaches(from, to)).then_some(())?;
         let coordinator = &world.nodes[from];
-        // A non-owner requests leases only to find out whether it has missed writes, so it stops once every
-        // member has told it. With `skips_drained` it never stops, because `query_all` needs a valid lease
-        // from each node that it skips.
+        // A non-owner requests leases only to learn whether it has missed writes, so it stops once all
+        // members have answered. With `skips_drained` it continues, because `query_all` can skip a member
+        // only while that member's lease is valid.
         (world.is_owner(from) || !coordinator.complete || self.skips_drained).then_some(())?;
         let ring = coordinator.ring;
         if world.nodes[to].granted[from].left > 0 {

@@ -100,8 +100,8 @@ impl Model {
         renumber(world);
     }
 
-    /// Restarts the replication of a put-if-absent after its owner has switched rings. If every owner has
-    /// been reachable so far, the restart is delayed until the leases from the old ring expire.
+    /// Restarts the replication of a put-if-absent if the replicating node has switched rings. The restart
+    /// waits for the old ring's leases to expire, unless replication to an owner has already failed.
     fn replicate_again(&self, world: &mut World, op: usize) {
         let Op { owner, phase, kind, ring, former_leases, .. } = world.ops[op];
         if matches!(phase, Phase::Replicating { degraded: false, .. }) && former_leases > 0 {

@@ -60,8 +60,8 @@ pub(crate) struct Node {
     pub(crate) departed: Set,
     /// The members that may be missing this node's record. This node must send the record to each of them.
     pub(crate) lagging: Set,
-    /// The non-owners that are known to have handed off all their records, so `query_all` can skip them.
-    /// Cleared on every tick.
+    /// The non-owners that `query_all` can skip, because they have handed off all their records. Cleared on
+    /// every tick.
     pub(crate) drained: Set,
     pub(crate) complete: bool,
     /// The members that have told this node whether it missed any of their writes. `out_of_sync` holds those
@@ -306,8 +306,8 @@ impl World {
         self.blocked_for >= REPORT_TIMEOUT && self.blocked[node] == self.all() & !only(node)
     }
 
-    /// Returns `true` if one put-if-absent was acknowledged, but a node holds a newer version from a second
-    /// put-if-absent. If the key is a lock, replicating that version would hand the lock to another client.
+    /// Returns `true` if a node holds a newer version than an acknowledged put-if-absent wrote. If the key is
+    /// a lock, this means that a second client's write can overwrite the lock holder's.
     ///
     /// Always returns `false` if the model also has unconditional writes.
     pub(crate) fn has_superseded_create(&self) -> bool {

@@ -166,7 +166,7 @@ impl ActiveFault {
 }
 
 impl Step {
-    /// Injects this step, and records in `active` how to undo it.
+    /// Applies this step of a fault to `net`, and records in `active` how to undo it.
     pub(crate) fn inject(self, net: &mut Net, active: &mut ActiveFault) {
         match self {
             DropPackets(node, direction, packets, peers) => {

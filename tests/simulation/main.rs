@@ -3,8 +3,8 @@
 //! to reproduce, probably because tokio's `watch` wakes its waiters in random order.
 //!
 //! `SEEDS=5000 make simulate` runs 5000 new seeds. `SEED=17 make simulate` replays one seed with logging.
-//! `FIRST=3 STEP=4 make simulate` runs only full-cache schedules. [`schedule::Schedule::generate`] lists all
-//! kinds of schedule.
+//! `FIRST=3 STEP=4 make simulate` runs seeds 3, 7, 11 and so on, which all test a full cache.
+//! [`schedule::Schedule::generate`] lists which seeds test which faults.
 
 mod client;
 mod coverage;

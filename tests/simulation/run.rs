@@ -38,8 +38,8 @@ const CLIENTS_FULL_CACHE: usize = 3;
 /// keys are written only every few seconds, so that reads can detect a lost or stale value before it is
 /// overwritten.
 const KEYS: usize = 40;
-/// Number of keys in schedules with a short `--drain-timeout`. It is large so that each key is rarely
-/// overwritten. Reads can take seconds to hit a stale replica, and an overwrite would repair it first.
+/// Number of keys in schedules with a short `--drain-timeout`. With this many keys, each one is rarely
+/// overwritten, so a stale replica lasts long enough for a read to find it.
 const KEYS_SHORT_DRAIN: usize = 400;
 const HOT_KEYS: usize = 4;
 /// A client's think time between two operations.

@@ -159,8 +159,8 @@ fn last_member_to_recover_from_overload_is_not_reported_unreachable() {
         cluster.world.set_latency(NODES - 1, 60);
         cluster.wait(1_000);
         cluster.world.set_latency(NODES - 1, 1);
-        // A wrong `unreachable_from` entry in the cluster status would expire after a while. Check before it
-        // does.
+        // Keep this wait short. Reports of an unreachable node expire, so a later check would miss a false
+        // report.
         cluster.wait(3_000);
         cluster.assert_none_reported_unreachable();
     }
@@ -235,8 +235,8 @@ fn excluded_node_serves_immediately_after_restart_at_new_address() {
         cluster.world.set_network_faults(NetworkFaults::default());
         cluster.world.relocate(MOVING);
         cluster.world.start(MOVING, 2);
-        // The write checks that no node still waits for the old address. Such a wait would time out 5 s after
-        // TCP was blocked, hiding the bug. So write as soon as the old process has been declared dead.
+        // The write fails if a node is still waiting for a response from the old address. That wait times out
+        // 5 s after `block_tcp`, so write before then, as soon as the old process is declared dead.
         cluster.wait(2_700);
         cluster.put(MOVING, KEYS, "moved");
     }

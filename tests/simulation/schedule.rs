@@ -26,8 +26,8 @@ pub(crate) const RECOVERY_MS: u64 = 10_000;
 const SYNC_MS: u64 = 5_000;
 /// Maximum time for the two ends of a broken link to switch to a relay.
 const RELAY_MS: u64 = 1_000;
-/// How long a starting node may reject requests in an otherwise healthy cluster. During this time, the other
-/// nodes add the new node to the ring, and the leases granted under the old ring expire.
+/// How long a starting node may reject requests in an otherwise healthy cluster. It has to wait until the
+/// other nodes have added it to the ring and have stopped serving reads under the old ring.
 pub(crate) const ADMISSION_MS: u64 = 1_500;
 /// Like [`ADMISSION_MS`], but for a node that restarts at a new address. This takes longer, because the
 /// cluster rejects the node ID until all members have declared the old process dead.

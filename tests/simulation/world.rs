@@ -258,8 +258,8 @@ impl Host {
     fn new(sim: &mut Sim<'static>, name: &str) -> Host {
         let address = SocketAddr::new(sim.lookup(name), PORT);
         let (launches, inbox) = mpsc::unbounded_channel();
-        // The closure below can run only once, because it takes the receiver. turmoil would rerun it only
-        // when restarting a host. This simulation restarts node processes, but never hosts.
+        // The closure can take the receiver because it runs only once: turmoil calls it each time the host
+        // starts, and this simulation never restarts a host, only the node process on it.
         let inbox = RefCell::new(Some(inbox));
         sim.host(name, move || supervise(inbox.borrow_mut().take()));
         Host { address, launches, launched: 0, skew_ms: Arc::default(), process: None, killed_at_ms: None }

@@ -149,9 +149,9 @@ fn secret_checks_consider_permissions_and_mount_options() {
         (&SecretMount { mode: 0o640, is_read_only: false, ..kubernetes }, None),
         (&SecretMount { is_read_only: false, ..docker }, Some("chown 65534 ")),
         (&SecretMount { mode: 0o444, is_read_only: false, ..kubernetes }, Some("chmod 640 ")),
-        (&SecretMount { mode: 0o666, ..docker }, Some("may modify it")),
+        (&SecretMount { mode: 0o666, ..docker }, Some("can modify it")),
         (&SecretMount { mode: 0o464, ..docker }, None),
-        (&SecretMount { group: 3_000, mode: 0o464, ..docker }, Some("may modify it")),
+        (&SecretMount { group: 3_000, mode: 0o464, ..docker }, Some("can modify it")),
     ] {
         let result = start_as_pod(mounted);
         let is_expected = match expected_error {

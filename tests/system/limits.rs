@@ -505,7 +505,7 @@ fn idle_connections_do_not_starve_other_clients_or_probes() {
         let mut status = [0; 12];
         another.read_exact(&mut status).await.expect("node should respond");
         assert_eq!(&status, b"HTTP/1.1 200");
-        // Keep the connection open. Closing it would free capacity that the greedy client could use.
+        // Keep `another` open, so that the node stays at its connection limit.
         others.push(another);
         others.push(connect_from(modest, to).await.expect("connect should succeed"));
         let refused = get_from(greedy, to, "/api/v1/stats").await;

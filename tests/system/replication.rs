@@ -240,8 +240,8 @@ fn scrub_repairs_an_undetected_stale_replica() {
     }
     let held = |node: usize, number| cluster[node].get(&path(number)).expect(200)["value"].clone();
     assert_eq!((held(1, 0), held(2, 0)), (json!("new"), json!("old")));
-    // The background comparison of replicas (the scrub) runs every five seconds and covers only some of the
-    // slots each time. Repairing all keys would take too long, so wait for just one.
+    // The scrub (anti-entropy repair) compares only some of the slots every five seconds. A full pass would
+    // take too long, so wait until any one key is repaired.
     let is_found = || (0..KEYS).any(|number| held(2, number) == "new");
     cluster.wait_until("n2 receives a newer version", WAIT_TIMEOUT, is_found);
 }

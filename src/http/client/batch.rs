@@ -266,9 +266,9 @@ async fn response_body(
     results: Vec<Result<(&Operation, Done), ApiError>>,
     budget: &ReadBudget,
 ) -> Result<Bytes, ApiError> {
-    // The operations have already run, but there may be no memory for the response. The usual error is
-    // `overloaded`, which clients retry. A retry would apply a read-modify-write twice, so a batch that
-    // contains one fails with `forward_failed` ("may have been applied") instead.
+    // If there is no memory for the response, fail with `overloaded`, which clients retry. However, the
+    // operations have already run, so a retry would apply a read-modify-write twice. If the batch contains
+    // one, fail with `forward_failed` ("may have been applied") instead.
     let has_rmw = results.iter().flatten().any(|(operation, _)| matches!(operation, Operation::Rmw(..)));
     let out_of_memory = |error: NodeError| {
         let reason = format!("the operations were executed, but the response could not be built: {error}");

@@ -202,8 +202,8 @@ where
                 None,
             ))
         }
-        // A read-modify-write must run on the key's primary. `/internal/cache/` never routes requests to the
-        // primary, so it does not support PATCH.
+        // PATCH is a read-modify-write, which must run on the key's primary. `/internal/cache/` accesses only
+        // the local store, so it does not support PATCH.
         Method::PATCH if reach == Routing::Cluster => {
             check_query(head.uri.query())?;
             request::check_is_json(&head.headers)?;

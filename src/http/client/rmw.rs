@@ -42,7 +42,7 @@ impl TryFrom<Number> for Delta {
         let integer =
             number.as_i64().or_else(|| number.as_f64().filter(is_integer).map(|float| float as i64));
         integer.map(Delta).ok_or_else(|| {
-            format!("invalid value {number} for \"by\": must be a 64-bit integer; write values of 10^14 or more without a decimal point or exponent")
+            format!("invalid value {number} for \"by\": must be a 64-bit integer. Write values of 10^14 or more without a decimal point or exponent")
         })
     }
 }

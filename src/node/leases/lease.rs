@@ -237,9 +237,8 @@ impl Node {
 
     /// Returns `true` if this process has been running for `duration` without a message from `address`.
     ///
-    /// Time spent in a stall does not count, because a stalled process receives no messages. Otherwise, every
-    /// member would look down after a stall, and this node would serve its own stale records without
-    /// consulting the members.
+    /// The count restarts after a stall (a process pause), because a paused process receives nothing.
+    /// Otherwise, every member would look down, and this node would serve stale records without asking them.
     fn is_silent_for(&self, address: SocketAddr, duration: Duration) -> bool {
         let running_for = Duration::from_millis(self.clock.uptime_ms().since(self.resumed_at()));
         (running_for >= duration || is_injected("stall-is-silence"))

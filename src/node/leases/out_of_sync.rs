@@ -68,9 +68,9 @@ impl OutOfSync {
     }
 
     /// Updates the slots that this node must push to other members after a ring change:
-    /// - If this node owns a slot in `new`, it pushes the slot only to the members that just became owners.
-    /// - It pushes every other slot to all of that slot's owners.
-    /// - It cancels a pending push if the recipient no longer owns the slot.
+    /// - A slot that this node owns in `new` goes only to the members that just became its owners.
+    /// - A slot that this node does not own in `new` goes to all of its owners.
+    /// - A pending push is canceled if the recipient no longer owns the slot.
     pub(crate) fn change_ring(&mut self, me: &NodeId, old: &Ring, new: &Ring) {
         let (mut shares, former) = (new.slots_by_member(), old.slots_by_member());
         self.members.retain(|member, pending| {

@@ -23,8 +23,8 @@ use crate::types::{Moment, NodeId, Slot, SlotSet, UptimeMs, is_injected};
 /// The minimum process pause that counts as a stall. The first request or heartbeat after the pause detects
 /// the stall.
 ///
-/// A shorter pause is safe to ignore. It does not outlast a lease, so no other node can take over this node's
-/// slots during the pause.
+/// A shorter pause is safe to ignore. Other nodes must wait for this node's leases to expire before taking
+/// over its slots, and a lease lasts longer than such a pause.
 const STALLED_MS: u64 = 2 * HEARTBEAT_PERIOD.as_millis() as u64;
 
 /// This node's ring and leases, and the slots in which other members may be missing writes.
@@ -82,8 +82,8 @@ impl Ownership {
     /// Installs a new ring, and records which members may have missed writes that this node applied.
     ///
     /// - `is_admitted` is whether this node has joined the cluster. If not, it has applied no writes.
-    /// - `last_contact` returns this node's last contact with a given member; see [`RingChange`].
-    /// - `on_change` runs before this node pushes any records based on the new ring.
+    /// - `last_contact` returns when this node last heard from a member; see [`RingChange`].
+    /// - `on_change` runs before this node starts pushing records to their new owners.
     pub(crate) fn change_ring(
         &self,
         store: &Store,
@@ -148,8 +148,8 @@ impl Ownership {
         state.synced_at.get(&self.placement.load(), slot, now).age_ms(now).max(1)
     }
 
-    /// Records that `slot` is only known to be up to date as of `current_at`. Does nothing if an earlier time
-    /// is already recorded.
+    /// Moves the slot's sync time (when it was last known to be up to date) back to `current_at`. Never moves
+    /// the time forward.
     ///
     /// Call this after copying a missing or evicted key from another node. The copy was up to date at
     /// `current_at`, but the key may have been overwritten since.

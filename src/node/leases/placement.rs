@@ -36,11 +36,11 @@ pub(crate) const SILENT_AFTER: Duration = HEARTBEAT_PERIOD
     .expect("duration should not overflow")
     .checked_div(2)
     .expect("divisor should be nonzero");
-/// After a ring change, this node waits for a lease from every member. It stops waiting for a member once
-/// that member has been unresponsive for this long.
+/// After a ring change, this node waits for a lease from every member, except members that have been
+/// unresponsive for this long.
 ///
-/// Removing an unresponsive member from the ring takes about as long. Conditional writes are blocked during
-/// the wait, so a longer timeout would make them miss their deadlines.
+/// The value is roughly the time it takes to remove a failed member from the ring. The wait blocks
+/// conditional writes, so a larger value would make them time out.
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_millis(1300);
 
 /// A ring and the leases received under it. Each lease comes with a sync report, which lists the slots in
@@ -214,8 +214,8 @@ impl Placement {
 
     /// Returns the last time that this node was known to be up to date in `slot`, or `None` if unknown.
     ///
-    /// Each lease from another owner shows that this node was up to date when it requested the lease. The
-    /// result is the earliest of those request times.
+    /// A lease from another owner confirms that this node was up to date at the time of the lease request.
+    /// The result is the earliest request time among the slot's leases.
     pub(crate) fn confirmed_at(&self, slot: Slot, now: UptimeMs) -> Option<UptimeMs> {
         if !self.is_complete() || !self.owns(slot) || self.has_missed(slot) {
             return None;
@@ -392,8 +392,8 @@ impl UndrainedCache {
         !slots.is_empty()
     }
 
-    /// Returns the members that may still hold records in `slot`, and the time when this node started to
-    /// build that list.
+    /// Returns the cached list of members that may still hold records in `slot`. Also returns when this node
+    /// started the queries that produced the list.
     pub(crate) fn get(&self, slot: Slot) -> Option<(Vec<NodeId>, UptimeMs)> {
         self.0.lock().get(&slot).cloned()
     }

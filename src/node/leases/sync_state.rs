@@ -20,7 +20,7 @@ pub(crate) struct SyncState {
     pub out_of_sync: OutOfSync,
     /// The leases granted to other members.
     pub leases: Leases,
-    /// For each slot, the last time when this node was known to have missed no writes.
+    /// When this node's copy of each slot was last known to be up to date.
     pub synced_at: SyncedAt,
 }
 

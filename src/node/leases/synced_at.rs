@@ -1,10 +1,10 @@
 //! Tracks each slot's *sync time*: the last time when this node's copy of the slot was known to be up to
 //! date.
 //!
-//! The sync time is used to detect stale records. For example, this node misses a delete, and the other owner
-//! later purges the tombstone. The delete can no longer be sent, so this node would keep the deleted value.
-//! To catch this, each owner reports how recent its purged and evicted records were. If any was in use after
-//! the sync time, this node's copy of the slot may be stale; see
+//! The sync time helps detect stale records. Suppose that this node misses a delete, and the other owner
+//! later purges the tombstone. This node would then keep the deleted value. To catch this, each owner reports
+//! a time per slot: the latest use of any record that it has purged or evicted. If that time is after the
+//! sync time, this node's copy of the slot may be stale; see
 //! [`low_water`](crate::node::repair::low_water).
 //!
 //! The sync time advances as the slot's other owners renew this node's leases. It stops advancing when the

@@ -25,8 +25,8 @@ use super::message::{Admission, JoinResult};
 use crate::node::{Node, NodeError};
 use crate::types::is_injected;
 
-/// How long a node without seeds waits before it starts a new cluster. A cluster tries to reconnect to its
-/// dead members once a second, so a restarted node should hear from its former cluster within this time.
+/// How long a node without seeds waits before it starts a new cluster. If the node has just restarted, its
+/// former cluster should find it within this time, because a cluster contacts its dead members once a second.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node that is ready to start a new cluster waits for its peers to become ready too.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -192,8 +192,8 @@ impl Bootstrapper {
             ));
         }
         let ready_at = *self.ready_at.get_or_insert(now);
-        // A node without seeds does not wait for the other starting nodes. It starts the cluster, and they
-        // join afterward.
+        // A node without seeds starts the cluster without waiting for its peers to be ready. The peers join
+        // afterward.
         let all_agree = !has_other_seeds
             || observation.peers.iter().all(|(_, admission)| *admission == Some(Admission::Bootstrapping));
         if all_agree || now.duration_since(ready_at) >= AGREEMENT_TIMEOUT {

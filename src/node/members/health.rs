@@ -2,7 +2,8 @@
 //!
 //! `Health` does not track membership and performs no I/O.
 //!
-//! Invariant: a former member's entry is dropped once that node stops sending lease messages.
+//! Invariant: former members do not accumulate here. A former member's entry is dropped once that node stops
+//! requesting or granting leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

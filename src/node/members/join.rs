@@ -39,8 +39,8 @@ use crate::types::NodeId;
 const UNADMITTED_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval between join rounds while this node is serving without peers.
 const ALONE_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval between join rounds if this node already has peers or UDP is blocked. Frequent retries would
-/// not help in either case.
+/// The interval between join rounds when there is no hurry: either this node has joined and is only looking
+/// for seeds outside its cluster, or UDP is blocked.
 const SLOW_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum interval between member list pulls.
 const PULL_INTERVAL_MAX: Duration = Duration::from_secs(30);
@@ -180,7 +180,7 @@ async fn pull(node: &Node, address: SocketAddr) -> Result<(), JoinResult> {
         }
         let duplicate = duplicate.address;
         let reason = format!(
-            "duplicate node ID: {address} reports that the member at {duplicate} is still using this node's ID"
+            "duplicate node ID: the member at {duplicate} still uses this node's ID (reported by {address})"
         );
         return Err(JoinResult::Rejected(reason));
     }

@@ -96,9 +96,8 @@ impl Node {
 /// Waits until this node (`me`) has removed itself from its ring and handed off its records. Returns `false`
 /// if no member is left to take the records.
 async fn wait_for_handoff(ownership: &Ownership, me: &NodeId) -> bool {
-    // Wait for the ring change first, because the transfers start only after it. On a busy machine, the
-    // change can take longer than `LINGER`. `wait_until_quiet` would mistake that delay for a finished
-    // handoff.
+    // Wait until this node is out of the ring, because the transfers start only then. On a busy machine, that
+    // can take longer than `LINGER`. Without this wait, the handoff could look finished before it starts.
     ownership.wait_for_ring(|ring| !ring.has_member(me)).await;
     tokio::select! {
         biased;

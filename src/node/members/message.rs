@@ -50,10 +50,10 @@ pub enum JoinResult {
     Rejected(String),
     /// A node responded over TCP, but UDP between the two nodes is blocked.
     UdpBlocked(String),
-    /// The seed rejected the connection. Also used when a seed that is still joining cannot reach this node.
+    /// The seed rejected the connection, or the seed has not joined a cluster yet and cannot reach this node.
     ///
-    /// Either node could be misconfigured. A node with no peers assumes that it is the one at fault, and does
-    /// not start a new cluster.
+    /// Either node could be misconfigured. To be safe, this node does not start a new cluster if it has no
+    /// peers.
     Isolated(String),
     /// Nothing responds at the address, or the responder is not a node of this cluster.
     Absent(String),

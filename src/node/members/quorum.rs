@@ -1,14 +1,14 @@
 //! Split-brain protection: the minimum ring size for conditional writes, read-modify-writes and flushes.
 //!
-//! The operator sets the quorum. It is never derived from the observed cluster size. Otherwise, nodes that
-//! restart on the minority side of a network partition would mistake that side for the whole cluster.
+//! The operator sets the quorum, because the observed cluster size is unreliable. For example, a node that
+//! restarts on the minority side of a network partition sees that side as the whole cluster.
 //!
 //! On every attempt, the coordinator compares the size of its own ring with its own quorum setting. The
 //! primary only checks that it uses the same ring as the coordinator. A misconfigured quorum on one node
 //! therefore affects only that node's clients.
 //!
-//! Invariant: once a node's ring has met the quorum, the node stays ready even if the ring later shrinks
-//! below the quorum. Below the quorum, the node can still serve reads and unconditional writes.
+//! Invariant: a node needs the quorum to become ready, but not to stay ready. If its ring shrinks below the
+//! quorum, the node still serves reads and unconditional writes.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 

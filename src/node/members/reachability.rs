@@ -90,10 +90,10 @@ pub(crate) trait LinkStats {
     fn is_alive(&self, address: SocketAddr, within: Duration) -> bool;
     /// How long the peer has been responding late, or `None` if it responds on time.
     fn lateness(&self, address: SocketAddr) -> Option<Duration>;
-    /// Scales down `silence` (the time since a peer last sent anything) if the cluster is overloaded. This
-    /// gives the peer more time before it counts as unreachable.
+    /// Reduces `silence`, the time since a peer last sent data, while the cluster is overloaded. A slow peer
+    /// then has more time before it counts as unreachable.
     fn scale(&self, silence: Duration) -> Duration;
-    /// Restarts [`LinkStats::silence`] from zero.
+    /// Resets the time since last contact to zero, as if the peer had just sent data.
     fn reset_silence(&self, address: SocketAddr);
     /// Caps [`LinkStats::lateness`] at `age`. Late responses older than `age` no longer count.
     fn truncate_lateness(&self, address: SocketAddr, age: Duration);
@@ -391,8 +391,8 @@ impl Path {
         has_changed.then_some(if self.is_reported { Action::Reported { is_slow } } else { Action::Withdrawn })
     }
 
-    /// Updates the state of this path. `silence` is how long the member has been unresponsive. Returns `true`
-    /// if this node starts or stops reporting the member as unreachable.
+    /// Decides whether to report the member as unreachable, and returns `true` if that decision has changed.
+    /// `silence` is how long the member has been unresponsive.
     fn update(&mut self, boot_id: u64, silence: Duration, may_report: bool, now: UptimeMs) -> bool {
         if self.boot_id != boot_id {
             *self = Path { boot_id, ..Path::default() };

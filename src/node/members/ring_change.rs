@@ -28,8 +28,8 @@ const DEBOUNCE: Duration = Duration::from_millis(50);
 /// The minimum interval between ring rebuilds, as a multiple of the last rebuild's duration. Rebuilds take
 /// longer on an overloaded node, so an overloaded node rebuilds its ring less often.
 const DEBOUNCE_FACTOR: u32 = 10;
-/// Caps the interval computed from `DEBOUNCE_FACTOR`. If the process is paused during a rebuild, the rebuild
-/// appears to be very slow. Without the cap, the next one would be delayed by a multiple of the pause.
+/// Caps the interval computed from `DEBOUNCE_FACTOR`. Without the cap, a 5 s process pause during a rebuild
+/// would delay the next rebuild by 50 s.
 const DEBOUNCE_MAX: Duration = Duration::from_secs(1);
 
 /// Rebuilds the ring whenever the membership view changes.
@@ -77,9 +77,8 @@ fn apply_view(node: &Node, members: &Members) {
     close_unused_links(node, &previous);
 }
 
-/// Closes the links to nodes that are neither in the ring nor still handing off records.
-///
-/// Exception: a joining node is not in the ring yet, but its link stays open while a call is in flight.
+/// Closes unused links. Keeps the links to ring members, to nodes that are still handing off records, and to
+/// joining nodes with a call in flight.
 fn close_unused_links(node: &Node, previous: &Placement) {
     let addresses_of = |placement: &Placement| placement.addresses.values().copied().collect::<BTreeSet<_>>();
     let (used, previous) = (addresses_of(&node.ownership.placement()), addresses_of(previous));
@@ -96,8 +95,9 @@ fn install(node: &Node, members: &Members, owners: &Addresses, departed: &Addres
     // takes at most a few milliseconds.
     let new = Placement::new(&node.id, owners, departed, node.config.copies, node.clock.uptime_ms());
     let new = Arc::new(new);
-    // Reset each new member's last-contact time. Otherwise, failed calls from before it joined could make it
-    // look unresponsive, and this node would not wait for the member to report missed writes.
+    // After a ring change, this node asks each member about missed writes, but does not wait for unresponsive
+    // members. Reset each new member's last-contact time, so that an earlier outage does not make it look
+    // unresponsive.
     let was_member = |member, address| old.is_member(member) && old.addresses.get(member) == Some(&address);
     for (member, address) in new.others().filter(|(member, _)| new.is_member(member)) {
         if !was_member(member, address) {

@@ -19,9 +19,9 @@ const SPARSE_VISITS_PER_TICK: usize = 8192;
 /// How long a healthy cluster keeps the tombstone of an expired entry, in milliseconds since the key's last
 /// use.
 ///
-/// This must be longer than a lease. Even a healthy replica is only known to be up to date as of its last
-/// lease renewal. If this node dropped the tombstone of a key used since then, the replica's records in that
-/// slot would look stale (see `low_water`).
+/// This must be longer than a lease. A replica is confirmed as up to date only when its lease is renewed. If
+/// the key was used after the last renewal, dropping its tombstone makes a healthy replica look stale (see
+/// `low_water`).
 const EXPIRED_KEPT_MS: u64 = 2000;
 /// How long the cluster must stay in sync before the tombstones of expired entries are freed, in
 /// milliseconds.
@@ -48,9 +48,9 @@ pub(crate) async fn run(node: Node) {
         if !is_settled(&node) {
             unsettled_at = now;
         }
-        // Wait for `SETTLE_MS` before freeing tombstones. Just after a partition heals, the cluster appears
-        // to be in sync, but writes from the other side have yet to arrive. Without the tombstones, this node
-        // could not tell which of those writes are stale, and would have to reject them.
+        // Wait for `SETTLE_MS` before freeing tombstones. Just after a partition heals, the cluster looks in
+        // sync, but writes from the other side have yet to arrive. This node needs the tombstones to tell
+        // whether those writes are stale, and rejects any write that it cannot check.
         let settle_ms = if is_injected("forget-at-heal") { 1 } else { SETTLE_MS };
         if now >= unsettled_at + settle_ms && (is_clock_shared(&node) || is_injected("forget-ahead")) {
             let before = Moment::from(now) - EXPIRED_KEPT_MS;
@@ -83,8 +83,8 @@ async fn repeat(mut step: impl FnMut() -> Option<u32>) {
     }
 }
 
-/// Returns `true` if all members appear up to date: none is dead, excluded from the ring or known to be
-/// missing writes. Tombstones of expired keys can then be freed, because no older values should remain.
+/// Returns `true` if all members appear up to date: none is dead, excluded from the ring or missing writes.
+/// No member should then hold an old value of an expired key, so the key's tombstone can be freed.
 ///
 /// This check is only an optimization. `low_water` still detects and discards any stale records that appear
 /// later.

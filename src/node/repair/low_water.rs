@@ -1,12 +1,13 @@
-//! Removes stale entries from a member that missed a write, when the write itself can no longer be sent.
+//! Removes stale entries that a sync cannot overwrite, because the sender no longer has the newer record.
 //!
 //! For example, node B misses the deletion of a key, and node A later drops the tombstone. When A syncs B, it
 //! has nothing to send for that key, so B would keep the deleted value. Evicting an entry has the same
 //! effect.
 //!
 //! To detect this, each node keeps a *low-water mark* per slot. Whenever it evicts or drops a record, it
-//! raises the mark to the time when that record was last used. A sends its marks at the end of the sync. If B
-//! started missing writes before a slot's mark, A may no longer have some of those writes.
+//! raises the mark to that record's last-use time. A sends its marks at the end of the sync. Suppose that a
+//! slot's mark is 10:05, and B has been missing writes since 10:00. A may then have dropped a write that B
+//! never received.
 //!
 //! In such a slot, B keeps only the entries that A or an up-to-date owner also has. The other entries were
 //! deleted, expired or evicted on those nodes, so B can safely remove them.
@@ -32,8 +33,8 @@ use crate::types::{Key, Moment, NodeId, Slot, SlotSet, Version};
 /// replies.
 const SLOTS_MAX: usize = 256;
 
-/// A node's low-water marks for some slots. A mark is a point in time: every record that the node has evicted
-/// or dropped from the slot was last used at or before that time.
+/// A node's low-water marks for some slots. A slot's mark is the latest last-use time of any record that the
+/// node has evicted or dropped from the slot.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LowWaterMarks {
     sender: NodeId,
@@ -59,8 +60,8 @@ pub(super) async fn send(node: &Node, member: &NodeId, slots: &SlotSet) -> Resul
             marks.iter().map(|(slot, mark)| (*slot, mark.age_ms(now), missed.contains(*slot))).collect();
         let ring = node.ring().fingerprint();
         let request = Request::LowWaterMarks(LowWaterMarks { sender: node.id().clone(), ring, marks });
-        // Stop waiting if this node's ring changes. The member replies only once it uses `ring`, which may
-        // then never happen. The sync would stall, and conditional writes in these slots would time out.
+        // Stop waiting if this node's ring changes. The member waits for its own ring to match `ring`, and
+        // may never use that outdated ring. Meanwhile, conditional writes in these slots would time out.
         let is_outdated = node.ownership.wait_for_ring(|current| current.fingerprint() != ring);
         let reply = tokio::select! {
             biased;
@@ -103,9 +104,9 @@ async fn remove_stale(node: &Node, theirs: &LowWaterMarks, received: Moment) -> 
         };
         missed.filter(is_doubtful).map(|(slot, ..)| *slot).collect()
     });
-    // `doubtful` depends on `synced_at`, the time when this node was last up to date in each slot. A pending
-    // ring change could still move that time backward and add slots to `doubtful`. So refuse the request
-    // until both nodes use the same ring.
+    // Refuse the request until both nodes use the same ring, because `doubtful` may be incomplete. For
+    // example, the next ring change may reveal that this node was on the minority side of a partition, and
+    // has been missing writes for longer than `synced_at` says.
     let has_missed = theirs.marks.iter().any(|(.., missed)| *missed);
     if has_missed && theirs.ring != placement.ring.fingerprint() {
         return Err(Refusal::NotSynced.into());

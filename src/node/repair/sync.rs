@@ -18,10 +18,9 @@
 //! A slot stays out of sync for the target until all of these conditions hold:
 //! - The target has acknowledged every record that this node held in the slot when the sync attempt started.
 //!   Records that the target can never store are exempt.
-//! - The target has removed its possibly stale entries. The transfer alone cannot replace them all, because
-//!   this node may have evicted or purged the newer records.
-//! - Any required delegation has finished. In the example, B has marked the slot as out of sync for C, and
-//!   B's earlier leases to C have expired. A slot that is empty on this node needs no delegation.
+//! - The target has removed its stale entries (see `low_water`).
+//! - Any required delegation has finished. In the example, B has taken over syncing C, and C can no longer
+//!   serve reads under an old lease from B. A slot that is empty on this node needs no delegation.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -51,9 +50,9 @@ use crate::types::{NodeId, Slot, SlotSet, UptimeMs, is_injected};
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Sync starts with the most recently used `1 / RECENT_SHARE` of the entries.
 const RECENT_SHARE: usize = 16;
-/// How long to delay a large transfer after a member is declared dead, in milliseconds. The member might just
-/// be paused and return soon. In a full cache, re-replicating its slots would needlessly evict many entries
-/// from the other nodes.
+/// How long to delay a large transfer after a member is declared dead, in milliseconds. The member may only
+/// be paused. If it returns, re-replicating its slots was wasted work, and may have forced other nodes to
+/// evict many entries.
 const RETURN_WAIT_MS: u64 = 3000;
 /// The number of records at which a transfer counts as large. Smaller transfers are never delayed by
 /// `RETURN_WAIT_MS`.
@@ -351,8 +350,9 @@ impl Attempt<'_> {
             }
         }
         // `doubtful` holds the slots in which the member rejected a record as possibly stale. Retry only the
-        // slots that this node owns. An owner soon learns whether the record is stale, but a former owner
-        // never does. Giving up causes no stale reads, because the member has no record of the key.
+        // slots that this node still owns: only owners receive the updates that show whether the record is
+        // stale. Skipping the other slots causes at worst a cache miss, because the member has no record of
+        // the key.
         let placement = node.ownership.placement_full();
         doubtful.retain(|slot| placement.owns(slot) && slots.contains(slot));
         node.update_sync(|state, _| state.out_of_sync.acknowledge_missed(member, &doubtful));
@@ -437,8 +437,8 @@ impl Node {
         if unacknowledged.is_empty() || is_injected("undelegated") {
             return Ok(());
         }
-        // Send the whole list in one request. `member` waits for leases to expire before it replies, and
-        // separate requests would repeat that wait.
+        // Send all of `unacknowledged` in one request, because each request can be slow: before `member`
+        // replies, it waits for its leases to the listed nodes to expire.
         let (request, deadline) = (Request::Delegate(unacknowledged), Instant::now() + BATCH_TIMEOUT);
         match self.call(member, &request, deadline).await? {
             Reply::Ack => Ok(()),

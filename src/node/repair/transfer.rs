@@ -149,9 +149,9 @@ impl Offer<'_> {
     ) -> Result<(), NodeError> {
         let (mut batch, mut now) = (Batch::new(BATCH_LIMITS), self.node.clock.uptime_ms());
         for key in keys {
-            // `lag_ms` is how long this node may have been missing writes. Get it before the record. In the
-            // opposite order, this node could catch up in between, and a stale record would be sent as up to
-            // date.
+            // `lag_ms` is how long this node may have been missing writes. Compute it before reading the
+            // record. Otherwise, this node could read a stale record, catch up, and then report no lag for
+            // that record.
             let lag_ms = self.node.ownership.lag_ms(key.slot(), now).saturating_add(IN_FLIGHT_MS);
             // Skip the record if it was evicted after its version was listed.
             let Held::Record(record, used_at) = self.node.local.store.held(key, now) else { continue };

@@ -1,9 +1,9 @@
 //! Tracks the slots in which another owner is out of memory. This node rejects a write if another owner would
 //! have no space for it. Only an owner with `--eviction-policy volatile-lru` can run out of memory.
 //!
-//! An owner reports these slots in every lease message, and when it acknowledges a write. The store keeps
-//! enough headroom for the small writes that arrive between reports. Before a large write, this node asks the
-//! other owners whether they have space.
+//! Each owner lists its full slots in every lease message, and when it acknowledges a write. The store keeps
+//! enough headroom for the small writes that arrive between these reports. Before a large write, this node
+//! asks the other owners whether they have space.
 
 use std::collections::BTreeMap;
 

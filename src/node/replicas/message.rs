@@ -20,11 +20,11 @@ pub struct Item {
     pub origin: Origin,
 }
 
-/// Where a record comes from. The receiver uses this to decide whether the record may be stale. It cannot
-/// always tell from versions alone, because it may have evicted a newer entry or purged a newer tombstone.
+/// Where a record comes from. The receiver uses this to decide whether the record may be stale. Comparing
+/// versions is not enough, because the receiver may have evicted a newer entry or purged a newer tombstone.
 ///
-/// `current_at` is a time when the record was known to be the latest version of the key. This time is on the
-/// *receiver's* clock, so a network delay cannot make the record look more recent than it is.
+/// The record was up to date at `current_at`. That time is on the *receiver's* clock, so a network delay
+/// cannot make the record look more recent than it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
     /// A new write, which the sender applied at the given time.
@@ -32,13 +32,13 @@ pub enum Origin {
     /// A record sent by read repair, or sent to another owner because a client recently read the key. The
     /// receiver is not required to store the record.
     Read {
-        /// A time when the record was known to be the latest version of the key.
+        /// The record was up to date at this time.
         current_at: Moment,
     },
     /// A record sent by sync or scrub. If the receiver does not store the record, it must count the record as
     /// evicted. That way, older copies on other nodes can still be detected as stale.
     Sync {
-        /// A time when the record was known to be the latest version of the key.
+        /// The record was up to date at this time.
         current_at: Moment,
         /// The milliseconds since the key was last written or read.
         idle_ms: u64,
@@ -74,8 +74,8 @@ pub struct ReplicaAck {
 /// What a node knows about a key. The requester uses this to detect stale records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Knowledge {
-    /// The node has no record of the key, and has never evicted an entry or dropped a tombstone in the key's
-    /// slot.
+    /// The node has no record of the key. It cannot have discarded one, because it has never evicted an entry
+    /// or dropped a tombstone in the key's slot.
     #[default]
     Nothing,
     /// The node has no record of the key, but may have evicted its entry or dropped its tombstone.

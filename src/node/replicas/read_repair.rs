@@ -50,9 +50,9 @@ impl Node {
     async fn collect_responses(&self, key: &Key, deadline: Instant) -> Replies {
         let (placement, slot, started) =
             (self.ownership.placement_full(), key.slot(), self.clock.uptime_ms());
-        // `cached` lists the members that may still hold records in the slot. Read it before querying the
-        // owners. Otherwise, a member could hand off the record just after the owners report a miss. That
-        // member would drop off the list, and no query would find the record.
+        // `cached` lists the members that may still hold records in the slot. Load this list before querying
+        // the owners. Otherwise, a member could hand off the record after the owners report a miss, but
+        // before the list is loaded. This node would then skip that member and never find the record.
         let (ring, cached) = (placement.ring.fingerprint(), placement.undrained.get(slot));
         let responses = self.peek_all(ring, placement.owners(slot).collect(), (key, true), deadline).await;
         let mut found = Replies::of_owners(responses);
@@ -131,9 +131,9 @@ impl Node {
             let (key, slot) = (operation.key(), operation.key().slot());
             let is_synced = placement.is_synced(slot);
             if placement.ring.primary(slot) != Some(self.id()) || !self.holds_all_leases(&placement, slot) {
-                // This node is not the primary or lacks a lease, so it cannot commit the write yet. Skip the
-                // fetch and defer the write. If not deferred, the write could commit without the fetch as
-                // soon as the lease arrives.
+                // This node is not the primary or lacks a lease, so it cannot commit. Skip the fetch. Also
+                // defer the write, so that it cannot commit without the record if the lease arrives in the
+                // meantime.
                 deferred.push(index);
             } else if !is_synced || self.local.store.may_have_evicted(key, now) {
                 fetches.push(self.fetch_record(index, (key, *version), is_synced, deadline));
@@ -216,9 +216,8 @@ impl Node {
         } else {
             ReplicaState::Unknown
         };
-        // `lag_ms` is how long this node may have been missing writes. Get it before the record. In the
-        // opposite order, this node could catch up in between, and a stale record would be reported as up to
-        // date.
+        // `lag_ms` is how long this node may have been missing writes. Compute it before reading the record.
+        // Otherwise, this node could read a stale record, catch up, and then report no lag for that record.
         let lag_ms = self.ownership.lag_ms(slot, now);
         let (record, knowledge) = match self.local.store.held(key, now) {
             Held::Record(record, _) => (Some(record), Knowledge::Held { lag_ms }),

@@ -115,10 +115,9 @@ impl Node {
                 ReplicateResult::Applied(ack) if ack.doubtful.is_empty() => {
                     let ReplicaAck { ring_mismatch, conflicts, deleted, dropped, full, .. } = ack;
                     unacknowledged.slots.clear();
-                    // The member is out of memory and dropped these writes. Flag them as degraded (not on
-                    // every owner), unless the slot was already known to be full. A degraded conditional
-                    // write fails, so without this exception clients could not increment a counter in a full
-                    // slot.
+                    // The member is out of memory and dropped these writes, so flag them as degraded (not on
+                    // every owner). Skip slots that are already known to be full. Degraded conditional writes
+                    // fail, so the flag would stop clients from incrementing counters in those slots.
                     for index in dropped.iter().filter_map(|position| indexes.get(*position as usize)) {
                         let slot = written[*index].key.slot();
                         written[*index].degraded |=
@@ -263,8 +262,8 @@ impl Confirmation {
         let is_newer = self.conflict.is_some_and(|conflict| conflict > write.record.version());
         let is_unseen =
             write.evaluation.is_some_and(|evaluation| !is_newer && self.conflict > evaluation.base_version);
-        // If the owner has a newer version that this node has not seen, reads would return that version
-        // instead of this write. Such a version can come from a node whose clock is far ahead.
+        // A newer version on the other owner hides this write from reads. Such a version can come from a node
+        // whose clock is far ahead.
         let is_hidden = is_newer && !self.is_conflict_known;
         is_unseen || is_hidden || (self.ring_mismatch || is_newer) && !self.has_leases
     }

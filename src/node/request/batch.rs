@@ -73,8 +73,8 @@ impl Node {
         {
             let needs_own_request = |index: &usize| {
                 let operation = &operations[*index];
-                // A read-modify-write that returns a value gets its own request. In a batch, the value might
-                // not fit in the reply frame, and repeating the operation to fetch it would write twice.
+                // A read-modify-write that returns a value gets its own request. In a batch, the write could
+                // succeed but its value might not fit in the reply, and a retry would write twice.
                 operation.returns_entry() || operation.is_write() && same_key.len() > 1
             };
             if same_key.iter().any(needs_own_request) {
@@ -297,8 +297,8 @@ impl Node {
             Reply::Refused(refusal) => Err(refusal.into()),
             other => Err(Failure::Permanent(unexpected(primary, &other))),
         };
-        // If there is not enough memory for the returned values, `read.within` waits for memory and resends
-        // the frame. A frame of writes returns no values, so it is never resent.
+        // If the returned values do not fit in memory, `read.within` waits and resends the frame. This cannot
+        // repeat a write, because writes go in separate frames and return no values.
         let bytes = |done: &Result<(_, Vec<_>), _>| {
             done.iter().flat_map(|(first, more)| once(first).chain(more)).flatten().map(value_bytes).sum()
         };

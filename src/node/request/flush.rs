@@ -14,8 +14,8 @@
 //! Invariant: a flush is acknowledged only after every member has executed both rounds.
 //!
 //! A node that was just removed from the ring can miss the flush and keep serving keys until its leases
-//! expire. The coordinator therefore also waits until each member has confirmed the new ring or timed out
-//! (`Placement::is_complete`). By then, those leases have expired.
+//! expire. The coordinator therefore also waits for the ring change to complete (`Placement::is_complete`),
+//! which ensures that those leases have expired.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -24,8 +24,8 @@ pub struct RequestContext {
     /// - a write that may already have been applied, or
     /// - an unconditional write that was rejected because the key had a newer version.
     pub retry_age_ms: Option<u32>,
-    /// When the coordinator sent the request, on the receiver's clock. The coordinator leaves this at
-    /// [`UptimeMs::NEVER`], which the receiver decodes as the time when the frame was sent.
+    /// When the coordinator sent the request, on the receiver's clock. The coordinator sets the placeholder
+    /// [`UptimeMs::NEVER`], which is encoded as "0 ms ago". The receiver converts that age to a time.
     #[serde(with = "wire::age")]
     pub sent_at: UptimeMs,
 }

@@ -50,7 +50,7 @@ pub enum Outcome {
     /// A read found no entry, possibly because this node evicted it. Another owner may still have the key.
     /// Holds the evicted entry's version, if known, so that the coordinator can ignore older copies.
     Miss(Option<Version>),
-    /// A read found no entry, and eviction is not the cause. There is no need to ask the other owners.
+    /// A read found no entry. Unlike `Miss`, this result is final: the other owners are not asked.
     Gone,
     /// A write stored its value.
     Stored {

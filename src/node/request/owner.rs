@@ -308,8 +308,8 @@ impl Node {
         Ok((outcome, Some(PendingWrite::new(index, operation.key(), (record, at), Some(evaluation)))))
     }
 
-    /// Checks that this node may commit a conditional write in the slot. The node must be the primary and
-    /// hold a lease from every other owner. Leases alone are not enough, because they are not exclusive.
+    /// Checks that this node may commit a conditional write in the slot. The node must hold a lease from
+    /// every other owner. It must also be the primary, because several owners can hold leases at once.
     ///
     /// This does not check that the key's record is in the local store. The caller must first call
     /// `fetch_missing`, which fetches records that were evicted or have not been handed off yet.
@@ -431,9 +431,9 @@ pub(crate) fn batch_reply(
 impl Operation {
     /// Reconstructs the outcome of a write that was already applied under `version`.
     ///
-    /// For a DELETE, the original result is lost, so this function assumes "found". After a concurrent DELETE
-    /// (`deleted_by_another`), it assumes "not found" instead, so that two clients do not both count the key
-    /// as removed.
+    /// The original result of a DELETE is lost, so this function assumes that the key existed. If a
+    /// concurrent DELETE removed the key (`deleted_by_another`), the result is "not found", so that only one
+    /// client counts the deletion.
     fn replayed_outcome(&self, version: Version, deleted_by_another: bool) -> Outcome {
         match self {
             Operation::Delete(_, condition) => Outcome::Deleted {

@@ -260,9 +260,9 @@ impl Node {
             let (outcome, target, route) = tried.map_err(|error| after_retries(error, context))?;
             failure = match outcome {
                 Ok(outcome) => return Ok((Done::at(&target, outcome), route)),
-                // If a previous primary applied the write, these errors would be misleading. For example, a
-                // retried create-if-absent can find the key that its first attempt created. When that is
-                // possible, the next arm reports an unknown outcome instead.
+                // Return these errors only if no earlier primary can have applied the write. For example, a
+                // retried create-if-absent may fail on the key that its own first attempt created. The next
+                // arm reports that case as an unknown outcome.
                 Err(Failure::Permanent(
                     error @ (NodeError::PreconditionFailed(_) | NodeError::InvalidValue(_)),
                 )) if !may_be_applied_elsewhere => {

@@ -1,6 +1,5 @@
 //! Lists and counts keys. The coordinator queries each slot's primary. If the primary has evicted entries in
-//! the slot, the coordinator also queries the other owners, because they may still have those keys and a read
-//! would find them.
+//! the slot, the coordinator also queries the other owners, because clients can still read the copies there.
 //!
 //! A scan keeps no state in the cluster: each page starts at a position that the caller supplies.
 //!

@@ -192,9 +192,9 @@ impl Search {
         if pattern.len() > glob::BYTES_MAX {
             return Err(Error::new(format!("pattern too long: limit is {} bytes", glob::BYTES_MAX)));
         }
-        // Narrow the scan to the pattern's literal prefix (`user:` for `user:*`). Never scan a prefix that is
-        // entirely forbidden to the client: the returned cursor would reveal whether any keys have that
-        // prefix. Scan a permitted prefix instead.
+        // Narrow the scan to the pattern's literal prefix (`user:` for `user:*`). If the client has no access
+        // to that prefix, the cursor would reveal whether such keys exist. In that case, scan one of the
+        // client's own prefixes instead, where nothing will match.
         let wanted = database.scope(glob::prefix(pattern));
         let within: Vec<&Scope> = granted.iter().filter(|scope| wanted.contains(scope)).collect();
         let scope = match within[..] {

@@ -1,8 +1,8 @@
 //! Tests for tombstones and low-water marks.
 //!
 //! When the store evicts or drops a record, it raises the slot's *low-water mark* to the time the record was
-//! last used. Another node may later send a stale copy of that key. The store therefore accepts a copy of a
-//! missing key only if the copy was still up to date after the mark.
+//! last used. Another node may later send an older version of that key. With no record to compare versions
+//! against, the store relies on the mark: it rejects the copy if the copy was last up to date before then.
 
 use super::*;
 

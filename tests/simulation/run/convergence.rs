@@ -41,8 +41,7 @@ impl Workload {
         let located = self.json(client, 0, &format!("/admin/locate/k{key}")).await?;
         let owners = located["owners"].as_array().cloned().unwrap_or_default();
         let owners: BTreeSet<&str> = owners.iter().filter_map(|owner| owner["node_id"].as_str()).collect();
-        // Decide now whether the key may have been evicted. The reads below would make it count as recently
-        // used.
+        // Check for a possible eviction first, because the reads below make the key count as recently used.
         let eviction = self.history.borrow().evicted(key, now_ms(), &self.schedule);
         let mut replicas = BTreeMap::new();
         let mut reads = BTreeSet::new();

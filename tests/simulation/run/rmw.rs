@@ -120,7 +120,7 @@ impl Workload {
     }
 
     /// Starts an operation on `APPEND_KEY`. The operation is not added to the history, because the history
-    /// checker cannot compare appended values.
+    /// checker does not model appends. `check_appends` checks them instead.
     fn begin_on_append_key(&self, node: usize, action: Action) -> Operation {
         let start = self.history.borrow_mut().next_time(now_ms());
         Operation { client: CLIENTS + 1, node, key: APPEND_KEY, action, start, end: None }

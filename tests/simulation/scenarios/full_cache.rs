@@ -158,8 +158,8 @@ fn delete_during_isolation(nodes: usize) {
 /// During a partition, node 1 writes some keys. Later, other keys in the same slots expire on node 0 and
 /// leave tombstones, which are newer than node 1's writes.
 ///
-/// If node 0 dropped these tombstones, it could no longer tell which keys they covered, and would reject all
-/// older writes to those slots. It must therefore keep them until it has received node 1's writes.
+/// Node 0 must keep these tombstones until it has received node 1's writes. After dropping a tombstone, a
+/// node rejects older writes to the whole slot, because it no longer knows which key was deleted.
 #[test]
 fn writes_from_the_other_side_survive_expirations_when_a_partition_heals() {
     // Heal the partition at different points in the expiry task's interval.
@@ -177,8 +177,8 @@ fn writes_from_the_other_side_survive_expirations_when_a_partition_heals() {
 /// Node 1 writes keys with a short TTL while its clock is ten minutes ahead. The keys expire and leave
 /// tombstones whose versions are ahead of node 0's clock.
 ///
-/// Node 0 must keep these tombstones, so that it gives a later `SET NX` a version higher than theirs. A
-/// version based only on node 0's clock would be too low, and the write would lose to node 1's tombstone.
+/// A later `SET NX` on node 0 needs an even higher version, or it loses to node 1's tombstone. Node 0 cannot
+/// get such a version from its clock, so it must keep the tombstones and use their versions as a lower bound.
 #[test]
 fn create_succeeds_after_an_entry_from_a_clock_far_ahead_expires() {
     for seed in seeds() {

@@ -1,9 +1,8 @@
 //! Specifies the anomalies that the checker allows.
 //!
-//! [`Anomaly`] lists the anomalies, and [`AllowedAnomalies`] has the rules for when each is allowed. When the
-//! checker finds a result that would be a violation in a healthy cluster, it calls a rule. The rule returns
-//! the anomaly that allows the result, or `None` if the result is a violation. If several anomalies apply,
-//! the rule returns the first.
+//! An [`Anomaly`] is an incorrect result, such as a stale read, that is allowed under certain faults. The
+//! checker passes each incorrect result to a rule in [`AllowedAnomalies`]. The rule returns the first anomaly
+//! that applies, or `None` if the result is a violation.
 //!
 //! Two behaviors are part of the consistency model and are not anomalies: a read may or may not see a write
 //! in flight, and a write with an unknown outcome may be applied at any later time.
@@ -52,9 +51,9 @@ anomalies! {
     /// - The other fault can keep the unconditional write from reaching the primary: a network fault, a
     ///   pause, or a node that does not accept connections.
     RacingPlainWrite = "Unconditional write racing a conditional write",
-    /// Reads return two different versions for one unconditional write. This is allowed only if the write
-    /// raced with a conditional write, as in [`Anomaly::RacingPlainWrite`]. A conditional write that was
-    /// definitely not applied does not count.
+    /// An unconditional write is applied twice, so reads see it with two different versions. This is allowed
+    /// only after the race in [`Anomaly::RacingPlainWrite`], and only if the conditional write may have been
+    /// applied.
     WriteAppliedTwice = "Write applied twice",
     /// A conditional write or a read-modify-write fails with "may have been applied". This is allowed while a
     /// fault affects an owner of the key. Joins and graceful leaves do not count as faults here.
@@ -71,8 +70,8 @@ anomalies! {
     /// A read misses a write because the key's owners are paused. This is allowed only if the write started
     /// before the pause, and the pause may leave no replica available.
     OwnersPaused = "All owners paused",
-    /// A read returns a value after its TTL has elapsed. This is allowed only under faults that would also
-    /// allow the read to miss the write of that value.
+    /// A read returns a value after its TTL has elapsed. This is allowed only if a fault could also have
+    /// hidden the write from this read.
     LateExpiration = "Late expiration",
 
     /// A read or an unconditional write misses an earlier write. This is allowed during a partition,
@@ -328,7 +327,7 @@ pub(crate) fn allow_all<T: Copy>(
     })
 }
 
-/// For each anomaly, the number of checks that would have failed if that anomaly were not allowed.
+/// How many times the checker accepted each anomaly.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct AnomalyCounts(BTreeMap<Anomaly, usize>);
 
@@ -601,12 +600,12 @@ impl Schedule {
         })
     }
 
-    /// Whether at least `--copies` nodes are unavailable. A node is unavailable if it is in `unreachable`, or
-    /// is down during the interval or the `outage_ms` before it.
+    /// Whether at least `--copies` nodes are unavailable. This counts the `unreachable` nodes, and the nodes
+    /// that are down at any time from `start_ms - outage_ms` to `end_ms`.
     ///
-    /// Exception: if the only faults are graceful leaves and broken links, returns whether all nodes are
-    /// unavailable. Leaving nodes can hand off their records to any node, even one that has just rejoined.
-    /// `outage_ms` is therefore ignored in this case.
+    /// If the only faults are graceful leaves and broken links, returns whether all nodes are unavailable,
+    /// because a leaving node can hand off its records to any node. Even a node that has just rejoined can
+    /// take them, so `ADMISSION_MS` replaces `outage_ms`.
     fn has_too_many_down(
         &self,
         unreachable: impl Iterator<Item = usize>,

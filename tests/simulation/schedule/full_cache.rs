@@ -32,8 +32,8 @@ pub(super) fn pauses(random: &mut StdRng, end_ms: u64) -> Schedule {
     schedule
 }
 
-/// Crashes one node late in the run. By then, the hot keys would have been evicted if clients did not keep
-/// using them.
+/// Crashes one node late in the run, after eviction has replaced most entries. The hot keys are in constant
+/// use, so they must survive both eviction and the crash.
 pub(super) fn crash(random: &mut StdRng, end_ms: u64) -> Schedule {
     let mut schedule = cluster(random, Memory::TurningOver);
     let node = schedule.hot_reader.unwrap_or_else(|| random.random_range(0..schedule.nodes));
@@ -57,8 +57,8 @@ pub(super) fn join_or_leave(random: &mut StdRng, end_ms: u64) -> Schedule {
     schedule
 }
 
-/// Restarts the nodes one after another. Most runs use a workload with few writes, so that evictions come
-/// mainly from the data that moves between nodes.
+/// Restarts the nodes one after another. Most runs have few client writes, in order to test the evictions
+/// that occur when a full node receives data from other nodes.
 pub(super) fn rolling_restart(random: &mut StdRng, end_ms: u64) -> Schedule {
     let memory = if random.random_bool(0.75) { Memory::Full } else { Memory::TurningOver };
     let mut schedule = cluster(random, memory);
