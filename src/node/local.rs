@@ -187,7 +187,7 @@ impl Local {
         };
         // A delayed write may be a duplicate: the coordinator may have timed out and retried on another
         // owner. If a client has since deleted the key, the duplicate must not bring the key back.
-        let is_delayed = is_late(&record, sent_at, now) && !is_injected("late-write-is-fresh");
+        let is_delayed = is_late(sent_at, now) && !is_injected("late-write-is-fresh");
         let delayed_since = is_delayed.then(|| sent_at.into());
         let before = self.write(key, &record, operation.is_conditional(), delayed_since, now, evaluate)?;
         let outcome = match operation {
@@ -336,6 +336,9 @@ impl Local {
                 let unseen = self.recent.unseen(key).filter(is_unseen).map(|unseen| unseen.min(version));
                 received.conflict = unseen.or((held > version).then_some(held));
             }
+            // A late delete has taken effect even if its tombstone was rejected: the key has no record, and
+            // the slot's low-water mark now covers the delete.
+            Ok(Put::Doubtful) if matches!((origin, record), (Origin::Write(_), Record::Tombstone(_))) => {}
             Ok(Put::Doubtful) => received.is_doubtful = true,
             Ok(Put::TooOld) => {}
             Ok(Put::Dropped) => {
@@ -398,7 +401,10 @@ fn source_of(origin: Origin, record: &Record, now: UptimeMs) -> Source {
         // A replicated write can arrive late, for example if its sender was paused. By then, the key may have
         // been deleted and its tombstone purged. `Source::InUse` makes the store check for this, so that the
         // write does not resurrect the key.
-        Origin::Write(at) if is_late(record, at, now) => Source::InUse { current_at: at.into() },
+        Origin::Write(at) if is_late(at, now) => match record {
+            Record::Entry(_) => Source::InUse { current_at: at.into() },
+            Record::Tombstone(_) => Source::Transfer { used_at: now.into(), current_at: at.into() },
+        },
         Origin::Write(_) => Source::Replica,
         Origin::Read { current_at } => Source::InUse { current_at: clamped(current_at) },
         Origin::Sync { current_at, idle_ms } => {
@@ -426,10 +432,12 @@ fn check_condition(condition: &Condition, live: Option<Version>) -> Result<(), R
     Err(Refusal::PreconditionFailed(format!("{expected}; {found}")))
 }
 
-/// Returns whether `record` is an entry that has been in flight for longer than `IN_FLIGHT_MS`. A late
-/// tombstone is harmless, because it cannot bring back a deleted value.
-fn is_late(record: &Record, sent_at: UptimeMs, now: UptimeMs) -> bool {
-    matches!(record, Record::Entry(_)) && now.since(sent_at) > IN_FLIGHT_MS
+/// Returns whether a write has been in flight for longer than `IN_FLIGHT_MS`.
+///
+/// This applies to deletes too. The store checks a late write only if the key has no record, so storing an
+/// outdated tombstone would let the next late write through unchecked.
+fn is_late(sent_at: UptimeMs, now: UptimeMs) -> bool {
+    now.since(sent_at) > IN_FLIGHT_MS
 }
 
 #[cfg(test)]

@@ -126,3 +126,23 @@ fn late_write_is_rejected_if_a_newer_one_may_have_been_forgotten() {
     assert_eq!(local.store.peek(&key(), Ms(3000)), None);
     assert!(local.receive(&write(Ms(2999)), Ms(3000)).is_new_key);
 }
+
+#[test]
+fn late_delete_does_not_let_a_late_write_through() {
+    let (local, sent, now) = (local(), Ms(1000), Ms(3000));
+    local.store.raise_low_water_mark(key().slot(), Ms(2000).into());
+    let (deleted, written) = (remote_version(0), remote_version(1));
+
+    for (operation, version) in
+        [(Operation::Delete(key(), Condition::Always), deleted), (put(Condition::Always), written)]
+    {
+        assert_eq!(local.apply(&operation, version, sent, now), Err(Refusal::NotSynced));
+    }
+    let replicated = |record| Item { key: key(), record, base: None, origin: Origin::Write(sent) };
+    let delete = local.receive(&replicated(Record::Tombstone(Tombstone::for_delete(deleted))), now);
+    let write = local.receive(&replicated(record(written)), now);
+
+    assert_eq!((delete.is_doubtful, write.is_doubtful), (false, true));
+    assert_eq!(local.store.peek(&key(), now), None);
+    assert_eq!(local.store.low_water_mark(), Some(now.into()));
+}
