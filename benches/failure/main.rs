@@ -341,8 +341,7 @@ async fn send_slow_headers(node: SocketAddr, time: Duration) -> (usize, usize) {
         for mut stream in streams {
             let mut response = [0; 64];
             let read = tokio::time::timeout(Duration::ZERO, stream.read(&mut response)).await;
-            // Count a response as a close, like EOF. The request is incomplete, so any response is an error,
-            // after which the node closes the connection.
+            // The read completes on EOF or on an error response. Either way, the node closes the connection.
             if read.is_ok() || stream.write_all(b"y").await.is_err() {
                 closed += 1;
             } else {

@@ -50,11 +50,9 @@ pub(crate) struct Applied {
 /// The result of applying a record from another node to the store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Received {
-    /// The version of a write that conflicts with the received record, if any. There are two kinds of
-    /// conflict, and the first takes precedence:
-    /// - The record is a conditional write, and the primary checked the condition without seeing the other
-    ///   write.
-    /// - The store already has a newer version of the key.
+    /// The version of a conflicting write, if any. In order of precedence, that is:
+    /// - A write that the primary missed when it checked the received record's condition.
+    /// - A newer write that is already in the store.
     pub(crate) conflict: Option<Version>,
     /// Whether storing the record added a key that was missing or had been evicted.
     pub(crate) is_new_key: bool,
@@ -217,16 +215,17 @@ impl Local {
         let old =
             if let Some(Record::Entry(entry)) = self.store.peek(key, now()) { entry.value.len() } else { 0 };
         let offset = if let Change::SetRange(offset, _) = rmw.change { offset } else { 0 };
-        // Reserve the size of the old value, or the `SETRANGE` offset if that is larger. The bytes that the
-        // operation adds are already counted as part of the request.
+        // The result can be as large as the old value, or as the `SETRANGE` offset, because `SETRANGE` pads
+        // the value with zeros. Any bytes that the request itself carries are already accounted for.
         self.rmw_memory.try_reserve(offset.max(old as u64).min(self.store.value_bytes_max() as u64) as usize)
     }
 
     /// Applies a read-modify-write with optimistic concurrency control. The new value may be large, so it is
     /// computed outside the store's lock, and recomputed if the key changed in the meantime.
     ///
-    /// The new record gets version `id`, or a version just above the stored one if that is higher. Without
-    /// this adjustment, an increment of a hot counter could keep losing to newer writes.
+    /// The new record normally gets version `id`. If the stored version is already `id` or higher, the record
+    /// gets a version just above the stored one. Without this adjustment, an increment of a hot counter could
+    /// keep losing to newer writes.
     fn rmw(&self, key: &Key, rmw: &Rmw, id: Version, now: UptimeMs) -> Result<Applied, Refusal> {
         for _ in 0..RMW_ATTEMPTS_MAX {
             let held = self.store.peek(key, now);
@@ -322,29 +321,31 @@ impl Local {
                 self.count_evicted(evicted);
                 received.is_new_key = is_unknown(replaced);
                 received.replaced_value = replaced.is_some_and(Current::is_live);
-                // Replacing a tombstone is not a conflict if the primary found the key absent or flushed.
-                // Both nodes agree that the key had no value; the primary may just have purged its tombstone
-                // earlier.
+                // It is a conflict if a conditional write replaces a record that the primary never saw. There
+                // is one exception: the replaced record is a tombstone, and the primary found the key absent
+                // or flushed. Both nodes then agree that the key had no value.
                 let was_empty = || base.and_then(BaseVersion::version) <= self.store.flushed_at(key);
                 let older = replaced.map(|replaced| replaced.version).filter(is_unseen);
                 received.conflict =
                     older.filter(|_| received.replaced_value || !was_empty()).inspect(record_unseen);
             }
-            // The store already has this version or a newer one, so it no longer shows which write came
-            // before this one. Ask `recent` instead whether the primary missed a write to the key.
+            // The store already has this version or a newer one. There can still be a conflict with an
+            // earlier write that the primary missed. That write has been overwritten in the store, so look
+            // for it in `recent`.
             Ok(Put::Stale { held }) => {
                 let unseen = self.recent.unseen(key).filter(is_unseen).map(|unseen| unseen.min(version));
                 received.conflict = unseen.or((held > version).then_some(held));
             }
-            // A late delete has taken effect even if its tombstone was rejected: the key has no record, and
-            // the slot's low-water mark now covers the delete.
+            // The store rejected the tombstone of a delayed delete. The delete still counts as applied,
+            // because this node has no record of the key. The store also treats the tombstone as evicted, so
+            // it will reject older copies of the key that arrive later.
             Ok(Put::Doubtful) if matches!((origin, record), (Origin::Write(_), Record::Tombstone(_))) => {}
             Ok(Put::Doubtful) => received.is_doubtful = true,
             Ok(Put::TooOld) => {}
             Ok(Put::Dropped) => {
                 received.is_dropped = true;
-                // Count each dropped entry only once. With `Origin::Read`, another owner is resending an
-                // entry that this node has dropped before.
+                // The store is out of memory. Do not count a copy that was sent because of a read. Otherwise,
+                // the same entry would be counted repeatedly as clients keep reading it.
                 self.metrics.dropped_entries.inc_by((!matches!(origin, Origin::Read { .. })).into());
             }
             // The record is too large for this node's store. Mark the key as evicted at this version, so that
@@ -394,8 +395,8 @@ impl Local {
 /// Converts the `Origin` of a record from another node into a `Source`, which tells the store how to treat
 /// the record.
 fn source_of(origin: Origin, record: &Record, now: UptimeMs) -> Source {
-    // `current_at` is a time on this node's uptime clock, as estimated by the sender. A restart resets that
-    // clock, so the estimate can be in the future. Clamp it to `now`.
+    // The sender derives `current_at` from an uptime that this node reported earlier. If this node has
+    // restarted since then, `current_at` can be in the future, so clamp it to `now`.
     let clamped = |current_at: Moment| current_at.min(now.into());
     match origin {
         // A replicated write can arrive late, for example if its sender was paused. By then, the key may have
@@ -432,10 +433,10 @@ fn check_condition(condition: &Condition, live: Option<Version>) -> Result<(), R
     Err(Refusal::PreconditionFailed(format!("{expected}; {found}")))
 }
 
-/// Returns whether a write has been in flight for longer than `IN_FLIGHT_MS`.
+/// Returns whether a write is late: it has been in flight for longer than `IN_FLIGHT_MS`.
 ///
-/// This applies to deletes too. The store checks a late write only if the key has no record, so storing an
-/// outdated tombstone would let the next late write through unchecked.
+/// The store checks a late write for staleness, but only if the key has no record. Late deletes need this
+/// check too, because a stale tombstone is a record and would disable the check for the next write.
 fn is_late(sent_at: UptimeMs, now: UptimeMs) -> bool {
     now.since(sent_at) > IN_FLIGHT_MS
 }

@@ -53,15 +53,16 @@ pub enum Request {
         /// Whether the read is on behalf of a client. If so, it counts as a use of the key for LRU eviction.
         is_use: bool,
     },
-    /// Requests a lease from the receiver. The response lists the slots in which the sender may have missed
-    /// some of the receiver's writes. For all other slots, the lease confirms for a limited time that the
-    /// sender is up to date. Sent on every heartbeat; see `SyncState`.
+    /// Requests a lease from the receiver. Sent on every heartbeat; see `SyncState`.
+    ///
+    /// A lease is a time-limited guarantee that the sender has all of the receiver's writes. It lists, as
+    /// exceptions, any slots in which the sender may have missed writes.
     Lease {
         /// The sender's state.
         sender: SenderState,
         /// The sender's lease request.
         lease_request: LeaseRequest,
-        /// The sender's response to the last lease request that it got from the receiver.
+        /// A piggybacked response to the receiver's most recent lease request.
         lease_response: Option<LeaseResponse>,
         /// If `true`, the receiver responds immediately. Otherwise, the receiver piggybacks the response on
         /// its own next lease request.
@@ -95,7 +96,7 @@ pub enum Request {
     Leave,
     /// Relays a request to a member that the sender cannot reach.
     Relay {
-        /// The destination of the inner request, and the options for the hop to the relay.
+        /// The final destination, and how to send this request to the relay node.
         route: RelayRoute,
         /// The encoded inner request. Its byte strings are sent separately, in `values`. The request stays
         /// encoded so that deeply nested relays cannot cause unbounded recursion in the decoder.
@@ -107,9 +108,11 @@ pub enum Request {
         #[serde(with = "wire::age")]
         sent_at: UptimeMs,
     },
-    /// Asks the receiver to sync other members on the sender's behalf, because the sender cannot reach them
-    /// or is stopping. Each pair is a member and the slots in which that member may be missing writes. Before
-    /// asking, the sender must transfer its own records to the receiver.
+    /// Asks the receiver to forward the sender's writes to the members that may have missed them. Each pair
+    /// is such a member and the affected slots.
+    ///
+    /// Sent when the sender cannot reach those members or is stopping. The sender must first make sure that
+    /// the receiver has the writes.
     Delegate(Vec<(NodeId, SlotSet)>),
     /// Asks the receiver for the size of the largest UDP probe that it recently received from the sender.
     UdpReceived {
@@ -125,8 +128,10 @@ pub enum Request {
         /// The maximum number of keys in the page.
         keys_max: u32,
         /// `true` if the receiver is the primary of the requested slots. A primary refuses the request if it
-        /// may be missing writes in those slots. In a cluster of `n` members, each primary returns only about
-        /// `keys_max / n` keys.
+        /// may be missing writes in those slots.
+        ///
+        /// The sender merges the replies of all `n` primaries into one page, so each primary returns only
+        /// about `keys_max / n` keys.
         is_primary: bool,
     },
     /// Runs a GET request against the receiver's admin API, as if an operator had sent it.
@@ -150,16 +155,15 @@ pub enum Request {
     Holds {
         /// The keys.
         keys: Vec<Key>,
-        /// If set, the receiver skips the slots in which it has missed writes. The value is the fingerprint
-        /// of the sender's ring.
-        ///
-        /// The receiver refuses the request if it cannot tell whether it has missed writes. To tell, it needs
-        /// the same ring as the sender and a lease from each of the slot's other owners.
+        /// The fingerprint of the sender's ring, or `None` to skip the following checks for stale entries:
+        /// - The receiver omits a key if it knows that it has missed writes in the key's slot.
+        /// - The receiver refuses the request if it cannot verify that it is up to date. Verification
+        ///   requires the same ring as the sender, and a lease from each of the slot's other owners.
         current_in: Option<Fingerprint>,
     },
-    /// Asks the receiver to remove its stale entries, as the last step of a sync. A sync cannot send records
-    /// that the sender has evicted or dropped, so the receiver may still hold older versions of them. The
-    /// receiver replies once it has removed those versions.
+    /// Asks the receiver to remove stale entries that a sync could not overwrite, because the sender has
+    /// evicted or dropped the newer record. This is the last step of a sync. The receiver replies after the
+    /// removal.
     LowWaterMarks(LowWaterMarks),
     /// Asks whether the receiver has enough memory to store a value for the key. The `usize` is the value's
     /// size in bytes. The receiver replies with `Reply::Ack` or refuses.
@@ -182,8 +186,8 @@ pub enum Reply {
     Wanted {
         /// The indexes of the records that the responder needs.
         indexes: Vec<u32>,
-        /// The responder's uptime when it replied. The requester uses it to express timestamps on the
-        /// responder's clock when it sends the records.
+        /// The responder's uptime when it replied. The requester needs this reference point because the
+        /// records that it sends next carry a timestamp on the responder's uptime clock.
         at: UptimeMs,
     },
     /// Reply to `Request::Ping`.
@@ -251,8 +255,8 @@ pub enum Reply {
     Flushed {
         /// The highest version that the responder has ever stored.
         newest: Option<Version>,
-        /// `true` if the responder's ring differs from the sender's. Also `true` while a lease that the
-        /// responder granted under an earlier ring is still valid. See also [`ReplicaAck`].
+        /// `true` if the responder's ring differs from the sender's. Also `true` after a ring change, until
+        /// the leases that the responder granted under the old ring are out of use. See also [`ReplicaAck`].
         ring_mismatch: bool,
     },
     /// Reply to `Request::Holds`: the index and version of each requested key that exists on the responder,
@@ -357,8 +361,10 @@ impl Message for Request {
     }
 }
 
-/// The destination of a relayed request, and the options for the hop from the sender to the relay. The flags
-/// come from the inner request's [`Message`] methods, so that `Request::Relay` is sent in the same way.
+/// The final destination of a relayed request, and how to send the request to the relay node.
+///
+/// The flags are copied from the inner request's [`Message`] methods. `Request::Relay` thus inherits the
+/// inner request's connection type, timeout behavior and idempotency.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RelayRoute {
     /// The destination member.

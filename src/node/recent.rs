@@ -93,14 +93,14 @@ impl Recent {
     /// Starts an attempt to apply the conditional write `write`. Returns the outcome of the previous attempt,
     /// if one is recorded.
     ///
-    /// Sets the outcome to `Open` on the first attempt, or if the previous outcome was `Incomplete`.
+    /// Marks the write as in progress (`Open`) if it is new or `Incomplete`. Any other outcome is kept.
     pub(crate) fn begin(&self, write: Version) -> Option<Decision> {
         let is_final = |earlier: &Decision| *earlier != Decision::Incomplete;
         self.decided.change(write, |earlier| earlier.filter(is_final).unwrap_or(Decision::Open))
     }
 
-    /// Checks whether the outcome of `write` may have been evicted. If so, returns an upper bound on the
-    /// versions evicted from the cache set that `write` maps to.
+    /// Returns `Some` if the outcome of `write` may have been evicted from the cache. The returned version is
+    /// an upper bound: no higher version has been evicted from the same cache bucket.
     pub(crate) fn may_have_forgotten(&self, write: Version) -> Option<Version> {
         let forgotten = self.decided.set(write).lock().1;
         (write.time() <= forgotten).then_some(Version::new(forgotten, u32::MAX))
@@ -141,14 +141,14 @@ impl Recent {
         self.arrived.change(write, |earlier| earlier.unwrap_or(Arrival { at: now, base_version }));
     }
 
-    /// Records a write that the key's primary may not have seen. For example, the coordinator may have sent
-    /// the write to this node because the primary was unavailable.
+    /// Records a write that the key's primary may not have seen. This happens, for example, when the primary
+    /// is unavailable and the coordinator sends the write to this node instead.
     pub(crate) fn record_unseen(&self, key: &Key, write: Version) {
         self.unseen.change(cache_key(key), |earlier| earlier.map_or(write, |earlier| earlier.max(write)));
     }
 
-    /// Returns the version of the newest write to `key` that the key's primary may not have seen, if it is
-    /// still cached. The store may already hold a newer version of the key.
+    /// Returns the newest version that `record_unseen` recorded for `key`, if it is still cached. This is not
+    /// necessarily the key's current version.
     pub(crate) fn unseen(&self, key: &Key) -> Option<Version> {
         self.unseen.find(cache_key(key))
     }
@@ -158,13 +158,13 @@ impl Recent {
         self.arrived.find(write).map(|arrival| arrival.base_version)
     }
 
-    /// Tries to order `write` before `greater`, a newer write that is already in the store. On success, the
-    /// caller can acknowledge `write` as if `greater` had overwritten it. `since` is when the client sent
-    /// `write`.
+    /// Decides whether `write` can be acknowledged even though the store already has a newer write,
+    /// `greater`. It can if clients could believe that `write` was applied first and then overwritten.
+    /// `since` is when the client sent `write`.
     ///
-    /// Returns the version to use in the acknowledgment. Returns `None` in either of these cases:
-    /// - `greater` arrived before `since`, so the two writes are not concurrent.
-    /// - `greater` is a conditional write that may commit and was possibly evaluated without seeing `write`.
+    /// Returns the version to acknowledge, or `None` if `write` cannot be ordered before `greater`:
+    /// - `greater` arrived before the client sent `write`, so `write` must take effect after it.
+    /// - `greater` is a conditional write that may commit, and its condition may not have seen `write`.
     ///
     /// # Errors
     /// Returns [`Unknown`] if `greater` is not among the recent writes.
@@ -178,9 +178,10 @@ impl Recent {
         loop {
             match arrival.base_version {
                 _ if arrival.at < since => return Ok(None),
-                // `version` is a conditional write that was evaluated without seeing `write`. That is
-                // harmless, because `version` will never commit, so order `write` first. The alternative is
-                // to retry `write`, but readers could then see it take effect twice.
+                // `version` is a conditional write whose condition was evaluated without seeing `write`.
+                // Normally, `write` could not be ordered before it. But `version` will never commit, so its
+                // condition does not matter. Returning `None` would be worse: `write` would be retried with a
+                // new version, and readers could see it take effect twice.
                 base_version
                     if base_version.version() < Some(write)
                         && self.decided.find(version) == Some(Decision::Indeterminate) =>
@@ -190,8 +191,9 @@ impl Recent {
                 // `version` is an unconditional write, so its result does not depend on earlier writes. Order
                 // `write` immediately before it, so that no conditional write falls between the two.
                 BaseVersion::Unconditional => return Ok(Some(version.previous(write))),
-                // `version` is a conditional write, so nothing may come between it and the version that it
-                // replaced (`on`). Try to order `write` before that older version instead.
+                // `version` is a conditional write that was evaluated against the version `on`. Ordering
+                // `write` between the two would invalidate that evaluation, so try to order `write` before
+                // `on` instead.
                 BaseVersion::Version(on) if on > write && on < version => match self.arrived.find(on) {
                     Some(earlier) => (version, arrival) = (on, earlier),
                     None => return Ok(None),

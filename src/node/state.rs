@@ -94,8 +94,8 @@ pub struct Components {
     pub(crate) rebalancing: tokio::sync::Mutex<()>,
     /// Delivers admin requests received from other members to the local HTTP API.
     pub(crate) admin_requests: mpsc::Sender<PeerAdminRequest>,
-    /// Ensures that only one scan reads the store at a time. Holds the time spent scanning since the last
-    /// pause, which determines how long the next pause lasts. The pauses limit the CPU usage of scans.
+    /// Ensures that only one scan reads the store at a time. Scans pause regularly to limit their CPU usage.
+    /// The `Duration` is the scan time accumulated so far, which determines the length of the next pause.
     pub(crate) scanning: tokio::sync::Mutex<Duration>,
     /// Rate-limits log messages that peers can trigger repeatedly. Each kind of message is limited
     /// separately.

@@ -284,7 +284,7 @@ fn oversized_messages_are_not_sent() {
     assert!(
         round_trip(&Request::Replicate(None, items(&[(key(1, 1), large)]).collect()), frame_limit).is_none()
     );
-    // This message fits in a frame but exceeds the decoder's size limit, which counts each integer at its
-    // in-memory size.
+    // Each zero is encoded as one byte, so this message fits in a frame. It still exceeds the decoder's size
+    // limit, because the decoder counts the bytes that the integers occupy in memory.
     assert!(round_trip(&Reply::Wanted { indexes: vec![0; 1 << 20], at: UptimeMs(0) }, frame_limit).is_none());
 }

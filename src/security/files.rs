@@ -180,8 +180,8 @@ pub(super) fn read(path: &Path, access: Access) -> Result<String, FileError> {
     Ok(text)
 }
 
-/// Returns whether a mount is read-only. Checks are relaxed on such mounts, because a container cannot fix
-/// the owners or permissions of their files.
+/// Returns whether a mount is read-only. Permission checks are relaxed on read-only mounts, because
+/// `chown` and `chmod` do not work there.
 fn is_read_only(mount: rustix::io::Result<StatVfs>) -> bool {
     mount.is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
 }

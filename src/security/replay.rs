@@ -30,7 +30,7 @@ pub enum ReplayError {
     /// The message is too old to check for replay, because its nonce may already have been evicted from the
     /// history.
     #[error(
-        "message is too old to check for replay (traffic burst or clock change); restart this node if its clock was set back"
+        "message timestamp is outside the replay protection window; restart this node if its clock was set back"
     )]
     Evicted,
 }

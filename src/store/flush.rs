@@ -58,8 +58,9 @@ impl Store {
         flushing.is_due || flushing.at.is_some()
     }
 
-    /// Runs one step of the background pass that frees flushed entries. A step scans one LRU list and takes
-    /// at most about a millisecond. Returns the number of entries freed, or `None` if there is no work left.
+    /// Runs one step of the background pass that frees flushed entries. A step scans a small part of one
+    /// shard and takes at most about a millisecond. Returns the number of entries freed, or `None` if there
+    /// is no work left.
     pub fn free_flushed(&self) -> Option<usize> {
         let at = {
             let mut flushing = self.flushing.lock();

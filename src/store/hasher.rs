@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use shoal_types::splitmix::mix;
 
-/// The number of keys hashed so far. It is updated under the shard's lock, so an atomic `load` and `store`
-/// can replace the slower `fetch_add`.
+/// The number of keys hashed so far. The shard's lock prevents concurrent updates, so an increment uses a
+/// separate `load` and `store`, which is faster than `fetch_add`.
 #[derive(Clone, Default)]
 pub(super) struct Count(Arc<AtomicUsize>);
 

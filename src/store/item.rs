@@ -140,8 +140,8 @@ impl Item {
         self.usage.set(used_at.as_ms() << USED_AT_SHIFT | others);
     }
 
-    /// Returns the reporting period in which a use of this item was last reported to the other owners. Each
-    /// item is reported at most once per period; see [`super::reads`].
+    /// Returns the number of the last period in which the other owners were told that this item was used. To
+    /// limit traffic, they are told at most once per period; see [`super::reads`].
     pub(super) fn reported_in(&self) -> u8 {
         self.usage.get() as u8
     }

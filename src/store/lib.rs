@@ -12,10 +12,11 @@
 //! A tombstone holds the version of a delete or of an expired entry, and is replicated like an entry.
 //! Tombstones have a separate budget, 1/32 of the total, so entries and tombstones never evict each other.
 //!
-//! Once a record is evicted, its version is lost, so a stale copy from another node could take its place. To
-//! prevent this, each slot has a *low-water mark*: the last time that any of its evicted records was used.
-//! Each copy carries an "up to date as of" timestamp. If the store has no record of the key, it accepts the
-//! copy only if this timestamp is after the low-water mark.
+//! Once a record is evicted, its version is lost, so the store could mistake an older record from another
+//! node for a new one. To prevent this, each slot has a *low-water mark*: a time after which none of the
+//! slot's evicted records was read or written. A record copied from another node comes with the time at which
+//! it was known to be current. If the key is absent from the store, that time must be after the mark, or the
+//! store rejects the record.
 //!
 //! A flush (prefix delete) acts as a tombstone for every key with that prefix; see [`Store::flush`].
 //!
@@ -187,7 +188,8 @@ impl Store {
         }
     }
 
-    /// Returns the version and state of the key's record, or `None` if the record is missing or flushed.
+    /// Returns the version of the key's record and whether it has a value. Returns `None` if the record is
+    /// missing or flushed.
     pub fn current(&self, key: &Key, now: UptimeMs) -> Option<Current> {
         self.shard(key).lock().own(key, now)
     }
@@ -254,7 +256,8 @@ impl Store {
     }
 
     /// Removes a key's entry or tombstone if it has exactly this version. Returns whether a record was
-    /// removed. Unlike with `discard`, the removal does not count as an eviction.
+    /// removed. Unlike `discard`, this does not record an eviction, so the store can later accept an older
+    /// version of the key.
     pub fn remove_version(&self, key: &Key, version: Version) -> bool {
         self.shard(key).lock().remove_version(key, version)
     }
@@ -266,8 +269,9 @@ impl Store {
 
     /// Records that the key was just written with `version`, without storing the value.
     ///
-    /// This inserts an "evicted" tombstone, which keeps older values of the key out of the store. If the
-    /// store already has the same or a newer version, that record is only marked as recently used.
+    /// The store behaves as if it had stored the value and evicted it at once. It keeps only the version, in
+    /// a tombstone, so that it can reject older values of the key. If the store already has the same or a
+    /// newer version, this method only marks that record as recently used.
     pub fn remember(&self, key: &Key, version: Version, now: UptimeMs) {
         let mut shard = self.shard(key).lock();
         if shard.current(key, now).is_some_and(|current| current.version >= version) {
@@ -281,9 +285,10 @@ impl Store {
     /// Returns whether another node should send the record that `offered` describes.
     ///
     /// - If this store has an older version of the key, returns `true`.
-    /// - If this store is missing the record, returns `true` unless `only_older` is set or the record is too
-    ///   old to be worth storing.
-    /// - If this store has the same entry, returns `false` and keeps the later of the two last-use times.
+    /// - If this store does not have the record, normally returns `true`. Returns `false` if `only_older` is
+    ///   set, or if the record is not worth fetching (for example, it would be the next one evicted).
+    /// - If this store already has the entry, returns `false`. As a side effect, updates the entry's last-use
+    ///   time if `offered.used_at` is significantly later.
     pub fn consider(&self, offered: &Summary, only_older: bool, now: UptimeMs) -> bool {
         self.shard(&offered.key).lock().consider(offered, only_older, now) || is_injected("no-versions")
     }
@@ -300,19 +305,20 @@ impl Store {
         self.shards.iter().flat_map(|shard| shard.lock().reads.take()).collect()
     }
 
-    /// Returns the latest last-use time among all evicted entries and dropped tombstones, if there are any.
-    /// Keys written after that time have not been evicted.
+    /// Returns the last time that any evicted entry or dropped tombstone was read or written. No key written
+    /// after that time has been evicted. Returns `None` if nothing has been evicted or dropped.
     ///
-    /// The store tracks this time for each slot, as the slot's *low-water mark*.
+    /// The store tracks such a time for each slot, called the slot's *low-water mark*. This method returns
+    /// the latest of these marks.
     pub fn low_water_mark(&self) -> Option<Moment> {
         self.shards.iter().filter_map(|shard| shard.lock().slots.latest_mark()).max()
     }
 
-    /// Raises the slot's eviction cutoff to `mark`: records last used at or before that time may have been
-    /// evicted. See `Store::low_water_mark`.
+    /// Raises the slot's low-water mark to `mark`. The store then assumes that it may have evicted any of the
+    /// slot's records that were last used at or before `mark`.
     ///
-    /// When copying a slot from another node, pass that node's mark for the slot. The copy lacks the records
-    /// that the other node has evicted, so this store must treat them as evicted too.
+    /// When copying a slot from another node, pass that node's mark for the slot. That node cannot send the
+    /// records that it has evicted, so this store must treat them as evicted too.
     pub fn raise_low_water_mark(&self, slot: Slot, mark: Moment) {
         self.shards[self.shard_of(slot)].lock().slots.forget(slot, mark);
     }
@@ -342,15 +348,16 @@ impl Store {
         replaced >= Some(value_bytes) || shard.fits(value_bytes)
     }
 
-    /// Returns whether a value is large enough to need a space check on the other owners before it is
-    /// written. Smaller values fit in the headroom that each shard reserves.
+    /// Returns whether a value is so large that a nearly full node might have no room for it. Before writing
+    /// such a value, the caller checks that the key's other owners have space. Smaller values need no check,
+    /// because each shard keeps some memory in reserve.
     pub fn may_overfill(&self, value_bytes: usize) -> bool {
         self.policy == EvictionPolicy::VolatileLru && value_bytes > self.shard_bytes_max / 256
     }
 
-    /// Frees expired entries, releasing the shard's lock after each LRU list. Returns `false` if the sweep
-    /// stopped early because it had visited `visits_max` entries. The next call then starts at the next
-    /// shard.
+    /// Frees expired entries in small batches, so that no shard stays locked for long. Stops early and
+    /// returns `false` once it has visited `visits_max` entries. In that case, the next call starts at the
+    /// following shard.
     pub fn sweep(&self, sweep: Sweep, visits_max: usize, now: UptimeMs) -> bool {
         let (start, mut visited) = (self.sweep_cursor.load(Ordering::Relaxed), 0);
         for number in (start..start + self.shards.len()).map(|turn| turn % self.shards.len()) {
@@ -365,12 +372,12 @@ impl Store {
         true
     }
 
-    /// Drops the tombstones of expired entries that were last used before `before`. Returns `false` if it
-    /// stopped early, which happens after about `limit` tombstones.
+    /// Drops the tombstones left by expired entries, if their last-use time is earlier than `before`. Stops
+    /// early and returns `false` after about `limit` tombstones.
     ///
     /// `clock` is the lowest [`Version::time`] that a new write can get. With clock skew, a tombstone's
-    /// version can be ahead of `clock`. Such a tombstone is converted to a delete tombstone and kept, so that
-    /// the key's next write still gets a higher version.
+    /// version can be ahead of `clock`. Without that tombstone, the key's next write could get a lower
+    /// version. The store therefore keeps such a tombstone, and changes its cause from expired to deleted.
     pub fn forget_expired(&self, before: Moment, clock: u64, limit: usize) -> bool {
         let limit = limit.div_ceil(self.shards.len());
         let stopped =

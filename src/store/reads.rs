@@ -4,8 +4,9 @@
 //! To limit traffic, time is divided into *reporting periods*, and a key is reported at most once per period.
 //! The key's last-use time on other owners therefore lags by at most one period.
 //!
-//! A period ends once the bytes written add up to an eighth of the shard's capacity. It takes about eight
-//! periods for an unused key to be evicted, so a lag of one period has little effect on eviction.
+//! A period ends once the bytes written add up to an eighth of the shard's capacity. An unused key is evicted
+//! when new writes have filled the whole shard, which takes about eight periods. A lag of one period
+//! therefore has little effect on eviction.
 //!
 //! Invariant: the queue is bounded. If it is full, the key is skipped, and its next read tries again.
 
@@ -15,9 +16,11 @@ use super::Summary;
 use super::item::Item;
 
 const PERIODS_PER_TURNOVER: usize = 8;
-/// The maximum length of a reporting period. Normally writes end a period, so a read-only workload needs this
-/// limit to keep reporting keys. LRU order matters even without writes: if a node fails, the others take over
-/// its keys and may have to evict.
+/// The maximum length of a reporting period. Without this limit, a period would never end under a read-only
+/// workload, and each key would be reported only once.
+///
+/// LRU order matters even without writes: if a node fails, the other nodes take over its keys and may have to
+/// evict entries to make room.
 const PERIOD_MS_MAX: u64 = 60_000;
 
 pub(super) struct Reads {
@@ -49,8 +52,8 @@ impl Reads {
         self.queue.push(Summary { key: key.clone(), version, used_at, is_live: true });
     }
 
-    /// Records that the other owners know about the latest read or write of `item`. Further reads of `item`
-    /// are not reported until the next reporting period.
+    /// Stops reporting reads of `item` until the next reporting period. Called when the other owners already
+    /// know that the key is in use, or are about to be told.
     pub(super) fn record_shared(&self, item: &Item) {
         item.set_reported_in(self.period);
     }
@@ -60,8 +63,9 @@ impl Reads {
         item.set_reported_in(self.period.wrapping_sub(1));
     }
 
-    /// Counts `bytes` as written. After enough bytes or enough time, starts a new period, in which each key's
-    /// reads can be reported again. `capacity` is the shard's memory for evictable entries, in bytes.
+    /// Adds `bytes` to the bytes written in this reporting period, and starts a new period if enough bytes
+    /// were written or enough time has passed. `capacity` is the shard's memory for evictable entries, in
+    /// bytes.
     pub(super) fn advance(&mut self, bytes: usize, capacity: usize, now: UptimeMs) {
         self.written_bytes += bytes;
         if self.written_bytes > capacity / PERIODS_PER_TURNOVER || now >= self.started + PERIOD_MS_MAX {

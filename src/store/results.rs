@@ -12,26 +12,28 @@ pub enum Source {
         /// Whether another owner of the key is out of memory. If so, this store rejects the write as if it
         /// were out of memory itself.
         is_replica_full: bool,
-        /// When the write was sent, if it arrived late. The store rejects a late write if a newer record of
-        /// the key may have been evicted in the meantime.
+        /// The time at which the write was sent. Set only for a write that arrived late. Such a write could
+        /// undo a newer write or delete, so the store rejects it if the key may have been written and then
+        /// evicted since this time.
         delayed_since: Option<Moment>,
     },
     /// A new write that another owner has already applied.
     Replica,
     /// A copy of a record that a client has just read or written on another node. The copy may be stale.
     ///
-    /// The store can reject this copy without counting it as evicted (see `Store::low_water_mark`). No write
-    /// is lost, because replication or repair delivers the same record separately.
+    /// Unlike with `Transfer`, rejecting this copy does not count as an eviction (see
+    /// `Store::low_water_mark`). That is safe because replication or repair delivers the same record
+    /// separately.
     InUse {
-        /// The record was up to date as of this time.
+        /// The last time at which this copy was known to be up to date.
         current_at: Moment,
     },
-    /// An existing record copied from another node's store. A copy that this store cannot keep counts as
-    /// evicted; see `Store::low_water_mark`.
+    /// An existing record copied from another node's store. If this store cannot keep the copy, it treats the
+    /// key as evicted, so that it also rejects older copies later; see `Store::low_water_mark`.
     Transfer {
         /// When the key was last written or read.
         used_at: Moment,
-        /// The record was up to date as of this time.
+        /// The last time at which this copy was known to be up to date.
         current_at: Moment,
     },
 }
@@ -143,6 +145,7 @@ pub enum Lookup {
     /// no value either.
     Absent,
     /// The key was not found here, but it may have been evicted, so another owner may still have it. Contains
-    /// the evicted version, if known; any older version on another owner is stale.
+    /// the latest version that this store knows of for the key, if any. A copy with an older version is
+    /// stale.
     Miss(Option<Version>),
 }

@@ -75,9 +75,9 @@ impl Store {
         parts
     }
 
-    /// Returns where a scan of `slots` that starts at `first` should end to cover at least `records` records.
-    /// Only whole slots are counted, so the result is always the start of a slot. Returns `None` if the scan
-    /// would reach the end of the keyspace.
+    /// Returns the end position for a scan of `slots` from `first`, chosen so that the scan covers at least
+    /// `records` records. Only whole slots are counted, so the result is always the start of a slot. Returns
+    /// `None` if the scan would reach the end of the keyspace.
     pub fn position_after(&self, first: Position, slots: &SlotSet, records: usize) -> Option<Position> {
         let (slots, mut counted) = (slots.within(first.slot()..Slot::COUNT.into()), 0);
         let mut sizes = self.map_slots(slots, |shard, slot| (slot, shard.slots.get(slot).records));

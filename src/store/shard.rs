@@ -23,12 +23,13 @@ use super::{Current, Evicted, EvictionPolicy, Held, Lookup, Put, Source, Summary
 /// Each shard reserves `1 / TOMBSTONES_SHARE` of its budget for tombstones. With 16-byte keys, that is enough
 /// for about 300 tombstones per MiB of store memory.
 const TOMBSTONES_SHARE: usize = 32;
-/// The last `1 / HEADROOM_SHARE` of a shard is headroom, which clients cannot fill with non-evictable
-/// entries. It absorbs the writes that other owners replicate before they learn that the shard is full.
+/// Each shard reserves `1 / HEADROOM_SHARE` of its entry budget as headroom, which clients cannot fill with
+/// non-evictable entries. Other owners keep replicating writes until they learn that the shard is full, and
+/// the headroom leaves space for those writes.
 const HEADROOM_SHARE: usize = 16;
-/// If another node used a key within this many milliseconds, the shard treats the key as used just now.
-/// Otherwise, network delay would make most such keys arrive out of LRU order, and the LRU lists would need
-/// frequent sorting.
+/// When another node reports that it used a key at most this many milliseconds ago, the shard rounds the time
+/// up to now. These reports always arrive slightly late, so their exact times would put the LRU lists out of
+/// order and force frequent sorting.
 const RECENT_MS: u64 = 250;
 
 // The indexes of a shard's tables.
@@ -162,8 +163,8 @@ impl Shard {
         self.tables[PROTECTED].bytes() > self.protected_bytes_max()
     }
 
-    /// Returns whether another `bytes` of non-evictable entries would fit and still leave half of the shard's
-    /// headroom free; see `HEADROOM_SHARE`.
+    /// Returns whether the shard has room for `bytes` more bytes of non-evictable entries. Half of the
+    /// reserved headroom (see `HEADROOM_SHARE`) counts as available.
     pub(super) fn fits(&self, bytes: usize) -> bool {
         self.tables[PROTECTED].bytes().saturating_add(bytes)
             <= self.entries_budget - self.entries_budget / HEADROOM_SHARE / 2
@@ -173,9 +174,10 @@ impl Shard {
         self.entries_budget - self.entries_budget / HEADROOM_SHARE
     }
 
-    /// Returns whether there is enough memory for a client to write `item`. A full shard still allows writes
-    /// that need no extra memory, such as deletes and counter updates. Removing a TTL counts as needing
-    /// memory, because the entry becomes non-evictable.
+    /// Returns whether the shard has room for a client's write of `item`.
+    ///
+    /// Writes that need no extra memory, such as deletes and counter updates, are allowed even in a full
+    /// shard. Removing a TTL is not such a write, because it adds to the memory that eviction cannot free.
     pub(super) fn has_space_for(&self, key: &Key, item: &Item, is_replica_full: bool) -> bool {
         if self.policy == EvictionPolicy::AllKeysLru && !is_replica_full || item.stored_cause().is_some() {
             return true;
@@ -228,12 +230,13 @@ impl Shard {
             return false;
         }
         if !offered.is_live {
-            // A tombstone's only purpose is to block older copies of its key. The slot's `low_water_mark`
-            // already blocks all copies up to that time, so only a later tombstone is worth fetching.
+            // A tombstone's only purpose is to make the shard reject older copies of its key. The shard
+            // already rejects copies that date from the slot's `low_water_mark` or earlier, so fetch the
+            // tombstone only if it is more recent than the mark.
             return Some(offered.used_at) > self.slots.get(key.slot()).low_water_mark();
         }
-        // `offered` has no size or TTL, so the shard cannot tell whether the entry fits. Decline the entry
-        // only if it would be the next one evicted.
+        // `offered` does not include the entry's size or TTL, so an exact check for space is impossible.
+        // Decline the entry only if the shard is nearly full and would evict this entry first.
         let is_nearly_full = self.bytes(ENTRIES) > self.entries_budget - self.entries_budget / 256;
         let is_declined = self.policy == EvictionPolicy::AllKeysLru
             && is_nearly_full
@@ -303,8 +306,8 @@ impl Shard {
             (if is_protected { PROTECTED } else { EVICTABLE }, item.cost(), item.used_at());
         let needed = |shard: &Shard| cost + shard.tables[table].growth_at(key.position());
         let capacity = self.entries_budget.saturating_sub(self.tables[PROTECTED].bytes());
-        // Drop the entry if eviction cannot free enough space. A non-evictable entry also needs room for its
-        // hash table to grow. An evictable entry does not, because eviction can empty its table.
+        // Drop the entry if it would not fit even after evicting everything. Count hash table growth only for
+        // a non-evictable entry: the evictable table would be empty by then, so it would not need to grow.
         if capacity < if is_protected { needed(self) } else { cost } {
             return Put::Dropped;
         }
@@ -313,8 +316,8 @@ impl Shard {
                 if evicted.entries == 0 {
                     return Put::TooOld;
                 }
-                // There is still no room, and the new entry is now the least recently used. Treat it as
-                // stored and then immediately evicted.
+                // There is still no room, and every entry older than the new one has been evicted. The new
+                // entry would be next, so treat it as stored and then immediately evicted.
                 self.record_lost_entry(key, used_at);
                 return Put::Stored { evicted, replaced: None };
             }
@@ -426,7 +429,7 @@ impl Shard {
     }
 
     /// Frees the expired entries of one LRU list. Returns the number of entries visited, or `None` if no list
-    /// has enough expired entries for the `sweep` mode.
+    /// needs a scan. `sweep` determines which lists need one.
     pub(super) fn sweep(&mut self, sweep: Sweep, now: UptimeMs) -> Option<usize> {
         let (expired, visited) = self.tables[EVICTABLE].take_expired(sweep, now)?;
         self.expirations += expired.len();

@@ -11,8 +11,8 @@ pub(super) struct Slots {
     /// The number of the shard's first slot.
     first: usize,
     states: Box<[SlotState]>,
-    /// The slots in which the shard has evicted an entry or declined to store one. Every lookup of a missing
-    /// key checks this bitmap, which is small enough to stay in the CPU cache.
+    /// The slots in which the shard has evicted or rejected an entry. Every lookup of a missing key checks
+    /// this set, so it is kept as a separate bitmap that fits in the CPU cache.
     pub(super) evicted: SlotSet,
     /// For each database, the number of entries in each slot. The vector is empty if the database was never
     /// used.
@@ -29,15 +29,15 @@ pub struct SlotState {
     pub digest: u64,
     /// The number of entries and tombstones.
     pub records: u32,
-    /// Approximately when the slot last changed: the latest last-use time that any record had when it was
-    /// stored or evicted.
+    /// Approximately when the slot last changed. Storing or evicting a record raises this to the record's
+    /// last-use time.
     pub changed_at: Moment,
     low_water_mark: Moment,
 }
 
 impl SlotState {
-    /// Returns how recent the slot's discarded records are: no evicted entry or dropped tombstone was used
-    /// after this time. See [`Store::low_water_mark`](super::Store::low_water_mark).
+    /// Returns the latest last-use time among the slot's evicted entries and dropped tombstones, if there are
+    /// any. See [`Store::low_water_mark`](super::Store::low_water_mark).
     pub fn low_water_mark(&self) -> Option<Moment> {
         Some(self.low_water_mark).filter(|mark| *mark > Moment::EARLIEST)
     }

@@ -25,19 +25,20 @@ use super::hasher::{Count, Seeded};
 use super::item::Item;
 use super::peek::peek;
 
-/// An LRU list is split when its length reaches a multiple of this value, the capacity of a 2048-bucket hash
-/// table. Sorting a list of this length takes under half a millisecond.
+/// The length at which an LRU list is split, equal to the capacity of a 2048-bucket hash table. Sorting a
+/// list of this length takes under half a millisecond. If a split fails, it is retried at the next multiple
+/// of this length.
 const SPLIT_AT: usize = capacity(2048);
 /// Adjacent LRU lists are merged when their combined length is at most this value.
 const MERGED_MAX: usize = SPLIT_AT / 8;
-/// Finding the list with the oldest item requires checking every list. To amortize that cost, eviction takes
-/// a batch of items from the list: up to `1 / EVICTED_SHARE` of its length.
+/// Eviction checks every list to find the one with the oldest item. To amortize that search, it then evicts a
+/// batch of items from that list: up to `1 / EVICTED_SHARE` of the list's length.
 const EVICTED_SHARE: usize = 64;
 /// A list still counts as sorted if its last-use times are out of order by at most this many milliseconds.
 const JITTER_MS: u64 = 20;
-/// The number of expiration times that a list tracks.
+/// Each list tracks only its earliest expiration times, up to this many.
 const TRACKED_EXPIRIES: usize = 64;
-/// The maximum cost of a worthwhile scan for expired items, in items visited per item freed.
+/// `Sweep::Dense` scans a list only if at least one in this many items appears to have expired.
 const VISITS_PER_EXPIRY: usize = 2 * SPLIT_AT / TRACKED_EXPIRIES;
 
 pub(super) struct Table {
@@ -50,8 +51,8 @@ pub(super) struct Table {
     hash_seed: u64,
     /// The eviction cursor: the index of the current list, and the number of items still to evict from it.
     evicting: (usize, usize),
-    /// The current eviction batch stops at the first item that was used after this time. This keeps the batch
-    /// from evicting hot keys when its list has only a few cold ones.
+    /// The cutoff for the current batch of evictions: items used after this time are not evicted. A batch
+    /// comes from a single list, so without a cutoff it could run out of cold keys and evict hot ones.
     evicting_until: Moment,
     len: usize,
     /// The size of the items and the hash tables in bytes.
@@ -226,8 +227,8 @@ impl Table {
         Some(list)
     }
 
-    /// Scans one list and removes its expired items. Returns those items and the number of items visited.
-    /// Returns `None` if no list has enough expired items for the `sweep` mode.
+    /// Scans one list and removes its expired items. Returns those items and the number of items visited, or
+    /// `None` if no list needs a scan. `sweep` determines which lists need one.
     pub(super) fn take_expired(&mut self, sweep: Sweep, now: UptimeMs) -> Option<(Vec<Item>, usize)> {
         let due = self.lists.iter().enumerate().filter(|(_, list)| list.is_due(sweep, now));
         let (list, _) = due.min_by_key(|(_, list)| list.first_expiry)?;
@@ -336,8 +337,10 @@ impl List {
     }
 
     /// Updates `oldest` after an item was removed or moved to the front. `moved` is the item's previous
-    /// last-use time. To avoid a CPU cache miss, the list's tail is read only if the item may have been the
-    /// oldest.
+    /// last-use time.
+    ///
+    /// Reading the list's tail is likely to miss the CPU cache, so the read is skipped if the item was
+    /// clearly not the oldest.
     fn update_oldest(&mut self, moved: Moment) {
         if self.is_sorted && Some(moved - JITTER_MS) <= self.oldest || self.lru.is_empty() {
             self.oldest = self.lru.peek_lru().map(|(item, ())| item.used_at());
@@ -369,12 +372,12 @@ impl List {
         if self.buckets == 0 {
             self.buckets = buckets_for(len);
         } else if rebuilt && len > capacity(self.buckets) / 2 {
-            // The table has grown, because hashbrown rehashes in place only if a table is at most half full.
-            // See `reserve_rehash_inner` in hashbrown.
+            // hashbrown rehashes in place only if a table is at most half full (see its
+            // `reserve_rehash_inner`). This table was more than half full, so the rehash has grown it.
             self.buckets = buckets_for(len.max(capacity(self.buckets) + 1));
             // Removed items leave deletion markers in their buckets, so a table can grow while it still has
-            // room. Undo the growth if the items fit in 75% of the old capacity. A fuller table would soon
-            // grow again.
+            // room. Undo the growth if the items fit in 75% of the old capacity. Above 75%, shrinking is
+            // wasted work, because the table would soon have to grow again.
             if len <= capacity(self.buckets / 2) / 4 * 3 {
                 self.shrink_table();
             }

@@ -1,4 +1,4 @@
-//! Tests which keys and values a node accepts. Every node must return them unchanged, whether or not it owns
+//! Tests for the limits on keys and values. Every node must return a value unchanged, whether or not it owns
 //! the key.
 
 use std::time::Duration;

@@ -60,9 +60,10 @@ impl Leases {
         if boot_id == lease.boot_id {
             return requested_us < lease.requested_us;
         }
-        // A request with the previous boot ID normally comes from a process that has exited, so it is stale.
-        // But that process may still be alive, if a duplicate with the same node ID ran briefly. So accept
-        // new requests from the previous process once the current process's lease has expired.
+        // A request with the previous boot ID is normally a delayed message from before the member restarted.
+        // However, the previous process can still be alive: the newer one may have been a short-lived
+        // duplicate with the same node ID. To recover from that case, accept new requests from the previous
+        // process once the newer process's lease has expired.
         let is_active = lease.last.is_some_and(|(_, at)| now <= at + Leases::LEASE_MS);
         lease
             .previous
@@ -98,8 +99,8 @@ impl Leases {
         if self.has_conflicting_lease(ours, now) {
             return false;
         }
-        // A node outside the ring owns no slots and cannot use its lease to serve keys, so that lease does
-        // not need to be tracked.
+        // Track the lease only if `member` is in the ring. Otherwise, it owns no slots and cannot use the
+        // lease to serve keys.
         if let Some(lease) = self.granted.get_mut(member).filter(|_| ring.has_member(member)) {
             lease.last = Some((ours, now));
         }
@@ -108,8 +109,9 @@ impl Leases {
 
     /// Returns whether a member may still be using a lease for a ring other than `ring`.
     ///
-    /// Such a lease counts until it expires or its holder switches to `ring`. Switching to a third ring is
-    /// not enough: the holder may still use the old lease to acknowledge in-flight writes.
+    /// For example, suppose that `ring` is B and a member holds a lease for ring A. The lease conflicts until
+    /// it expires or the member switches to B. If the member switches to ring C instead, the lease still
+    /// conflicts, because the member could use it to acknowledge in-flight writes.
     pub(crate) fn has_conflicting_lease(&self, ring: Fingerprint, now: UptimeMs) -> bool {
         let conflicts = |(under, at): (Fingerprint, UptimeMs)| under != ring && now <= at + Leases::LEASE_MS;
         self.granted.values().any(|lease| lease.their_ring != ring && lease.last.is_some_and(conflicts))

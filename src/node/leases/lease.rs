@@ -38,8 +38,8 @@ use crate::runtime::spawn;
 use crate::types::{NodeId, Slot, UptimeMs, is_injected};
 
 impl Node {
-    /// Returns a callback that tells gossip whether this node has recently heard from a member over a link.
-    /// Links carry traffic several times a second, so the answer is always up to date.
+    /// Returns a callback that tells gossip whether this node has recently heard from a member over TCP.
+    /// Members exchange heartbeats several times a second, so the callback needs no probe of its own.
     #[must_use]
     pub fn liveness_check(links: &Arc<Links>) -> LivenessCheck {
         let links = Arc::downgrade(links);
@@ -221,8 +221,9 @@ impl Node {
         self.ownership.holds_all_leases(placement, slot, self.clock.uptime_ms())
     }
 
-    /// Like `Placement::may_act_in_failover`, but also returns `false` if this process has stalled since
-    /// `placement` took effect.
+    /// Returns `true` if this node is allowed to serve a retried request without the slot's leases; see
+    /// `Placement::may_act_in_failover`. Always `false` if this process has stalled since `placement` took
+    /// effect.
     pub(crate) fn may_act_in_failover(&self, placement: &Placement) -> bool {
         let now = self.clock.uptime_ms();
         self.ownership.is_current(placement, now)
@@ -237,8 +238,9 @@ impl Node {
 
     /// Returns `true` if this process has been running for `duration` without a message from `address`.
     ///
-    /// The count restarts after a stall (a process pause), because a paused process receives nothing.
-    /// Otherwise, every member would look down, and this node would serve stale records without asking them.
+    /// The timer restarts after a process stall, because a stalled process receives no messages. Without the
+    /// restart, every member would appear to be down after a stall. This node would then serve its own,
+    /// possibly stale, records without querying the other owners.
     fn is_silent_for(&self, address: SocketAddr, duration: Duration) -> bool {
         let running_for = Duration::from_millis(self.clock.uptime_ms().since(self.resumed_at()));
         (running_for >= duration || is_injected("stall-is-silence"))
@@ -283,9 +285,9 @@ impl Node {
     /// Returns the members that must be contacted on this heartbeat, even if they share no slot with this
     /// node.
     ///
-    /// If `fails_over` is set, returns all members. The flag means that this node has cached which members
-    /// hold records in some slot (`UndrainedCache`). That cache is valid only while this node keeps renewing
-    /// its leases from the members.
+    /// Returns all members if `fails_over` is set, which means that `UndrainedCache` has entries. That cache
+    /// lets a key lookup skip the members that hold no records in the slot. Skipping a member requires a
+    /// valid lease from it, so every lease must be renewed.
     fn members_to_contact(&self, placement: &Placement, fails_over: bool) -> BTreeSet<NodeId> {
         let (view, links) = (self.members(), &self.links);
         let needs_contact = |(member, address): &(&NodeId, SocketAddr)| {

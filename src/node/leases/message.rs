@@ -57,8 +57,8 @@ pub struct LeaseResponse {
     /// The sync report: the slots in which the requester may be missing writes. `None` if the lease was not
     /// granted; a later request may succeed.
     pub out_of_sync: Option<SlotSet>,
-    /// The subset of `out_of_sync` in which the requester may hold outdated values. In the remaining slots,
-    /// it can only be missing keys.
+    /// The slots in which the requester may hold outdated values. This is a subset of `out_of_sync`. In the
+    /// rest of `out_of_sync`, the requester may lack keys, but the values that it has are current.
     pub missed: SlotSet,
     /// The flushes (deletes by key prefix) that the responder knows about. Empty if the requester already has
     /// the same list, according to the digest in its request. The requester must apply these flushes before

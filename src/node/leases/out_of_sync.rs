@@ -22,8 +22,8 @@ pub(crate) struct OutOfSync {
 #[derive(Debug, Default)]
 struct Pending {
     slots: SlotSet,
-    /// The slots that were added to `slots`, or added again, since the latest push started. That push may
-    /// lack their newest writes, so they need another push.
+    /// The slots passed to `mark_all` since the latest push started. That push may not include their newest
+    /// writes, so they need another push.
     marked: SlotSet,
     /// The subset of `slots` in which the member may hold outdated values, because it may have missed writes.
     /// In the remaining slots it can only be missing keys, for example because it has just become an owner.
@@ -45,8 +45,8 @@ impl OutOfSync {
         }
     }
 
-    /// Records that `member` may have missed writes in `slots`. Unlike `mark_all`, this implies that the
-    /// member may hold outdated values, and not just lack some keys.
+    /// Records that `member` may hold outdated values in `slots`, because it may have missed writes. If the
+    /// member can only be missing keys, use `mark_all` instead.
     pub(crate) fn mark_missed(&mut self, slots: &SlotSet, member: &NodeId) {
         self.mark_all(slots, member);
         if let Some(pending) = self.members.get_mut(member) {
@@ -88,8 +88,8 @@ impl OutOfSync {
         }
     }
 
-    /// Returns the nodes other than `member` that may be missing writes in `slots`, each with its affected
-    /// slots. Only nodes that match the `is_away` filter are included.
+    /// Returns the nodes that may be missing writes in `slots`, each with its affected slots. Skips `member`,
+    /// and any node for which `is_away` returns `false`.
     pub(crate) fn of_others(
         &self,
         member: &NodeId,
@@ -126,8 +126,9 @@ impl OutOfSync {
         self.of(member)
     }
 
-    /// Records that `member` has acknowledged the records pushed for `slots`. If the member may have missed
-    /// more writes in a slot since `start_push`, that slot still needs another push.
+    /// Removes `slots` from the pending slots of `member`, which has acknowledged the pushed records. A slot
+    /// that was marked again after `start_push` stays pending, because the push may not include its newest
+    /// writes.
     pub(crate) fn acknowledge(&mut self, member: &NodeId, slots: &SlotSet) {
         if let Some(pending) = self.members.get_mut(member) {
             let mut done = slots.clone();

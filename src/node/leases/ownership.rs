@@ -20,11 +20,11 @@ use crate::runtime::StallDetector;
 use crate::store::Store;
 use crate::types::{Moment, NodeId, Slot, SlotSet, UptimeMs, is_injected};
 
-/// The minimum process pause that counts as a stall. The first request or heartbeat after the pause detects
-/// the stall.
+/// A process pause of at least this many milliseconds counts as a stall, which invalidates this node's
+/// leases. The first request or heartbeat after the pause detects the stall.
 ///
-/// A shorter pause is safe to ignore. Other nodes must wait for this node's leases to expire before taking
-/// over its slots, and a lease lasts longer than such a pause.
+/// A shorter pause is harmless, because a lease outlasts it. Other nodes cannot take over this node's slots
+/// until this node's leases expire.
 const STALLED_MS: u64 = 2 * HEARTBEAT_PERIOD.as_millis() as u64;
 
 /// This node's ring and leases, and the slots in which other members may be missing writes.
@@ -75,7 +75,7 @@ impl Ownership {
     /// Waits until the current ring satisfies `condition`.
     pub(crate) async fn wait_for_ring(&self, condition: impl Fn(&Ring) -> bool) {
         let mut rings = self.watch_ring();
-        // `changed` cannot fail, because `self` owns the sender.
+        // `changed` cannot fail, because `self` keeps the `watch::Sender` alive.
         while !condition(&self.placement_full().ring) && rings.changed().await.is_ok() {}
     }
 
@@ -136,8 +136,9 @@ impl Ownership {
 
     /// Returns how far this node may lag behind the other owners of `slot`, in milliseconds.
     ///
-    /// The lag is zero if this node holds the slot's leases and no member has reported a missed write. While
-    /// the leases are valid, the other owners replicate each write to this node before they acknowledge it.
+    /// The lag is zero if this node holds the slot's leases and is not known to have missed a write. While
+    /// the leases are valid, the other owners replicate each write to this node before replying to the
+    /// client.
     pub(crate) fn lag_ms(&self, slot: Slot, now: UptimeMs) -> u64 {
         let placement = self.placement.load();
         let is_current = self.is_current(&placement, now) && placement.is_complete();
@@ -148,11 +149,11 @@ impl Ownership {
         state.synced_at.get(&self.placement.load(), slot, now).age_ms(now).max(1)
     }
 
-    /// Moves the slot's sync time (when it was last known to be up to date) back to `current_at`. Never moves
-    /// the time forward.
+    /// Records that this node's data in `slot` is only known to be up to date as of `current_at`. Keeps the
+    /// existing time if that is earlier.
     ///
-    /// Call this after copying a missing or evicted key from another node. The copy was up to date at
-    /// `current_at`, but the key may have been overwritten since.
+    /// Call this after copying a missing or evicted key from another node. `current_at` is when the copy was
+    /// last known to be up to date. A slot is only as up to date as its stalest record.
     pub(crate) fn adopt(&self, slot: Slot, current_at: Moment) {
         self.sync_state.lock().synced_at.adopt(slot, current_at);
     }
@@ -171,7 +172,8 @@ impl Ownership {
         result
     }
 
-    /// Calls `update`, and then wakes the task that sends other members the records that they are missing.
+    /// Calls `mark` with the locked `SyncState`. Then wakes the sync task, which pushes missing records to
+    /// other members.
     pub(crate) fn update_and_sync(&self, mark: impl FnOnce(&mut SyncState, &Placement)) {
         self.update(mark);
         self.sync_needed.notify_one();
@@ -207,7 +209,7 @@ impl Ownership {
     /// Waits until `is_in_sync` has stayed `true` for the duration `quiet`.
     pub(crate) async fn wait_until_quiet(&self, quiet: Duration) {
         let mut in_sync = self.watch_in_sync();
-        // `wait_for` cannot fail, because `self` owns the sender.
+        // `wait_for` cannot fail, because `self` keeps the `watch::Sender` alive.
         while in_sync.wait_for(|in_sync| *in_sync).await.is_ok() {
             if timeout(quiet, in_sync.wait_for(|in_sync| !in_sync)).await.is_err() {
                 return;
@@ -271,7 +273,8 @@ impl Ownership {
     /// Returns `true` if this node holds all the leases required to commit a conditional write in `slot`. The
     /// leases ensure that only one node at a time commits conditional writes in a slot.
     ///
-    /// The result can be `true` while a former owner of the slot is still handing off records to this node.
+    /// A `true` result does not mean that this node has all of the slot's records: a former owner may still
+    /// be handing them off.
     pub(crate) fn holds_all_leases(&self, placement: &Placement, slot: Slot, now: UptimeMs) -> bool {
         self.is_current(placement, now)
             && placement.is_complete()

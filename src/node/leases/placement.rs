@@ -36,11 +36,11 @@ pub(crate) const SILENT_AFTER: Duration = HEARTBEAT_PERIOD
     .expect("duration should not overflow")
     .checked_div(2)
     .expect("divisor should be nonzero");
-/// After a ring change, this node waits for a lease from every member, except members that have been
-/// unresponsive for this long.
+/// After a ring change, this node waits for a lease from every member. It stops waiting for a member that has
+/// been unresponsive for this long.
 ///
-/// The value is roughly the time it takes to remove a failed member from the ring. The wait blocks
-/// conditional writes, so a larger value would make them time out.
+/// The value is roughly the time it takes to remove a failed member from the ring. Conditional writes are
+/// blocked while this node waits, so they would time out if the value were larger.
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_millis(1300);
 
 /// A ring and the leases received under it. Each lease comes with a sync report, which lists the slots in
@@ -106,8 +106,8 @@ impl Placement {
     /// Returns a new `Placement` with the same ring and no leases.
     pub(crate) fn reset(&self, now: UptimeMs) -> Placement {
         let expected = self.reports.lock().keys().cloned().collect();
-        // Set `since` to `now + 1` so that the new placement rejects leases requested in the current
-        // millisecond. Those requests may have been sent before the reset.
+        // The new `Placement` must reject leases that were requested before the reset. Timestamps are in
+        // whole milliseconds, so pass `now + 1` to also reject requests sent earlier in this millisecond.
         Placement::with_ring(&self.me, self.ring.clone(), self.addresses.clone(), expected, now + 1)
     }
 
@@ -176,8 +176,8 @@ impl Placement {
         self.out_of_sync[word].load(Ordering::Acquire) & bit == 0
     }
 
-    /// Like `is_synced`, but considers only reports from the current owners of `slot`. The result can be
-    /// `true` while a former owner is still handing off records.
+    /// Returns `true` if no current owner of `slot` reports that this node may be missing writes in it.
+    /// Unlike `is_synced`, this ignores former owners that are still handing off records.
     pub(crate) fn is_synced_with_owners(&self, slot: Slot) -> bool {
         self.is_synced(slot) || {
             let reports = self.reports.lock();
@@ -246,11 +246,12 @@ impl Placement {
         index.is_some_and(|index| self.leases[index].load(Ordering::Acquire) > now.0)
     }
 
-    /// Returns `true` if this node may serve a failover request. The coordinator sends one when an owner
-    /// cannot serve a key: it collects the key's records from the reachable owners, and then retries.
+    /// Returns `true` if this node is allowed to serve a *failover* request, which does not require the
+    /// slot's leases. A failover request is a retry: the coordinator sends it after collecting the key's
+    /// records from the reachable owners.
     ///
-    /// Right after a ring change, other nodes may still be serving the key under the previous ring. So this
-    /// returns `false` until one of these holds:
+    /// Right after a ring change, other nodes could still be serving the key under the previous ring.
+    /// Failover requests are therefore allowed only in these cases:
     /// - [`Placement::is_complete`] is `true`.
     /// - The ring change is more than one lease duration old, and every responsive member has granted a lease
     ///   for this ring. `is_silent` identifies the unresponsive members.
@@ -304,9 +305,9 @@ impl Placement {
         missed: SlotSet,
         requested_us: u64,
     ) -> bool {
-        // A reader must never see a lease before the `out_of_sync` bits that came with it, so hold the lock
-        // until the lease is stored. Otherwise, a concurrent call could find the report unchanged and store
-        // its lease while this call is still setting the bits.
+        // Other threads read `leases` and `out_of_sync` without locking, so `out_of_sync` must be updated
+        // before the lease is stored. Hold the lock across both steps. Otherwise, a concurrent `renew` with
+        // an identical report could store its lease while this call is still updating `out_of_sync`.
         let mut reports = self.reports.lock();
         let mut is_new = false;
         match reports.get_mut(member) {
@@ -350,9 +351,10 @@ impl Placement {
 
     /// Recomputes the slots in which this node may be missing writes, from the members' `Report`s.
     ///
-    /// A new `Placement` assumes that writes are missing in every slot. This method does nothing until:
-    /// - every member has either sent a report or timed out, and
-    /// - `is_unbound` is `true`: none of the leases that this node granted for other rings is still in use.
+    /// A new `Placement` assumes that writes are missing in every slot. It starts using the reports once both
+    /// of these conditions hold:
+    /// - Every member has either sent a report or timed out.
+    /// - `is_unbound` is `true`, which means that no member still uses this node's leases for other rings.
     ///
     /// From then on, `is_complete` is `true`, and each new report takes effect immediately.
     pub(crate) fn refresh(&self, is_unbound: bool, has_timed_out: impl Fn(SocketAddr) -> bool) {
@@ -376,11 +378,12 @@ impl Placement {
     }
 }
 
-/// Caches, for each slot, the members that may still hold records in that slot. When a coordinator needs the
-/// newest record for a key, it can use this list to avoid querying the whole cluster.
+/// For each slot, caches the members that may hold its records: the owners, and any node that has not
+/// finished its handoff. A coordinator can then look for a key's newest record without querying the whole
+/// cluster.
 ///
-/// The coordinator builds a slot's list by querying all members once. The list expires one lease duration
-/// after the coordinator started those queries.
+/// The coordinator builds a slot's list by querying all members once. It uses the list for `SILENT_AFTER`,
+/// measured from the start of those queries.
 #[derive(Debug, Default)]
 pub(crate) struct UndrainedCache(Mutex<BTreeMap<Slot, (Vec<NodeId>, UptimeMs)>>);
 
@@ -392,8 +395,8 @@ impl UndrainedCache {
         !slots.is_empty()
     }
 
-    /// Returns the cached list of members that may still hold records in `slot`. Also returns when this node
-    /// started the queries that produced the list.
+    /// Returns the cached list of members that may still hold records in `slot`, and the time at which this
+    /// node started building the list.
     pub(crate) fn get(&self, slot: Slot) -> Option<(Vec<NodeId>, UptimeMs)> {
         self.0.lock().get(&slot).cloned()
     }

@@ -2,10 +2,10 @@
 //! date.
 //!
 //! The sync time helps detect stale records. Suppose that this node misses a delete, and the other owner
-//! later purges the tombstone. This node would then keep the deleted value. To catch this, each owner reports
-//! a time per slot: the latest use of any record that it has purged or evicted. If that time is after the
-//! sync time, this node's copy of the slot may be stale; see
-//! [`low_water`](crate::node::repair::low_water).
+//! later purges the tombstone. This node would then keep the deleted value. To catch this, the other owner
+//! remembers how recently its purged or evicted records were used, as one timestamp per slot. If that
+//! timestamp is after this node's sync time, one of those records may be a write that this node never
+//! received; see [`low_water`](crate::node::repair::low_water).
 //!
 //! The sync time advances as the slot's other owners renew this node's leases. It stops advancing when the
 //! renewals stop, when this node loses the slot, or when a member reports that this node missed writes.
@@ -55,8 +55,8 @@ struct Absence {
     removed_at: UptimeMs,
     /// The slots in which the member had every write when it was removed from the ring.
     complete: SlotSet,
-    /// The size of the ring before the partition that cut the member off. Members that drop out within
-    /// `SAME_PARTITION_MS` of each other count as one partition.
+    /// The size of the ring before the member dropped out. If several members drop out within
+    /// `SAME_PARTITION_MS` of each other, this is the size before the first one did.
     members_before: usize,
     /// The smallest size of this node's ring since the member was removed.
     members_min: usize,
@@ -96,8 +96,9 @@ impl SyncedAt {
 
     /// Saves the current sync times of `slots`.
     ///
-    /// Sync times are computed from the leases in `placement`. Call this before those leases stop applying:
-    /// before replacing `placement`, or before recording missed writes in `slots`.
+    /// Call this before replacing `placement`, and before recording missed writes in `slots`. After either
+    /// change, `get` can no longer compute these times from the current leases, and relies on the saved
+    /// times.
     pub(crate) fn stop(&mut self, placement: &Placement, slots: impl Iterator<Item = Slot>, now: UptimeMs) {
         for slot in slots {
             self.stopped[slot.index()] = self.get(placement, slot, now);
@@ -150,7 +151,7 @@ impl SyncedAt {
 
     /// Updates the sync times for a ring change. Call this before updating `out_of_sync` for the new ring.
     ///
-    /// Returns the slots that each member gains, limited to those in which the member may be missing writes.
+    /// Returns, for each member, the newly assigned slots in which that member may be missing writes.
     pub(crate) fn change_ring(
         &mut self,
         change: &RingChange<'_>,

@@ -38,9 +38,11 @@ const POLL_PERIOD: Duration = Duration::from_millis(20);
 pub(crate) struct Progress {
     /// Set once this node has joined or started a cluster.
     pub(super) admitted: SetOnce<()>,
-    /// The address of a node that sent gossip with incompatible ring settings, used as an extra seed. This
-    /// lets a node that was restarted with new settings find its former cluster instead of starting a second
-    /// one.
+    /// The address of a node that sent gossip with incompatible ring settings. This node uses the address as
+    /// an extra seed.
+    ///
+    /// If this node was restarted with new settings, the gossip may come from its former cluster. Contacting
+    /// the sender keeps this node from starting a second cluster.
     pub(super) incompatible: watch::Sender<Option<SocketAddr>>,
     state: Mutex<State>,
 }
@@ -74,8 +76,8 @@ impl JoinRound {
         reason.or(self.unresolved.first().map(String::as_str))
     }
 
-    /// Returns `(reason, is_member)` for each seed with incompatible ring settings; see
-    /// `JoinResult::Incompatible`.
+    /// Returns one pair for each seed with incompatible ring settings: a description of the mismatch, and
+    /// whether the seed is already a cluster member.
     fn incompatible(&self) -> impl Iterator<Item = (&String, bool)> {
         self.attempts.iter().filter_map(|(_, result)| match result {
             Some(JoinResult::Incompatible { reason, is_member }) => Some((reason, *is_member)),
@@ -230,8 +232,8 @@ fn possible_member(observation: &Observation<'_>) -> Option<String> {
         None => Some(format!("{address} is a member according to gossip, but has not responded over TCP")),
         Some(Admission::Joining | Admission::Bootstrapping) => None,
     });
-    // When nodes with different ring settings start together, only the larger group may start a cluster. This
-    // node's group (itself and its peers) must therefore outnumber the incompatible seeds.
+    // Nodes that start at the same time with different ring settings must not form two clusters. This node
+    // therefore starts a cluster only if it and its peers outnumber the seeds with incompatible settings.
     let outnumbered = observation.round.and_then(|round| round.incompatible().nth(observation.peers.len()));
     rejection.or(peer_reason).or(outnumbered.map(|(reason, _)| reason.clone()))
 }
@@ -332,8 +334,8 @@ impl Lifecycle {
 impl Node {
     /// Returns an error if this node has not joined or started a cluster yet.
     ///
-    /// A node that has no seeds and meets its quorum is about to start its own cluster. In that case, waits
-    /// for the cluster to start, but not past `deadline`.
+    /// If this node has no seeds and already has a quorum, it is about to start its own cluster. In that
+    /// case, this method first waits for the cluster to start, but not past `deadline`.
     pub(crate) async fn check_admitted(&self, deadline: Instant) -> Result<(), NodeError> {
         if !self.lifecycle.is_admitted()
             && self.config.join.is_empty()

@@ -19,7 +19,8 @@ const SKEW_WARNING_MS: u64 = 1000;
 const SKEW_RECOVERED_MS: u64 = 500;
 
 /// The largest clock skew that this node compensates for when it assigns versions. Clocks that are further
-/// ahead are ignored. If a cluster secret is set, a larger skew also makes authentication fail.
+/// ahead are ignored. The value matches the largest skew that authentication tolerates (`WINDOW_MS` in
+/// `security::replay`).
 pub(crate) const FOLLOWED_SKEW_MAX_MS: i64 = 30_000;
 
 /// The offset of a member's clock from this node's clock.
@@ -82,8 +83,8 @@ impl Node {
     /// Returns the timestamp for a new version: an estimate of the time on the clock that is furthest ahead
     /// in the cluster.
     ///
-    /// For example, if a member's clock is 2 s ahead, this node adds 2 s to its own time. Otherwise, a new
-    /// write on this node could lose to an earlier write on that member.
+    /// For example, if a member's clock is 2 s ahead, this node adds 2 s to its own time. Without this
+    /// offset, a new write on this node could lose to an earlier write on that member.
     pub(crate) fn version_time_ms(&self) -> UnixMs {
         self.clock.wall() + self.health.ahead_ms()
     }

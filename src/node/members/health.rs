@@ -2,8 +2,8 @@
 //!
 //! `Health` does not track membership and performs no I/O.
 //!
-//! Invariant: former members do not accumulate here. A former member's entry is dropped once that node stops
-//! requesting or granting leases.
+//! Invariant: former members do not accumulate here. A former member's entry is dropped once its heartbeats
+//! stop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -115,7 +115,9 @@ impl Health {
         });
     }
 
-    /// Records a response from `member`. `clocks` holds the member's wall-clock time, then this node's.
+    /// Records a response from `member`. `clocks` is a pair of wall-clock times: the member's and this
+    /// node's.
+    ///
     /// Returns the new clock offset if the member's clock has just become skewed or has just recovered.
     pub(crate) fn record_response(
         &self,
@@ -146,8 +148,9 @@ impl Health {
     /// Finds the member whose clock is furthest ahead, and stores its offset in `ahead_ms`. Called on every
     /// heartbeat.
     pub(crate) fn compare_clocks(&self, now: UptimeMs) {
-        // Ignore members that have not been seen for `FOLLOWED_SKEW_MAX_MS`. By then, this node's clock has
-        // passed the timestamps of their last writes, so new versions are higher even without an offset.
+        // `ahead_ms` is added to version timestamps, so that new writes win over a member's earlier writes.
+        // That is unnecessary for a member last seen more than `FOLLOWED_SKEW_MAX_MS` ago: this node's clock
+        // has already passed the timestamps of that member's writes.
         let is_recent = |contact: &&Contact| {
             contact.seen_at.is_some_and(|seen_at| now <= seen_at + FOLLOWED_SKEW_MAX_MS as u64)
         };

@@ -34,13 +34,15 @@ use crate::types::NodeId;
 
 /// The interval between join attempts, and between member list pulls, until this node has joined.
 ///
-/// The interval is short so that a replacement node joins quickly. If the replacement reuses a failed node's
-/// ID, its attempts are rejected until the failed node is declared dead.
+/// A node that reuses a failed node's ID is rejected until the failed node is declared dead. The short
+/// interval lets it join soon afterward.
 const UNADMITTED_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval between join rounds while this node is serving without peers.
 const ALONE_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval between join rounds when there is no hurry: either this node has joined and is only looking
-/// for seeds outside its cluster, or UDP is blocked.
+/// The interval between join rounds in two cases:
+/// - This node has joined and has peers. It still tries the other seeds, in case they have formed a separate
+///   cluster.
+/// - UDP is blocked, which makes each attempt expensive for the seed.
 const SLOW_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum interval between member list pulls.
 const PULL_INTERVAL_MAX: Duration = Duration::from_secs(30);
@@ -86,8 +88,8 @@ async fn pull_loop(node: &Node) {
         // Pull first from the member that reported a different ring. The other peers may be as out of date as
         // this node.
         //
-        // Do so even if gossip has declared the member dead. It may be alive with UDP blocked, and a pull
-        // uses TCP.
+        // Try that member even if gossip has declared it dead. If only UDP is blocked, the pull still works,
+        // because it uses TCP.
         if let Some(differing) = differing.take().and_then(|member| node.members().get(&member).cloned()) {
             peers.retain(|peer| peer.node_id != differing.node_id);
             peers.insert(0, differing);

@@ -18,15 +18,15 @@ use crate::node::Node;
 use crate::node::leases::ownership::Ownership;
 use crate::types::{NodeId, is_injected};
 
-/// How long a leaving node keeps running after its handoff is complete. Some members may not know yet that
-/// the node is leaving, and may still send records to it.
+/// How long a leaving node keeps running after its handoff is complete. The delay lets it handle records from
+/// members that do not know yet that it is leaving.
 const LINGER: Duration = Duration::from_secs(1);
 
 impl Node {
     /// Reclassifies a connection error, so that [`LinkError::Refused`] is returned only if `member` is down.
     ///
-    /// A firewall or load balancer can refuse connections to a running member, so a refusal alone is no
-    /// proof.
+    /// A refused connection alone does not prove that the member is down. A firewall or load balancer can
+    /// also refuse connections to a running member.
     pub(crate) fn refused_if_gone(&self, member: &NodeId, error: LinkError) -> LinkError {
         let is_dead = self.members().get(member).is_some_and(|seen| seen.status == Status::Unhealthy);
         let has_left = self.has_left(member);
@@ -50,8 +50,8 @@ impl Node {
         }
     }
 
-    /// Returns `true` if gossip reports that `member` has left and exited, but the member is still in this
-    /// node's ring.
+    /// Returns `true` if gossip reports that `member` has left and exited, but this node has not yet removed
+    /// it from its `Placement` (the ring and the member addresses).
     pub(crate) fn has_left(&self, member: &NodeId) -> bool {
         let view = self.members();
         view.get(member).is_none()

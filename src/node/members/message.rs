@@ -50,10 +50,11 @@ pub enum JoinResult {
     Rejected(String),
     /// A node responded over TCP, but UDP between the two nodes is blocked.
     UdpBlocked(String),
-    /// The seed rejected the connection, or the seed has not joined a cluster yet and cannot reach this node.
+    /// One of two failures that either node's configuration could have caused:
+    /// - The seed rejected the connection.
+    /// - The seed cannot reach this node, and has not joined a cluster itself.
     ///
-    /// Either node could be misconfigured. To be safe, this node does not start a new cluster if it has no
-    /// peers.
+    /// If this node has no peers, it assumes that the fault is its own and does not start a new cluster.
     Isolated(String),
     /// Nothing responds at the address, or the responder is not a node of this cluster.
     Absent(String),

@@ -21,8 +21,8 @@ use crate::node::message::{Links, Request};
 use crate::runtime::{spawn, spawn_critical};
 use crate::types::NodeId;
 
-/// Runs one tick of the reachability state machine. `contacted` is the number of members contacted in the
-/// current heartbeat.
+/// Runs one tick of the reachability state machine. `contacted` is the number of members that this node sends
+/// the current heartbeat to. A heartbeat does not always go to every member.
 pub(crate) fn check_reachability(node: &Node, placement: &Placement, contacted: usize) {
     let (now, members) = (node.clock.uptime_ms(), node.members());
     node.health.retain(|member| {
@@ -60,8 +60,10 @@ pub(crate) fn check_reachability(node: &Node, placement: &Placement, contacted: 
     }
 }
 
-/// Pings a member directly, bypassing any relay. The member may be unable to connect to this node, so this
-/// function also opens connections that the member can use for its requests.
+/// Pings a member directly, bypassing any relay.
+///
+/// Also opens reversed connections, which carry the member's requests to this node. The member needs them if
+/// it cannot connect to this node itself.
 async fn probe(node: Node, member: NodeId, address: SocketAddr, is_continuous: bool) {
     let started = Instant::now();
     let ping = async {

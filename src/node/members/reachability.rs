@@ -31,7 +31,7 @@ use crate::gossip::{Member, Members, Status};
 use crate::node::leases::placement::{Placement, SILENT_AFTER};
 use crate::types::{NodeId, UptimeMs, splitmix};
 
-/// How long a member may go without responding directly before requests to it are sent through a relay.
+/// If a member sends nothing over its direct link for this long, requests to it go through a relay.
 const RELAY_AFTER: Duration = SILENT_AFTER;
 /// How long a member must be unresponsive before this node reports it as unreachable.
 ///
@@ -41,7 +41,7 @@ const RELAY_AFTER: Duration = SILENT_AFTER;
 /// - This node reports the member 1 s later, on the first heartbeat after `REPORT_AFTER` has elapsed.
 /// - The ring changes on the next heartbeat, another 200 ms later.
 pub(super) const REPORT_AFTER: Duration = Duration::from_millis(900);
-/// How long a member's responses can be slow before this node reports the member as unreachable.
+/// If a member keeps responding late for this long, this node reports it as unreachable.
 pub(super) const SLOW_AFTER: Duration = Duration::from_millis(2500);
 /// The grace period after this process stalls, during which no member counts as unreachable. A stall suggests
 /// that this machine is overloaded, so missing responses do not prove that a peer has failed.
@@ -49,10 +49,10 @@ const STALL_GRACE: Duration = Duration::from_secs(1);
 /// The initial hold-down time: how long a member must stay reachable before this node stops reporting it as
 /// unreachable.
 const HOLD_DOWN_MIN: Duration = Duration::from_secs(5);
-/// The maximum hold-down time. The hold-down time doubles each time the same member is reported as
-/// unreachable again.
+/// The upper limit for the hold-down time, which starts at `HOLD_DOWN_MIN` and doubles each time the same
+/// member is reported as unreachable again.
 const HOLD_DOWN_MAX: Duration = Duration::from_secs(300);
-/// How long a member must stay reachable before its hold-down time is reset to the initial value.
+/// Once a member has stayed reachable for this long, its hold-down time goes back to `HOLD_DOWN_MIN`.
 const HOLD_DOWN_RESET_AFTER: Duration = Duration::from_secs(3600);
 /// How long another member's reachability report stays valid.
 const REPORT_TTL: Duration = Duration::from_secs(1);
@@ -90,12 +90,13 @@ pub(crate) trait LinkStats {
     fn is_alive(&self, address: SocketAddr, within: Duration) -> bool;
     /// How long the peer has been responding late, or `None` if it responds on time.
     fn lateness(&self, address: SocketAddr) -> Option<Duration>;
-    /// Reduces `silence`, the time since a peer last sent data, while the cluster is overloaded. A slow peer
-    /// then has more time before it counts as unreachable.
+    /// Adjusts `silence`, the time since a peer last sent data, for overload. While the cluster is
+    /// overloaded, returns a shorter duration, so that a slow peer takes longer to count as unreachable.
     fn scale(&self, silence: Duration) -> Duration;
     /// Resets the time since last contact to zero, as if the peer had just sent data.
     fn reset_silence(&self, address: SocketAddr);
-    /// Caps [`LinkStats::lateness`] at `age`. Late responses older than `age` no longer count.
+    /// Stops counting late responses older than `age`, so that [`LinkStats::lateness`] drops to at most
+    /// `age`.
     fn truncate_lateness(&self, address: SocketAddr, age: Duration);
 }
 
@@ -104,7 +105,7 @@ pub(crate) struct Tick<'a> {
     pub(crate) now: UptimeMs,
     /// When this process last resumed from a stall; zero if it has never stalled.
     pub(crate) resumed_at: UptimeMs,
-    /// The number of members contacted in the current heartbeat.
+    /// The number of members that this node sends the current heartbeat to.
     pub(crate) contacted: usize,
     pub(crate) is_leaving: bool,
     pub(crate) members: &'a Members,
@@ -164,9 +165,9 @@ impl Reachability {
 
     /// Returns the members to contact on every heartbeat because of a connectivity problem.
     ///
-    /// These are the members at both ends of each link that is down. If this node itself reports a member as
-    /// unreachable, the whole cluster needs to know, in order to agree on whom to exclude from the ring. The
-    /// result is then every member that has sent this node a reachability report.
+    /// Usually, these are the members at both ends of each link that is down. But while this node reports any
+    /// member as unreachable, it contacts every member that it has heard from. They all need its report to
+    /// agree on which members to exclude from the ring.
     pub(crate) fn disputed(&self, now: UptimeMs) -> BTreeSet<NodeId> {
         let is_reporting = self.unreachable.iter().any(|entry| entry.is_reported);
         let entries = self.valid_reports(now).flat_map(|(_, entries)| entries);
@@ -272,12 +273,13 @@ impl Reachability {
             let address = live.get(member).and_then(|member| tick.placement.addresses.get(member));
             *member != me && address.is_none_or(|address| !links.is_alive(*address, REPORT_AFTER))
         };
-        // Normally, exclude the isolated minority. Check for a network partition instead in two cases:
-        // - There is no such minority, for example because the cluster has split in half.
-        // - This node is in that minority and receives nothing from the majority.
+        // `excluded` now holds the members that have lost most of their links, if they are a minority.
+        // Suspect a network partition in two cases:
+        // - `excluded` is empty, for example because the cluster has split in half.
+        // - `excluded` contains this node, and all members outside `excluded` are unresponsive.
         //
-        // In a partition, exclude the other side: the unresponsive members that cannot be reached through any
-        // chain of working links.
+        // In those cases, exclude the other side of the partition instead. A member is on the other side if
+        // it is unresponsive and no chain of working links leads to it.
         if excluded.is_empty() || excluded.contains(&me) && members.difference(&excluded).all(is_silent) {
             excluded = disconnected_from(me, &members, &failed);
             excluded.retain(is_silent);
@@ -321,8 +323,8 @@ impl PeerReport {
 /// healthy members as unreachable.
 struct Conditions {
     now: UptimeMs,
-    /// The time since this process last stalled, minus `STALL_GRACE`. No member counts as unresponsive for
-    /// longer than this, so a local stall cannot make a member look unreachable.
+    /// The time since this process last stalled, minus `STALL_GRACE`. The time that a member has been
+    /// unresponsive is capped at this value, so that a local stall cannot make the member look unreachable.
     running_for: Duration,
     /// `false` if many members are responding late, which indicates a problem with this node or the network.
     /// While this is `false`, this node does not start reporting any member as unreachable.
@@ -340,8 +342,9 @@ impl Conditions {
         // Ignore late responses from before the last ring change. A ring change triggers data transfers,
         // which slow down even healthy members.
         //
-        // If many members are late at once, they are probably not at fault, so also ignore late responses
-        // older than `SLOW_AFTER`. A member is then reported only if it stays late after the others recover.
+        // If many members are late at once, the cause is probably this node or the network. In that case,
+        // also ignore late responses older than `SLOW_AFTER`. Once the other members recover, a member must
+        // still be responding late to be reported as unreachable.
         let ring_age = elapsed(tick.placement.since, tick.now);
         Conditions {
             now: tick.now,
@@ -359,7 +362,8 @@ struct Path {
     /// When the member last became reachable, or `None` while it is unreachable.
     reachable_since: Option<UptimeMs>,
     is_reported: bool,
-    /// How many times the member has been reported as unreachable. This determines the hold-down time.
+    /// How many times the member has been reported as unreachable. The higher the count, the longer the
+    /// member must stay reachable before this node stops reporting it.
     reports: u32,
     probed_at: UptimeMs,
 }
@@ -384,8 +388,8 @@ impl Path {
         }
         let is_slow = conditions.is_reliable && links.lateness(address) >= Some(SLOW_AFTER);
         let silence = if is_slow { SLOW_AFTER } else { links.silence(address) }.min(conditions.running_for);
-        // Report only members that gossip considers healthy. Gossip itself handles members that are suspect
-        // or have left. Requests to those members can still use a relay.
+        // Report a member as unreachable only if gossip considers it healthy. Gossip already handles members
+        // that are suspect or have left. This check does not affect whether requests use a relay.
         let may_report = conditions.is_reliable && known.is_some_and(|known| known.status == Status::Healthy);
         let has_changed = self.update(boot_id, silence, may_report, conditions.now);
         has_changed.then_some(if self.is_reported { Action::Reported { is_slow } } else { Action::Withdrawn })
@@ -475,7 +479,7 @@ fn disconnected_from(me: u64, members: &BTreeSet<u64>, failed: &[(u64, u64)]) ->
 }
 
 /// Returns the isolated members if they are a minority, and an empty set otherwise. A member is isolated if
-/// more than half of its links have failed. A single failed link is never enough.
+/// more than half of its links, and at least two, have failed.
 fn isolated_minority(members: &BTreeSet<u64>, failed: &[(u64, u64)]) -> BTreeSet<u64> {
     let is_isolated = |links: &&[(u64, u64)]| {
         let count = links.iter().filter(|(_, other)| members.contains(other)).count();

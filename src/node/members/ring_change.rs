@@ -41,8 +41,8 @@ pub(crate) async fn watch_view(node: Node) {
         apply_view(&node, &members);
         update_member_metrics(&node, &members);
         node.observe_quorum();
-        // Start the minimum interval now, at the end of this rebuild. That way, a slow rebuild does not delay
-        // a membership change that comes hours later.
+        // The earliest time for the next rebuild. The interval counts from the end of this rebuild, so time
+        // spent waiting for the next membership change counts toward it.
         let earliest = Instant::now() + (DEBOUNCE_FACTOR * started.elapsed()).min(DEBOUNCE_MAX);
         let is_open = tokio::select! {
             biased;
@@ -77,8 +77,8 @@ fn apply_view(node: &Node, members: &Members) {
     close_unused_links(node, &previous);
 }
 
-/// Closes unused links. Keeps the links to ring members, to nodes that are still handing off records, and to
-/// joining nodes with a call in flight.
+/// Closes unused peer connections. A connection stays open if the peer is in the ring, is still handing off
+/// records, or is joining and has a call in flight.
 fn close_unused_links(node: &Node, previous: &Placement) {
     let addresses_of = |placement: &Placement| placement.addresses.values().copied().collect::<BTreeSet<_>>();
     let (used, previous) = (addresses_of(&node.ownership.placement()), addresses_of(previous));
@@ -95,9 +95,9 @@ fn install(node: &Node, members: &Members, owners: &Addresses, departed: &Addres
     // takes at most a few milliseconds.
     let new = Placement::new(&node.id, owners, departed, node.config.copies, node.clock.uptime_ms());
     let new = Arc::new(new);
-    // After a ring change, this node asks each member about missed writes, but does not wait for unresponsive
-    // members. Reset each new member's last-contact time, so that an earlier outage does not make it look
-    // unresponsive.
+    // Reset the last-contact time of each new member. Otherwise, a member that rejoins after an outage would
+    // still look unresponsive. This node would then serve requests under the new ring without waiting to
+    // learn which of that member's writes it has missed.
     let was_member = |member, address| old.is_member(member) && old.addresses.get(member) == Some(&address);
     for (member, address) in new.others().filter(|(member, _)| new.is_member(member)) {
         if !was_member(member, address) {
@@ -244,9 +244,10 @@ impl Node {
         } else {
             self.health.contact(&member.node_id)
         };
-        // For a healthy member, `last_seen` is the last direct contact or the last gossip update, whichever
-        // is later. For any other member, it is the last direct contact, with the gossip update as a
-        // fallback.
+        // `last_seen` is normally the time of the last direct contact. Use the time of the member's last
+        // status change instead in two cases:
+        // - There has been no direct contact.
+        // - The member is healthy, and became healthy after the last direct contact.
         let use_gossip_time = member.status == Status::Healthy || contact.seen_at.is_none();
         let seen_at = contact.seen_at.max(use_gossip_time.then_some(member.since)).unwrap_or_default();
         let round_trip = contact.round_trip.unwrap_or_default();

@@ -19,9 +19,9 @@ const SPARSE_VISITS_PER_TICK: usize = 8192;
 /// How long a healthy cluster keeps the tombstone of an expired entry, in milliseconds since the key's last
 /// use.
 ///
-/// This must be longer than a lease. A replica is confirmed as up to date only when its lease is renewed. If
-/// the key was used after the last renewal, dropping its tombstone makes a healthy replica look stale (see
-/// `low_water`).
+/// This must be longer than a lease. A replica is known to be up to date only as of its last lease renewal.
+/// Dropping a more recent tombstone tells the replica that it may have missed a write, so the replica
+/// needlessly checks the slot for stale entries (see `low_water`).
 const EXPIRED_KEPT_MS: u64 = 2000;
 /// How long the cluster must stay in sync before the tombstones of expired entries are freed, in
 /// milliseconds.
@@ -49,15 +49,16 @@ pub(crate) async fn run(node: Node) {
             unsettled_at = now;
         }
         // Wait for `SETTLE_MS` before freeing tombstones. Just after a partition heals, the cluster looks in
-        // sync, but writes from the other side have yet to arrive. This node needs the tombstones to tell
-        // whether those writes are stale, and rejects any write that it cannot check.
+        // sync, but writes from the other side have yet to arrive. Without the tombstones, this node could
+        // not tell which of those writes are stale, and would have to reject valid ones too.
         let settle_ms = if is_injected("forget-at-heal") { 1 } else { SETTLE_MS };
         if now >= unsettled_at + settle_ms && (is_clock_shared(&node) || is_injected("forget-ahead")) {
             let before = Moment::from(now) - EXPIRED_KEPT_MS;
             repeat(|| (!store.forget_expired(before, node.local.latest(), STEP_RECORDS)).then_some(1)).await;
         }
-        // Even a small flush requires a scan of all entries, so frequent small flushes could keep this task
-        // at 50% of one CPU. To avoid that, throttle the task to 10% after a step that frees few entries.
+        // Freeing flushed entries scans the whole store, even for a small flush. To keep frequent small
+        // flushes cheap, lower the CPU limit from 50% to 10% after a step that frees few entries (see
+        // `repeat`).
         repeat(|| store.free_flushed().map(|freed| if freed < FEW_ENTRIES { 9 } else { 1 })).await;
     }
 }
@@ -96,10 +97,11 @@ fn is_settled(node: &Node) -> bool {
 }
 
 /// Returns `false` if this node's hybrid logical clock is too far ahead of any member's wall clock.
+/// Tombstones must then be kept.
 ///
-/// A member does not advance its clock to a version that is too far in the future. Its next write to a key
-/// could then get a lower version than the key's tombstone on this node. This node needs the tombstone to
-/// detect that conflict, so that the write is retried with a higher version.
+/// A member whose clock lags that far does not advance it to match this node's versions. So the member can
+/// give a new write a lower version than the key's tombstone. The tombstone lets this node detect the problem
+/// and have the write retried with a higher version.
 fn is_clock_shared(node: &Node) -> bool {
     let members = node.members();
     let offsets = members.peers().filter_map(|member| node.clock_offset_ms(&member.node_id));

@@ -1,11 +1,12 @@
 //! Handoff: drops the records in slots that this node no longer owns.
 //!
 //! When this node loses a slot in a ring change, [`super::sync`] sends the slot's records to the new owners.
-//! The slot is *out of sync* until the owners have all of those records, and *in sync* afterward.
+//! The slot is *out of sync* until the owners have all of those records.
 //!
-//! Once all slots are in sync, a background task lists the records to drop, waits briefly, and drops them. If
-//! a slot goes out of sync during the wait, the task starts over. Invariant: the task drops only the version
-//! that it listed, never a newer one.
+//! Once no slot is out of sync, a background task lists the records to drop, waits briefly, and drops them.
+//! If a slot goes out of sync during the wait, the task starts over.
+//!
+//! Invariant: if a key is overwritten after it was listed, the task does not drop the new record.
 
 use std::time::Duration;
 

@@ -4,13 +4,16 @@
 //! has nothing to send for that key, so B would keep the deleted value. Evicting an entry has the same
 //! effect.
 //!
-//! To detect this, each node keeps a *low-water mark* per slot. Whenever it evicts or drops a record, it
-//! raises the mark to that record's last-use time. A sends its marks at the end of the sync. Suppose that a
-//! slot's mark is 10:05, and B has been missing writes since 10:00. A may then have dropped a write that B
-//! never received.
+//! To detect this, each node keeps a timestamp per slot, the *low-water mark*. The node still has every write
+//! that it received after that time. Evicting or dropping a record raises the mark to that record's last-use
+//! time.
 //!
-//! In such a slot, B keeps only the entries that A or an up-to-date owner also has. The other entries were
-//! deleted, expired or evicted on those nodes, so B can safely remove them.
+//! A sends its marks at the end of the sync. Suppose that a slot's mark is 10:05, and B has been missing
+//! writes since 10:00. A write from 10:02 could then be gone from A without ever having reached B.
+//!
+//! B therefore checks each of its entries in that slot. It keeps an entry if A also has it, or if another
+//! up-to-date owner does. Otherwise, the entry has been deleted, has expired or has been evicted on those
+//! nodes, so B can safely remove it.
 //!
 //! Invariant: A does not consider B up to date in the slot until B has finished this check.
 
@@ -33,14 +36,14 @@ use crate::types::{Key, Moment, NodeId, Slot, SlotSet, Version};
 /// replies.
 const SLOTS_MAX: usize = 256;
 
-/// A node's low-water marks for some slots. A slot's mark is the latest last-use time of any record that the
-/// node has evicted or dropped from the slot.
+/// A node's low-water marks for some slots. A mark is a point in time: the node may have evicted or dropped
+/// records that were last used at or before that time, but none that were used later.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LowWaterMarks {
     sender: NodeId,
     ring: Fingerprint,
-    /// For each slot: the slot, the age of its mark in milliseconds, and whether the receiver may have missed
-    /// writes in the slot.
+    /// One tuple per slot: the slot, the age of its low-water mark in milliseconds, and whether the receiver
+    /// may have missed writes in the slot.
     marks: Vec<(Slot, u64, bool)>,
 }
 
@@ -60,8 +63,9 @@ pub(super) async fn send(node: &Node, member: &NodeId, slots: &SlotSet) -> Resul
             marks.iter().map(|(slot, mark)| (*slot, mark.age_ms(now), missed.contains(*slot))).collect();
         let ring = node.ring().fingerprint();
         let request = Request::LowWaterMarks(LowWaterMarks { sender: node.id().clone(), ring, marks });
-        // Stop waiting if this node's ring changes. The member waits for its own ring to match `ring`, and
-        // may never use that outdated ring. Meanwhile, conditional writes in these slots would time out.
+        // Stop waiting if this node's ring changes. The member can delay its reply until its own ring matches
+        // `ring`, which may now never happen. That would stall the sync, and conditional writes in these
+        // slots would time out.
         let is_outdated = node.ownership.wait_for_ring(|current| current.fingerprint() != ring);
         let reply = tokio::select! {
             biased;
@@ -77,8 +81,8 @@ pub(super) async fn send(node: &Node, member: &NodeId, slots: &SlotSet) -> Resul
     Ok(())
 }
 
-/// Handles `Request::LowWaterMarks`. Removes the local entries that may be stale. Then, for each slot, adopts
-/// the sender's low-water mark if it is later than this node's.
+/// Handles `Request::LowWaterMarks`. Removes the local entries that may be stale. Then raises each slot's
+/// low-water mark to the sender's, because the records that the sender evicted may be missing here too.
 pub(crate) async fn receive(node: &Node, theirs: LowWaterMarks, deadline: Instant) -> Reply {
     let now = Moment::from(node.clock.uptime_ms());
     let mut backoff = Backoff::until(deadline.min(Instant::now() + BATCH_TIMEOUT / 2));
@@ -104,9 +108,9 @@ async fn remove_stale(node: &Node, theirs: &LowWaterMarks, received: Moment) -> 
         };
         missed.filter(is_doubtful).map(|(slot, ..)| *slot).collect()
     });
-    // Refuse the request until both nodes use the same ring, because `doubtful` may be incomplete. For
-    // example, the next ring change may reveal that this node was on the minority side of a partition, and
-    // has been missing writes for longer than `synced_at` says.
+    // Refuse the request until both nodes use the same ring. Before that, this node may underestimate how
+    // long it has been missing writes, and so check too few slots. For example, it may not know yet that it
+    // was on the minority side of a partition.
     let has_missed = theirs.marks.iter().any(|(.., missed)| *missed);
     if has_missed && theirs.ring != placement.ring.fingerprint() {
         return Err(Refusal::NotSynced.into());
@@ -120,8 +124,8 @@ async fn remove_stale(node: &Node, theirs: &LowWaterMarks, received: Moment) -> 
                 placement.ring.owners(slot).filter(|owner| ![node.id(), &theirs.sender].contains(owner));
             others.for_each(|owner| by_owner.entry(owner).or_default().insert(slot));
         }
-        // Keep an entry if the sender has the same or an older version of it. In that case, the sender never
-        // had a newer version that it could have evicted or dropped.
+        // Keep an entry if the sender has the same or an older version of it. The sender cannot have seen a
+        // newer write, because that write would have replaced its copy.
         entries = without_held(node, &theirs.sender, None, entries).await?;
         for (owner, shared) in by_owner {
             let (asked, others) = entries.into_iter().partition(|entry| shared.contains(entry.key.slot()));
@@ -134,8 +138,8 @@ async fn remove_stale(node: &Node, theirs: &LowWaterMarks, received: Moment) -> 
     Ok(())
 }
 
-/// Filters out the entries that `member` has in the same or an older version, and returns the rest. For
-/// `current_in`, see [`Request::Holds`].
+/// Filters out the entries that `member` has in the same or an older version, and returns the rest. If
+/// `current_in` is set, only the slots in which `member` is up to date count; see [`Request::Holds`].
 async fn without_held(
     node: &Node,
     member: &NodeId,
@@ -188,9 +192,9 @@ pub(crate) fn held(node: &Node, keys: &[Key], current_in: Option<Fingerprint>) -
         };
         match current_in {
             Some(ring) if ring == placement.ring.fingerprint() && placement.has_missed(key.slot()) => {
-                // Omit the key, because this node has missed writes in the slot and its entry may be stale.
-                // The requester may then delete its own copy even if that copy is valid. Schedule a sync of
-                // the slot, which sends the entry to the other owners again.
+                // This node has missed writes in the slot, so its entry may be stale. Leave the key out of
+                // the reply. The risk is that the requester then deletes a valid copy. To restore that copy,
+                // schedule a sync of the slot to the other owners.
                 node.mark_out_of_sync(key.slot());
             }
             Some(ring)

@@ -1,10 +1,9 @@
-//! Scrub: a background task that continuously compares this node's replicas with those of its co-owners. Sync
-//! checks only the slots that are marked as out of sync. Scrub finds and repairs differences in the other
-//! slots.
+//! Scrub: background anti-entropy between this node and the other owners of its slots (its co-owners). The
+//! `sync` module repairs only the slots in which a member is suspected of missing writes. Scrub finds the
+//! differences that went unnoticed.
 //!
-//! Each round compares the digests of one range of slots. If some digests differ, the round compares a
-//! limited number of record versions from those slots, starting at a different slot each time. A round is
-//! skipped if any slot is out of sync.
+//! Each round compares the digests of one range of slots. Where the digests differ, it compares a limited
+//! sample of record versions. A round is skipped while a sync is pending.
 //!
 //! Invariant: scrub only replaces stale records and never restores missing ones. A co-owner may be missing a
 //! record because it evicted the record or never had space for it. Resending the record would only force the

@@ -50,9 +50,9 @@ use crate::types::{NodeId, Slot, SlotSet, UptimeMs, is_injected};
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Sync starts with the most recently used `1 / RECENT_SHARE` of the entries.
 const RECENT_SHARE: usize = 16;
-/// How long to delay a large transfer after a member is declared dead, in milliseconds. The member may only
-/// be paused. If it returns, re-replicating its slots was wasted work, and may have forced other nodes to
-/// evict many entries.
+/// How long to delay a large transfer after a member is declared dead, in milliseconds. The member might just
+/// be paused. In that case, re-replicating its slots wastes work, and can force other nodes to evict many
+/// entries.
 const RETURN_WAIT_MS: u64 = 3000;
 /// The number of records at which a transfer counts as large. Smaller transfers are never delayed by
 /// `RETURN_WAIT_MS`.
@@ -204,11 +204,12 @@ async fn push(node: Node, member: NodeId) -> NodeId {
     }
 }
 
-/// Postpones a large transfer to `member` if a third node was recently declared dead. That node might just be
-/// paused and return soon. If it refuses connections, it has crashed, and nothing is postponed.
+/// Postpones a large transfer to `member` if another node was recently declared dead. The dead node might
+/// just be paused, and its return would make the transfer unnecessary. If it refuses connections, it has
+/// really crashed, so nothing is postponed.
 ///
-/// A slot is postponed only if this node owns it and `member` is not its primary. Clients do not notice a
-/// delay in such a slot.
+/// Two kinds of slots are never postponed, because clients would notice the delay: slots whose primary is
+/// `member`, and slots that this node no longer owns.
 ///
 /// Removes the postponed slots from `slots`. Returns the time at which to resume them, or `None` if nothing
 /// is postponed.
@@ -234,8 +235,8 @@ async fn defer_for_paused(node: &Node, member: &NodeId, slots: &mut SlotSet) -> 
 struct Attempt<'a> {
     node: &'a Node,
     member: &'a NodeId,
-    /// The slots in which a third node may also be missing writes, but is unreachable from here. After the
-    /// transfer, this node asks `member` to sync the third node.
+    /// The slots in which some unreachable node may be missing writes. After the transfer, this node asks
+    /// `member` to sync these slots to the unreachable node.
     to_delegate: SlotSet,
     is_done: bool,
 }
@@ -309,8 +310,8 @@ impl Attempt<'_> {
     /// Sends the member the most recently used entries in `slots`, unless it already has them.
     async fn offer_recent(&self, slots: &SlotSet) -> Result<(), NodeError> {
         let (node, store, mut slots) = (self.node, &self.node.local.store, slots.clone());
-        // Leave the slots that this node no longer owns to their remaining owners. If this node is leaving or
-        // has the only replica, it sends those slots itself.
+        // Skip the slots that this node no longer owns, because their other owners send the same entries. Do
+        // not skip them if this node is leaving the cluster or has the only replica.
         if !node.lifecycle.is_leaving() && node.copies() > 1 {
             let placement = node.ownership.placement();
             slots.retain(|slot| placement.owns(slot));
@@ -337,9 +338,8 @@ impl Attempt<'_> {
         slots.subtract(&unanswered);
         slots.subtract(&undelivered);
         low_water::send(node, member, &slots).await?;
-        // The member rejects an entry as possibly stale if it may have evicted a newer entry or purged a
-        // newer tombstone. With `--copies 1`, the rejected entry is lost. With more replicas, another owner
-        // sends the entry.
+        // With `--copies 1`, an entry is lost if the member rejects it as possibly stale, so log a warning.
+        // With more replicas, the member can still get the entry from another owner.
         if doubtful_entries > 0 && node.copies() == 1 {
             node.metrics.sync_skipped.inc_by(doubtful_entries as u64);
             if node.log_limiter.should_log("doubtful entries") {
@@ -349,10 +349,9 @@ impl Attempt<'_> {
                 );
             }
         }
-        // `doubtful` holds the slots in which the member rejected a record as possibly stale. Retry only the
-        // slots that this node still owns: only owners receive the updates that show whether the record is
-        // stale. Skipping the other slots causes at worst a cache miss, because the member has no record of
-        // the key.
+        // `doubtful` holds the slots in which the member rejected a record as possibly stale. Retry a slot
+        // only if this node still owns it. A former owner receives no more updates, so it can never prove
+        // that its record is current. Giving up on a record causes at worst a cache miss.
         let placement = node.ownership.placement_full();
         doubtful.retain(|slot| placement.owns(slot) && slots.contains(slot));
         node.update_sync(|state, _| state.out_of_sync.acknowledge_missed(member, &doubtful));
@@ -362,10 +361,10 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Records that the member has all of this node's writes in `slots`.
+    /// Marks `slots` as in sync: the member now has all of this node's writes in them.
     ///
-    /// If an unreachable third node may also be missing writes in a slot, adds the slot to `to_delegate`
-    /// instead. That slot stays out of sync until the member agrees to sync the third node.
+    /// A slot goes into `to_delegate` instead if some unreachable node may be missing writes in it. Such a
+    /// slot is marked later, once the member has agreed to sync the unreachable node.
     fn acknowledge(&mut self, mut slots: SlotSet) {
         for (_, behind) in self.node.out_of_sync_for_unreachable(self.member, &slots) {
             slots.subtract(&behind);
@@ -414,15 +413,15 @@ const FINAL_DELEGATION_TIMEOUT: Duration = Duration::from_millis(Leases::LEASE_M
 type Delegated = (NodeId, SlotSet);
 
 impl Node {
-    /// Returns the unreachable members that may be missing writes in `slots`, each with the affected slots.
-    /// Skips `member`.
+    /// Returns the unreachable members, other than `member`, that may be missing writes in `slots`. Each is
+    /// paired with its affected slots.
     fn out_of_sync_for_unreachable(&self, member: &NodeId, slots: &SlotSet) -> Vec<Delegated> {
         let placement = self.ownership.placement();
         let is_unreachable = |lagging: &NodeId| {
             let address = placement.addresses.get(lagging);
-            // Use a fixed timeout, not one that grows under load. `lagging` waits only a limited time for
-            // this node, and then continues without the writes that it missed. This timeout must expire
-            // first, so that another member is asked to send those writes.
+            // Use a fixed timeout, not one that grows under load. An unreachable member waits only a limited
+            // time for this node, and then serves requests without the writes that it missed. Before that
+            // happens, this node must ask another member to deliver those writes.
             address.is_none_or(|address| self.links.time_since_contact(*address) >= SILENT_AFTER)
         };
         self.ownership.inspect(|state| state.out_of_sync.of_others(member, slots, is_unreachable))
@@ -437,8 +436,8 @@ impl Node {
         if unacknowledged.is_empty() || is_injected("undelegated") {
             return Ok(());
         }
-        // Send all of `unacknowledged` in one request, because each request can be slow: before `member`
-        // replies, it waits for its leases to the listed nodes to expire.
+        // Send the whole list in one request, because each request can take as long as a lease lasts; see
+        // `accept_delegated`.
         let (request, deadline) = (Request::Delegate(unacknowledged), Instant::now() + BATCH_TIMEOUT);
         match self.call(member, &request, deadline).await? {
             Reply::Ack => Ok(()),

@@ -2,8 +2,8 @@
 //! 1. This node sends a list of keys and versions, and the member replies with the ones that it needs.
 //! 2. This node sends those records in batches.
 //!
-//! Both steps include each key's last access time, so that both nodes evict keys in the same order. A member
-//! with a full store does not request an entry that it would evict next.
+//! Both steps include each key's last access time, so that both nodes evict keys in the same order. If the
+//! member's store is full, it declines any entry that would immediately be the first in line for eviction.
 //!
 //! Invariant: one bad record never blocks the rest of its batch. If the member rejects a batch, this node
 //! bisects the batch until it finds the bad record, and skips that record. A failure to reach the member does
@@ -49,7 +49,7 @@ pub struct Offered {
 /// Why records are offered to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// The member may be missing the records.
+    /// The member may have missed writes. It requests both missing records and newer versions.
     Sync,
     /// The member may have older versions of the records. It requests only records that replace an older
     /// version, not records that it is missing.

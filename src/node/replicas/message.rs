@@ -23,20 +23,22 @@ pub struct Item {
 /// Where a record comes from. The receiver uses this to decide whether the record may be stale. Comparing
 /// versions is not enough, because the receiver may have evicted a newer entry or purged a newer tombstone.
 ///
-/// The record was up to date at `current_at`. That time is on the *receiver's* clock, so a network delay
-/// cannot make the record look more recent than it is.
+/// `Read` and `Sync` carry `current_at`, a time at which the record was known to be up to date. It is an
+/// absolute time on the *receiver's* clock. A relative age would ignore the time in transit, and make the
+/// record look more recent than it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
     /// A new write, which the sender applied at the given time.
     Write(#[serde(with = "wire::age")] UptimeMs),
-    /// A record sent by read repair, or sent to another owner because a client recently read the key. The
-    /// receiver is not required to store the record.
+    /// A copy of a record that a client has recently accessed. It is sent by read repair, or to restore an
+    /// entry that the receiver has evicted. The receiver is not required to store it.
     Read {
         /// The record was up to date at this time.
         current_at: Moment,
     },
-    /// A record sent by sync or scrub. If the receiver does not store the record, it must count the record as
-    /// evicted. That way, older copies on other nodes can still be detected as stale.
+    /// A record sent by sync or scrub. If the receiver does not store the record, it must treat the record as
+    /// evicted. Otherwise, it would later claim that the key was never written, and an older copy on another
+    /// node would look current.
     Sync {
         /// The record was up to date at this time.
         current_at: Moment,
@@ -46,12 +48,12 @@ pub enum Origin {
 }
 
 /// The response to a replication request. `doubtful` and `dropped` list the records that the responder
-/// rejected. For every other record, the responder either has that version or a newer one, or behaves as if
-/// it had stored the record and then evicted it.
+/// rejected. All other records count as accepted. This includes records that the responder did not store
+/// because it has a newer version, or because it would have evicted them immediately.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ReplicaAck {
-    /// `true` if the responder's ring differs from the sender's. Also `true` if a member may still be using a
-    /// lease that the responder granted under an earlier ring.
+    /// `true` if the responder's ring differs from the sender's. Also `true` shortly after a ring change,
+    /// while the leases that the responder granted under an earlier ring could still be in use.
     pub ring_mismatch: bool,
     /// The conflicts that the responder found, as pairs of record index and the responder's version of the
     /// key. There are two kinds:
@@ -122,7 +124,8 @@ pub enum ReplicaState {
     /// The node had all acknowledged writes the last time it checked with the other owners. It may be missing
     /// later writes.
     InSync,
-    /// The node holds the slot's read leases, so no other node has a newer record in the slot.
+    /// The node holds the slot's read leases: the other owners have confirmed that it has all of their
+    /// writes. No other node has a newer record in the slot.
     LeaseHolder,
     /// The node does not own the slot, and has handed off all of its records in the slot to the owners.
     Drained,

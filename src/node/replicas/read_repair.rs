@@ -1,6 +1,6 @@
-//! Read repair: when an owner cannot serve a key locally, the coordinator queries all owners and sends the
-//! newest record to those with a stale replica. `request::route` then chooses the owner that executes the
-//! operation.
+//! Read repair. Normally, one owner serves a key from its own replica. If that owner is unreachable or may be
+//! out of date, the coordinator queries all owners and sends the newest record to those with a stale replica.
+//! `request::route` then chooses the owner that executes the operation.
 //!
 //! Invariant: if a non-owner could have a newer record, the coordinator queries every node that may hold the
 //! key:
@@ -40,8 +40,8 @@ use crate::types::{Key, Moment, NodeId, Record, Tombstone, UptimeMs, Version};
 const CONCURRENT_FETCHES_MAX: usize = 128;
 
 impl Node {
-    /// Queries all owners of a key. If a non-owner could have a newer record, queries the other members too.
-    /// May skip a member that recently reported having no records left in the slot.
+    /// Queries all owners of a key. If a non-owner could have a newer record, queries the other members too,
+    /// except those that are known to have handed off the key's slot.
     pub(crate) async fn query_owners(&self, key: &Key, deadline: Instant) -> Replies {
         let started = Instant::now();
         self.collect_responses(key, deadline).await.judged(started.elapsed())
@@ -62,9 +62,9 @@ impl Node {
         let cached = cached.filter(|(_, at)| self.clock.uptime_ms() < *at + SILENT_AFTER.as_millis() as u64);
         let mut others = placement.addresses.clone();
         if let Some((undrained, _)) = &cached {
-            // Skip members that have no records left in the slot, but only if they use this node's ring. A
-            // member with a different ring may still act as an owner. A valid lease from the member proves
-            // that the rings match.
+            // Skip the members that have no records left in the slot. This is safe only if a member uses this
+            // node's ring: under a different ring, it could still be accepting writes as an owner. So skip a
+            // member only if it has granted this node a valid lease, which proves that the rings match.
             others
                 .retain(|member, _| undrained.contains(member) || !placement.has_lease_from(member, started));
         }
@@ -84,9 +84,8 @@ impl Node {
         found
     }
 
-    /// Queries the remaining owners of a key after a miss on `known_owner`. That owner was up to date (it
-    /// held the read leases), but may have evicted the key. `evicted` is the version that it evicted, if
-    /// known.
+    /// Queries the other owners of a key after a miss on `known_owner`. `known_owner` has not missed any
+    /// writes, but it may have evicted the key. `evicted` is the version that it evicted, if known.
     pub(crate) async fn query_other_owners(
         &self,
         key: &Key,
@@ -100,9 +99,9 @@ impl Node {
         let record = evicted.map(|version| Record::Tombstone(Tombstone::for_evicted(version)));
         let mut known =
             Ok(PeekResponse { record, state: ReplicaState::LeaseHolder, ..PeekResponse::default() });
-        // `known` is a placeholder that saves a query to `known_owner`. If another owner has an entry, send
-        // that query after all: the staleness check and read repair need the real response. This is rare,
-        // because most misses are for keys that no owner has.
+        // To save a round trip, `known` is built locally instead of querying `known_owner`. That is enough in
+        // the common case, where no owner has the key. If another owner does have an entry, query
+        // `known_owner` after all, because the staleness check and read repair need its real response.
         if peeked(&responses).any(|(_, peeked)| matches!(peeked.record, Some(Record::Entry(_))))
             && let Some(address) = placement.addresses.get(known_owner)
         {
@@ -131,9 +130,9 @@ impl Node {
             let (key, slot) = (operation.key(), operation.key().slot());
             let is_synced = placement.is_synced(slot);
             if placement.ring.primary(slot) != Some(self.id()) || !self.holds_all_leases(&placement, slot) {
-                // This node is not the primary or lacks a lease, so it cannot commit. Skip the fetch. Also
-                // defer the write, so that it cannot commit without the record if the lease arrives in the
-                // meantime.
+                // This node cannot commit the write now, because it is not the primary or lacks a lease. Skip
+                // the fetch and defer the write. Otherwise, a lease could arrive just before the commit, and
+                // the condition would be checked without fetching the record.
                 deferred.push(index);
             } else if !is_synced || self.local.store.may_have_evicted(key, now) {
                 fetches.push(self.fetch_record(index, (key, *version), is_synced, deadline));
@@ -160,8 +159,8 @@ impl Node {
             (found, is_known)
         } else {
             let found = self.query_owners(key, deadline).await;
-            // If the write is a retry, this node may already have applied it. A former owner may have
-            // accepted a different write to the key in the meantime, so check for a conflict.
+            // Check a retried write for conflicts. This node may have applied an earlier attempt while a
+            // former owner accepted a different write to the same key.
             let version =
                 self.local.recent.result(version).and_then(|result| result.version).unwrap_or(version);
             let base = self.local.recent.base_version(version);
@@ -250,8 +249,8 @@ impl Node {
         match reply.map_err(|error| self.refused_if_gone(member, error))? {
             Reply::Peeked(mut peeked) => {
                 // If the responder's ring is at most half the size of ours, the responder was on the minority
-                // side of a partition. Its `lag_ms` may not count the majority's writes as missed, so raise
-                // `lag_ms` to at least the time since the partition began.
+                // side of a partition. It may not know yet that it missed the majority's writes, so it can
+                // report too small a lag. Raise `lag_ms` to at least the time since the partition began.
                 let is_minority = (1..=self.ring().members().len() / 2).contains(&peeked.members.len());
                 if let (Knowledge::Held { lag_ms }, true) = (&mut peeked.knowledge, is_minority) {
                     let now = self.clock.uptime_ms();
@@ -340,11 +339,11 @@ impl Replies {
     /// Removes the key's records from the responses if they may be stale.
     ///
     /// For example, node B returns a record, but may have missed the last 10 s of writes (its *lag*). Node A
-    /// has no record, but may have evicted or purged a write from 5 s ago. That write could be newer than B's
-    /// record, so B's record is removed. If several nodes return a record, the smallest lag is used.
+    /// has no record, but reports that writes older than 5 s may have been evicted or purged. B could have
+    /// missed a write from 7 s ago that A no longer has, so B's record cannot be trusted.
     ///
-    /// `elapsed` is how long the queries took. It is added to the lag, because the nodes did not all respond
-    /// at the same moment.
+    /// If several nodes return a record, the smallest lag is used. The duration of the queries (`elapsed`) is
+    /// added to the lag, because the nodes responded at different times.
     fn judged(mut self, elapsed: Duration) -> Replies {
         self.elapsed_ms = elapsed.as_millis() as u64 + 1;
         let lag_ms =
@@ -393,10 +392,11 @@ impl Replies {
                 && self.not_queried().next().is_none()
     }
 
-    /// Returns the queried members that may still hold records in the slot, so that later queries can skip
-    /// the rest.
+    /// Returns the queried members that may still hold records in the slot. The caller caches this list, so
+    /// that later queries can skip the other members.
     ///
-    /// Returns `None` if a newer record may exist elsewhere, or if a responder uses a different ring.
+    /// Returns `None` if the list could be incomplete: either the responses do not rule out a newer record on
+    /// another node, or a responder uses a different ring.
     fn undrained(&self) -> Option<Vec<NodeId>> {
         let is_settled = self.is_conclusive() && self.peeked().all(|(_, peeked)| peeked.members.is_empty());
         let is_undrained = |entry: &&MemberResponse| {
@@ -417,8 +417,8 @@ impl Replies {
         self.peeked().any(|(_, peeked)| peeked.state == state)
     }
 
-    /// Returns `true` if all members were queried, and every responder reports that it has not heard from
-    /// `member` recently.
+    /// Returns `true` if no responder has heard from `member` recently. Always returns `false` until all
+    /// members have been queried.
     fn is_silent(&self, member: &NodeId) -> bool {
         self.queried_all && self.peeked().all(|(_, peeked)| peeked.silent_members.contains(member))
     }

@@ -30,9 +30,7 @@ use crate::ring::Fingerprint;
 use crate::types::{Key, NodeId, Record, Slot, SlotSet, UptimeMs, Version, is_injected};
 
 /// The assumed maximum time for a write to reach the other owners, in milliseconds. Even an up-to-date owner
-/// can be this far behind.
-///
-/// If replication takes longer, the sender resets the write's arrival time; `Node::remember` explains why.
+/// can be this far behind. If replication takes longer, the sender compensates by calling `Node::remember`.
 pub(crate) const IN_FLIGHT_MS: u64 = SILENCE_TIMEOUT.as_millis() as u64;
 
 /// A write that this node has stored and still has to replicate.
@@ -45,8 +43,8 @@ pub(crate) struct PendingWrite<'a> {
     applied_at: UptimeMs,
     /// Whether any owner is missing the write.
     pub(crate) degraded: bool,
-    /// Whether the write failed to reach a member, even a former owner that may still serve the key.
-    /// `degraded` considers only the current owners.
+    /// Whether at least one member may have missed the write. Unlike `degraded`, this also counts former
+    /// owners, which may still be serving the key.
     missed: bool,
     /// Whether the key's previous state is unknown, because this node may have evicted its value.
     pub(crate) was_unknown: bool,
@@ -116,8 +114,9 @@ impl Node {
                     let ReplicaAck { ring_mismatch, conflicts, deleted, dropped, full, .. } = ack;
                     unacknowledged.slots.clear();
                     // The member is out of memory and dropped these writes, so flag them as degraded (not on
-                    // every owner). Skip slots that are already known to be full. Degraded conditional writes
-                    // fail, so the flag would stop clients from incrementing counters in those slots.
+                    // every owner). Do not set the flag if the slot was already known to be full. The flag
+                    // makes a conditional write fail, and clients must still be able to increment counters in
+                    // a full slot.
                     for index in dropped.iter().filter_map(|position| indexes.get(*position as usize)) {
                         let slot = written[*index].key.slot();
                         written[*index].degraded |=
@@ -138,18 +137,18 @@ impl Node {
                         }
                     }
                 }
-                // The member may have missed the writes. It can serve the old values until its lease expires,
-                // so the reply to the client must wait until then. Even a member that refuses connections may
-                // still be serving reads.
+                // The member may have missed the writes and can serve the old values until its lease expires.
+                // Delay the reply to the client until then. A refused connection is no exception, because it
+                // does not prove that the member has stopped serving reads.
                 _ => {
                     for &index in indexes {
                         let write = &mut written[index];
                         write.missed = true;
                         write.degraded |= placement.ring.owns(member, write.key.slot());
                     }
-                    // The member counts as up to date until `mark` runs, so reset the writes' arrival time to
-                    // that moment (see `remember`). The reset runs under `mark`'s lock, to keep sync from
-                    // starting first.
+                    // The member is considered up to date until `mark` runs, although it missed these writes.
+                    // Set their last-use time to that moment (`remember` explains why). Do this while `mark`
+                    // holds its lock, so that a sync cannot start between the two steps.
                     let remember = || indexes.iter().for_each(|&index| self.remember(&written[index]));
                     lease_expiry = lease_expiry.max(unacknowledged.mark(remember));
                 }
@@ -177,11 +176,12 @@ impl Node {
         failed
     }
 
-    /// Resets a write's arrival time in the store to now, even if the store has since evicted the write.
+    /// Sets a write's last-use time in the store to now, even if the store has already evicted the write.
     ///
-    /// Once a write is evicted, only its arrival time shows whether another owner may have missed it. For
-    /// example, node B misses a write at 1 s, but counts as up to date until 2 s. Unless the arrival time is
-    /// reset to 2 s, B's stale record passes as current.
+    /// After evicting a record, this node trusts another owner's copy only if that owner was up to date at
+    /// the record's last use. For example, this node stores a write at 1 s, and notices at 2 s that node B
+    /// missed it. B is considered up to date until 2 s. If the last-use time stayed at 1 s, this node would
+    /// trust B's stale copy after an eviction.
     fn remember(&self, write: &PendingWrite<'_>) {
         self.local.store.remember(write.key, write.record.version(), self.clock.uptime_ms());
     }
@@ -191,8 +191,8 @@ impl Node {
     /// - No other node can have taken over the slot: this node still holds its leases, and has not stalled
     ///   since it evaluated the condition.
     ///
-    /// `placement` must be the one that was used to replicate the write, even if the ring has changed since;
-    /// see [`Leases::has_conflicting_lease`].
+    /// Pass the `placement` that was used to replicate the write, even if the ring has changed since. Leases
+    /// granted under the old ring still cover in-flight writes; see [`Leases::has_conflicting_lease`].
     pub(crate) fn may_commit(
         &self,
         placement: &Placement,
@@ -235,15 +235,15 @@ impl Node {
 /// write, and this node's own state.
 #[derive(Clone, Copy)]
 struct Confirmation {
-    /// Whether the owner uses a different ring than this node, or may have granted a still-valid lease under
-    /// an earlier ring.
+    /// Whether the other owner's ring differs from this node's. Also set if that owner granted a lease under
+    /// an earlier ring and the lease may still be in use.
     ring_mismatch: bool,
     /// The conflicting version that the owner reported; see [`ReplicaAck::conflicts`].
     conflict: Option<Version>,
     /// Whether this node has the conflicting version or a newer one.
     is_conflict_known: bool,
-    /// Whether this node holds the leases that the write requires. If it does, no other node can have taken
-    /// over the slot.
+    /// Whether this node still holds its leases for the write's slot. If it does, no other node can have
+    /// taken over the slot.
     has_leases: bool,
 }
 
@@ -256,14 +256,14 @@ impl Confirmation {
     /// - This node has lost its leases, and the other owner reported a newer version or a ring mismatch.
     ///   Another node may have taken over the slot while this node was stalled.
     ///
-    /// In all other cases, a newer version is harmless: it belongs to a concurrent or later write on this
-    /// node.
+    /// In all other cases, a newer version is harmless. This node has seen that version, so the write was
+    /// simply overwritten.
     fn invalidates(self, write: &PendingWrite<'_>) -> bool {
         let is_newer = self.conflict.is_some_and(|conflict| conflict > write.record.version());
         let is_unseen =
             write.evaluation.is_some_and(|evaluation| !is_newer && self.conflict > evaluation.base_version);
-        // A newer version on the other owner hides this write from reads. Such a version can come from a node
-        // whose clock is far ahead.
+        // Reads on the other owner would return its newer version instead of this write. That version may
+        // belong to an earlier write, from a node whose clock is far ahead. This write would then be lost.
         let is_hidden = is_newer && !self.is_conflict_known;
         is_unseen || is_hidden || (self.ring_mismatch || is_newer) && !self.has_leases
     }
@@ -321,8 +321,9 @@ pub(crate) fn targets(
     targets
 }
 
-/// A drop guard that makes it safe to cancel replication. `slots` is cleared when the member acknowledges the
-/// writes. Any slots that remain on drop are marked as out of sync, so that the writes are resent.
+/// A drop guard that makes it safe to cancel replication. `slots` holds the slots of the writes that `member`
+/// has not acknowledged yet. Dropping the guard schedules a background sync of those slots, which resends the
+/// writes.
 struct Unacknowledged<'a> {
     node: &'a Node,
     member: &'a NodeId,
@@ -510,8 +511,8 @@ impl Node {
     /// using a lease that this node granted under an earlier ring.
     pub(crate) fn has_ring_mismatch(&self, theirs: Fingerprint) -> bool {
         let (placement, now) = (self.ownership.placement(), self.clock.uptime_ms());
-        // Leases from earlier rings expire within two lease durations of the ring change (`placement.since`).
-        // After that, skip `is_bound_to_other_ring`, because it takes a lock.
+        // `is_bound_to_other_ring` takes a lock, so call it only shortly after a ring change. All leases from
+        // earlier rings expire within two lease durations of the change (`placement.since`).
         theirs != placement.ring.fingerprint()
             || now <= placement.since + 2 * Leases::LEASE_MS
                 && self.ownership.is_bound_to_other_ring(theirs, now)
@@ -565,7 +566,7 @@ mod tests {
         assert!(!CLEAN.invalidates(&written(Some(evaluation))));
         assert!(!must_not_ack(50), "the condition was evaluated against this version");
         assert!(must_not_ack(60), "this would be a lost update");
-        // This node's writes may reach the other owner out of order, so a newer version can be harmless.
+        // A later write from this node can reach the other owner first. That conflict is harmless.
         assert!(!must_not_ack(200), "the newer write was committed here, after this one");
         let newer = Confirmation { conflict: Some(version("b", 200)), ..CLEAN };
         let must_not_ack = |ack: Confirmation| ack.invalidates(&written(Some(evaluation)));

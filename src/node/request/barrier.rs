@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use super::message::FlushRound;
 use crate::types::{Key, Scope, UptimeMs};
 
-/// The maximum lifetime of a flush barrier. Both rounds of a flush must finish within this time. The second
-/// round normally removes the barrier before it expires.
+/// The maximum time for which a barrier blocks conditional writes. A flush adds the barrier in its first
+/// round and removes it in its second. If the barrier expires in between, the flush must start over.
 pub(super) const BARRIER_MS: u64 = 1000;
 
 /// The barriers that block conditional writes during a flush, each with its expiry time. There is one barrier

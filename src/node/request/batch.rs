@@ -30,8 +30,8 @@ use crate::types::{NodeId, Version};
 
 /// The maximum number of operations in a batch.
 pub const BATCH_OPERATIONS_MAX: usize = 1000;
-/// The concurrency limit, per primary, for retrying a batch's failed operations as individual requests. Also
-/// limits the concurrent fetches from other owners after cache misses.
+/// The maximum number of a batch's failed operations that are retried concurrently, per primary. The same
+/// limit applies to fetching values from other owners after cache misses.
 const FAILOVERS_MAX: usize = 64;
 
 /// The size limits of one batch frame.
@@ -40,8 +40,8 @@ const FRAME_LIMITS: BatchLimits = BatchLimits { items: usize::MAX, value_bytes: 
 /// An operation's index in the batch, the version assigned to its write, and its result at the primary.
 type PrimaryResult = (usize, Version, Result<Outcome, Failure>);
 
-/// A cache miss that must be checked with the other owners. Holds the operation's index, the owner that
-/// reported the miss, and the evicted entry's version, if known.
+/// A cache miss on an owner that may have evicted the key. The other owners must be asked for that key. Holds
+/// the operation's index, the owner that reported the miss, and the version that the owner evicted, if known.
 type Miss = (usize, NodeId, Option<Version>);
 
 /// The results of part of a batch, each with its operation's index.
@@ -73,8 +73,9 @@ impl Node {
         {
             let needs_own_request = |index: &usize| {
                 let operation = &operations[*index];
-                // A read-modify-write that returns a value gets its own request. In a batch, the write could
-                // succeed but its value might not fit in the reply, and a retry would write twice.
+                // A read-modify-write that returns a value gets its own request. A batch's reply might have
+                // no room for the value. The operation would then be retried, although it has already been
+                // applied.
                 operation.returns_entry() || operation.is_write() && same_key.len() > 1
             };
             if same_key.iter().any(needs_own_request) {

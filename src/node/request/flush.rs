@@ -13,9 +13,9 @@
 //!
 //! Invariant: a flush is acknowledged only after every member has executed both rounds.
 //!
-//! A node that was just removed from the ring can miss the flush and keep serving keys until its leases
-//! expire. The coordinator therefore also waits for the ring change to complete (`Placement::is_complete`),
-//! which ensures that those leases have expired.
+//! A node that was just removed from the ring might miss the flush, yet it can serve keys until its leases
+//! expire. After a ring change, the coordinator therefore also waits for those leases to expire; see
+//! `Placement::is_complete`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -101,8 +101,10 @@ impl Node {
     /// Sends `round` to every node that may hold records, and returns the greatest version stored on any of
     /// them.
     ///
-    /// Returns `None` if the round failed: either the ring is smaller than the quorum, or a node may have
-    /// missed the round and still be serving keys.
+    /// Returns `None` if the round failed for one of these reasons:
+    /// - A member of the ring did not respond, or reported a ring mismatch.
+    /// - A ring change is still in progress.
+    /// - The ring is smaller than the quorum.
     async fn broadcast_round(&self, round: FlushRound, deadline: Instant) -> Option<Version> {
         let placement = self.ownership.placement_full();
         let (ring, mut greatest) = (placement.ring.fingerprint(), round.id);
@@ -123,8 +125,8 @@ impl Node {
                 {
                     greatest = greatest.max(newest.unwrap_or(greatest));
                 }
-                // Ignore a failed node that is not in the ring. It cannot serve keys once its leases expire,
-                // and the `is_complete` check below ensures that they have expired.
+                // A node outside the ring does not have to respond. It stops serving keys when its leases
+                // expire, and the `is_complete` check below ensures that they have expired.
                 _ if !placement.is_member(member) || is_injected("flush-without-all") => {}
                 _ => return None,
             }

@@ -108,9 +108,9 @@ impl ReadBudget {
         let (done, _) = perform.await?;
         let bytes = value_bytes(&done.outcome);
         if operation.is_write() {
-            // The write has already been applied, so report success even if reserving memory for its result
-            // fails. After such a failure, push the total over `bytes_max`, so that the batch's later reads
-            // fail.
+            // The write has already been applied, so report success even if there is no memory for its
+            // result. In that case, count the result as larger than `bytes_max`, so that the batch reads no
+            // more values.
             let bytes = self.hold(bytes).await.map_or(self.bytes_max + 1, |()| bytes);
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             return Ok(done);

@@ -10,12 +10,11 @@ use crate::types::{Scope, UptimeMs, Version, wire};
 pub struct RequestContext {
     /// The fingerprint of the ring that the coordinator used to choose the receiver.
     pub ring: Fingerprint,
-    /// Set if the primary could not serve the request and the coordinator fell back to any available owner.
-    /// In that case, the coordinator first reads the key from all reachable owners and sends the newest
-    /// record to the receiver.
+    /// Set if the primary could not serve the request. The coordinator then reads the key from all reachable
+    /// owners, picks one of them, and sends it the newest record, followed by this request.
     ///
-    /// The value is the receiver's uptime at the time of that read. The receiver rejects the request if the
-    /// read is too old.
+    /// Holds the time of that read, on the chosen owner's clock. The owner rejects the request if the read is
+    /// too old.
     pub failover: Option<UptimeMs>,
     /// The version under which every owner stores the write. The operations in a batch get consecutive
     /// versions, starting with this one; see [`Version::nth`].
@@ -24,8 +23,9 @@ pub struct RequestContext {
     /// - a write that may already have been applied, or
     /// - an unconditional write that was rejected because the key had a newer version.
     pub retry_age_ms: Option<u32>,
-    /// When the coordinator sent the request, on the receiver's clock. The coordinator sets the placeholder
-    /// [`UptimeMs::NEVER`], which is encoded as "0 ms ago". The receiver converts that age to a time.
+    /// When the coordinator sent the request, on the receiver's clock. Nodes do not share a clock, so this
+    /// time is encoded as an age. The coordinator sets the field to [`UptimeMs::NEVER`] to send an age of
+    /// zero, meaning "just now".
     #[serde(with = "wire::age")]
     pub sent_at: UptimeMs,
 }

@@ -1,8 +1,8 @@
 //! The owner's side of a request: reads keys, stores writes, and replicates them.
 //!
 //! An owner may execute a read or an unconditional write only if one of these is true:
-//! - It holds the slot's *read leases*. With a lease, another owner guarantees for a short time that the
-//!   lease holder has every write (see [`Placement`](crate::node::leases::placement)).
+//! - It holds the slot's *read leases*, one from each other owner. A lease is a short-lived guarantee that
+//!   its holder has all of the grantor's writes (see [`Placement`](crate::node::leases::placement)).
 //! - The primary could not serve the request, and the coordinator has just read the key from all reachable
 //!   owners; see `route`.
 //!
@@ -31,12 +31,12 @@ use crate::ring::Fingerprint;
 use crate::runtime::MemoryPermit;
 use crate::types::{Condition, Key, Record, Slot, UptimeMs, Version};
 
-/// The maximum delay between the two steps of a fallback write. If the primary cannot serve a write, the
-/// coordinator (1) reads the key from the owners and (2) sends the write to one of them. That owner rejects
-/// the write if it arrives too long after the read.
+/// How long a coordinator's read of a key stays valid. If the primary cannot serve a request, the coordinator
+/// reads the key from all reachable owners, and then sends the request to one of them. That owner rejects the
+/// request if the read is older than this.
 ///
 /// Must not exceed the coordinator's timeout for an unresponsive owner. Otherwise, a stalled owner could
-/// apply the write after the coordinator has moved on to the next owner.
+/// apply a write after the coordinator has moved on to the next owner.
 const PEEK_AGE_MAX: Duration = crate::link::SILENCE_TIMEOUT;
 
 /// The clock skew tolerated when deciding whether two writes are concurrent. If a stored timestamp is more
@@ -175,9 +175,9 @@ impl Node {
                 Ok((outcome, write))
             }
             Err(Refusal::Superseded(held)) => {
-                // The key already has this version or a newer one, so the write was not stored. If the write
-                // is a retry, it may still be acknowledged as if it had been applied and then overwritten.
-                // Replicate the key's current record first, so that the other owners have it before the
+                // The write was not stored, because the key already has this version or a newer one. A
+                // retried write can sometimes be acknowledged anyway; see `effective_version`. In that case,
+                // replicate the key's current record instead, so that the other owners have it before the
                 // client gets the reply.
                 let effective =
                     self.effective_version(version, held, context, at).ok_or(Refusal::Superseded(held))?;
@@ -192,10 +192,10 @@ impl Node {
         }
     }
 
-    /// Decides whether to acknowledge `write` when the key already has the same or a newer version, `held`.
-    /// The write is acknowledged in two cases:
-    /// - `held` equals `write`, so an earlier attempt stored the write.
-    /// - `write` is a retry and can be ordered just before `held`, as if `held` had overwritten it.
+    /// Decides whether to acknowledge a write that the store rejected. `write` is the version of that write.
+    /// `held` is the key's current version, which is the same or newer. The write is acknowledged if:
+    /// - the two versions are equal, which means that an earlier attempt stored the write, or
+    /// - the write is a retry that was concurrent with `held`, and can be treated as overwritten by `held`.
     ///
     /// Returns the version to acknowledge, or `None` if the write must be retried with a new version.
     fn effective_version(
@@ -209,9 +209,9 @@ impl Node {
             return Some(write);
         }
         let since = at - u64::from(context.retry_age_ms?);
-        // `recent` may not know when `held` arrived. In that case, assume that `held` and `write` are
-        // concurrent. The exception is a timestamp far in the future: it comes from a skewed clock, so `held`
-        // could be an old write.
+        // If `recent` has no arrival time for `held`, assume that the two writes are concurrent, and order
+        // `write` just before `held`. Return `None` instead if `held` has a timestamp far in the future. Such
+        // a timestamp comes from a skewed clock, so `held` may have been written long before `write`.
         let is_later = || held.unix_ms() <= self.version_time_ms() + FUTURE_TOLERANCE_MS;
         let known = self.local.recent.before(held, write, since);
         known.unwrap_or_else(|Unknown| is_later().then(|| held.previous(write)))
@@ -258,9 +258,9 @@ impl Node {
             let may_be_applied = self.local.store.peek(key, at).is_some_and(|held| held.version() == version)
                 || context.retry_age_ms.is_some() && is_unknown
                 || was_tried_before_start;
-            // Record `Refused` only if the write was certainly never applied. Even a first attempt needs the
-            // `forgotten` check, because attempts can arrive out of order. A retry may have succeeded
-            // earlier, and its outcome may have been evicted from `recent`.
+            // Record `Refused` only if no attempt can have applied the write. If `forgotten` is set, `recent`
+            // may have evicted the outcome of a successful attempt. This is possible even if the current
+            // attempt is the first one sent, because a retry can overtake it.
             let is_refused = !may_be_applied && forgotten.is_none();
             recent.record_decision(
                 version,
@@ -282,8 +282,8 @@ impl Node {
         ))
     }
 
-    /// Returns the outcome of a conditional write that this node has already applied, and the version of the
-    /// record that it wrote.
+    /// Looks up a conditional write that this node has already applied. Returns the write's outcome and the
+    /// version under which its record was stored.
     fn previous_outcome(&self, (version, operation): Versioned<'_>) -> Result<(Outcome, Version), Refusal> {
         let Operation::Rmw(..) = operation else {
             return Ok((operation.replayed_outcome(version, false), version));
@@ -308,8 +308,9 @@ impl Node {
         Ok((outcome, Some(PendingWrite::new(index, operation.key(), (record, at), Some(evaluation)))))
     }
 
-    /// Checks that this node may commit a conditional write in the slot. The node must hold a lease from
-    /// every other owner. It must also be the primary, because several owners can hold leases at once.
+    /// Checks that this node may commit a conditional write in the slot. The node must be the primary, and
+    /// must hold a lease from every other owner. Leases alone are not enough, because the owners can all hold
+    /// leases from each other at the same time.
     ///
     /// This does not check that the key's record is in the local store. The caller must first call
     /// `fetch_missing`, which fetches records that were evicted or have not been handed off yet.
@@ -345,8 +346,8 @@ impl Node {
 
     /// Applies one operation to the local store, even if this node does not own the key.
     ///
-    /// If this node owns the key, a DELETE writes a tombstone, which eventually reaches the other nodes.
-    /// Otherwise, an unconditional DELETE removes only the local record.
+    /// A DELETE normally writes a tombstone, which eventually reaches the other nodes. The exception is an
+    /// unconditional DELETE on a non-owner, which removes only the local record.
     ///
     /// # Errors
     /// [`NodeError::TooLarge`], [`NodeError::PreconditionFailed`] or [`NodeError::Joining`]. The store is
@@ -431,9 +432,9 @@ pub(crate) fn batch_reply(
 impl Operation {
     /// Reconstructs the outcome of a write that was already applied under `version`.
     ///
-    /// The original result of a DELETE is lost, so this function assumes that the key existed. If a
-    /// concurrent DELETE removed the key (`deleted_by_another`), the result is "not found", so that only one
-    /// client counts the deletion.
+    /// The original result of a DELETE is not stored, so this function reports that the key existed. It
+    /// reports "not found" instead if a concurrent DELETE removed the key (`deleted_by_another`). Otherwise,
+    /// two clients would count the same deletion.
     fn replayed_outcome(&self, version: Version, deleted_by_another: bool) -> Outcome {
         match self {
             Operation::Delete(_, condition) => Outcome::Deleted {

@@ -1,12 +1,13 @@
 //! The coordinator's side of a request: routes an operation to an owner of its key.
 //!
-//! The coordinator serves a read locally if it owns the key and holds the *read leases*. Each lease is
-//! another owner's short-lived guarantee that the holder is not missing any writes (see
+//! The coordinator serves a read locally if it owns the key and holds a *read lease* from each other owner. A
+//! lease is a short-lived guarantee that the coordinator is not missing any writes (see
 //! [`Placement`](crate::node::leases::placement)). All other operations go to the primary.
 //!
 //! If the primary is unreachable or may be missing a write, the coordinator asks all owners for the key:
 //! - A read returns the newest record.
-//! - An unconditional write runs on one of the owners that responded, after read repair on that owner.
+//! - An unconditional write goes to an owner that responded. If that owner's record is stale, the coordinator
+//!   repairs the record first.
 //!
 //! The code calls this per-request fallback a *failover*, although no replica is promoted. Conditional writes
 //! have no fallback: they wait until a primary can commit them.
@@ -40,8 +41,8 @@ pub(crate) type Routed = Result<(Done, Route), NodeError>;
 impl Node {
     /// Executes one operation on an owner of its key. Returns the result and the route taken.
     ///
-    /// `started` is a clock reading that the caller took after the client sent the request. Local reads check
-    /// lease expiry against `started`, to avoid reading the clock again.
+    /// A local read uses `started` as the current time, to avoid reading the clock again. `started` must not
+    /// be earlier than the client's request, or an expired lease could appear valid.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -143,8 +144,8 @@ impl Node {
                 Err(Failure::Superseded(held)) if Instant::now() < deadline => {
                     context.version = self.next_version_after(held);
                     // On a hot key, faster clients could supersede this write on every attempt. To prevent
-                    // starvation, set `retry_age_ms` on an unconditional write. This lets the owner
-                    // acknowledge the write as if it had been applied and then overwritten.
+                    // starvation, mark an unconditional write as a retry by setting `retry_age_ms`. The owner
+                    // can acknowledge a superseded retry, treating it as applied and then overwritten.
                     context.retry_age_ms =
                         if operation.is_conditional() { context.retry_age_ms } else { Some(0) };
                 }
@@ -205,8 +206,8 @@ impl Node {
         let Outcome::Miss(evicted) = outcome else {
             return Done::at(holder, outcome);
         };
-        // `holder` may have evicted the key, so ask the other owners. Box this future, so that cache hits do
-        // not pay for its size.
+        // The key may have been evicted on `holder` but still exist on another owner. Box this future, so
+        // that it does not enlarge the future of every cache hit.
         Box::pin(async move {
             let found = self.query_other_owners(operation.key(), (holder, evicted), deadline).await;
             self.finish_read(operation, &found, holder, deadline).await
@@ -216,15 +217,15 @@ impl Node {
 
     /// Retries a conditional write until a primary (the current one or its successor) can commit it.
     ///
-    /// Each retry normally gets a new version, so that it supersedes any uncommitted writes left by a former
-    /// primary.
+    /// If all earlier attempts definitely failed, the retry gets a new version, so that it supersedes any
+    /// uncommitted writes left by a former primary.
     ///
-    /// Once an attempt may have been applied (for example, it timed out), the write keeps its version. The
-    /// next step then depends on whether the primary has changed:
-    /// - Same primary: retry. A primary evaluates each write only once.
+    /// If an earlier attempt may have been applied (for example, it timed out), the write must not be applied
+    /// again. The write keeps its version, and the next step depends on the primary:
+    /// - Same primary: retry. The primary recognizes the version and does not evaluate the write again.
     /// - New primary, read-modify-write: give up, because the write could be applied twice.
-    /// - New primary, other conditional write: give up if a quorum is configured. Otherwise, retry; the
-    ///   condition check fails if the earlier attempt took effect.
+    /// - New primary, other conditional write: give up if a quorum is configured. Otherwise, retry. If the
+    ///   earlier attempt took effect, the retry fails its condition check.
     async fn retry_conditional(
         &self,
         operation: &Operation,
@@ -241,7 +242,8 @@ impl Node {
             }
             if !backoff.wait().await {
                 let reason = NodeError::from(failure).to_string();
-                // Despite its name, `Undecided` means that the write was definitely not applied.
+                // If any attempt may have been applied, report an unknown outcome. Otherwise, return
+                // `Undecided`, which tells the client that nothing changed.
                 let is_ambiguous = !ambiguous_primaries.is_empty();
                 return Err(if is_ambiguous { ambiguous(&reason) } else { NodeError::Undecided(reason) });
             }
@@ -260,9 +262,9 @@ impl Node {
             let (outcome, target, route) = tried.map_err(|error| after_retries(error, context))?;
             failure = match outcome {
                 Ok(outcome) => return Ok((Done::at(&target, outcome), route)),
-                // Return these errors only if no earlier primary can have applied the write. For example, a
-                // retried create-if-absent may fail on the key that its own first attempt created. The next
-                // arm reports that case as an unknown outcome.
+                // If a former primary applied the write, these errors would be misleading. For example, a
+                // retried create-if-absent would fail because its own first attempt created the key. Whenever
+                // that is possible, the next arm reports an unknown outcome instead.
                 Err(Failure::Permanent(
                     error @ (NodeError::PreconditionFailed(_) | NodeError::InvalidValue(_)),
                 )) if !may_be_applied_elsewhere => {
@@ -287,11 +289,11 @@ impl Node {
         loop {
             let found = self.query_owners(operation.key(), deadline).await;
             let failure = match (operation, found.first()) {
-                // Complete a read once the responses prove that no node has a newer record. One response is
-                // not always enough: the responder may have stalled while other members accepted writes.
+                // Complete a read once the responses prove that no node has a newer record. A single response
+                // can be stale, for example if its sender was paused and missed some writes.
                 //
-                // Near the deadline, settle for the newest record found so far. If there is none, the read
-                // fails rather than reporting a miss, because an unresponsive member may still have the key.
+                // Near the deadline, settle for the newest record found so far. If no record was found, do
+                // not report a miss, because an unresponsive member may still have the key.
                 (Operation::Get(_), Some(first))
                     if found.is_conclusive()
                         || found.newest().is_some() && Instant::now() + BEST_EFFORT_MARGIN >= deadline =>

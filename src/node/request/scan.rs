@@ -1,5 +1,6 @@
-//! Lists and counts keys. The coordinator queries each slot's primary. If the primary has evicted entries in
-//! the slot, the coordinator also queries the other owners, because clients can still read the copies there.
+//! Lists and counts keys. The coordinator queries each slot's primary. A key that the primary has evicted can
+//! still be readable on another owner. So if the primary has evicted entries from a slot, the coordinator
+//! queries the slot's other owners too.
 //!
 //! A scan keeps no state in the cluster: each page starts at a position that the caller supplies.
 //!
@@ -31,8 +32,8 @@ const TIME_SLICE: Duration = Duration::from_millis(1);
 const INLINE_KEYS_MAX: usize = 2048;
 /// The page size for counting keys by scanning, when the per-database counters cannot be used.
 const COUNTED_KEYS_PER_PAGE: usize = 20_000;
-/// Before a node counts its keys, it checks up to this many entries and removes the expired ones. This takes
-/// about a millisecond. In a larger store, the count may include expired keys.
+/// The maximum number of entries that a node checks for expiration before it counts its keys. Checking this
+/// many takes about a millisecond. If the store has more entries, the count can include expired keys.
 const COUNT_VISITS_MAX: usize = 16_384;
 
 impl Node {
@@ -158,8 +159,8 @@ async fn gather_counts(
     Ok(Some(counts.into_iter().map(u64::from).sum()))
 }
 
-/// Groups the slots by owner. Uses only each slot's primary if `is_primary` is set, and only the other owners
-/// if it is not.
+/// Groups the slots by owner. If `is_primary` is set, lists each slot under its primary. Otherwise, lists
+/// each slot under all of its owners except the primary.
 fn by_owner(ring: &Ring, slots: &SlotSet, is_primary: bool) -> Vec<(NodeId, SlotSet)> {
     let mut shares = vec![SlotSet::empty(); ring.members().len()];
     for slot in slots.iter() {
@@ -205,8 +206,8 @@ pub(crate) async fn list(
     // Yield first, so that the scan does not delay other requests from the same peer. A request handler runs
     // on the connection's task until its first yield.
     tokio::task::yield_now().await;
-    // With N members, each primary tries to return slightly less than 1/N of `keys_max`, so that the merged
-    // replies usually fit in one page. Any excess keys are discarded and read again for the next page.
+    // The coordinator merges the replies of all N members into one page of `keys_max` keys. Excess keys must
+    // be read again for the next page, so each primary aims for a little less than 1/N of a page.
     let (keys_max, members) = (keys_max as usize, node.ring().members().len().max(1));
     let wanted = if is_primary { (keys_max - keys_max / 8).div_ceil(members).max(1) } else { usize::MAX };
     let (at, page) = (first.next_in(&filter.slots), Listing::new(first, keys_max));
@@ -249,8 +250,8 @@ struct Scan<'a> {
     is_primary: bool,
     /// The target number of keys for the page.
     wanted: usize,
-    /// The scan reads the store in ranges of whole slots. The next range covers at least this many records.
-    /// The number doubles after each range, to speed up scans in which few keys match.
+    /// The minimum number of records in the next range of slots that the scan reads. Doubles after each
+    /// range, to speed up scans in which few keys match.
     span: usize,
     /// The next position to read, or `None` at the end of the store.
     at: Option<Position>,

@@ -192,9 +192,9 @@ impl Search {
         if pattern.len() > glob::BYTES_MAX {
             return Err(Error::new(format!("pattern too long: limit is {} bytes", glob::BYTES_MAX)));
         }
-        // Narrow the scan to the pattern's literal prefix (`user:` for `user:*`). If the client has no access
-        // to that prefix, the cursor would reveal whether such keys exist. In that case, scan one of the
-        // client's own prefixes instead, where nothing will match.
+        // Narrow the scan to the pattern's literal prefix (`user:` for `user:*`). Never scan a prefix that the
+        // client has no access to: the number of pages would reveal whether it has keys. To return an empty
+        // result in that case, scan one of the client's own prefixes instead.
         let wanted = database.scope(glob::prefix(pattern));
         let within: Vec<&Scope> = granted.iter().filter(|scope| wanted.contains(scope)).collect();
         let scope = match within[..] {

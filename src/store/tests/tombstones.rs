@@ -1,8 +1,9 @@
 //! Tests for tombstones and low-water marks.
 //!
 //! When the store evicts or drops a record, it raises the slot's *low-water mark* to the time the record was
-//! last used. Another node may later send an older version of that key. With no record to compare versions
-//! against, the store relies on the mark: it rejects the copy if the copy was last up to date before then.
+//! last used. Another node may later send an older copy of that key, and the store then has no version to
+//! compare it with. Instead, the store compares times. Each copy carries the time at which it was last known
+//! to be up to date, and the store accepts the copy only if that time is after the mark.
 
 use super::*;
 

@@ -135,8 +135,8 @@ fn leaving_node_reports_marks_of_unreachable_members() {
 }
 
 proptest! {
-    /// After a ring change, each old owner of a slot records that the slot's current owners may be missing
-    /// writes. The exception is a pair of nodes that both kept the slot.
+    /// After a ring change, a slot's old owner A records that each current owner B may be missing writes,
+    /// unless A and B both owned the slot before and after the change.
     #[test]
     fn ring_change_marks_slots_for_every_new_owner(
         before in prop::collection::btree_set(0..8_u8, 1..6),
@@ -159,9 +159,8 @@ proptest! {
         }
     }
 
-    /// Changes the ring several times without copying any data. Each original owner of a slot then records
-    /// that the final owners may be missing writes. The exception is a pair of nodes that both owned the slot
-    /// throughout.
+    /// Changes the ring several times without copying any data. A slot's original owner A then records that
+    /// each final owner B may be missing writes, unless A and B both owned the slot in every ring.
     #[test]
     fn marks_follow_current_owners_across_ring_changes(
         memberships in prop::collection::vec(prop::collection::btree_set(0..7_u8, 1..6), 2..5),

@@ -57,8 +57,8 @@ impl LinkStats for FakeLinks {
     }
 }
 
-/// A test scenario for one heartbeat on n1. The cluster consists of nodes n1 to n5, and was healthy before
-/// the scenario. In the fields, nodes are identified by number and times are in milliseconds.
+/// The state of the cluster as n1 sees it during one heartbeat. The cluster consists of nodes n1 to n5, and
+/// was healthy until now. In the fields, nodes are identified by number and times are in milliseconds.
 #[derive(Default)]
 struct Scenario {
     silent: &'static [(usize, u32)],
