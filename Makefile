@@ -169,7 +169,7 @@ BUGS := 0:4:no-tombstones 0:4:early-drop 0:4:no-versions 0:4:restart-is-renewal 
   13:16:no-quorum 13:16:retry-with-old-version 3:16:no-low-water-mark 7:16:unshared-reads 15:16:transfer-is-use
 SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold past_a_flush:flush-without-all \
   when_a_partition_heals:forget-at-heal clock_far_ahead_expires:forget-ahead before_it_reconnects:stall-is-silence \
-  delayed_write_arrives:late-write-is-fresh
+  delayed_write_arrives:late-write-is-fresh than_a_forgotten_write:late-write-is-fresh
 
 model: ## Model-check leases and conditional writes, and find a counterexample for each disabled rule; takes over ten minutes
 	$(CARGO) test --locked --package shoal-model-checker -- --include-ignored

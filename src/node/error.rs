@@ -97,7 +97,9 @@ impl From<Refusal> for NodeError {
             Refusal::NotOwner | Refusal::NotSynced => {
                 NodeError::ForwardFailed("the members do not yet agree on who owns the key".into())
             }
-            Refusal::Unconfirmed | Refusal::Superseded(_) => NodeError::ForwardFailed(refusal.to_string()),
+            Refusal::Unconfirmed | Refusal::Superseded(_) | Refusal::Outdated(_) => {
+                NodeError::ForwardFailed(refusal.to_string())
+            }
             Refusal::Indeterminate => ambiguous(&refusal.to_string()),
             Refusal::Invalid(reason) => NodeError::DecodeFailed(reason),
         }
@@ -148,6 +150,10 @@ pub enum Refusal {
     /// An owner of the key is out of memory, and its eviction policy does not let it evict enough entries.
     #[error("{OUT_OF_MEMORY}")]
     OutOfMemory,
+    /// The write's version was assigned so long ago that the owner may have stored a newer version since, and
+    /// evicted it again. The write must be retried with a version greater than the given one.
+    #[error("write was delayed and may have been superseded by a concurrent write to the same key")]
+    Outdated(Version),
 }
 
 impl From<StoreError> for Refusal {
@@ -191,7 +197,7 @@ impl From<Refusal> for Failure {
         match refusal {
             Refusal::NotOwner | Refusal::NotSynced => Failure::Retry(refusal.into()),
             Refusal::Unconfirmed => Failure::Ambiguous(refusal.into()),
-            Refusal::Superseded(held) => Failure::Superseded(held),
+            Refusal::Superseded(held) | Refusal::Outdated(held) => Failure::Superseded(held),
             other => Failure::Permanent(other.into()),
         }
     }

@@ -21,6 +21,7 @@ pub(crate) fn corpus() -> Vec<Vec<u8>> {
         ..RequestContext::new(
             "00000000000000ff".parse().expect("fingerprint should be valid"),
             Version::new(9, 11),
+            UptimeMs(0),
         )
     };
     let key = |text: &str| Key::parse(text).expect("key should be valid");

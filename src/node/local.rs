@@ -148,27 +148,31 @@ impl Local {
     }
 
     /// Applies an operation to the store. For a conditional write, the check and the update are atomic.
-    /// `sent_at` is when the coordinator sent the operation.
+    /// `assigned_at` is when the coordinator assigned `version`.
     ///
     /// # Errors
-    /// Returns [`Refusal::NotSynced`] for a conditional write to a key that is being flushed, and for a
-    /// delayed write that could bring back a deleted key. Can also return [`Refusal::PreconditionFailed`],
-    /// [`Refusal::TooLarge`], [`Refusal::OutOfMemory`], [`Refusal::InvalidValue`] or [`Refusal::Superseded`].
-    /// The store is unchanged in all cases.
+    /// Returns [`Refusal::NotSynced`] for a conditional write to a key that is being flushed. Can also return
+    /// [`Refusal::PreconditionFailed`], [`Refusal::TooLarge`], [`Refusal::OutOfMemory`],
+    /// [`Refusal::InvalidValue`], [`Refusal::Superseded`] or [`Refusal::Outdated`]. The store is unchanged in
+    /// all cases.
     pub(crate) fn apply(
         &self,
         operation: &Operation,
         version: Version,
-        sent_at: UptimeMs,
+        assigned_at: UptimeMs,
         now: UptimeMs,
     ) -> Result<Applied, Refusal> {
+        // A request can be delayed in transit or retried. Meanwhile, a client may have deleted the key and the
+        // store may have dropped the tombstone. The write's old version must not bring the key back.
+        let is_delayed = is_late(assigned_at, now) && !is_injected("late-write-is-fresh");
+        let delayed_since = is_delayed.then(|| assigned_at.into());
         let (key, condition) = (operation.key(), operation.condition());
         let record = match operation {
             Operation::Get(key) => {
                 let outcome = self.lookup(key, now);
                 return Ok(Applied { outcome, record: None, base_version: None, was_unknown: false });
             }
-            Operation::Rmw(key, rmw) => return self.rmw(key, rmw, version, now),
+            Operation::Rmw(key, rmw) => return self.rmw(key, rmw, version, delayed_since, now),
             Operation::Put(_, new, _) => Record::Entry(Entry {
                 value: new.value.clone(),
                 content_type: new.content_type.clone(),
@@ -183,10 +187,6 @@ impl Local {
                 current.filter(|current| current.is_live()).map(|current| current.version),
             )
         };
-        // A delayed write may be a duplicate: the coordinator may have timed out and retried on another
-        // owner. If a client has since deleted the key, the duplicate must not bring the key back.
-        let is_delayed = is_late(sent_at, now) && !is_injected("late-write-is-fresh");
-        let delayed_since = is_delayed.then(|| sent_at.into());
         let before = self.write(key, &record, operation.is_conditional(), delayed_since, now, evaluate)?;
         let outcome = match operation {
             Operation::Delete(..) => {
@@ -226,7 +226,14 @@ impl Local {
     /// The new record normally gets version `id`. If the stored version is already `id` or higher, the record
     /// gets a version just above the stored one. Without this adjustment, an increment of a hot counter could
     /// keep losing to newer writes.
-    fn rmw(&self, key: &Key, rmw: &Rmw, id: Version, now: UptimeMs) -> Result<Applied, Refusal> {
+    fn rmw(
+        &self,
+        key: &Key,
+        rmw: &Rmw,
+        id: Version,
+        delayed_since: Option<Moment>,
+        now: UptimeMs,
+    ) -> Result<Applied, Refusal> {
         for _ in 0..RMW_ATTEMPTS_MAX {
             let held = self.store.peek(key, now);
             let base_version = held.as_ref().map(Record::version);
@@ -238,7 +245,10 @@ impl Local {
                 current if current == base_version => Ok(()),
                 current => Err(Refusal::Superseded(current.unwrap_or(id))),
             };
-            match record.as_ref().map(|record| self.write(key, record, true, None, now, evaluate)).transpose()
+            match record
+                .as_ref()
+                .map(|record| self.write(key, record, true, delayed_since, now, evaluate))
+                .transpose()
             {
                 Err(Refusal::Superseded(_)) => {}
                 written => {
@@ -295,7 +305,7 @@ impl Local {
                 self.count_evicted(evicted);
                 Ok(replaced)
             }
-            Put::Doubtful => Err(Refusal::NotSynced),
+            Put::Doubtful => Err(Refusal::Outdated(Version::new(self.latest(), u32::MAX))),
             Put::TooOld | Put::Dropped => Err(Refusal::OutOfMemory),
         }
     }

@@ -104,7 +104,7 @@ pub enum Request {
         /// The raw values that follow the inner request.
         #[serde(with = "wire::value")]
         values: Bytes,
-        /// When the request was sent; see [`RequestContext::sent_at`].
+        /// When the request was sent. The sender uses [`UptimeMs::NEVER`], which is encoded as an age of zero.
         #[serde(with = "wire::age")]
         sent_at: UptimeMs,
     },
@@ -384,7 +384,8 @@ mod tests {
     const HEADER_BYTES: usize = 20;
 
     fn request(first: &Operation, more: &[Operation]) -> Request {
-        let context = RequestContext::new("0000000000000000".parse().unwrap(), Version::new(0, 0));
+        let context =
+            RequestContext::new("0000000000000000".parse().unwrap(), Version::new(0, 0), UptimeMs(0));
         Request::Execute { first: first.clone(), more: more.to_vec(), context }
     }
 

@@ -49,7 +49,7 @@ fn frame_bytes_max(value_bytes_max: usize) -> usize {
 
 fn context() -> RequestContext {
     let (ring, version) = ("ffffffffffffffff".parse().unwrap(), Version::new(u64::MAX, u32::MAX));
-    RequestContext { failover: Some(UptimeMs::NEVER), ..RequestContext::new(ring, version) }
+    RequestContext { failover: Some(UptimeMs::NEVER), ..RequestContext::new(ring, version, UptimeMs(0)) }
 }
 
 /// Returns a value of the given size.

@@ -12,7 +12,7 @@ pub enum Source {
         /// Whether another owner of the key is out of memory. If so, this store rejects the write as if it
         /// were out of memory itself.
         is_replica_full: bool,
-        /// The time at which the write was sent. Set only for a write that arrived late. Such a write could
+        /// When the write's version was assigned. Set only for a write that arrived late. Such a write could
         /// undo a newer write or delete, so the store rejects it if the key may have been written and then
         /// evicted since this time.
         delayed_since: Option<Moment>,

@@ -136,7 +136,7 @@ fn late_delete_does_not_let_a_late_write_through() {
     for (operation, version) in
         [(Operation::Delete(key(), Condition::Always), deleted), (put(Condition::Always), written)]
     {
-        assert_eq!(local.apply(&operation, version, sent, now), Err(Refusal::NotSynced));
+        assert!(matches!(local.apply(&operation, version, sent, now), Err(Refusal::Outdated(_))));
     }
     let replicated = |record| Item { key: key(), record, base: None, origin: Origin::Write(sent) };
     let delete = local.receive(&replicated(Record::Tombstone(Tombstone::for_delete(deleted))), now);

@@ -102,7 +102,7 @@ impl Node {
                 }
             }
         }
-        let context = RequestContext::new(ring.fingerprint(), Version::new(0, 0));
+        let context = RequestContext::new(ring.fingerprint(), Version::new(0, 0), now.ms());
         let mut in_flight = tokio::task::JoinSet::new();
         // Run the last group on the current task to avoid one spawn.
         let last = groups.pop_last();

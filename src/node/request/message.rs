@@ -23,11 +23,10 @@ pub struct RequestContext {
     /// - a write that may already have been applied, or
     /// - an unconditional write that was rejected because the key had a newer version.
     pub retry_age_ms: Option<u32>,
-    /// When the coordinator sent the request, on the receiver's clock. Nodes do not share a clock, so this
-    /// time is encoded as an age. The coordinator sets the field to [`UptimeMs::NEVER`] to send an age of
-    /// zero, meaning "just now".
+    /// When the coordinator assigned `version`. The time is encoded as an age, because nodes do not share a
+    /// clock.
     #[serde(with = "wire::age")]
-    pub sent_at: UptimeMs,
+    pub assigned_at: UptimeMs,
 }
 
 /// The request for one of the two rounds of a flush. The first round blocks conditional writes to the keys

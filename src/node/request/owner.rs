@@ -55,8 +55,8 @@ type LocalResult<'a> = (Outcome, Option<PendingWrite<'a>>);
 impl RequestContext {
     /// Creates the context for the first attempt of a request, with no failover or retry state.
     #[must_use]
-    pub fn new(ring: Fingerprint, version: Version) -> RequestContext {
-        RequestContext { ring, failover: None, version, retry_age_ms: None, sent_at: UptimeMs::NEVER }
+    pub fn new(ring: Fingerprint, version: Version, assigned_at: UptimeMs) -> RequestContext {
+        RequestContext { ring, failover: None, version, retry_age_ms: None, assigned_at }
     }
 }
 
@@ -165,7 +165,7 @@ impl Node {
             return self.apply_conditional(index, (version, operation), context, at);
         }
         self.check_may_serve(key.slot(), context, at)?;
-        match self.local.apply(operation, version, context.sent_at, at) {
+        match self.local.apply(operation, version, context.assigned_at, at) {
             Ok(Applied { outcome, record, was_unknown, .. }) => {
                 if context.failover.is_some() && record.is_some() {
                     self.local.recent.record_unseen(key, version);
@@ -251,10 +251,11 @@ impl Node {
             // `recent`. Refuse it rather than risk applying it twice.
             (Operation::Rmw(..), Some(forgotten)) => Err(Refusal::Superseded(forgotten)),
             (Operation::Rmw(..), None) if was_tried_before_start => Err(Refusal::Indeterminate),
-            _ => self.local.apply(operation, version, context.sent_at, at),
+            _ => self.local.apply(operation, version, context.assigned_at, at),
         };
         let Applied { outcome, record, base_version, .. } = applied.map_err(|refusal| {
-            let is_unknown = matches!(refusal, Refusal::Superseded(_)) || forgotten.is_some();
+            let is_unknown =
+                matches!(refusal, Refusal::Superseded(_) | Refusal::Outdated(_)) || forgotten.is_some();
             let may_be_applied = self.local.store.peek(key, at).is_some_and(|held| held.version() == version)
                 || context.retry_age_ms.is_some() && is_unknown
                 || was_tried_before_start;

@@ -99,7 +99,7 @@ impl Node {
     async fn route_to_primary(&self, operation: &Operation, deadline: Instant) -> Routed {
         let version = self.next_versions(usize::from(operation.is_write()));
         let ring = self.ring();
-        let mut context = RequestContext::new(ring.fingerprint(), version);
+        let mut context = RequestContext::new(ring.fingerprint(), version, self.clock.uptime_ms());
         let (outcome, holder, route) = self.try_primary(&ring, operation, &mut context, deadline).await?;
         self.complete(operation, outcome, &holder, route, context, deadline).await
     }
@@ -142,7 +142,8 @@ impl Node {
             };
             match outcome {
                 Err(Failure::Superseded(held)) if Instant::now() < deadline => {
-                    context.version = self.next_version_after(held);
+                    (context.version, context.assigned_at) =
+                        (self.next_version_after(held), self.clock.uptime_ms());
                     // On a hot key, faster clients could supersede this write on every attempt. To prevent
                     // starvation, mark an unconditional write as a retry by setting `retry_age_ms`. The owner
                     // can acknowledge a superseded retry, treating it as applied and then overwritten.
@@ -256,7 +257,7 @@ impl Node {
                 return Err(ambiguous("the key's primary changed during the request"));
             }
             if ambiguous_primaries.is_empty() && !is_injected("retry-with-old-version") {
-                context.version = self.next_versions(1);
+                (context.version, context.assigned_at) = (self.next_versions(1), self.clock.uptime_ms());
             }
             let tried = self.try_primary(&ring, operation, &mut context, deadline).await;
             let (outcome, target, route) = tried.map_err(|error| after_retries(error, context))?;

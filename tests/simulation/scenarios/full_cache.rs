@@ -4,10 +4,11 @@
 
 use std::ops::Range;
 
-use super::{Cluster, seeds};
-use crate::client::{NIL, redis_pipeline};
+use super::{Cluster, nodes_by_role, seeds};
+use crate::client::{Client, NIL, redis_pipeline};
+use crate::operation::{Action, Outcome};
 use crate::schedule::{ADMISSION_MS, Direction, Fault, LEAVE_MS, RECOVERY_MS};
-use crate::world::{NetworkFaults, SMALL_NODE_BYTES};
+use crate::world::{Access, NetworkFaults, SMALL_NODE_BYTES};
 
 /// The keys whose values a scenario checks. Together, they take about 3% of a node's memory.
 const KEYS: Range<usize> = 0..150;
@@ -116,6 +117,34 @@ fn deleted_key_stays_deleted_when_a_delayed_write_arrives() {
         cluster.delete_absent_keys(OVERFLOW);
         cluster.heal();
         cluster.assert_values(0..3, KEYS, &[NIL]);
+    }
+}
+
+/// A write cannot reach the primary, and its coordinator is paused before it retries on the other owner.
+/// Meanwhile, the key is written and deleted, and the tombstone is dropped.
+#[test]
+fn retried_write_gets_a_newer_version_than_a_forgotten_write() {
+    for seed in seeds() {
+        let (mut cluster, [primary, other, coordinator]) = (FullCluster::start(seed, 3), nodes_by_role());
+        let (inner, tcp) = (&mut cluster.inner, [(coordinator, primary), (primary, coordinator)].into());
+        inner.world.set_network_faults(NetworkFaults { tcp, ..NetworkFaults::default() });
+        let (address, mut client) =
+            (inner.world.addresses()[coordinator], Client::new(Access::new(seed, false)));
+        let put = async move { client.perform(address, 0, &Action::Put("retried".into())).await };
+        let put = inner.run(async move |_| Box::new(tokio::task::spawn_local(put)));
+        inner.wait(50);
+        inner.world.pause(coordinator, true);
+        let forgotten = inner.perform(other, 0, Action::Put("forgotten".into()));
+        assert_eq!(inner.perform(other, 0, Action::Delete), Outcome::Deleted);
+        let same_slot: Vec<_> = (0..OVERFLOW).map(|number| format!("{{k0}}{number}")).collect();
+        cluster.call(other, format!("DEL {}", same_slot.join(" ")));
+        cluster.inner.world.pause(coordinator, false);
+
+        let retried = cluster.inner.run(async move |_| put.await.expect("client should not panic"));
+
+        let is_newer = matches!((&retried, &forgotten),
+            (Outcome::Stored { version: retried }, Outcome::Stored { version: forgotten }) if retried > forgotten);
+        assert!(is_newer, "seed {seed}: wrong version order: {retried:?} after {forgotten:?}");
     }
 }
 
