@@ -376,10 +376,7 @@ fn node_that_misses_an_acknowledged_flush_returns_no_stale_value() {
         cluster.put(0, KEYS, "old");
         // Break only the link between `LATE` and node 0, which coordinates the flush. Node 1 can still reach
         // `LATE`, and keeps renewing the leases that let `LATE` serve reads locally.
-        cluster.world.set_network_faults(NetworkFaults {
-            tcp: [(0, LATE), (LATE, 0)].into(),
-            ..NetworkFaults::default()
-        });
+        cluster.block_link(0, LATE);
         cluster.flush(0);
         cluster.assert_value(LATE..LATE + 1, None);
     }
@@ -401,10 +398,7 @@ fn read_modify_write_carries_no_old_value_past_a_flush() {
             let (near, far) = (addresses[primary], addresses[coordinator]);
             assert_eq!(cluster.run(async move |_| call(near, "SET k0 old").await), "+OK");
             if round == 5 {
-                cluster.world.set_network_faults(NetworkFaults {
-                    tcp: [(third, primary), (primary, third)].into(),
-                    ..NetworkFaults::default()
-                });
+                cluster.block_link(third, primary);
             }
             let value = cluster.run(async move |_| {
                 let flushed = OnceLock::new();
@@ -510,6 +504,12 @@ impl Cluster {
             tcp: links.into_iter().collect(),
             ..NetworkFaults::default()
         });
+    }
+
+    /// Blocks TCP between two nodes, in both directions.
+    fn block_link(&mut self, a: usize, b: usize) {
+        let tcp = [(a, b), (b, a)].into();
+        self.world.set_network_faults(NetworkFaults { tcp, ..NetworkFaults::default() });
     }
 
     fn set_clocks(&mut self, ahead_ms: i64) {

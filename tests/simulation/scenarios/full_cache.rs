@@ -110,8 +110,7 @@ fn key_deleted_during_a_leave_stays_deleted_under_many_deletes() {
 fn deleted_key_stays_deleted_when_a_delayed_write_arrives() {
     for seed in seeds() {
         let mut cluster = FullCluster::start(seed, 3);
-        let tcp = [(0, 1), (1, 0)].into();
-        cluster.inner.world.set_network_faults(NetworkFaults { tcp, ..NetworkFaults::default() });
+        cluster.inner.block_link(0, 1);
         cluster.set(KEYS, "old");
         cluster.delete(KEYS);
         cluster.delete_absent_keys(OVERFLOW);
@@ -126,8 +125,8 @@ fn deleted_key_stays_deleted_when_a_delayed_write_arrives() {
 fn retried_write_gets_a_newer_version_than_a_forgotten_write() {
     for seed in seeds() {
         let (mut cluster, [primary, other, coordinator]) = (FullCluster::start(seed, 3), nodes_by_role());
-        let (inner, tcp) = (&mut cluster.inner, [(coordinator, primary), (primary, coordinator)].into());
-        inner.world.set_network_faults(NetworkFaults { tcp, ..NetworkFaults::default() });
+        let inner = &mut cluster.inner;
+        inner.block_link(coordinator, primary);
         let (address, mut client) =
             (inner.world.addresses()[coordinator], Client::new(Access::new(seed, false)));
         let put = async move { client.perform(address, 0, &Action::Put("retried".into())).await };
