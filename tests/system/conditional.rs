@@ -93,6 +93,12 @@ fn evicted_keys_are_found_on_the_other_owner_while_a_member_is_down() {
     let evicted: Vec<_> =
         (0..6000).map(|number| format!("key-{number}")).filter(is_evicted).take(100).collect();
     assert_eq!(evicted.len(), 100);
+    // A node that was away for longer than the others remember discards the entries that only it has; see
+    // "Eviction" in `docs/guarantees.md`. n2's absence counts from its last lease request, which can be half a
+    // second before the pause. On a fast machine, n1 evicts keys that were written more recently than that.
+    cluster.wait_until("n1 remembers further back than n2's last lease", WAIT_TIMEOUT, || {
+        cluster[1].metric("shoal_store_history_seconds") >= 2
+    });
     // Pause n2 until it is declared dead. Meanwhile, write a new key to the slot of each evicted key. When n2
     // rejoins, n1 syncs those slots to n2. n2 must keep its copies of the keys that n1 evicted.
     let put = |key: &String| json!({"op": "put", "key": format!("{{{key}}}late"), "value": "late"});
@@ -105,6 +111,7 @@ fn evicted_keys_are_found_on_the_other_owner_while_a_member_is_down() {
     cluster.resume(2);
     assert!(writing.join().expect("thread should not panic"));
     cluster.wait_until("n2 catches up", WAIT_TIMEOUT, || cluster.is_replicated());
+    assert_eq!(cluster[2].metric("shoal_discarded_entries_total"), 0);
     for key in evicted {
         for node in cluster.running() {
             // Only n2 has the key, so retry the read until n2 has fully rejoined. The conditional write needs
