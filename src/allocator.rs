@@ -12,6 +12,9 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// - `narenas:2`: all threads share two arenas.
 /// - `cache_oblivious:false`: save one page for every value of 16 KiB or more. Without this option, 80 MiB of
 ///   20 kB values used 96 MiB of memory.
+/// - `tcache_nslots_small_min:64`: let each thread cache 64 freed blocks of each small size, instead of as
+///   few as 20. Concurrent batches overflow smaller caches, and then every emptied slab costs a system call.
 #[expect(unsafe_code, reason = "jemalloc reads its options from this symbol, which nothing else defines")]
 #[unsafe(export_name = "_rjem_malloc_conf")]
-static SETTINGS: &[u8; 66] = b"dirty_decay_ms:0,muzzy_decay_ms:0,narenas:2,cache_oblivious:false\0";
+static SETTINGS: &[u8; 93] =
+    b"dirty_decay_ms:0,muzzy_decay_ms:0,narenas:2,cache_oblivious:false,tcache_nslots_small_min:64\0";
