@@ -129,6 +129,24 @@ fn listings_of_a_full_cluster_include_every_key_that_get_finds() {
 }
 
 #[test]
+fn mget_finds_keys_that_only_one_owner_still_has() {
+    let mut cluster = Cluster::start_with(1, &["--max-memory", "1MiB", "--max-value-size", "64KiB"]);
+    cluster.add(&[]);
+    wait_until_replicated(&cluster);
+    let written = keys("key", 0..2000);
+    client(&cluster, 2).set_all(&written, &"v".repeat(1000));
+    let oldest = &written[..100];
+    assert!(oldest.iter().all(|key| replicas(&cluster, key) == 1), "n1 should have evicted the oldest keys");
+
+    // A read restores the second replica, so each node reads its own half.
+    for (number, keys) in (1..).zip(oldest.chunks(50)) {
+        let values = client(&cluster, number).query(&format!("MGET absent {}", keys.join(" ")));
+        let is_found: Vec<bool> = values.array().iter().map(|value| *value != Reply::Nil).collect();
+        assert_eq!(is_found, [&[false][..], &[true; 50]].concat(), "at n{number}");
+    }
+}
+
+#[test]
 fn volatile_lru_evicts_only_keys_with_a_ttl() {
     let cluster = Cluster::start_with(3, VOLATILE);
     let mut redis = client(&cluster, 1);
