@@ -8,7 +8,7 @@
 //! Invariant: a reported rate includes only requests recorded for that key, so it is a lower bound. The
 //! counters use at most 64 KiB.
 
-use crate::types::{Key, UptimeMs, splitmix};
+use crate::types::{Key, UptimeMs};
 
 /// The maximum number of tracked keys. Each key has one counter.
 const COUNTERS_MAX: usize = 256;
@@ -56,7 +56,7 @@ impl HotKeys {
     /// Adds `requests` to the request count of a key at time `now`.
     pub(crate) fn record(&mut self, key: &Key, value_bytes: usize, requests: f64, now: UptimeMs) {
         let weight = requests * self.weight(now);
-        let (hash, value_bytes) = (splitmix::hash(0, key.as_bytes()), value_bytes as u32);
+        let (hash, value_bytes) = (u64::from(key.position()), value_bytes as u32);
         let known =
             self.counters.iter_mut().find(|counter| counter.hash == hash && *counter.key == *key.as_bytes());
         if let Some(counter) = known {
@@ -112,11 +112,12 @@ impl HotKeys {
 
     /// Removes the counter with the smallest weight, and returns that weight.
     fn drop_smallest(&mut self) -> f64 {
-        let weights = self.counters.iter().map(|counter| counter.weight).enumerate();
-        let smallest = weights.min_by(|(_, a), (_, b)| a.total_cmp(b));
-        let Some((index, weight)) = smallest else { return 0.0 };
-        self.key_bytes -= self.counters.swap_remove(index).key.len();
-        weight
+        // Weights are positive, so their bit patterns have the same order and are faster to compare.
+        let weights = self.counters.iter().map(|counter| counter.weight.to_bits()).enumerate();
+        let Some((index, _)) = weights.min_by_key(|(_, bits)| *bits) else { return 0.0 };
+        let smallest = self.counters.swap_remove(index);
+        self.key_bytes -= smallest.key.len();
+        smallest.weight
     }
 }
 

@@ -128,7 +128,8 @@ pub fn into_batches<T>(
     limits: BatchLimits,
     measure: impl Fn(&T) -> ItemSize,
 ) -> SmallVec<[Vec<T>; 1]> {
-    let mut batch = Batch::new(limits);
+    let (items, mut batch) = (items.into_iter(), Batch::new(limits));
+    batch.items.reserve(items.size_hint().0.min(limits.items));
     let mut batches = SmallVec::new();
     for item in items {
         let size = measure(&item);

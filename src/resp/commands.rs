@@ -154,7 +154,12 @@ impl<'a> Call<'a, '_> {
 
     /// Treats every argument as a key and builds an operation for each.
     fn each(&self, operation: impl Fn(Key) -> Operation) -> Result<Operations, Error> {
-        (1..self.len()).map(|index| self.key(index).map(&operation)).collect()
+        // Collecting into a `Result` would lose the length and reallocate repeatedly.
+        let mut operations = Operations::with_capacity(self.len() - 1);
+        for index in 1..self.len() {
+            operations.push(operation(self.key(index)?));
+        }
+        Ok(operations)
     }
 
     /// Plans a command that reads the key given as its first argument.

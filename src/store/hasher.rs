@@ -12,7 +12,7 @@ use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use shoal_types::splitmix::mix;
+use shoal_types::splitmix::{mix, partial_word};
 
 /// The number of keys hashed so far. The shard's lock prevents concurrent updates, so an increment uses a
 /// separate `load` and `store`, which is faster than `fetch_add`.
@@ -71,9 +71,7 @@ impl Hasher for KeyHasher {
             self.fold(u64::from_le_bytes(*word));
         }
         if !rest.is_empty() {
-            let mut last = [0; 8];
-            last[..rest.len()].copy_from_slice(rest);
-            self.fold(u64::from_le_bytes(last));
+            self.fold(partial_word(rest));
         }
     }
 

@@ -88,11 +88,10 @@ impl TryFrom<u16> for Slot {
     }
 }
 
-/// A key of 1 to 1024 arbitrary bytes. It caches its slot and its position in the `SCAN` order.
+/// A key of 1 to 1024 arbitrary bytes. It caches its position in the `SCAN` order, which includes its slot.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Key {
-    bytes: Box<[u8]>,
-    slot: Slot,
+    bytes: KeyBytes,
     position: Position,
 }
 
@@ -104,9 +103,8 @@ impl Key {
     ///
     /// # Errors
     /// Same as [`Key::from_bytes`].
-    pub fn parse(text: impl Into<Box<str>>) -> Result<Key, KeyError> {
-        let bytes = text.into().into_boxed_bytes();
-        check_length(bytes.len()).map(|()| Key::of(bytes))
+    pub fn parse(text: impl AsRef<str>) -> Result<Key, KeyError> {
+        Key::from_bytes(text.as_ref().as_bytes())
     }
 
     /// Creates a key from untrusted bytes, checking the length before allocating.
@@ -114,23 +112,26 @@ impl Key {
     /// # Errors
     /// Returns [`KeyError::Empty`] or [`KeyError::TooLong`] if the length is out of range.
     pub fn from_bytes(bytes: &[u8]) -> Result<Key, KeyError> {
-        check_length(bytes.len())?;
-        Ok(Key::of(bytes.into()))
-    }
-
-    fn of(bytes: Box<[u8]>) -> Key {
-        let slot = Slot::of(&bytes);
-        Key { position: Position::of(slot, &bytes), bytes, slot }
+        match bytes.len() {
+            0 => Err(KeyError::Empty),
+            1..=Key::BYTES_MAX => {
+                Ok(Key { bytes: KeyBytes::new(bytes), position: Position::of(Slot::of(bytes), bytes) })
+            }
+            bytes => Err(KeyError::TooLong { bytes }),
+        }
     }
 
     /// Returns the key as a byte slice.
     pub fn as_bytes(&self) -> &[u8] {
-        &self.bytes
+        match &self.bytes {
+            KeyBytes::Inline { length, bytes } => &bytes[..usize::from(*length)],
+            KeyBytes::Heap(bytes) => bytes,
+        }
     }
 
     /// Returns the key's hash slot.
     pub fn slot(&self) -> Slot {
-        self.slot
+        Slot(self.position.slot() as u16)
     }
 
     /// Returns the key's position in the order in which keys are listed.
@@ -139,9 +140,31 @@ impl Key {
     }
 }
 
+/// The bytes of a key. Short keys are stored inline, because a batch parses and clones each of its keys
+/// several times.
+///
+/// Invariant: the length determines the variant, and unused bytes are zero. The derived traits rely on this.
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum KeyBytes {
+    Inline { length: u8, bytes: [u8; KeyBytes::INLINE_MAX] },
+    Heap(Box<[u8]>),
+}
+
+impl KeyBytes {
+    /// With the discriminant and the length, this fills 32 bytes.
+    const INLINE_MAX: usize = 30;
+
+    fn new(key: &[u8]) -> KeyBytes {
+        let mut bytes = [0; KeyBytes::INLINE_MAX];
+        let Some(used) = bytes.get_mut(..key.len()) else { return KeyBytes::Heap(key.into()) };
+        used.copy_from_slice(key);
+        KeyBytes::Inline { length: key.len() as u8, bytes }
+    }
+}
+
 impl Serialize for Key {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(&self.bytes)
+        serializer.serialize_bytes(self.as_bytes())
     }
 }
 
@@ -166,14 +189,6 @@ impl de::Visitor<'_> for KeyVisitor {
     }
 }
 
-fn check_length(bytes: usize) -> Result<(), KeyError> {
-    match bytes {
-        0 => Err(KeyError::Empty),
-        1..=Key::BYTES_MAX => Ok(()),
-        bytes => Err(KeyError::TooLong { bytes }),
-    }
-}
-
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.to_string().fmt(f)
@@ -183,7 +198,7 @@ impl fmt::Debug for Key {
 /// Bytes that are not valid UTF-8 are displayed as `\xNN`.
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.bytes
+        self.as_bytes()
             .utf8_chunks()
             .try_for_each(|chunk| write!(f, "{}{}", chunk.valid(), chunk.invalid().escape_ascii()))
     }
@@ -324,6 +339,17 @@ mod tests {
         assert_eq!(Key::parse("k".repeat(1025)), Err(KeyError::TooLong { bytes: 1025 }));
         assert_eq!(Key::from_bytes(b"a\xff").unwrap().to_string(), "a\\xff");
         assert_eq!(Key::from_bytes("schön".as_bytes()), Key::parse("schön"));
+    }
+
+    #[test]
+    fn keys_of_every_length_keep_their_bytes_and_slot() {
+        let zeros = [0; Key::BYTES_MAX];
+        for length in 1..Key::BYTES_MAX {
+            let bytes: Vec<u8> = (0..length).map(|index| (index + length) as u8).collect();
+            let key = Key::from_bytes(&bytes).unwrap();
+            assert_eq!((key.as_bytes(), key.slot()), (&bytes[..], Slot::of(&bytes)));
+            assert_ne!(Key::from_bytes(&zeros[..length]), Key::from_bytes(&zeros[..=length]));
+        }
     }
 
     #[test]

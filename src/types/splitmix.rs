@@ -23,10 +23,15 @@ pub fn hash(seed: u64, bytes: &[u8]) -> u64 {
     for word in words {
         state = mix(state.wrapping_add(GOLDEN) ^ u64::from_le_bytes(*word));
     }
-    let mut last = [0; 8];
-    last[..rest.len()].copy_from_slice(rest);
-    state = mix(state.wrapping_add(GOLDEN) ^ u64::from_le_bytes(last));
+    state = mix(state.wrapping_add(GOLDEN) ^ partial_word(rest));
     mix(state ^ bytes.len() as u64)
+}
+
+/// Reads up to 8 bytes as a little-endian word, padded with zeros. Copying them into a buffer instead would
+/// call `memcpy`, which costs more than the hash.
+#[inline]
+pub fn partial_word(bytes: &[u8]) -> u64 {
+    bytes.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte))
 }
 
 #[cfg(test)]

@@ -322,7 +322,7 @@ pub(crate) fn parse_body(
 
 fn parse(item: Item, bytes_max: usize, principal: &Principal) -> Result<Operation, ApiError> {
     let Item { op, key, key_encoding, by, if_match, if_none_match, value, ttl, encoding, unknown } = item;
-    let key = request::json_key(key, key_encoding.as_deref())?;
+    let key = request::json_key(&key, key_encoding.as_deref())?;
     let condition = condition::for_batch_item(if_match.as_deref(), if_none_match.as_deref())?;
     principal.check(if matches!(op, Op::Get) { Right::Read } else { Right::Write }, &key)?;
     if let Some(name) = unknown {

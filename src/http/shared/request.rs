@@ -28,10 +28,10 @@ pub(crate) fn key(encoded: &str) -> Result<Key, ApiError> {
 }
 
 /// Parses the key of a batch operation.
-pub(crate) fn json_key(text: String, encoding: Option<&str>) -> Result<Key, ApiError> {
+pub(crate) fn json_key(text: &str, encoding: Option<&str>) -> Result<Key, ApiError> {
     let key = match encoding {
         None => Key::parse(text),
-        Some(encoding) => Key::from_bytes(&decode(("key", &text), ("key_encoding", encoding))?),
+        Some(encoding) => Key::from_bytes(&decode(("key", text), ("key_encoding", encoding))?),
     };
     key.map_err(|error| ApiError::invalid(error.to_string()))
 }

@@ -583,7 +583,7 @@ mod tests {
         let members = [&a, &b, &c].map(|member| (member.clone(), SocketAddr::from(([127, 0, 0, 1], 1))));
         let copies = NonZeroU8::new(2).unwrap();
         let placement = Placement::new(&a, &members.into(), &BTreeMap::new(), copies, UptimeMs(0));
-        let keys = (0..).map(|number| Key::parse(format!("key{number}").into_boxed_str()).unwrap());
+        let keys = (0..).map(|number| Key::parse(format!("key{number}")).unwrap());
         let is_owned_by_a_and_b =
             |key: &Key| placement.ring.owns(&a, key.slot()) && placement.ring.owns(&b, key.slot());
         let key = keys.into_iter().find(is_owned_by_a_and_b).unwrap();

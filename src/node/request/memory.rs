@@ -58,6 +58,9 @@ impl ReadBudget {
     /// Reserves an additional `bytes` bytes of memory without waiting. Returns `false` if not enough is
     /// available.
     pub(crate) fn try_hold(&self, bytes: usize) -> bool {
+        if bytes == 0 {
+            return true;
+        }
         let mut held = self.held.lock();
         held.is_unbounded() || self.memory.try_reserve(bytes).map(|more| held.merge(more)).is_some()
     }

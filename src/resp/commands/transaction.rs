@@ -22,8 +22,8 @@ use crate::runtime::SMALL_VALUE_BYTES;
 use crate::types::rmw::{Change, Guard, Rmw, Ttl};
 use crate::types::{Condition, Key, Version};
 
-/// The memory overhead of each watched key.
-const WATCH_OVERHEAD_BYTES: usize = 128;
+/// The memory overhead of each watched key. A hash table that has just grown is 7/16 full.
+const WATCH_OVERHEAD_BYTES: usize = size_of::<(Key, Option<Version>)>() * 16 / 7;
 
 /// The transaction state of one connection.
 #[derive(Default)]
