@@ -119,8 +119,9 @@ target/openapi/bin/schemathesis:
 	target/openapi/bin/pip install --quiet schemathesis==4.32.5
 
 # Not part of `make test`, because it requires Python packages and takes a few minutes.
-test-redis: ## Run the upstream test suites of Redis, redis-py, Django, cachelib and django-redis against three nodes; needs Debian, tclsh and pip
+test-redis: ## Compare random commands with a real Redis, and run the upstream test suites of Redis and its clients; needs Debian, redis-server, tclsh and pip
 	$(if $(filter file,$(origin TEST_BINARY)),$(CARGO) build --locked --no-default-features)
+	python3 -B tests/compat/redis/differential.py $(SEED)
 	python3 -B tests/compat/redis/suites.py $(ONLY)
 
 # Downloads the dependencies of the three targets above. CI runs this while it compiles.
@@ -166,10 +167,13 @@ soak-kubernetes: ## Install ten times and delete all pods ten times, checking th
 # Injected bugs, as FIRST:STEP:NAME. The first seed and the step select a kind of schedule; see tests/simulation/schedule.rs.
 BUGS := 0:4:no-tombstones 0:4:early-drop 0:4:no-versions 0:4:restart-is-renewal 0:4:hasty-bootstrap \
   2:4:no-wait 2:4:no-wake 2:4:refused-is-gone 5:16:silent-is-dead 6:12:rmw-twice 6:12:leases-without-flushes \
-  13:16:no-quorum 13:16:retry-with-old-version 3:16:no-low-water-mark 7:16:unshared-reads 15:16:transfer-is-use
+  13:16:no-quorum 13:16:retry-with-old-version 3:16:no-low-water-mark 7:16:unshared-reads 15:16:transfer-is-use \
+  0:12:delta-without-base
 SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold past_a_flush:flush-without-all \
   when_a_partition_heals:forget-at-heal clock_far_ahead_expires:forget-ahead before_it_reconnects:stall-is-silence \
-  delayed_write_arrives:late-write-is-fresh than_a_forgotten_write:late-write-is-fresh
+  delayed_write_arrives:late-write-is-fresh than_a_forgotten_write:late-write-is-fresh \
+  node_that_restarts_in_a_partition:forget-after-restart at_any_moment_of_a_transfer:commit-in-two-frames \
+  reverted_as_a_whole:repair-spreads-commit reverted_as_a_whole:commit-is-never-reverted
 
 model: ## Model-check leases and conditional writes, and find a counterexample for each disabled rule; takes over ten minutes
 	$(CARGO) test --locked --package shoal-model-checker -- --include-ignored

@@ -278,6 +278,7 @@ fn key(number: usize) -> Result<Key, Box<dyn Error>> {
 fn entry(number: usize, bytes: usize) -> Entry {
     Entry {
         value: Bytes::from(vec![b'v'; bytes]),
+        kind: shoal_types::Kind::String,
         content_type: None,
         version: Version::new(number as u64, 1),
         expiry: None,

@@ -1,14 +1,18 @@
 //! The global allocator for the shoal binary and its benchmarks. With jemalloc, resident memory stays close
 //! to the store's own memory accounting, even with many threads and mixed value sizes.
 
+#[path = "allocator/block_cache.rs"]
+mod block_cache;
+
 #[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+static ALLOCATOR: block_cache::BlockCache<tikv_jemallocator::Jemalloc> =
+    block_cache::BlockCache::new(tikv_jemallocator::Jemalloc);
 
 /// jemalloc options; see "TUNING" in jemalloc(3).
 ///
 /// - `dirty_decay_ms:0,muzzy_decay_ms:0`: return freed memory to the OS immediately. Even a 10 ms delay gets
-///   nodes in 128 MiB containers OOM-killed. The cost is more CPU time for large values. For a 1 MiB
-///   value, a forwarded GET takes 1.2 ms instead of 0.6 ms, and a PUT takes 3.2 ms instead of 0.8 ms.
+///   nodes in 128 MiB containers OOM-killed. The cost is a page fault for every page of a large value, which
+///   [`block_cache`] avoids for a bounded amount of memory.
 /// - `narenas:2`: all threads share two arenas.
 /// - `cache_oblivious:false`: save one page for every value of 16 KiB or more. Without this option, 80 MiB of
 ///   20 kB values used 96 MiB of memory.

@@ -13,7 +13,7 @@
 //! | --- | --- | --- |
 //! | 6 | [`cli`], [`config`], [`server`] | the command line, configuration, startup and shutdown |
 //! | 5 | [`http`] | the client, internal and admin HTTP APIs, and the web console |
-//! | 5 | [`resp`] | the Redis protocol and its commands |
+//! | 5 | [`resp`] | the Redis protocol: sessions, pipelines, transactions and server commands |
 //! | 4 | [`edge`] | connections, limits, authentication and the access log, for all client protocols |
 //! | 3 | [`node`] | request routing, replication, leases, repair, join and leave |
 //! | 2 | [`gossip`] | membership and failure detection: SWIM over UDP |
@@ -22,6 +22,7 @@
 //! | 1 | [`security`] | cluster secrets, TLS and API keys |
 //! | 1 | [`runtime`] | sockets, clocks and tasks, real or simulated |
 //! | 1 | [`telemetry`] | logs, metrics and traces |
+//! | 0 | [`commands`] | the data commands, as functions over the keys of one slot |
 //! | 0 | [`ring`] | the owners of each slot, as a pure function of the members |
 //! | 0 | [`store`] | the in-memory store, with LRU eviction |
 //! | 0 | [`types`] | keys, slots, versions and records |
@@ -49,6 +50,12 @@
 //! owner has applied it. If an owner misses the write, the primary delays the acknowledgment until that
 //! owner's read lease expires, so that the owner cannot serve the old value.
 //!
+//! # A command
+//!
+//! Anything else, such as `INCR` or a transaction, is a [`commands::Program`]. It runs at an owner, so the
+//! stored value does not travel. The primary runs the programs that wait for a slot as one group, and
+//! replicates their effects once (`node/commit`).
+//!
 //! # A node failure
 //!
 //! 1. The foca crate implements SWIM. It probes members and times out suspects (`gossip/machine.rs`).
@@ -68,6 +75,7 @@
 pub struct Clients;
 
 pub use shoal_client as client;
+pub use shoal_commands as commands;
 pub use shoal_gossip as gossip;
 pub use shoal_link as link;
 pub use shoal_ring as ring;

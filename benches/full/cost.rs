@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use shoal_kit::baseline::Pair;
 use shoal_kit::cluster::Cluster;
 use shoal_kit::full::{fill, keys, wait_until_replicated};
 use shoal_kit::measurements::{Measurements, flag};
@@ -13,7 +14,6 @@ use shoal_kit::process::cpu_seconds;
 use shoal_kit::resp::{Client, cpu_per_pipeline, encode};
 
 use super::Report;
-use super::redis::Pair;
 
 const ROUND: Duration = Duration::from_millis(800);
 /// The number of keys that clients read.

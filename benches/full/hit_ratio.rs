@@ -8,6 +8,7 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use shoal_kit::baseline::Pair;
 use shoal_kit::cluster::Cluster;
 use shoal_kit::full::{keys, total, wait_until_replicated};
 use shoal_kit::measurements::flag;
@@ -15,7 +16,6 @@ use shoal_kit::resp::{Client, PIPELINE_DEPTH, Reply};
 use shoal_types::Slot;
 
 use super::Report;
-use super::redis::Pair;
 
 const MIB: usize = 1 << 20;
 /// The memory limit of each node in the Zipf workload, in MiB.

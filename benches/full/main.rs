@@ -12,7 +12,6 @@
 mod cost;
 mod faults;
 mod hit_ratio;
-mod redis;
 mod size;
 
 use std::time::Instant;

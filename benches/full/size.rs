@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
+use shoal_kit::baseline::Server;
 use shoal_kit::cluster::Cluster;
 use shoal_kit::full::{total, wait_until_replicated};
 use shoal_kit::measurements::{Measurements, flag};
@@ -13,7 +14,6 @@ use shoal_kit::process::{cpu_seconds, status_bytes};
 use shoal_kit::resp::Client;
 
 use super::Report;
-use super::redis::Server;
 
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// The interval between metrics requests. It is long because these requests add to the measured CPU time.

@@ -125,6 +125,6 @@ impl Client {
 }
 
 fn sum(hit: Option<Hit>) -> Result<i64> {
-    let sum = hit.and_then(|hit| shoal_types::rmw::integer(&hit.value));
+    let sum = hit.and_then(|hit| shoal_types::integer(&hit.value));
     sum.ok_or_else(|| ClientError::Protocol("increment response is not an integer".into()))
 }

@@ -32,8 +32,8 @@ const CONNECTIONS_RANGE: [usize; 2] = [64, 8192];
 ///
 /// Read-modify-write results are counted separately: `process()` adds one `--max-value-size` for them.
 const BUFFER_KINDS: usize = 3;
-/// Fixed memory overhead of the process. It covers the 7 MiB that the process uses at startup, plus an
-/// allowance for connections.
+/// Fixed memory overhead of the process. It covers the 7 MiB that the process uses at startup, the
+/// allocator's caches, and an allowance for connections.
 const PROCESS_OVERHEAD_BYTES: usize = 16 * MIB;
 
 /// The memory limits for entries and for the process, and how they were derived.

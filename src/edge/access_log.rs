@@ -21,7 +21,8 @@ impl Edge {
             Operation::Get(_) => (telemetry::Operation::Get, "GET"),
             Operation::Put(..) => (telemetry::Operation::Put, "PUT"),
             Operation::Delete(..) => (telemetry::Operation::Delete, "DELETE"),
-            Operation::Rmw(..) => (telemetry::Operation::Rmw, "RMW"),
+            Operation::Run(_) if operation.is_write() => (telemetry::Operation::Rmw, "RMW"),
+            Operation::Run(_) => (telemetry::Operation::Get, "GET"),
         };
         let route = result.map_or(Route::Local, |(_, route)| route);
         self.node.metrics.record_request(kind, route, elapsed);
@@ -36,8 +37,8 @@ impl Edge {
                 Ok(Outcome::Miss(_) | Outcome::Gone) => "miss",
                 Ok(Outcome::Stored { .. }) => "stored",
                 Ok(Outcome::Deleted { .. }) => "deleted",
-                Ok(Outcome::Rmw(rmw_result)) if rmw_result.version.is_some() => "stored",
-                Ok(Outcome::Rmw(_)) => "unchanged",
+                Ok(Outcome::Ran { is_written: true, .. }) => "stored",
+                Ok(Outcome::Ran { .. }) => "unchanged",
                 Err(_) => "error",
             };
             let duration = format!("{}ms", elapsed.as_millis());

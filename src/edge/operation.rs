@@ -16,7 +16,7 @@ use super::{Caller, Principal};
 use crate::node::{Done, NodeError, Operation, Outcome, ReadBudget};
 use crate::runtime::{MemoryPermit, Now, SMALL_VALUE_BYTES};
 use crate::telemetry::Route;
-use crate::types::{Entry, Key, Scope};
+use crate::types::{Entry, Key, Kind, Scope};
 
 /// Where an operation is executed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -61,24 +61,20 @@ impl Edge {
             at.since(started),
         );
         let (mut done, _) = result?;
-        // If the operation read a large value, reserve response memory for it. Writes need no reservation
-        // here, because their value was already counted as part of the request body.
-        if let Some(bytes) = large_hit_bytes(&done, will_send) {
+        // Reserve response memory for large values in the outcome.
+        if let Some(bytes) = large_value_bytes(&done, will_send) {
             if let Some(held) = self.budgets.responses.try_reserve(bytes) {
+                done = attach_reservation(done, held);
+            } else if operation.is_write() {
+                // Send the result even if no memory can be reserved, because the write has been applied. An
+                // error could make the client retry and apply it twice.
+                let held = Box::pin(self.budgets.responses.reserve(bytes)).await.unwrap_or_default();
                 done = attach_reservation(done, held);
             } else {
                 // Boxed to keep the fast path's future small.
                 done = Box::pin(self.read_again(operation, routing, done)).await?;
                 at = self.node.clock.now();
             }
-        }
-        if let Outcome::Rmw(rmw_result) = &mut done.outcome
-            && let Some(entry) = &mut rmw_result.entry
-        {
-            // Send the result even if no memory can be reserved, because the read-modify-write has already
-            // been applied. An error could make the client retry and apply it twice.
-            let held = self.budgets.responses.reserve(entry.value.len()).await.unwrap_or_default();
-            entry.value = held.attach_to(std::mem::take(&mut entry.value));
         }
         Ok(Completed { done, at, in_flight })
     }
@@ -93,7 +89,7 @@ impl Edge {
     pub(crate) fn try_get_local(&self, key: Key) -> Option<Option<Bytes>> {
         let (operation, started) = (Operation::Get(key), self.node.clock.now());
         let is_final = |found: &Outcome| match found {
-            Outcome::Hit(entry) => entry.value.len() <= SMALL_VALUE_BYTES && !entry.is_hash(),
+            Outcome::Hit(entry) => entry.value.len() <= SMALL_VALUE_BYTES && entry.kind == Kind::String,
             other => *other == Outcome::Gone,
         };
         let found = self.node.read_locally(&operation, started, is_final)?;
@@ -176,31 +172,33 @@ impl Edge {
         routing: Routing,
         done: Done,
     ) -> Result<Done, NodeError> {
-        let bytes = large_hit_bytes(&done, |_| true).unwrap_or_default();
+        let bytes = large_value_bytes(&done, |_| true).unwrap_or_default();
         drop(done);
         let mut held = self.budgets.responses.reserve(bytes).await?;
         let (done, _) = self.run(operation, routing, self.node.clock.now()).await?;
-        self.budgets.responses.grow(&mut held, large_hit_bytes(&done, |_| true).unwrap_or_default()).await?;
+        self.budgets
+            .responses
+            .grow(&mut held, large_value_bytes(&done, |_| true).unwrap_or_default())
+            .await?;
         Ok(attach_reservation(done, held))
     }
 }
 
-/// Returns the size of the value that a read found, if the value is large and will be sent to the client.
-/// Otherwise returns `None`.
-fn large_hit_bytes(done: &Done, will_send: impl Fn(&Entry) -> bool) -> Option<usize> {
-    match &done.outcome {
-        Outcome::Hit(entry) if entry.value.len() > SMALL_VALUE_BYTES && will_send(entry) => {
-            Some(entry.value.len())
-        }
-        _ => None,
-    }
+/// Returns the total size of the values in an outcome, if that is large and they will be sent to the client.
+fn large_value_bytes(done: &Done, will_send: impl Fn(&Entry) -> bool) -> Option<usize> {
+    let is_sent = || if let Outcome::Hit(entry) = &done.outcome { will_send(entry) } else { true };
+    Some(done.outcome.value_bytes()).filter(|bytes| *bytes > SMALL_VALUE_BYTES && is_sent())
 }
 
-/// Ties the memory reservation to the value, so that the reservation is released when the last reference to
-/// the value is dropped.
+/// Ties the memory reservation to the last value, so that the reservation is released once that value has
+/// been sent.
 fn attach_reservation(mut done: Done, held: MemoryPermit) -> Done {
-    if let Outcome::Hit(entry) = &mut done.outcome {
-        entry.value = held.attach_to(std::mem::take(&mut entry.value));
-    }
+    let (mut left, mut held) = (done.outcome.value_bytes(), Some(held));
+    done.outcome.for_each_value(|value| {
+        left -= value.len();
+        if let Some(held) = held.take_if(|_| left == 0) {
+            *value = held.attach_to(std::mem::take(value));
+        }
+    });
     done
 }

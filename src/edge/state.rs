@@ -165,10 +165,7 @@ impl Edge {
                 self.count_unavailable();
                 "overloaded"
             }
-            NodeError::TooLarge(_)
-            | NodeError::PreconditionFailed(_)
-            | NodeError::InvalidValue(_)
-            | NodeError::TooManyFlushes => return,
+            NodeError::TooLarge(_) | NodeError::PreconditionFailed(_) | NodeError::TooManyFlushes => return,
         };
         self.node.metrics.record_error(name);
     }

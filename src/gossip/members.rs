@@ -128,6 +128,11 @@ impl Members {
         self.iter().filter(|member| member.status != Status::Unhealthy)
     }
 
+    /// Returns whether any member is listed as dead.
+    pub fn has_dead(&self) -> bool {
+        self.iter().any(|member| member.status == Status::Unhealthy)
+    }
+
     /// Returns the live members other than this node.
     pub fn peers(&self) -> impl Iterator<Item = &Member> {
         self.live().filter(|member| member.node_id != self.me)

@@ -146,6 +146,10 @@ pub async fn serve<S: Service>(
                 Err(error) => return Err(error.into()),
             },
             Some(completed) = finished.recv() => {
+                // Requests tend to finish together. Let the others do so, so that their replies share one write.
+                if connection.deferred_count > 1 {
+                    tokio::task::yield_now().await;
+                }
                 connection.now = clock.now().ms();
                 connection.finish(completed);
             }

@@ -12,7 +12,6 @@ use super::message::Reply;
 use crate::link::LinkError;
 use crate::runtime::BudgetExhausted;
 use crate::store::StoreError;
-use crate::types::rmw::RmwError;
 use crate::types::{Flushes, NodeId, Version};
 
 const OUT_OF_MEMORY: &str = "out of memory: --eviction-policy volatile-lru found no key with a TTL to evict; \
@@ -27,9 +26,6 @@ pub enum NodeError {
     /// The precondition of a conditional write was not met. Nothing changed.
     #[error("{0}")]
     PreconditionFailed(String),
-    /// The read-modify-write cannot be applied to the stored value. Nothing changed.
-    #[error("{0}")]
-    InvalidValue(RmwError),
     /// The cluster has reached its limit on the number of flushed key prefixes. Nothing changed.
     #[error(
         "too many flushes: the limit is {} prefixes per day; to make room, flush a shorter prefix that covers several earlier flushes",
@@ -91,13 +87,12 @@ impl From<Refusal> for NodeError {
         match refusal {
             Refusal::TooLarge(reason) => NodeError::TooLarge(reason),
             Refusal::PreconditionFailed(reason) => NodeError::PreconditionFailed(reason),
-            Refusal::InvalidValue(error) => NodeError::InvalidValue(error),
             Refusal::OutOfMemory => NodeError::OutOfMemory,
             Refusal::Overloaded => NodeError::Overloaded(refusal.to_string()),
             Refusal::NotOwner | Refusal::NotSynced => {
                 NodeError::ForwardFailed("the members do not yet agree on who owns the key".into())
             }
-            Refusal::Unconfirmed | Refusal::Superseded(_) | Refusal::Outdated(_) => {
+            Refusal::Unconfirmed | Refusal::Superseded(_) | Refusal::Outdated(_) | Refusal::NoBase => {
                 NodeError::ForwardFailed(refusal.to_string())
             }
             Refusal::Indeterminate => ambiguous(&refusal.to_string()),
@@ -144,9 +139,6 @@ pub enum Refusal {
     /// The write must be retried with a greater version.
     #[error("write superseded by a concurrent write to the same key")]
     Superseded(Version),
-    /// The read-modify-write cannot be applied to the stored value.
-    #[error("{0}")]
-    InvalidValue(RmwError),
     /// An owner of the key is out of memory, and its eviction policy does not let it evict enough entries.
     #[error("{OUT_OF_MEMORY}")]
     OutOfMemory,
@@ -154,6 +146,9 @@ pub enum Refusal {
     /// evicted it again. The write must be retried with a version greater than the given one.
     #[error("write was delayed and may have been superseded by a concurrent write to the same key")]
     Outdated(Version),
+    /// The receiver of a delta does not have its base version, and needs the whole value.
+    #[error("the node does not have the base version of a delta")]
+    NoBase,
 }
 
 impl From<StoreError> for Refusal {

@@ -1,10 +1,11 @@
 //! Fuzz targets for the messages that a node receives from its peers; see [`crate::fuzzing`].
 
+use super::Operation;
 use super::message::{JoinResult, Reply, Request, RequestContext};
-use super::{NewValue, Operation};
+use crate::commands::{Call, Program};
 use crate::gossip::live_identities;
 use crate::link::fuzz::{frame, frames};
-use crate::types::{Condition, ContentType, Key, UptimeMs, Version};
+use crate::types::{Condition, ContentType, Key, NewValue, UnixMs, UptimeMs, Version};
 
 /// Decodes the input as requests, as replies, and as a member list.
 pub(crate) fn messages(bytes: &[u8]) {
@@ -25,16 +26,18 @@ pub(crate) fn corpus() -> Vec<Vec<u8>> {
         )
     };
     let key = |text: &str| Key::parse(text).expect("key should be valid");
-    let new = NewValue {
-        value: "value".into(),
-        content_type: Some(ContentType::octets()),
-        ttl: Some(std::time::Duration::from_secs(1)),
-    };
+    let new = NewValue::string("value".into(), Some(std::time::Duration::from_secs(1)));
+    let new = NewValue { content_type: Some(ContentType::octets()), ..new };
+    let append = Program::new(Call::new("append", key("key"), ["more".into()]), UnixMs(1));
     let get = Operation::Get(key("key"));
     let put = Operation::Put(key("{tag}key"), new, Condition::Always);
     let requests = [
         Request::Execute { first: get.clone(), more: Vec::new(), context },
-        Request::Execute { first: get, more: vec![put], context },
+        Request::Execute {
+            first: get,
+            more: vec![put, append.expect("program should have one slot").into()],
+            context,
+        },
         Request::Members,
         Request::Ping,
     ];

@@ -3,36 +3,37 @@
 //! `Local` is independent of ownership and replication.
 //!
 //! Invariant: a record is stored under the version that its coordinator assigned. The only exception is a
-//! read-modify-write, which may get a higher version; see `Local::rmw`.
+//! record that a program writes, which may get a higher version.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
+use bytes::Bytes;
+use smallvec::SmallVec;
 use tokio::sync::Notify;
 
+use super::commit::confirm::Unconfirmed;
 use super::message::{Item, Origin, Refusal};
 use super::replicas::full::FullReplicas;
 use super::replicas::replicate::IN_FLIGHT_MS;
 use super::request::barrier::FlushBarriers;
 use super::{Operation, Outcome};
+use crate::commands::Write;
 use crate::node::recent::{BaseVersion, Decision, Recent};
-use crate::runtime::{MemoryBudget, MemoryPermit, SMALL_VALUE_BYTES, block_in_place};
-use crate::store::{Current, Evicted, Lookup, Put, Source, Store, StoreConfig, Summary};
+use crate::runtime::{MemoryBudget, SMALL_VALUE_BYTES, block_in_place};
+use crate::store::{Change, Current, Evicted, Lookup, Put, Source, Store, StoreConfig, StoreError, Summary};
 use crate::telemetry::Metrics;
-use crate::types::rmw::{Change, Rmw};
 use crate::types::{
-    Cause, Clock, Condition, Entry, Expiry, Key, Moment, NodeId, Record, Slot, SlotSet, Tombstone, UnixMs,
-    UptimeMs, Version, is_injected,
+    Cause, Clock, Entry, Key, Moment, NodeId, Record, Slot, SlotSet, Splice, Tombstone, UnixMs, UptimeMs,
+    Version, is_injected,
 };
 
 /// The number of records per chunk when listing keys and versions.
 pub(crate) const RECORDS_PER_CHUNK: usize = 16_384;
 
-/// The maximum number of local attempts for a read-modify-write that races with other writes. If all attempts
-/// fail, the coordinator retries the operation.
-const RMW_ATTEMPTS_MAX: usize = 8;
-/// The minimum memory budget for the results of in-flight read-modify-writes. The budget is raised if
-/// necessary to fit a value of the maximum size.
-const RMW_BYTES_MIN: usize = 4 << 20;
+/// The minimum memory budget for the values of commits in flight. The budget is raised if necessary to fit a
+/// value of the maximum size.
+const COMMIT_BYTES_MIN: usize = 4 << 20;
 
 /// The effect of an operation on the store.
 #[derive(Debug, PartialEq)]
@@ -40,8 +41,6 @@ pub(crate) struct Applied {
     pub(crate) outcome: Outcome,
     /// The record that was stored, if any.
     pub(crate) record: Option<Record>,
-    /// The version that the key had before the operation.
-    pub(crate) base_version: Option<Version>,
     /// Whether the key was missing or had been evicted before the operation. In that case, this node cannot
     /// tell whether the key existed on another owner.
     pub(crate) was_unknown: bool,
@@ -79,17 +78,17 @@ pub(crate) struct Local {
     /// Wakes the task that reports recently read keys to their other owners. Without these reports, the other
     /// owners would evict the keys as unused.
     pub(crate) reads_queued: Notify,
-    /// Limits the memory used by large read-modify-write results that have not been replicated yet. The limit
-    /// is needed because a request of a few bytes can produce a value of several megabytes.
-    rmw_memory: MemoryBudget,
+    /// Limits the memory used by large values that programs have computed, until they are replicated.
+    pub(crate) commit_memory: MemoryBudget,
+    pub(crate) unconfirmed: Unconfirmed,
     metrics: Arc<Metrics>,
 }
 
 impl Local {
     pub(crate) fn new(node_id: &NodeId, config: StoreConfig, metrics: Arc<Metrics>) -> Local {
         let (store, versions) = (Store::new(config), Clock::new(node_id));
-        let rmw_memory = MemoryBudget::new(
-            store.value_bytes_max().max(RMW_BYTES_MIN) + SMALL_VALUE_BYTES,
+        let commit_memory = MemoryBudget::new(
+            store.value_bytes_max().max(COMMIT_BYTES_MIN) + SMALL_VALUE_BYTES,
             metrics.clone(),
         );
         Local {
@@ -99,7 +98,8 @@ impl Local {
             flush_barriers: FlushBarriers::default(),
             full_replicas: FullReplicas::default(),
             reads_queued: Notify::new(),
-            rmw_memory,
+            commit_memory,
+            unconfirmed: Unconfirmed::default(),
             metrics,
         }
     }
@@ -107,6 +107,11 @@ impl Local {
     /// The highest version timestamp that this node has assigned or seen.
     pub(crate) fn latest(&self) -> u64 {
         self.versions.latest()
+    }
+
+    /// An upper bound on the versions that this node has assigned or seen.
+    pub(crate) fn latest_version(&self) -> Version {
+        Version::new(self.latest(), u32::MAX)
     }
 
     /// Advances the version clock past a timestamp from another node, so that future local versions are
@@ -119,7 +124,9 @@ impl Local {
 
     /// Reads a key for a client and counts the hit or miss.
     pub(crate) fn lookup(&self, key: &Key, now: UptimeMs) -> Outcome {
-        self.count(self.find(key, now))
+        let found = self.find(key, now);
+        self.count(matches!(found, Outcome::Hit(_)));
+        found
     }
 
     /// Reads a key without counting a hit or miss.
@@ -135,11 +142,9 @@ impl Local {
         }
     }
 
-    /// Counts the outcome of a read as a hit or a miss.
-    pub(crate) fn count(&self, found: Outcome) -> Outcome {
-        let counter = if found.entry().is_some() { &self.metrics.hits } else { &self.metrics.misses };
-        counter.inc();
-        found
+    /// Counts a read as a hit or a miss.
+    pub(crate) fn count(&self, is_hit: bool) {
+        if is_hit { &self.metrics.hits } else { &self.metrics.misses }.inc();
     }
 
     /// Returns `true` if the stored version of `key` is at least `version`.
@@ -147,13 +152,13 @@ impl Local {
         self.store.peek(key, now).is_some_and(|held| held.version() >= version)
     }
 
-    /// Applies an operation to the store. For a conditional write, the check and the update are atomic.
+    /// Applies a `Get`, `Put` or `Delete` to the store. A condition is checked atomically with the update.
     /// `assigned_at` is when the coordinator assigned `version`.
     ///
     /// # Errors
     /// Returns [`Refusal::NotSynced`] for a conditional write to a key that is being flushed. Can also return
     /// [`Refusal::PreconditionFailed`], [`Refusal::TooLarge`], [`Refusal::OutOfMemory`],
-    /// [`Refusal::InvalidValue`], [`Refusal::Superseded`] or [`Refusal::Outdated`]. The store is unchanged in
+    /// [`Refusal::Superseded`] or [`Refusal::Outdated`]. The store is unchanged in
     /// all cases.
     pub(crate) fn apply(
         &self,
@@ -166,157 +171,185 @@ impl Local {
         // store may have dropped the tombstone. The write's old version must not bring the key back.
         let is_delayed = is_late(assigned_at, now) && !is_injected("late-write-is-fresh");
         let delayed_since = is_delayed.then(|| assigned_at.into());
-        let (key, condition) = (operation.key(), operation.condition());
-        let record = match operation {
+        let (key, record, condition) = match operation {
             Operation::Get(key) => {
-                let outcome = self.lookup(key, now);
-                return Ok(Applied { outcome, record: None, base_version: None, was_unknown: false });
+                return Ok(Applied { outcome: self.lookup(key, now), record: None, was_unknown: false });
             }
-            Operation::Rmw(key, rmw) => return self.rmw(key, rmw, version, delayed_since, now),
-            Operation::Put(_, new, _) => Record::Entry(Entry {
-                value: new.value.clone(),
-                content_type: new.content_type.clone(),
-                version,
-                expiry: new.ttl.map(|ttl| Expiry::from_ttl(ttl, now)),
-            }),
-            Operation::Delete(..) => Record::Tombstone(Tombstone::for_delete(version)),
+            Operation::Put(key, new, condition) => {
+                (key, Record::Entry(new.clone().into_entry(version, now)), condition)
+            }
+            Operation::Delete(key, condition) => {
+                (key, Record::Tombstone(Tombstone::for_delete(version)), condition)
+            }
+            Operation::Run(_) => {
+                return Err(Refusal::Invalid("a program can run only at the primary".into()));
+            }
         };
-        let evaluate = |current: Option<Current>| {
-            check_condition(
-                condition,
-                current.filter(|current| current.is_live()).map(|current| current.version),
-            )
+        let validate = |current: Option<Current>| {
+            let live = current.filter(|current| current.is_live()).map(|current| current.version);
+            condition.check(live).map_err(Refusal::PreconditionFailed)?;
+            self.announce(key, version, current, operation.is_conditional(), now)
         };
-        let before = self.write(key, &record, operation.is_conditional(), delayed_since, now, evaluate)?;
+        let source =
+            Source::Client { is_replica_full: self.full_replicas.contains(key.slot()), delayed_since };
+        let before = match self.store.put_if(key, &record, source, now, validate)?? {
+            Put::Stored { evicted, replaced } => {
+                self.count_evicted(evicted);
+                replaced
+            }
+            Put::Stale { held } => return Err(Refusal::Superseded(held)),
+            Put::Doubtful => return Err(Refusal::Outdated(self.latest_version())),
+            Put::TooOld | Put::Dropped => return Err(Refusal::OutOfMemory),
+        };
         let outcome = match operation {
             Operation::Delete(..) => {
                 Outcome::Deleted { found: before.is_some_and(Current::is_live), degraded: false }
             }
             _ => Outcome::Stored { version, degraded: false },
         };
-        let was_unknown = is_unknown(before);
-        Ok(Applied {
-            outcome,
-            record: Some(record),
-            base_version: before.map(|before| before.version),
-            was_unknown,
-        })
+        Ok(Applied { outcome, record: Some(record), was_unknown: is_unknown(before) })
     }
 
-    /// Reserves memory for the result of a read-modify-write. Returns `None` if `rmw_memory` has too little
-    /// left.
-    #[inline]
-    pub(crate) fn reserve_rmw_memory(
-        &self,
-        operation: &Operation,
-        now: impl FnOnce() -> UptimeMs,
-    ) -> Option<MemoryPermit> {
-        let Operation::Rmw(key, rmw) = operation else { return Some(MemoryPermit::default()) };
-        let old =
-            if let Some(Record::Entry(entry)) = self.store.peek(key, now()) { entry.value.len() } else { 0 };
-        let offset = if let Change::SetRange(offset, _) = rmw.change { offset } else { 0 };
-        // The result can be as large as the old value, or as the `SETRANGE` offset, because `SETRANGE` pads
-        // the value with zeros. Any bytes that the request itself carries are already accounted for.
-        self.rmw_memory.try_reserve(offset.max(old as u64).min(self.store.value_bytes_max() as u64) as usize)
-    }
-
-    /// Applies a read-modify-write with optimistic concurrency control. The new value may be large, so it is
-    /// computed outside the store's lock, and recomputed if the key changed in the meantime.
+    /// Stores the writes of a group atomically, if they and the keys in `reads` still have the versions that
+    /// the group saw. If `is_hidden` is set, the records are [`Unconfirmed`] from then on.
     ///
-    /// The new record normally gets version `id`. If the stored version is already `id` or higher, the record
-    /// gets a version just above the stored one. Without this adjustment, an increment of a hot counter could
-    /// keep losing to newer writes.
-    fn rmw(
+    /// # Errors
+    /// [`Refusal::Superseded`] if a key has changed, [`Refusal::NotSynced`] if one is being flushed,
+    /// [`Refusal::TooLarge`] or [`Refusal::OutOfMemory`]. The store is unchanged in all cases.
+    pub(crate) fn commit(
         &self,
-        key: &Key,
-        rmw: &Rmw,
-        id: Version,
-        delayed_since: Option<Moment>,
+        writes: &[Write],
+        reads: &[(Key, Option<Version>)],
+        is_hidden: bool,
         now: UptimeMs,
-    ) -> Result<Applied, Refusal> {
-        for _ in 0..RMW_ATTEMPTS_MAX {
-            let held = self.store.peek(key, now);
-            let base_version = held.as_ref().map(Record::version);
-            let entry = if let Some(Record::Entry(entry)) = held { Some(entry) } else { None };
-            check_condition(&rmw.condition, entry.as_ref().map(|entry| entry.version))?;
-            let applied = rmw.apply(entry, id.above(base_version), self.store.value_bytes_max(), now);
-            let (result, record) = applied.map_err(Refusal::InvalidValue)?;
-            let evaluate = |current: Option<Current>| match current.map(|current| current.version) {
-                current if current == base_version => Ok(()),
-                current => Err(Refusal::Superseded(current.unwrap_or(id))),
-            };
-            match record
-                .as_ref()
-                .map(|record| self.write(key, record, true, delayed_since, now, evaluate))
-                .transpose()
-            {
-                Err(Refusal::Superseded(_)) => {}
-                written => {
-                    return written.map(|_| Applied {
-                        outcome: Outcome::Rmw(Box::new(result)),
-                        record,
-                        base_version,
-                        was_unknown: false,
-                    });
+    ) -> Result<(), Refusal> {
+        let Some(slot) = writes.first().map(|write| write.key.slot()) else { return Ok(()) };
+        let source =
+            Source::Client { is_replica_full: self.full_replicas.contains(slot), delayed_since: None };
+        let changes = writes.iter().map(|Write { key, record, delta, .. }| Change {
+            key,
+            record,
+            source,
+            is_unshared: delta.is_some(),
+        });
+        let validate = |current: &dyn Fn(&Key) -> Option<Current>| {
+            let reads = reads.iter().map(|(key, version)| (key, *version));
+            for (key, seen) in writes.iter().map(|write| (&write.key, write.base)).chain(reads) {
+                if current(key).map(|current| current.version) != seen {
+                    return Err(Refusal::Superseded(self.latest_version()));
                 }
             }
-        }
-        Err(Refusal::NotSynced)
-    }
-
-    /// Stores `record` if `evaluate` returns `Ok` for the key's current state. Returns the key's state before
-    /// the write.
-    fn write(
-        &self,
-        key: &Key,
-        record: &Record,
-        is_conditional: bool,
-        delayed_since: Option<Moment>,
-        now: UptimeMs,
-        evaluate: impl FnOnce(Option<Current>) -> Result<(), Refusal>,
-    ) -> Result<Option<Current>, Refusal> {
-        let version = record.version();
-        let validate = |current: Option<Current>| {
-            if is_conditional && self.flush_barriers.blocks(key, now) && !is_injected("flush-without-hold") {
-                return Err(Refusal::NotSynced);
-            }
-            evaluate(current)?;
-            // Add the write to `recent` while holding the store's lock, so that any task that reads the new
-            // record also finds it in `recent`.
-            let base_version = current.map(|current| current.version);
-            if base_version < Some(version) {
-                self.recent.record_write(
-                    version,
-                    if is_conditional {
-                        BaseVersion::evaluated_against(base_version)
-                    } else {
-                        BaseVersion::Unconditional
-                    },
-                    now,
-                );
+            writes.iter().try_for_each(|write| self.check_not_flushing(&write.key, now))?;
+            for Write { record, base, .. } in writes {
+                self.recent.record_write(record.version(), BaseVersion::evaluated_against(*base), now);
             }
             Ok(())
         };
-        let source =
-            Source::Client { is_replica_full: self.full_replicas.contains(key.slot()), delayed_since };
-        match self.store.put_if(key, record, source, now, validate).map_err(Refusal::from)?? {
-            Put::Stale { held } => Err(Refusal::Superseded(held)),
-            Put::Stored { evicted, replaced } => {
-                self.count_evicted(evicted);
-                Ok(replaced)
-            }
-            Put::Doubtful => Err(Refusal::Outdated(Version::new(self.latest(), u32::MAX))),
-            Put::TooOld | Put::Dropped => Err(Refusal::OutOfMemory),
+        if is_hidden {
+            self.unconfirmed.set(slot, writes);
         }
+        let stored = self.store.commit(&changes.collect::<SmallVec<[_; 1]>>(), now, validate);
+        let stored = stored.unwrap_or_else(|error| Err(error.into()));
+        if is_hidden && stored.is_err() {
+            self.unconfirmed.clear(slot);
+        }
+        for put in stored? {
+            if let Put::Stored { evicted, .. } = put {
+                self.count_evicted(evicted);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a write to `recent`. Call this while holding the store's lock, so that any task that reads the new
+    /// record also finds it in `recent`.
+    fn announce(
+        &self,
+        key: &Key,
+        version: Version,
+        current: Option<Current>,
+        is_conditional: bool,
+        now: UptimeMs,
+    ) -> Result<(), Refusal> {
+        let (held, mut base) = (current.map(|current| current.version), BaseVersion::Unconditional);
+        if is_conditional {
+            self.check_not_flushing(key, now)?;
+            base = BaseVersion::evaluated_against(held);
+        }
+        if held < Some(version) {
+            self.recent.record_write(version, base, now);
+        }
+        Ok(())
+    }
+
+    fn check_not_flushing(&self, key: &Key, now: UptimeMs) -> Result<(), Refusal> {
+        let is_blocked = self.flush_barriers.blocks(key, now) && !is_injected("flush-without-hold");
+        if is_blocked { Err(Refusal::NotSynced) } else { Ok(()) }
+    }
+
+    /// Rebuilds the value of a record that arrived as a delta. Returns `false` if the store does not have the
+    /// delta's base version.
+    pub(crate) fn expand(&self, item: &mut Item, now: UptimeMs) -> bool {
+        let (Some(delta), Record::Entry(entry)) = (&item.delta, &mut item.record) else { return true };
+        let held =
+            if let Some(Record::Entry(held)) = self.store.peek(&item.key, now) { Some(held) } else { None };
+        let base = match (delta.base, held) {
+            (None, _) => Bytes::new(),
+            (Some(base), Some(Entry { version, value, .. })) if version == base => value,
+            (Some(_), held) if is_injected("delta-without-base") => {
+                held.map(|held| held.value).unwrap_or_default()
+            }
+            (Some(_), _) => return false,
+        };
+        // Check the size first, because a short splice can ask for any amount of padding.
+        let fits = |length: usize, splice: &Splice| {
+            Some(splice.length_after(length)).filter(|length| *length <= self.store.value_bytes_max())
+        };
+        let is_valid = delta.splices.iter().try_fold(base.len(), fits).is_some();
+        if is_valid {
+            entry.value = Splice::apply_all(&delta.splices, base);
+        }
+        is_valid
     }
 
     /// Stores a record received from another node, unless the store has a newer one.
     pub(crate) fn receive(&self, item: &Item, now: UptimeMs) -> Received {
-        let Item { key, record, base, origin } = item;
-        let (version, base) = (record.version(), *base);
+        let Change { key, record, source, is_unshared } = self.arrive(item, now);
+        let put = match is_unshared {
+            true => self.put_all(&[Change { key, record, source, is_unshared }], now).map(|all| all[0]),
+            false => self.store.put_if_newer(key, record, source, now),
+        };
+        self.assess(item, put.ok(), now)
+    }
+
+    /// Like `receive`, but stores the records of one slot atomically.
+    pub(crate) fn receive_all(&self, items: &[Item], now: UptimeMs) -> Vec<Received> {
+        let changes: Vec<_> = items.iter().map(|item| self.arrive(item, now)).collect();
+        let puts = self.put_all(&changes, now).unwrap_or_default();
+        let assess = |(index, item)| match puts.get(index) {
+            Some(Put::Doubtful) => Received { is_doubtful: true, ..Received::default() },
+            put => self.assess(item, put.copied(), now),
+        };
+        items.iter().enumerate().map(assess).collect()
+    }
+
+    fn put_all(&self, changes: &[Change<'_>], now: UptimeMs) -> Result<Vec<Put>, StoreError> {
+        let Ok(puts) = self.store.commit(changes, now, |_| Ok::<_, Infallible>(()))?;
+        Ok(puts)
+    }
+
+    /// Adds a received record to `recent`, and returns the change to the store.
+    fn arrive<'a>(&self, Item { key, record, base, origin, delta }: &'a Item, now: UptimeMs) -> Change<'a> {
         if let Some(base) = base {
-            self.recent.record_write(version, base, now);
+            self.recent.record_write(record.version(), *base, now);
         }
+        Change { key, record, source: source_of(*origin, record, now), is_unshared: delta.is_some() }
+    }
+
+    /// Interprets what the store did with a received record. `put` is `None` if the record was too large.
+    fn assess(&self, item: &Item, put: Option<Put>, now: UptimeMs) -> Received {
+        let Item { key, record, base, origin, .. } = item;
+        let (version, base) = (record.version(), *base);
         let is_unseen = |other: &Version| {
             base.is_some_and(|base| base != BaseVersion::Unconditional && Some(*other) > base.version())
         };
@@ -324,10 +357,9 @@ impl Local {
             self.recent.record_unseen(key, *unseen);
             self.recent.record_decision(version, Decision::Indeterminate);
         };
-        let source = source_of(*origin, record, now);
         let mut received = Received::default();
-        match self.store.put_if_newer(key, record, source, now) {
-            Ok(Put::Stored { evicted, replaced }) => {
+        match put {
+            Some(Put::Stored { evicted, replaced }) => {
                 self.count_evicted(evicted);
                 received.is_new_key = is_unknown(replaced);
                 received.replaced_value = replaced.is_some_and(Current::is_live);
@@ -342,17 +374,17 @@ impl Local {
             // The store already has this version or a newer one. There can still be a conflict with an
             // earlier write that the primary missed. That write has been overwritten in the store, so look
             // for it in `recent`.
-            Ok(Put::Stale { held }) => {
+            Some(Put::Stale { held }) => {
                 let unseen = self.recent.unseen(key).filter(is_unseen).map(|unseen| unseen.min(version));
                 received.conflict = unseen.or((held > version).then_some(held));
             }
             // The store rejected the tombstone of a delayed delete. The delete still counts as applied,
             // because this node has no record of the key. The store also treats the tombstone as evicted, so
             // it will reject older copies of the key that arrive later.
-            Ok(Put::Doubtful) if matches!((origin, record), (Origin::Write(_), Record::Tombstone(_))) => {}
-            Ok(Put::Doubtful) => received.is_doubtful = true,
-            Ok(Put::TooOld) => {}
-            Ok(Put::Dropped) => {
+            Some(Put::Doubtful) if matches!((origin, record), (Origin::Write(_), Record::Tombstone(_))) => {}
+            Some(Put::Doubtful) => received.is_doubtful = true,
+            Some(Put::TooOld) => {}
+            Some(Put::Dropped) => {
                 received.is_dropped = true;
                 // The store is out of memory. Do not count a copy that was sent because of a read. Otherwise,
                 // the same entry would be counted repeatedly as clients keep reading it.
@@ -360,7 +392,7 @@ impl Local {
             }
             // The record is too large for this node's store. Mark the key as evicted at this version, so that
             // this node stops serving the old value.
-            Err(_) => self.store.remember(key, version, now),
+            None => self.store.remember(key, version, now),
         }
         received
     }
@@ -429,25 +461,11 @@ fn is_unknown(current: Option<Current>) -> bool {
     current.is_none_or(|current| current.cause == Some(Cause::Evicted))
 }
 
-fn check_condition(condition: &Condition, live: Option<Version>) -> Result<(), Refusal> {
-    if condition.holds(live) {
-        return Ok(());
-    }
-    let expected = match condition {
-        Condition::Absent => "the key must not exist".to_string(),
-        Condition::Present => "the key must exist".to_string(),
-        Condition::Always | Condition::Versions(_) => "the key must have the given version".to_string(),
-    };
-    let found =
-        live.map_or("it does not exist".to_string(), |version| format!("its version is \"{version}\""));
-    Err(Refusal::PreconditionFailed(format!("{expected}; {found}")))
-}
-
 /// Returns whether a write is late: it has been in flight for longer than `IN_FLIGHT_MS`.
 ///
 /// The store checks a late write for staleness, but only if the key has no record. Late deletes need this
 /// check too, because a stale tombstone is a record and would disable the check for the next write.
-fn is_late(sent_at: UptimeMs, now: UptimeMs) -> bool {
+pub(crate) fn is_late(sent_at: UptimeMs, now: UptimeMs) -> bool {
     now.since(sent_at) > IN_FLIGHT_MS
 }
 

@@ -168,6 +168,18 @@ pub enum Request {
     /// Asks whether the receiver has enough memory to store a value for the key. The `usize` is the value's
     /// size in bytes. The receiver replies with `Reply::Ack` or refuses.
     HasSpace(Key, usize),
+    /// Like `Replicate`, but for records of one slot that the receiver must store together. The receiver
+    /// refuses them unless the lease that it granted to `primary` under `ring` is active.
+    Commit {
+        /// The sender.
+        primary: NodeId,
+        /// The fingerprint of the sender's ring.
+        ring: Fingerprint,
+        /// The records.
+        items: Vec<Item>,
+    },
+    /// Asks for the number of keys that each database has in these slots.
+    Totals(SlotSet),
 }
 
 /// The reply to a request. Large, rarely used variants are boxed to keep the enum cheap to move.
@@ -176,7 +188,7 @@ pub enum Reply {
     /// Reply to `Request::Execute`: the result of the first operation, followed by the results of the
     /// remaining operations in request order.
     Executed(Result<Outcome, Refusal>, Vec<Result<Outcome, Refusal>>),
-    /// Reply to `Request::Replicate`.
+    /// Reply to `Request::Replicate` and `Request::Commit`.
     Replicated(ReplicaAck),
     /// Reply to `Request::Peek`.
     Peeked(Box<PeekResponse>),
@@ -262,6 +274,9 @@ pub enum Reply {
     /// Reply to `Request::Holds`: the index and version of each requested key that exists on the responder,
     /// in index order.
     Held(Vec<(u32, Version)>),
+    /// Reply to `Request::Totals`: for each database, its keys and those with a TTL. `None` while the
+    /// responder may be missing writes, or is freeing flushed keys.
+    Totals(Option<Vec<[u64; 2]>>),
 }
 
 impl From<LinkReply> for Reply {
@@ -329,7 +344,7 @@ impl Message for Request {
             Request::Execute { first, more, .. } => {
                 Some(if more.is_empty() { first.name() } else { "batch" })
             }
-            Request::Replicate(Some(_), _) => Some("replicate"),
+            Request::Replicate(Some(_), _) | Request::Commit { .. } => Some("replicate"),
             Request::Peek { .. } | Request::Holds { .. } => Some("peek"),
             Request::Relay { .. } => Some("relay"),
             _ => None,

@@ -8,6 +8,7 @@
 //! | directory | responsibility |
 //! | --- | --- |
 //! | `request` | routing and retries at the coordinator, execution at the owner; batches, scans, flushes |
+//! | `commit` | group commit of conditional writes and programs at the primary |
 //! | `replicas` | replicating and acknowledging writes; read repair |
 //! | `leases` | which slots this node owns, and when it may serve them locally |
 //! | `repair` | background tasks: replica sync, handoff, scrubbing, sharing LRU access times, expiry |
@@ -40,7 +41,14 @@ mod request {
     pub(crate) mod scan;
 }
 
+mod commit {
+    pub(crate) mod confirm;
+    pub(crate) mod group;
+    pub(crate) mod queue;
+}
+
 mod replicas {
+    pub(crate) mod fetch;
     pub(crate) mod full;
     pub(crate) mod message;
     pub(crate) mod read_repair;
@@ -96,5 +104,5 @@ pub use self::members::ring_change::MemberView;
 pub use self::repair::sync::SyncReport;
 pub use self::request::batch::BATCH_OPERATIONS_MAX;
 pub use self::request::memory::ReadBudget;
-pub use self::request::operation::{Done, NewValue, Operation, Outcome};
+pub use self::request::operation::{Done, Operation, Outcome};
 pub use self::state::{Components, Node, NodeConfig, PeerAdminRequest};

@@ -8,10 +8,11 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::types::rmw::RmwResult;
+use crate::commands::{Replies, ReplySize};
 use crate::types::{Key, UptimeMs, Version, splitmix};
 
 /// The number of writes to track (1.5 MiB of memory). A write must still be tracked when the coordinator
@@ -21,19 +22,18 @@ const CAPACITY: usize = 8192;
 /// is evicted within 150 writes is about one in a million, compared with 2% for a direct-mapped cache.
 const WAYS: usize = 4;
 
-/// The memory budget for cached read-modify-write results. It fits `CAPACITY` results that carry no value.
+/// The memory budget for the cached replies of programs. It fits `CAPACITY` programs that return one number.
 const RESULTS_BYTES_MAX: usize = 2 << 20;
 /// The overhead of a cached result in bytes, including its share of a B-tree node.
-const RESULT_OVERHEAD_BYTES: usize = 256;
+const RESULT_OVERHEAD_BYTES: usize = 192;
 
 /// The outcome of a conditional write on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
     /// The write is in progress and its outcome is not known yet.
     Open,
-    /// The write was applied locally, but has not reached all of the key's owners yet. It commits once it has
-    /// reached them all.
-    Incomplete,
+    /// The write was not applied, and may be tried again.
+    Deferred,
     /// The write is committed.
     Granted,
     /// The write was not applied and never will be.
@@ -79,8 +79,8 @@ pub(crate) struct Recent {
     /// For each key, the version of the newest write that the key's primary may not have seen. Indexed by
     /// [`cache_key`].
     unseen: VersionCache<Version>,
-    /// The results of recent read-modify-writes, and their total size in bytes.
-    results: Mutex<(BTreeMap<Version, RmwResult>, usize)>,
+    /// The replies of recent programs, and their total size in bytes.
+    results: Mutex<(BTreeMap<Version, Replies>, usize)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -93,9 +93,9 @@ impl Recent {
     /// Starts an attempt to apply the conditional write `write`. Returns the outcome of the previous attempt,
     /// if one is recorded.
     ///
-    /// Marks the write as in progress (`Open`) if it is new or `Incomplete`. Any other outcome is kept.
+    /// Marks the write as in progress (`Open`) if it is new or `Deferred`. Any other outcome is kept.
     pub(crate) fn begin(&self, write: Version) -> Option<Decision> {
-        let is_final = |earlier: &Decision| *earlier != Decision::Incomplete;
+        let is_final = |earlier: &Decision| *earlier != Decision::Deferred;
         self.decided.change(write, |earlier| earlier.filter(is_final).unwrap_or(Decision::Open))
     }
 
@@ -106,18 +106,25 @@ impl Recent {
         (write.time() <= forgotten).then_some(Version::new(forgotten, u32::MAX))
     }
 
-    /// Caches the result of a read-modify-write in case the coordinator retries. Results with large values
-    /// are not cached, because they would evict too many others.
-    pub(crate) fn record_result(&self, rmw: Version, result: &RmwResult) {
-        let bytes_of = |result: &RmwResult| {
-            RESULT_OVERHEAD_BYTES + result.entry.as_ref().map_or(0, |entry| entry.value.len())
+    /// Caches the replies of a program in case the coordinator retries. Large replies are not cached, because
+    /// they would evict too many others.
+    pub(crate) fn record_replies(&self, program: Version, replies: &Replies) {
+        let bytes_of = |replies: &Replies| {
+            // A reply takes about four times as much space in memory as in a frame.
+            let ReplySize { overhead_bytes, value_bytes } = ReplySize::of(replies);
+            RESULT_OVERHEAD_BYTES + 4 * overhead_bytes + value_bytes
         };
-        if bytes_of(result) > RESULTS_BYTES_MAX / 4 {
+        if bytes_of(replies) > RESULTS_BYTES_MAX / 4 {
             return;
         }
+        // Copy the values, because a slice of a large value would keep all of it alive.
+        let mut replies = replies.clone();
+        for reply in &mut replies {
+            reply.for_each_value(&mut |value| *value = Bytes::copy_from_slice(value));
+        }
         let (results, bytes) = &mut *self.results.lock();
-        *bytes += bytes_of(result);
-        *bytes -= results.insert(rmw, result.clone()).as_ref().map_or(0, bytes_of);
+        *bytes += bytes_of(&replies);
+        *bytes -= results.insert(program, replies).as_ref().map_or(0, bytes_of);
         while *bytes > RESULTS_BYTES_MAX
             && let Some((_, oldest)) = results.pop_first()
         {
@@ -125,9 +132,9 @@ impl Recent {
         }
     }
 
-    /// Returns the result stored by [`Recent::record_result`], if it is still cached.
-    pub(crate) fn result(&self, rmw: Version) -> Option<RmwResult> {
-        self.results.lock().0.get(&rmw).cloned()
+    /// Returns the replies stored by [`Recent::record_replies`], if they are still cached.
+    pub(crate) fn replies(&self, program: Version) -> Option<Replies> {
+        self.results.lock().0.get(&program).cloned()
     }
 
     /// Records the outcome of a conditional write.
@@ -254,10 +261,10 @@ mod tests {
         let recent = Recent::default();
         let (mine, other) = (Version::new(5, 1), Version::new(5, 2));
         assert_eq!([recent.begin(mine), recent.begin(mine)], [None, Some(Decision::Open)]);
-        recent.record_decision(mine, Decision::Incomplete);
+        recent.record_decision(mine, Decision::Deferred);
         assert_eq!(
             [recent.begin(mine), recent.begin(mine)],
-            [Some(Decision::Incomplete), Some(Decision::Open)]
+            [Some(Decision::Deferred), Some(Decision::Open)]
         );
         recent.record_decision(mine, Decision::Granted);
         assert_eq!(recent.begin(mine), Some(Decision::Granted));

@@ -10,6 +10,7 @@ use super::Node;
 use super::members::join;
 use super::message::{Refusal, Reply, Request};
 use super::repair::{low_water, transfer};
+use super::replicas::replicate::Delivery;
 use super::request::{owner, scan};
 use crate::link::{Service, ServiceReply};
 
@@ -21,7 +22,17 @@ impl Service for Node {
             Request::Execute { first, more, context } => {
                 return owner::handle(self, (first, more), context, deadline);
             }
-            Request::Replicate(theirs, items) => self.handle_replicate(theirs, &items),
+            Request::Replicate(theirs, items) => self.handle_replicate(theirs, items, Delivery::Independent),
+            Request::Commit { primary, ring, items } => {
+                let now = self.clock.uptime_ms();
+                let is_one_slot = items.windows(2).all(|pair| pair[0].key.slot() == pair[1].key.slot());
+                let is_leased = self.ownership.inspect(|state| state.leases.is_active(&primary, ring, now));
+                match is_one_slot && is_leased {
+                    true => self.handle_replicate(Some(ring), items, Delivery::Atomic),
+                    false => Reply::Refused(Refusal::NotSynced),
+                }
+            }
+            Request::Totals(slots) => scan::totals(self, &slots),
             Request::Peek { key, ring, is_use } => {
                 Reply::Peeked(Box::new(self.peek_locally(&key, ring, is_use)))
             }

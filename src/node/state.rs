@@ -28,6 +28,7 @@ use super::message::{Links, Reply, Request};
 use super::repair::{expiry, handoff, recency, scrub, sync};
 use crate::gossip::{Gossip, Members};
 use crate::link::LinkError;
+use crate::node::commit::queue::Queues;
 use crate::ring::Ring;
 use crate::runtime::{NodeClock, critical, critical_forever, task};
 use crate::store::StoreConfig;
@@ -78,6 +79,7 @@ pub struct Components {
     /// The wall clock and the monotonic uptime.
     pub clock: NodeClock,
     pub(crate) local: Local,
+    pub(crate) commit_queues: Queues,
     pub(crate) ownership: Ownership,
     /// The connections to other nodes, keyed by address. Includes nodes that are not members.
     pub links: Arc<Links>,
@@ -124,6 +126,7 @@ impl Node {
         placement.refresh(true, |_| false);
         let node = Node(Arc::new(Components {
             local: Local::new(&identity.node_id, config.store, metrics.clone()),
+            commit_queues: Queues::default(),
             ownership: Ownership::new(&identity.node_id, placement),
             links,
             health: Health::default(),

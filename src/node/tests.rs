@@ -14,7 +14,7 @@ use super::repair::transfer::{self, Purpose, chunk_summaries, versions_request};
 use super::replicas::replicate;
 use super::request::batch::frames;
 use super::request::owner::batch_reply;
-use super::{BATCH_OPERATIONS_MAX, NewValue, Operation, Outcome};
+use super::{BATCH_OPERATIONS_MAX, Operation, Outcome};
 use crate::link::{
     BATCH_BYTES_MAX, FRAME_BYTES_MIN, ItemSize, LinkConfig, PeerIdentity, Protocols, into_batches, round_trip,
 };
@@ -22,8 +22,8 @@ use crate::node::recent::BaseVersion;
 use crate::ring::Fingerprint;
 use crate::store::Summary;
 use crate::types::{
-    Condition, ContentType, Entry, Expiry, Key, Moment, NodeId, Record, Slot, Tombstone, UnixMs, UptimeMs,
-    Version,
+    Condition, ContentType, Entry, Expiry, Key, Kind, Moment, NewValue, NodeId, Record, Slot, Tombstone,
+    UnixMs, UptimeMs, Version,
 };
 
 fn frame_bytes_max(value_bytes_max: usize) -> usize {
@@ -65,7 +65,7 @@ fn key(number: usize, bytes: usize) -> Key {
 fn entry(version: Version, type_bytes: Option<usize>, value: Bytes) -> Record {
     let content_type = type_bytes.map(|bytes| ContentType::parse("t".repeat(bytes)).unwrap());
     let expiry = Some(Expiry { at: UptimeMs::NEVER, unix_time: Some(UnixMs::NEVER) });
-    Record::Entry(Entry { value, content_type, version, expiry })
+    Record::Entry(Entry { value, kind: Kind::String, content_type, version, expiry })
 }
 
 /// Generates small, large and maximum lengths.
@@ -120,7 +120,13 @@ fn transfer_batches(
 fn items(records: &[(Key, Record)]) -> impl Iterator<Item = Item> {
     let base = Some(BaseVersion::Version(Version::new(u64::MAX, u32::MAX)));
     let origin = Origin::Sync { idle_ms: u64::MAX, current_at: Moment::EARLIEST };
-    records.iter().map(move |(key, record)| Item { key: key.clone(), record: record.clone(), base, origin })
+    records.iter().map(move |(key, record)| Item {
+        key: key.clone(),
+        record: record.clone(),
+        base,
+        origin,
+        delta: None,
+    })
 }
 
 fn synced(records: &[(Key, Record)], frame_limit: usize) -> Vec<(Key, Record)> {
@@ -192,7 +198,7 @@ fn written_in_batches(records: &[(Key, Record)], frame_limit: usize) -> Vec<Oper
     let operation = |(key, record): &(Key, Record)| match record.clone() {
         Record::Entry(Entry { value, content_type, .. }) => Operation::Put(
             key.clone(),
-            NewValue { value, content_type, ttl: None },
+            NewValue { content_type, ..NewValue::string(value, None) },
             Condition::Versions(vec![record.version()]),
         ),
         Record::Tombstone(_) => Operation::Delete(key.clone(), Condition::Always),
@@ -265,7 +271,7 @@ fn largest_possible_messages_fit_in_frames() {
     );
     // Build the longest ETag list that fits within the largest configurable header size limit.
     let tags = vec![Version::new(u64::MAX, u32::MAX); (1 << 20) / 28];
-    let value = NewValue { value: value(1), content_type: None, ttl: None };
+    let value = NewValue::string(value(1), None);
     let put = Operation::Put(key(1, Key::BYTES_MAX), value, Condition::Versions(tags));
     assert!(
         round_trip(&Request::Execute { first: put, more: Vec::new(), context: context() }, frame_limit)

@@ -1,33 +1,34 @@
-//! The command table and the helpers shared by command handlers.
+//! The table of all commands, and the helpers shared by command handlers. The data commands come from
+//! [`crate::commands`]; the others need a session or the whole cluster.
 //!
 //! A handler takes a [`Call`] and returns a [`Plan`]. The handler may update the session directly, but does
 //! no I/O. Invariant: a plan is returned only if the client is authorized for every operation in it.
 
 pub(super) mod cluster;
-mod expiry;
-mod hashes;
+mod data;
+pub(super) mod info;
 mod keyspace;
 pub(super) mod scripts;
 mod sentinel;
 mod server;
-mod strings;
 pub(super) mod transaction;
+
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use smallvec::{SmallVec, smallvec};
 
-use self::transaction::Watched;
 use super::Port;
-use super::error::{CommandResult, Error, excerpt};
+use super::error::CommandResult;
+use super::exec::Exec;
 use super::parser::Command;
-use super::reply::Reply;
-use super::requester::{Effect, Requester};
+use super::requester::Requester;
 use super::session::Session;
+use crate::commands::{self, Error, Flags, KeyPositions, Reply, excerpt};
 use crate::node::{Operation, Readiness};
 use crate::security::Right;
-use crate::types::Key;
-use crate::types::rmw::{self, Rmw, RmwError};
+use crate::types::{Key, UnixMs, integer};
 
 /// How to execute a command.
 pub(super) enum Plan {
@@ -36,50 +37,36 @@ pub(super) enum Plan {
     /// Execute these key operations, possibly in a batch with the operations of other commands.
     Keys(Operations, Finish),
     /// Run this multi-step job after all earlier commands have completed.
-    Sequential(BoxFuture<'static, CommandResult>),
+    Sequential(Job),
     /// Record the current versions of these keys (`WATCH`).
     Watch(Vec<Key>),
-    /// Execute the queued commands of a transaction.
-    Exec(Vec<Command>, Watched),
+    /// Execute a transaction that is more than one operation.
+    Exec(Box<Exec>),
 }
 
 pub(super) type Operations = SmallVec<[Operation; 1]>;
-/// A callback that builds a command's reply from the results of its operations.
-pub(super) type Finish = Box<dyn FnOnce(&mut dyn Iterator<Item = Effect>) -> CommandResult + Send + Sync>;
+/// A callback that builds a command's reply from the replies of its operations.
+pub(super) type Finish = Box<dyn FnOnce(&mut dyn Iterator<Item = Reply>) -> CommandResult + Send + Sync>;
+pub(super) type Job = BoxFuture<'static, CommandResult>;
 type Planned = Result<Plan, Error>;
 
 impl Plan {
-    fn single(
-        operation: Operation,
-        finish: impl FnOnce(Effect) -> CommandResult + Send + Sync + 'static,
-    ) -> Planned {
-        Ok(Plan::Keys(smallvec![operation], Box::new(|effects| finish(effects.next().unwrap_or_default()))))
+    fn single(operation: Operation) -> Planned {
+        Ok(Plan::Keys(smallvec![operation], Box::new(first)))
     }
 
-    fn rmw(
-        key: Key,
-        rmw: Rmw,
-        finish: impl FnOnce(Effect) -> CommandResult + Send + Sync + 'static,
-    ) -> Planned {
-        Plan::single(Operation::Rmw(key, Box::new(rmw)), finish)
-    }
-
-    /// Plans a command that executes `operations` and replies with the number of results that satisfy the
-    /// predicate `counts`.
-    fn count(operations: Operations, counts: impl Fn(&Effect) -> bool + Send + Sync + 'static) -> Planned {
-        Ok(Plan::Keys(operations, Box::new(|effects| Ok(Reply::count(effects.filter(counts).count())))))
+    /// Plans a command that executes `operations` and adds up their integer replies.
+    fn sum(operations: Operations) -> Planned {
+        let number =
+            |reply: Reply| Ok(if let Reply::Integer(number) = reply.into_result()? { number } else { 0 });
+        Ok(Plan::Keys(
+            operations,
+            Box::new(move |replies| replies.map(number).sum::<Result<_, _>>().map(Reply::Integer)),
+        ))
     }
 
     fn sequential(job: impl Future<Output = CommandResult> + Send + 'static) -> Planned {
         Ok(Plan::Sequential(Box::pin(job)))
-    }
-
-    pub(super) fn may_write(&self) -> bool {
-        match self {
-            Plan::Keys(operations, _) => operations.iter().any(Operation::is_write),
-            Plan::Sequential(_) | Plan::Exec(..) => true,
-            Plan::Reply(_) | Plan::Watch(_) => false,
-        }
     }
 }
 
@@ -87,26 +74,14 @@ fn reply(reply: Reply) -> Planned {
     Ok(Plan::Reply(reply))
 }
 
-/// Builds an `OK` reply, regardless of the operation's result.
-fn ok(_: Effect) -> CommandResult {
-    Ok(Reply::OK)
-}
-
-fn written(Effect { is_written, .. }: Effect) -> CommandResult {
-    Ok(is_written.into())
-}
-
-fn number(Effect { number, .. }: Effect) -> CommandResult {
-    Ok(Reply::Integer(number))
-}
-
-fn string(effect: Effect) -> CommandResult {
-    effect.string().map(Reply::from)
+/// Takes the next of an operation's replies.
+fn first(replies: &mut dyn Iterator<Item = Reply>) -> CommandResult {
+    replies.next().unwrap_or(Reply::Null).into_result()
 }
 
 /// A command and the session that received it.
 struct Call<'a, 'b> {
-    name: &'static str,
+    spec: &'static Spec,
     command: &'a Command,
     session: &'a mut Session<'b>,
 }
@@ -145,7 +120,7 @@ impl<'a> Call<'a, '_> {
     }
 
     fn integer(&self, index: usize) -> Result<i64, Error> {
-        Ok(rmw::integer(self.get(index)).ok_or(RmwError::NotInteger)?)
+        integer(self.get(index)).ok_or(Error::NOT_INTEGER)
     }
 
     fn key(&self, index: usize) -> Result<Key, Error> {
@@ -162,9 +137,8 @@ impl<'a> Call<'a, '_> {
         Ok(operations)
     }
 
-    /// Plans a command that reads the key given as its first argument.
-    fn read(&self, finish: impl FnOnce(Effect) -> CommandResult + Send + Sync + 'static) -> Planned {
-        Plan::single(Operation::Get(self.key(1)?), finish)
+    fn wall(&self) -> UnixMs {
+        self.session.shared.edge.node.clock.wall()
     }
 
     fn requester(&self) -> Result<Requester, Error> {
@@ -172,25 +146,25 @@ impl<'a> Call<'a, '_> {
     }
 
     fn wrong_arity(&self) -> Error {
-        Error::new(format!("wrong number of arguments for '{}' command", self.name))
+        Error::wrong_arity(self.spec.name)
     }
 
     fn unknown_subcommand(&self) -> Error {
-        let (name, given) = (self.name.to_ascii_uppercase(), excerpt(self.get(1)));
-        Error::new(format!(
-            "unknown subcommand '{given}' or wrong number of arguments. See docs/redis.md for the supported {name} subcommands."
-        ))
+        Error::unknown_subcommand(self.spec.name, self.get(1))
     }
 }
 
 /// An entry in the command table.
+#[derive(Clone, Copy)]
 struct Spec {
     name: &'static str,
     /// The number of arguments, including the command name. As in Redis, `-n` means at least `n`.
     arity: i64,
     class: Class,
-    keys: Keys,
+    keys: KeyPositions,
     plan: fn(&mut Call<'_, '_>) -> Planned,
+    /// The row of a data command.
+    data: Option<&'static commands::Spec>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -203,76 +177,28 @@ enum Class {
     NoAuth,
 }
 
-/// The key positions, as in `COMMAND INFO`: first key, last key (-1 for the last argument), and step.
-type Keys = [i64; 3];
-const NONE: Keys = [0, 0, 0];
-const FIRST: Keys = [1, 1, 1];
-const ALL: Keys = [1, -1, 1];
-const PAIRS: Keys = [1, -1, 2];
-
-/// Returns the indexes of the key arguments in a command that has `length` arguments.
-fn key_indexes([first, last, step]: Keys, length: usize) -> impl Iterator<Item = usize> {
-    (first as usize..=usize::try_from(last).unwrap_or(length).min(length - 1)).step_by(step as usize)
-}
-
 macro_rules! table {
-    ($($name:literal $arity:literal $class:ident $keys:tt $plan:expr;)*) => {
-        &[$(Spec { name: $name, arity: $arity, class: Class::$class, keys: $keys, plan: $plan }),*]
+    ($($name:literal $arity:literal $class:ident $keys:ident $plan:expr;)*) => {
+        &[$(Spec { name: $name, arity: $arity, class: Class::$class, keys: KeyPositions::$keys, plan: $plan, data: None }),*]
     };
 }
 
-const TABLE: &[Spec] = table! {
-    "get"          2 Read   FIRST |call| call.read(string);
-    "mget"        -2 Read   ALL   strings::mget;
-    "strlen"       2 Read   FIRST strings::strlen;
-    "getrange"     4 Read   FIRST strings::getrange;
-    "substr"       4 Read   FIRST strings::getrange;
-    "set"         -3 Write  FIRST strings::set;
-    "setex"        4 Write  FIRST |call| strings::setex(call, expiry::EX);
-    "psetex"       4 Write  FIRST |call| strings::setex(call, expiry::PX);
-    "setnx"        3 Write  FIRST strings::setnx;
-    "mset"        -3 Write  PAIRS strings::mset;
-    "msetnx"      -3 Write  PAIRS strings::msetnx;
-    "getset"       3 Write  FIRST strings::getset;
-    "getdel"       2 Write  FIRST strings::getdel;
-    "getex"       -2 Write  FIRST strings::getex;
-    "delifeq"      3 Write  FIRST |call| Plan::rmw(call.key(1)?, strings::delete_if(call.value(2)), written);
-    "append"       3 Write  FIRST strings::append;
-    "setrange"     4 Write  FIRST strings::setrange;
-    "incr"         2 Write  FIRST |call| strings::add(call, 1);
-    "decr"         2 Write  FIRST |call| strings::add(call, -1);
-    "incrby"       3 Write  FIRST |call| strings::add(call, call.integer(2)?);
-    "decrby"       3 Write  FIRST strings::decrby;
-    "incrbyfloat"  3 Write  FIRST strings::incrbyfloat;
+static TABLE: LazyLock<Vec<Spec>> = LazyLock::new(|| {
+    let data = commands::Spec::all().filter(|spec| !spec.flags.contains(Flags::INTERNAL)).map(|spec| {
+        let class = if spec.flags.contains(Flags::WRITE) { Class::Write } else { Class::Read };
+        Spec {
+            name: spec.name,
+            arity: spec.arity,
+            class,
+            keys: spec.keys,
+            plan: data::planner(spec),
+            data: Some(spec),
+        }
+    });
+    data.chain(OTHER_COMMANDS.iter().copied()).collect()
+});
 
-    "ttl"          2 Read   FIRST |call| expiry::ttl(call, expiry::EX);
-    "pttl"         2 Read   FIRST |call| expiry::ttl(call, expiry::PX);
-    "expiretime"   2 Read   FIRST |call| expiry::ttl(call, expiry::EXAT);
-    "pexpiretime"  2 Read   FIRST |call| expiry::ttl(call, expiry::PXAT);
-    "expire"      -3 Write  FIRST |call| expiry::expire(call, expiry::EX);
-    "pexpire"     -3 Write  FIRST |call| expiry::expire(call, expiry::PX);
-    "expireat"    -3 Write  FIRST |call| expiry::expire(call, expiry::EXAT);
-    "pexpireat"   -3 Write  FIRST |call| expiry::expire(call, expiry::PXAT);
-    "persist"      2 Write  FIRST expiry::persist;
-
-    "hget"         3 Read   FIRST hashes::hget;
-    "hmget"       -3 Read   FIRST hashes::hmget;
-    "hexists"      3 Read   FIRST hashes::hexists;
-    "hlen"         2 Read   FIRST hashes::hlen;
-    "hgetall"      2 Read   FIRST hashes::hgetall;
-    "hkeys"        2 Read   FIRST |call| hashes::fields_or_values(call, 0);
-    "hvals"        2 Read   FIRST |call| hashes::fields_or_values(call, 1);
-    "hset"        -4 Write  FIRST |call| hashes::hset(call, number);
-    "hmset"       -4 Write  FIRST |call| hashes::hset(call, ok);
-    "hdel"        -3 Write  FIRST hashes::hdel;
-    "hincrby"      4 Write  FIRST hashes::hincrby;
-
-    "exists"      -2 Read   ALL   keyspace::exists;
-    "touch"       -2 Read   ALL   keyspace::exists;
-    "type"         2 Read   FIRST keyspace::kind;
-    "object"      -2 Read   [2, 2, 1] keyspace::object;
-    "del"         -2 Write  ALL   keyspace::del;
-    "unlink"      -2 Write  ALL   keyspace::del;
+const OTHER_COMMANDS: &[Spec] = table! {
     "dbsize"       1 Read   NONE  keyspace::dbsize;
     "scan"        -2 Read   NONE  keyspace::scan;
     "keys"         2 Read   NONE  keyspace::keys;
@@ -301,7 +227,7 @@ const TABLE: &[Spec] = table! {
     "client"      -2 Server NONE  server::client;
     "command"     -1 Server NONE  server::command;
     "config"      -2 Server NONE  server::config;
-    "info"        -1 Server NONE  server::info;
+    "info"        -1 Server NONE  info::info;
     "time"         1 Server NONE  server::time;
     "role"         1 Server NONE  sentinel::role;
     "sentinel"    -2 Server NONE  sentinel::sentinel;
@@ -312,41 +238,70 @@ const TABLE: &[Spec] = table! {
 };
 
 /// Redis features that shoal does not support. Each entry lists the feature's most common commands.
-const UNSUPPORTED: [(&str, &str); 5] = [
+const UNSUPPORTED: [(&str, &str); 10] = [
     (
         "lists",
-        "lpush rpush lpushx rpushx lpop rpop blpop brpop llen lrange lindex lset lrem ltrim linsert lpos lmove blmove rpoplpush brpoplpush",
+        "lpush rpush lpushx rpushx lpop rpop blpop brpop llen lrange lindex lset lrem ltrim linsert lpos lmove blmove rpoplpush brpoplpush lmpop blmpop",
     ),
     (
         "sets",
-        "sadd srem smembers sismember smismember scard spop srandmember smove sscan sunion sinter sdiff sunionstore sinterstore sdiffstore",
+        "sadd srem smembers sismember smismember scard spop srandmember smove sscan sunion sinter sdiff sunionstore sinterstore sdiffstore sintercard",
     ),
     (
         "sorted sets",
-        "zadd zrem zcard zcount zscore zincrby zrank zrevrank zrange zrevrange zrangebyscore zrevrangebyscore zremrangebyscore zremrangebyrank zpopmin zpopmax bzpopmin zscan",
+        "zadd zrem zcard zcount zscore zincrby zrank zrevrank zrange zrevrange zrangebyscore zrevrangebyscore zremrangebyscore zremrangebyrank zpopmin zpopmax bzpopmin bzpopmax zscan zmpop bzmpop zmscore zrandmember zlexcount zrangebylex zrevrangebylex zremrangebylex zrangestore zdiff zdiffstore zinter zintercard zinterstore zunion zunionstore",
     ),
     (
         "streams",
-        "xadd xread xreadgroup xrange xrevrange xlen xdel xtrim xack xgroup xinfo xpending xclaim xautoclaim",
+        "xadd xread xreadgroup xrange xrevrange xlen xdel xtrim xack xgroup xinfo xpending xclaim xautoclaim xsetid xdelex xackdel",
     ),
     (
         "pub/sub",
         "subscribe unsubscribe psubscribe punsubscribe ssubscribe sunsubscribe publish spublish pubsub",
     ),
+    (
+        "bitmaps and HyperLogLogs",
+        "setbit getbit bitcount bitpos bitop bitfield bitfield_ro pfadd pfcount pfmerge pfdebug pfselftest",
+    ),
+    (
+        "geospatial indexes",
+        "geoadd geodist geohash geopos geosearch geosearchstore georadius georadius_ro georadiusbymember georadiusbymember_ro",
+    ),
+    (
+        "persistence or migration",
+        "save bgsave bgrewriteaof lastsave dump restore migrate move swapdb wait waitaof restore-asking failover sync psync replconf",
+    ),
+    (
+        "field expiration",
+        "hexpire hexpireat hexpiretime hpexpire hpexpireat hpexpiretime hpersist httl hpttl hgetex hsetex",
+    ),
+    (
+        "this command",
+        "acl debug delex digest eval_ro evalsha_ro fcall fcall_ro hgetdel latency lcs lolwut module monitor msetex replicaof shutdown slaveof slowlog sort sort_ro",
+    ),
 ];
 
 /// Validates a command and returns a `Plan` for executing it. Inside a transaction, queues the command
-/// instead.
-pub(super) fn plan(session: &mut Session<'_>, command: Command) -> Planned {
-    let spec = validate(session, &command).inspect_err(|_| session.transaction.fail())?;
+/// instead. Sets `name` to the command's name for metrics.
+pub(super) fn plan(session: &mut Session<'_>, command: Command, name: &mut &'static str) -> Planned {
+    let spec = validate(session, &command).inspect_err(|_| {
+        *name = name_for_metrics(command.get(0));
+        session.transaction.fail();
+    })?;
+    *name = spec.name;
     if session.transaction.is_open()
         && !["exec", "discard", "multi", "watch", "quit", "reset"].contains(&spec.name)
     {
         let bytes_max = session.command_limits().command_bytes;
-        return session.transaction.queue(command, bytes_max).map(Plan::Reply);
+        return session.transaction.queue(spec, command, bytes_max).map(Plan::Reply);
     }
-    let plan = (spec.plan)(&mut Call { name: spec.name, command: &command, session })?;
-    if let Plan::Keys(operations, _) = &plan {
+    plan_now(session, spec, &command)
+}
+
+fn plan_now(session: &mut Session<'_>, spec: &'static Spec, command: &Command) -> Planned {
+    let plan = (spec.plan)(&mut Call { spec, command, session })?;
+    // `EXEC` has checked each of its commands.
+    if let (Plan::Keys(operations, _), false) = (&plan, spec.name == "exec") {
         let requester = session.requester()?;
         operations.iter().try_for_each(|operation| requester.check(operation))?;
     }
@@ -364,15 +319,15 @@ fn validate(session: &mut Session<'_>, command: &Command) -> Result<&'static Spe
         return Err(unknown(command));
     };
     if !spec.accepts_arity(command.len()) {
-        return Err(Call { name: spec.name, command, session }.wrong_arity());
+        return Err(Error::wrong_arity(spec.name));
     }
     if spec.class != Class::NoAuth {
         let requester = session.requester()?;
         // Inside a transaction, check permissions before queuing the command, so that a denial aborts the
         // whole transaction. If the check ran only at `EXEC`, the other commands would still execute.
-        if session.transaction.is_open() && spec.keys != NONE {
+        if session.transaction.is_open() && spec.keys != KeyPositions::NONE {
             let right = if spec.class == Class::Write { Right::Write } else { Right::Read };
-            let mut names = key_indexes(spec.keys, command.len()).map(|index| command.get(index));
+            let mut names = spec.keys.indexes(command.len()).map(|index| command.get(index));
             names
                 .try_for_each(|name| requester.principal.check_prefix(right, name))
                 .map_err(|denial| requester.deny(&denial))?;
@@ -385,12 +340,24 @@ fn unknown(command: &Command) -> Error {
     let name = excerpt(command.get(0));
     let arguments: String =
         command.from(1).take(3).map(|argument| format!("'{:.40}' ", excerpt(argument))).collect();
-    let unsupported = UNSUPPORTED
-        .iter()
-        .find(|(_, names)| names.split(' ').any(|candidate| name.eq_ignore_ascii_case(candidate)));
-    let hint = unsupported
+    let hint = unsupported(command.get(0))
         .map_or(String::new(), |(feature, _)| format!("(shoal is a cache and does not support {feature})"));
-    Error::new(format!("unknown command '{name}', with args beginning with: {arguments}{hint}"))
+    // The names of module commands have a dot. Anything else gets the same `ERR` as from Redis.
+    let code = if hint.is_empty() && !name.contains('.') { "ERR" } else { Error::UNSUPPORTED };
+    Error::with_code(code, format!("unknown command '{name}', with args beginning with: {arguments}{hint}"))
+}
+
+/// Looks up a command in `UNSUPPORTED`, and returns its feature and its lowercase name.
+fn unsupported(name: &[u8]) -> Option<(&'static str, &'static str)> {
+    let mut all =
+        UNSUPPORTED.iter().flat_map(|(feature, names)| names.split(' ').map(|name| (*feature, name)));
+    all.find(|(_, candidate)| name.eq_ignore_ascii_case(candidate.as_bytes()))
+}
+
+/// Returns a command's name as a metric label. Unknown names share one label, so that clients cannot create
+/// any number of time series.
+pub(super) fn name_for_metrics(name: &[u8]) -> &'static str {
+    Spec::find(name).map(|spec| spec.name).or_else(|| Some(unsupported(name)?.1)).unwrap_or("other")
 }
 
 impl Spec {

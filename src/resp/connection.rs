@@ -5,32 +5,28 @@
 //! connection has no deadline and reserves no memory.
 
 use std::io;
-use std::mem::take;
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use tokio::time::{Instant, timeout_at};
 
 use super::Resp;
-use super::commands::transaction::{Watched, guard};
+use super::commands::transaction::Watched;
 use super::commands::{self, Plan, cluster};
-use super::error::{CommandResult, Error};
+use super::error::CommandResult;
+use super::exec::Exec;
 use super::parser::{Command, Parser};
 use super::pipeline::{Pipeline, ReplyMode};
-use super::reply::Reply;
-use super::requester::{Effects, check_results};
 use super::session::Session;
 use super::wire::Wire;
+use crate::commands::{Error, Reply};
 use crate::edge::{Caller, ConnectionState, Rejection, TimeoutStream};
 use crate::node::Operation;
-use crate::runtime::SMALL_VALUE_BYTES;
+use crate::runtime::{SMALL_VALUE_BYTES, run_to_completion};
 use crate::security::Right;
 use crate::telemetry::Limit;
 
 /// The number of commands that a connection processes before it yields to other tasks.
 const YIELD_AFTER_COMMANDS: usize = 512;
-/// Maximum number of replies that `EXEC` buffers before it starts sending them. Once sending starts, the
-/// transaction cannot abort, because an abort replaces all of the replies with a single null.
-const BUFFERED_REPLIES_MAX: usize = 16;
 
 pub(super) struct Connection<'a> {
     session: Session<'a>,
@@ -70,7 +66,9 @@ impl<'a> Connection<'a> {
             self.session.refresh_auth();
             self.wire.may_read_ahead = self.session.requester.is_ok();
             self.wire.read_rest()?;
+            let before = self.processed;
             self.process_all().await?;
+            self.session.shared.stats.commands.fetch_add((self.processed - before) as u64, Ordering::Relaxed);
             let left = self.wire.input.len();
             self.flush_pipeline().await?;
             self.wire.flush().await?;
@@ -123,7 +121,12 @@ impl<'a> Connection<'a> {
                 Ok(None) => break,
                 Err(error) => {
                     self.session.shared.edge.node.metrics.refuse(Limit::Malformed);
-                    return Box::pin(self.close_with_error(error.into())).await;
+                    let command = commands::name_for_metrics(self.parser.name(&self.wire.input));
+                    self.session.is_closing = true;
+                    return Box::pin(
+                        self.reply(Err(error.into()), ReplyMode { command, ..ReplyMode::default() }),
+                    )
+                    .await;
                 }
             }
             self.processed += 1;
@@ -162,10 +165,16 @@ impl<'a> Connection<'a> {
         // resends the redirected command after the later commands have run.
         let is_unpipelined = self.pipeline.is_empty() && self.wire.input.is_empty();
         let moved = is_unpipelined.then(|| cluster::moved(&mut self.session, &command)).flatten();
-        let plan = moved.map_or_else(|| commands::plan(&mut self.session, command), Err);
-        let mode = self.session.next_reply_mode();
+        let (mut name, database) = ("", self.session.database);
+        let plan = moved.map_or_else(|| commands::plan(&mut self.session, command, &mut name), Err);
+        let mode = ReplyMode { command: name, ..self.session.next_reply_mode() };
         match plan {
-            Ok(Plan::Exec(commands, watched)) => Box::pin(self.exec(commands, watched, mode)).await,
+            Ok(Plan::Exec(exec)) => {
+                if !Box::pin(self.exec(*exec, mode)).await? {
+                    self.session.database = database;
+                }
+                Ok(())
+            }
             plan => self.dispatch(plan, mode).await,
         }
     }
@@ -174,11 +183,16 @@ impl<'a> Connection<'a> {
     /// batch first.
     async fn dispatch(&mut self, plan: Result<Plan, Error>, mode: ReplyMode) -> io::Result<()> {
         match plan {
+            Ok(Plan::Keys(operations, _))
+                if self.wire.is_disconnected && !operations.iter().any(Operation::is_write) =>
+            {
+                Ok(())
+            }
             Ok(Plan::Keys(operations, finish)) => {
-                if !self.pipeline.can_batch(&operations) {
+                if !self.pipeline.can_batch(&operations, self.wire.input.is_empty()) {
                     self.flush_pipeline().await?;
                 }
-                self.pipeline.push(operations, finish, mode);
+                self.pipeline.push(&self.session.shared.edge, operations, finish, mode);
                 Ok(())
             }
             Ok(Plan::Reply(reply)) => self.reply(Ok(reply), mode).await,
@@ -199,14 +213,14 @@ impl<'a> Connection<'a> {
     /// first.
     async fn reply(&mut self, reply: CommandResult, mode: ReplyMode) -> io::Result<()> {
         let is_small = !matches!(reply, Ok(Reply::Array(_) | Reply::Map(_) | Reply::Text(_)));
-        if is_small && !self.pipeline.is_empty() && self.pipeline.can_batch(&[]) {
+        if is_small && !self.pipeline.is_empty() && self.pipeline.can_batch(&[], false) {
             self.pipeline.push_reply(reply, mode);
             return Ok(());
         }
         if !self.pipeline.is_empty() {
             Box::pin(self.flush_pipeline()).await?;
         }
-        mode.send(reply, &mut self.wire).await
+        mode.send(&self.session.shared.edge, reply, &mut self.wire).await
     }
 
     async fn flush_pipeline(&mut self) -> io::Result<()> {
@@ -221,112 +235,32 @@ impl<'a> Connection<'a> {
         self.reply(Err(error), ReplyMode::default()).await
     }
 
-    /// Executes a plan without batching. All earlier commands on the connection must have completed.
+    /// Executes a multi-step plan. All earlier commands on the connection must have completed.
     async fn execute_sequential(&mut self, plan: Plan) -> CommandResult {
         match plan {
-            Plan::Reply(reply) => Ok(reply),
             Plan::Sequential(job) => job.await,
-            Plan::Keys(operations, finish) => {
-                finish(&mut self.session.requester()?.execute(operations.into_vec()).await?.into_iter())
-            }
             Plan::Watch(keys) => {
                 let watched = Watched::read(self.session.requester()?, keys).await?;
                 self.session.transaction.watch(watched);
                 Ok(Reply::OK)
             }
-            Plan::Exec(..) => Err(Error::new("internal error: nested EXEC in a transaction")),
+            Plan::Reply(_) | Plan::Keys(..) | Plan::Exec(_) => {
+                Err(Error::new("internal error: unexpected plan"))
+            }
         }
     }
 
-    /// Executes a transaction's commands in order, or aborts if a watched key has changed.
-    ///
-    /// Another client can still modify a watched key while the commands run, so the first write to each
-    /// watched key checks its version again. If the version has changed:
-    /// - The transaction aborts, provided that it has not written a key or sent a reply yet.
-    /// - Otherwise, only that command fails, and the remaining commands still run.
-    async fn exec(
-        &mut self,
-        commands: Vec<Command>,
-        mut watched: Watched,
-        mode: ReplyMode,
-    ) -> io::Result<()> {
-        if !watched.is_empty() {
-            self.flush_pipeline().await?;
-            match async { watched.is_unchanged(self.session.requester()?).await }.await {
-                Ok(true) => {}
-                other => return self.reply(other.map(|_| Reply::NullArray), mode).await,
-            }
-        }
-        let transaction_mode = ReplyMode { is_in_transaction: true, ..mode };
-        let (mut buffered, mut may_abort) = (vec![Ok(Reply::ArrayHeader(commands.len()))], true);
-        let mut commands = commands.into_iter();
-        while !watched.is_empty()
-            && let Some(command) = commands.next()
-        {
-            let plan = commands::plan(&mut self.session, command);
-            let writes = plan.as_ref().is_ok_and(Plan::may_write);
-            match self.execute_watched(plan, &mut watched).await {
-                Err(Conflict { nothing_written: true }) if may_abort => {
-                    return self.reply(Ok(Reply::NullArray), mode).await;
-                }
-                Err(_) => buffered.push(Err(Error::new("a watched key was modified during the transaction"))),
-                Ok(reply) => buffered.push(reply),
-            }
-            may_abort &= !writes && buffered.len() <= BUFFERED_REPLIES_MAX;
-            if !may_abort {
-                self.reply_all(take(&mut buffered), transaction_mode).await?;
-            }
-        }
-        self.reply_all(buffered, transaction_mode).await?;
-        for command in commands {
-            let plan = commands::plan(&mut self.session, command);
-            self.dispatch(plan, transaction_mode).await?;
-        }
-        Ok(())
-    }
-
-    async fn reply_all(&mut self, replies: Vec<CommandResult>, mode: ReplyMode) -> io::Result<()> {
-        for reply in replies {
-            self.reply(reply, mode).await?;
-        }
-        Ok(())
-    }
-
-    /// Executes one command of a transaction. Returns `Conflict` if the command writes a watched key that has
-    /// changed since `WATCH`.
-    ///
-    /// Removes each written key from `watched`, so that the transaction's own write does not cause a conflict
-    /// for its later writes to that key.
-    async fn execute_watched(
-        &mut self,
-        plan: Result<Plan, Error>,
-        watched: &mut Watched,
-    ) -> Result<CommandResult, Conflict> {
-        let (operations, finish) = match plan {
-            Ok(Plan::Keys(operations, finish)) => (operations, finish),
-            Ok(plan) => return Ok(self.execute_sequential(plan).await),
-            Err(error) => return Ok(Err(error)),
+    /// Executes a transaction that has several steps. Returns whether it ran.
+    async fn exec(&mut self, exec: Exec, mode: ReplyMode) -> io::Result<bool> {
+        self.flush_pipeline().await?;
+        let mut finished = match run_to_completion(exec.run()).await {
+            Ok(Some(finished)) => finished,
+            aborted => return self.reply(aborted.map(|_| Reply::NullArray), mode).await.map(|()| false),
         };
-        let (operations, are_watched): (Vec<Operation>, Vec<bool>) =
-            operations.into_iter().map(|operation| guard(operation, watched)).unzip();
-        let (edge, operations) = (&self.session.shared.edge, Arc::new(operations));
-        let Effects { results, .. } = Effects::execute(edge, &operations).await;
-        let mut effects = results.iter().zip(are_watched);
-        if effects.any(|(result, is_watched)| {
-            is_watched && result.as_ref().is_ok_and(|effect| effect.condition_failed)
-        }) {
-            let nothing_written =
-                results.iter().all(|result| result.as_ref().is_ok_and(|effect| !effect.is_written));
-            return Err(Conflict { nothing_written });
+        self.reply(Ok(Reply::ArrayHeader(finished.replies.len())), mode).await?;
+        for plan in finished.replies.drain(..) {
+            self.dispatch(plan, ReplyMode { is_in_transaction: true, ..mode }).await?;
         }
-        Ok(check_results(edge, &operations, &results)
-            .and_then(|()| finish(&mut results.into_iter().flatten())))
+        self.flush_pipeline().await.map(|()| true)
     }
-}
-
-/// A write in a transaction failed because its key has changed since `WATCH`.
-struct Conflict {
-    /// Whether the failed command left all keys unchanged. A multi-key command such as `MSET` may write some
-    /// keys before it fails.
-    nothing_written: bool,
 }

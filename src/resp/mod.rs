@@ -5,15 +5,17 @@
 //! - `parser` and `reply` are the codec, and `wire` does the socket I/O.
 //! - `connection` processes commands in order.
 //! - `commands` turns each command into a *plan* that describes what to execute. This step does no I/O.
-//! - `pipeline` batches the plans of pipelined commands, and `requester` executes their operations
-//!   concurrently.
+//! - `pipeline` and `exec` collect the operations of pipelined commands and of a transaction in a `batch`.
+//! - `requester` checks permissions.
 //!
 //! Invariant: replies are sent in the order in which the commands arrived. Commands on the same key also
 //! execute in arrival order.
 
+mod batch;
 mod commands;
 mod connection;
 mod error;
+mod exec;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 mod parser;
@@ -26,10 +28,10 @@ mod wire;
 use std::io;
 use std::sync::Arc;
 
-use self::commands::{cluster::Tables, scripts::Scripts};
+use self::commands::{cluster::Tables, info::Stats, scripts::Scripts};
 use self::connection::Connection;
-use self::error::Error;
 use self::session::Clients;
+use crate::commands::Error;
 use crate::edge::{Caller, ConnectionState, Edge, Protocol, Rejection, TimeoutStream, send_and_close};
 use crate::node::Endpoints;
 use crate::telemetry::LogLimiter;
@@ -59,6 +61,7 @@ struct Shared {
     clients: Clients,
     scripts: Scripts,
     tables: Tables,
+    stats: Stats,
     /// Rate-limits the warning about invalid API keys.
     log_limiter: LogLimiter<()>,
 }
@@ -71,9 +74,18 @@ impl Resp {
         sentinel_name: String,
         value_bytes_max: usize,
     ) -> Resp {
-        let (clients, scripts, tables, log_limiter) = Default::default();
-        let shared =
-            Shared { edge, endpoints, sentinel_name, value_bytes_max, clients, scripts, tables, log_limiter };
+        let (clients, scripts, tables, stats, log_limiter) = Default::default();
+        let shared = Shared {
+            edge,
+            endpoints,
+            sentinel_name,
+            value_bytes_max,
+            clients,
+            scripts,
+            tables,
+            stats,
+            log_limiter,
+        };
         Resp { shared: Arc::new(shared), port: Port::Plain }
     }
 

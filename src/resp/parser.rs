@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 
 use crate::link::BATCH_BYTES_MAX;
 use crate::runtime::SMALL_VALUE_BYTES;
-use crate::types::rmw::integer;
+use crate::types::integer;
 
 /// Maximum size of an inline command, as in Redis.
 const INLINE_BYTES_MAX: usize = 64 << 10;
@@ -59,6 +59,8 @@ pub(super) enum ParseError {
     Arguments(usize),
     #[error("invalid bulk length: limit is {0} bytes per argument (--max-value-size)")]
     ArgumentLength(usize),
+    #[error("invalid bulk length")]
+    InvalidLength,
     #[error("request too large: limit is {0} bytes per command")]
     CommandLength(usize),
     #[error("unauthenticated {0} length")]
@@ -162,6 +164,12 @@ impl Parser {
         Ok(Some(Command { bytes: input.split_to(read).freeze(), arguments }))
     }
 
+    /// Returns the name of the command whose start is in `input`, if it has been parsed.
+    pub(super) fn name<'a>(&self, input: &'a [u8]) -> &'a [u8] {
+        let range = self.arguments.first().map(|range| range.start as usize..range.end as usize);
+        range.and_then(|range| input.get(range)).unwrap_or_default()
+    }
+
     /// Parses an inline command, which may be empty.
     fn line(&mut self, input: &mut BytesMut, limits: CommandLimits) -> Result<Option<Command>, ParseError> {
         let bytes_max = INLINE_BYTES_MAX.min(limits.command_bytes);
@@ -199,7 +207,7 @@ fn bulk(input: &[u8], at: usize, limits: CommandLimits) -> Result<Option<Range<u
         Some(b'$') => {}
         Some(other) => return Err(ParseError::ExpectedBulk(*other)),
     }
-    let error = ParseError::ArgumentLength(limits.argument_bytes);
+    let error = ParseError::InvalidLength;
     let Some((bytes, line)) = length(&input[at..], error)? else { return Ok(None) };
     let bytes = usize::try_from(bytes).map_err(|_| error)?;
     let range = at + line..(at + line).saturating_add(bytes);
@@ -207,7 +215,7 @@ fn bulk(input: &[u8], at: usize, limits: CommandLimits) -> Result<Option<Range<u
         end if end > limits.command_bytes && !limits.is_authenticated => {
             Err(ParseError::Unauthenticated("bulk"))
         }
-        _ if bytes > limits.argument_bytes => Err(error),
+        _ if bytes > limits.argument_bytes => Err(ParseError::ArgumentLength(limits.argument_bytes)),
         end if end > limits.command_bytes => Err(ParseError::CommandLength(limits.command_bytes)),
         end => match input.get(end..end + 2) {
             None => Ok(None),
@@ -297,8 +305,8 @@ mod tests {
         for (input, error) in [
             ("*1000000000\r\n", ParseError::Arguments(1 << 16)),
             ("*1\r\n$9999999999\r\n", ParseError::ArgumentLength(1 << 20)),
-            ("*1\r\n$-1\r\n", ParseError::ArgumentLength(1 << 20)),
-            ("*1\r\n$111111111111111111111111", ParseError::ArgumentLength(1 << 20)),
+            ("*1\r\n$-1\r\n", ParseError::InvalidLength),
+            ("*1\r\n$111111111111111111111111", ParseError::InvalidLength),
             ("*1\r\n*1\r\n", ParseError::ExpectedBulk(b'*')),
             ("*1\r\n$1\r\nab\r\n", ParseError::MissingCrlf),
             (&"a".repeat(INLINE_BYTES_MAX), ParseError::InlineLength),

@@ -1,24 +1,28 @@
 //! Batches pipelined commands, executes their operations concurrently, and sends the replies in order.
 //!
+//! Commands on one key are merged where possible. Commands on different keys are not ordered, except that a
+//! delete waits for the earlier writes, so that a lock is not released before the data that it protects is
+//! written. Only the last command of a pipeline also waits for earlier deletes, so that bulk deletes stay fast.
+//!
 //! If the values that a batch reads do not fit in the memory budget, they are discarded. The reads are then
 //! retried one command at a time, as the client consumes the replies.
 //!
-//! Invariant: a write never joins a batch that already reads the same key. Suppose that `GET k` and a later
-//! `SET k v` shared a batch. A retry of the `GET` would run after the `SET` and wrongly return `v`.
+//! Invariant: a write never joins a batch that already reads data from the same key. Suppose that `GET k` and
+//! a later `SET k v` shared a batch. A retry of the `GET` would run after the `SET` and wrongly return `v`.
 
 use std::io;
-use std::mem::take;
 use std::ops::Range;
-use std::sync::Arc;
 
+use super::batch::{Batch, Executed, is_data_read};
 use super::commands::{Finish, Operations};
-use super::error::CommandResult;
-use super::reply::{Reply, RespVersion};
-use super::requester::{Effect, Effects, OPERATIONS_MAX, check_results};
+use super::error::{CommandResult, ErrorExt};
+use super::reply::RespVersion;
+use super::requester::OPERATIONS_MAX;
 use super::wire::Wire;
+use crate::commands::{Error, Flags, Replies, Reply};
 use crate::edge::Edge;
-use crate::node::{NodeError, Operation};
-use crate::runtime::SMALL_VALUE_BYTES;
+use crate::node::Operation;
+use crate::types::Condition;
 
 /// Maximum capacity, in commands, of a batch buffer that is kept for the next batch. Reuse saves time: the
 /// allocator returns freed pages to the OS immediately, which makes allocating them again slow.
@@ -33,11 +37,21 @@ pub(super) struct ReplyMode {
     /// Whether the command is part of a transaction. If so, its errors are reported as non-retryable, because
     /// other commands in the transaction may already have been applied.
     pub(super) is_in_transaction: bool,
+    /// The command's name, for metrics.
+    pub(super) command: &'static str,
 }
 
 impl ReplyMode {
-    pub(super) async fn send(self, result: CommandResult, wire: &mut Wire<'_>) -> io::Result<()> {
-        let reply = result.unwrap_or_else(|error| {
+    pub(super) async fn send(
+        self,
+        edge: &Edge,
+        result: CommandResult,
+        wire: &mut Wire<'_>,
+    ) -> io::Result<()> {
+        let reply = result.and_then(Reply::into_result).unwrap_or_else(|error| {
+            if !self.command.is_empty() && [Error::UNSUPPORTED, Error::TOO_LARGE].contains(&&*error.code) {
+                edge.node.metrics.refuse_command(self.command, &error.code);
+            }
             Reply::Error(if self.is_in_transaction { error.non_retryable() } else { error })
         });
         if self.is_muted { Ok(()) } else { wire.send(&reply, self.resp_version).await }
@@ -48,17 +62,17 @@ impl ReplyMode {
 #[derive(Default)]
 pub(super) struct Pipeline {
     pending: Vec<(Pending, ReplyMode)>,
-    /// The operations of all queued commands. The `Arc` lets concurrent tasks execute the operations without
-    /// copying them.
-    operations: Arc<Vec<Operation>>,
+    batch: Batch,
+    /// Whether the batch has a write that is not a delete.
+    has_updates: bool,
 }
 
 enum Pending {
     /// The reply is ready, but must wait until the replies to earlier commands are sent.
     Ready(CommandResult),
-    /// The reply will be built from the results of the command's operations. The range gives their indices in
-    /// the batch.
-    Effects(Range<usize>, Finish),
+    /// The reply will be built from the results of the command's operations, which have this range of places
+    /// in the batch.
+    Keys(Range<usize>, Finish),
 }
 
 impl Pipeline {
@@ -66,20 +80,22 @@ impl Pipeline {
         self.pending.is_empty()
     }
 
-    /// Whether a command with these operations can join the current batch.
-    pub(super) fn can_batch(&self, new: &[Operation]) -> bool {
-        let was_read = |write: &Operation| {
-            self.operations.iter().any(|read| {
-                read.key().slot() == write.key().slot() && !read.is_write() && read.key() == write.key()
-            })
-        };
+    /// Whether a command with these operations can join the current batch. `is_last` tells whether it is
+    /// the last command that has arrived.
+    pub(super) fn can_batch(&self, new: &[Operation], is_last: bool) -> bool {
+        let earlier = &self.batch.operations;
+        let was_read =
+            |write: &Operation| earlier.iter().any(|read| may_overlap(read, write) && is_data_read(read));
         // A batch that runs out of memory discards the values it has read, and reads them again later. A
-        // write that returns a value, such as `GETDEL`, cannot be repeated, so it runs in a batch by itself.
-        let needs_own_batch =
-            |operations: &[Operation]| operations.first().is_some_and(Operation::returns_entry);
-        (self.operations.is_empty() || !needs_own_batch(new) && !needs_own_batch(&self.operations))
+        // write that returns data, such as `GETDEL`, cannot be repeated, so it runs in a batch by itself.
+        let needs_own_batch = |operations: &[Operation]| {
+            operations.first().is_some_and(|first| first.is_write() && first.returns_data())
+        };
+        (earlier.is_empty() || !needs_own_batch(new) && !needs_own_batch(earlier))
             && self.pending.len() < OPERATIONS_MAX
-            && self.operations.len() + new.len() <= OPERATIONS_MAX
+            && self.batch.pushed() + new.len() <= OPERATIONS_MAX
+            && !((self.has_updates || is_last && earlier.iter().any(Operation::is_write))
+                && new.iter().any(|operation| has_write(operation, true)))
             && !new.iter().filter(|operation| operation.is_write()).any(was_read)
     }
 
@@ -87,66 +103,88 @@ impl Pipeline {
         self.pending.push((Pending::Ready(result), mode));
     }
 
-    pub(super) fn push(&mut self, operations: Operations, finish: Finish, mode: ReplyMode) {
-        let first = self.operations.len();
-        Arc::make_mut(&mut self.operations).extend(operations);
-        self.pending.push((Pending::Effects(first..self.operations.len(), finish), mode));
+    pub(super) fn push(&mut self, edge: &Edge, operations: Operations, finish: Finish, mode: ReplyMode) {
+        let (first, earlier) = (self.batch.pushed(), self.batch.operations.len());
+        let is_plain_put = |operation: &Operation| {
+            let bytes_max = edge.node.config.store.value_bytes_max;
+            matches!(operation, Operation::Put(_, new, Condition::Always) if new.value.len() <= bytes_max)
+        };
+        let is_mergeable = |operation: &Operation| !operation.returns_data() && !operation.has_several_keys();
+        for operation in operations {
+            self.has_updates = self.has_updates || has_write(&operation, false);
+            let mut candidates = self.batch.operations[..earlier].iter().enumerate();
+            let previous = is_mergeable(&operation)
+                .then(|| candidates.rfind(|(_, other)| may_overlap(other, &operation)));
+            match previous.flatten().filter(|(_, previous)| is_mergeable(previous)) {
+                Some((index, previous)) if previous.is_conditional() || operation.is_conditional() => {
+                    self.batch.merge(index, operation, edge.node.clock.wall());
+                }
+                Some((index, previous)) if is_plain_put(previous) && is_plain_put(&operation) => {
+                    self.batch.supersede(index, operation);
+                }
+                _ => self.batch.push(operation),
+            }
+        }
+        self.pending.push((Pending::Keys(first..self.batch.pushed(), finish), mode));
     }
 
     /// Executes all pending operations and writes the replies to `wire`.
     pub(super) async fn flush(&mut self, edge: &Edge, wire: &mut Wire<'_>) -> io::Result<()> {
-        let operations = &self.operations;
-        let mut effects = Effects::execute(edge, operations).await;
-        let retry_reads = self.pending.len() > 1 && operations.len() > 1 && !effects.fits_in_memory();
-        if retry_reads {
-            effects.drop_reads(operations);
+        let batch = &self.batch;
+        let mut executed = Executed::execute(edge, &batch.operations).await;
+        let retries_reads =
+            self.pending.len() > 1 && batch.operations.len() > 1 && !executed.fits_in_memory();
+        if retries_reads {
+            executed.memory = None;
+            let reads =
+                executed.results.iter_mut().zip(&*batch.operations).filter(|(_, read)| is_data_read(read));
+            reads.for_each(|(result, _)| *result = Ok(Replies::new()));
         }
         for (pending, mode) in self.pending.drain(..) {
+            // Holds the memory of a repeated read until its reply is sent.
             let mut retried = None;
             let result = match pending {
                 Pending::Ready(result) => result,
-                Pending::Effects(range, finish) => {
-                    let command_operations = &operations[range.clone()];
-                    let results = if retry_reads && !command_operations.iter().any(Operation::is_write) {
-                        &mut retried
-                            .insert(
-                                Box::pin(Effects::execute(edge, &Arc::new(command_operations.to_vec())))
-                                    .await,
-                            )
-                            .results[..]
-                    } else {
-                        &mut effects.results[range]
-                    };
-                    let checked = check_results(edge, command_operations, results);
-                    checked.and_then(|()| finish(&mut results.iter_mut().flatten().map(take)))
+                Pending::Keys(places, finish) => {
+                    match (retries_reads && !wire.is_disconnected)
+                        .then(|| batch.repeatable(places.clone()))
+                        .flatten()
+                    {
+                        None => batch.reply(edge, &mut executed.results, places, finish),
+                        Some(reads) => {
+                            let mut own = Batch::default();
+                            reads.into_iter().for_each(|read| own.push(read));
+                            let executed =
+                                retried.insert(Box::pin(Executed::execute(edge, &own.operations)).await);
+                            own.reply(edge, &mut executed.results, 0..own.pushed(), finish)
+                        }
+                    }
                 }
             };
-            mode.send(result, wire).await?;
+            mode.send(edge, result, wire).await?;
         }
-        if self.pending.capacity().max(self.operations.capacity()) > RETAINED_CAPACITY {
-            *self = Pipeline::default();
+        if self.pending.capacity() > RETAINED_CAPACITY {
+            self.pending = Vec::new();
         }
-        Arc::make_mut(&mut self.operations).clear();
+        self.batch.clear(RETAINED_CAPACITY);
+        self.has_updates = false;
         Ok(())
     }
 }
 
-impl Effects {
-    /// Tries to reserve memory for the small values in the results; large values already have a reservation.
-    /// Returns whether all of the values fit in the memory budget.
-    fn fits_in_memory(&self) -> bool {
-        let is_too_large = |result: &Result<Effect, _>| matches!(result, Err(NodeError::TooLarge(_)));
-        let lengths =
-            self.results.iter().flatten().flat_map(|effect| &effect.entry).map(|entry| entry.value.len());
-        let small_bytes = lengths.filter(|bytes| *bytes <= SMALL_VALUE_BYTES).sum();
-        !self.results.iter().any(is_too_large)
-            && self.memory.as_ref().is_none_or(|memory| memory.try_hold(small_bytes))
-    }
+/// Whether two operations may have a key in common.
+fn may_overlap(left: &Operation, right: &Operation) -> bool {
+    left.key().slot() == right.key().slot()
+        && (left.key() == right.key() || left.has_several_keys() || right.has_several_keys())
+}
 
-    /// Drops the values that were read and releases their memory.
-    fn drop_reads(&mut self, operations: &[Operation]) {
-        self.memory = None;
-        let reads = self.results.iter_mut().zip(operations).filter(|(_, operation)| !operation.is_write());
-        reads.for_each(|(result, _)| *result = Ok(Effect::default()));
+/// Whether an operation has a write that is a delete, or one that is not.
+fn has_write(operation: &Operation, is_delete: bool) -> bool {
+    let matches = |flags: Flags| flags.contains(Flags::WRITE) && flags.contains(Flags::DELETE) == is_delete;
+    match operation {
+        Operation::Get(_) => false,
+        Operation::Put(..) => !is_delete,
+        Operation::Delete(..) => is_delete,
+        Operation::Run(program) => program.calls().iter().any(|call| matches(call.flags())),
     }
 }

@@ -1,4 +1,4 @@
-//! The reply type and its RESP2 and RESP3 encodings.
+//! The RESP2 and RESP3 encodings of replies.
 //!
 //! Invariant: a large value is never copied. It is sent straight from the store or, if it came from another
 //! node, from the receive buffer.
@@ -8,7 +8,7 @@ use std::io::IoSlice;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::error::Error;
+use crate::commands::Reply;
 use crate::runtime::SMALL_VALUE_BYTES;
 
 /// The protocol version of a connection.
@@ -17,54 +17,6 @@ pub(super) enum RespVersion {
     #[default]
     Resp2 = 2,
     Resp3 = 3,
-}
-
-/// The reply to a command.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum Reply {
-    Status(&'static str),
-    Error(Error),
-    Integer(i64),
-    Bulk(Bytes),
-    /// Human-readable text: a verbatim string in RESP3.
-    Text(String),
-    Null,
-    /// A null array, which RESP2 encodes differently from a null string.
-    NullArray,
-    Array(Vec<Reply>),
-    /// An array header. The array's elements are sent as separate replies after it.
-    ArrayHeader(usize),
-    /// Interleaved keys and values. Sent as a flat array in RESP2.
-    Map(Vec<Reply>),
-}
-
-impl Reply {
-    pub(super) const OK: Reply = Reply::Status("OK");
-
-    /// Copies `bytes` into a bulk string.
-    pub(super) fn bulk(bytes: impl AsRef<[u8]>) -> Reply {
-        Reply::Bulk(Bytes::copy_from_slice(bytes.as_ref()))
-    }
-
-    pub(super) fn count(count: usize) -> Reply {
-        Reply::Integer(count as i64)
-    }
-
-    pub(super) fn map<'a>(pairs: impl IntoIterator<Item = (&'a str, Reply)>) -> Reply {
-        Reply::Map(pairs.into_iter().flat_map(|(name, value)| [Reply::bulk(name), value]).collect())
-    }
-}
-
-impl From<bool> for Reply {
-    fn from(value: bool) -> Reply {
-        Reply::Integer(value.into())
-    }
-}
-
-impl From<Option<Bytes>> for Reply {
-    fn from(value: Option<Bytes>) -> Reply {
-        value.map_or(Reply::Null, Reply::Bulk)
-    }
 }
 
 /// Encoded replies waiting to be sent.
@@ -106,9 +58,15 @@ impl Output {
             (Reply::NullArray, RespVersion::Resp2) => self.number(b'*', -1),
             (Reply::ArrayHeader(length), _) => self.number(b'*', *length),
             (Reply::Map(elements), RespVersion::Resp3) => self.number(b'%', elements.len() / 2),
-            (Reply::Array(elements) | Reply::Map(elements), _) => self.number(b'*', elements.len()),
+            (Reply::Pairs(elements), RespVersion::Resp3) => {
+                self.number(b'*', elements.len() / 2);
+                elements.chunks(2).for_each(|pair| self.push(&Reply::Array(pair.into()), resp_version));
+                return &[];
+            }
+            (Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all), _) => self.number(b'*', all.len()),
+            (Reply::Metadata(_), _) => self.push(&Reply::Null, resp_version),
         }
-        if let Reply::Array(elements) | Reply::Map(elements) = reply { elements } else { &[] }
+        if let Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) = reply { all } else { &[] }
     }
 
     fn line(&mut self, kind: u8, line: &[u8]) {

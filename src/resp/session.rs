@@ -11,12 +11,12 @@ use parking_lot::Mutex;
 use tracing::warn;
 
 use super::commands::transaction::Transaction;
-use super::error::Error;
 use super::parser::CommandLimits;
 use super::pipeline::ReplyMode;
 use super::reply::RespVersion;
 use super::requester::Requester;
 use super::{Port, Resp, Shared};
+use crate::commands::Error;
 use crate::edge::{Caller, Denial, Principal};
 use crate::security::Right;
 use crate::telemetry::Limit;
@@ -53,7 +53,7 @@ pub(super) enum Replies {
 /// The open connections, for `CLIENT LIST`.
 #[derive(Default)]
 pub(super) struct Clients {
-    last_id: AtomicU64,
+    pub(super) last_id: AtomicU64,
     pub(super) open: Mutex<BTreeMap<u64, Client>>,
 }
 
@@ -183,7 +183,7 @@ impl<'a> Session<'a> {
         if let Replies::Skip(left) = self.replies {
             self.replies = left.checked_sub(1).map_or(Replies::All, Replies::Skip);
         }
-        ReplyMode { resp_version: self.resp_version, is_muted, is_in_transaction: false }
+        ReplyMode { resp_version: self.resp_version, is_muted, is_in_transaction: false, command: "" }
     }
 }
 

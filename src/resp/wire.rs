@@ -4,6 +4,7 @@
 //! to clients that do not read their replies.
 
 use std::future::poll_fn;
+use std::io::ErrorKind::{BrokenPipe, ConnectionReset};
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
@@ -13,7 +14,8 @@ use futures_util::FutureExt;
 use smallvec::SmallVec;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use super::reply::{Output, Reply, RespVersion};
+use super::reply::{Output, RespVersion};
+use crate::commands::Reply;
 use crate::edge::{BodyPermit, Edge, TimeoutStream, UNCOUNTED_BYTES, send_and_close};
 use crate::link::BATCH_BYTES_MAX;
 use crate::node::NodeError;
@@ -36,12 +38,14 @@ pub(super) struct Wire<'a> {
     /// Whether the connection may reserve memory to read pipelined input in advance. `false` until the client
     /// has authenticated.
     pub(super) may_read_ahead: bool,
+    /// Whether the client has closed the connection, so that replies are discarded.
+    pub(super) is_disconnected: bool,
 }
 
 impl<'a> Wire<'a> {
     pub(super) fn new(edge: &'a Edge, stream: TimeoutStream) -> Wire<'a> {
-        let (input, output) = Default::default();
-        Wire { edge, stream, input, output, permit: None, is_filled: false, may_read_ahead: false }
+        let (input, output, is_filled, may_read_ahead, is_disconnected) = Default::default();
+        Wire { edge, stream, input, output, permit: None, is_filled, may_read_ahead, is_disconnected }
     }
 
     /// Waits for more input. Returns false at EOF.
@@ -105,16 +109,27 @@ impl<'a> Wire<'a> {
 
     /// Sends all buffered replies. Keeps reading input while the socket is not writable, to avoid a deadlock:
     /// many clients write a whole pipeline before they read any replies.
+    ///
+    /// It is not an error if the client has gone, because the writes that it has sent must still run.
     pub(super) async fn flush(&mut self) -> io::Result<()> {
-        while !self.output.is_empty() {
-            poll_fn(|cx| {
+        while !self.output.is_empty() && !self.is_disconnected {
+            let written = poll_fn(|cx| {
                 let written = self.poll_write(cx);
                 if written.is_pending() {
                     self.read_ahead(cx)?;
                 }
                 written
-            })
-            .await?;
+            });
+            match written.await {
+                Err(error) if matches!(error.kind(), BrokenPipe | ConnectionReset) => {
+                    self.is_disconnected = true;
+                }
+                written => written?,
+            }
+        }
+        if self.is_disconnected {
+            self.output = Output::default();
+            return Ok(());
         }
         self.stream.flush().await
     }

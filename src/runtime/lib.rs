@@ -19,6 +19,7 @@ use std::future::Future;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::panic::AssertUnwindSafe;
+use std::pin::Pin;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -52,6 +53,35 @@ where
     F: Future<Output: Send> + Send + 'static,
 {
     tokio::spawn(task(future))
+}
+
+/// Runs `future` on the current task, but moves it to a task of its own if the caller stops waiting. The work
+/// therefore completes as if it had been spawned, without the cost of spawning in the common case.
+pub async fn run_to_completion<F>(future: F) -> F::Output
+where
+    F: Future<Output: Send> + Send + 'static,
+{
+    struct Unfinished<F: Future<Output: Send> + Send + 'static>(Option<Pin<Box<F>>>);
+
+    impl<F: Future<Output: Send> + Send + 'static> Drop for Unfinished<F> {
+        fn drop(&mut self) {
+            if let Some(future) = self.0.take()
+                && let Ok(runtime) = Handle::try_current()
+            {
+                runtime.spawn(future);
+            }
+        }
+    }
+
+    let mut unfinished = Unfinished(Some(Box::pin(task(future))));
+    std::future::poll_fn(|context| {
+        // Take the future while polling it, so that it is not resumed after a panic.
+        let mut future = unfinished.0.take().expect("future should not be polled after completion");
+        let polled = future.as_mut().poll(context);
+        unfinished.0 = polled.is_pending().then_some(future);
+        polled
+    })
+    .await
 }
 
 /// Runs CPU-bound work that may take several milliseconds. On a multi-threaded runtime, the current worker's

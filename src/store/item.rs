@@ -20,8 +20,8 @@ use std::hash::{Hash, Hasher};
 
 use bytes::Bytes;
 use shoal_types::{
-    Cause, ContentType, Entry, Expiry, Key, Moment, Position, Record, Slot, Tombstone, UnixMs, UptimeMs,
-    Version,
+    Cause, ContentType, Entry, Expiry, Key, Kind, Moment, Position, Record, Slot, Tombstone, UnixMs,
+    UptimeMs, Version,
 };
 
 use super::cost;
@@ -60,28 +60,38 @@ struct Large {
     entry: Entry,
 }
 
-// Field offsets and flag bits for the header of a packed item. The key length (1 to 1024) is stored as
-// `length - 1` so that it fits in ten bits.
+// Field offsets and flag bits for the header of a packed item.
 const TIME: usize = 0;
 const NODE: usize = 8;
 const TAG: usize = 12;
 const HEADER: usize = 14;
-const KEY_LENGTH: u16 = 0x03ff;
+const KEY_LENGTH: u16 = 0x07ff;
 const UNIX_TIME: usize = 8;
-const HAS_EXPIRY: u16 = 0x0400;
 const HAS_CONTENT_TYPE: u16 = 0x0800;
 const HAS_UNIX_TIME: u16 = 0x1000;
-/// The bit offset of the two-bit field that says why an item is a tombstone. The field is an index into
-/// [`CAUSES`].
-const CAUSE_SHIFT: u32 = 13;
-const CAUSES: [Option<Cause>; 4] = [None, Some(Cause::Deleted), Some(Cause::Expired), Some(Cause::Evicted)];
+/// The bit offset of the three-bit index into [`STATES`].
+const STATE_SHIFT: u32 = 13;
+const STATES: [State; 5] =
+    [Ok(Kind::String), Ok(Kind::Hash), Err(Cause::Deleted), Err(Cause::Expired), Err(Cause::Evicted)];
 
-const _: () = assert!(Key::BYTES_MAX - 1 == KEY_LENGTH as usize);
+/// An entry's data type, or the reason for a tombstone.
+type State = Result<Kind, Cause>;
+
+const _: () = assert!(Key::STORED_BYTES_MAX <= KEY_LENGTH as usize);
 
 impl Item {
     /// Creates an item. The key and value are copied, so that a slice of a network buffer does not keep the
     /// whole buffer alive.
     pub(super) fn new(key: &Key, record: &Record, used_at: Moment) -> Item {
+        Item::build(key, record, used_at, |value| Bytes::copy_from_slice(value))
+    }
+
+    /// Like `new`, but shares a large value instead of copying it. Its buffer must hold nothing else.
+    pub(super) fn sharing(key: &Key, record: &Record, used_at: Moment) -> Item {
+        Item::build(key, record, used_at, Bytes::clone)
+    }
+
+    fn build(key: &Key, record: &Record, used_at: Moment, keep: impl Fn(&Bytes) -> Bytes) -> Item {
         let (slot, key) = (key.slot(), key.as_bytes());
         let entry = match record {
             Record::Tombstone(tombstone) => return Item::tombstone(slot, key, *tombstone, used_at),
@@ -89,12 +99,13 @@ impl Item {
         };
         let content_type_bytes = entry.content_type.as_ref().map_or(0, |text| text.as_str().len());
         let data = if entry.value.len() <= SMALL_VALUE_BYTES_MAX && content_type_bytes <= u8::MAX.into() {
-            Data::Small(pack(key, entry, None))
+            Data::Small(pack(key, entry, Ok(entry.kind)))
         } else {
-            let entry = Entry { value: Bytes::copy_from_slice(&entry.value), ..entry.clone() };
+            let entry = Entry { value: keep(&entry.value), ..entry.clone() };
             Data::Large(Box::new(Large { key: key.into(), entry }))
         };
-        Item::of(data, entry.expiry.map_or(UptimeMs::NEVER, |expiry| expiry.at), slot, used_at)
+        let expires_at = entry.expiry.map_or(UptimeMs::NEVER, |expiry| expiry.at.min(UptimeMs::NEVER - 1));
+        Item::of(data, expires_at, slot, used_at)
     }
 
     /// Returns a tombstone with this item's version and last-use time.
@@ -104,8 +115,8 @@ impl Item {
     }
 
     fn tombstone(slot: Slot, key: &[u8], Tombstone { version, cause }: Tombstone, used_at: Moment) -> Item {
-        let empty = Entry { value: Bytes::new(), content_type: None, version, expiry: None };
-        Item::of(Data::Small(pack(key, &empty, Some(cause))), UptimeMs::NEVER, slot, used_at)
+        let empty = Entry::empty(Kind::String, version);
+        Item::of(Data::Small(pack(key, &empty, Err(cause))), UptimeMs::NEVER, slot, used_at)
     }
 
     fn of(data: Data, expires_at: UptimeMs, slot: Slot, used_at: Moment) -> Item {
@@ -157,12 +168,11 @@ impl Item {
         }
     }
 
-    pub(super) fn is_hash(&self) -> bool {
+    /// Returns an entry's data type, or `None` for a tombstone.
+    pub(super) fn kind(&self) -> Option<Kind> {
         match &self.data {
-            Data::Small(packed) => {
-                Packed(packed).content_type_and_rest().0 == Some(ContentType::HASH.as_bytes())
-            }
-            Data::Large(large) => large.entry.is_hash(),
+            Data::Small(packed) => Packed(packed).state().ok(),
+            Data::Large(large) => Some(large.entry.kind),
         }
     }
 
@@ -174,10 +184,7 @@ impl Item {
     }
 
     pub(super) fn has_ttl(&self) -> bool {
-        match &self.data {
-            Data::Small(packed) => Packed(packed).tag() & HAS_EXPIRY != 0,
-            Data::Large(large) => large.entry.expiry.is_some(),
-        }
+        self.expires_at != UptimeMs::NEVER
     }
 
     pub(super) fn expires_at(&self) -> UptimeMs {
@@ -192,7 +199,7 @@ impl Item {
     /// an entry, even if that entry has expired.
     pub(super) fn stored_cause(&self) -> Option<Cause> {
         let Data::Small(packed) = &self.data else { return None };
-        CAUSES[usize::from(Packed(packed).tag() >> CAUSE_SHIFT) % CAUSES.len()]
+        Packed(packed).state().err()
     }
 
     /// Returns why the key has no value, or `None` if the item is a live entry.
@@ -242,14 +249,11 @@ impl Large {
     }
 }
 
-fn pack(key: &[u8], entry: &Entry, cause: Option<Cause>) -> Box<[u8]> {
+fn pack(key: &[u8], entry: &Entry, state: State) -> Box<[u8]> {
     let content_type = entry.content_type.as_ref().map(ContentType::as_str);
-    let cause = CAUSES.iter().position(|listed| *listed == cause).unwrap_or_default();
-    let mut tag = (key.len() - 1) as u16 | (cause as u16) << CAUSE_SHIFT;
+    let state = STATES.iter().position(|listed| *listed == state).expect("every state should be listed");
+    let mut tag = key.len() as u16 | (state as u16) << STATE_SHIFT;
     let mut length = HEADER + key.len() + entry.value.len();
-    if entry.expiry.is_some() {
-        tag |= HAS_EXPIRY;
-    }
     if entry.unix_expiry().is_some() {
         tag |= HAS_UNIX_TIME;
         length += UNIX_TIME;
@@ -291,6 +295,10 @@ impl<'a> Packed<'a> {
         u16::from_le_bytes(self.array(TAG))
     }
 
+    fn state(self) -> State {
+        STATES[usize::from(self.tag() >> STATE_SHIFT)]
+    }
+
     fn version(self) -> Version {
         Version::new(u64::from_le_bytes(self.array(TIME)), u32::from_le_bytes(self.array(NODE)))
     }
@@ -298,7 +306,7 @@ impl<'a> Packed<'a> {
     fn expiry(self, at: UptimeMs) -> Option<Expiry> {
         let unix_time = || UnixMs(u64::from_le_bytes(self.array(HEADER)));
         let unix_time = (self.tag() & HAS_UNIX_TIME != 0).then(unix_time);
-        (self.tag() & HAS_EXPIRY != 0).then_some(Expiry { at, unix_time })
+        (at != UptimeMs::NEVER).then_some(Expiry { at, unix_time })
     }
 
     /// Returns the Content-Type, if any, and the remaining bytes, which hold the key and the value.
@@ -313,7 +321,7 @@ impl<'a> Packed<'a> {
     }
 
     fn key_and_value(self) -> (&'a [u8], &'a [u8]) {
-        self.content_type_and_rest().1.split_at(usize::from(self.tag() & KEY_LENGTH) + 1)
+        self.content_type_and_rest().1.split_at(usize::from(self.tag() & KEY_LENGTH))
     }
 
     fn key(self) -> &'a [u8] {
@@ -323,6 +331,7 @@ impl<'a> Packed<'a> {
     fn to_entry(self, expires_at: UptimeMs) -> Entry {
         Entry {
             value: Bytes::copy_from_slice(self.key_and_value().1),
+            kind: self.state().unwrap_or(Kind::String),
             content_type: self.content_type_and_rest().0.map(ContentType::from_stored),
             version: self.version(),
             expiry: self.expiry(expires_at),
@@ -361,7 +370,7 @@ mod tests {
         let key = Key::parse("0123456789abcdef").unwrap();
         for expiry in [None, Some(Expiry { at: UptimeMs(5), unix_time: None })] {
             let version = Version::new(1, 1);
-            let entry = Entry { value: vec![0; 64].into(), content_type: None, version, expiry };
+            let entry = Entry { value: vec![0; 64].into(), expiry, ..Entry::empty(Kind::String, version) };
             assert_eq!(Item::new(&key, &Record::Entry(entry), Moment::EARLIEST).cost(), 96 + 48);
         }
     }
@@ -372,6 +381,7 @@ mod tests {
             key in "\\PC{1,255}",
             value in prop::collection::vec(any::<u8>(), 0..6000),
             content_type in prop::option::of("[ -~]{0,256}"),
+            kind in prop::sample::select(&Kind::ALL[..]),
             version: (u64, u32),
             expiry: Option<(u64, Option<u64>)>,
             used_ms: i64,
@@ -381,6 +391,7 @@ mod tests {
             let expiry = expiry.map(|(at, unix_time)| Expiry { at: UptimeMs(at), unix_time: unix_time.map(UnixMs) });
             let entry = Entry {
                 value: value.into(),
+                kind,
                 content_type: content_type.map(|text| ContentType::parse(text).unwrap()),
                 version: Version::new(version.0, version.1),
                 expiry,

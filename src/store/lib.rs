@@ -25,6 +25,7 @@
 
 #![forbid(unsafe_code)]
 
+mod commit;
 mod cost;
 mod flush;
 mod hasher;
@@ -43,10 +44,9 @@ use std::str::FromStr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
-use shoal_types::{
-    Cause, Key, Moment, Record, Slot, SlotSet, Tombstone, UptimeMs, Version, is_injected, splitmix,
-};
+use shoal_types::{Key, Moment, Record, Slot, SlotSet, Tombstone, UptimeMs, Version, is_injected, splitmix};
 
+pub use self::commit::Change;
 use self::flush::Flushing;
 use self::item::Item;
 use self::reads::Reads;
@@ -182,10 +182,7 @@ impl Store {
     /// Returns a key's record without changing the LRU order. If the key was flushed, returns a tombstone
     /// with the flush's version; see [`Store::held`].
     pub fn peek(&self, key: &Key, now: UptimeMs) -> Option<Record> {
-        match self.held(key, now) {
-            Held::Record(record, _) => Some(record),
-            Held::Nothing { flush, .. } => flush,
-        }
+        self.held(key, now).into_record()
     }
 
     /// Returns the version of the key's record and whether it has a value. Returns `None` if the record is
@@ -229,30 +226,31 @@ impl Store {
         now: UptimeMs,
         precondition: impl FnOnce(Option<Current>) -> Result<(), E>,
     ) -> Result<Result<Put, E>, StoreError> {
-        check(record.value_bytes(), self.value_bytes_max)?;
-        let used_at = match source {
-            Source::Transfer { used_at, .. } => Shard::reported_use(used_at, now),
-            Source::Client { .. } | Source::Replica | Source::InUse { .. } => now.into(),
-        };
-        // Build the item before locking the shard, because copying the value can be slow.
-        let item = Item::new(key, record, used_at);
-        check(item.cost(), Shard::item_bytes_max(self.shard_bytes_max))?;
+        let item = self.prepare(&Change { key, record, source, is_unshared: false }, now)?;
         let mut shard = self.shard(key).lock();
         if let Source::Client { is_replica_full, delayed_since } = source {
-            if !shard.has_space_for(key, &item, is_replica_full) {
+            if !shard.has_space_for(key, &item, is_replica_full, 0) {
                 return Err(StoreError::OutOfMemory);
             }
             if delayed_since.is_some_and(|sent_at| shard.may_have_forgotten(key, sent_at, now)) {
                 return Ok(Ok(Put::Doubtful));
             }
         }
-        let evicted = Current { version: record.version(), cause: Some(Cause::Evicted) };
-        let restores_evicted = |current: &Current| matches!(record, Record::Entry(_)) && *current == evicted;
-        let current = shard.current(key, now).filter(|current| !restores_evicted(current));
-        Ok(precondition(current).map(|()| match current {
-            Some(current) if current.version >= record.version() => Put::Stale { held: current.version },
-            _ => shard.put(key, item, source, current, now),
-        }))
+        let current = shard.replaced_by(key, record, now);
+        Ok(precondition(current).map(|()| shard.put_if_newer(key, item, source, current, now)))
+    }
+
+    /// Builds the item for a write. Call this before locking the shard, because copying a value can be slow.
+    fn prepare(&self, change: &Change<'_>, now: UptimeMs) -> Result<Item, StoreError> {
+        let Change { key, record, source, is_unshared } = *change;
+        check(record.value_bytes(), self.value_bytes_max)?;
+        let used_at = match source {
+            Source::Transfer { used_at, .. } => Shard::reported_use(used_at, now),
+            Source::Client { .. } | Source::Replica | Source::InUse { .. } => now.into(),
+        };
+        let item =
+            if is_unshared { Item::sharing(key, record, used_at) } else { Item::new(key, record, used_at) };
+        check(item.cost(), Shard::item_bytes_max(self.shard_bytes_max)).map(|()| item)
     }
 
     /// Removes a key's entry or tombstone if it has exactly this version. Returns whether a record was

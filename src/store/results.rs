@@ -109,6 +109,16 @@ pub enum Held {
     },
 }
 
+impl Held {
+    /// Returns the key's record. If the key was flushed, returns a tombstone with the flush's version.
+    pub fn into_record(self) -> Option<Record> {
+        match self {
+            Held::Record(record, _) => Some(record),
+            Held::Nothing { flush, .. } => flush,
+        }
+    }
+}
+
 /// The number and total size of the entries evicted to stay within the memory budget.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Evicted {

@@ -41,8 +41,18 @@ impl Store {
     ///
     /// Returns `None` while flushed entries are being freed, because the counts still include them.
     pub fn count(&self, database: Database, slots: &SlotSet) -> Option<Vec<u32>> {
-        let counts = || self.map_slots(slots.iter(), |shard, slot| shard.slots.entries(database, slot));
+        let counts = || self.map_slots(slots.iter(), |shard, slot| shard.slots.entries(database, slot).keys);
         (!self.is_freeing()).then(|| counts().collect())
+    }
+
+    /// Returns, for each database, its number of entries in `slots` and the number of those with a TTL. See
+    /// [`Store::count`] for what they include, and when the result is `None`.
+    pub fn totals(&self, slots: &SlotSet) -> Option<[[u64; 2]; Database::COUNT as usize]> {
+        let mut totals = [[0; 2]; Database::COUNT as usize];
+        for shard in &self.shards {
+            shard.lock().slots.add_up(slots, &mut totals);
+        }
+        (!self.is_freeing()).then_some(totals)
     }
 
     /// Calls `read` for each slot and yields the results. The iterator keeps a shard locked until it moves on
@@ -138,7 +148,7 @@ impl Store {
         mut visitor: impl FnMut(Position, &[u8]),
     ) -> Option<Position> {
         self.visit(Selection { tables: ENTRIES, slots: &filter.slots, first, end, share: 1 }, |item| {
-            let has_type = filter.is_hash.is_none_or(|is_hash| is_hash == item.is_hash());
+            let has_type = filter.kind.is_none_or(|kind| Some(kind) == item.kind());
             if !item.is_expired(now) && filter.scope.covers(item.key()) && has_type {
                 visitor(item.position(), item.key());
             }

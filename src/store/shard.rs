@@ -178,7 +178,15 @@ impl Shard {
     ///
     /// Writes that need no extra memory, such as deletes and counter updates, are allowed even in a full
     /// shard. Removing a TTL is not such a write, because it adds to the memory that eviction cannot free.
-    pub(super) fn has_space_for(&self, key: &Key, item: &Item, is_replica_full: bool) -> bool {
+    ///
+    /// `reserved` is the memory that earlier writes of the same commit will take.
+    pub(super) fn has_space_for(
+        &self,
+        key: &Key,
+        item: &Item,
+        is_replica_full: bool,
+        reserved: usize,
+    ) -> bool {
         if self.policy == EvictionPolicy::AllKeysLru && !is_replica_full || item.stored_cause().is_some() {
             return true;
         }
@@ -191,7 +199,9 @@ impl Shard {
         // the shard evict the entry to free memory.
         let had_bytes = || self.tables[PROTECTED].peek(key, Item::value_bytes);
         let gains_ttl = item.has_ttl() && Some(item.value_bytes()) <= had_bytes();
-        needs_no_more || gains_ttl || !is_replica_full && kept + item.cost() <= self.protected_bytes_max()
+        needs_no_more
+            || gains_ttl
+            || !is_replica_full && kept + reserved + item.cost() <= self.protected_bytes_max()
     }
 
     /// Returns the last-use time to store when another node reports `used_at`. A very recent time is rounded
@@ -245,6 +255,27 @@ impl Shard {
             self.record_lost_entry(key, used_at);
         }
         !is_declined
+    }
+
+    /// Returns the record that a write of `record` would replace. An entry restores its own evicted version.
+    pub(super) fn replaced_by(&self, key: &Key, record: &Record, now: UptimeMs) -> Option<Current> {
+        let evicted = Current { version: record.version(), cause: Some(Cause::Evicted) };
+        self.current(key, now).filter(|current| !(matches!(record, Record::Entry(_)) && *current == evicted))
+    }
+
+    /// Stores `item` unless `current`, the record that it would replace, is the same version or newer.
+    pub(super) fn put_if_newer(
+        &mut self,
+        key: &Key,
+        item: Item,
+        source: Source,
+        current: Option<Current>,
+        now: UptimeMs,
+    ) -> Put {
+        match current {
+            Some(current) if current.version >= item.version() => Put::Stale { held: current.version },
+            _ => self.put(key, item, source, current, now),
+        }
     }
 
     /// Stores `item` without comparing versions. The caller must check that `item` is newer than `current`,

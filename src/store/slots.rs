@@ -16,9 +16,16 @@ pub(super) struct Slots {
     pub(super) evicted: SlotSet,
     /// For each database, the number of entries in each slot. The vector is empty if the database was never
     /// used.
-    entries: [Vec<u32>; Database::COUNT as usize],
+    entries: [Vec<Entries>; Database::COUNT as usize],
     /// The maximum of `SlotState::low_water_mark` over this shard's slots.
     latest_mark: Option<Moment>,
+}
+
+/// The number of entries that one database has in one slot.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Entries {
+    pub(super) keys: u32,
+    with_ttl: u32,
 }
 
 /// The statistics of one slot.
@@ -65,8 +72,19 @@ impl Slots {
         &mut self.states[slot.index() - self.first]
     }
 
-    pub(super) fn entries(&self, database: Database, slot: Slot) -> u32 {
+    pub(super) fn entries(&self, database: Database, slot: Slot) -> Entries {
         self.entries[database.index()].get(slot.index() - self.first).copied().unwrap_or_default()
+    }
+
+    /// Adds each database's entries in `slots` to its totals: all entries, and those with a TTL.
+    pub(super) fn add_up(&self, slots: &SlotSet, totals: &mut [[u64; 2]]) {
+        for (row, [keys, with_ttl]) in self.entries.iter().zip(totals) {
+            for slot in slots.within(self.first..self.first + row.len()) {
+                let entries = row[slot.index() - self.first];
+                (*keys, *with_ttl) =
+                    (*keys + u64::from(entries.keys), *with_ttl + u64::from(entries.with_ttl));
+            }
+        }
     }
 
     pub(super) fn latest_mark(&self) -> Option<Moment> {
@@ -79,7 +97,8 @@ impl Slots {
         state.records += 1;
         state.changed_at = state.changed_at.max(item.used_at());
         if let Some(entries) = self.counter(item) {
-            *entries += 1;
+            entries.keys += 1;
+            entries.with_ttl += u32::from(item.has_ttl());
         }
     }
 
@@ -88,7 +107,8 @@ impl Slots {
         state.digest = state.digest.wrapping_sub(hash(item));
         state.records -= 1;
         if let Some(entries) = self.counter(item) {
-            *entries -= 1;
+            entries.keys -= 1;
+            entries.with_ttl -= u32::from(item.has_ttl());
         }
     }
 
@@ -109,12 +129,12 @@ impl Slots {
     }
 
     /// Returns the counter for an entry's database and slot, or `None` for a tombstone.
-    fn counter(&mut self, item: &Item) -> Option<&mut u32> {
+    fn counter(&mut self, item: &Item) -> Option<&mut Entries> {
         if item.stored_cause().is_some() {
             return None;
         }
         let row = &mut self.entries[Database::of(item.key()).index()];
-        row.resize(self.states.len(), 0);
+        row.resize(self.states.len(), Entries::default());
         row.get_mut(item.slot().index() - self.first)
     }
 }

@@ -458,6 +458,7 @@ mod tests {
                 let key = Key::parse(number.to_string()).unwrap();
                 let entry = Entry {
                     value: Default::default(),
+                    kind: shoal_types::Kind::String,
                     content_type: None,
                     version: Version::new(1, 1),
                     expiry: None,

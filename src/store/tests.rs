@@ -26,6 +26,7 @@ fn key(number: usize) -> Key {
 fn entry(time: u64, bytes: usize) -> Entry {
     Entry {
         value: vec![time as u8; bytes].into(),
+        kind: shoal_types::Kind::String,
         content_type: None,
         version: Version::new(time, 1),
         expiry: None,

@@ -32,6 +32,7 @@ pub use self::gauges::{NodeSnapshot, PeerSnapshot};
 pub use self::log_limiter::LogLimiter;
 pub use self::logs::{ACCESS_LOG, LogFilter, LogFilterError, LogFormat, Logs, LogsError, log_fatal};
 use self::process::Process;
+pub use self::process::ProcessUsage;
 pub use self::traces::Traces;
 
 /// A monotonically increasing counter.
@@ -122,6 +123,7 @@ pub struct Metrics {
     requests: [[Histogram; 2]; Operation::TEXTS.len()],
     gossip_rejected: IntCounterVec,
     refused: [Counter; Limit::TEXTS.len()],
+    refused_commands: IntCounterVec,
     connections: IntGauge,
     pub unreachable_members: IntGauge,
     members: IntGaugeVec,
@@ -174,6 +176,11 @@ impl Metrics {
                 &["reason"],
             ),
             refused: refusal_counters(&registry),
+            refused_commands: counters(
+                "shoal_redis_refused_commands_total",
+                "Redis commands refused as unsupported or too large, by command and error code.",
+                &["command", "code"],
+            ),
             connections: gauge("shoal_http_connections", "Open connections, including those from peers."),
             unreachable_members: gauge(
                 "shoal_unreachable_members",
@@ -202,6 +209,17 @@ impl Metrics {
     /// Counts a rejected request or connection.
     pub fn refuse(&self, limit: Limit) {
         self.refused[limit as usize].inc();
+    }
+
+    /// Returns how many requests or connections have been rejected for `limit`.
+    #[must_use]
+    pub fn refused(&self, limit: Limit) -> u64 {
+        self.refused[limit as usize].get()
+    }
+
+    /// Counts a Redis command that was refused with the error code `code`.
+    pub fn refuse_command(&self, command: &'static str, code: &str) {
+        self.refused_commands.with_label_values(&[command, code]).inc();
     }
 
     /// Initializes the rejection counters for `reasons` to zero, so that `rate()` does not miss the first

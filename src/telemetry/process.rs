@@ -1,6 +1,7 @@
 //! The standard Prometheus `process_*` metrics.
 
 use std::fs;
+use std::time::Duration;
 
 use prometheus::{IntGauge, Registry};
 use rustix::param::{clock_ticks_per_second, page_size};
@@ -45,6 +46,31 @@ impl Process {
         self.virtual_bytes.set(field(&stat, 23) as i64);
         self.resident_bytes.set(field(&stat, 24) as i64 * page_size() as i64);
         self.threads.set(field(&stat, 20) as i64);
+    }
+}
+
+/// The resources that this process has used. A value that cannot be read is 0.
+#[derive(Clone, Copy, Debug)]
+pub struct ProcessUsage {
+    /// The resident memory, in bytes.
+    pub resident_bytes: usize,
+    /// The CPU time spent in user mode.
+    pub user: Duration,
+    /// The CPU time spent in the kernel.
+    pub system: Duration,
+}
+
+impl ProcessUsage {
+    /// Reads the current values.
+    #[must_use]
+    pub fn read() -> ProcessUsage {
+        let stat = stat();
+        let cpu = |number| Duration::from_millis(field(&stat, number) * 1000 / clock_ticks_per_second());
+        ProcessUsage {
+            resident_bytes: field(&stat, 24) as usize * page_size(),
+            user: cpu(14),
+            system: cpu(15),
+        }
     }
 }
 

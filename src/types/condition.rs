@@ -29,6 +29,23 @@ impl Condition {
             (Condition::Absent, Some(_)) | (Condition::Present | Condition::Versions(_), None) => false,
         }
     }
+
+    /// Like [`Condition::holds`], but explains a failure.
+    ///
+    /// # Errors
+    /// A message that says what was expected and what was found.
+    pub fn check(&self, live: Option<Version>) -> Result<(), String> {
+        let expected = match self {
+            _ if self.holds(live) => return Ok(()),
+            Condition::Absent => "the key must not exist",
+            Condition::Present => "the key must exist",
+            Condition::Always | Condition::Versions(_) => "the key must have the given version",
+        };
+        Err(match live {
+            Some(version) => format!("{expected}; its version is \"{version}\""),
+            None => format!("{expected}; it does not exist"),
+        })
+    }
 }
 
 #[cfg(test)]

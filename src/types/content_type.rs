@@ -20,10 +20,6 @@ impl ContentType {
     /// The default Content-Type for raw values.
     pub const OCTETS: &str = "application/octet-stream";
 
-    /// The reserved Content-Type that marks a value as a Redis hash; see [`crate::hash`]. Clients cannot send
-    /// it, because HTTP headers cannot contain a NUL byte.
-    pub const HASH: &str = "\0";
-
     /// Validates a string and converts it to a `ContentType`.
     ///
     /// # Errors
@@ -46,11 +42,6 @@ impl ContentType {
     /// Returns the default Content-Type, [`ContentType::OCTETS`].
     pub fn octets() -> ContentType {
         ContentType(ContentType::OCTETS.into())
-    }
-
-    /// Returns the reserved Content-Type that marks a value as a Redis hash.
-    pub(super) fn hash() -> ContentType {
-        ContentType(ContentType::HASH.into())
     }
 
     /// Rebuilds a `ContentType` from its stored bytes.

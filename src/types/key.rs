@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crc::{CRC_16_XMODEM, Crc, Table};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use crate::{Position, splitmix};
+use crate::{Database, Position, splitmix};
 
 /// The CRC implementation. It uses an 8 KiB lookup table to process 16 bytes per step.
 static CRC: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
@@ -96,8 +96,10 @@ pub struct Key {
 }
 
 impl Key {
-    /// The maximum key length in bytes.
+    /// The maximum key length in bytes, not counting a [`Database`] prefix.
     pub const BYTES_MAX: usize = 1024;
+    /// The maximum key length in bytes, with the longest [`Database`] prefix.
+    pub const STORED_BYTES_MAX: usize = Key::BYTES_MAX + 4;
 
     /// Creates a key from a string.
     ///
@@ -112,9 +114,9 @@ impl Key {
     /// # Errors
     /// Returns [`KeyError::Empty`] or [`KeyError::TooLong`] if the length is out of range.
     pub fn from_bytes(bytes: &[u8]) -> Result<Key, KeyError> {
-        match bytes.len() {
-            0 => Err(KeyError::Empty),
-            1..=Key::BYTES_MAX => {
+        match bytes.len() - Database::of(bytes).prefix().len() {
+            _ if bytes.is_empty() => Err(KeyError::Empty),
+            0..=Key::BYTES_MAX => {
                 Ok(Key { bytes: KeyBytes::new(bytes), position: Position::of(Slot::of(bytes), bytes) })
             }
             bytes => Err(KeyError::TooLong { bytes }),

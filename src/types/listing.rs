@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Database, Scope, Slot, SlotSet, glob, splitmix};
+use crate::{Database, Kind, Scope, Slot, SlotSet, glob, splitmix};
 
 /// The number of key hash bits in a [`Position`]. With the 14-bit slot number, a position has 52 bits, so
 /// JavaScript clients can store a cursor in a number without losing precision.
@@ -81,9 +81,8 @@ pub struct Filter {
     pub scope: Scope,
     /// The slots to include.
     pub slots: SlotSet,
-    /// The type filter: `Some(true)` matches only hashes, `Some(false)` matches only other values, and `None`
-    /// matches both.
-    pub is_hash: Option<bool>,
+    /// The data type to match, or `None` for all.
+    pub kind: Option<Kind>,
     /// A [`glob`] pattern. The key's database prefix is stripped before matching.
     pub pattern: Option<Box<[u8]>>,
 }
@@ -99,7 +98,7 @@ impl Filter {
 
 impl From<Scope> for Filter {
     fn from(scope: Scope) -> Filter {
-        Filter { scope, slots: SlotSet::full(), is_hash: None, pattern: None }
+        Filter { scope, slots: SlotSet::full(), kind: None, pattern: None }
     }
 }
 

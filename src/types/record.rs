@@ -21,6 +21,8 @@ pub struct Entry {
     /// The value, exactly as it was written.
     #[serde(with = "wire::value")]
     pub value: Bytes,
+    /// The data type, which determines how `value` is encoded.
+    pub kind: Kind,
     /// The Content-Type of a value that was uploaded as raw bytes. `None` for strings written through the
     /// JSON API or the Redis protocol.
     pub content_type: Option<ContentType>,
@@ -28,6 +30,29 @@ pub struct Entry {
     pub version: Version,
     /// When the entry expires. An entry without an expiry is kept until it is evicted.
     pub expiry: Option<Expiry>,
+}
+
+/// The data type of a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Kind {
+    /// Arbitrary bytes.
+    String,
+    /// Fields with values.
+    Hash,
+}
+
+/// A value to write, before it is assigned a version.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct NewValue {
+    /// The value's bytes.
+    #[serde(with = "wire::value")]
+    pub value: Bytes,
+    /// The data type.
+    pub kind: Kind,
+    /// See [`Entry::content_type`].
+    pub content_type: Option<ContentType>,
+    /// The TTL, measured from when an owner stores the value.
+    pub ttl: Option<Duration>,
 }
 
 /// An entry's expiration time, expressed as this node's uptime in milliseconds.
@@ -99,15 +124,41 @@ impl Record {
     }
 }
 
+impl Kind {
+    /// All data types.
+    pub const ALL: [Kind; 2] = [Kind::String, Kind::Hash];
+
+    /// The name that the `TYPE` command reports.
+    pub fn name(self) -> &'static str {
+        match self {
+            Kind::String => "string",
+            Kind::Hash => "hash",
+        }
+    }
+}
+
+impl NewValue {
+    /// Creates a string without a content type.
+    pub fn string(value: Bytes, ttl: Option<Duration>) -> NewValue {
+        NewValue { value, kind: Kind::String, content_type: None, ttl }
+    }
+
+    /// Returns the entry that results if the value is stored under `version` at `now`.
+    pub fn into_entry(self, version: Version, now: UptimeMs) -> Entry {
+        let NewValue { value, kind, content_type, ttl } = self;
+        Entry { value, kind, content_type, version, expiry: ttl.map(|ttl| Expiry::from_ttl(ttl, now)) }
+    }
+}
+
 impl Entry {
+    /// Creates an empty value without a TTL.
+    pub fn empty(kind: Kind, version: Version) -> Entry {
+        Entry { value: Bytes::new(), kind, content_type: None, version, expiry: None }
+    }
+
     /// Whether the entry has expired.
     pub fn is_expired(&self, now: UptimeMs) -> bool {
         is_past(self.expiry.map(|expiry| expiry.at), now)
-    }
-
-    /// Whether the value is a hash; see [`crate::hash`].
-    pub fn is_hash(&self) -> bool {
-        self.content_type.as_ref().is_some_and(|content_type| content_type.as_str() == ContentType::HASH)
     }
 
     /// Returns the remaining TTL: `None` if the entry has no TTL, and zero if it has expired.
@@ -141,7 +192,7 @@ mod tests {
 
     fn entry(at: Option<UptimeMs>) -> Entry {
         let expiry = at.map(|at| Expiry { at, unix_time: None });
-        Entry { value: Bytes::new(), content_type: None, version: Version::new(1, 1), expiry }
+        Entry { expiry, ..Entry::empty(Kind::String, Version::new(1, 1)) }
     }
 
     #[test]

@@ -69,10 +69,11 @@ impl Database {
     ///
     /// # Errors
     /// - [`KeyError::Reserved`] if a name in database 0 starts with another database's prefix.
-    /// - Any error from [`Key::from_bytes`]. The database prefix counts toward the key length limit.
+    /// - Any error from [`Key::from_bytes`].
     pub fn key(self, name: &[u8]) -> Result<Key, KeyError> {
         match self {
-            _ if name.is_empty() || name.len() > Key::BYTES_MAX => Key::from_bytes(name),
+            _ if name.is_empty() => Err(KeyError::Empty),
+            _ if name.len() > Key::BYTES_MAX => Err(KeyError::TooLong { bytes: name.len() }),
             Database(0) if Database::of(name) != self => Err(KeyError::Reserved),
             Database(0) => Key::from_bytes(name),
             _ => Key::from_bytes(&[self.prefix(), name].concat()),

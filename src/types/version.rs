@@ -34,6 +34,11 @@ impl Version {
         Version { time, node }
     }
 
+    /// Returns the lowest version with this wall-clock time.
+    pub fn first_at(time: UnixMs) -> Version {
+        Version { time: time_at(time), node: 0 }
+    }
+
     /// Returns the timestamp, which consists of Unix milliseconds (high 48 bits) and a counter (low 16 bits).
     pub fn time(self) -> u64 {
         self.time

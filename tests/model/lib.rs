@@ -8,13 +8,15 @@
 //!
 //! `rules.rs` defines the protocol rules, `world.rs` the state and its predicates, `events.rs` the enabled
 //! events, `protocol.rs` the node actions, `tick.rs` the passage of time, and `search.rs` the state search.
-//! `forgetting.rs` is a separate, smaller model of eviction and dropped tombstones.
+//! `forgetting.rs` and `commits.rs` are separate, smaller models: of eviction and dropped tombstones, and of a
+//! commit of two keys.
 //!
 //! The `#[ignore]` tests visit millions of states; run them with `make model`. The model is a separate crate
 //! because it needs a much higher optimization level than the other crates.
 
 #![cfg(test)]
 
+mod commits;
 mod events;
 mod forgetting;
 mod protocol;

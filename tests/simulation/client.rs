@@ -36,7 +36,7 @@ pub(crate) struct HttpResponse {
 }
 
 /// The reason a request got no response.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum Failure {
     NotSent,
     Unknown(String),

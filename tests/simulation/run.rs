@@ -5,6 +5,7 @@ mod convergence;
 mod full_cache;
 mod locks;
 mod rmw;
+pub(crate) mod transfers;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -212,13 +213,15 @@ impl Workload {
             tokio::task::spawn_local(self.clone().run_client(client, random))
         });
         let mut clients: Vec<_> = clients.collect();
-        let mut appenders = Vec::new();
+        let (mut appenders, mut transferrers) = (Vec::new(), Vec::new());
         if rmw::is_enabled(seed, &self.schedule) {
             let random = |number: usize| StdRng::seed_from_u64(seed ^ ((number as u64 + 1) << 50));
             clients.push(tokio::task::spawn_local(self.clone().flush_periodically(random(0))));
             appenders.extend(
                 (1..4).map(|number| tokio::task::spawn_local(self.clone().append(number, random(number)))),
             );
+            transferrers
+                .extend((4..6).map(|number| tokio::task::spawn_local(self.clone().transfer(random(number)))));
         }
         let locks = match self.schedule.is_protected_by_quorum() {
             true => self.contend_for_locks(StdRng::seed_from_u64(!seed)).await,
@@ -240,6 +243,11 @@ impl Workload {
             appends.extend(client.await?);
         }
         self.check_appends(&appends).await;
+        let mut transfers = Vec::new();
+        for client in transferrers {
+            transfers.extend(client.await?);
+        }
+        self.check_transfers(transfers).await;
         self.check_locks(&locks).await;
         let mut client = Client::new(self.access.clone());
         for key in keys {

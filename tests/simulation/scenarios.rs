@@ -2,6 +2,7 @@
 //!
 //! Each scenario runs with one seed by default. `ROUNDS=20 make simulate` runs it with twenty.
 
+mod commits;
 mod full_cache;
 mod workload;
 

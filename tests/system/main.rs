@@ -7,6 +7,7 @@ mod admission;
 mod api;
 mod ca_rotation;
 mod command_line;
+mod commands;
 mod conditional;
 mod datagrams;
 mod doc_examples;
@@ -42,6 +43,7 @@ mod settings;
 mod shutdown;
 mod tls;
 mod traces;
+mod transactions;
 
 use parking_lot::{Mutex, MutexGuard};
 // Imported here so that test modules can use `crate::` paths.

@@ -115,10 +115,17 @@ fn forged(key: Key, value: &str) -> Request {
     let now_ms =
         SystemTime::now().duration_since(UNIX_EPOCH).expect("clock should be after 1970").as_millis() as u64;
     let version = Version::new((now_ms + 5000) << 16, 1);
-    let entry = Entry { value: value.to_string().into(), content_type: None, version, expiry: None };
+    let entry =
+        Entry { value: value.to_string().into(), ..Entry::empty(shoal::types::Kind::String, version) };
     Request::Replicate(
         None,
-        vec![Item { key, record: Record::Entry(entry), base: None, origin: Origin::Write(UptimeMs::NEVER) }],
+        vec![Item {
+            key,
+            record: Record::Entry(entry),
+            base: None,
+            origin: Origin::Write(UptimeMs::NEVER),
+            delta: None,
+        }],
     )
 }
 

@@ -55,7 +55,8 @@ fn below_quorum_only_plain_reads_and_writes_are_served_until_a_reload() {
     let (multi, set) = (("MULTI", "OK"), ("SET plain 1", "QUEUED"));
     redis.expect(&[multi, set, ("INCR counter", "QUEUED"), ("EXEC", refused)]);
     redis.expect(&[("WATCH plain", "OK"), multi, set, ("EXEC", refused), ("GET plain", "nil")]);
-    redis.expect(&[multi, set, ("GET plain", "QUEUED"), ("EXEC", "[OK 1]")]);
+    redis.expect(&[multi, set, ("GET counter", "QUEUED"), ("EXEC", "[OK 1]")]);
+    redis.expect(&[("MGET {plain}a plain", "[nil 1]"), ("MSET {plain}a 2 plain 2", refused)]);
     redis.expect(&[("GET counter", "1"), ("SET key value", "OK"), ("DEL key", ":1"), ("PING", "PONG")]);
     node.request("PUT", &key_path("lock"), &[("if-none-match", "*")], b"me").expect_error(503, "undecided");
     node.post("/api/v1/flush?prefix=", &json!({})).expect_error(503, "undecided");

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
 use shoal_kit::files::{TempDir, secret};
+use shoal_kit::resp::redis_port;
 
 use crate::cluster::Cluster;
 use crate::http;
@@ -13,7 +14,7 @@ use crate::needs::skip_if_missing;
 use crate::node::Node;
 use crate::ports::unused_address;
 use crate::process::{Process, WAIT_TIMEOUT, run};
-use crate::redis::{Redis, port};
+use crate::redis::Redis;
 
 const REDIS_PORTS: [&str; 4] =
     ["--redis-sentinel-listen", "127.0.0.1:0", "--redis-cluster-listen", "127.0.0.1:0"];
@@ -22,7 +23,7 @@ const REDIS_PORTS: [&str; 4] =
 #[track_caller]
 fn assert_all_checks_report(node: &Node, role: &str) {
     let serves = role == "master";
-    let ports = [node.address, port(node, "sentinel"), port(node, "cluster")];
+    let ports = [node.address, redis_port(node, "sentinel"), redis_port(node, "cluster")];
     let [mut plain, mut sentinel, mut cluster] = ports.map(Redis::connect);
     let checks = [
         ("HTTP health", node.is_healthy()),
@@ -55,7 +56,7 @@ fn every_health_check_fails_while_a_node_joins() {
 fn every_health_check_fails_while_a_node_stops() {
     let mut cluster = Cluster::start_with(2, &[&REDIS_PORTS[..], &["--stop-delay", "1m"]].concat());
     let listed = |cluster: &Cluster, at: usize| {
-        Redis::connect(port(&cluster[at], "cluster")).query("CLUSTER NODES").lines().count()
+        Redis::connect(redis_port(&cluster[at], "cluster")).query("CLUSTER NODES").lines().count()
     };
     cluster.wait_until("both nodes list two cluster nodes", WAIT_TIMEOUT, || {
         listed(&cluster, 1) + listed(&cluster, 2) == 4

@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use resp_rs::resp3::{self, Frame};
 use serde_json::json;
 use shoal_kit::files::{TempDir, secret};
+use shoal_kit::resp::redis_port;
 
 use crate::cluster::Cluster;
 use crate::node::{Node, batch};
@@ -38,17 +39,17 @@ impl<S: Read + Write> Redis<S> {
         self.call(&words.split(' ').map(str::as_bytes).collect::<Vec<_>>())
     }
 
-    fn call(&mut self, arguments: &[&[u8]]) -> String {
+    pub(crate) fn call(&mut self, arguments: &[&[u8]]) -> String {
         self.send(&encode(arguments));
         self.reply()
     }
 
-    fn send(&mut self, bytes: &[u8]) {
+    pub(crate) fn send(&mut self, bytes: &[u8]) {
         self.stream.write_all(bytes).expect("write should succeed");
     }
 
     /// Reads the next reply. Returns the string `"closed"` at EOF.
-    fn reply(&mut self) -> String {
+    pub(crate) fn reply(&mut self) -> String {
         self.frame().map_or("closed".into(), |frame| format_frame(&frame))
     }
 
@@ -112,16 +113,6 @@ fn format_frame(frame: &Frame) -> String {
     }
 }
 
-/// Finds the address of the additional Redis listener for `mode` in the node's log.
-pub(crate) fn port(node: &Node, mode: &str) -> SocketAddr {
-    let find = || {
-        let lines = node.log().with_message("listening for Redis clients");
-        lines.iter().find(|line| line["mode"] == mode)?["address"].as_str()?.parse().ok()
-    };
-    assert!(poll(WAIT_TIMEOUT, || find().is_some()), "{}", node.log().tail(20));
-    find().expect("node should log the listener address")
-}
-
 #[test]
 fn redis_and_http_share_one_keyspace() {
     let cluster = Cluster::start(3);
@@ -151,7 +142,7 @@ fn redis_and_http_share_one_keyspace() {
         ("HELLO 3", "{server=redis…"),
         ("HGETALL user", "{name=Alice age=7}"),
     ]);
-    redis.expect(&[("GET none", "null"), ("LPUSH a b", "-ERR unknown command 'LPUSH', with args beginning with: 'a' 'b' (shoal is a cache and does not support lists)")]);
+    redis.expect(&[("GET none", "null"), ("LPUSH a b", "-UNSUPPORTED unknown command 'LPUSH', with args beginning with: 'a' 'b' (shoal is a cache and does not support lists)")]);
 }
 
 #[test]
@@ -239,7 +230,7 @@ fn databases_are_isolated_including_scans_and_flushes() {
     redis.expect(&[("DBSIZE", ":2"), ("SELECT 16", "-ERR DB index is out of range"), ("SELECT 0", "OK")]);
     redis.expect(&[
         ("KEYS *", "[k]"),
-        ("GET \x001\0k", "-ERR reserved key prefix…"),
+        ("GET \x001\0k", "-UNSUPPORTED reserved key prefix…"),
         ("FLUSHDB", "OK"),
         ("DBSIZE", ":0"),
     ]);
@@ -340,7 +331,7 @@ fn known_scripts_ignore_formatting_and_unknown_scripts_are_rejected() {
         ("EXISTS lock", ":0"),
         ("EVALSHA ffff 0", "-NOSCRIPT…"),
     ]);
-    redis.expect(&[("EVAL return(1) 0", "-ERR unsupported Lua script…"); 2]);
+    redis.expect(&[("EVAL return(1) 0", "-UNSUPPORTED unsupported Lua script…"); 2]);
     node.log().only("unsupported Lua script rejected");
     assert_eq!(node.metric("shoal_redis_unknown_scripts_total"), 2);
 }
@@ -438,16 +429,14 @@ fn oversized_commands_and_excess_connections_are_rejected() {
     let node = Node::start("n1", &["--max-connections", "8"]);
     assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
     for (bytes, reason) in [
-        ("*1000000000\r\n", "invalid multibulk length"),
-        ("*1\r\n$9999999999\r\n", "invalid bulk length"),
-        ("*1\r\n*1\r\n*1\r\n", "expected '$', got '*'"),
+        ("*1000000000\r\n", "-ERR Protocol error: invalid multibulk length"),
+        ("*2\r\n$3\r\nset\r\n$9999999999\r\n", "-TOOLARGE Protocol error: invalid bulk length"),
+        ("*1\r\n*1\r\n*1\r\n", "-ERR Protocol error: expected '$', got '*'"),
     ] {
         let mut redis = Redis::connect(node.address);
         redis.send(format!("PING\r\n{bytes}").as_bytes());
         assert_eq!(redis.reply(), "PONG");
-        assert!(
-            redis.reply().starts_with(&format!("-ERR Protocol error: {reason}")) && redis.reply() == "closed"
-        );
+        assert!(redis.reply().starts_with(reason) && redis.reply() == "closed");
     }
     // The limit is 8 connections, but the node may still be counting the three that were closed above. It
     // therefore accepts between 5 and 8 new clients.
@@ -485,14 +474,14 @@ fn client_that_never_reads_gets_backpressure_and_is_disconnected() {
 fn sentinel_reports_its_own_node_and_other_sentinels() {
     let cluster =
         Cluster::start_with(2, &["--redis-sentinel-listen", "127.0.0.1:0", "--redis-sentinel-name", "cache"]);
-    let mut sentinel = Redis::connect(port(&cluster[1], "sentinel"));
+    let mut sentinel = Redis::connect(redis_port(&cluster[1], "sentinel"));
     let master = format!("[127.0.0.1 {}]", cluster[1].address.port());
     sentinel.expect(&[
         ("SENTINEL get-master-addr-by-name any", &master),
         ("SENTINEL MASTERS", "[[name cache ip 127.0.0.1…"),
     ]);
     sentinel.expect(&[("ROLE", "[sentinel [cache]]"), ("GET k", "-ERR unknown command…")]);
-    let other = format!("port {} ", port(&cluster[2], "sentinel").port());
+    let other = format!("port {} ", redis_port(&cluster[2], "sentinel").port());
     assert!(poll(WAIT_TIMEOUT, || sentinel.query("SENTINEL SENTINELS cache").contains(&other)));
     Redis::connect(cluster[1].address).expect(&[
         ("SENTINEL MASTERS", "-ERR unknown command…"),
@@ -508,7 +497,7 @@ fn sentinel_reports_its_own_node_and_other_sentinels() {
 #[test]
 fn cluster_mode_divides_slots_evenly_and_redirects_once_after_a_change() {
     let mut cluster = Cluster::start_with(3, &["--redis-cluster-listen", "127.0.0.1:0"]);
-    let ports = [1, 2, 3].map(|number| port(&cluster[number], "cluster"));
+    let ports = [1, 2, 3].map(|number| redis_port(&cluster[number], "cluster"));
     let masters = |port| Redis::connect(port).query("CLUSTER NODES").lines().count();
     cluster.wait_until("every node lists three masters", WAIT_TIMEOUT, || ports.map(masters) == [3; 3]);
     let mut nodes = ports.map(Redis::connect);

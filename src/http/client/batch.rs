@@ -247,7 +247,7 @@ pub(crate) async fn serve(
         let (operation, done) = done.next().ok_or_else(missing_result)?;
         edge.record_key_access(operation, done.as_ref().ok().map(|done| &done.outcome));
         let mut done = done?;
-        rmw::convert_to_read(&mut done);
+        rmw::convert_to_read(&mut done)?;
         Ok((operation, done))
     });
     let results: Vec<Result<(&Operation, Done), ApiError>> = results.collect();
@@ -269,7 +269,7 @@ async fn response_body(
     // If there is no memory for the response, fail with `overloaded`, which clients retry. However, the
     // operations have already run, so a retry would apply a read-modify-write twice. If the batch contains
     // one, fail with `forward_failed` ("may have been applied") instead.
-    let has_rmw = results.iter().flatten().any(|(operation, _)| matches!(operation, Operation::Rmw(..)));
+    let has_rmw = results.iter().flatten().any(|(operation, _)| matches!(operation, Operation::Run(_)));
     let out_of_memory = |error: NodeError| {
         let reason = format!("the operations were executed, but the response could not be built: {error}");
         ApiError::from(if has_rmw { NodeError::ForwardFailed(reason) } else { NodeError::Overloaded(reason) })
@@ -348,13 +348,14 @@ fn parse(item: Item, bytes_max: usize, principal: &Principal) -> Result<Operatio
             Ok(Operation::Put(key, value, condition))
         }
         Op::Other(op) => {
-            let rmw = JsonRmw { op, by, ttl }.into_rmw(condition, r#""get", "put", "delete", "#)?;
+            let rmw =
+                JsonRmw { op, by, ttl }.into_operation(key, condition, r#""get", "put", "delete", "#)?;
             if value.is_some() || encoding.is_some() {
                 return Err(ApiError::invalid("\"value\" and \"encoding\" are only valid with \"put\""));
             }
             // A read-modify-write can return the key's value, so it also requires read permission.
-            principal.check(Right::Read, &key)?;
-            Ok(Operation::Rmw(key, Box::new(rmw)))
+            principal.check(Right::Read, rmw.key())?;
+            Ok(rmw)
         }
     }
 }

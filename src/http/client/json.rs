@@ -15,10 +15,11 @@ use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use serde::{Serialize, Serializer as _};
 
+use crate::commands::{Reply, hash};
 use crate::http::shared::request::key_text;
-use crate::node::{Done, NewValue, Operation, Outcome};
+use crate::node::{Done, Operation, Outcome};
 use crate::runtime::SMALL_VALUE_BYTES;
-use crate::types::{Key, NodeId, UptimeMs, Version, hash};
+use crate::types::{Key, Kind, NewValue, NodeId, UptimeMs, Version};
 
 /// The value to include in the response, if any.
 pub(crate) fn value<'a>(operation: &'a Operation, done: &'a Done) -> Option<&'a Bytes> {
@@ -72,7 +73,7 @@ pub(crate) fn write_body(
     match (&done.outcome, operation) {
         (Outcome::Hit(entry), _) => {
             object.key(operation.key());
-            if entry.is_hash() {
+            if entry.kind == Kind::Hash {
                 object.hash(&entry.value);
             } else {
                 object.value(&entry.value, gap);
@@ -99,10 +100,12 @@ pub(crate) fn write_body(
             object.key(operation.key());
             object.found(*found);
         }
-        (Outcome::Rmw(result), _) => {
+        (Outcome::Ran { replies, .. }, _) => {
             object.key(operation.key());
             object.found(true);
-            if let Some(remaining) = result.ttl {
+            if let Some(Reply::Metadata(entry)) = replies.last()
+                && let Some(remaining) = entry.ttl_left(now)
+            {
                 object.field("ttl", &ceil_seconds(remaining));
             }
         }

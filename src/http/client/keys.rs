@@ -21,7 +21,7 @@ use crate::http::shared::{bodies, negotiation, request, response};
 use crate::node::{Done, NodeError, Operation, Outcome};
 use crate::runtime::Now;
 use crate::security::Right;
-use crate::types::{ContentType, Entry, Key, UptimeMs};
+use crate::types::{ContentType, Entry, Key, Kind, UptimeMs};
 
 /// Serves a request for a single key. The path must start with [`PREFIX`] if `reach` is `Routing::Cluster`,
 /// and with [`INTERNAL_PREFIX`] otherwise.
@@ -71,13 +71,13 @@ where
     let is_wanted =
         |entry: &Entry| conditions.is_none_or(|expected| expected.evaluate(entry.version) == Verdict::Send);
     let mut performed = edge.perform(&operation, reach, started, is_wanted).await?;
-    rmw::convert_to_read(&mut performed.done);
+    rmw::convert_to_read(&mut performed.done)?;
     let (done, now) = (&performed.done, performed.at.ms());
     if let Some(response) = check_preconditions(done, conditions, now)? {
         return Ok(response);
     }
     Ok(match (&done.outcome, response_format) {
-        (Outcome::Hit(entry), response_format) if entry.is_hash() => {
+        (Outcome::Hit(entry), response_format) if entry.kind == Kind::Hash => {
             Box::pin(hash_response(edge, &operation, done, entry, &response_format, now)).await?
         }
         (Outcome::Hit(entry), ResponseFormat::Negotiated(accepted)) => {
@@ -211,8 +211,7 @@ where
                 .map_or(ResponseFormat::Json, ResponseFormat::Negotiated);
             let (body, _) =
                 Box::pin(bodies::read(&edge.bodies, &head.headers, body, rmw::BODY_BYTES_MAX)).await?;
-            let rmw = JsonRmw::parse(&body, condition::for_put(&head.headers)?)?;
-            Ok((Operation::Rmw(key, Box::new(rmw)), response_format, None))
+            Ok((JsonRmw::parse(&body, key, condition::for_put(&head.headers)?)?, response_format, None))
         }
         other => {
             let allowed = if reach == Routing::Cluster {

@@ -93,7 +93,7 @@ pub(crate) fn not_modified(entry: &Entry, now: UptimeMs) -> Response<Bytes> {
 pub(crate) fn status(outcome: &Outcome) -> StatusCode {
     match outcome {
         Outcome::Miss(_) | Outcome::Gone => StatusCode::NOT_FOUND,
-        Outcome::Hit(_) | Outcome::Stored { .. } | Outcome::Deleted { .. } | Outcome::Rmw(_) => {
+        Outcome::Hit(_) | Outcome::Stored { .. } | Outcome::Deleted { .. } | Outcome::Ran { .. } => {
             StatusCode::OK
         }
     }

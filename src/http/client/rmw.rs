@@ -1,15 +1,18 @@
 //! Read-modify-write operations in the HTTP API, sent as a `PATCH` body or as a batch operation. Responses
 //! have the same format as GET responses.
 
+use std::time::Duration;
+
+use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::Number;
 
 use super::ttl::JsonTtl;
+use crate::commands::{Call, Program, Reply};
 use crate::http::shared::error::{ApiError, excerpt};
 use crate::http::shared::request;
-use crate::node::{Done, Outcome};
-use crate::types::Condition;
-use crate::types::rmw::{Change, Returning, Rmw, Ttl};
+use crate::node::{Done, Operation, Outcome};
+use crate::types::{Condition, Entry, Key, UnixMs};
 
 /// Maximum size of a `PATCH` body, in bytes. The body holds only an operation and its arguments.
 pub(crate) const BODY_BYTES_MAX: usize = 4 << 10;
@@ -49,25 +52,33 @@ impl TryFrom<Number> for Delta {
 
 impl JsonRmw {
     /// Parses a `PATCH` body.
-    pub(crate) fn parse(body: &[u8], condition: Condition) -> Result<Rmw, ApiError> {
+    pub(crate) fn parse(body: &[u8], key: Key, condition: Condition) -> Result<Operation, ApiError> {
         let rmw: JsonRmw = request::parse_json(body, &format!("{{\"op\": {NAMES}, …}}"))?;
-        rmw.into_rmw(condition, "")
+        rmw.into_operation(key, condition, "")
     }
 
-    /// Validates the operation and converts it to an `Rmw`. The error for an unknown `op` lists the valid
+    /// Validates the operation and converts it to a program. The error for an unknown `op` lists the valid
     /// names. Pass any additional names for that list in `others`, such as `get` for a batch.
-    pub(crate) fn into_rmw(self, condition: Condition, others: &str) -> Result<Rmw, ApiError> {
+    pub(crate) fn into_operation(
+        self,
+        key: Key,
+        condition: Condition,
+        others: &str,
+    ) -> Result<Operation, ApiError> {
         let ttl = self.ttl.map(JsonTtl::into_duration).transpose()?;
         let invalid = |requirement: &str| Err(ApiError::invalid(format!("\"{}\" {requirement}", self.op)));
-        let (change, ttl, returning) = match (&*self.op, self.by, ttl) {
-            ("increment", by, ttl) => (
-                Change::Add(by.map_or(1, |by| by.0)),
-                ttl.map_or(Ttl::Keep, Ttl::SetIfNone),
-                Returning::After,
-            ),
-            ("expire", None, Some(ttl)) => (Change::Keep, Ttl::Set(Some(ttl)), Returning::Nothing),
-            ("persist", None, None) => (Change::Keep, Ttl::Set(None), Returning::Nothing),
-            ("take", None, None) => (Change::Delete, Ttl::Keep, Returning::Before),
+        let call = |name, arguments: &[Bytes]| Call::new(name, key.clone(), arguments.iter().cloned());
+        let ms = |ttl: Duration| Bytes::from(ttl.as_millis().max(1).to_string());
+        let metadata = call("metadata", &[]);
+        let calls = match (&*self.op, self.by, ttl) {
+            ("increment", by, ttl) => {
+                let increment = call("incrby", &[by.map_or(1, |by| by.0).to_string().into()]);
+                let expire = ttl.map(|ttl| call("pexpire", &[ms(ttl), "nx".into()]).if_ok());
+                [increment].into_iter().chain(expire).chain([metadata, call("get", &[])]).collect()
+            }
+            ("expire", None, Some(ttl)) => vec![call("pexpire", &[ms(ttl)]), metadata],
+            ("persist", None, None) => vec![call("persist", &[]), metadata],
+            ("take", None, None) => vec![metadata, call("getdel", &[])],
             ("expire", ..) => return invalid("requires \"ttl\" in seconds and does not accept \"by\""),
             ("persist" | "take", ..) => return invalid("does not accept \"ttl\" or \"by\""),
             (other, ..) => {
@@ -77,18 +88,31 @@ impl JsonRmw {
                 )));
             }
         };
-        Ok(Rmw { condition, guards: Vec::new(), change, ttl, returning })
+        // No argument is a Unix time, so the wall clock does not matter.
+        let mut program = Program::of(calls, UnixMs::default()).expect("calls should have one key");
+        if condition != Condition::Always {
+            program.watch(key, condition);
+        }
+        Ok(program.into())
     }
 }
 
 /// Converts the outcome of a read-modify-write to that of a read, so that it can be serialized like a GET
-/// response. A returned entry becomes `Hit`, and a missing key becomes `Miss`. Other outcomes are unchanged.
-pub(crate) fn convert_to_read(done: &mut Done) {
-    if let Outcome::Rmw(result) = &mut done.outcome {
-        match result.entry.take() {
-            Some(entry) => done.outcome = Outcome::Hit(entry),
-            None if result.version.is_none() => done.outcome = Outcome::Miss(None),
-            None => {}
+/// response. A returned value becomes `Hit`, and a missing key becomes `Miss`. Other outcomes are unchanged.
+///
+/// # Errors
+/// `wrong_value` if the operation cannot be applied to the stored value.
+pub(crate) fn convert_to_read(done: &mut Done) -> Result<(), ApiError> {
+    let Outcome::Ran { replies, .. } = &done.outcome else { return Ok(()) };
+    done.outcome = match &replies[..] {
+        [Reply::Error(error), ..] | [.., Reply::Error(error)] => {
+            return Err(ApiError::wrong_value(error.message.to_string()));
         }
-    }
+        [.., Reply::Metadata(entry), Reply::Bulk(value)] => {
+            Outcome::Hit(Entry { value: value.clone(), ..Entry::clone(entry) })
+        }
+        [.., Reply::Metadata(_)] => return Ok(()),
+        _ => Outcome::Miss(None),
+    };
+    Ok(())
 }

@@ -19,8 +19,7 @@ use crate::http::shared::error::{ApiError, excerpt};
 use crate::http::shared::request::{
     Format, decode, invalid_content_type, json_bytes_max, key_text, parse_json,
 };
-use crate::node::NewValue;
-use crate::types::{ContentType, Key};
+use crate::types::{ContentType, Key, Kind, NewValue};
 
 /// Reads the value from the body of a PUT. Depending on the [`Format`], the body is raw bytes or a JSON
 /// object.
@@ -65,7 +64,7 @@ where
                     .map_err(|error| invalid_content_type(&error))?,
             );
             let (value, held) = bodies::read(bodies, headers, body, bytes_max).await?;
-            Ok(NewValue { value: held.attach_to(value), content_type, ttl })
+            Ok(NewValue { value: held.attach_to(value), kind: Kind::String, content_type, ttl })
         }
     }
 }
@@ -111,7 +110,7 @@ impl JsonValue {
         // without a content type.
         let content_type = self.encoding.map(|_| ContentType::octets());
         let ttl = self.ttl.map(JsonTtl::into_duration).transpose()?;
-        Ok(NewValue { value, content_type, ttl })
+        Ok(NewValue { value, kind: Kind::String, content_type, ttl })
     }
 }
 

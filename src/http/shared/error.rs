@@ -51,6 +51,10 @@ impl ApiError {
         ApiError::new(StatusCode::PRECONDITION_FAILED, "precondition_failed", message)
     }
 
+    pub(crate) fn wrong_value(message: impl Into<String>) -> ApiError {
+        ApiError::new(StatusCode::CONFLICT, "wrong_value", message)
+    }
+
     pub(crate) fn too_large(message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", message)
     }
@@ -176,7 +180,6 @@ impl From<NodeError> for ApiError {
         match error {
             NodeError::TooLarge(_) => ApiError::too_large(message),
             NodeError::PreconditionFailed(_) => ApiError::precondition_failed(message),
-            NodeError::InvalidValue(_) => ApiError::new(StatusCode::CONFLICT, "wrong_value", message),
             NodeError::TooManyFlushes => {
                 ApiError::new(StatusCode::TOO_MANY_REQUESTS, "too_many_flushes", message)
             }

@@ -117,6 +117,12 @@ impl Leases {
         self.granted.values().any(|lease| lease.their_ring != ring && lease.last.is_some_and(conflicts))
     }
 
+    /// Returns whether the last lease granted to `member` is for `ring`, and has not expired.
+    pub(crate) fn is_active(&self, member: &NodeId, ring: Fingerprint, now: UptimeMs) -> bool {
+        let last = self.granted.get(member).and_then(|lease| lease.last);
+        last.is_some_and(|(under, at)| under == ring && now <= at + Leases::LEASE_MS)
+    }
+
     /// Returns the expiry time of the last lease granted to `member`.
     ///
     /// This node may have granted a lease just before a restart and forgotten it. The result is therefore

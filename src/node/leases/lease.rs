@@ -120,6 +120,7 @@ impl Node {
         self.local.observe(sender.clock, self.clock.wall());
         self.reachability.lock().receive(&sender.node_id, &sender.unreachable, self.clock.uptime_ms());
         self.local.full_replicas.set(&sender.node_id, &sender.full, &self.ownership.placement().ring);
+        self.health.is_death_reported.fetch_or(sender.has_dead_member, Ordering::Relaxed);
     }
 
     fn sender_state(&self) -> SenderState {
@@ -133,6 +134,7 @@ impl Node {
             unreachable: self.reachability.lock().report().to_vec(),
             endpoints: self.config.endpoints.clone(),
             full: self.local.store.full_slots(),
+            has_dead_member: self.members().has_dead(),
         }
     }
 

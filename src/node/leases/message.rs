@@ -30,6 +30,8 @@ pub struct SenderState {
     pub endpoints: Option<Arc<Endpoints>>,
     /// The slots in which the sender is out of memory and is not allowed to evict entries.
     pub full: SlotSet,
+    /// Whether the sender lists a dead member. A node that started after that member's death does not know it.
+    pub has_dead_member: bool,
 }
 
 /// A request for a lease.

@@ -69,7 +69,8 @@ impl OutOfSync {
 
     /// Updates the slots that this node must push to other members after a ring change:
     /// - A slot that this node owns in `new` goes only to the members that just became its owners.
-    /// - A slot that this node does not own in `new` goes to all of its owners.
+    /// - A slot that this node does not own in `new` goes to all of its owners. So does a slot whose primary
+    ///   has left the ring, because its last commit may have reached only some of the other owners.
     /// - A pending push is canceled if the recipient no longer owns the slot.
     pub(crate) fn change_ring(&mut self, me: &NodeId, old: &Ring, new: &Ring) {
         let (mut shares, former) = (new.slots_by_member(), old.slots_by_member());
@@ -79,7 +80,8 @@ impl OutOfSync {
             pending.missed = pending.missed.intersection(&pending.slots);
             !pending.slots.is_empty()
         });
-        let mine = shares.remove(me).unwrap_or_default();
+        let mut mine = shares.remove(me).unwrap_or_default();
+        mine.retain(|slot| old.primary(slot).is_none_or(|primary| new.has_member(primary)));
         for (member, mut share) in shares {
             if let Some(former) = former.get(member) {
                 share.subtract(&former.intersection(&mine));

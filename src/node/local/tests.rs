@@ -1,6 +1,5 @@
 use super::*;
-use crate::node::NewValue;
-use crate::types::UptimeMs as Ms;
+use crate::types::{Condition, Delta, Kind, NewValue, UptimeMs as Ms};
 
 /// A wall-clock time in November 2025. It is far larger than any uptime value in these tests.
 const WALL: UnixMs = UnixMs(1_764_000_000_000);
@@ -16,17 +15,17 @@ fn key() -> Key {
 }
 
 fn put(condition: Condition) -> Operation {
-    let new = NewValue { value: b"value".as_slice().into(), content_type: None, ttl: None };
+    let new = NewValue::string("value".into(), None);
     Operation::Put(key(), new, condition)
 }
 
 fn record(version: Version) -> Record {
-    Record::Entry(Entry { value: "value".into(), content_type: None, version, expiry: None })
+    Record::Entry(Entry { value: "value".into(), ..Entry::empty(Kind::String, version) })
 }
 
 /// Applies a replicated write, and returns the conflict that it reports.
 fn conflict_of(local: &Local, record: Record, base: Option<BaseVersion>, now: Ms) -> Option<Version> {
-    local.receive(&Item { key: key(), record, base, origin: Origin::Write(now) }, now).conflict
+    local.receive(&Item { key: key(), record, base, origin: Origin::Write(now), delta: None }, now).conflict
 }
 
 /// Returns a version that another node assigned at [`WALL`] plus `after` milliseconds.
@@ -39,16 +38,29 @@ fn remote_version(after: u64) -> Version {
 fn failed_condition_or_superseded_write_changes_nothing() {
     let local = local();
     let first = local.versions.next_version(WALL);
-    assert_eq!(local.apply(&put(Condition::Absent), first, Ms(5), Ms(5)).unwrap().base_version, None);
+    local.apply(&put(Condition::Absent), first, Ms(5), Ms(5)).unwrap();
     let later = local.versions.next_version(WALL);
     let refused = local.apply(&put(Condition::Absent), later, Ms(6), Ms(6));
     assert!(matches!(refused, Err(Refusal::PreconditionFailed(_))));
     let superseded = local.apply(&put(Condition::Always), remote_version(0).min(first), Ms(6), Ms(6));
     assert_eq!(superseded, Err(Refusal::Superseded(first)));
     assert_eq!(local.store.peek(&key(), Ms(7)).map(|held| held.version()), Some(first));
-    let base_version =
-        local.apply(&put(Condition::Versions([first].into())), later, Ms(8), Ms(8)).unwrap().base_version;
-    assert_eq!(base_version, Some(first));
+    local.apply(&put(Condition::Versions([first].into())), later, Ms(8), Ms(8)).unwrap();
+    assert_eq!(local.recent.base_version(later), Some(BaseVersion::Version(first)));
+}
+
+#[test]
+fn delta_is_applied_only_to_its_base_version_and_within_the_size_limit() {
+    let (local, [older, base, next]) = (local(), [1, 2, 3].map(remote_version));
+    conflict_of(&local, record(base), None, Ms(5));
+    let expanded = |base, start: usize| {
+        let delta = Some(Box::new(Delta { base, splices: vec![Splice::new(start..start, "s".into())] }));
+        let mut item =
+            Item { key: key(), record: record(next), base: None, origin: Origin::Write(Ms(5)), delta };
+        local.expand(&mut item, Ms(5)).then(|| item.record.value_bytes())
+    };
+    assert_eq!([expanded(Some(base), 5), expanded(None, 0)], [Some(6), Some(1)]);
+    assert_eq!([expanded(Some(older), 5), expanded(Some(base), usize::MAX)], [None, None]);
 }
 
 #[test]
@@ -120,8 +132,13 @@ fn versions_follow_remote_clocks_unless_far_ahead() {
 fn late_write_is_rejected_if_a_newer_one_may_have_been_forgotten() {
     let local = local();
     local.store.raise_low_water_mark(key().slot(), Ms(2000).into());
-    let write =
-        |at| Item { key: key(), record: record(remote_version(0)), base: None, origin: Origin::Write(at) };
+    let write = |at| Item {
+        key: key(),
+        record: record(remote_version(0)),
+        base: None,
+        origin: Origin::Write(at),
+        delta: None,
+    };
     assert!(local.receive(&write(Ms(1000)), Ms(3000)).is_doubtful);
     assert_eq!(local.store.peek(&key(), Ms(3000)), None);
     assert!(local.receive(&write(Ms(2999)), Ms(3000)).is_new_key);
@@ -138,7 +155,8 @@ fn late_delete_does_not_let_a_late_write_through() {
     {
         assert!(matches!(local.apply(&operation, version, sent, now), Err(Refusal::Outdated(_))));
     }
-    let replicated = |record| Item { key: key(), record, base: None, origin: Origin::Write(sent) };
+    let replicated =
+        |record| Item { key: key(), record, base: None, origin: Origin::Write(sent), delta: None };
     let delete = local.receive(&replicated(Record::Tombstone(Tombstone::for_delete(deleted))), now);
     let write = local.receive(&replicated(record(written)), now);
 

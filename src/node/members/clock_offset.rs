@@ -80,6 +80,13 @@ impl Node {
         self.local.versions.next_version_after(self.version_time_ms(), held)
     }
 
+    /// Returns a version that the writes to a key, whose version is `held` now, are unlikely to pass within
+    /// `ms` milliseconds. If `held` is ahead of all clocks, those writes only increment its counter.
+    pub(crate) fn version_ahead(&self, held: Version, ms: u64) -> Version {
+        const WRITES_PER_MS_MAX: usize = 256;
+        Version::first_at(self.version_time_ms() + ms).max(held.nth(ms as usize * WRITES_PER_MS_MAX))
+    }
+
     /// Returns the timestamp for a new version: an estimate of the time on the clock that is furthest ahead
     /// in the cluster.
     ///

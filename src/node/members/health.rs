@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -29,6 +29,8 @@ pub(crate) struct Health {
     ahead_ms: AtomicU64,
     /// When this process last requested a lease, in microseconds of uptime.
     pub(crate) requested_us: AtomicU64,
+    /// Whether a member has reported a dead member since the expiry task last looked.
+    pub(crate) is_death_reported: AtomicBool,
     /// The members that are alive but own no slots, for example because they are too slow or unreachable over
     /// TCP.
     pub(crate) excluded: watch::Sender<Arc<BTreeSet<NodeId>>>,

@@ -1,11 +1,11 @@
 //! Background expiry: frees the memory of expired and flushed records. Reads never return such records, even
 //! before they are freed.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::{Instant, interval, sleep};
 
-use crate::gossip::Status;
 use crate::node::Node;
 use crate::store::Sweep;
 use crate::types::{Clock, Moment, UptimeMs, Version, is_injected};
@@ -90,10 +90,13 @@ async fn repeat(mut step: impl FnMut() -> Option<u32>) {
 /// This check is only an optimization. `low_water` still detects and discards any stale records that appear
 /// later.
 fn is_settled(node: &Node) -> bool {
-    node.ownership.is_in_sync()
+    let is_death_reported =
+        node.health.is_death_reported.swap(false, Ordering::Relaxed) && !is_injected("forget-after-restart");
+    !is_death_reported
+        && node.ownership.is_in_sync()
         && node.ownership.placement().out_of_sync_slots() == 0
         && node.health.excluded().is_empty()
-        && node.members().iter().all(|member| member.status != Status::Unhealthy)
+        && !node.members().has_dead()
 }
 
 /// Returns `false` if this node's hybrid logical clock is too far ahead of any member's wall clock.

@@ -153,14 +153,19 @@ impl Offer<'_> {
             // record. Otherwise, this node could read a stale record, catch up, and then report no lag for
             // that record.
             let lag_ms = self.node.ownership.lag_ms(key.slot(), now).saturating_add(IN_FLIGHT_MS);
+            let (held, is_unconfirmed) = self.node.local.unconfirmed.read(&self.node.local.store, key, now);
+            if is_unconfirmed {
+                self.result.undelivered.insert(key.slot());
+                continue;
+            }
             // Skip the record if it was evicted after its version was listed.
-            let Held::Record(record, used_at) = self.node.local.store.held(key, now) else { continue };
+            let Held::Record(record, used_at) = held else { continue };
             let current_at = Moment::from(asked_at) - lag_ms;
             let origin = match self.purpose {
                 Purpose::Recency => Origin::Read { current_at },
                 Purpose::Sync | Purpose::Scrub => Origin::Sync { current_at, idle_ms: used_at.age_ms(now) },
             };
-            let item = Item { key: key.clone(), record, base: None, origin };
+            let item = Item { key: key.clone(), record, base: None, origin, delta: None };
             let weight = ItemSize::of(&item);
             if let Some(full) = batch.push(item, weight) {
                 self.deliver(full).await?;
@@ -194,7 +199,7 @@ impl Offer<'_> {
                         self.skip_record(item, &reason).await;
                     }
                 }
-                ReplicateResult::Failed => {
+                ReplicateResult::Failed | ReplicateResult::NoBase => {
                     return Err(NodeError::ForwardFailed(format!(
                         "failed to replicate records to {}",
                         self.member
@@ -211,8 +216,9 @@ impl Offer<'_> {
         let (started, records) = (Instant::now(), batch.len());
         let bytes: usize = batch.iter().map(|item| item.record.value_bytes()).sum();
         let timeout = BATCH_TIMEOUT + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN);
-        let (batch, deadline) = (batch.to_vec(), started + timeout);
-        let outcome = self.node.replicate_batch(self.member, None, batch, deadline).await;
+        let request = Request::Replicate(None, batch.to_vec());
+        let outcome = self.node.replicate_batch(self.member, &request, started + timeout).await;
+        drop(request);
         match (&outcome, self.purpose) {
             (ReplicateResult::Applied(_), Purpose::Recency) => {
                 self.node.metrics.restored_entries.inc_by(records as u64);

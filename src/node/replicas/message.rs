@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::node::recent::BaseVersion;
-use crate::types::{Key, Moment, NodeId, Record, SlotSet, UptimeMs, Version, wire};
+use crate::types::{Delta, Key, Moment, NodeId, Record, SlotSet, UptimeMs, Version, wire};
 
 /// A record that one node sends to another.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -18,6 +18,8 @@ pub struct Item {
     pub base: Option<BaseVersion>,
     /// Where the record comes from.
     pub origin: Origin,
+    /// If set, the record's value is left out, and the receiver computes it from this delta.
+    pub delta: Option<Box<Delta>>,
 }
 
 /// Where a record comes from. The receiver uses this to decide whether the record may be stale. Comparing
@@ -99,6 +101,8 @@ pub enum Knowledge {
 pub struct PeekResponse {
     /// The responder's record for the key, or the tombstone of a flush that covers the key.
     pub record: Option<Record>,
+    /// Whether `record` is part of a commit that may yet be reverted. It must not be copied to other nodes.
+    pub is_unconfirmed: bool,
     /// What the responder knows about the key. Used to decide whether a record may be stale.
     pub knowledge: Knowledge,
     /// The base version of the write that created `record`: the version that the key had when the write's

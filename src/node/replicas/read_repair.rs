@@ -21,23 +21,18 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use futures_util::stream::{self, StreamExt};
 use tokio::time::Instant;
 
 use super::message::{Item, Knowledge, Origin, PeekResponse, ReplicaState};
-use super::replicate::{IN_FLIGHT_MS, ReplicateResult};
-use crate::link::{LinkError, SILENCE_TIMEOUT};
+use super::replicate::{Delivery, IN_FLIGHT_MS, ReplicateResult};
+use crate::link::LinkError;
 use crate::node::error::unexpected;
 use crate::node::leases::placement::SILENT_AFTER;
 use crate::node::message::{Reply, Request};
-use crate::node::request::owner::Versioned;
 use crate::node::{Node, NodeError};
 use crate::ring::Fingerprint;
 use crate::store::Held;
 use crate::types::{Key, Moment, NodeId, Record, Tombstone, UptimeMs, Version};
-
-/// The maximum number of concurrent record fetches for one batch of conditional writes.
-const CONCURRENT_FETCHES_MAX: usize = 128;
 
 impl Node {
     /// Queries all owners of a key. If a non-owner could have a newer record, queries the other members too,
@@ -114,75 +109,6 @@ impl Node {
         Replies::of_owners(responses).judged(started.elapsed())
     }
 
-    /// Fetches missing records from other nodes, so that this primary can check conditional writes against
-    /// them. A record may be missing because it was evicted, or because a former owner has not sent it yet.
-    /// Returns the indexes of the operations whose conditions cannot be checked yet.
-    pub(crate) async fn fetch_missing(&self, operations: &[Versioned<'_>], deadline: Instant) -> Vec<usize> {
-        if !operations.iter().any(|(_, operation)| operation.is_conditional()) {
-            return Vec::new();
-        }
-        let (placement, now) = (self.ownership.placement_full(), self.clock.uptime_ms());
-        let deadline = deadline.min(Instant::now() + SILENCE_TIMEOUT);
-        let (mut fetches, mut deferred) = (Vec::new(), Vec::new());
-        for (index, (version, operation)) in
-            operations.iter().enumerate().filter(|(_, entry)| entry.1.is_conditional())
-        {
-            let (key, slot) = (operation.key(), operation.key().slot());
-            let is_synced = placement.is_synced(slot);
-            if placement.ring.primary(slot) != Some(self.id()) || !self.holds_all_leases(&placement, slot) {
-                // This node cannot commit the write now, because it is not the primary or lacks a lease. Skip
-                // the fetch and defer the write. Otherwise, a lease could arrive just before the commit, and
-                // the condition would be checked without fetching the record.
-                deferred.push(index);
-            } else if !is_synced || self.local.store.may_have_evicted(key, now) {
-                fetches.push(self.fetch_record(index, (key, *version), is_synced, deadline));
-            }
-        }
-        let unresolved =
-            stream::iter(fetches).buffered(CONCURRENT_FETCHES_MAX).filter_map(std::future::ready);
-        unresolved.chain(stream::iter(deferred)).collect().await
-    }
-
-    /// Fetches the newest record for `key` from the other nodes and stores it locally. Returns `Some(index)`
-    /// if another node may still hold a newer or conflicting record. The caller must then defer the write at
-    /// `index`.
-    async fn fetch_record(
-        &self,
-        index: usize,
-        (key, version): (&Key, Version),
-        is_synced: bool,
-        deadline: Instant,
-    ) -> Option<usize> {
-        let (found, is_known) = if is_synced {
-            let found = self.query_other_owners(key, (self.id(), None), deadline).await;
-            let is_known = found.responses.iter().all(|(_, response)| is_definitive(response));
-            (found, is_known)
-        } else {
-            let found = self.query_owners(key, deadline).await;
-            // Check a retried write for conflicts. This node may have applied an earlier attempt while a
-            // former owner accepted a different write to the same key.
-            let version =
-                self.local.recent.result(version).and_then(|result| result.version).unwrap_or(version);
-            let base = self.local.recent.base_version(version);
-            let has_conflict = base.is_some_and(|base| found.has_conflict(version, base.version()));
-            let is_known = found.is_conclusive() && !has_conflict;
-            (found, is_known)
-        };
-        if let Some((_, version)) = found.ignored.iter().find(|(holder, _)| holder == self.id()) {
-            self.local.store.discard(key, *version);
-        }
-        self.store_newest(key, &found);
-        // Check that the entry was stored. The store rejects it when out of memory. It also rejects it as
-        // possibly stale after a recent eviction or tombstone purge in the slot.
-        let is_stored = match found.newest() {
-            Some((_, Record::Entry(entry))) => {
-                self.local.has_version_or_newer(key, entry.version, self.clock.uptime_ms())
-            }
-            _ => true,
-        };
-        (!is_known || !is_stored).then_some(index)
-    }
-
     /// Queries each of `members` for its local record of `key`. The members do not have to be in this node's
     /// ring. If `is_use` is set, the query counts as an access for LRU eviction.
     pub(crate) async fn peek_all(
@@ -218,7 +144,8 @@ impl Node {
         // `lag_ms` is how long this node may have been missing writes. Compute it before reading the record.
         // Otherwise, this node could read a stale record, catch up, and then report no lag for that record.
         let lag_ms = self.ownership.lag_ms(slot, now);
-        let (record, knowledge) = match self.local.store.held(key, now) {
+        let (held, is_unconfirmed) = self.local.unconfirmed.read(&self.local.store, key, now);
+        let (record, knowledge) = match held {
             Held::Record(record, _) => (Some(record), Knowledge::Held { lag_ms }),
             Held::Nothing { flush, low_water_mark: None } => (flush, Knowledge::Nothing),
             Held::Nothing { flush, low_water_mark: Some(mark) } => {
@@ -231,7 +158,7 @@ impl Node {
         let base = record.as_ref().and_then(|record| self.local.recent.base_version(record.version()));
         let silent_members = self.silent_members(&placement);
         let members = if theirs == placement.ring.fingerprint() { Vec::new() } else { placement.members() };
-        PeekResponse { record, knowledge, base, state, silent_members, members, at: now }
+        PeekResponse { record, is_unconfirmed, knowledge, base, state, silent_members, members, at: now }
     }
 
     async fn peek(
@@ -300,13 +227,9 @@ impl Node {
             return true;
         }
         item.base = self.local.recent.base_version(item.record.version());
-        let result = self.replicate_to(owner, self.ring().fingerprint(), [item].into_iter(), deadline).await;
+        let (ring, items) = (self.ring().fingerprint(), [item].into_iter());
+        let result = self.replicate_to(owner, ring, items, Delivery::Independent, deadline).await;
         matches!(result, ReplicateResult::Applied(_))
-    }
-
-    /// Applies the newest record in `found` to the local store.
-    fn store_newest(&self, key: &Key, found: &Replies) {
-        found.newest_for(key, self.id()).into_iter().for_each(|item| _ = self.receive(&item));
     }
 }
 
@@ -371,14 +294,17 @@ impl Replies {
         self.peeked().filter_map(lag_ms).min()
     }
 
-    /// Builds the `Item` that sends the newest record to `target`. Returns `None` if there is no record or
-    /// `target` did not respond.
-    fn newest_for(&self, key: &Key, target: &NodeId) -> Option<Item> {
+    /// Builds the `Item` that sends the newest record to `target`. Returns `None` if there is no record, if a
+    /// record is unconfirmed, or if `target` did not respond.
+    pub(crate) fn newest_for(&self, key: &Key, target: &NodeId) -> Option<Item> {
+        if self.has_unconfirmed() {
+            return None;
+        }
         let ((_, newest), (_, peeked)) =
             self.newest().zip(self.peeked().find(|(member, _)| *member == target))?;
         let lag_ms = self.lag_ms().unwrap_or(u64::MAX).saturating_add(self.elapsed_ms + IN_FLIGHT_MS);
         let origin = Origin::Read { current_at: Moment::from(peeked.at) - lag_ms };
-        Some(Item { key: key.clone(), record: newest.clone(), base: None, origin })
+        Some(Item { key: key.clone(), record: newest.clone(), base: None, origin, delta: None })
     }
 
     /// Returns `true` if the responses prove that no member has a record newer than the ones returned.
@@ -446,16 +372,28 @@ impl Replies {
 
     /// The newest record, and a member that holds it.
     pub(crate) fn newest(&self) -> Option<(&NodeId, &Record)> {
-        let records = self.peeked().filter_map(|(holder, peeked)| Some((holder, peeked.record.as_ref()?)));
         // On a tie the first record wins, so that owners are preferred over other members.
-        records.reduce(|best, next| if rank(next.1) > rank(best.1) { next } else { best })
+        self.records().reduce(|best, next| if rank(next.1) > rank(best.1) { next } else { best })
     }
 
-    /// Returns `true` if a responder holds a conflicting write: any version newer than `base_version`, other
-    /// than the caller's own write (`own`).
-    pub(crate) fn has_conflict(&self, own: Version, base_version: Option<Version>) -> bool {
-        let mut held = self.peeked().filter_map(|(_, peeked)| Some(peeked.record.as_ref()?.version()));
-        held.any(|held| held != own && Some(held) > base_version)
+    /// The records in the responses, each with its holder.
+    pub(crate) fn records(&self) -> impl Iterator<Item = (&NodeId, &Record)> {
+        self.peeked().filter_map(|(holder, peeked)| Some((holder, peeked.record.as_ref()?)))
+    }
+
+    /// Returns whether a record belongs to a commit that may yet be reverted.
+    pub(crate) fn has_unconfirmed(&self) -> bool {
+        self.peeked().any(|(_, peeked)| peeked.is_unconfirmed)
+    }
+
+    /// Returns whether every owner has responded or is known to be gone.
+    pub(crate) fn has_all_owners(&self) -> bool {
+        self.owners().iter().all(|(_, response)| is_definitive(response))
+    }
+
+    /// Returns the version of `holder`'s record, if it was ignored as possibly stale.
+    pub(crate) fn ignored_at(&self, holder: &NodeId) -> Option<Version> {
+        self.ignored.iter().find(|(member, _)| member == holder).map(|(_, version)| *version)
     }
 
     /// Builds the error that is returned when too few members responded to complete the request.

@@ -13,6 +13,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use smallvec::{SmallVec, smallvec};
 use tokio::time::{Instant, sleep_until};
@@ -27,7 +28,7 @@ use crate::node::local::Received;
 use crate::node::message::{Item, Origin, Refusal, ReplicaAck, Reply, Request};
 use crate::node::recent::BaseVersion;
 use crate::ring::Fingerprint;
-use crate::types::{Key, NodeId, Record, Slot, SlotSet, UptimeMs, Version, is_injected};
+use crate::types::{Delta, Entry, Key, NodeId, Record, Slot, SlotSet, UptimeMs, Version, is_injected};
 
 /// The assumed maximum time for a write to reach the other owners, in milliseconds. Even an up-to-date owner
 /// can be this far behind. If replication takes longer, the sender compensates by calling `Node::remember`.
@@ -39,6 +40,8 @@ pub(crate) struct PendingWrite<'a> {
     pub(crate) index: usize,
     pub(crate) key: &'a Key,
     pub(crate) record: Record,
+    /// A shorter way to send the record's value.
+    delta: Option<&'a Delta>,
     /// The time at which this node checked its leases and applied the write.
     applied_at: UptimeMs,
     /// Whether any owner is missing the write.
@@ -50,17 +53,17 @@ pub(crate) struct PendingWrite<'a> {
     pub(crate) was_unknown: bool,
     /// Whether the write is a delete that removed a value on another owner.
     pub(crate) deleted_elsewhere: bool,
-    /// When the write's condition was evaluated, and against which version. `None` for an unconditional
-    /// write.
-    pub(crate) evaluation: Option<Evaluation>,
+    /// The version that the write's condition was evaluated against.
+    base: BaseVersion,
 }
 
-/// The time at which a write's condition was evaluated, and the version that it was evaluated against.
-#[derive(Clone, Copy)]
-pub(crate) struct Evaluation {
-    pub(crate) at: UptimeMs,
-    /// The key's version when the condition was evaluated, or `None` if the key had no version.
-    pub(crate) base_version: Option<Version>,
+/// How an owner stores the records of one request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Delivery {
+    /// One by one, and possibly from several frames.
+    Independent,
+    /// All or none; see [`Request::Commit`].
+    Atomic,
 }
 
 impl Node {
@@ -70,6 +73,7 @@ impl Node {
         &self,
         placement: &Placement,
         written: &mut [PendingWrite<'_>],
+        delivery: Delivery,
         deadline: Instant,
     ) -> Vec<(usize, Refusal)> {
         let targets = targets(placement, &self.id, written);
@@ -85,20 +89,16 @@ impl Node {
             .collect();
         let started = Instant::now();
         let timeout = deadline.saturating_duration_since(started) / 2;
+        let pending = &*written;
         let send = async |(member, indexes): &Target| {
-            let records = indexes.iter().map(|&index| {
-                let PendingWrite { key, record, applied_at, evaluation, .. } = &written[index];
-                let base = evaluation.map_or(BaseVersion::Unconditional, |evaluation| {
-                    BaseVersion::evaluated_against(evaluation.base_version)
-                });
-                Item {
-                    key: (*key).clone(),
-                    record: record.clone(),
-                    base: Some(base),
-                    origin: Origin::Write(*applied_at),
+            let (ring, deadline) = (placement.ring.fingerprint(), started + timeout);
+            let items = |is_whole| indexes.iter().map(move |&index| pending[index].to_item(is_whole));
+            match self.replicate_to(member, ring, items(false), delivery, deadline).await {
+                ReplicateResult::NoBase => {
+                    Box::pin(self.replicate_to(member, ring, items(true), delivery, deadline)).await
                 }
-            });
-            self.replicate_to(member, placement.ring.fingerprint(), records, started + timeout).await
+                result => result,
+            }
         };
         let results: SmallVec<[ReplicateResult; 1]> = match &targets[..] {
             // Fast path: most writes have one other owner, so avoid allocating a list of futures.
@@ -156,8 +156,7 @@ impl Node {
         }
         // Count the writes that are acknowledged without reaching every owner. Exclude conditional writes,
         // because they fail instead.
-        let degraded =
-            written.iter().filter(|written| written.degraded && written.evaluation.is_none()).count();
+        let degraded = written.iter().filter(|written| written.degraded && !written.is_conditional()).count();
         if degraded > 0 {
             self.metrics.degraded_writes.inc_by(degraded as u64);
         }
@@ -193,15 +192,10 @@ impl Node {
     ///
     /// Pass the `placement` that was used to replicate the write, even if the ring has changed since. Leases
     /// granted under the old ring still cover in-flight writes; see [`Leases::has_conflicting_lease`].
-    pub(crate) fn may_commit(
-        &self,
-        placement: &Placement,
-        write: &PendingWrite<'_>,
-        evaluation: Evaluation,
-    ) -> bool {
+    pub(crate) fn may_commit(&self, placement: &Placement, write: &PendingWrite<'_>) -> bool {
         !write.degraded
             && self.holds_all_leases(placement, write.key.slot())
-            && self.resumed_at() <= evaluation.at
+            && self.resumed_at() <= write.applied_at
     }
 
     /// Returns `true` if `write` must not be acknowledged to the client, given the `conflict` and
@@ -222,9 +216,9 @@ impl Node {
             is_conflict_known: conflict.is_some_and(|conflict| {
                 self.local.has_version_or_newer(write.key, conflict, self.clock.uptime_ms())
             }),
-            has_leases: match write.evaluation {
-                Some(_) => self.holds_all_leases(placement, write.key.slot()),
-                None => self.can_serve_locally(placement, write.key.slot()),
+            has_leases: match write.is_conditional() {
+                true => self.holds_all_leases(placement, write.key.slot()),
+                false => self.can_serve_locally(placement, write.key.slot()),
             },
         };
         ack.invalidates(write)
@@ -260,8 +254,7 @@ impl Confirmation {
     /// simply overwritten.
     fn invalidates(self, write: &PendingWrite<'_>) -> bool {
         let is_newer = self.conflict.is_some_and(|conflict| conflict > write.record.version());
-        let is_unseen =
-            write.evaluation.is_some_and(|evaluation| !is_newer && self.conflict > evaluation.base_version);
+        let is_unseen = write.is_conditional() && !is_newer && self.conflict > write.base.version();
         // Reads on the other owner would return its newer version instead of this write. That version may
         // belong to an earlier write, from a node whose clock is far ahead. This write would then be lost.
         let is_hidden = is_newer && !self.is_conflict_known;
@@ -274,7 +267,7 @@ impl<'a> PendingWrite<'a> {
         index: usize,
         key: &'a Key,
         (record, applied_at): (Record, UptimeMs),
-        evaluation: Option<Evaluation>,
+        base: BaseVersion,
     ) -> PendingWrite<'a> {
         PendingWrite {
             index,
@@ -285,13 +278,40 @@ impl<'a> PendingWrite<'a> {
             missed: false,
             was_unknown: false,
             deleted_elsewhere: false,
-            evaluation,
+            delta: None,
+            base,
+        }
+    }
+
+    pub(crate) fn with_delta(self, delta: Option<&'a Delta>) -> PendingWrite<'a> {
+        PendingWrite { delta, ..self }
+    }
+
+    fn is_conditional(&self) -> bool {
+        self.base != BaseVersion::Unconditional
+    }
+
+    /// Builds the message for this write. Unless `is_whole` is set, a delta replaces the value.
+    fn to_item(&self, is_whole: bool) -> Item {
+        let delta = self.delta.filter(|_| !is_whole).cloned().map(Box::new);
+        let record = match &self.record {
+            Record::Entry(entry) if delta.is_some() => {
+                Record::Entry(Entry { value: Bytes::new(), ..entry.clone() })
+            }
+            record => record.clone(),
+        };
+        Item {
+            key: self.key.clone(),
+            record,
+            base: Some(self.base),
+            origin: Origin::Write(self.applied_at),
+            delta,
         }
     }
 
     /// Returns the error to report when this node has applied the write but must not acknowledge it.
     fn unconfirmed(&self) -> Refusal {
-        if self.evaluation.is_some() { Refusal::Indeterminate } else { Refusal::Unconfirmed }
+        if self.is_conditional() { Refusal::Indeterminate } else { Refusal::Unconfirmed }
     }
 }
 
@@ -365,6 +385,8 @@ pub(crate) enum ReplicateResult {
     Applied(ReplicaAck),
     /// The member is reachable, but cannot store some of the records.
     Rejected(String),
+    /// The member stored nothing, because it does not have the base version of a delta.
+    NoBase,
     /// The member is reachable, but did not finish in time.
     TimedOut,
     /// The request failed. The member may still be running, and may not have received the records.
@@ -386,12 +408,19 @@ impl Node {
         member: &NodeId,
         ring: Fingerprint,
         items: impl Iterator<Item = Item>,
+        delivery: Delivery,
         deadline: Instant,
     ) -> ReplicateResult {
+        let is_split = delivery == Delivery::Atomic && is_injected("commit-in-two-frames");
+        if delivery == Delivery::Atomic && !is_split {
+            let request = Request::Commit { primary: self.id.clone(), ring, items: items.collect() };
+            return self.replicate_batch(member, &request, deadline).await;
+        }
+        let limits = if is_split { BatchLimits { items: 1, ..BATCH_LIMITS } } else { BATCH_LIMITS };
         let (mut all, mut sent) = (ReplicaAck::default(), 0);
-        for batch in into_batches(items, BATCH_LIMITS, ItemSize::of) {
+        for batch in into_batches(items, limits, ItemSize::of) {
             let count = batch.len() as u32;
-            match self.replicate_batch(member, Some(ring), batch, deadline).await {
+            match self.replicate_batch(member, &Request::Replicate(Some(ring), batch), deadline).await {
                 ReplicateResult::Applied(ack) if sent == 0 => (all, sent) = (ack, count),
                 ReplicateResult::Applied(ack) => {
                     all.ring_mismatch |= ack.ring_mismatch;
@@ -408,27 +437,26 @@ impl Node {
         ReplicateResult::Applied(all)
     }
 
-    /// Replicates records to a member in a single frame. `ring` is the fingerprint of this node's ring for a
-    /// client request, and `None` for a background transfer.
+    /// Sends a [`Request::Replicate`] or [`Request::Commit`] to a member.
     pub(crate) async fn replicate_batch(
         &self,
         member: &NodeId,
-        ring: Option<Fingerprint>,
-        batch: Vec<Item>,
+        request: &Request,
         deadline: Instant,
     ) -> ReplicateResult {
-        let request = Request::Replicate(ring, batch);
-        let mut reply = self.call(member, &request, deadline).await;
+        let mut reply = self.call(member, request, deadline).await;
         if matches!(reply, Err(LinkError::Broken(_))) {
             // The connection broke, but the member may still be running, so retry once. The retry is safe,
             // because replication is idempotent.
-            reply = self.call(member, &request, deadline).await;
+            reply = self.call(member, request, deadline).await;
         }
         match reply {
             Err(LinkError::Refused(_)) if is_injected("refused-is-gone") => {
                 ReplicateResult::Applied(ReplicaAck::default())
             }
             Ok(Reply::Replicated(ack)) => ReplicateResult::Applied(ack),
+            Ok(Reply::Refused(Refusal::NoBase)) => ReplicateResult::NoBase,
+            Ok(Reply::Refused(Refusal::NotSynced)) => ReplicateResult::Failed,
             Ok(Reply::Refused(refusal @ (Refusal::Invalid(_) | Refusal::TooLarge(_)))) => {
                 ReplicateResult::Rejected(refusal.to_string())
             }
@@ -467,17 +495,29 @@ impl Node {
     /// A sender with a different ring may not know all of a record's owners. In that case, this node
     /// schedules a sync of the slot before it replies. Sync then passes the record on to the owners in this
     /// node's ring.
-    pub(crate) fn handle_replicate(&self, theirs: Option<Fingerprint>, items: &[Item]) -> Reply {
+    pub(crate) fn handle_replicate(
+        &self,
+        theirs: Option<Fingerprint>,
+        mut items: Vec<Item>,
+        delivery: Delivery,
+    ) -> Reply {
+        let now = self.clock.uptime_ms();
+        if !items.iter_mut().all(|item| self.local.expand(item, now)) {
+            return Reply::Refused(Refusal::NoBase);
+        }
+        let committed =
+            if delivery == Delivery::Atomic { self.local.receive_all(&items, now) } else { Vec::new() };
         let (mut ack, mut is_full) = (ReplicaAck::default(), false);
-        for (index, item) in (0..).zip(items) {
+        for (index, item) in (0..).zip(&items) {
             let (key, slot) = (&item.key, item.key.slot());
             self.local.observe(item.record.version().time(), self.clock.wall());
             if is_injected("no-versions")
+                && delivery == Delivery::Independent
                 && let Some(held) = self.local.store.peek(key, self.clock.uptime_ms())
             {
                 self.local.store.remove_version(key, held.version());
             }
-            let received = self.receive(item);
+            let received = committed.get(index as usize).copied().unwrap_or_else(|| self.receive(item));
             ack.conflicts.extend(received.conflict.map(|other| (index, other)));
             ack.dropped.extend(received.is_dropped.then_some(index));
             ack.doubtful.extend(received.is_doubtful.then_some(index));
@@ -534,10 +574,10 @@ mod tests {
     }
 
     /// Returns a write whose version was assigned by node "a" at time 100.
-    fn written(evaluation: Option<Evaluation>) -> PendingWrite<'static> {
+    fn written(base: BaseVersion) -> PendingWrite<'static> {
         static KEY: LazyLock<Key> = LazyLock::new(|| Key::parse("key").unwrap());
         let record = Record::Tombstone(Tombstone::for_delete(version("a", 100)));
-        PendingWrite::new(0, &KEY, (record, UptimeMs(0)), evaluation)
+        PendingWrite::new(0, &KEY, (record, UptimeMs(0)), base)
     }
 
     const CLEAN: Confirmation =
@@ -546,7 +586,7 @@ mod tests {
     #[test]
     fn newer_version_fails_a_write_only_if_node_may_have_stalled() {
         let newer = Confirmation { conflict: Some(version("b", 200)), ..CLEAN };
-        let must_not_ack = |ack: Confirmation| ack.invalidates(&written(None));
+        let must_not_ack = |ack: Confirmation| ack.invalidates(&written(BaseVersion::Unconditional));
         assert!(!must_not_ack(CLEAN) && !must_not_ack(newer), "the writes were concurrent");
         assert!(must_not_ack(Confirmation { has_leases: false, ..newer }));
         assert!(
@@ -559,17 +599,16 @@ mod tests {
 
     #[test]
     fn conditional_write_fails_if_an_owner_had_an_unseen_version() {
-        let evaluation = Evaluation { at: UptimeMs(5), base_version: Some(version("b", 50)) };
-        let must_not_ack = |at| {
-            Confirmation { conflict: Some(version("b", at)), ..CLEAN }.invalidates(&written(Some(evaluation)))
-        };
-        assert!(!CLEAN.invalidates(&written(Some(evaluation))));
+        let base = BaseVersion::Version(version("b", 50));
+        let must_not_ack =
+            |at| Confirmation { conflict: Some(version("b", at)), ..CLEAN }.invalidates(&written(base));
+        assert!(!CLEAN.invalidates(&written(base)));
         assert!(!must_not_ack(50), "the condition was evaluated against this version");
         assert!(must_not_ack(60), "this would be a lost update");
         // A later write from this node can reach the other owner first. That conflict is harmless.
         assert!(!must_not_ack(200), "the newer write was committed here, after this one");
         let newer = Confirmation { conflict: Some(version("b", 200)), ..CLEAN };
-        let must_not_ack = |ack: Confirmation| ack.invalidates(&written(Some(evaluation)));
+        let must_not_ack = |ack: Confirmation| ack.invalidates(&written(base));
         assert!(
             must_not_ack(Confirmation { is_conflict_known: false, ..newer }),
             "the newer write was committed on another node"
@@ -588,7 +627,7 @@ mod tests {
             |key: &Key| placement.ring.owns(&a, key.slot()) && placement.ring.owns(&b, key.slot());
         let key = keys.into_iter().find(is_owned_by_a_and_b).unwrap();
         let record = Record::Tombstone(Tombstone::for_delete(Clock::new(&a).next_version(UnixMs(1))));
-        let written = [PendingWrite::new(0, &key, (record, UptimeMs(0)), None)];
+        let written = [PendingWrite::new(0, &key, (record, UptimeMs(0)), BaseVersion::Unconditional)];
         let recipients =
             || targets(&placement, &a, &written).into_iter().map(|(member, _)| member).collect::<Vec<_>>();
         assert_eq!(recipients(), [b.clone(), c.clone()], "c may still serve under the previous ring");

@@ -9,6 +9,7 @@
 //! - The total size of the values that a batch reads is limited. Otherwise a small request could produce a
 //!   huge response.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::once;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use tokio::time::Instant;
 
-use super::memory::{ReadBudget, value_bytes};
+use super::memory::ReadBudget;
+use super::operation::key_size;
 use super::owner::OwnerResults;
 use crate::link::{BATCH_BYTES_MAX, BatchLimits, into_batches};
 use crate::node::error::{Failure, unexpected};
@@ -26,7 +28,7 @@ use crate::node::repair::low_water;
 use crate::node::{Done, Node, NodeError, Operation, Outcome};
 use crate::runtime::task;
 use crate::telemetry::{Route, traces};
-use crate::types::{NodeId, Version};
+use crate::types::{NodeId, Slot, Version};
 
 /// The maximum number of operations in a batch.
 pub const BATCH_OPERATIONS_MAX: usize = 1000;
@@ -68,15 +70,13 @@ impl Node {
         let mut results: Vec<Option<Result<Done, NodeError>>> = vec![None; operations.len()];
         let mut groups: BTreeMap<&NodeId, Vec<usize>> = BTreeMap::new();
         let (mut chains, mut misses): (Vec<Vec<usize>>, Vec<Miss>) = Default::default();
-        for same_key in
-            by_key(operations).chunk_by(|left, next| operations[*left].key() == operations[*next].key())
-        {
+        let (indexes, is_related) = by_key(operations);
+        for same_key in indexes.chunk_by(|left, next| is_related(*left, *next)) {
             let needs_own_request = |index: &usize| {
                 let operation = &operations[*index];
-                // A read-modify-write that returns a value gets its own request. A batch's reply might have
-                // no room for the value. The operation would then be retried, although it has already been
-                // applied.
-                operation.returns_entry() || operation.is_write() && same_key.len() > 1
+                // A write that returns data gets its own request, because a batch's reply might have no room
+                // for the data.
+                operation.is_write() && (same_key.len() > 1 || operation.returns_data())
             };
             if same_key.iter().any(needs_own_request) {
                 chains.push(same_key.to_vec());
@@ -91,7 +91,7 @@ impl Node {
                 }
                 // Serve local reads inline where possible, because spawning a task costs more than the read.
                 let operation = &operations[index];
-                match self.read_locally(operation, now, |found| read.try_hold(value_bytes(found))) {
+                match self.read_locally(operation, now, |found| read.try_hold(found.value_bytes())) {
                     Some(Outcome::Miss(evicted)) => misses.push((index, self.id().clone(), evicted)),
                     Some(found) => results[index] = Some(read.count(Done::at(self.id(), found))),
                     None => {
@@ -175,7 +175,7 @@ impl Node {
                 .for_each(|owner| by_owner[owner].push(*index));
         }
         let frames = ring.members().iter().zip(by_owner).flat_map(|(owner, indexes)| {
-            let frames = into_batches(indexes, FRAME_LIMITS, |index| operations[*index].weight());
+            let frames = into_batches(indexes, FRAME_LIMITS, |index| key_size(operations[*index].key()));
             frames.into_iter().map(move |frame| (owner, frame))
         });
         let asked = join_all(frames.map(async |(owner, frame)| {
@@ -186,10 +186,14 @@ impl Node {
         }));
         let elsewhere: BTreeSet<usize> = asked.await.into_iter().flatten().collect();
         let (mut results, mut fetched) = (Vec::with_capacity(misses.len()), Vec::new());
+        let now = self.clock.uptime_ms();
         for (index, node_id, evicted) in misses {
             match elsewhere.contains(&index) {
                 true => fetched.push((index, node_id, evicted)),
-                false => results.push((index, Ok(Done { outcome: Outcome::Miss(None), node_id }))),
+                false => {
+                    let outcome = self.answer(&operations[index], Outcome::Miss(None), now);
+                    results.push((index, Ok(Done { outcome, node_id })));
+                }
             }
         }
         let fetched = fetched.into_iter().map(async |(index, holder, evicted)| {
@@ -266,7 +270,7 @@ impl Node {
                 own.map(|(offset, &index)| (context.version.nth(offset), &operations[index])).collect();
             async move { self.serve_all(&own, context, deadline).await }
         };
-        let bytes = |found: &OwnerResults| found.iter().flatten().map(value_bytes).sum();
+        let bytes = |found: &OwnerResults| found.iter().flatten().map(Outcome::value_bytes).sum();
         let (written, found) = tokio::join!(serve(&writes), read.within(|| serve(&reads), bytes));
         let found = match found {
             Ok(found) => found.into_iter().map(|outcome| outcome.map_err(Failure::from)).collect(),
@@ -301,7 +305,11 @@ impl Node {
         // If the returned values do not fit in memory, `read.within` waits and resends the frame. This cannot
         // repeat a write, because writes go in separate frames and return no values.
         let bytes = |done: &Result<(_, Vec<_>), _>| {
-            done.iter().flat_map(|(first, more)| once(first).chain(more)).flatten().map(value_bytes).sum()
+            done.iter()
+                .flat_map(|(first, more)| once(first).chain(more))
+                .flatten()
+                .map(Outcome::value_bytes)
+                .sum()
         };
         let done = read.within(send, bytes).await.unwrap_or_else(|error| Err(Failure::Permanent(error)));
         let indexes = frame.iter().map(|(index, _)| *index);
@@ -328,20 +336,28 @@ impl RequestContext {
     }
 }
 
-/// Returns the indexes of `operations`. If the batch contains a write, the indexes are sorted so that
-/// operations on the same key are adjacent and remain in request order.
-fn by_key(operations: &[Operation]) -> Vec<usize> {
+/// Returns the indexes of `operations`, and a function that says whether two operations must run in order. If
+/// the batch contains a write, the indexes are sorted so that such operations are adjacent and remain in
+/// request order.
+///
+/// Operations must run in order if they have the same key, or share a slot with an operation on several keys.
+fn by_key(operations: &[Operation]) -> (Vec<usize>, impl Fn(usize, usize) -> bool) {
     let mut indexes: Vec<usize> = (0..operations.len()).collect();
-    // The order of reads does not matter.
-    if !operations.iter().any(Operation::is_write) {
-        return indexes;
+    let has_writes = operations.iter().any(Operation::is_write);
+    let joined = operations.iter().filter(|operation| has_writes && operation.has_several_keys());
+    let joined: BTreeSet<Slot> = joined.map(|operation| operation.key().slot()).collect();
+    let order = move |left: usize, right: usize| {
+        let (left, right) = (operations[left].key(), operations[right].key());
+        // Compare slots before keys, because slots are cheaper to compare and usually differ.
+        left.slot().cmp(&right.slot()).then_with(|| match joined.contains(&left.slot()) {
+            true => Ordering::Equal,
+            false => left.as_bytes().cmp(right.as_bytes()),
+        })
+    };
+    if has_writes {
+        indexes.sort_by(|left, right| order(*left, *right));
     }
-    let key = |index: &usize| operations[*index].key();
-    // Compare slots before keys, because slots are cheaper to compare and usually differ.
-    indexes.sort_by(|left, other| {
-        key(left).slot().cmp(&key(other).slot()).then_with(|| key(left).as_bytes().cmp(key(other).as_bytes()))
-    });
-    indexes
+    (indexes, move |left, right| has_writes && order(left, right).is_eq())
 }
 
 /// Packs operations and their indexes into frames. Reads and writes go in separate frames, because a frame of
@@ -356,7 +372,7 @@ pub(crate) fn frames<'a>(operations: &'a [Operation], indexes: &[usize]) -> Vec<
 
 /// Partitions the indexes into reads and writes.
 fn partition_by_kind(operations: &[Operation], indexes: &[usize]) -> [Vec<usize>; 2] {
-    let is_read = |index: &usize| matches!(operations[*index], Operation::Get(_));
+    let is_read = |index: &usize| !operations[*index].is_write();
     let (reads, writes) = indexes.iter().partition(|index| is_read(index));
     [reads, writes]
 }

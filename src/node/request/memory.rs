@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 
 use super::route::Routed;
 use crate::link::BATCH_BYTES_MAX;
-use crate::node::{Done, Node, NodeError, Operation, Outcome};
+use crate::node::{Done, Node, NodeError, Operation};
 use crate::runtime::{MemoryBudget, MemoryPermit};
 
 /// The concurrency limit, per batch, for reads that are executed as individual requests.
@@ -100,7 +100,7 @@ impl ReadBudget {
     where
         F: Future<Output = Routed>,
     {
-        if operation.is_write() && !operation.returns_entry() {
+        if !operation.returns_data() {
             return perform.await.map(|(done, _)| done);
         }
         // Ignore the result: `acquire` fails only on a closed semaphore, and this one is never closed.
@@ -109,7 +109,7 @@ impl ReadBudget {
             return Err(self.too_large());
         }
         let (done, _) = perform.await?;
-        let bytes = value_bytes(&done.outcome);
+        let bytes = done.outcome.value_bytes();
         if operation.is_write() {
             // The write has already been applied, so report success even if there is no memory for its
             // result. In that case, count the result as larger than `bytes_max`, so that the batch reads no
@@ -125,7 +125,7 @@ impl ReadBudget {
     /// Adds the size of the value in `done` to the batch's total. Returns an error if the total exceeds the
     /// read limit.
     pub(crate) fn count(&self, done: Done) -> Result<Done, NodeError> {
-        let bytes = value_bytes(&done.outcome);
+        let bytes = done.outcome.value_bytes();
         if bytes > 0 && self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > self.bytes_max {
             return Err(self.too_large());
         }
@@ -138,11 +138,6 @@ impl ReadBudget {
             "batch too large: the requested values exceed {bytes_max} bytes in total"
         ))
     }
-}
-
-/// The size of the value in the outcome, or zero if there is none.
-pub(crate) fn value_bytes(outcome: &Outcome) -> usize {
-    outcome.entry().map_or(0, |entry| entry.value.len())
 }
 
 impl Node {

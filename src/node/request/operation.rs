@@ -3,19 +3,19 @@
 //!
 //! Invariant: an operation received from another node always has a valid key and content type.
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::commands::{Flags, Program, Replies, Reply, ReplySize};
 use crate::link::ItemSize;
-use crate::types::rmw::{Returning, Rmw, RmwResult};
-use crate::types::{Condition, ContentType, Entry, Key, NodeId, Version, wire};
+use crate::types::{Condition, Entry, Key, NewValue, NodeId, Version};
 
 /// An upper bound on the encoded size of the fixed-size fields of an operation or outcome.
 const FIELDS_BYTES: usize = 64;
 
-/// One operation on one key.
+/// One operation on one key, or on several keys of one slot.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Operation {
     /// Reads the key.
@@ -24,22 +24,9 @@ pub enum Operation {
     Put(Key, NewValue, Condition),
     /// Removes the key if the condition holds.
     Delete(Key, Condition),
-    /// Modifies the existing entry with a read-modify-write. The primary commits the change in the same way
-    /// as a conditional write.
-    Rmw(Key, Box<Rmw>),
-}
-
-/// A value to write, before it is assigned a version.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct NewValue {
-    /// The value's bytes.
-    #[serde(with = "wire::value")]
-    pub value: Bytes,
-    /// The Content-Type of a value that was uploaded as raw bytes. `None` for strings written through the
-    /// JSON API or the Redis protocol.
-    pub content_type: Option<ContentType>,
-    /// The TTL, measured from when an owner stores the value.
-    pub ttl: Option<Duration>,
+    /// Runs commands. A program that only reads one key is routed like `Get`. Any other one runs at the
+    /// primary, like a conditional write.
+    Run(Arc<Program>),
 }
 
 /// The result of an operation.
@@ -66,18 +53,34 @@ pub enum Outcome {
         /// Whether some owners are still missing the delete.
         degraded: bool,
     },
-    /// A read-modify-write completed. If it wrote a record, all owners have that record.
-    Rmw(Box<RmwResult>),
+    /// A program completed. If it wrote any records, all owners have them.
+    Ran {
+        /// The reply to each command.
+        replies: Replies,
+        /// Whether the program changed a key.
+        is_written: bool,
+    },
 }
 
 impl Outcome {
-    /// The entry to return to the client, if any.
+    /// The total size of the stored data that goes to the client, in bytes.
     #[must_use]
-    pub fn entry(&self) -> Option<&Entry> {
+    pub fn value_bytes(&self) -> usize {
         match self {
-            Outcome::Hit(entry) => Some(entry),
-            Outcome::Rmw(result) => result.entry.as_ref(),
-            _ => None,
+            Outcome::Hit(entry) => entry.value.len(),
+            Outcome::Ran { replies, .. } => ReplySize::of(replies).value_bytes,
+            _ => 0,
+        }
+    }
+
+    /// Calls `visit` on each piece of stored data that goes to the client, in order.
+    pub fn for_each_value(&mut self, mut visit: impl FnMut(&mut Bytes)) {
+        match self {
+            Outcome::Hit(entry) => visit(&mut entry.value),
+            Outcome::Ran { replies, .. } => {
+                replies.iter_mut().for_each(|reply| reply.for_each_value(&mut visit));
+            }
+            _ => {}
         }
     }
 
@@ -86,7 +89,10 @@ impl Outcome {
     pub fn version(&self) -> Option<Version> {
         match self {
             Outcome::Hit(Entry { version, .. }) | Outcome::Stored { version, .. } => Some(*version),
-            Outcome::Rmw(result) => result.version,
+            Outcome::Ran { replies, .. } => match replies.last() {
+                Some(Reply::Metadata(entry)) => Some(entry.version),
+                _ => None,
+            },
             Outcome::Miss(_) | Outcome::Gone | Outcome::Deleted { .. } => None,
         }
     }
@@ -131,15 +137,29 @@ impl Done {
 }
 
 impl Operation {
-    /// The key that the operation reads or writes.
+    /// The key that the operation reads or writes; for a program, the first one.
     #[must_use]
     pub fn key(&self) -> &Key {
         match self {
-            Operation::Get(key)
-            | Operation::Put(key, ..)
-            | Operation::Delete(key, _)
-            | Operation::Rmw(key, _) => key,
+            Operation::Get(key) | Operation::Put(key, ..) | Operation::Delete(key, _) => key,
+            Operation::Run(program) => program.key(),
         }
+    }
+
+    /// All keys of the operation. A key can occur more than once.
+    pub fn keys(&self) -> impl Iterator<Item = &Key> {
+        let program = self.program().into_iter().flat_map(Program::keys);
+        std::iter::once(self.key()).chain(program.skip(1))
+    }
+
+    /// The program, if the operation is one.
+    #[must_use]
+    pub fn program(&self) -> Option<&Program> {
+        if let Operation::Run(program) = self { Some(program) } else { None }
+    }
+
+    pub(crate) fn has_several_keys(&self) -> bool {
+        self.program().is_some_and(Program::has_several_keys)
     }
 
     pub(crate) fn name(&self) -> &'static str {
@@ -147,41 +167,64 @@ impl Operation {
             Operation::Get(_) => "get",
             Operation::Put(..) => "put",
             Operation::Delete(..) => "delete",
-            Operation::Rmw(..) => "rmw",
+            Operation::Run(_) if self.is_write() => "rmw",
+            Operation::Run(_) => "get",
         }
     }
 
     /// An upper bound on the space that the operation takes in a frame.
     pub(crate) fn weight(&self) -> ItemSize {
         match self {
-            Operation::Get(key) => ItemSize::at_most(FIELDS_BYTES + key.as_bytes().len(), 0),
+            Operation::Get(key) => key_size(key),
             _ => ItemSize::of(self),
         }
     }
 
-    /// Whether the operation may modify the key.
+    /// Whether the operation may modify a key.
     #[must_use]
     pub fn is_write(&self) -> bool {
-        !matches!(self, Operation::Get(_))
-    }
-
-    /// Whether the operation is a conditional write or a read-modify-write. Only the primary may execute
-    /// these.
-    pub(crate) fn is_conditional(&self) -> bool {
-        matches!(self, Operation::Rmw(..)) || *self.condition() != Condition::Always
-    }
-
-    /// Whether this is a read-modify-write whose result may include a value.
-    pub(crate) fn returns_entry(&self) -> bool {
-        matches!(self, Operation::Rmw(_, rmw) if rmw.returning != Returning::Nothing)
-    }
-
-    /// The condition of a write, or `Condition::Always` for a read.
-    pub(crate) fn condition(&self) -> &Condition {
         match self {
-            Operation::Get(_) => &Condition::Always,
-            Operation::Put(.., condition) | Operation::Delete(_, condition) => condition,
-            Operation::Rmw(_, rmw) => &rmw.condition,
+            Operation::Get(_) => false,
+            Operation::Put(..) | Operation::Delete(..) => true,
+            Operation::Run(program) => program.has(Flags::WRITE),
         }
+    }
+
+    /// Whether only the primary may execute the operation: a conditional write, or a program that does more
+    /// than read one key.
+    pub(crate) fn needs_primary(&self) -> bool {
+        match self {
+            Operation::Get(_) => false,
+            Operation::Put(.., condition) | Operation::Delete(_, condition) => {
+                *condition != Condition::Always
+            }
+            Operation::Run(program) => self.is_write() || program.has_several_keys() || program.is_watching(),
+        }
+    }
+
+    /// Whether the operation is a write that depends on the stored records. `--quorum` applies to these.
+    pub(crate) fn is_conditional(&self) -> bool {
+        self.is_write() && self.needs_primary()
+    }
+
+    /// Whether the operation is a read that any owner may serve.
+    pub(crate) fn is_plain_read(&self) -> bool {
+        !self.is_write() && !self.needs_primary()
+    }
+
+    /// Whether the outcome contains stored data, and can therefore be much larger than the operation.
+    pub(crate) fn returns_data(&self) -> bool {
+        matches!(self, Operation::Get(_)) || self.program().is_some_and(|program| program.has(Flags::DATA))
+    }
+}
+
+/// An upper bound on the space that a read of `key` takes in a frame.
+pub(crate) fn key_size(key: &Key) -> ItemSize {
+    ItemSize::at_most(FIELDS_BYTES + key.as_bytes().len(), 0)
+}
+
+impl From<Program> for Operation {
+    fn from(program: Program) -> Operation {
+        Operation::Run(Arc::new(program))
     }
 }

@@ -6,30 +6,33 @@
 //! - The primary could not serve the request, and the coordinator has just read the key from all reachable
 //!   owners; see `route`.
 //!
-//! Only the primary commits conditional writes, and only while it holds leases from all other owners.
+//! Conditional writes and most programs run only at the primary; see [`group`].
 //!
 //! The coordinator assigns each write a version, so an owner can recognize a retry of the same write. A
-//! read-modify-write uses this version only as an ID, and may store its result under a greater version.
+//! program uses this version only as an ID, and may store its results under greater versions.
 //!
 //! Invariant: an owner that is not allowed to execute an operation leaves its store unchanged.
 
 use std::time::Duration;
 
+use futures_util::future::join;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::message::RequestContext;
+use crate::commands::{Context, Error, Reply as CommandReply, Txn};
 use crate::link::{BatchLimits, FrameBudget, ItemSize, ServiceReply};
+use crate::node::commit::group;
 use crate::node::local::Applied;
 use crate::node::message::{Refusal, Reply};
-use crate::node::recent::{Decision, Unknown};
+use crate::node::recent::{BaseVersion, Unknown};
 use crate::node::replicas::full;
-use crate::node::replicas::replicate::{Evaluation, PendingWrite};
+use crate::node::replicas::replicate::{Delivery, PendingWrite};
 use crate::node::service::defer;
 use crate::node::{Node, NodeError, Operation, Outcome};
 use crate::ring::Fingerprint;
-use crate::runtime::MemoryPermit;
-use crate::types::{Condition, Key, Record, Slot, UptimeMs, Version};
+use crate::store::EvictionPolicy;
+use crate::types::{Condition, Record, Slot, UptimeMs, Version};
 
 /// How long a coordinator's read of a key stays valid. If the primary cannot serve a request, the coordinator
 /// reads the key from all reachable owners, and then sends the request to one of them. That owner rejects the
@@ -70,64 +73,60 @@ impl Node {
     ) -> OwnerResults {
         self.local.observe(context.version.time(), self.clock.wall());
         let too_large = full::without_space(self, operations, deadline).await;
-        let deferred = self.fetch_missing(operations, deadline).await;
         let mut results = OwnerResults::with_capacity(operations.len());
         let mut written = SmallVec::<[PendingWrite<'_>; 1]>::new();
-        let mut held = MemoryPermit::default();
+        let (mut queued, mut queued_indexes) = (SmallVec::<[_; 1]>::new(), SmallVec::<[_; 1]>::new());
         for (index, operation) in operations.iter().enumerate() {
-            if too_large.contains(&index) {
-                results.push(Err(Refusal::OutOfMemory));
-                continue;
-            }
-            let reservation = self.local.reserve_rmw_memory(operation.1, || self.clock.uptime_ms());
-            let Some(reservation) = reservation.filter(|_| !deferred.contains(&index)) else {
-                results.push(Err(Refusal::NotSynced));
-                continue;
-            };
-            held.merge(reservation);
-            results.push(self.apply_as_owner(index, *operation, context).map(|(outcome, write)| {
-                written.extend(write);
-                outcome
-            }));
+            results.push(if too_large.contains(&index) {
+                Err(Refusal::OutOfMemory)
+            } else if operation.1.needs_primary() {
+                queued.push(*operation);
+                queued_indexes.push(index);
+                Err(Refusal::NotSynced)
+            } else {
+                self.apply_as_owner(index, *operation, context).map(|(outcome, write)| {
+                    written.extend(write);
+                    outcome
+                })
+            });
         }
-        if !written.is_empty() {
-            // Store the writes before looking up the owners, so that a new owner cannot miss them. If the
-            // ring changes before the lookup, they are replicated to the new owner here. If it changes
-            // afterwards, the background sync finds them in the store.
-            let placement = self.ownership.placement_full();
-            for (index, refusal) in self.replicate(&placement, &mut written, deadline).await {
-                results[index] = Err(refusal);
-            }
-            for write in &written {
-                let result = &mut results[write.index];
-                let decision = match (&mut *result, write.evaluation) {
-                    (Err(_), Some(_)) => Decision::Indeterminate,
-                    (Ok(_), Some(evaluation)) if self.may_commit(&placement, write, evaluation) => {
-                        Decision::Granted
-                    }
-                    // The write is stored here but cannot be committed yet, for example because another owner
-                    // has not received it. Return an error, so that the coordinator retries.
-                    (Ok(_), Some(_)) => {
-                        *result = Err(Refusal::Unconfirmed);
-                        Decision::Incomplete
-                    }
-                    (Ok(outcome), None) => {
-                        outcome.set_degraded(write.degraded);
-                        if let Outcome::Deleted { found, .. } = outcome {
-                            *found |= write.was_unknown && write.deleted_elsewhere;
-                        }
-                        continue;
-                    }
-                    (Err(_), None) => continue,
-                };
-                let (id, version) = (operations[write.index].0, write.record.version());
-                self.local.recent.record_decision(id, decision);
-                if version != id {
-                    self.local.recent.record_decision(version, decision);
+        let replicated = self.acknowledge(&mut written, &mut results, deadline);
+        if queued.is_empty() {
+            replicated.await;
+            return results;
+        }
+        // Boxed to keep the future of plain writes small.
+        let (committed, ()) =
+            join(Box::pin(group::submit(self, &queued, context, deadline)), replicated).await;
+        queued_indexes.into_iter().zip(committed).for_each(|(index, result)| results[index] = result);
+        results
+    }
+
+    /// Replicates plain writes, and completes their `results`.
+    async fn acknowledge(
+        &self,
+        written: &mut [PendingWrite<'_>],
+        results: &mut OwnerResults,
+        deadline: Instant,
+    ) {
+        if written.is_empty() {
+            return;
+        }
+        // Store the writes before looking up the owners, so that a new owner cannot miss them. If the ring
+        // changes before the lookup, they are replicated to the new owner here. If it changes afterwards, the
+        // background sync finds them in the store.
+        let placement = self.ownership.placement_full();
+        for (index, refusal) in self.replicate(&placement, written, Delivery::Independent, deadline).await {
+            results[index] = Err(refusal);
+        }
+        for write in written {
+            if let Ok(outcome) = &mut results[write.index] {
+                outcome.set_degraded(write.degraded);
+                if let Outcome::Deleted { found, .. } = outcome {
+                    *found |= write.was_unknown && write.deleted_elsewhere;
                 }
             }
         }
-        results
     }
 
     /// Executes one operation as an owner of its key.
@@ -137,20 +136,49 @@ impl Node {
         context: RequestContext,
         deadline: Instant,
     ) -> Result<Outcome, Refusal> {
-        if let Operation::Get(key) = operation {
-            return self.read(key, context);
+        if operation.is_plain_read() {
+            return self.read(operation, context);
         }
         // Box the large `serve_all` future, so that reads do not pay for its size.
         let operations = [(context.version, operation)];
-        let serving = Box::pin(async move { self.serve_all(&operations, context, deadline).await.pop() });
-        serving.await.unwrap_or(Err(Refusal::NotSynced))
+        let mut results =
+            match operation.needs_primary() && self.local.store.policy() == EvictionPolicy::AllKeysLru {
+                // Fast path: there is no space to check, and no plain write to replicate.
+                true => {
+                    self.local.observe(context.version.time(), self.clock.wall());
+                    Box::pin(group::submit(self, &operations, context, deadline)).await
+                }
+                false => Box::pin(self.serve_all(&operations, context, deadline)).await,
+            };
+        results.pop().unwrap_or(Err(Refusal::NotSynced))
     }
 
-    /// Reads a key as one of its owners.
-    pub(crate) fn read(&self, key: &Key, context: RequestContext) -> Result<Outcome, Refusal> {
-        let now = self.clock.uptime_ms();
+    /// Serves a plain read as an owner of its key.
+    fn read(&self, operation: &Operation, context: RequestContext) -> Result<Outcome, Refusal> {
+        let (key, now) = (operation.key(), self.clock.uptime_ms());
         self.check_may_serve(key.slot(), context, now)?;
-        Ok(self.local.lookup(key, now))
+        Ok(match self.local.lookup(key, now) {
+            miss @ Outcome::Miss(_) => miss,
+            found => self.answer(operation, found, now),
+        })
+    }
+
+    /// Returns the outcome of a plain read, given the final result of looking up its key.
+    pub(crate) fn answer(&self, operation: &Operation, found: Outcome, now: UptimeMs) -> Outcome {
+        let Operation::Run(program) = operation else { return found };
+        let record = if let Outcome::Hit(entry) = found { Some(Record::Entry(entry)) } else { None };
+        let mut txn = Txn::new([(program.key().clone(), record)], self.command_context(now));
+        let replies = program.run(&mut txn, Version::new(0, 0)).unwrap_or_else(|abort| {
+            program.calls().iter().map(|_| CommandReply::Error(Error::too_large(abort.to_string()))).collect()
+        });
+        Outcome::Ran { replies, is_written: false }
+    }
+
+    /// Returns the limits and the clock for commands that run on this node.
+    pub(crate) fn command_context(&self, now: UptimeMs) -> Context {
+        let value_bytes_max = self.local.store.value_bytes_max();
+        let (seed, total_bytes_max) = (self.clock.uptime().as_nanos() as u64, self.batch_read_bytes_max());
+        Context { now, seed, value_bytes_max, total_bytes_max: total_bytes_max.max(value_bytes_max) }
     }
 
     /// Applies one operation to the local store, without replicating it.
@@ -161,8 +189,8 @@ impl Node {
         context: RequestContext,
     ) -> Result<LocalResult<'a>, Refusal> {
         let (key, at) = (operation.key(), self.clock.uptime_ms());
-        if operation.is_conditional() {
-            return self.apply_conditional(index, (version, operation), context, at);
+        if !operation.is_write() {
+            return Ok((self.read(operation, context)?, None));
         }
         self.check_may_serve(key.slot(), context, at)?;
         match self.local.apply(operation, version, context.assigned_at, at) {
@@ -170,7 +198,8 @@ impl Node {
                 if context.failover.is_some() && record.is_some() {
                     self.local.recent.record_unseen(key, version);
                 }
-                let mut write = record.map(|record| PendingWrite::new(index, key, (record, at), None));
+                let mut write = record
+                    .map(|record| PendingWrite::new(index, key, (record, at), BaseVersion::Unconditional));
                 write.iter_mut().for_each(|write| write.was_unknown = was_unknown);
                 Ok((outcome, write))
             }
@@ -181,11 +210,12 @@ impl Node {
                 // client gets the reply.
                 let effective =
                     self.effective_version(version, held, context, at).ok_or(Refusal::Superseded(held))?;
-                let held = self.local.store.peek(key, at).ok_or(Refusal::NotSynced)?;
+                let (held, is_unconfirmed) = self.local.unconfirmed.read(&self.local.store, key, at);
+                let held = held.into_record().filter(|_| !is_unconfirmed).ok_or(Refusal::NotSynced)?;
                 let deleted_by_another = effective != version && matches!(held, Record::Tombstone(_));
                 Ok((
                     operation.replayed_outcome(effective, deleted_by_another),
-                    Some(PendingWrite::new(index, key, (held, at), None)),
+                    Some(PendingWrite::new(index, key, (held, at), BaseVersion::Unconditional)),
                 ))
             }
             Err(refusal) => Err(refusal),
@@ -215,115 +245,6 @@ impl Node {
         let is_later = || held.unix_ms() <= self.version_time_ms() + FUTURE_TOLERANCE_MS;
         let known = self.local.recent.before(held, write, since);
         known.unwrap_or_else(|Unknown| is_later().then(|| held.previous(write)))
-    }
-
-    /// Evaluates and applies a conditional write. The primary evaluates each write only once, however often
-    /// it is retried.
-    fn apply_conditional<'a>(
-        &self,
-        index: usize,
-        (version, operation): Versioned<'a>,
-        context: RequestContext,
-        at: UptimeMs,
-    ) -> Result<LocalResult<'a>, Refusal> {
-        let (key, recent) = (operation.key(), &self.local.recent);
-        self.check_may_commit(key.slot(), context, at)?;
-        match recent.begin(version) {
-            Some(Decision::Granted) => return Ok((self.previous_outcome((version, operation))?.0, None)),
-            // The first attempt is still in flight on this node. The coordinator will retry.
-            Some(Decision::Open) => return Err(Refusal::NotSynced),
-            Some(Decision::Incomplete) => return self.resume_replication(index, (version, operation), at),
-            // An earlier attempt was refused, so the write will never be applied under this version. The
-            // coordinator can safely retry with a new version.
-            Some(Decision::Refused) => return Err(Refusal::Superseded(version)),
-            Some(Decision::Indeterminate) => return Err(Refusal::Indeterminate),
-            None => {}
-        }
-        // This node has no recorded outcome for the write, but an earlier attempt may still have applied it:
-        // - on the previous primary,
-        // - on this node, before a restart, or
-        // - on this node, so long ago that the outcome has been evicted from `recent`.
-        let forgotten = recent.may_have_forgotten(version);
-        let was_tried_before_start =
-            context.retry_age_ms.is_some_and(|retry_age_ms| at < UptimeMs(retry_age_ms.into()));
-        let applied = match (operation, forgotten) {
-            // This read-modify-write may have run already, and its outcome may have been evicted from
-            // `recent`. Refuse it rather than risk applying it twice.
-            (Operation::Rmw(..), Some(forgotten)) => Err(Refusal::Superseded(forgotten)),
-            (Operation::Rmw(..), None) if was_tried_before_start => Err(Refusal::Indeterminate),
-            _ => self.local.apply(operation, version, context.assigned_at, at),
-        };
-        let Applied { outcome, record, base_version, .. } = applied.map_err(|refusal| {
-            let is_unknown =
-                matches!(refusal, Refusal::Superseded(_) | Refusal::Outdated(_)) || forgotten.is_some();
-            let may_be_applied = self.local.store.peek(key, at).is_some_and(|held| held.version() == version)
-                || context.retry_age_ms.is_some() && is_unknown
-                || was_tried_before_start;
-            // Record `Refused` only if no attempt can have applied the write. If `forgotten` is set, `recent`
-            // may have evicted the outcome of a successful attempt. This is possible even if the current
-            // attempt is the first one sent, because a retry can overtake it.
-            let is_refused = !may_be_applied && forgotten.is_none();
-            recent.record_decision(
-                version,
-                if is_refused { Decision::Refused } else { Decision::Indeterminate },
-            );
-            if may_be_applied { Refusal::Indeterminate } else { refusal }
-        })?;
-        let Some(record) = record else {
-            recent.record_decision(version, Decision::Refused);
-            return Ok((outcome, None));
-        };
-        if let Outcome::Rmw(result) = &outcome {
-            recent.record_result(version, result);
-            self.local.observe(record.version().time(), self.clock.wall());
-        }
-        Ok((
-            outcome,
-            Some(PendingWrite::new(index, key, (record, at), Some(Evaluation { at, base_version }))),
-        ))
-    }
-
-    /// Looks up a conditional write that this node has already applied. Returns the write's outcome and the
-    /// version under which its record was stored.
-    fn previous_outcome(&self, (version, operation): Versioned<'_>) -> Result<(Outcome, Version), Refusal> {
-        let Operation::Rmw(..) = operation else {
-            return Ok((operation.replayed_outcome(version, false), version));
-        };
-        let result = self.local.recent.result(version).ok_or(Refusal::Indeterminate)?;
-        let written = result.version.unwrap_or(version);
-        Ok((Outcome::Rmw(Box::new(result)), written))
-    }
-
-    /// Prepares to replicate a conditional write again, because an owner does not have the write yet.
-    fn resume_replication<'a>(
-        &self,
-        index: usize,
-        (id, operation): Versioned<'a>,
-        at: UptimeMs,
-    ) -> Result<LocalResult<'a>, Refusal> {
-        let (outcome, version) = self.previous_outcome((id, operation))?;
-        let held = self.local.store.peek(operation.key(), at).filter(|held| held.version() == version);
-        let (record, base) =
-            held.zip(self.local.recent.base_version(version)).ok_or(Refusal::Indeterminate)?;
-        let evaluation = Evaluation { at, base_version: base.version() };
-        Ok((outcome, Some(PendingWrite::new(index, operation.key(), (record, at), Some(evaluation)))))
-    }
-
-    /// Checks that this node may commit a conditional write in the slot. The node must be the primary, and
-    /// must hold a lease from every other owner. Leases alone are not enough, because the owners can all hold
-    /// leases from each other at the same time.
-    ///
-    /// This does not check that the key's record is in the local store. The caller must first call
-    /// `fetch_missing`, which fetches records that were evicted or have not been handed off yet.
-    fn check_may_commit(&self, slot: Slot, context: RequestContext, now: UptimeMs) -> Result<(), Refusal> {
-        let placement = self.ownership.placement();
-        let is_primary = placement.ring.primary(slot) == Some(&self.id);
-        let is_same_ring = context.ring == placement.ring.fingerprint();
-        let may_commit = self.lifecycle.is_admitted()
-            && is_primary
-            && is_same_ring
-            && self.ownership.holds_all_leases(&placement, slot, now);
-        if may_commit { Ok(()) } else { Err(Refusal::NotSynced) }
     }
 
     /// Checks that this node may serve a read or an unconditional write in the slot.
@@ -390,17 +311,17 @@ pub(crate) fn handle(
     deadline: Instant,
 ) -> ServiceReply<Reply> {
     if more.is_empty() {
-        return match first {
-            Operation::Get(key) => ServiceReply::Ready(Reply::Executed(node.read(&key, context), Vec::new())),
-            write => defer(node, async move |node| {
-                Reply::Executed(node.serve(&write, context, deadline).await, Vec::new())
+        return match first.is_plain_read() {
+            true => ServiceReply::Ready(Reply::Executed(node.read(&first, context), Vec::new())),
+            false => defer(node, async move |node| {
+                Reply::Executed(node.serve(&first, context, deadline).await, Vec::new())
             }),
         };
     }
     let read_bytes_max = node.batch_read_bytes_max();
     let operations: Vec<Operation> = std::iter::once(first).chain(more).collect();
-    if !operations.iter().any(Operation::is_write) {
-        let read = operations.iter().map(|operation| node.read(operation.key(), context));
+    if operations.iter().all(Operation::is_plain_read) {
+        let read = operations.iter().map(|operation| node.read(operation, context));
         return ServiceReply::Ready(batch_reply(read, read_bytes_max));
     }
     defer(node, async move |node| {
@@ -423,6 +344,9 @@ pub(crate) fn batch_reply(
         if load.try_reserve(weight) {
             return outcome;
         }
+        if let Ok(Outcome::Ran { is_written: true, .. }) = outcome {
+            return Err(Refusal::Indeterminate);
+        }
         let reason = format!("batch too large: the responses exceed {read_bytes_max} bytes in total");
         Err(Refusal::TooLarge(reason))
     });
@@ -436,7 +360,7 @@ impl Operation {
     /// The original result of a DELETE is not stored, so this function reports that the key existed. It
     /// reports "not found" instead if a concurrent DELETE removed the key (`deleted_by_another`). Otherwise,
     /// two clients would count the same deletion.
-    fn replayed_outcome(&self, version: Version, deleted_by_another: bool) -> Outcome {
+    pub(crate) fn replayed_outcome(&self, version: Version, deleted_by_another: bool) -> Outcome {
         match self {
             Operation::Delete(_, condition) => Outcome::Deleted {
                 found: *condition != Condition::Absent && !deleted_by_another,

@@ -36,6 +36,9 @@ const BACKOFF: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis
 /// even if a node that has not responded might have a newer one.
 const BEST_EFFORT_MARGIN: Duration = Duration::from_millis(400);
 
+/// The limit on how far ahead of the clock a write's version may be set to get it past a hot key's other writes.
+const LEAD_MS_MAX: u64 = 500;
+
 pub(crate) type Routed = Result<(Done, Route), NodeError>;
 
 impl Node {
@@ -77,14 +80,14 @@ impl Node {
         now: Now,
         accept: impl FnOnce(&Outcome) -> bool,
     ) -> Option<Outcome> {
-        let Operation::Get(key) = operation else { return None };
+        let key = Some(operation.key()).filter(|_| operation.is_plain_read())?;
         let (placement, now) = (self.ownership.placement(), now.ms());
         let can_serve_locally =
             self.lifecycle.is_admitted() && self.ownership.can_serve_locally(&placement, key.slot(), now);
-        can_serve_locally
-            .then(|| self.local.find(key, now))
-            .filter(accept)
-            .map(|found| self.local.count(found))
+        let found = can_serve_locally.then(|| self.local.find(key, now))?;
+        let is_hit = matches!(found, Outcome::Hit(_));
+        let outcome = if let Outcome::Miss(_) = found { found } else { self.answer(operation, found, now) };
+        Some(outcome).filter(accept).inspect(|_| self.local.count(is_hit))
     }
 
     pub(crate) async fn perform_with_deadline(&self, operation: &Operation, deadline: Instant) -> Routed {
@@ -133,8 +136,10 @@ impl Node {
         context: &mut RequestContext,
         deadline: Instant,
     ) -> Result<Outcome, Failure> {
+        let mut lead_ms = None;
         loop {
-            context.retry_age_ms = context.retry_age_ms.map(|_| self.request_age_ms(deadline));
+            let sent_ms = self.request_age_ms(deadline);
+            context.retry_age_ms = context.retry_age_ms.map(|_| sent_ms);
             let outcome = if owner == self.id() {
                 self.serve(operation, *context, deadline).await.map_err(Failure::from)
             } else {
@@ -142,13 +147,18 @@ impl Node {
             };
             match outcome {
                 Err(Failure::Superseded(held)) if Instant::now() < deadline => {
+                    let held = lead_ms.map_or(held, |ms| self.version_ahead(held, ms));
                     (context.version, context.assigned_at) =
                         (self.next_version_after(held), self.clock.uptime_ms());
                     // On a hot key, faster clients could supersede this write on every attempt. To prevent
                     // starvation, mark an unconditional write as a retry by setting `retry_age_ms`. The owner
-                    // can acknowledge a superseded retry, treating it as applied and then overwritten.
-                    context.retry_age_ms =
-                        if operation.is_conditional() { context.retry_age_ms } else { Some(0) };
+                    // can acknowledge a superseded retry, treating it as applied and then overwritten. It
+                    // cannot do so among conditional writes, so further attempts get ahead of those.
+                    if !operation.needs_primary() {
+                        let round_trip_ms = u64::from(self.request_age_ms(deadline).saturating_sub(sent_ms));
+                        lead_ms = Some((2 * round_trip_ms.max(lead_ms.unwrap_or(1))).min(LEAD_MS_MAX));
+                        context.retry_age_ms = Some(0);
+                    }
                 }
                 outcome => {
                     if matches!(outcome, Err(Failure::Ambiguous(_))) {
@@ -186,7 +196,7 @@ impl Node {
                 context.retry_age_ms = matches!(failure, Failure::Ambiguous(_)).then_some(0);
                 // Box both retry paths. They are rarely taken, and would otherwise enlarge the future of
                 // every operation.
-                if operation.is_conditional() {
+                if operation.needs_primary() {
                     return Box::pin(self.retry_conditional(operation, failure, holder, context, deadline))
                         .await;
                 }
@@ -224,7 +234,7 @@ impl Node {
     /// If an earlier attempt may have been applied (for example, it timed out), the write must not be applied
     /// again. The write keeps its version, and the next step depends on the primary:
     /// - Same primary: retry. The primary recognizes the version and does not evaluate the write again.
-    /// - New primary, read-modify-write: give up, because the write could be applied twice.
+    /// - New primary, program: give up, because the write could be applied twice.
     /// - New primary, other conditional write: give up if a quorum is configured. Otherwise, retry. If the
     ///   earlier attempt took effect, the retry fails its condition check.
     async fn retry_conditional(
@@ -238,7 +248,7 @@ impl Node {
         let (mut ambiguous_primaries, mut backoff, mut primary) =
             (Vec::new(), Backoff::until(deadline), holder.clone());
         loop {
-            if matches!(failure, Failure::Ambiguous(_)) {
+            if matches!(failure, Failure::Ambiguous(_)) && operation.is_write() {
                 ambiguous_primaries.push(primary);
             }
             if !backoff.wait().await {
@@ -252,7 +262,7 @@ impl Node {
             let is_other = |node_id: &NodeId| Some(node_id) != ring.primary(operation.key().slot());
             let may_be_applied_elsewhere = ambiguous_primaries.iter().any(is_other);
             let is_pinned_to_primary =
-                matches!(operation, Operation::Rmw(..)) || self.lifecycle.quorum.size() > 0;
+                matches!(operation, Operation::Run(_)) || self.lifecycle.quorum.size() > 0;
             if may_be_applied_elsewhere && is_pinned_to_primary && !is_injected("rmw-twice") {
                 return Err(ambiguous("the key's primary changed during the request"));
             }
@@ -267,7 +277,7 @@ impl Node {
                 // retried create-if-absent would fail because its own first attempt created the key. Whenever
                 // that is possible, the next arm reports an unknown outcome instead.
                 Err(Failure::Permanent(
-                    error @ (NodeError::PreconditionFailed(_) | NodeError::InvalidValue(_)),
+                    error @ (NodeError::PreconditionFailed(_) | NodeError::TooLarge(_)),
                 )) if !may_be_applied_elsewhere => {
                     return Err(error);
                 }
@@ -289,21 +299,22 @@ impl Node {
         let mut backoff = Backoff::until(deadline);
         loop {
             let found = self.query_owners(operation.key(), deadline).await;
-            let failure = match (operation, found.first()) {
+            let failure = match (operation.is_write(), found.first()) {
                 // Complete a read once the responses prove that no node has a newer record. A single response
                 // can be stale, for example if its sender was paused and missed some writes.
                 //
                 // Near the deadline, settle for the newest record found so far. If no record was found, do
                 // not report a miss, because an unresponsive member may still have the key.
-                (Operation::Get(_), Some(first))
+                (false, Some(first))
                     if found.is_conclusive()
                         || found.newest().is_some() && Instant::now() + BEST_EFFORT_MARGIN >= deadline =>
                 {
                     let done = self.finish_read(operation, &found, first, deadline).await;
                     return Ok((done, Route::Forwarded));
                 }
-                (Operation::Get(_), Some(_)) => found.failure(),
-                (_, Some(_)) => match self.failover_write(operation, &found, &mut context, deadline).await {
+                (false, Some(_)) => found.failure(),
+                (true, Some(_)) => match self.failover_write(operation, &found, &mut context, deadline).await
+                {
                     Ok(done) => return Ok((done, Route::Forwarded)),
                     Err(Failure::Permanent(error)) => return Err(after_retries(error, context)),
                     Err(failure) => failure.into(),
@@ -327,14 +338,15 @@ impl Node {
         first: &NodeId,
         deadline: Instant,
     ) -> Done {
-        match found.newest() {
+        let (holder, found) = match found.newest() {
             Some((holder, Record::Entry(entry))) => {
                 // Limit the repair time, so that a slow owner does not hold up the read.
                 self.repair(operation.key(), found, deadline.min(Instant::now() + SILENCE_TIMEOUT)).await;
-                Done { outcome: Outcome::Hit(entry.clone()), node_id: holder.clone() }
+                (holder, Outcome::Hit(entry.clone()))
             }
-            _ => Done { outcome: Outcome::Miss(None), node_id: first.clone() },
-        }
+            _ => (first, Outcome::Gone),
+        };
+        Done::at(holder, self.answer(operation, found, self.clock.uptime_ms()))
     }
 
     /// Tries a write on one owner after another, until one executes it. Only owners with a response in

@@ -14,13 +14,14 @@ use futures_util::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
 use super::route::Backoff;
+use crate::link::SILENCE_TIMEOUT;
 use crate::node::error::unexpected;
 use crate::node::message::{Refusal, Reply, Request};
 use crate::node::{Node, NodeError};
 use crate::ring::Ring;
 use crate::runtime::block_in_place;
 use crate::store::Sweep;
-use crate::types::{Filter, Listing, NodeId, Position, Scope, Slot, SlotSet};
+use crate::types::{Database, Filter, Listing, NodeId, Position, Scope, Slot, SlotSet};
 
 /// The maximum time that a node spends scanning its store for one page. When the time runs out, the node
 /// returns a partial page.
@@ -86,6 +87,25 @@ impl Node {
             (next, keys) = (page.end(), keys + page.len() as u64);
         }
         Ok(keys)
+    }
+
+    /// Returns, for each database, its number of keys in `slots` and the number of those with a TTL, as the
+    /// primaries count them. Returns `None` if a primary does not know them, or does not respond in time.
+    pub async fn totals(&self, slots: &SlotSet) -> Option<Vec<[u64; 2]>> {
+        let deadline = Instant::now() + SILENCE_TIMEOUT;
+        let query = async |(member, slots): (NodeId, SlotSet)| match member == *self.id() {
+            true => Ok(totals(self, &slots)),
+            false => self.call(&member, &Request::Totals(slots), deadline).await,
+        };
+        let mut sums = vec![[0; 2]; Database::COUNT.into()];
+        for reply in try_join_all(by_owner(&self.ring(), slots, true).into_iter().map(query)).await.ok()? {
+            let Reply::Totals(Some(totals)) = reply else { return None };
+            sums.as_flattened_mut()
+                .iter_mut()
+                .zip(totals.as_flattened())
+                .for_each(|(sum, keys)| *sum += keys);
+        }
+        Some(sums)
     }
 }
 
@@ -193,6 +213,11 @@ pub(crate) fn count(node: &Node, scope: &Scope, slots: &SlotSet, is_primary: boo
     node.local.store.sweep(Sweep::All, COUNT_VISITS_MAX, node.clock.uptime_ms());
     let keys = scope.as_database().and_then(|database| node.local.store.count(database, slots));
     Reply::Counted { keys, evicted: node.local.store.evicted_slots().intersection(slots) }
+}
+
+/// Handles [`Request::Totals`].
+pub(crate) fn totals(node: &Node, slots: &SlotSet) -> Reply {
+    Reply::Totals(node.local.store.totals(slots).filter(|_| can_serve(node, slots.iter())).map(Vec::from))
 }
 
 /// Handles [`Request::Keys`] by listing one page from the local store.

@@ -7,7 +7,7 @@
 //! A node sends `MOVED` only to make a client fetch a new table. Invariant: the address in a `MOVED` reply is
 //! always the node's own. Two nodes with different tables therefore cannot bounce a client between them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,10 +16,9 @@ use parking_lot::Mutex;
 
 use super::scripts::sha1;
 use super::{Call, Planned, Spec, keyspace, reply};
+use crate::commands::{Error, Reply};
 use crate::node::Readiness;
-use crate::resp::error::Error;
 use crate::resp::parser::Command;
-use crate::resp::reply::Reply;
 use crate::resp::session::Session;
 use crate::resp::{Port, Shared};
 use crate::types::{NodeId, Slot, UptimeMs, splitmix};
@@ -30,12 +29,17 @@ const TABLE_TTL_MS: u64 = 50;
 /// one `MOVED`. Without this interval, a client could retry one command on several pooled connections, get a
 /// `MOVED` on each, and give up (go-redis allows three redirects).
 const MOVED_INTERVAL_MS: u64 = 300;
+/// How long a `SCAN` still covers a slot range that this node has given up, and how many of those it keeps.
+const FORMER_RANGE_MS: u64 = 600_000;
+const FORMER_RANGES_MAX: usize = 64;
 
 /// The cached slot table, and the time of the last `MOVED` reply to each client. A client is identified by
 /// its IP address and the name of its Redis library.
 #[derive(Default)]
 pub(crate) struct Tables {
     last: Mutex<Option<(UptimeMs, Arc<Table>)>>,
+    /// The slot ranges that this node had before, each with the time when it ended.
+    former: Mutex<VecDeque<(UptimeMs, Range<u16>)>>,
     redirected: Mutex<BTreeMap<(IpAddr, String), UptimeMs>>,
 }
 
@@ -64,8 +68,29 @@ impl Shared {
         let (now, mut last) = (self.edge.node.clock.uptime_ms(), self.tables.last.lock());
         match &*last {
             Some((built_at, table)) if now < *built_at + TABLE_TTL_MS => table.clone(),
-            _ => last.insert((now, Arc::new(Table::new(self)))).1.clone(),
+            _ => {
+                let table = Arc::new(Table::new(self));
+                if let Some((_, old)) =
+                    last.replace((now, table.clone())).filter(|(_, old)| old.version != table.version)
+                {
+                    let mut former = self.tables.former.lock();
+                    former.truncate(FORMER_RANGES_MAX - 1);
+                    former.push_front((now, old.own_slots()));
+                }
+                table
+            }
         }
+    }
+
+    /// Returns the slots that a new `SCAN` covers: this node's range, extended over those that it had recently.
+    /// A client that scans the nodes in turn may have scanned the others under an earlier table.
+    pub(super) fn scanned_slots(&self) -> Range<u16> {
+        let (own, now) = (self.table().own_slots(), self.edge.node.clock.uptime_ms());
+        let former = self.tables.former.lock();
+        let recent =
+            former.iter().filter(|(ended, _)| now < *ended + FORMER_RANGE_MS).map(|(_, slots)| slots.clone());
+        let ranges = recent.chain([own]).filter(|slots| !slots.is_empty());
+        ranges.reduce(|all, slots| all.start.min(slots.start)..all.end.max(slots.end)).unwrap_or_default()
     }
 }
 
@@ -119,7 +144,7 @@ pub(crate) fn moved(session: &mut Session<'_>, command: &Command) -> Option<Erro
     }
     let (shared, version) = (session.shared, session.shared.table().version);
     let spec =
-        Spec::find(command.get(0)).filter(|spec| session.table_version != version && spec.keys[0] > 0)?;
+        Spec::find(command.get(0)).filter(|spec| session.table_version != version && spec.keys.0[0] > 0)?;
     let (client, now) = (
         (session.caller.address.ip(), session.with_client_info(|client| client.library.clone())),
         shared.edge.node.clock.uptime_ms(),
@@ -132,7 +157,7 @@ pub(crate) fn moved(session: &mut Session<'_>, command: &Command) -> Option<Erro
     redirected.insert(client, now);
     session.table_version = version;
     let (slot, (host, port)) =
-        (Slot::of(command.get(spec.keys[0] as usize)), shared.endpoints.cluster.as_ref()?);
+        (Slot::of(command.get(spec.keys.0[0] as usize)), shared.endpoints.cluster.as_ref()?);
     Some(Error::with_code("MOVED", format!("{slot} {host}:{port}")))
 }
 

@@ -1,6 +1,6 @@
-//! Generic key commands and keyspace-wide commands.
+//! Keyspace-wide commands.
 //!
-//! Keyspace-wide commands apply only to the selected database, and only to the keys that the client is
+//! They apply only to the selected database, and only to the keys that the client is
 //! authorized to read or write. On the Redis Cluster port, commands that list or count keys cover only the
 //! slots that this node advertises, because cluster clients combine the replies from all nodes.
 
@@ -10,15 +10,16 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{Call, Plan, Planned, reply};
-use crate::node::{NodeError, Operation};
+use crate::commands::{Error, Reply};
+use crate::node::NodeError;
 use crate::resp::Port;
-use crate::resp::error::Error;
-use crate::resp::reply::Reply;
+use crate::resp::error::ErrorExt;
 use crate::resp::requester::Requester;
 use crate::runtime::{MemoryPermit, block_in_place};
 use crate::security::Right;
-use crate::types::rmw::integer;
-use crate::types::{Condition, Database, Filter, Listing, Position, Scope, Slot, SlotSet, glob, splitmix};
+use crate::types::{
+    Database, Filter, Key, Kind, Listing, Position, Scope, Slot, SlotSet, glob, integer, splitmix,
+};
 
 /// Minimum and maximum number of keys per `SCAN` page. Small pages are inefficient, because each page
 /// requires a request to every member. Redis defines `COUNT` as a hint, so the requested count can be clamped
@@ -29,38 +30,6 @@ const PAGE_KEYS: [usize; 2] = [1000, 50_000];
 const MATCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The per-key memory overhead in a reply.
 const KEY_OVERHEAD_BYTES: usize = 64;
-
-pub(super) fn exists(call: &mut Call<'_, '_>) -> Planned {
-    Plan::count(call.each(Operation::Get)?, |effect| effect.entry.is_some())
-}
-
-pub(super) fn del(call: &mut Call<'_, '_>) -> Planned {
-    Plan::count(call.each(|key| Operation::Delete(key, Condition::Always))?, |effect| effect.is_written)
-}
-
-pub(super) fn kind(call: &mut Call<'_, '_>) -> Planned {
-    call.read(|effect| {
-        Ok(Reply::Status(
-            effect.entry.map_or("none", |entry| if entry.is_hash() { "hash" } else { "string" }),
-        ))
-    })
-}
-
-/// `OBJECT`. The store tracks neither access time nor access frequency, so `IDLETIME` and `FREQ` are always
-/// 0.
-pub(super) fn object(call: &mut Call<'_, '_>) -> Planned {
-    let number = match (&*call.keyword(1), call.len()) {
-        ("encoding", 3) => None,
-        ("refcount", 3) => Some(1),
-        ("idletime" | "freq", 3) => Some(0),
-        _ => return Err(call.unknown_subcommand()),
-    };
-    Plan::single(Operation::Get(call.key(2)?), move |effect| {
-        let Some(entry) = effect.entry else { return Ok(Reply::Null) };
-        Ok(number
-            .map_or_else(|| Reply::bulk(if entry.is_hash() { "listpack" } else { "raw" }), Reply::Integer))
-    })
-}
 
 pub(super) fn dbsize(call: &mut Call<'_, '_>) -> Planned {
     count(call, slots(call))
@@ -81,8 +50,7 @@ pub(super) fn count(call: &Call<'_, '_>, slots: SlotSet) -> Planned {
 
 /// `SCAN cursor [MATCH pattern] [COUNT keys] [TYPE kind]`
 pub(super) fn scan(call: &mut Call<'_, '_>) -> Planned {
-    let cursor = integer(call.get(1)).and_then(|number| Position::new(number.try_into().ok()?));
-    let first = cursor.ok_or(Error::from_static("ERR", "invalid cursor"))?;
+    let cursor = Cursor::parse(call).ok_or(Error::from_static("ERR", "invalid cursor"))?;
     let (mut pattern, mut keys_max, mut kind) = (&b"*"[..], PAGE_KEYS[0], None);
     for index in (2..call.len()).step_by(2) {
         match &*call.keyword(index) {
@@ -93,19 +61,70 @@ pub(super) fn scan(call: &mut Call<'_, '_>) -> Planned {
             _ => return Err(Error::SYNTAX),
         }
     }
-    let page = |cursor: Option<Position>, keys| {
-        Reply::Array(vec![Reply::bulk(cursor.map_or(0, u64::from).to_string()), Reply::Array(keys)])
-    };
+    let page = |cursor: u64, keys| Reply::Array(vec![Reply::bulk(cursor.to_string()), Reply::Array(keys)]);
     let mut search = Search::new(call, pattern)?;
-    search.filter.is_hash = match kind.as_deref() {
-        None => None,
-        Some(kind @ ("string" | "hash")) => Some(kind == "hash"),
-        Some(_) => return reply(page(None, Vec::new())),
-    };
+    if let Some(name) = kind {
+        let Some(kind) = Kind::ALL.into_iter().find(|kind| kind.name() == name) else {
+            return reply(page(0, Vec::new()));
+        };
+        search.filter.kind = Some(kind);
+    }
+    if let Some(end) = cursor.end_slot {
+        search.filter.slots = (cursor.position.slot() as u16..end).filter_map(Slot::new).collect();
+    }
     Plan::sequential(async move {
-        let next = search.page(first, keys_max.clamp(PAGE_KEYS[0], PAGE_KEYS[1])).await?;
-        Ok(page(next, search.into_replies()))
+        let (mut at, start) = (cursor.position, cursor.encode(cursor.position));
+        let next = loop {
+            // A cursor is rounded down, so keep going until it has moved.
+            match search.page(at, keys_max.clamp(PAGE_KEYS[0], PAGE_KEYS[1])).await? {
+                Some(next) if cursor.encode(next) == start => at = next,
+                next => break next.filter(|next| cursor.end_slot.is_none_or(|end| next.slot() < end.into())),
+            }
+        };
+        Ok(page(next.map_or(0, |next| cursor.encode(next)), search.into_replies()))
     })
+}
+
+/// The state of a `SCAN` between pages. It has at most 53 bits, so that JavaScript clients can keep it in a
+/// number.
+///
+/// On the Redis Cluster port, it includes the end of the slot range that the node had when the scan began. The
+/// ranges of all nodes change with the membership, and slots would otherwise be skipped.
+#[derive(Clone, Copy)]
+struct Cursor {
+    position: Position,
+    end_slot: Option<u16>,
+}
+
+impl Cursor {
+    const SLOT_BITS: u32 = Slot::COUNT.ilog2();
+    /// The low bits of the position that give way to the slot. Rounding down can only repeat keys.
+    const DROPPED_BITS: u32 = Cursor::SLOT_BITS - 1;
+
+    fn parse(call: &Call<'_, '_>) -> Option<Cursor> {
+        let number = u64::try_from(integer(call.get(1))?).ok()?;
+        let (position, end_slot) = match (call.session.port, number) {
+            (Port::Cluster, 0) => {
+                let slots = call.session.shared.scanned_slots();
+                (Position::first_of(slots.start.into())?, Some(slots.end))
+            }
+            (Port::Cluster, _) => {
+                let position = Position::new(number >> Cursor::SLOT_BITS << Cursor::DROPPED_BITS)?;
+                (position, Some(number as u16 % Slot::COUNT + 1))
+            }
+            _ => (Position::new(number)?, None),
+        };
+        Some(Cursor { position, end_slot })
+    }
+
+    /// Returns the cursor that continues this scan at `position`.
+    fn encode(self, position: Position) -> u64 {
+        let with_end = |end: u16| {
+            u64::from(position) >> Cursor::DROPPED_BITS << Cursor::SLOT_BITS
+                | u64::from(end.saturating_sub(1))
+        };
+        self.end_slot.map_or(position.into(), with_end)
+    }
 }
 
 pub(super) fn keys(call: &mut Call<'_, '_>) -> Planned {
@@ -163,7 +182,7 @@ fn scopes(requester: &Requester, right: Right, database: Database) -> Result<Vec
     Ok(if scopes.is_empty() { vec![database.scope(b"")] } else { scopes })
 }
 
-fn slots(call: &Call<'_, '_>) -> SlotSet {
+pub(super) fn slots(call: &Call<'_, '_>) -> SlotSet {
     if call.session.port != Port::Cluster {
         return SlotSet::full();
     }
@@ -190,7 +209,7 @@ impl Search {
         let (requester, database) = (call.requester()?, call.session.database);
         let granted = scopes(&requester, Right::Read, database)?;
         if pattern.len() > glob::BYTES_MAX {
-            return Err(Error::new(format!("pattern too long: limit is {} bytes", glob::BYTES_MAX)));
+            return Err(Error::too_large(format!("pattern too long: limit is {} bytes", glob::BYTES_MAX)));
         }
         // Narrow the scan to the pattern's literal prefix (`user:` for `user:*`). Never scan a prefix that the
         // client has no access to: the number of pages would reveal whether it has keys. To return an empty
@@ -208,7 +227,7 @@ impl Search {
         let pattern = (pattern != b"*").then(|| pattern.into());
         let is_readable = granted.iter().any(|granted| granted.contains(&scope));
         let (theirs, pattern) = if is_readable { (pattern, None) } else { (None, pattern) };
-        let filter = Filter { scope, slots: slots(call), is_hash: None, pattern: theirs };
+        let filter = Filter { scope, slots: slots(call), kind: None, pattern: theirs };
         Ok(Search {
             requester,
             database,
@@ -227,7 +246,7 @@ impl Search {
         let _in_flight = edge.begin()?;
         // Reserve memory for two more pages of keys: one for the members' responses, and one for the merged
         // result.
-        let capacity = self.bytes + 2 * Listing::BYTES_MAX.min(keys_max * crate::types::Key::BYTES_MAX);
+        let capacity = self.bytes + 2 * Listing::BYTES_MAX.min(keys_max * Key::STORED_BYTES_MAX);
         edge.budgets.responses.grow(&mut self.held, capacity).await.map_err(NodeError::from)?;
         let page = edge.node.scan(&self.filter, first, keys_max).await.map_err(Error::for_read)?;
         let names = page.keys().filter_map(|key| key.strip_prefix(self.database.prefix()));
@@ -258,7 +277,7 @@ impl Search {
         while let Some(first) = next {
             next = self.page(first, PAGE_KEYS[1]).await?;
             if self.bytes > bytes_max {
-                return Err(Error::new(format!(
+                return Err(Error::too_large(format!(
                     "reply too large: the matching keys exceed {bytes_max} bytes; use SCAN instead"
                 )));
             }

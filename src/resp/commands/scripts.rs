@@ -1,30 +1,26 @@
 //! Emulates the Lua scripts that client libraries use for locks, counters and caches. There is no Lua
 //! interpreter. Instead, shoal recognizes each script by its source and runs a native equivalent, usually a
-//! single read-modify-write.
+//! single program.
 //!
 //! A script is identified by the SHA-1 of its *normal form*: the source with comments and whitespace removed,
 //! and with double quotes replaced by single quotes. Invariant: an unrecognized script is rejected, counted
 //! in the metrics, and logged once with its hash.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use tracing::warn;
 
-use super::expiry::{self, EX, PX, Unit, expiring, in_ms};
+use super::data::{create_all, on_key};
 use super::keyspace::Search;
-use super::strings::{change, create_all, delete_if, ok_or_null, put};
-use super::{Call, Operations, Plan, Planned, number, reply, written};
+use super::{Call, Plan, Planned, first, reply};
+use crate::commands::{self, Error, Program, Reply};
 use crate::node::Operation;
-use crate::resp::error::{CommandResult, Error};
-use crate::resp::reply::Reply;
-use crate::resp::requester::Effect;
+use crate::resp::error::{CommandResult, ErrorExt};
 use crate::security::Right;
-use crate::types::rmw::{Change, Guard, Rmw, Ttl};
-use crate::types::{Condition, Key, hash};
+use crate::types::{Condition, Key};
 
 /// Maximum number of scripts cached for `EVALSHA`. If a script is evicted, clients resend it. This constant
 /// also limits how many distinct unsupported scripts are logged.
@@ -47,23 +43,29 @@ const KNOWN: [(&str, usize, Script); 28] = [
     ("f74f76b5b5a8290bbcc17f740b44fdbe5a56ff72", 3, extend),
     ("1ad88f93d9e384124d59e2bea166319592f76446", 2, extend),
     // Lock renewal scripts used by redis-py, valkey-py, and redlock 3 or earlier.
-    ("bb65483f89683aae15c6bbadc31ea4d93ad1cce4", 2, reacquire),
-    ("44f9927bdcb1e8eac2b677d9aff29ef04afdca7a", 2, |run| renew(run, PX)),
-    ("54dbf8d5b825beba1c79c099bd30cabbb42c44b9", 2, |run| renew(run, PX)),
-    ("6a0cc964ec938ab68f709cb8b32ae530c4b83d66", 2, |run| renew(run, EX)),
+    ("bb65483f89683aae15c6bbadc31ea4d93ad1cce4", 2, |run| {
+        run.on_each("lock.reacquire", &[run.value(0), run.value(1)])
+    }),
+    ("44f9927bdcb1e8eac2b677d9aff29ef04afdca7a", 2, |run| renew(run, 1)),
+    ("54dbf8d5b825beba1c79c099bd30cabbb42c44b9", 2, |run| renew(run, 1)),
+    ("6a0cc964ec938ab68f709cb8b32ae530c4b83d66", 2, |run| renew(run, 1000)),
     // Scripts used by the `redlock` library. The first row is for version 3 or earlier, and the rest are for
     // version 4 or later.
-    ("e6f41852fce27ea1a8c913b314390df2ab983e52", 2, |run| create(run, PX)),
+    ("e6f41852fce27ea1a8c913b314390df2ab983e52", 2, |run| create(run, "px")),
     ("3ac9b1605ceec8f81ac9dda56b369bc7c885365c", 2, lock_all),
     ("f92e9d39dc77a5d4a8cd739dafe6b8f0f5389c49", 2, lock_all),
-    ("6611a362bd9669e3efe3f4c6393171afca7eca3a", 2, |run| renew(run, PX)),
-    ("e0272c455b4ba8ad5cf08b0aa8cd4775bb704d26", 2, |run| renew(run, PX)),
+    ("6611a362bd9669e3efe3f4c6393171afca7eca3a", 2, |run| renew(run, 1)),
+    ("e0272c455b4ba8ad5cf08b0aa8cd4775bb704d26", 2, |run| renew(run, 1)),
     // The compare-and-set script used by aiocache, and the `add` script used by Laravel.
     ("918648e961b37c89c5d499ecd8462e35dc562689", 2, compare_and_set),
-    ("1f48bc99f599ec436f59554fac670407787a8875", 2, |run| create(run, EX)),
+    ("1f48bc99f599ec436f59554fac670407787a8875", 2, |run| create(run, "ex")),
     // The `incr` scripts used by django-redis.
-    ("280c81bd93d75c279dc0f3c5cb43208a5421dd76", 1, |run| increment(run, vec![Guard::Present])),
-    ("67d4d606295e3ec2d0af09176074a741d7204446", 1, |run| increment(run, Vec::new())),
+    ("280c81bd93d75c279dc0f3c5cb43208a5421dd76", 1, |run| {
+        Plan::single(run.on_key("incrby.existing", &[run.value(0)])?)
+    }),
+    ("67d4d606295e3ec2d0af09176074a741d7204446", 1, |run| {
+        Plan::single(run.on_key("incrby", &[run.value(0)])?)
+    }),
     // Scripts used by ASP.NET's `RedisCache`.
     ("f630fde67e5faea236cdb55fe05fbc6fe8b743e4", 4, set_cache_entry),
     ("d58f536f21c39e4ef1853bdf1780c91464ffecd7", 4, set_cache_entry),
@@ -74,7 +76,7 @@ const KNOWN: [(&str, usize, Script); 28] = [
     ("c673fc23a254cb6a0dca7ab4caff0c9b654b9517", 0, read_hits),
     // Scripts used by the `rate-limiter-flexible` and `limits` libraries.
     ("4e43312e6f9e5719667467b613d1292163dbb99e", 2, |run| count_in_window(run, [0, 1], with_time_left)),
-    ("e3b9b3ba6c28ea89764b84866ec05a10e6fdc5fc", 2, |run| count_in_window(run, [1, 0], number)),
+    ("e3b9b3ba6c28ea89764b84866ec05a10e6fdc5fc", 2, |run| count_in_window(run, [1, 0], first)),
     ("dfc5d6aa506fc6cd244f5ab37f6d0dc707c4657f", 0, delete_matching),
 ];
 
@@ -134,7 +136,7 @@ fn load(call: &Call<'_, '_>, text: &[u8]) -> Result<(String, usize), Error> {
             let library = call.session.with_client_info(|client| client.library.clone());
             warn!(peer = %call.session.caller.address, library, script = normal, "unsupported Lua script rejected");
         }
-        return Err(Error::new(format!(
+        return Err(Error::unsupported(format!(
             "unsupported Lua script (hash {normal}): shoal only supports the scripts listed in docs/redis.md"
         )));
     };
@@ -199,119 +201,112 @@ impl Run<'_, '_, '_> {
         self.call.integer(self.first + index)
     }
 
-    fn time(&self, index: usize, unit: Unit) -> Result<Duration, Error> {
-        expiry::remaining(self.call, self.first + index, unit)
+    /// Builds the operation that runs one command on the first key.
+    fn on_key(&self, name: &str, arguments: &[Bytes]) -> Result<Operation, Error> {
+        Ok(on_key(name, self.key()?, arguments, self.call.wall()))
     }
 
-    /// Returns a guard that passes if the lock's value equals the caller's lock token (the first argument).
-    fn is_held(&self) -> Guard {
-        Guard::Equals(self.value(0))
+    /// Runs one command on each key, and replies with the number of keys modified.
+    fn on_each(&self, name: &str, arguments: &[Bytes]) -> Planned {
+        Plan::sum(
+            self.keys()?.into_iter().map(|key| on_key(name, key, arguments, self.call.wall())).collect(),
+        )
     }
 
-    /// Applies a read-modify-write to each key, and replies with the number of keys modified.
-    fn rmw_each(&self, rmw: &Rmw) -> Planned {
-        let rmws: Operations =
-            self.keys()?.into_iter().map(|key| Operation::Rmw(key, Box::new(rmw.clone()))).collect();
-        Plan::count(rmws, |effect| effect.is_written)
+    /// Runs commands on the first key atomically, until one fails.
+    fn program(&self, commands: &[(&str, &[Bytes])], finish: Finish) -> Planned {
+        let key = self.key()?;
+        let call = |(index, (name, arguments)): (usize, &(&str, &[Bytes]))| {
+            let call = commands::Call::new(name, key.clone(), arguments.iter().cloned());
+            if index > 0 { call.if_ok() } else { call }
+        };
+        let program = Program::of(commands.iter().enumerate().map(call), self.call.wall())?;
+        Ok(Plan::Keys([program.into()].into(), Box::new(finish)))
+    }
+
+    /// Builds the write that creates `key`. The first argument is the value, and the second is the TTL.
+    fn create(&self, key: Key, unit: &'static str) -> Result<Operation, Error> {
+        let call = commands::Call::new("set", key.clone(), [self.value(0), unit.into(), self.value(1)]);
+        let (new, _) = call.as_put(self.call.wall()).ok_or(Error::new("invalid expire time in script"))?;
+        Ok(Operation::Put(key, new, Condition::Absent))
     }
 }
+
+type Finish = fn(&mut dyn Iterator<Item = Reply>) -> CommandResult;
 
 /// Releases locks by deleting each key whose value equals the caller's lock token.
 fn release(run: &Run<'_, '_, '_>) -> Planned {
-    run.rmw_each(&delete_if(run.value(0)))
+    run.on_each("delifeq", &[run.value(0)])
 }
 
 /// Renews locks by setting a new TTL on each key whose value equals the caller's lock token.
-fn renew(run: &Run<'_, '_, '_>, unit: Unit) -> Planned {
-    run.rmw_each(&Rmw { guards: vec![run.is_held()], ..expiring(Ttl::Set(Some(run.time(1, unit)?))) })
-}
-
-/// Like [`renew`], but leaves the TTL unchanged if the requested TTL is zero.
-fn reacquire(run: &Run<'_, '_, '_>) -> Planned {
-    run.rmw_each(&Rmw { guards: vec![run.is_held()], ttl: unless_zero(run.time(1, PX)?), ..Rmw::default() })
+fn renew(run: &Run<'_, '_, '_>, unit_ms: i64) -> Planned {
+    run.on_each("lock.renew", &[run.value(0), run.integer(1)?.saturating_mul(unit_ms).to_string().into()])
 }
 
 /// Adds time to a lock's TTL. If the script's third argument is 1, replaces the TTL instead.
 fn extend(run: &Run<'_, '_, '_>) -> Planned {
-    let time = run.time(1, PX)?;
-    let ttl = if run.value(2) == "1" { unless_zero(time) } else { Ttl::Extend(time) };
-    let guards = vec![run.is_held(), Guard::TtlLessThan(Duration::MAX)];
-    Plan::rmw(run.key()?, Rmw { guards, ttl, ..Rmw::default() }, written)
+    let name = if run.value(2) == "1" { "lock.reset" } else { "lock.extend" };
+    Plan::single(run.on_key(name, &[run.value(0), run.value(1)])?)
 }
 
-fn unless_zero(time: Duration) -> Ttl {
-    if time.is_zero() { Ttl::Keep } else { Ttl::Set(Some(time)) }
-}
-
-/// Creates the key if it does not exist. The first argument is the value, and the second is the TTL.
-fn create(run: &Run<'_, '_, '_>, unit: Unit) -> Planned {
-    let ttl = expiry::positive(run.call, run.first + 1, unit)?;
-    Plan::single(put(run.key()?, run.value(0), Some(ttl), Condition::Absent), ok_or_null)
+fn create(run: &Run<'_, '_, '_>, unit: &'static str) -> Planned {
+    Plan::single(run.create(run.key()?, unit)?)
 }
 
 /// Acquires either all of the requested locks or none of them, and replies with the number of locks acquired.
 fn lock_all(run: &Run<'_, '_, '_>) -> Planned {
-    let (requester, ttl) = (run.call.requester()?, expiry::positive(run.call, run.first + 1, PX)?);
-    let locks: Vec<_> = run.keys()?.into_iter().map(|key| (key, run.value(0))).collect();
-    let all = locks.len();
-    Plan::sequential(async move {
-        Ok(Reply::count(if create_all(&requester, locks, Some(ttl)).await? { all } else { 0 }))
-    })
+    let locks = run.keys()?.into_iter().map(|key| run.create(key, "px")).collect::<Result<Vec<_>, _>>()?;
+    let (requester, all) = (run.call.requester()?, locks.len());
+    Plan::sequential(
+        async move { Ok(Reply::count(if create_all(&requester, locks).await? { all } else { 0 })) },
+    )
 }
 
 /// Compare-and-set. The first argument is the new value, and the second is the expected value. An expiry
 /// option such as `EX 10` may follow.
 fn compare_and_set(run: &Run<'_, '_, '_>) -> Planned {
-    let unit = Unit::from_option(&run.call.keyword(run.first + 2));
-    let ttl = unit.map_or(Ok(Ttl::Set(None)), |unit| expiry::parse_ttl(run.call, run.first + 3, unit))?;
-    let rmw = Rmw { guards: vec![Guard::Equals(run.value(1))], ttl, ..change(Change::Set(run.value(0))) };
-    Plan::rmw(run.key()?, rmw, |effect| Ok(if effect.is_written { Reply::OK } else { Reply::Integer(0) }))
-}
-
-fn increment(run: &Run<'_, '_, '_>, guards: Vec<Guard>) -> Planned {
-    let rmw = Rmw { guards, ..change(Change::Add(run.integer(0)?)) };
-    Plan::rmw(run.key()?, rmw, |effect| if effect.is_written { number(effect) } else { Ok(Reply::Null) })
+    let arguments = [run.value(0), "ifeq".into(), run.value(1), run.value(2), run.value(3)];
+    let arguments = &arguments[..if run.value(2).is_empty() { 3 } else { 5 }];
+    run.program(&[("set", arguments)], |replies| {
+        Ok(if first(replies)? == Reply::OK { Reply::OK } else { false.into() })
+    })
 }
 
 /// Stores an ASP.NET cache entry as a hash. The arguments are the absolute expiry, the sliding expiry, the
 /// TTL in seconds (or -1), and the data.
 fn set_cache_entry(run: &Run<'_, '_, '_>) -> Planned {
-    let values = [0, 1, 3].map(|index| run.value(index));
-    let fields = [&b"absexp"[..], b"sldexp", b"data"].into_iter().zip(values.iter().map(|value| &value[..]));
-    let ttl = if run.value(2) == "-1" { Ttl::Keep } else { Ttl::Set(Some(run.time(2, EX)?)) };
-    Plan::rmw(run.key()?, Rmw { ttl, ..change(Change::SetFields(hash::encode(fields))) }, written)
+    let fields = ["absexp".into(), run.value(0), "sldexp".into(), run.value(1), "data".into(), run.value(3)];
+    let commands = [("hset", &fields[..]), ("expire", &[run.value(2)])];
+    let finish: Finish =
+        |replies| replies.map(Reply::into_result).try_fold(true.into(), |one, reply| reply.map(|_| one));
+    run.program(&commands[..if run.integer(2)? == -1 { 1 } else { 2 }], finish)
 }
 
 /// Counts one hit in a rate-limit window. If the script's first argument is 1, each hit restarts the window.
 /// The second argument is the window length in milliseconds.
 fn count_hit(run: &Run<'_, '_, '_>) -> Planned {
-    let window = run.time(1, PX)?;
-    let ttl = if run.value(0) == "1" { Ttl::Set(Some(window)) } else { Ttl::SetIfNone(window) };
-    Plan::rmw(run.key()?, Rmw { ttl, ..change(Change::Add(1)) }, with_time_left)
+    let window = [run.integer(1)?.to_string().into(), "nx".into()];
+    let window = &window[..if run.value(0) == "1" { 1 } else { 2 }];
+    run.program(&[("incr", &[]), ("pexpire", window), ("pttl", &[])], with_time_left)
 }
 
 fn read_hits(run: &Run<'_, '_, '_>) -> Planned {
-    Plan::single(Operation::Get(run.key()?), |effect| {
-        let left = Reply::Integer(if effect.entry.is_some() { in_ms(effect.ttl) } else { -2 });
-        Ok(Reply::Array(vec![effect.string()?.into(), left]))
-    })
+    run.program(&[("get", &[]), ("pttl", &[])], with_time_left)
 }
 
 /// Increments a fixed-window rate-limit counter. The window starts at the first increment.
 ///
 /// `step` is the index of the argument that holds the increment. `window` is the index of the argument that
 /// holds the window length in seconds.
-fn count_in_window(
-    run: &Run<'_, '_, '_>,
-    [step, window]: [usize; 2],
-    finish: fn(Effect) -> CommandResult,
-) -> Planned {
-    let rmw = Rmw { ttl: Ttl::SetIfNone(run.time(window, EX)?), ..change(Change::Add(run.integer(step)?)) };
-    Plan::rmw(run.key()?, rmw, finish)
+fn count_in_window(run: &Run<'_, '_, '_>, [step, window]: [usize; 2], finish: Finish) -> Planned {
+    let window = [run.integer(window)?.to_string().into(), "nx".into()];
+    run.program(&[("incrby", &[run.value(step)]), ("expire", &window), ("pttl", &[])], finish)
 }
 
-fn with_time_left(Effect { number, ttl, .. }: Effect) -> CommandResult {
-    Ok(Reply::Array(vec![Reply::Integer(number), Reply::Integer(in_ms(ttl))]))
+/// Replies with the first and the last reply of a program.
+fn with_time_left(replies: &mut dyn Iterator<Item = Reply>) -> CommandResult {
+    Ok(Reply::Array(vec![first(replies)?, replies.last().unwrap_or(Reply::Null).into_result()?]))
 }
 
 /// Treats the script's key as a glob pattern, deletes all matching keys, and replies with the number deleted.
@@ -324,11 +319,11 @@ fn delete_matching(run: &Run<'_, '_, '_>) -> Planned {
         for names in search.found.chunks(crate::resp::requester::OPERATIONS_MAX) {
             let deletes =
                 names.iter().map(|name| Ok(Operation::Delete(database.key(name)?, Condition::Always)));
-            let effects = requester
+            let replies = requester
                 .execute(deletes.collect::<Result<_, Error>>()?)
                 .await
                 .map_err(Error::non_retryable)?;
-            deleted += effects.iter().filter(|effect| effect.is_written).count();
+            deleted += replies.iter().filter(|reply| **reply == true.into()).count();
         }
         Ok(Reply::count(deleted))
     })

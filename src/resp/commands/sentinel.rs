@@ -6,10 +6,9 @@
 
 use super::cluster::id;
 use super::{Call, Planned, reply};
+use crate::commands::{Error, Reply, excerpt};
 use crate::node::Readiness;
 use crate::resp::Port;
-use crate::resp::error::{Error, excerpt};
-use crate::resp::reply::Reply;
 use crate::types::NodeId;
 
 pub(super) fn role(call: &mut Call<'_, '_>) -> Planned {
@@ -51,7 +50,7 @@ pub(super) fn sentinel(call: &mut Call<'_, '_>) -> Planned {
             Reply::Array(sentinels.collect())
         }
         ("slaves" | "replicas", 3) => Reply::Array(Vec::new()),
-        ("ckquorum", 3) if is_serving => Reply::Status("OK every node is a master, so no quorum is needed"),
+        ("ckquorum", 3) if is_serving => Reply::status("OK every node is a master, so no quorum is needed"),
         ("ckquorum", 3) => return Err(Error::with_code("NOQUORUM", format!("this node is {}", call.role()))),
         ("myid", 2) => Reply::bulk(id(node.id())),
         _ => return Err(call.unknown_subcommand()),

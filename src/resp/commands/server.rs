@@ -1,19 +1,15 @@
 //! Connection and server commands. Clients send most of these during connection setup.
 
-use std::fmt::Write as _;
-
-use super::{Call, Class, Planned, Spec, TABLE, key_indexes, reply};
+use super::{Call, Class, Planned, Spec, TABLE, reply};
+use crate::commands::{Error, KeyPositions, Reply, excerpt};
 use crate::node::Readiness;
 use crate::resp::Port;
-use crate::resp::error::{Error, excerpt};
-use crate::resp::reply::{Reply, RespVersion};
+use crate::resp::reply::RespVersion;
 use crate::resp::session::{Client, Replies};
-use crate::security::Right;
-use crate::types::Database;
-use crate::types::glob;
+use crate::types::{Database, glob};
 
 /// The Redis version that shoal reports. Clients check it to decide which commands they can use.
-const REDIS_VERSION: &str = "7.2.4";
+pub(super) const REDIS_VERSION: &str = "7.2.4";
 /// Maximum length of a client name or library name.
 const NAME_BYTES_MAX: usize = 256;
 /// Maximum number of `CONFIG GET` patterns. This bounds CPU time, because each pattern is matched against
@@ -83,7 +79,7 @@ pub(super) fn quit(call: &mut Call<'_, '_>) -> Planned {
 
 pub(super) fn reset(call: &mut Call<'_, '_>) -> Planned {
     call.session.reset();
-    reply(Reply::Status("RESET"))
+    reply(Reply::status("RESET"))
 }
 
 pub(super) fn ping(call: &mut Call<'_, '_>) -> Planned {
@@ -92,7 +88,7 @@ pub(super) fn ping(call: &mut Call<'_, '_>) -> Planned {
         (_, Readiness::Joining) => Err(Error::from_static("LOADING", "shoal is joining the cluster")),
         (_, Readiness::Stopping) => Err(Error::from_static("LOADING", "shoal is shutting down")),
         (2, Readiness::Serving) => reply(Reply::Bulk(call.value(1))),
-        (_, Readiness::Serving) => reply(Reply::Status("PONG")),
+        (_, Readiness::Serving) => reply(Reply::status("PONG")),
     }
 }
 
@@ -203,8 +199,8 @@ fn describe(spec: &Spec) -> Reply {
         Class::Write => ("write", "@write"),
         Class::Server | Class::NoAuth => ("fast", "@connection"),
     };
-    let [flags, categories] = [flag, category].map(|word| Reply::Array(vec![Reply::Status(word)]));
-    let [first, last, step] = spec.keys.map(Reply::Integer);
+    let [flags, categories] = [flag, category].map(|word| Reply::Array(vec![Reply::status(word)]));
+    let [first, last, step] = spec.keys.0.map(Reply::Integer);
     Reply::Array(vec![
         Reply::bulk(spec.name),
         Reply::Integer(spec.arity),
@@ -224,16 +220,18 @@ fn keys(call: &Call<'_, '_>) -> Result<impl Iterator<Item = usize> + use<>, Erro
         _ if !spec.accepts_arity(length) => {
             return Err(Error::new("Invalid number of arguments specified for command"));
         }
-        _ if spec.name.starts_with("eval") => [3, call.integer(4)?.clamp(0, length as i64) + 2, 1],
-        [0, ..] => return Err(Error::new("The command has no key arguments")),
+        _ if spec.name.starts_with("eval") => {
+            KeyPositions([3, call.integer(4)?.clamp(0, length as i64) + 2, 1])
+        }
+        KeyPositions::NONE => return Err(Error::new("The command has no key arguments")),
         keys => keys,
     };
-    Ok(key_indexes(keys, length))
+    Ok(keys.indexes(length))
 }
 
 pub(super) fn config(call: &mut Call<'_, '_>) -> Planned {
     if call.keyword(1) != "get" || call.len() < 3 {
-        return Err(Error::new(
+        return Err(Error::unsupported(
             "only CONFIG GET is supported; to change settings, use command-line flags, or edit the configuration file and run `shoal reload`",
         ));
     }
@@ -257,71 +255,4 @@ pub(super) fn config(call: &mut Call<'_, '_>) -> Planned {
         |name: &str| patterns.iter().any(|pattern| glob::matches(pattern.as_bytes(), name.as_bytes()));
     let wanted = settings.into_iter().filter(|(name, _)| is_wanted(name));
     reply(Reply::map(wanted.map(|(name, value): (_, String)| (name, Reply::bulk(value)))))
-}
-
-/// Implements `INFO`. The statistics sections require the `read` or `metrics` permission. The other sections
-/// are always returned, because clients need them during connection setup.
-pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
-    let (shared, port) = (call.session.shared, call.session.port);
-    let (node, metrics, readings) = (&shared.edge.node, &shared.edge.node.metrics, shared.edge.readings());
-    let (uptime, version) = (node.clock.uptime().as_secs(), env!("CARGO_PKG_VERSION"));
-    let mut sections = vec![
-        (
-            "Server",
-            format!(
-                "redis_version:{REDIS_VERSION} shoal_version:{version} redis_mode:{} arch_bits:{} run_id:{} tcp_port:{} \
-             uptime_in_seconds:{uptime}",
-                port.mode(),
-                usize::BITS,
-                super::cluster::id(node.id()),
-                shared.endpoints.plain.1,
-            ),
-        ),
-        ("Persistence", format!("loading:{}", u8::from(call.readiness() != Readiness::Serving))),
-        ("Replication", format!("role:{} connected_slaves:0 master_repl_offset:0", call.role())),
-        ("Cluster", format!("cluster_enabled:{}", u8::from(port == Port::Cluster))),
-    ];
-    let principal = &call.session.requester()?.principal;
-    if [Right::Read, Right::Metrics].iter().any(|right| principal.check_any(*right).is_ok()) {
-        // Estimate the cluster's key count from this node's count. `DBSIZE` is more precise, but has to
-        // query every member.
-        let members = node.ring().members().len();
-        let keys = readings.entries * members / members.min(readings.copies).max(1);
-        sections.extend([
-            ("Clients", format!("connected_clients:{}", shared.clients.open.lock().len())),
-            (
-                "Memory",
-                format!(
-                    "used_memory:{} maxmemory:{} maxmemory_policy:{}",
-                    readings.bytes,
-                    readings.bytes_max,
-                    node.eviction_policy()
-                ),
-            ),
-            (
-                "Stats",
-                format!(
-                    "keyspace_hits:{} keyspace_misses:{} evicted_keys:{} expired_keys:{}",
-                    metrics.hits.get(),
-                    metrics.misses.get(),
-                    metrics.evictions.get(),
-                    metrics.expirations.get(),
-                ),
-            ),
-            (
-                "Keyspace",
-                if keys > 0 { format!("db0:keys={keys},expires=0,avg_ttl=0") } else { String::new() },
-            ),
-        ]);
-    }
-    let is_requested =
-        |name: &str| call.command.from(1).any(|section| section.eq_ignore_ascii_case(name.as_bytes()));
-    let wants_all = call.len() == 1 || ["all", "default", "everything"].into_iter().any(is_requested);
-    let mut text = String::new();
-    for (name, fields) in sections.iter().filter(|(name, _)| wants_all || is_requested(name)) {
-        let lines: String = fields.split_whitespace().map(|field| format!("{field}\r\n")).collect();
-        // Writing to a `String` cannot fail.
-        let _ = write!(text, "{}# {name}\r\n{lines}", if text.is_empty() { "" } else { "\r\n" });
-    }
-    reply(Reply::Text(text))
 }

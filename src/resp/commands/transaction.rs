@@ -1,26 +1,21 @@
-//! `MULTI`, `EXEC` and `WATCH`.
-//!
-//! Transactions are not atomic or isolated, because their keys may be on different nodes. Each command is
-//! atomic by itself, but commands from other clients may run in between.
-//!
-//! Invariant: the first write to a watched key succeeds only if the key is unchanged since `WATCH`. The usual
-//! check-and-set loop on a single key therefore never loses an update.
+//! `MULTI`, `EXEC` and `WATCH`: the state of a connection's transaction. [`Exec`] executes it.
 
 use std::collections::HashMap;
 use std::mem::take;
 
+use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::strings::change;
-use super::{Call, Class, Plan, Planned, Spec, reply};
-use crate::node::Operation;
-use crate::resp::error::{CommandResult, Error};
+use super::data::on_key;
+use super::{Call, Class, Plan, Planned, Spec, plan_now, reply};
+use crate::commands::{self, Error, Program, Reply};
+use crate::node::{Operation, Outcome};
+use crate::resp::error::CommandResult;
+use crate::resp::exec::{Effects, Exec};
 use crate::resp::parser::Command;
-use crate::resp::reply::Reply;
 use crate::resp::requester::Requester;
 use crate::runtime::SMALL_VALUE_BYTES;
-use crate::types::rmw::{Change, Guard, Rmw, Ttl};
-use crate::types::{Condition, Key, Version};
+use crate::types::{Condition, Key, Slot, SlotSet, UnixMs, Version};
 
 /// The memory overhead of each watched key. A hash table that has just grown is 7/16 full.
 const WATCH_OVERHEAD_BYTES: usize = size_of::<(Key, Option<Version>)>() * 16 / 7;
@@ -29,7 +24,7 @@ const WATCH_OVERHEAD_BYTES: usize = size_of::<(Key, Option<Version>)>() * 16 / 7
 #[derive(Default)]
 pub(crate) struct Transaction {
     /// The commands queued since `MULTI`, or `None` outside a transaction.
-    queued: Option<Vec<Command>>,
+    queued: Option<Vec<(&'static Spec, Command)>>,
     /// Whether a command was rejected since `MULTI`. If so, `EXEC` aborts the transaction.
     has_failed: bool,
     watched: Watched,
@@ -66,16 +61,16 @@ impl Transaction {
         self.has_failed |= self.is_open();
     }
 
-    pub(crate) fn queue(&mut self, command: Command, bytes_max: usize) -> CommandResult {
+    pub(super) fn queue(&mut self, spec: &'static Spec, command: Command, bytes_max: usize) -> CommandResult {
         if self.bytes() + command.memory_bytes() > bytes_max {
             self.fail();
-            return Err(Error::new(format!(
+            return Err(Error::too_large(format!(
                 "transaction too large: queued commands are limited to {bytes_max} bytes"
             )));
         }
         self.queued_bytes += command.memory_bytes();
-        self.queued.get_or_insert_default().push(command.detached());
-        Ok(Reply::Status("QUEUED"))
+        self.queued.get_or_insert_default().push((spec, command.detached()));
+        Ok(Reply::status("QUEUED"))
     }
 
     /// Adds watched keys. A key that is already watched keeps its original version.
@@ -92,8 +87,9 @@ impl Transaction {
 impl Watched {
     /// Reads the current versions of `keys`.
     pub(crate) async fn read(requester: &Requester, keys: Vec<Key>) -> Result<Watched, Error> {
-        let effects = requester.execute(keys.iter().cloned().map(Operation::Get).collect()).await?;
-        let versions = effects.into_iter().map(|effect| effect.entry.map(|entry| entry.version));
+        let wall = requester.edge.node.clock.wall();
+        let reads = keys.iter().map(|key| on_key("metadata", key.clone(), &[], wall));
+        let versions = requester.execute(reads.collect()).await?.into_iter().map(|reply| version(&reply));
         Ok(Watched { versions: keys.into_iter().zip(versions).collect(), bytes: 0 })
     }
 
@@ -101,30 +97,72 @@ impl Watched {
         self.versions.is_empty()
     }
 
-    pub(crate) async fn is_unchanged(&self, requester: &Requester) -> Result<bool, Error> {
-        Ok(Watched::read(requester, self.versions.keys().cloned().collect()).await?.versions == self.versions)
+    pub(crate) fn contains(&self, key: &Key) -> bool {
+        self.versions.contains_key(key)
+    }
+
+    pub(crate) fn slots(&self) -> SlotSet {
+        self.versions.keys().map(Key::slot).collect()
+    }
+
+    /// Returns whether the selected keys still have the versions that `WATCH` read.
+    pub(crate) async fn is_unchanged(
+        &self,
+        requester: &Requester,
+        is_selected: impl Fn(&Key) -> bool,
+    ) -> Result<bool, Error> {
+        let keys = self.keys(is_selected);
+        let current =
+            if keys.is_empty() { Watched::default() } else { Watched::read(requester, keys).await? };
+        Ok(current.versions.iter().all(|(key, version)| self.versions[key] == *version))
+    }
+
+    /// Takes the current version of `key` if its value is `own`, which the transaction itself has written.
+    pub(crate) async fn adopt(&mut self, requester: &Requester, key: &Key, own: Option<&Bytes>) {
+        let Some(version) = self.versions.get_mut(key) else { return };
+        match (requester.perform(&Operation::Get(key.clone())).await, own) {
+            (Ok(Outcome::Hit(entry)), Some(own)) if entry.value == own => *version = Some(entry.version),
+            (Ok(Outcome::Miss(_) | Outcome::Gone), None) => *version = None,
+            _ => {}
+        }
+    }
+
+    /// Makes `program` end with the versions of the watched keys in `slot`, for [`Watched::advance`].
+    pub(crate) fn track(&self, slot: Slot, program: &mut Program, wall: UnixMs) {
+        let calls = self.keys_in(slot).into_iter().map(|key| commands::Call::new("metadata", key, []));
+        program.append(Program::of(calls, wall).expect("a guarded slot should have a watched key"));
+    }
+
+    /// Takes the versions that a tracked program left behind from its replies.
+    pub(crate) fn advance(&mut self, slot: Slot, replies: &[Reply]) {
+        let keys = self.keys_in(slot).into_iter().rev();
+        self.versions.extend(keys.zip(replies.iter().rev().map(version)));
+    }
+
+    /// Makes `program` depend on the watched keys in `slot`.
+    pub(crate) fn guard(&self, slot: Slot, program: &mut Program) {
+        for key in self.keys_in(slot) {
+            let condition =
+                self.versions[&key].map_or(Condition::Absent, |version| Condition::Versions(vec![version]));
+            program.watch(key, condition);
+        }
+    }
+
+    pub(crate) fn keys_in(&self, slot: Slot) -> Vec<Key> {
+        self.keys(|key| key.slot() == slot)
+    }
+
+    /// Returns the selected keys, sorted so that a simulation is repeatable.
+    fn keys(&self, is_selected: impl Fn(&Key) -> bool) -> Vec<Key> {
+        let mut keys: Vec<Key> = self.versions.keys().filter(|key| is_selected(key)).cloned().collect();
+        keys.sort_unstable_by_key(Key::position);
+        keys
     }
 }
 
-/// If `operation` writes a watched key, makes the write conditional on the version that `WATCH` read, and
-/// removes the key from `watched`. Returns the operation and whether a condition was added.
-pub(crate) fn guard(operation: Operation, watched: &mut Watched) -> (Operation, bool) {
-    let version = operation.is_write().then(|| watched.versions.remove(operation.key())).flatten();
-    let Some(version) = version else { return (operation, false) };
-    let condition = version.map_or(Condition::Absent, |version| Condition::Versions(vec![version]));
-    let guarded = match operation {
-        Operation::Put(key, new, Condition::Always) => Operation::Put(key, new, condition),
-        // `SET NX` on a watched key must check both that the key is absent and that it has not changed since
-        // `WATCH`. `Operation::Put` can hold only one condition, so use a read-modify-write instead.
-        Operation::Put(key, new, _) => {
-            let (guards, ttl) = (vec![Guard::Absent], Ttl::Set(new.ttl));
-            Operation::Rmw(key, Box::new(Rmw { condition, guards, ttl, ..change(Change::Set(new.value)) }))
-        }
-        Operation::Delete(key, _) => Operation::Delete(key, condition),
-        Operation::Rmw(key, rmw) => Operation::Rmw(key, Box::new(Rmw { condition, ..*rmw })),
-        read @ Operation::Get(_) => read,
-    };
-    (guarded, true)
+/// Returns the version in the reply to `metadata`.
+fn version(reply: &Reply) -> Option<Version> {
+    if let Reply::Metadata(entry) = reply { Some(entry.version) } else { None }
 }
 
 pub(super) fn multi(call: &mut Call<'_, '_>) -> Planned {
@@ -136,37 +174,36 @@ pub(super) fn multi(call: &mut Call<'_, '_>) -> Planned {
 }
 
 pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
-    match end(call)? {
-        Transaction { has_failed: true, .. } => {
-            Err(Error::from_static("EXECABORT", "Transaction discarded because of previous errors."))
-        }
-        Transaction { queued, watched, .. } => {
-            let (queued, node) = (queued.unwrap_or_default(), &call.session.shared.edge.node);
-            // While the cluster has fewer than `--quorum` nodes, conditional writes fail but unconditional
-            // writes succeed. Reject the whole transaction up front, so that it is not partially applied.
-            if let Err(error) = node.lifecycle.quorum.check(&node.ring())
-                && queued.iter().any(|command| needs_quorum(call, command, &watched))
-            {
-                call.session.shared.edge.count_failure(&error);
-                return Err(error.into());
-            }
-            Ok(Plan::Exec(queued, watched))
-        }
+    let Transaction { queued, watched, has_failed, .. } = end(call)?;
+    if has_failed {
+        return Err(Error::from_static("EXECABORT", "Transaction discarded because of previous errors."));
     }
+    let database = call.session.database;
+    plan_all(call, queued.unwrap_or_default(), watched).inspect_err(|_| call.session.database = database)
 }
 
-/// Returns whether a queued command needs the cluster to have at least `--quorum` nodes. If any key is
-/// watched, all writes do. Otherwise, unconditional writes such as a plain `SET` or `DEL` are exempt.
-fn needs_quorum(exec: &mut Call<'_, '_>, command: &Command, watched: &Watched) -> bool {
-    let Some(spec) = Spec::find(command.get(0)).filter(|spec| spec.class == Class::Write) else {
-        return false;
-    };
-    match (spec.plan)(&mut Call { name: spec.name, command, session: exec.session }) {
-        Ok(Plan::Keys(operations, _)) => {
-            !watched.is_empty() || operations.iter().any(Operation::is_conditional)
-        }
-        plan => plan.is_ok_and(|plan| plan.may_write()),
+fn plan_all(exec: &mut Call<'_, '_>, queued: Vec<(&'static Spec, Command)>, watched: Watched) -> Planned {
+    let mut transaction = Exec::new(exec.requester()?, watched);
+    for (spec, command) in queued {
+        let plan = plan_now(exec.session, spec, &command);
+        let is_writing_job = spec.class == Class::Write && matches!(plan, Ok(Plan::Sequential(_)));
+        let key = |index| exec.session.database.key(command.get(index)).ok();
+        let mut watched = spec.keys.indexes(command.len()).filter_map(|index| {
+            key(index).filter(|key| transaction.is_watching(key)).map(|key| (key, index))
+        });
+        // A job cannot check watched keys. `MSETNX` need not, because it overwrites nothing.
+        let effects = match spec.name {
+            _ if !is_writing_job => Effects::None,
+            "msetnx" => {
+                Effects::Creates(watched.map(|(key, index)| (key, command.value(index + 1))).collect())
+            }
+            _ if watched.next().is_some() => return Err(Program::CROSS_SLOT),
+            "flushdb" | "flushall" => Effects::Flush,
+            _ => Effects::Creates(Vec::new()),
+        };
+        transaction.push(plan, effects)?;
     }
+    transaction.into_plan()
 }
 
 pub(super) fn discard(call: &mut Call<'_, '_>) -> Planned {
@@ -175,7 +212,7 @@ pub(super) fn discard(call: &mut Call<'_, '_>) -> Planned {
 
 fn end(call: &mut Call<'_, '_>) -> Result<Transaction, Error> {
     if !call.session.transaction.is_open() {
-        return Err(Error::new(format!("{} without MULTI", call.name.to_ascii_uppercase())));
+        return Err(Error::new(format!("{} without MULTI", call.spec.name.to_ascii_uppercase())));
     }
     Ok(take(&mut call.session.transaction))
 }
@@ -186,7 +223,7 @@ pub(super) fn watch(call: &mut Call<'_, '_>) -> Planned {
         return Err(Error::new("WATCH inside MULTI is not allowed"));
     }
     if transaction.bytes() + call.command.memory_bytes() > bytes_max {
-        return Err(Error::new(format!(
+        return Err(Error::too_large(format!(
             "too many watched keys: their total size is limited to {bytes_max} bytes"
         )));
     }

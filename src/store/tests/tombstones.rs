@@ -5,6 +5,8 @@
 //! compare it with. Instead, the store compares times. Each copy carries the time at which it was last known
 //! to be up to date, and the store accepts the copy only if that time is after the mark.
 
+use shoal_types::Cause;
+
 use super::*;
 
 #[test]

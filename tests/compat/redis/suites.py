@@ -32,7 +32,8 @@ COMMANDS = """get set setex psetex setnx getset getdel getex mget mset msetnx de
     setrange incr decr incrby decrby incrbyfloat ttl pttl expiretime pexpiretime expire pexpire expireat pexpireat persist dbsize scan
     keys randomkey flushdb flushall hello auth ping echo quit reset select client|id client|info client|list client|setname
     client|getname client|no-evict client|reply command info time role readonly readwrite asking config|get object function|flush
-    multi exec discard watch unwatch hset hmset hget hmget hgetall hdel hexists hlen hkeys hvals hincrby""".split()
+    multi exec discard watch unwatch hset hmset hget hmget hgetall hdel hexists hlen hkeys hvals hincrby
+    hincrbyfloat hsetnx hstrlen hrandfield hscan rename renamenx copy memory|usage""".split()
 SCRIPTS = ["eval", "evalsha", "script|load", "script|exists", "script|flush"]
 
 

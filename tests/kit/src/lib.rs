@@ -7,6 +7,7 @@
 
 #![allow(missing_docs, reason = "most test helpers are self-explanatory")]
 
+pub mod baseline;
 pub mod cluster;
 pub mod files;
 pub mod full;

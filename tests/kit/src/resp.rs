@@ -6,6 +6,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
+use crate::node::Node;
 use crate::process::{WAIT_TIMEOUT, cpu_seconds, poll};
 
 /// The maximum number of commands in flight on a connection.
@@ -67,7 +68,7 @@ impl Client {
             for command in commands {
                 bytes.extend(encode(&command.as_ref().split(' ').collect::<Vec<_>>()));
             }
-            self.0.get_mut().write_all(&bytes).expect("server should accept commands");
+            self.send(&bytes);
             replies.extend(commands.iter().map(|_| self.reply()));
         }
         replies
@@ -133,7 +134,12 @@ impl Client {
         value.unwrap_or_else(|| panic!("{field} not found in {info:?}")).to_owned()
     }
 
-    fn reply(&mut self) -> Reply {
+    /// Sends encoded commands without waiting for their replies.
+    pub fn send(&mut self, commands: &[u8]) {
+        self.0.get_mut().write_all(commands).expect("server should accept commands");
+    }
+
+    pub fn reply(&mut self) -> Reply {
         let mut line = String::new();
         self.0.read_line(&mut line).expect("server should reply");
         let (kind, rest) = line.trim_end().split_at_checked(1).expect("connection should stay open");
@@ -202,4 +208,14 @@ pub fn cpu_per_pipeline(
         }
     }
     (cpu_seconds(pids) - before) * 1e6 / sent as f64
+}
+
+/// Finds the address of the additional Redis listener for `mode` in the node's log.
+pub fn redis_port(node: &Node, mode: &str) -> SocketAddr {
+    let find = || {
+        let lines = node.log().with_message("listening for Redis clients");
+        lines.iter().find(|line| line["mode"] == mode)?["address"].as_str()?.parse().ok()
+    };
+    assert!(poll(WAIT_TIMEOUT, || find().is_some()), "{}", node.log().tail(20));
+    find().expect("node should log the listener address")
 }

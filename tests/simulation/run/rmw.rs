@@ -5,6 +5,7 @@
 //! delete.
 //!
 //! Each append adds a unique token, so the final value shows how often each append was applied. Appends are
+//! sent in short pipelines, and replicated as deltas once the value is long enough. They are
 //! allowed the same anomalies as conditional writes.
 
 use std::collections::BTreeMap;
@@ -16,7 +17,7 @@ use rand::rngs::StdRng;
 use tokio::time::{Duration, sleep};
 
 use super::{CLIENTS, WORKLOAD_MS, Workload, now_ms};
-use crate::client::{Client, Failure, redis};
+use crate::client::{Client, Failure, redis, redis_pipeline};
 use crate::history::check_availability;
 use crate::operation::{Action, Operation, Outcome};
 use crate::schedule::Schedule;
@@ -41,7 +42,7 @@ pub(super) type Append = (Operation, Option<bool>);
 
 impl Workload {
     /// Picks a random node. Returns `None` if that node has not started yet.
-    fn random_node(&self, random: &mut StdRng) -> Option<usize> {
+    pub(super) fn random_node(&self, random: &mut StdRng) -> Option<usize> {
         Some(random.random_range(0..self.schedule.total_nodes())).filter(|node| self.is_started(*node))
     }
 
@@ -70,12 +71,22 @@ impl Workload {
         let mut appends = Vec::new();
         while now_ms() < WORKLOAD_MS {
             if let Some(node) = self.random_node(&mut random) {
-                let token = format!("{number}-{}", appends.len());
-                let mut append = self.begin_on_append_key(node, Action::Create(token.clone()));
-                let command = format!("APPEND k{APPEND_KEY} {token},");
-                let (outcome, is_applied) = to_outcome(redis(self.address(node), &command).await);
-                append.end = Some((self.history.borrow_mut().next_time(now_ms()), outcome));
-                appends.push((append, is_applied));
+                let tokens = (appends.len()..)
+                    .take(random.random_range(1..3))
+                    .map(|count| format!("{number}-{count}"));
+                let begin = |token| self.begin_unrecorded(APPEND_KEY, node, Action::Create(token));
+                let begun: Vec<Operation> = tokens.map(begin).collect();
+                let command = |append: &Operation| {
+                    format!("APPEND k{APPEND_KEY} {},", append.action.value().unwrap_or_default())
+                };
+                let replies =
+                    redis_pipeline(self.address(node), &Vec::from_iter(begun.iter().map(command))).await;
+                for (index, mut append) in begun.into_iter().enumerate() {
+                    let (outcome, is_applied) =
+                        to_outcome(replies.clone().map(|replies| replies[index].concat()));
+                    append.end = Some((self.history.borrow_mut().next_time(now_ms()), outcome));
+                    appends.push((append, is_applied));
+                }
             }
             sleep(Duration::from_millis(random.random_range(APPEND_PAUSE_MS))).await;
         }
@@ -87,11 +98,17 @@ impl Workload {
     /// - No append is applied twice.
     /// - An append that failed with a retryable error is not applied.
     /// - An acknowledged append is in the final value, unless an allowed anomaly explains the loss.
+    /// - All nodes return the same final value.
     /// - An append fails only under the faults that allow a conditional write to fail.
     pub(super) async fn check_appends(&self, appends: &[Append]) {
-        let mut read = self.begin_on_append_key(0, Action::Get);
+        let mut read = self.begin_unrecorded(APPEND_KEY, 0, Action::Get);
         let value = redis(self.address(0), &format!("GET k{APPEND_KEY}")).await.unwrap_or_default();
         read.end = Some((self.history.borrow_mut().next_time(now_ms()), Outcome::Missing));
+        for node in 1..self.schedule.total_nodes() {
+            if redis(self.address(node), &format!("GET k{APPEND_KEY}")).await.unwrap_or_default() != value {
+                self.fail(format!("replicas of the appended value differ: node1 and node{}", node + 1));
+            }
+        }
         let mut counts = BTreeMap::<&str, usize>::new();
         value.split(',').for_each(|token| *counts.entry(token).or_default() += 1);
         let count = |append: &Operation| *counts.get(append.action.value().unwrap_or_default()).unwrap_or(&0);
@@ -119,16 +136,15 @@ impl Workload {
         }
     }
 
-    /// Starts an operation on `APPEND_KEY`. The operation is not added to the history, because the history
-    /// checker does not model appends. `check_appends` checks them instead.
-    fn begin_on_append_key(&self, node: usize, action: Action) -> Operation {
+    /// Starts an operation that is not added to the history, because the history checker does not model it.
+    pub(super) fn begin_unrecorded(&self, key: usize, node: usize, action: Action) -> Operation {
         let start = self.history.borrow_mut().next_time(now_ms());
-        Operation { client: CLIENTS + 1, node, key: APPEND_KEY, action, start, end: None }
+        Operation { client: CLIENTS + 1, node, key, action, start, end: None }
     }
 }
 
 /// Returns the outcome of an append, and whether it was applied.
-fn to_outcome(reply: Result<String, Failure>) -> (Outcome, Option<bool>) {
+pub(super) fn to_outcome(reply: Result<String, Failure>) -> (Outcome, Option<bool>) {
     match reply {
         Ok(reply) if reply.starts_with(':') => (Outcome::Stored { version: String::new() }, Some(true)),
         Ok(reply) if reply.starts_with("-TRYAGAIN this node has not joined") => {

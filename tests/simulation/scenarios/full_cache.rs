@@ -202,6 +202,23 @@ fn writes_from_the_other_side_survive_expirations_when_a_partition_heals() {
     }
 }
 
+/// The same, but node 1 restarts during the partition, and so does not know that node 2 exists.
+#[test]
+fn writes_from_the_other_side_survive_expirations_on_a_node_that_restarts_in_a_partition() {
+    for seed in seeds() {
+        let mut cluster = FullCluster::start(seed, 3);
+        cluster.isolate(2, 3);
+        cluster.inner.world.kill(1);
+        cluster.inner.world.start(1, 3);
+        cluster.inner.wait(RECOVERY_MS);
+        cluster.each(2, KEYS, "SET", "new");
+        cluster.pipeline(0, KEYS.map(|key| format!("SET {{k{key}}}other x PX 300")).collect());
+        cluster.inner.wait(3_000);
+        cluster.heal();
+        cluster.assert_values(0..3, KEYS, &["new"]);
+    }
+}
+
 /// Node 1 writes keys with a short TTL while its clock is ten minutes ahead. The keys expire and leave
 /// tombstones whose versions are ahead of node 0's clock.
 ///

@@ -56,7 +56,8 @@ anomalies! {
     /// applied.
     WriteAppliedTwice = "Write applied twice",
     /// A conditional write or a read-modify-write fails with "may have been applied". This is allowed while a
-    /// fault affects an owner of the key. Joins and graceful leaves do not count as faults here.
+    /// fault affects the key's primary, or may make another node the primary. Joins and graceful leaves do not
+    /// count as faults here.
     AmbiguousWrite = "Ambiguous writes",
 
     /// An acknowledged write is lost permanently. This is allowed if a node loses its data, and that node may
@@ -135,6 +136,7 @@ anomalies! {
 /// The rules that decide which anomalies a schedule allows for one key.
 pub(crate) struct AllowedAnomalies<'a> {
     schedule: &'a Schedule,
+    key: usize,
     /// The faults that may destroy the last replica of the key or make it unreachable. The list is
     /// precomputed because the checker needs it for every write/read pair.
     exceeds_tolerance: Vec<&'a Event>,
@@ -266,10 +268,16 @@ impl AllowedAnomalies<'_> {
         }
     }
 
-    /// Returns `true` if an owner of the key may have stopped responding during `op`.
+    /// Returns `true` if the key's primary may have stopped responding or been replaced during `op`.
     fn may_interrupt_commit(&self, op: OpContext) -> bool {
         let is_planned = |fault: &Fault| matches!(fault, Fault::Join { .. } | Fault::Leave { .. });
-        self.on_owners.iter().any(|event| event.affects(op) && !is_planned(&event.fault))
+        let (schedule, nodes) = (self.schedule, self.schedule.total_nodes());
+        let faults = schedule.active_faults(op.start_ms, op.end_ms);
+        let affected: BTreeSet<usize> = faults.flat_map(|event| event.fault.affected_nodes(nodes)).collect();
+        let rings = schedule.possible_owners(self.key, &affected);
+        let is_primary_safe =
+            rings.iter().all(|owners| owners[0] == rings[0][0]) && !affected.contains(&rings[0][0]);
+        !is_primary_safe && self.on_owners.iter().any(|event| event.affects(op) && !is_planned(&event.fault))
     }
 
     /// Returns `true` if, during `op`, a ring change overlaps a second fault that can keep writes from
@@ -362,7 +370,7 @@ impl Schedule {
     pub(crate) fn allowed_anomalies(&self, key: usize) -> AllowedAnomalies<'_> {
         let exceeds_tolerance =
             self.events.iter().filter(|event| self.exceeds_tolerance(event, key)).collect();
-        AllowedAnomalies { schedule: self, exceeds_tolerance, on_owners: self.faults_on_owners(key) }
+        AllowedAnomalies { schedule: self, key, exceeds_tolerance, on_owners: self.faults_on_owners(key) }
     }
 
     /// Returns `true` if `event` takes a node down and may leave no replica of `key` available.

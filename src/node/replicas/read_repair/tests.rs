@@ -9,13 +9,22 @@ fn id(name: &str) -> NodeId {
 /// Returns an entry written by node "w" at time `at`.
 fn entry(at: u64) -> Record {
     let version = Clock::new(&id("w")).next_version(UnixMs(at));
-    Record::Entry(Entry { value: b"value".as_slice().into(), content_type: None, version, expiry: None })
+    Record::Entry(Entry::empty(crate::types::Kind::String, version))
 }
 
 fn peeked(state: ReplicaState, record: Option<Record>) -> PeekResponse {
     let (silent_members, members) = (Vec::new(), Vec::new());
     let knowledge = record.as_ref().map_or(Knowledge::Nothing, |_| Knowledge::Held { lag_ms: 0 });
-    PeekResponse { record, knowledge, base: None, state, silent_members, members, at: UptimeMs(5) }
+    PeekResponse {
+        record,
+        is_unconfirmed: false,
+        knowledge,
+        base: None,
+        state,
+        silent_members,
+        members,
+        at: UptimeMs(5),
+    }
 }
 
 fn silent() -> Result<PeekResponse, LinkError> {

@@ -109,13 +109,14 @@ fn rolling_restart_allows_no_anomaly() {
 }
 
 #[test]
-fn write_is_ambiguous_only_if_an_owner_fails() {
+fn write_is_ambiguous_only_if_its_primary_fails() {
     let may_be_ambiguous = |fault, owners| {
         schedule(&[(fault, 1_000, 7_000)])
             .allowed_anomalies(key_on(owners))
             .may_interrupt_commit(op(3, (990, 1_100)))
     };
     assert!(may_be_ambiguous(CRASH_0, [0, 1]) && !may_be_ambiguous(CRASH_0, [1, 2]));
+    assert!(!may_be_ambiguous(CRASH_0, [1, 0]), "only the replica fails");
     assert!(!may_be_ambiguous(Fault::Leave { node: 0 }, [0, 1]));
 }
 

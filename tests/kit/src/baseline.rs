@@ -5,28 +5,28 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
-use shoal_kit::files::TempDir;
-use shoal_kit::http::connect;
-use shoal_kit::ports::unused_address;
-use shoal_kit::process::{Process, WAIT_TIMEOUT, poll};
-use shoal_kit::resp::Client;
+use crate::files::TempDir;
+use crate::http::connect;
+use crate::ports::unused_address;
+use crate::process::{Process, WAIT_TIMEOUT, poll};
+use crate::resp::Client;
 
 const SYNC_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(super) struct Pair {
-    pub(super) primary: Server,
-    pub(super) replica: Server,
+pub struct Pair {
+    pub primary: Server,
+    pub replica: Server,
 }
 
 impl Pair {
-    pub(super) fn start() -> Pair {
+    pub fn start() -> Pair {
         let primary = Server::start();
         Pair { replica: primary.add_replica(), primary }
     }
 
     /// Starts a primary and a replica that use `allkeys-lru`. Each server gets half of `total_bytes` for its
     /// entries.
-    pub(super) fn with_memory(total_bytes: usize) -> Pair {
+    pub fn with_memory(total_bytes: usize) -> Pair {
         let pair = Pair::start();
         for server in [&pair.primary, &pair.replica] {
             let mut client = server.client();
@@ -40,26 +40,26 @@ impl Pair {
         pair
     }
 
-    pub(super) fn pids(&self) -> Vec<u32> {
+    pub fn pids(&self) -> Vec<u32> {
         vec![self.primary.process.id(), self.replica.process.id()]
     }
 
     /// Kills the primary and promotes the replica, as Sentinel would.
-    pub(super) fn fail_over(&mut self) {
+    pub fn fail_over(&mut self) {
         self.primary.process.kill();
         assert_eq!(self.replica.client().query("REPLICAOF NO ONE").text(), "OK");
     }
 }
 
-pub(super) struct Server {
-    pub(super) address: SocketAddr,
+pub struct Server {
+    pub address: SocketAddr,
     process: Process,
     /// The working directory, where a replica saves the snapshot from its primary.
     _directory: TempDir,
 }
 
 impl Server {
-    pub(super) fn start() -> Server {
+    pub fn start() -> Server {
         // Redis cannot pick a free port itself (`--port 0` disables TCP), so pick one here.
         let (address, directory) = (unused_address(), TempDir::new());
         let mut command = Command::new("redis-server");
@@ -71,7 +71,7 @@ impl Server {
     }
 
     /// Starts a replica of this server and waits for its initial sync.
-    pub(super) fn add_replica(&self) -> Server {
+    pub fn add_replica(&self) -> Server {
         let replica = Server::start();
         let mut client = replica.client();
         assert_eq!(client.query(&format!("REPLICAOF 127.0.0.1 {}", self.address.port())).text(), "OK");
@@ -83,12 +83,12 @@ impl Server {
         replica
     }
 
-    pub(super) fn client(&self) -> Client {
+    pub fn client(&self) -> Client {
         Client::connect(self.address)
     }
 
     /// Returns the total CPU time used by the server and by the child processes that write its snapshots.
-    pub(super) fn cpu_seconds(&self) -> f64 {
+    pub fn cpu_seconds(&self) -> f64 {
         let mut client = self.client();
         let seconds = |field| client.info(field).parse::<f64>().expect("CPU time should be a number");
         ["used_cpu_sys", "used_cpu_user", "used_cpu_sys_children", "used_cpu_user_children"]

@@ -1,0 +1,255 @@
+//! Compares the CPU time per command between three shoal nodes and a Redis primary with one asynchronous
+//! replica, in interleaved rounds. CPU time is summed over all servers. Clients connect to one node,
+//! except on the cluster port.
+//!
+//! - `--base BINARY`: also measures another build of shoal.
+//! - `--rows TEXT`: measures only the rows whose name contains `TEXT`.
+//! - `--rounds N`: the number of rounds per row.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
+
+use shoal_kit::baseline::Pair;
+use shoal_kit::cluster::Cluster;
+use shoal_kit::measurements::{Measurements, flag};
+use shoal_kit::node::Node;
+use shoal_kit::process::cpu_seconds;
+use shoal_kit::resp::{Client, Reply, encode, redis_port};
+use shoal_types::Slot;
+
+const ROUND: Duration = Duration::from_millis(700);
+const FLAGS: &[&str] = &["--max-memory=512MiB", "--redis-cluster-listen=127.0.0.1:0"];
+
+/// One row of the table. In its commands, `#` stands for a key number, `HOT` for a key whose primary is
+/// another node, and `*N` for a value of `N` bytes.
+#[derive(Clone, Copy)]
+struct Row {
+    name: &'static str,
+    /// Runs for each key number before every round.
+    setup: &'static str,
+    /// The commands that count as one, separated by commas.
+    commands: &'static str,
+    keys: usize,
+    /// How many of those a pipeline has.
+    depth: usize,
+    clients: usize,
+    /// The highest allowed ratio to Redis.
+    limit: f64,
+}
+
+const fn row(name: &'static str, setup: &'static str, commands: &'static str) -> Row {
+    Row { name, setup, commands, keys: 20_000, depth: 1, clients: 50, limit: f64::INFINITY }
+}
+
+const STORE: &str = "SET key:# *100";
+const LIMITER: &str = "MULTI,INCR rate:#,EXPIRE rate:# 600,EXEC";
+
+const ROWS: [Row; 26] = [
+    row("GET", STORE, "GET key:#"),
+    row("GET miss", "", "GET none:#"),
+    row("SET", "", STORE),
+    row("SET EX", "", "SET key:# *100 EX 600"),
+    row("SET NX EX", "DEL lock:#", "SET lock:# *100 NX EX 600"),
+    row("DEL", STORE, "DEL key:#"),
+    row("INCR, one key", "", "INCR HOT"),
+    row("INCR, many keys", "", "INCR count:#"),
+    Row { limit: 5.0, ..row("MULTI INCR EXPIRE EXEC", "", LIMITER) },
+    Row { keys: 1000, ..row("HSET, 1000 fields", "", "HSET {HOT}hash field:# *20") },
+    Row { keys: 1000, ..row("HGET, 1000 fields", "HSET {HOT}hash field:# *20", "HGET {HOT}hash field:#") },
+    Row {
+        keys: 1,
+        limit: 12.0,
+        ..row("APPEND to 100 KB, one key", "SET {HOT}log *100000", "APPEND {HOT}log *10")
+    },
+    Row {
+        keys: 100,
+        limit: 12.0,
+        ..row("APPEND to 100 KB, many keys", "SET log:# *100000", "APPEND log:# *10")
+    },
+    row("MGET 100, hits", STORE, "MGET key:#"),
+    row("MGET 100, misses", "", "MGET none:#"),
+    Row { depth: 16, ..row("GET × 16", STORE, "GET key:#") },
+    Row { depth: 16, ..row("GET miss × 16", "", "GET none:#") },
+    Row { depth: 16, ..row("SET × 16", "", STORE) },
+    Row { depth: 16, limit: 6.0, ..row("INCR, one key × 16", "", "INCR HOT") },
+    Row { depth: 16, ..row("MULTI … × 16", "", LIMITER) },
+    Row { keys: 1000, ..row("GET 10 KB", "SET big:# *10000", "GET big:#") },
+    Row { keys: 1000, ..row("SET 10 KB", "", "SET big:# *10000") },
+    Row { keys: 100, limit: 5.0, ..row("SET 100 KB", "", "SET big:# *100000") },
+    Row { keys: 20, clients: 8, ..row("GET 1 MiB", "SET big:# *1048576", "GET big:#") },
+    Row { keys: 20, clients: 8, ..row("SET 1 MiB", "", "SET big:# *1048576") },
+    Row { clients: 1, ..row("SET, one client", "", STORE) },
+];
+
+/// A set of servers, and how clients use them.
+struct Target {
+    /// The address for each range of slots.
+    ranges: Vec<(RangeInclusive<usize>, SocketAddr)>,
+    pids: Vec<u32>,
+    /// Whether each pipeline ends with `WAIT 1`, so that Redis waits for its replica as shoal does.
+    waits: bool,
+}
+
+impl Target {
+    fn at(address: SocketAddr, pids: Vec<u32>) -> Target {
+        Target { ranges: vec![(0..=usize::MAX, address)], pids, waits: false }
+    }
+
+    fn plain_port(cluster: &Cluster) -> Target {
+        Target::at(cluster[1].address, cluster.running().map(Node::pid).collect())
+    }
+
+    fn cluster_port(cluster: &Cluster) -> Target {
+        let range = |range: &Reply| {
+            let [first, last, primary, ..] = range.array() else { panic!("invalid slot range {range:?}") };
+            let address = SocketAddr::new(cluster[1].address.ip(), primary.array()[1].integer() as u16);
+            (first.integer() as usize..=last.integer() as usize, address)
+        };
+        let slots = Client::connect(redis_port(&cluster[1], "cluster")).query("CLUSTER SLOTS");
+        Target { ranges: slots.array().iter().map(range).collect(), ..Target::plain_port(cluster) }
+    }
+
+    fn address_for(&self, key: &str) -> SocketAddr {
+        let slot = Slot::of(key.as_bytes()).index();
+        self.ranges.iter().find(|(slots, _)| slots.contains(&slot)).expect("ranges should cover all slots").1
+    }
+}
+
+/// The results of all rounds of one row on one target.
+#[derive(Default)]
+struct Results {
+    cpu_us: Measurements,
+    per_second: Measurements,
+    /// The response time of each pipeline.
+    latency_ms: Measurements,
+}
+
+/// Prints a Markdown table. Returns whether all rows are within their limits.
+pub(super) fn run() -> bool {
+    let (base, selected) = (flag("--base", String::new()), flag("--rows", String::new()));
+    let (redis, cluster) = (Pair::start(), Cluster::start_with(3, FLAGS));
+    let base = (!base.is_empty()).then(|| Cluster::start_with_binary(&base, 3, FLAGS));
+    let (hot, mut passed) = (cluster.key_owned_by(2), true);
+    println!(
+        "| Command | Redis, µs | With `WAIT 1` | shoal | Range | Limit | Cluster port | shoal ÷ base | Rate \
+         | Redis p50 / p99, ms | shoal p50 / p99, ms |\n|{}",
+        " --- |".repeat(11)
+    );
+    for row in ROWS.iter().filter(|row| row.name.contains(&selected)) {
+        let at_redis = || Target::at(redis.primary.address, redis.pids());
+        let targets = [
+            Some(at_redis()),
+            (!row.commands.contains("GET")).then(|| Target { waits: true, ..at_redis() }),
+            Some(Target::plain_port(&cluster)),
+            (!row.commands.contains("MGET")).then(|| Target::cluster_port(&cluster)),
+            base.as_ref().map(Target::plain_port),
+        ];
+        let mut results: [Results; 5] = Default::default();
+        for _ in 0..flag("--rounds", 5) {
+            for (target, results) in targets.iter().zip(&mut results) {
+                target.iter().for_each(|target| round(row, &hot, target, results));
+            }
+        }
+        let [redis, waiting, shoal, cluster_port, base] = &results;
+        let cell = |ratio: f64| if ratio.is_finite() { format!("{ratio:.2}") } else { "–".into() };
+        let cpu = |of: &Results, to: &Results| cell(of.cpu_us.divided_by(&to.cpu_us).median());
+        let latency =
+            |of: &Results| format!("{:.1} / {:.1}", of.latency_ms.median(), of.latency_ms.quantile(0.99));
+        let ratios = shoal.cpu_us.divided_by(&redis.cpu_us);
+        let cells = [
+            row.name.into(),
+            format!("{:.1}", redis.cpu_us.median()),
+            cpu(waiting, redis),
+            format!("**{}**", cpu(shoal, redis)),
+            format!("{:.2} to {:.2}", ratios.min(), ratios.max()),
+            cell(row.limit),
+            cpu(cluster_port, redis),
+            cpu(shoal, base),
+            cell(shoal.per_second.divided_by(&redis.per_second).median()),
+            latency(redis),
+            latency(shoal),
+        ];
+        println!("| {} |", cells.join(" | "));
+        passed &= ratios.median() <= row.limit;
+    }
+    passed
+}
+
+/// Keeps one pipeline in flight on each connection for one round, and adds the measurements to `results`.
+fn round(row: &Row, hot: &str, target: &Target, results: &mut Results) {
+    if !row.setup.is_empty() {
+        let mut setups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for number in 0..row.keys {
+            let address = target.address_for(&first_key(row.setup, hot, number));
+            setups.entry(address).or_default().push(expand(row.setup, hot, number));
+        }
+        setups.into_iter().for_each(|(address, commands)| _ = Client::connect(address).retrying(commands));
+    }
+    let pipelines = pipelines(row, hot, target);
+    let mut next: Vec<_> = pipelines.values().map(|pipelines| pipelines.iter().cycle()).collect();
+    let servers = pipelines.keys().enumerate().cycle().take(row.clients);
+    let mut clients: Vec<_> =
+        servers.map(|(server, address)| (server, Client::connect(*address), None)).collect();
+    let replies = row.depth * row.commands.split(',').count() + usize::from(target.waits);
+    let (started, before, mut commands) = (Instant::now(), cpu_seconds(&target.pids), 0.0);
+    loop {
+        let is_running = started.elapsed() < ROUND;
+        for (server, client, sent_at) in &mut clients {
+            if let Some(sent_at) = Option::<Instant>::take(sent_at) {
+                for reply in (0..replies).map(|_| client.reply()) {
+                    assert!(!matches!(reply, Reply::Error(_)), "{}: {reply:?}", row.name);
+                }
+                results.latency_ms.add(sent_at.elapsed().as_secs_f64() * 1e3);
+                commands += row.depth as f64;
+            }
+            if is_running {
+                *sent_at = Some(Instant::now());
+                client.send(next[*server].next().expect("each server should have a pipeline"));
+            }
+        }
+        if !is_running {
+            break;
+        }
+    }
+    results.cpu_us.add((cpu_seconds(&target.pids) - before) * 1e6 / commands);
+    results.per_second.add(commands / started.elapsed().as_secs_f64());
+}
+
+/// Encodes the row's pipelines for each of the target's addresses.
+fn pipelines(row: &Row, hot: &str, target: &Target) -> BTreeMap<SocketAddr, Vec<Vec<u8>>> {
+    // An `MGET` repeats its argument for 100 consecutive keys.
+    let width = if row.commands.starts_with("MGET") { 100 } else { 1 };
+    let command = |text: &str, first: usize| {
+        let more = (first + 1..first + width).map(|number| expand(&text["MGET".len()..], hot, number));
+        encode(&(expand(text, hot, first) + &more.collect::<String>()).split(' ').collect::<Vec<_>>())
+    };
+    let mut units: BTreeMap<_, Vec<Vec<u8>>> = BTreeMap::new();
+    for first in (0..row.keys).step_by(width) {
+        let unit = row.commands.split(',').flat_map(|text| command(text, first)).collect();
+        units.entry(target.address_for(&first_key(row.commands, hot, first))).or_default().push(unit);
+    }
+    let wait = if target.waits { encode(&["WAIT", "1", "0"]) } else { Vec::new() };
+    let join = |units: &[Vec<u8>]| [&units.concat()[..], &wait].concat();
+    units
+        .into_iter()
+        .map(|(address, units)| (address, units.chunks_exact(row.depth).map(join).collect()))
+        .collect()
+}
+
+fn first_key(commands: &str, hot: &str, number: usize) -> String {
+    expand(
+        commands.split(' ').nth(1).expect("row should have a key").split(',').next().unwrap_or_default(),
+        hot,
+        number,
+    )
+}
+
+fn expand(command: &str, hot: &str, number: usize) -> String {
+    let word = |word: &str| match word.strip_prefix('*') {
+        Some(bytes) => "v".repeat(bytes.parse().expect("size should be a number")),
+        None => word.replace("HOT", hot).replace('#', &format!("{number:012}")),
+    };
+    command.split(' ').map(word).collect::<Vec<_>>().join(" ")
+}

@@ -1,0 +1,169 @@
+//! A command with its arguments.
+//!
+//! Invariant: a call has as many arguments and keys as its row of the command table requires, and at least
+//! one key. Commands can therefore index them without checks.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use shoal_types::{Database, Key, integer, wire};
+use smallvec::SmallVec;
+
+use crate::table::UNKNOWN;
+use crate::{CopyOptions, Error, Flags, Spec, excerpt, string};
+
+/// A command with its keys and other arguments.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "Unchecked")]
+pub struct Call {
+    pub(crate) spec: &'static Spec,
+    keys: SmallVec<[Key; 1]>,
+    /// The arguments after the name. Those that are keys are empty here.
+    arguments: Vec<Argument>,
+    /// Whether the call is skipped if the previous one failed.
+    pub(crate) is_dependent: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Argument(#[serde(with = "wire::value")] Bytes);
+
+/// A call from another node, before its invariant is checked.
+#[derive(Deserialize)]
+struct Unchecked {
+    spec: &'static Spec,
+    keys: SmallVec<[Key; 1]>,
+    arguments: Vec<Argument>,
+    is_dependent: bool,
+}
+
+impl Call {
+    /// Creates the call that a client of `database` sent. `arguments` excludes the command's name.
+    ///
+    /// # Errors
+    /// Fails if a key is invalid, or if the number of arguments is wrong.
+    pub fn parse(
+        spec: &'static Spec,
+        database: Database,
+        arguments: impl Iterator<Item = Bytes>,
+    ) -> Result<Call, Error> {
+        let arguments = arguments.map(Argument).collect();
+        let mut call = Call { spec, keys: SmallVec::new(), arguments, is_dependent: false };
+        for index in spec.keys.indexes(call.len()) {
+            let database = match (spec.name, index) {
+                ("copy", 2) => CopyOptions::of(&call)?.database.unwrap_or(database),
+                _ => database,
+            };
+            call.keys.push(database.key(&std::mem::take(&mut call.arguments[index - 1]).0)?);
+        }
+        call.checked()
+    }
+
+    /// Creates a call of a command whose only key is its first argument. `arguments` are those after the key.
+    ///
+    /// # Panics
+    /// Panics if there is no such command, or if it takes a different number of arguments.
+    pub fn new(name: &str, key: Key, arguments: impl IntoIterator<Item = Bytes>) -> Call {
+        let spec = Spec::find(name).expect("command should exist");
+        let arguments = std::iter::once(Bytes::new()).chain(arguments).map(Argument).collect();
+        let call = Call { spec, keys: [key].into(), arguments, is_dependent: false };
+        call.checked().expect("arguments should match the command")
+    }
+
+    /// Makes the call depend on the previous one in its program. If that one fails, this one is skipped and
+    /// has the same error.
+    #[must_use]
+    pub fn if_ok(self) -> Call {
+        Call { is_dependent: true, ..self }
+    }
+
+    fn checked(self) -> Result<Call, Error> {
+        let is_complete = self.spec.accepts_arity(self.len())
+            && self.keys.len() == self.spec.keys.indexes(self.len()).len();
+        match self.keys.len() {
+            0 if is_complete => Err(self.unknown_subcommand()),
+            1.. if is_complete || *self.spec == UNKNOWN => Ok(self),
+            _ => Err(self.wrong_arity()),
+        }
+    }
+
+    /// The keys, in argument order and with their database prefix. A key can occur more than once.
+    #[must_use]
+    pub fn keys(&self) -> &[Key] {
+        &self.keys
+    }
+
+    /// What the command does with these arguments.
+    #[must_use]
+    pub fn flags(&self) -> Flags {
+        if self.spec.name == "set" {
+            self.spec.flags.with(string::option_flags(self))
+        } else {
+            self.spec.flags
+        }
+    }
+
+    /// The first key.
+    pub(crate) fn key(&self) -> &Key {
+        &self.keys[0]
+    }
+
+    /// The number of arguments, including the command's name.
+    pub(crate) fn len(&self) -> usize {
+        self.arguments.len() + 1
+    }
+
+    /// The argument at `index`, where 1 follows the name. Empty if out of range.
+    pub(crate) fn get(&self, index: usize) -> &Bytes {
+        static EMPTY: Bytes = Bytes::new();
+        self.arguments.get(index - 1).map_or(&EMPTY, |argument| &argument.0)
+    }
+
+    /// The arguments from `first` on.
+    pub(crate) fn from(&self, first: usize) -> impl ExactSizeIterator<Item = &Bytes> {
+        (first..self.len()).map(|index| self.get(index))
+    }
+
+    /// The argument at `index` in lowercase, for matching against keywords.
+    pub(crate) fn keyword(&self, index: usize) -> String {
+        excerpt(self.get(index)).to_ascii_lowercase()
+    }
+
+    pub(crate) fn integer(&self, index: usize) -> Result<i64, Error> {
+        integer(self.get(index)).ok_or(Error::NOT_INTEGER)
+    }
+
+    pub(crate) fn wrong_arity(&self) -> Error {
+        Error::wrong_arity(self.spec.name)
+    }
+
+    pub(crate) fn unknown_subcommand(&self) -> Error {
+        Error::unknown_subcommand(self.spec.name, self.get(1))
+    }
+}
+
+impl TryFrom<Unchecked> for Call {
+    type Error = Error;
+
+    fn try_from(Unchecked { spec, keys, arguments, is_dependent }: Unchecked) -> Result<Call, Error> {
+        Call { spec, keys, arguments, is_dependent }.checked()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn call_from_a_peer_must_have_its_keys() {
+        let decode = |name, keys: &[&str], arguments: &[u32]| {
+            let text = json!({"spec": name, "keys": keys, "arguments": arguments, "is_dependent": false});
+            serde_json::from_str::<Call>(&text.to_string()).map(|call| call.spec.name).ok()
+        };
+        assert_eq!(decode("rename", &["a", "b"], &[0, 0]), Some("rename"));
+        assert_eq!(decode("rename", &["a"], &[0, 0]), None);
+        assert_eq!(decode("rename", &["a"], &[0]), None);
+        assert_eq!(decode("newer", &["a"], &[0]), Some("unknown"));
+        assert_eq!(decode("newer", &[], &[]), None);
+    }
+}

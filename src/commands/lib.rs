@@ -1,0 +1,35 @@
+//! The data commands. A command is a pure function over the keys of one slot:
+//!
+//! ```text
+//! fn strlen(txn: &mut Txn, call: &Call) -> Result<Reply, Error>
+//! ```
+//!
+//! A [`Call`] is a command with its arguments, and a [`Program`] is a list of calls that run atomically. An
+//! owner of the slot loads the keys into a [`Txn`], runs the program on it, and replicates the [`Write`]s.
+//!
+//! Each data type is one file with its functions, its rows of the command table, and its tests. Replies and
+//! error messages are those of Redis 7.
+//!
+//! This crate has no I/O, clock or session. Invariant: a command that fails changes nothing.
+
+#![forbid(unsafe_code)]
+
+mod call;
+mod expiry;
+pub mod hash;
+mod key;
+mod program;
+mod reply;
+mod script;
+mod string;
+mod table;
+#[cfg(test)]
+mod testing;
+mod txn;
+
+pub use self::call::Call;
+pub use self::key::CopyOptions;
+pub use self::program::{Abort, Program, Replies};
+pub use self::reply::{Error, Reply, ReplySize, excerpt};
+pub use self::table::{Flags, KeyPositions, Spec};
+pub use self::txn::{Context, Txn, Write};

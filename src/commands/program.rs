@@ -1,0 +1,217 @@
+//! A list of calls that run atomically.
+//!
+//! Invariant: a program has at least one key, and all of its keys are in one slot.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use shoal_types::{Condition, Key, UnixMs, Version};
+use smallvec::SmallVec;
+
+use crate::{Call, Error, Flags, Reply, Txn};
+
+/// The replies to a program's calls, in order.
+pub type Replies = SmallVec<[Reply; 1]>;
+
+/// Calls on the keys of one slot, which run in order, in isolation, and with one reading of the clock.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "Unchecked")]
+pub struct Program {
+    calls: SmallVec<[Call; 1]>,
+    /// The program runs only if each of these keys meets its condition.
+    watched: Vec<(Key, Condition)>,
+    /// The wall clock of the node that received the request. Unix times in arguments are relative to it.
+    wall: UnixMs,
+}
+
+/// A program from another node, before its invariant is checked.
+#[derive(Deserialize)]
+struct Unchecked {
+    calls: SmallVec<[Call; 1]>,
+    watched: Vec<(Key, Condition)>,
+    wall: UnixMs,
+}
+
+/// The reason a program did not complete.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Abort {
+    /// A watched key does not meet its condition. The [`Txn`] is unchanged.
+    #[error("{0}")]
+    ConditionFailed(String),
+    /// The writes or the replies exceed a limit. The [`Txn`] must be discarded.
+    #[error("{0}")]
+    TooLarge(String),
+}
+
+impl Program {
+    /// The error for keys that must be in one slot, but are not.
+    pub const CROSS_SLOT: Error = Error::from_static(
+        "CROSSSLOT",
+        "Keys in request don't hash to the same slot. Give them a common hash tag, as in {user:1}:name and {user:1}:visits",
+    );
+
+    /// Creates a program of one call. `wall` is the current time.
+    ///
+    /// # Errors
+    /// [`Program::CROSS_SLOT`] if the call's keys are in several slots.
+    pub fn new(call: Call, wall: UnixMs) -> Result<Program, Error> {
+        Program::of([call], wall)
+    }
+
+    /// Creates a program of several calls.
+    ///
+    /// # Errors
+    /// [`Program::CROSS_SLOT`] if there is no call, or if the keys are in several slots.
+    pub fn of(calls: impl IntoIterator<Item = Call>, wall: UnixMs) -> Result<Program, Error> {
+        Unchecked { calls: calls.into_iter().collect(), watched: Vec::new(), wall }.try_into()
+    }
+
+    /// Appends the calls and conditions of `other`.
+    ///
+    /// # Panics
+    /// Panics if `other` is for another slot.
+    pub fn append(&mut self, other: Program) {
+        assert_eq!(self.key().slot(), other.key().slot());
+        self.calls.extend(other.calls);
+        self.watched.extend(other.watched);
+    }
+
+    /// Makes the program depend on a condition.
+    ///
+    /// # Panics
+    /// Panics if `key` is in another slot.
+    pub fn watch(&mut self, key: Key, condition: Condition) {
+        assert_eq!(self.key().slot(), key.slot());
+        self.watched.push((key, condition));
+    }
+
+    /// The calls, in order.
+    #[must_use]
+    pub fn calls(&self) -> &[Call] {
+        &self.calls
+    }
+
+    /// The first key, which determines the slot.
+    #[must_use]
+    pub fn key(&self) -> &Key {
+        self.calls[0].key()
+    }
+
+    /// All keys, including watched ones. A key can occur more than once.
+    pub fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.calls.iter().flat_map(Call::keys).chain(self.watched.iter().map(|(key, _)| key))
+    }
+
+    /// Whether the program has more than one distinct key.
+    #[must_use]
+    pub fn has_several_keys(&self) -> bool {
+        self.keys().skip(1).any(|key| key != self.key())
+    }
+
+    /// Whether the program has conditions.
+    #[must_use]
+    pub fn is_watching(&self) -> bool {
+        !self.watched.is_empty()
+    }
+
+    /// Whether any call has `flags`.
+    #[must_use]
+    pub fn has(&self, flags: Flags) -> bool {
+        self.calls.iter().any(|call| call.flags().contains(flags))
+    }
+
+    /// Runs the program on `txn`, which must hold all of its keys. As in Redis, a call that fails does not
+    /// stop the others. `id` is unique to this request, and determines the versions of its writes.
+    ///
+    /// # Errors
+    /// See [`Abort`].
+    pub fn run(&self, txn: &mut Txn, id: Version) -> Result<Replies, Abort> {
+        for (key, condition) in &self.watched {
+            condition.check(txn.get(key).map(|entry| entry.version)).map_err(Abort::ConditionFailed)?;
+        }
+        txn.begin(id, self.wall);
+        let mut replies = Replies::with_capacity(self.calls.len());
+        for call in &self.calls {
+            let stored_bytes = txn.stored_bytes(call);
+            let mut reply = match replies.last() {
+                Some(error @ Reply::Error(_)) if call.is_dependent => error.clone(),
+                _ => (call.spec.run)(txn, call).unwrap_or_else(Reply::Error),
+            };
+            // A reply may be a slice of a value. A small one must not keep the whole value in memory.
+            if txn.count_reply(&reply) < stored_bytes / 2 {
+                reply.for_each_value(&mut |value| *value = Bytes::copy_from_slice(value));
+            }
+            txn.check_size()?;
+            replies.push(reply);
+        }
+        Ok(replies)
+    }
+}
+
+impl TryFrom<Unchecked> for Program {
+    type Error = Error;
+
+    fn try_from(Unchecked { calls, watched, wall }: Unchecked) -> Result<Program, Error> {
+        let program = Program { calls, watched, wall };
+        let is_valid =
+            !program.calls.is_empty() && program.keys().all(|key| key.slot() == program.key().slot());
+        if is_valid { Ok(program) } else { Err(Program::CROSS_SLOT) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{Keyspace, VALUE_BYTES_MAX, WALL, call, key};
+
+    fn program(lines: &[&str]) -> Program {
+        Program::of(lines.iter().map(|line| call(line).unwrap()), WALL).unwrap()
+    }
+
+    #[test]
+    fn failed_call_stops_only_the_calls_that_depend_on_it() {
+        let calls = [call("SET k v"), call("INCR k"), call("EXPIRE k 9").map(Call::if_ok), call("TTL k")];
+        let replies = Keyspace::default().run(&Program::of(calls.map(Result::unwrap), WALL).unwrap());
+        let failed = Reply::Error(Error::NOT_INTEGER);
+        assert_eq!(replies.unwrap()[..], [Reply::OK, failed.clone(), failed, Reply::Integer(-1)]);
+    }
+
+    #[test]
+    fn changed_watched_key_aborts_the_program() {
+        let (mut keyspace, mut create) = (Keyspace::default(), program(&["INCR a"]));
+        create.watch(key("b"), Condition::Absent);
+        assert!(keyspace.run(&create).is_ok());
+        keyspace.expect("SET b v => OK");
+        assert!(matches!(keyspace.run(&create), Err(Abort::ConditionFailed(_))));
+        keyspace.expect("GET a => \"1\"");
+    }
+
+    #[test]
+    fn oversized_writes_or_replies_abort_the_program() {
+        let fill = ["a", "b", "c"].map(|key| format!("SETRANGE {key} {} x", VALUE_BYTES_MAX - 1));
+        let run = |lines: &[&str]| Keyspace::default().run(&program(lines)).is_ok();
+        assert!(run(&[&fill[0], &fill[0], &fill[1], "GET a", "GET b"]));
+        assert!(!run(&[&fill[0], &fill[1], &fill[2]]));
+        assert!(!run(&[&fill[0], "GET a", "GET a", "GET a"]));
+    }
+
+    #[test]
+    fn small_reply_does_not_keep_its_value_in_memory() {
+        let program = program(&["SETRANGE a 9000 x", "GETRANGE a 9000 -1"]);
+        let replies = Keyspace::default().run(&program).unwrap();
+        assert!(matches!(&replies[1], Reply::Bulk(value) if value == "x" && value.is_unique()));
+    }
+
+    #[test]
+    fn program_that_copies_too_much_is_aborted() {
+        let fill = format!("SETRANGE a {} x", VALUE_BYTES_MAX - 1);
+        let run = |lines: [&str; 2]| Keyspace::default().run(&program(&lines.repeat(15_000))).is_ok();
+        assert!(run([&fill, "STRLEN a"]));
+        assert!(!run([&fill, "DEL a"]));
+    }
+
+    #[test]
+    fn keys_must_share_a_slot() {
+        let calls = ["a", "b"].map(|name| Call::new("get", Key::parse(name).unwrap(), []));
+        assert_eq!(Program::of(calls, WALL), Err(Program::CROSS_SLOT));
+    }
+}

@@ -1,0 +1,258 @@
+//! Replies and errors. The first word of an error is its code; many clients also match on its text.
+
+use std::borrow::Cow;
+use std::cell::Cell;
+use std::fmt;
+
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize, de};
+use shoal_types::{Entry, KeyError, wire};
+
+/// The reply to a command.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Reply {
+    /// A simple string, such as `OK`.
+    Status(Cow<'static, str>),
+    /// An error.
+    Error(Error),
+    /// An integer.
+    Integer(i64),
+    /// A byte string.
+    Bulk(#[serde(with = "wire::value")] Bytes),
+    /// Human-readable text: a verbatim string in RESP3.
+    Text(String),
+    /// No value.
+    Null,
+    /// A null array, which RESP2 encodes differently from a null string.
+    NullArray,
+    /// An array.
+    Array(#[serde(deserialize_with = "nested")] Vec<Reply>),
+    /// The header of an array whose elements are sent as separate replies.
+    ArrayHeader(usize),
+    /// Interleaved keys and values: a flat array in RESP2.
+    Map(#[serde(deserialize_with = "nested")] Vec<Reply>),
+    /// Interleaved fields and values: a flat array in RESP2, and an array of pairs in RESP3.
+    Pairs(#[serde(deserialize_with = "nested")] Vec<Reply>),
+    /// An entry without its value. Only internal commands return it.
+    Metadata(Box<Entry>),
+}
+
+/// The space that replies take in a message between nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReplySize {
+    /// An upper bound on the bytes of everything but bulk strings.
+    pub overhead_bytes: usize,
+    /// The total length of the bulk strings.
+    pub value_bytes: usize,
+}
+
+impl Reply {
+    /// The reply of a command that has nothing to report.
+    pub const OK: Reply = Reply::status("OK");
+
+    /// Creates a simple string.
+    #[must_use]
+    pub const fn status(status: &'static str) -> Reply {
+        Reply::Status(Cow::Borrowed(status))
+    }
+
+    /// Copies `bytes` into a bulk string.
+    pub fn bulk(bytes: impl AsRef<[u8]>) -> Reply {
+        Reply::Bulk(Bytes::copy_from_slice(bytes.as_ref()))
+    }
+
+    /// Creates an integer.
+    #[must_use]
+    pub fn count(count: usize) -> Reply {
+        Reply::Integer(count as i64)
+    }
+
+    /// Creates a map whose keys are bulk strings.
+    pub fn map<'a>(pairs: impl IntoIterator<Item = (&'a str, Reply)>) -> Reply {
+        Reply::Map(pairs.into_iter().flat_map(|(name, value)| [Reply::bulk(name), value]).collect())
+    }
+
+    /// Separates an error reply from the others.
+    ///
+    /// # Errors
+    /// Fails if the reply is [`Reply::Error`].
+    pub fn into_result(self) -> Result<Reply, Error> {
+        if let Reply::Error(error) = self { Err(error) } else { Ok(self) }
+    }
+
+    /// Calls `visit` on each bulk string, in order.
+    pub fn for_each_value(&mut self, visit: &mut impl FnMut(&mut Bytes)) {
+        match self {
+            Reply::Bulk(value) => visit(value),
+            Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) => {
+                all.iter_mut().for_each(|element| element.for_each_value(visit));
+            }
+            _ => {}
+        }
+    }
+}
+
+impl ReplySize {
+    /// The overhead of any reply: its tag, and a number or a length.
+    const ELEMENT_BYTES: usize = 16;
+    /// The overhead of an entry's metadata, with the longest content type.
+    const METADATA_BYTES: usize = 320;
+
+    /// Measures `replies`.
+    #[must_use]
+    pub fn of(replies: &[Reply]) -> ReplySize {
+        let mut size = ReplySize::default();
+        replies.iter().for_each(|reply| size.add(reply));
+        size
+    }
+
+    pub(crate) fn add(&mut self, reply: &Reply) {
+        self.overhead_bytes += ReplySize::ELEMENT_BYTES;
+        match reply {
+            Reply::Status(text) => self.overhead_bytes += text.len(),
+            Reply::Text(text) => self.overhead_bytes += text.len(),
+            Reply::Error(error) => self.overhead_bytes += error.code.len() + error.message.len() + 8,
+            Reply::Metadata(_) => self.overhead_bytes += ReplySize::METADATA_BYTES,
+            Reply::Bulk(value) => self.value_bytes += value.len(),
+            Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) => {
+                all.iter().for_each(|one| self.add(one));
+            }
+            Reply::Integer(_) | Reply::ArrayHeader(_) | Reply::Null | Reply::NullArray => {}
+        }
+    }
+}
+
+impl From<bool> for Reply {
+    fn from(value: bool) -> Reply {
+        Reply::Integer(value.into())
+    }
+}
+
+impl From<Option<Bytes>> for Reply {
+    fn from(value: Option<Bytes>) -> Reply {
+        value.map_or(Reply::Null, Reply::Bulk)
+    }
+}
+
+/// Decodes the elements of an array or map. Limits the nesting, so that a peer cannot overflow the stack.
+fn nested<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Reply>, D::Error> {
+    const DEPTH_MAX: u8 = 16;
+    thread_local!(static DEPTH: Cell<u8> = const { Cell::new(0) });
+    let depth = DEPTH.get();
+    if depth == DEPTH_MAX {
+        return Err(de::Error::custom("reply nested too deeply"));
+    }
+    DEPTH.set(depth + 1);
+    let elements = Vec::deserialize(deserializer);
+    DEPTH.set(depth);
+    elements
+}
+
+/// An error reply.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Error {
+    /// The first word, in uppercase.
+    pub code: Cow<'static, str>,
+    /// The rest of the reply.
+    pub message: Cow<'static, str>,
+}
+
+impl Error {
+    /// The code for a command or script that shoal does not have. It is not `ERR`, because phpredis turns
+    /// that into `false`, and the application goes on as if the key were missing.
+    pub const UNSUPPORTED: &str = "UNSUPPORTED";
+    /// The code for a value, collection, request or reply over its limit; not `ERR`, for the same reason.
+    pub const TOO_LARGE: &str = "TOOLARGE";
+
+    /// The options of a command are invalid.
+    pub const SYNTAX: Error = Error::from_static("ERR", "syntax error");
+    /// The key holds another data type.
+    pub const WRONG_TYPE: Error =
+        Error::from_static("WRONGTYPE", "Operation against a key holding the wrong kind of value");
+    /// An argument or a value is not a 64-bit integer.
+    pub const NOT_INTEGER: Error = Error::from_static("ERR", "value is not an integer or out of range");
+    /// The source of a `RENAME` does not exist.
+    pub const NO_SUCH_KEY: Error = Error::from_static("ERR", "no such key");
+
+    /// Creates an error without allocating.
+    #[must_use]
+    pub const fn from_static(code: &'static str, message: &'static str) -> Error {
+        Error { code: Cow::Borrowed(code), message: Cow::Borrowed(message) }
+    }
+
+    /// Creates an error with the given code.
+    pub fn with_code(code: &'static str, message: impl Into<Cow<'static, str>>) -> Error {
+        Error { code: code.into(), message: message.into() }
+    }
+
+    /// Creates an error with the generic code `ERR`.
+    pub fn new(message: impl Into<Cow<'static, str>>) -> Error {
+        Error::with_code("ERR", message)
+    }
+
+    /// Creates an error with the code [`Error::UNSUPPORTED`].
+    pub fn unsupported(message: impl Into<Cow<'static, str>>) -> Error {
+        Error::with_code(Error::UNSUPPORTED, message)
+    }
+
+    /// Creates an error with the code [`Error::TOO_LARGE`].
+    pub fn too_large(message: impl Into<Cow<'static, str>>) -> Error {
+        Error::with_code(Error::TOO_LARGE, message)
+    }
+
+    /// The error for a wrong number of arguments to the command `name`.
+    #[must_use]
+    pub fn wrong_arity(name: &str) -> Error {
+        Error::new(format!("wrong number of arguments for '{name}' command"))
+    }
+
+    /// The error for a subcommand of `name` that shoal does not have.
+    #[must_use]
+    pub fn unknown_subcommand(name: &str, given: &[u8]) -> Error {
+        let (name, given) = (name.to_ascii_uppercase(), excerpt(given));
+        // Clients probe these commands for features, and expect `ERR`.
+        let code =
+            if matches!(&*name, "CLIENT" | "CLUSTER" | "SENTINEL") { "ERR" } else { Error::UNSUPPORTED };
+        Error::with_code(
+            code,
+            format!(
+                "unknown subcommand '{given}' or wrong number of arguments. See docs/redis.md for the supported {name} subcommands."
+            ),
+        )
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{} {}", self.code, self.message)
+    }
+}
+
+impl From<KeyError> for Error {
+    fn from(error: KeyError) -> Error {
+        match error {
+            KeyError::TooLong { .. } => Error::too_large(error.to_string()),
+            KeyError::Empty | KeyError::Reserved => Error::unsupported(error.to_string()),
+        }
+    }
+}
+
+/// Truncates client input so that it can be quoted in an error message.
+#[must_use]
+pub fn excerpt(input: &[u8]) -> Cow<'_, str> {
+    String::from_utf8_lossy(&input[..input.len().min(128)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deeply_nested_reply_is_rejected() {
+        let round_trips = |depth| {
+            let reply = (0..depth).fold(Reply::Null, |inner, _| Reply::Array(vec![inner]));
+            serde_json::from_value::<Reply>(serde_json::to_value(&reply).unwrap()).is_ok()
+        };
+        assert_eq!([16, 17, 16].map(round_trips), [true, false, true]);
+    }
+}

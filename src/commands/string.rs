@@ -1,0 +1,385 @@
+//! Strings and counters.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use shoal_types::{Condition, Entry, Expiry, Key, Kind, NewValue, Splice, UnixMs, Version, integer};
+
+use crate::expiry::{Deadline, EX, PX, Unit};
+use crate::table::commands;
+use crate::{Call, Error, Flags, Reply, Txn};
+
+commands! {
+    "get"          2 [READ DATA]              FIRST get;
+    "set"         -3 [WRITE]                  FIRST set;
+    "mget"        -2 [READ DATA]              ALL   mget;
+    "incr"         2 [READ WRITE]             FIRST |txn, call| add(txn, call.key(), 1);
+    "decr"         2 [READ WRITE]             FIRST |txn, call| add(txn, call.key(), -1);
+    "incrby"       3 [READ WRITE]             FIRST |txn, call| add(txn, call.key(), call.integer(2)?);
+    "decrby"       3 [READ WRITE]             FIRST decrby;
+    "incrbyfloat"  3 [READ WRITE]             FIRST incrbyfloat;
+    "setex"        4 [WRITE]                  FIRST |txn, call| setex(txn, call, EX);
+    "psetex"       4 [WRITE]                  FIRST |txn, call| setex(txn, call, PX);
+    "setnx"        3 [WRITE]                  FIRST msetnx;
+    "mset"        -3 [WRITE]                  PAIRS |txn, call| set_pairs(txn, call).map(|()| Reply::OK);
+    "msetnx"      -3 [WRITE]                  PAIRS msetnx;
+    "getset"       3 [READ WRITE DATA]        FIRST getset;
+    "getdel"       2 [READ WRITE DELETE DATA] FIRST getdel;
+    "getex"       -2 [READ WRITE DATA]        FIRST getex;
+    "delifeq"      3 [READ WRITE DELETE]      FIRST delifeq;
+    "append"       3 [READ WRITE]             FIRST append;
+    "setrange"     4 [READ WRITE]             FIRST setrange;
+    "strlen"       2 [READ]                   FIRST |txn, call| length(txn, call.key()).map(Reply::count);
+    "getrange"     4 [READ DATA]              FIRST getrange;
+    "substr"       4 [READ DATA]              FIRST getrange;
+}
+
+pub(crate) const NOT_FLOAT: Error = Error::from_static("ERR", "value is not a valid float");
+
+fn get(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    Ok(txn.value(call.key(), Kind::String)?.cloned().into())
+}
+
+/// `MGET` returns nil rather than an error for a key of another type.
+fn mget(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    let value = |key| txn.value(key, Kind::String).unwrap_or_default().cloned().into();
+    Ok(Reply::Array(call.keys().iter().map(value).collect()))
+}
+
+fn length(txn: &Txn, key: &Key) -> Result<usize, Error> {
+    Ok(txn.value(key, Kind::String)?.map_or(0, Bytes::len))
+}
+
+/// Both offsets are inclusive, and negative offsets count from the end.
+fn getrange(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    let (first, last) = (call.integer(2)?, call.integer(3)?);
+    let value = txn.value(call.key(), Kind::String)?.cloned().unwrap_or_default();
+    let offset = |end: i64| if end < 0 { (value.len() as i64 + end).max(0) } else { end } as usize;
+    let range = offset(first)..offset(last).saturating_add(1).min(value.len());
+    let is_empty = range.is_empty() || first < 0 && last < first;
+    Ok(Reply::Bulk(if is_empty { Bytes::new() } else { value.slice(range) }))
+}
+
+/// The options of `SET key value [NX | XX | IFEQ old] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`.
+#[derive(Default)]
+struct SetOptions<'a> {
+    guard: Option<Guard<'a>>,
+    ttl: Option<Ttl>,
+    returns_old_value: bool,
+}
+
+#[derive(PartialEq)]
+enum Guard<'a> {
+    Absent,
+    Present,
+    Equals(&'a Bytes),
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Ttl {
+    Keep,
+    Remove,
+    /// The unit, and the index of the argument that holds the time.
+    Set(Unit, usize),
+}
+
+impl<'a> SetOptions<'a> {
+    /// Parses the options from the argument `first` on. As in Redis, an option may be repeated.
+    fn parse(call: &'a Call, first: usize) -> Result<SetOptions<'a>, Error> {
+        let (mut options, mut indexes) = (SetOptions::default(), first..call.len());
+        while let Some(index) = indexes.next() {
+            let mut argument = || indexes.next().ok_or(Error::SYNTAX);
+            match (&*call.keyword(index), &options.guard, options.ttl) {
+                ("get", ..) => options.returns_old_value = true,
+                ("nx", None | Some(Guard::Absent), _) => options.guard = Some(Guard::Absent),
+                ("xx", None | Some(Guard::Present), _) => options.guard = Some(Guard::Present),
+                ("ifeq", None, _) => options.guard = Some(Guard::Equals(call.get(argument()?))),
+                ("keepttl", _, None | Some(Ttl::Keep)) => options.ttl = Some(Ttl::Keep),
+                ("persist", _, None | Some(Ttl::Remove)) => options.ttl = Some(Ttl::Remove),
+                (word, _, earlier) => {
+                    let is_allowed = |unit: &Unit| match earlier {
+                        Some(Ttl::Set(other, _)) => other == *unit,
+                        other => other.is_none(),
+                    };
+                    let unit = Unit::from_option(word).filter(is_allowed).ok_or(Error::SYNTAX)?;
+                    options.ttl = Some(Ttl::Set(unit, argument()?));
+                }
+            }
+        }
+        Ok(options)
+    }
+}
+
+/// Returns the flags that the options of a `SET` add to its row.
+pub(crate) fn option_flags(call: &Call) -> Flags {
+    let has = |option: &[u8]| call.from(3).any(|argument| argument.eq_ignore_ascii_case(option));
+    match (has(b"get"), has(b"ifeq")) {
+        (true, _) => Flags::READ.with(Flags::DATA),
+        (false, true) => Flags::READ,
+        (false, false) => Flags::NONE,
+    }
+}
+
+fn set(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    let (key, SetOptions { guard, ttl, returns_old_value }) = (call.key(), SetOptions::parse(call, 3)?);
+    let expiry = match ttl {
+        None => None,
+        Some(Ttl::Remove) => return Err(Error::SYNTAX),
+        Some(Ttl::Keep) => txn.get(key).and_then(|entry| entry.expiry),
+        Some(Ttl::Set(unit, index)) => Some(Deadline::positive(call, index, unit, txn.wall())?.expiry(txn)),
+    };
+    let old = if returns_old_value { Some(get(txn, call)?) } else { None };
+    let is_allowed = match guard {
+        None => true,
+        Some(Guard::Absent) => txn.get(key).is_none(),
+        Some(Guard::Present) => txn.get(key).is_some(),
+        Some(Guard::Equals(expected)) => txn.value(key, Kind::String)? == Some(expected),
+    };
+    if is_allowed {
+        store(txn, key, call.get(2), expiry)?;
+    }
+    Ok(old.unwrap_or(if is_allowed { Reply::OK } else { Reply::Null }))
+}
+
+impl Call {
+    /// Returns the value and the condition of a valid `SET`, `SETEX` or `PSETEX` that needs nothing from the
+    /// old entry. Such a write does not have to run as a program. `wall` is the current time.
+    #[must_use]
+    pub fn as_put(&self, wall: UnixMs) -> Option<(NewValue, Condition)> {
+        let expiring = |unit| SetOptions { ttl: Some(Ttl::Set(unit, 2)), ..SetOptions::default() };
+        let (value, options) = match self.spec.name {
+            "set" => (self.get(2), SetOptions::parse(self, 3).ok()?),
+            "setex" => (self.get(3), expiring(EX)),
+            "psetex" => (self.get(3), expiring(PX)),
+            _ => return None,
+        };
+        let condition = match options.guard {
+            _ if options.returns_old_value => return None,
+            None => Condition::Always,
+            Some(Guard::Absent) => Condition::Absent,
+            Some(Guard::Present | Guard::Equals(_)) => return None,
+        };
+        let ttl = match options.ttl {
+            None => None,
+            Some(Ttl::Set(unit @ (EX | PX), index)) => {
+                Some(Duration::from_millis(Deadline::positive(self, index, unit, wall).ok()?.left_ms))
+            }
+            Some(_) => return None,
+        };
+        Some((NewValue::string(value.clone(), ttl), condition))
+    }
+}
+
+fn store(txn: &mut Txn, key: &Key, value: &Bytes, expiry: Option<Expiry>) -> Result<(), Error> {
+    txn.insert(key, Entry { value: value.clone(), expiry, ..Entry::empty(Kind::String, Version::new(0, 0)) })
+}
+
+fn setex(txn: &mut Txn, call: &Call, unit: Unit) -> Result<Reply, Error> {
+    let expiry = Deadline::positive(call, 2, unit, txn.wall())?.expiry(txn);
+    store(txn, call.key(), call.get(3), Some(expiry)).map(|()| Reply::OK)
+}
+
+fn msetnx(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    if call.len() % 2 == 1 && call.keys().iter().any(|key| txn.get(key).is_some()) {
+        return Ok(false.into());
+    }
+    set_pairs(txn, call).map(|()| true.into())
+}
+
+fn set_pairs(txn: &mut Txn, call: &Call) -> Result<(), Error> {
+    if call.len().is_multiple_of(2) {
+        return Err(call.wrong_arity());
+    }
+    let values = || call.from(2).step_by(2);
+    values().try_for_each(|value| txn.check_length(value.len()))?;
+    call.keys().iter().zip(values()).try_for_each(|(key, value)| store(txn, key, value, None))
+}
+
+fn getset(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    let old = get(txn, call)?;
+    store(txn, call.key(), call.get(2), None).map(|()| old)
+}
+
+fn getdel(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    get(txn, call).inspect(|_| _ = txn.delete(call.key()))
+}
+
+/// `GETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST]`
+fn getex(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    let (key, options) = (call.key(), SetOptions::parse(call, 2)?);
+    if options.guard.is_some() || options.returns_old_value || options.ttl == Some(Ttl::Keep) {
+        return Err(Error::SYNTAX);
+    }
+    let value = get(txn, call)?;
+    match (txn.get(key), options.ttl) {
+        (Some(_), Some(Ttl::Set(unit, index))) => {
+            txn.expire(key, Some(Deadline::positive(call, index, unit, txn.wall())?.expiry(txn)));
+        }
+        (Some(Entry { expiry: Some(_), .. }), Some(Ttl::Remove)) => txn.expire(key, None),
+        _ => {}
+    }
+    Ok(value)
+}
+
+fn delifeq(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    Ok((txn.value(call.key(), Kind::String)? == Some(call.get(2)) && txn.delete(call.key())).into())
+}
+
+fn append(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    let end = length(txn, call.key())?;
+    txn.splice(call.key(), Kind::String, [Splice::new(end..end, call.get(2).clone())]).map(Reply::count)
+}
+
+fn setrange(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    let offset = usize::try_from(call.integer(2)?).map_err(|_| Error::new("offset is out of range"))?;
+    let (old_length, bytes) = (length(txn, call.key())?, call.get(3));
+    if bytes.is_empty() {
+        return Ok(Reply::count(old_length));
+    }
+    let end = offset.saturating_add(bytes.len());
+    txn.check_length(end)?;
+    txn.splice(call.key(), Kind::String, [Splice::new(offset..end, bytes.clone())]).map(Reply::count)
+}
+
+pub(crate) fn add(txn: &mut Txn, key: &Key, step: i64) -> Result<Reply, Error> {
+    let old = txn.value(key, Kind::String)?.map_or(Some(0), |digits| integer(digits));
+    let (sum, digits) = integer_sum(old.ok_or(Error::NOT_INTEGER)?, step)?;
+    txn.update(key, digits).map(|()| Reply::Integer(sum))
+}
+
+fn decrby(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    add(txn, call.key(), call.integer(2)?.checked_neg().ok_or(Error::new("decrement would overflow"))?)
+}
+
+fn incrbyfloat(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    let old = txn.value(call.key(), Kind::String)?.map_or(Some(0.0), |digits| float(digits));
+    let sum = float_sum(old.ok_or(NOT_FLOAT)?, float(call.get(2)).ok_or(NOT_FLOAT)?)?;
+    txn.update(call.key(), sum.clone()).map(|()| Reply::Bulk(sum))
+}
+
+/// Returns the sum and its decimal digits.
+pub(crate) fn integer_sum(old: i64, step: i64) -> Result<(i64, Bytes), Error> {
+    let sum = old.checked_add(step).ok_or(Error::new("increment or decrement would overflow"))?;
+    Ok((sum, Bytes::copy_from_slice(itoa::Buffer::new().format(sum).as_bytes())))
+}
+
+pub(crate) fn float_sum(old: f64, step: f64) -> Result<Bytes, Error> {
+    // Adding 0.0 turns -0.0 into 0.0, which would otherwise be formatted as "-0".
+    let sum = Some(old + step + 0.0).filter(|sum| sum.is_finite());
+    Ok(sum.ok_or(Error::new("increment would produce NaN or Infinity"))?.to_string().into())
+}
+
+/// Parses a floating-point number, rejecting NaN.
+pub(crate) fn float(text: &[u8]) -> Option<f64> {
+    str::from_utf8(text).ok()?.parse().ok().filter(|number: &f64| !number.is_nan())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{WALL, call, expect};
+
+    #[test]
+    fn set_honors_its_options() {
+        expect(
+            r#"SET k a XX => nil
+            SET k a NX EX 10 => OK
+            SET k b NX GET => "a"
+            SET k b XX KEEPTTL => OK
+            TTL k => 10
+            SET k c IFEQ a => nil
+            SET k c IFEQ b GET => "b"
+            TTL k => -1
+            SET k d PXAT 1 => OK
+            GET k => nil
+            SET k a NX XX => ERR syntax error
+            SET k a EX 1 PX 1 => ERR syntax error
+            SET k a PERSIST => ERR syntax error
+            SET k a EX 0 => ERR invalid expire time in 'set' command
+            SETEX k 5 a => OK
+            PSETEX k x a => ERR value is not an integer…
+            GETSET k b => "a"
+            TTL k => -1"#,
+        );
+    }
+
+    #[test]
+    fn only_blind_sets_are_puts() {
+        let condition = |line| call(line).unwrap().as_put(WALL).map(|(_, condition)| condition);
+        for line in ["SET k v", "SET k v EX 1", "SETEX k 1 v", "PSETEX k 1 v"] {
+            assert_eq!(condition(line), Some(Condition::Always), "{line}");
+        }
+        assert_eq!(condition("SET k v NX PX 5"), Some(Condition::Absent));
+        for line in
+            ["SET k v XX", "SET k v GET", "SET k v KEEPTTL", "SET k v EXAT 9", "SET k v EX 0", "GET k"]
+        {
+            assert_eq!(condition(line), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn several_keys_are_set_together_or_not_at_all() {
+        expect(&format!(
+            r#"MSET a 1 b 2 a 3 => OK
+            MSETNX c 1 b 1 => 0
+            MSET c 1 d {} => TOOLARGE…
+            MSET c 1 d => ERR wrong number of arguments…
+            HSET h f v => 1
+            MGET a b c h => ["3" "2" nil nil]
+            SETNX h 1 => 0
+            SETNX c 1 => 1"#,
+            "v".repeat(20_001)
+        ));
+    }
+
+    #[test]
+    fn reads_that_write_return_the_old_value() {
+        expect(
+            r#"GETEX k EX 5 => nil
+            SET k a => OK
+            GETEX k EX 5 => "a"
+            TTL k => 5
+            GETEX k NX => ERR syntax error
+            GETEX k PERSIST => "a"
+            TTL k => -1
+            DELIFEQ k b => 0
+            GETDEL k => "a"
+            GETDEL k => nil
+            HSET k f v => 1
+            GETDEL k => WRONGTYPE…"#,
+        );
+    }
+
+    #[test]
+    fn counters_keep_their_ttl_and_do_not_overflow() {
+        expect(
+            r#"INCR n => 1
+            EXPIRE n 9 => 1
+            DECRBY n 3 => -2
+            DECR n => -3
+            INCRBY n -9223372036854775807 => ERR increment or decrement would overflow
+            DECRBY n -9223372036854775808 => ERR decrement would overflow
+            INCRBYFLOAT n 0.5 => "-2.5"
+            INCRBYFLOAT n inf => ERR increment would produce NaN or Infinity
+            INCR n => ERR value is not an integer…
+            TTL n => 9"#,
+        );
+    }
+
+    #[test]
+    fn ranges_pad_with_zeros_and_respect_the_size_limit() {
+        expect(
+            r#"SETRANGE k 5 '' => 0
+            EXISTS k => 0
+            SETRANGE k 2 cd => 4
+            APPEND k e => 5
+            SETRANGE k 0 a => 5
+            GET k => "a\x00cde"
+            GETRANGE k -2 100 => "de"
+            SUBSTR k -1 -2 => ""
+            SETRANGE k 9223372036854775807 x => TOOLARGE string exceeds maximum allowed size of 20000 bytes…
+            SETRANGE k -1 x => ERR offset is out of range
+            STRLEN k => 5"#,
+        );
+    }
+}

@@ -1,0 +1,182 @@
+//! The command table. Its rows are in the files of the data types.
+
+use std::fmt;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
+use crate::{Call, Error, Reply, Txn, expiry, hash, key, script, string};
+
+/// A row of the command table.
+pub struct Spec {
+    /// The command's name, in lowercase.
+    pub name: &'static str,
+    /// The number of arguments, including the name. As in Redis, `-n` means at least `n`.
+    pub arity: i64,
+    /// What the command does, whatever its options; see also [`Call::flags`].
+    pub flags: Flags,
+    /// Which arguments are keys.
+    pub keys: KeyPositions,
+    pub(crate) run: fn(&mut Txn, &Call) -> Result<Reply, Error>,
+}
+
+/// Defines the rows of a data type: name, arity, flags, key positions and function.
+macro_rules! commands {
+    ($($name:literal $arity:literal [$($flag:ident)*] $keys:ident $run:expr;)*) => {
+        pub(crate) const COMMANDS: &[$crate::Spec] = &[$($crate::Spec {
+            name: $name,
+            arity: $arity,
+            flags: $crate::Flags::NONE$(.with($crate::Flags::$flag))*,
+            keys: $crate::KeyPositions::$keys,
+            run: $run,
+        }),*];
+    };
+}
+pub(crate) use commands;
+
+impl Spec {
+    /// Returns all rows, including those with [`Flags::INTERNAL`].
+    pub fn all() -> impl Iterator<Item = &'static Spec> {
+        [string::COMMANDS, expiry::COMMANDS, key::COMMANDS, hash::COMMANDS, script::COMMANDS]
+            .into_iter()
+            .flatten()
+    }
+
+    /// Looks up a command by its lowercase name.
+    #[must_use]
+    pub fn find(name: &str) -> Option<&'static Spec> {
+        Spec::all().find(|spec| spec.name == name)
+    }
+
+    /// Returns whether the command takes this many arguments, including its name.
+    #[must_use]
+    pub fn accepts_arity(&self, arguments: usize) -> bool {
+        if self.arity < 0 { arguments as i64 >= -self.arity } else { arguments as i64 == self.arity }
+    }
+}
+
+/// What a command does with its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Flags(u8);
+
+impl Flags {
+    /// No flag.
+    pub const NONE: Flags = Flags(0);
+    /// The reply or the effect depends on the stored value, so the client needs the `read` right.
+    pub const READ: Flags = Flags(1);
+    /// The command may change a key.
+    pub const WRITE: Flags = Flags(2);
+    /// The command's purpose is to remove a key. In a pipeline, it waits for the earlier writes.
+    pub const DELETE: Flags = Flags(4);
+    /// The reply contains stored data, so it can be much larger than the request.
+    pub const DATA: Flags = Flags(8);
+    /// The command is only for shoal's own use. Clients cannot call it.
+    pub const INTERNAL: Flags = Flags(16);
+
+    /// Returns the union of two sets of flags.
+    #[must_use]
+    pub const fn with(self, other: Flags) -> Flags {
+        Flags(self.0 | other.0)
+    }
+
+    /// Returns whether all flags of `other` are set.
+    #[must_use]
+    pub const fn contains(self, other: Flags) -> bool {
+        self.0 & other.0 == other.0
+    }
+}
+
+/// The positions of a command's keys, as in `COMMAND INFO`: first key, last key (-1 for the last argument),
+/// and step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyPositions(pub [i64; 3]);
+
+impl KeyPositions {
+    /// No keys.
+    pub const NONE: KeyPositions = KeyPositions([0, 0, 0]);
+    /// The first argument.
+    pub const FIRST: KeyPositions = KeyPositions([1, 1, 1]);
+    /// The argument after a subcommand.
+    pub const SECOND: KeyPositions = KeyPositions([2, 2, 1]);
+    /// A source and a destination.
+    pub const TWO: KeyPositions = KeyPositions([1, 2, 1]);
+    /// Every argument.
+    pub const ALL: KeyPositions = KeyPositions([1, -1, 1]);
+    /// The first of each pair of arguments.
+    pub const PAIRS: KeyPositions = KeyPositions([1, -1, 2]);
+
+    /// Returns the indexes of the keys in a command that has `length` arguments, including its name.
+    pub fn indexes(self, length: usize) -> impl ExactSizeIterator<Item = usize> {
+        let [first, last, step] = self.0;
+        let end = usize::try_from(last).map_or(length, |last| length.min(last + 1));
+        (first.max(1) as usize..end).step_by(step.max(1) as usize)
+    }
+}
+
+impl PartialEq for Spec {
+    fn eq(&self, other: &Spec) -> bool {
+        self.name == other.name
+    }
+}
+
+impl fmt::Debug for Spec {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(self.name)
+    }
+}
+
+/// A command travels as its name, so a new command needs no new link protocol.
+impl Serialize for Spec {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.name)
+    }
+}
+
+impl<'de> Deserialize<'de> for &'static Spec {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<&'static Spec, D::Error> {
+        deserializer.deserialize_str(NameVisitor)
+    }
+}
+
+struct NameVisitor;
+
+impl de::Visitor<'_> for NameVisitor {
+    type Value = &'static Spec;
+
+    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("the name of a command")
+    }
+
+    /// An unknown name is not a decoding error, which would close the link. It may come from a newer release.
+    fn visit_str<E: de::Error>(self, name: &str) -> Result<&'static Spec, E> {
+        Ok(Spec::find(name).unwrap_or(&UNKNOWN))
+    }
+}
+
+pub(crate) static UNKNOWN: Spec = Spec {
+    name: "unknown",
+    arity: -1,
+    flags: Flags::READ.with(Flags::WRITE),
+    keys: KeyPositions::NONE,
+    run: |_, _| Err(Error::unsupported("the key's owner does not support this command; upgrade all nodes")),
+};
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_unique_and_lowercase() {
+        for spec in Spec::all() {
+            assert_eq!(Spec::all().filter(|other| other.name == spec.name).count(), 1, "{spec:?}");
+            assert_eq!(spec.name, spec.name.to_ascii_lowercase());
+        }
+    }
+
+    #[test]
+    fn key_positions_stop_at_the_last_argument() {
+        let indexes = |keys: KeyPositions, length| keys.indexes(length).collect::<Vec<_>>();
+        assert_eq!(indexes(KeyPositions::PAIRS, 5), [1, 3]);
+        assert_eq!(indexes(KeyPositions::TWO, 5), [1, 2]);
+        assert!(indexes(KeyPositions::SECOND, 2).is_empty() && indexes(KeyPositions::NONE, 2).is_empty());
+    }
+}

@@ -1,0 +1,102 @@
+//! Runs commands against an in-memory keyspace, for table tests.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use shoal_types::{Database, Key, Record, Splice, UnixMs, UptimeMs, Version};
+
+use crate::{Abort, Call, Context, Error, Program, Replies, Reply, Spec, Txn, Write};
+
+pub(crate) const WALL: UnixMs = UnixMs(1_000_000_000);
+pub(crate) const VALUE_BYTES_MAX: usize = 20_000;
+
+/// Runs a table on an empty keyspace; see [`Keyspace::expect`].
+#[track_caller]
+pub(crate) fn expect(table: &str) {
+    Keyspace::default().expect(table);
+}
+
+/// Returns the key that `name` stands for in a table. All such keys are in one slot.
+pub(crate) fn key(name: &str) -> Key {
+    Key::parse(format!("{{tag}}{name}")).unwrap()
+}
+
+/// Parses a space-separated command, in which `''` is an empty argument.
+pub(crate) fn call(line: &str) -> Result<Call, Error> {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    let spec = Spec::find(&words[0].to_ascii_lowercase()).unwrap();
+    let argument = |index: usize| match words[index] {
+        name if spec.keys.indexes(words.len()).any(|key| key == index) => key(name).as_bytes().to_vec(),
+        word => word.replace("''", "").into_bytes(),
+    };
+    Call::parse(spec, Database::default(), (1..words.len()).map(argument).map(Bytes::from))
+}
+
+#[derive(Default)]
+pub(crate) struct Keyspace {
+    records: HashMap<Key, Record>,
+    last_writes: Vec<Write>,
+    requests: u64,
+}
+
+impl Keyspace {
+    /// Runs lines of the form `COMMAND => reply`. An expected reply that ends with `…` matches as a prefix.
+    #[track_caller]
+    pub(crate) fn expect(&mut self, table: &str) {
+        for line in table.lines().map(str::trim).filter(|line| !line.is_empty()) {
+            let (command, expected) = line.split_once(" => ").unwrap();
+            let reply = call(command).map_or_else(Reply::Error, |call| {
+                self.run(&Program::new(call, WALL).unwrap()).unwrap().remove(0)
+            });
+            let reply = format(&reply);
+            let is_match =
+                expected.strip_suffix('…').map_or(reply == expected, |start| reply.starts_with(start));
+            assert!(is_match, "{command}: expected {expected}, got {reply}");
+        }
+    }
+
+    /// Runs a command and returns its writes.
+    pub(crate) fn writes(&mut self, line: &str) -> Vec<Write> {
+        self.run(&Program::new(call(line).unwrap(), WALL).unwrap()).unwrap();
+        self.last_writes.clone()
+    }
+
+    /// Runs and commits a program. Checks that a failed command writes nothing, and that each delta yields
+    /// its value.
+    pub(crate) fn run(&mut self, program: &Program) -> Result<Replies, Abort> {
+        self.requests += 1;
+        let (value_bytes_max, total_bytes_max) = (VALUE_BYTES_MAX, 2 * VALUE_BYTES_MAX);
+        let context =
+            Context { now: UptimeMs(5), seed: self.requests << 32, value_bytes_max, total_bytes_max };
+        let mut txn =
+            Txn::new(program.keys().map(|key| (key.clone(), self.records.get(key).cloned())), context);
+        let replies = program.run(&mut txn, Version::new(self.requests, 1))?;
+        self.last_writes = txn.finish().0;
+        assert!(self.last_writes.is_empty() || !matches!(replies[..], [Reply::Error(_)]));
+        for Write { key, record, delta, .. } in &self.last_writes {
+            let value = |record: Option<Record>| match record {
+                Some(Record::Entry(entry)) => entry.value,
+                _ => Bytes::new(),
+            };
+            let before = value(self.records.insert(key.clone(), record.clone()));
+            if let Some(delta) = delta {
+                assert_eq!(Splice::apply_all(&delta.splices, before), value(Some(record.clone())));
+            }
+        }
+        Ok(replies)
+    }
+}
+
+fn format(reply: &Reply) -> String {
+    match reply {
+        Reply::Status(status) => status.to_string(),
+        Reply::Error(error) => error.to_string(),
+        Reply::Integer(number) => number.to_string(),
+        Reply::Bulk(value) => format!("\"{}\"", value.escape_ascii()),
+        Reply::Null => "nil".into(),
+        Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) => {
+            format!("[{}]", all.iter().map(format).collect::<Vec<_>>().join(" "))
+        }
+        other => format!("{other:?}"),
+    }
+}

@@ -1,0 +1,358 @@
+//! The keys of one slot as commands see them: a private copy, with a log of changes.
+//!
+//! Several programs can run on one `Txn` in turn. Their changes are then committed as one group.
+//!
+//! Invariant: each changed key has a version above the one that was loaded, and no two keys share a version.
+
+use std::cmp::Ordering;
+
+use bytes::Bytes;
+use shoal_types::{
+    ContentType, Delta, Entry, Expiry, Key, Kind, NewValue, Record, Splice, Tombstone, UnixMs, UptimeMs,
+    Version, splitmix,
+};
+use smallvec::SmallVec;
+
+use crate::{Abort, Call, Error, Flags, Reply, ReplySize};
+
+/// A value of at most this size is replicated whole, because a delta would save little.
+const WHOLE_BYTES_MAX: usize = 512;
+/// A value with more changes than this is replicated whole.
+const SPLICES_MAX: usize = 1024;
+/// The limit on everything but values in a commit or a reply, each of which must fit in one frame.
+const OVERHEAD_BYTES_MAX: usize = 2 << 20;
+/// The limit on the work of all splices, in bytes copied. A `Txn` does not yield, so this bounds how long it
+/// blocks its thread.
+const COPIED_BYTES_MAX: usize = 256 << 20;
+/// Upper bounds on what a record and a splice add to a frame, apart from key, content type and value.
+const RECORD_BYTES: usize = 128;
+const SPLICE_BYTES: usize = 16;
+
+/// What commands need to know about the node that runs them.
+#[derive(Clone, Copy, Debug)]
+pub struct Context {
+    /// The current time.
+    pub now: UptimeMs,
+    /// The seed for commands that choose at random.
+    pub seed: u64,
+    /// The limit on one value, in bytes.
+    pub value_bytes_max: usize,
+    /// The limit on the total size of the values written, and on that of the values returned, in bytes.
+    pub total_bytes_max: usize,
+}
+
+/// A private copy of some keys.
+#[derive(Debug)]
+pub struct Txn {
+    /// Sorted by key.
+    rows: SmallVec<[Row; 1]>,
+    context: Context,
+    /// The current request's ID and wall clock.
+    id: Version,
+    wall: UnixMs,
+    /// The number of keys that the current request has changed.
+    changed: u64,
+    written: ReplySize,
+    returned: ReplySize,
+    copied_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Row {
+    key: Key,
+    /// The version of the record that was loaded.
+    base: Option<Version>,
+    /// The key's version, including that of a tombstone.
+    version: Option<Version>,
+    entry: Option<Entry>,
+    /// The ID of the last request that changed the key.
+    changed_by: Option<Version>,
+    /// The changes to the value so far, or `None` if they are not worth tracking.
+    delta: Option<Delta>,
+}
+
+/// The new record of a key.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Write {
+    /// The key.
+    pub key: Key,
+    /// The record, with the whole value.
+    pub record: Record,
+    /// The version of the record that this one replaces.
+    pub base: Option<Version>,
+    /// A shorter way to send the value. If it is set, the value's buffer holds nothing else.
+    pub delta: Option<Delta>,
+}
+
+impl Txn {
+    /// Loads the records of some keys. An expired entry must be passed as a tombstone. A key may be repeated.
+    pub fn new(records: impl IntoIterator<Item = (Key, Option<Record>)>, context: Context) -> Txn {
+        let mut rows: SmallVec<[Row; 1]> = records.into_iter().map(Row::new).collect();
+        rows.sort_unstable_by(|left, right| order(&left.key, &right.key));
+        rows.dedup_by(|left, right| left.key == right.key);
+        let (written, returned, copied_bytes) = Default::default();
+        Txn {
+            rows,
+            context,
+            id: Version::new(0, 0),
+            wall: UnixMs(0),
+            changed: 0,
+            written,
+            returned,
+            copied_bytes,
+        }
+    }
+
+    /// Starts the request `id`, whose clock shows `wall`.
+    pub fn begin(&mut self, id: Version, wall: UnixMs) {
+        (self.id, self.wall, self.changed) = (id, wall, 0);
+    }
+
+    /// Returns a key's entry.
+    ///
+    /// # Panics
+    /// Like all methods that take a key, panics if the key was not loaded.
+    #[must_use]
+    pub fn get(&self, key: &Key) -> Option<&Entry> {
+        self.rows[self.index(key)].entry.as_ref()
+    }
+
+    /// Returns a key's version, even if the key is deleted.
+    #[must_use]
+    pub fn version(&self, key: &Key) -> Option<Version> {
+        self.rows[self.index(key)].version
+    }
+
+    /// Replaces a key's value and TTL.
+    ///
+    /// # Errors
+    /// Fails if the value is too large.
+    pub fn put(&mut self, key: &Key, new: NewValue) -> Result<(), Error> {
+        self.insert(key, new.into_entry(self.id, self.now()))
+    }
+
+    /// Deletes a key. Returns whether it existed.
+    pub fn delete(&mut self, key: &Key) -> bool {
+        let exists = self.get(key).is_some();
+        if exists {
+            self.change(key, |row| (row.entry, row.delta) = (None, None));
+        }
+        exists
+    }
+
+    /// The total number of keys that the current request has changed.
+    #[must_use]
+    pub fn changed_keys(&self) -> u64 {
+        self.changed
+    }
+
+    /// Checks that the writes fit in one commit, and the replies in one response, and that the work so far is
+    /// within its limit.
+    ///
+    /// # Errors
+    /// [`Abort::TooLarge`].
+    pub fn check_size(&self) -> Result<(), Abort> {
+        if self.copied_bytes > COPIED_BYTES_MAX.max(self.context.total_bytes_max) {
+            return Err(Abort::TooLarge(format!(
+                "the commands on one slot copy more than {COPIED_BYTES_MAX} bytes"
+            )));
+        }
+        let bytes_max = self.context.total_bytes_max;
+        for (size, what) in [(self.written, "written"), (self.returned, "returned")] {
+            if size.value_bytes > bytes_max {
+                let reason = format!("the values {what} in one slot exceed {bytes_max} bytes in total");
+                return Err(Abort::TooLarge(reason));
+            }
+            if size.overhead_bytes > OVERHEAD_BYTES_MAX {
+                return Err(Abort::TooLarge(format!("too many values {what} in one slot")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the changed keys with their new records, and the unchanged ones with their versions.
+    #[must_use]
+    pub fn finish(self) -> (Vec<Write>, Vec<(Key, Option<Version>)>) {
+        let (mut writes, mut reads) = (Vec::new(), Vec::new());
+        for Row { key, base, version, entry, changed_by, delta } in self.rows {
+            let Some(version) = version.filter(|_| changed_by.is_some()) else {
+                reads.push((key, base));
+                continue;
+            };
+            let record = entry.map_or(Record::Tombstone(Tombstone::for_delete(version)), Record::Entry);
+            let is_shorter = |delta: &Delta| delta.value_bytes() + WHOLE_BYTES_MAX < record.value_bytes();
+            writes.push(Write { key, delta: delta.filter(is_shorter), record, base });
+        }
+        (writes, reads)
+    }
+
+    pub(crate) fn now(&self) -> UptimeMs {
+        self.context.now
+    }
+
+    pub(crate) fn wall(&self) -> UnixMs {
+        self.wall
+    }
+
+    /// Returns a pseudorandom number below `end`.
+    pub(crate) fn random(&mut self, end: usize) -> usize {
+        self.context.seed = self.context.seed.wrapping_add(1);
+        (splitmix::mix(self.context.seed) % end as u64) as usize
+    }
+
+    /// Adds a reply to the size of the response, and returns the length of its values.
+    pub(crate) fn count_reply(&mut self, reply: &Reply) -> usize {
+        let before = self.returned.value_bytes;
+        self.returned.add(reply);
+        self.returned.value_bytes - before
+    }
+
+    /// The total length of the values that `call` may return parts of.
+    pub(crate) fn stored_bytes(&self, call: &Call) -> usize {
+        let keys = if call.flags().contains(Flags::DATA) { call.keys() } else { &[] };
+        keys.iter().filter_map(|key| self.get(key)).map(|entry| entry.value.len()).sum()
+    }
+
+    /// Returns a key's value, or `WRONGTYPE` if it is of another kind.
+    pub(crate) fn value(&self, key: &Key, kind: Kind) -> Result<Option<&Bytes>, Error> {
+        match self.get(key) {
+            Some(entry) if entry.kind != kind => Err(Error::WRONG_TYPE),
+            entry => Ok(entry.map(|entry| &entry.value)),
+        }
+    }
+
+    /// Replaces a key's entry, whose version is ignored. An expired entry deletes the key.
+    pub(crate) fn insert(&mut self, key: &Key, entry: Entry) -> Result<(), Error> {
+        self.check_length(entry.value.len())?;
+        if entry.is_expired(self.now()) {
+            self.delete(key);
+        } else {
+            self.change(key, |row| (row.entry, row.delta) = (Some(entry), None));
+        }
+        Ok(())
+    }
+
+    /// Replaces a string, and keeps its TTL and content type.
+    pub(crate) fn update(&mut self, key: &Key, value: Bytes) -> Result<(), Error> {
+        let entry = self.get(key).cloned().unwrap_or_else(|| Entry::empty(Kind::String, self.id));
+        self.insert(key, Entry { value, ..entry })
+    }
+
+    /// Changes parts of a value, which is created if it does not exist. Returns the new length.
+    pub(crate) fn splice(
+        &mut self,
+        key: &Key,
+        kind: Kind,
+        splices: impl AsRef<[Splice]>,
+    ) -> Result<usize, Error> {
+        let (splices, id) = (splices.as_ref(), self.id);
+        let before = self.value(key, kind)?.map_or(0, Bytes::len);
+        let length = splices.iter().fold(before, |length, splice| splice.length_after(length));
+        self.check_length(length)?;
+        self.copied_bytes +=
+            self.get(key).map_or(length, |entry| Splice::cost(splices, &entry.value, length));
+        self.change(key, |row| {
+            let entry = row.entry.get_or_insert_with(|| Entry::empty(kind, id));
+            entry.value = Splice::apply_all(splices, std::mem::take(&mut entry.value));
+            row.delta.take_if(|delta| length <= WHOLE_BYTES_MAX || delta.splices.len() > SPLICES_MAX);
+            row.delta.iter_mut().for_each(|delta| delta.splices.extend_from_slice(splices));
+        });
+        Ok(length)
+    }
+
+    /// Replaces the expiry of a key that exists. An expiry in the past deletes the key.
+    pub(crate) fn expire(&mut self, key: &Key, expiry: Option<Expiry>) {
+        if expiry.is_some_and(|expiry| expiry.at <= self.now()) {
+            self.delete(key);
+        } else {
+            self.change(key, |row| row.entry.iter_mut().for_each(|entry| entry.expiry = expiry));
+        }
+    }
+
+    pub(crate) fn check_length(&self, bytes: usize) -> Result<(), Error> {
+        match self.context.value_bytes_max {
+            bytes_max if bytes <= bytes_max => Ok(()),
+            bytes_max => Err(Error::too_large(format!(
+                "string exceeds maximum allowed size of {bytes_max} bytes (--max-value-size)"
+            ))),
+        }
+    }
+
+    /// Changes a row, and updates its version and the size of the commit.
+    fn change(&mut self, key: &Key, change: impl FnOnce(&mut Row)) {
+        let index = self.index(key);
+        let row = &mut self.rows[index];
+        let before = row.size();
+        change(row);
+        if row.changed_by.replace(self.id) != Some(self.id) {
+            let distinct = splitmix::mix(self.id.hash64() ^ self.changed) as u32;
+            let version = if self.changed == 0 { self.id } else { Version::new(self.id.time(), distinct) };
+            (row.version, self.changed) = (Some(version.above(row.version)), self.changed + 1);
+        }
+        if let Some((entry, version)) = row.entry.as_mut().zip(row.version) {
+            entry.version = version;
+        }
+        let (after, written) = (row.size(), &mut self.written);
+        written.overhead_bytes = written.overhead_bytes + after.overhead_bytes - before.overhead_bytes;
+        written.value_bytes = written.value_bytes + after.value_bytes - before.value_bytes;
+    }
+
+    fn index(&self, key: &Key) -> usize {
+        self.rows.binary_search_by(|row| order(&row.key, key)).expect("key should be declared")
+    }
+}
+
+impl Row {
+    fn new((key, record): (Key, Option<Record>)) -> Row {
+        let base = record.as_ref().map(Record::version);
+        let entry = if let Some(Record::Entry(entry)) = record { Some(entry) } else { None };
+        let delta = Some(Delta { base: entry.as_ref().map(|entry| entry.version), splices: Vec::new() });
+        Row { key, base, version: base, entry, changed_by: None, delta }
+    }
+
+    /// An upper bound on the space that the row takes in a commit.
+    fn size(&self) -> ReplySize {
+        if self.changed_by.is_none() {
+            return ReplySize::default();
+        }
+        let content_type = self.entry.as_ref().and_then(|entry| entry.content_type.as_ref());
+        let overhead_bytes = RECORD_BYTES
+            + self.key.as_bytes().len()
+            + content_type.map_or(0, |text| ContentType::as_str(text).len())
+            + self.delta.as_ref().map_or(0, |delta| SPLICE_BYTES * delta.splices.len());
+        ReplySize { overhead_bytes, value_bytes: self.entry.as_ref().map_or(0, |entry| entry.value.len()) }
+    }
+}
+
+fn order(left: &Key, right: &Key) -> Ordering {
+    left.position().cmp(&right.position()).then_with(|| left.as_bytes().cmp(right.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::Keyspace;
+
+    #[test]
+    fn small_change_to_a_large_value_is_a_small_delta() {
+        let mut keyspace = Keyspace::default();
+        keyspace.expect(&format!("HSET hash a 1 long {} z 2 => 3", "v".repeat(2000)));
+        for line in [
+            "SETRANGE text 2000 x",
+            "APPEND text y",
+            "SETRANGE text 7 z",
+            "EXPIRE text 9",
+            "HSET hash z 22 a 11 new 3",
+            "HINCRBY hash a 1",
+            "HDEL hash z a",
+        ] {
+            let bytes = keyspace.writes(line)[0].delta.as_ref().map(shoal_types::Delta::value_bytes);
+            assert!(bytes.is_some_and(|bytes| bytes < 40), "{line}: {bytes:?}");
+        }
+    }
+
+    #[test]
+    fn keys_of_one_request_get_distinct_versions() {
+        let writes = Keyspace::default().writes("MSET a 1 b 2 a 3");
+        assert!(writes.len() == 2 && writes[0].record.version() != writes[1].record.version());
+    }
+}

@@ -1,0 +1,317 @@
+//! Replicates a group's writes until every owner has them, and then answers its operations.
+//!
+//! A commit is *atomic* if a program that has several keys took part, and several keys changed. Repair works
+//! key by key, so it could spread a part of such a commit. Three things prevent that:
+//!
+//! - The records travel in one frame. An owner applies them together, and only while its lease to the sender
+//!   is active. No other node can have become the primary by then.
+//! - Until every owner has them, the records are [`Unconfirmed`], and repair does not copy them.
+//! - If another node may have become the primary before that, this node reverts the commit.
+//!
+//! Invariant: while this node runs and stays the primary, a commit fails only if it conflicts with a write
+//! that another owner accepted, or if its deadline passes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use tokio::time::{Instant, sleep};
+
+use super::group::{self, Evaluated};
+use super::queue::Group;
+use crate::commands::Write;
+use crate::node::Node;
+use crate::node::leases::placement::Placement;
+use crate::node::message::Refusal;
+use crate::node::recent::{BaseVersion, Decision};
+use crate::node::replicas::fetch;
+use crate::node::replicas::read_repair::Replies;
+use crate::node::replicas::replicate::{Delivery, PendingWrite};
+use crate::ring::Ring;
+use crate::runtime::spawn;
+use crate::store::{Held, Store};
+use crate::types::{Cause, Key, Record, Slot, Tombstone, UptimeMs, Version, is_injected};
+
+/// How often a commit that is missing on an owner checks whether it can go on.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The versions of the atomic commits that this node has stored as a primary, but that may be missing on
+/// another owner.
+#[derive(Default)]
+pub(crate) struct Unconfirmed(Mutex<BTreeMap<Slot, BTreeSet<Version>>>);
+
+impl Unconfirmed {
+    /// Call this before the writes are stored.
+    pub(crate) fn set(&self, slot: Slot, writes: &[Write]) {
+        self.0.lock().insert(slot, writes.iter().map(|write| write.record.version()).collect());
+    }
+
+    pub(crate) fn clear(&self, slot: Slot) {
+        self.0.lock().remove(&slot);
+    }
+
+    /// Reads a key for another node. Also returns whether the record is unconfirmed, and must not be copied.
+    pub(crate) fn read(&self, store: &Store, key: &Key, now: UptimeMs) -> (Held, bool) {
+        let slots = self.0.lock();
+        let (held, versions) = (store.held(key, now), slots.get(&key.slot()));
+        let is_unconfirmed = matches!((&held, versions), (Held::Record(record, _), Some(versions)) if versions.contains(&record.version()));
+        (held, is_unconfirmed && !is_injected("repair-spreads-commit"))
+    }
+
+    fn contains(&self, slot: Slot) -> bool {
+        self.0.lock().contains_key(&slot)
+    }
+}
+
+/// A group whose writes this node has stored.
+pub(super) struct Commit {
+    group: Group,
+    evaluated: Evaluated,
+    stored_at: UptimeMs,
+    /// The ring under which the writes were stored.
+    ring: Arc<Ring>,
+    /// Whether another node may have acted as the primary since then.
+    may_be_replaced: bool,
+}
+
+/// Replicates commits of different slots in one frame, and finishes those that every owner has applied. An
+/// atomic commit must be the only one.
+pub(super) async fn replicate(node: &Node, commits: Vec<Commit>) {
+    let Some(delivery) = commits.first().map(Commit::delivery) else { return };
+    let mut pending = SmallVec::<[PendingWrite<'_>; 1]>::new();
+    for (index, commit) in commits.iter().enumerate() {
+        pending.extend(commit.evaluated.writes.iter().map(|write| {
+            node.local.observe(write.record.version().time(), node.clock.wall());
+            let record = (write.record.clone(), commit.stored_at);
+            PendingWrite::new(index, &write.key, record, BaseVersion::evaluated_against(write.base))
+                .with_delta(write.delta.as_ref())
+        }));
+    }
+    let progress = send(node, &mut pending, delivery, commits.len()).await;
+    drop(pending);
+    for (mut commit, progress) in commits.into_iter().zip(progress) {
+        if commit.advance(progress) {
+            commit.finish();
+        } else {
+            spawn(commit.retry());
+        }
+    }
+}
+
+/// The result of one attempt to replicate a commit.
+#[derive(Clone, Copy)]
+struct Progress {
+    is_on_all_owners: bool,
+    may_grant: bool,
+    /// Whether an owner's response shows that the commit can never be granted.
+    has_failed: bool,
+}
+
+/// Sends writes to the other owners, and returns the progress of each of the `commits` that they belong to.
+async fn send(
+    node: &Node,
+    pending: &mut [PendingWrite<'_>],
+    delivery: Delivery,
+    commits: usize,
+) -> SmallVec<[Progress; 1]> {
+    let placement = node.ownership.placement_full();
+    let done = Progress { is_on_all_owners: true, may_grant: true, has_failed: false };
+    let mut progress: SmallVec<[Progress; 1]> = SmallVec::from_elem(done, commits);
+    for (index, _) in node.replicate(&placement, pending, delivery, node.deadline()).await {
+        progress[index].has_failed = true;
+    }
+    for write in pending {
+        progress[write.index].is_on_all_owners &= !write.degraded;
+        progress[write.index].may_grant &= node.may_commit(&placement, write);
+    }
+    progress
+}
+
+impl Commit {
+    pub(super) fn new(group: Group, evaluated: Evaluated, stored_at: UptimeMs) -> Commit {
+        Commit { ring: group.node.ring(), group, evaluated, stored_at, may_be_replaced: false }
+    }
+
+    pub(super) fn has_writes(&self) -> bool {
+        !self.evaluated.writes.is_empty()
+    }
+
+    pub(super) fn is_atomic(&self) -> bool {
+        self.evaluated.before.is_some()
+    }
+
+    /// Sends each operation its result.
+    pub(super) fn grant(&mut self) {
+        let node = &self.group.node;
+        for (waiter, (result, is_written)) in
+            self.group.waiters.drain(..).zip(self.evaluated.results.drain(..))
+        {
+            match result {
+                Ok(_) => waiter.answer(
+                    node,
+                    if is_written { Decision::Granted } else { Decision::Refused },
+                    result,
+                ),
+                Err(refusal) => waiter.refuse(node, refusal),
+            }
+        }
+    }
+
+    /// Lets repair copy the records, and starts the slot's next group.
+    pub(super) fn finish(self) {
+        if self.is_atomic() {
+            self.group.node.local.unconfirmed.clear(self.group.slot);
+        }
+        group::finish(self.group);
+    }
+
+    /// Tells the operations that wrote that their outcome is unknown. The others can run again.
+    fn give_up(&mut self) {
+        let node = &self.group.node;
+        for (waiter, (_, is_written)) in self.group.waiters.drain(..).zip(self.evaluated.results.drain(..)) {
+            match is_written {
+                true => waiter.answer(node, Decision::Indeterminate, Err(Refusal::Indeterminate)),
+                false => waiter.refuse(node, Refusal::NotSynced),
+            }
+        }
+        for write in &self.evaluated.writes {
+            node.local.recent.record_decision(write.record.version(), Decision::Indeterminate);
+        }
+    }
+
+    fn delivery(&self) -> Delivery {
+        if self.is_atomic() { Delivery::Atomic } else { Delivery::Independent }
+    }
+
+    fn is_unconfirmed(&self) -> bool {
+        self.is_atomic() && self.group.node.local.unconfirmed.contains(self.group.slot)
+    }
+
+    /// Acts on an attempt to replicate the commit. Returns whether nothing is left to do.
+    fn advance(&mut self, Progress { is_on_all_owners, may_grant, has_failed }: Progress) -> bool {
+        if is_on_all_owners && self.is_atomic() {
+            self.group.node.local.unconfirmed.clear(self.group.slot);
+        }
+        if has_failed {
+            self.give_up();
+        } else if may_grant {
+            self.grant();
+        }
+        self.group.waiters.is_empty() && !self.is_unconfirmed()
+    }
+
+    /// Replicates the commit again once the missing owner responds or the next ring replaces it. An atomic
+    /// commit goes on after its operations have timed out, until it is on all owners or reverted.
+    async fn retry(mut self) {
+        loop {
+            sleep(RETRY_INTERVAL).await;
+            if !self.group.waiters.is_empty()
+                && self.group.waiters.iter().all(|waiter| waiter.deadline <= Instant::now())
+            {
+                self.give_up();
+            }
+            if self.group.waiters.is_empty() && !self.is_unconfirmed() || self.step().await {
+                return self.finish();
+            }
+            self.group.refuse_queued();
+        }
+    }
+
+    /// Makes one attempt to complete the commit. Returns whether nothing is left to do.
+    async fn step(&mut self) -> bool {
+        let (node, slot) = (self.group.node.clone(), self.group.slot);
+        let placement = node.ownership.placement_full();
+        let ring = &placement.ring;
+        let has_quorum =
+            ring.fingerprint() == self.ring.fingerprint() || node.lifecycle.quorum.check(ring).is_ok();
+        self.may_be_replaced |= node.resumed_at() > self.stored_at
+            || !ring.has_member(node.id())
+            || !has_quorum
+            || 2 * ring.members().len() <= self.ring.members().len();
+        if ring.primary(slot) != Some(node.id()) {
+            return self.abandon().await;
+        }
+        if !has_quorum || !node.holds_all_leases(&placement, slot) {
+            return false;
+        }
+        match self.has_conflict(&placement).await {
+            None => false,
+            Some(true) => self.abandon().await,
+            Some(false) => self.resend(&placement).await,
+        }
+    }
+
+    /// Returns whether a key has a write that this commit did not see, or `None` if that is not known yet.
+    /// Owners report such writes when they receive the commit, but a former owner or primary does not.
+    async fn has_conflict(&self, placement: &Placement) -> Option<bool> {
+        if !self.may_be_replaced && placement.is_synced(self.group.slot) {
+            return Some(false);
+        }
+        let writes = &self.evaluated.writes;
+        let found = fetch::query_all(&self.group.node, writes.iter().map(|write| &write.key)).await;
+        let conflicts = |write: &Write, other: &Record| match other.version() {
+            // Under the same primary, a later version is a plain write, which simply overwrites the commit.
+            version if version >= write.record.version() => {
+                version != write.record.version() && self.may_be_replaced
+            }
+            version => {
+                Some(version) > write.base && (write.base.is_some() || matches!(other, Record::Entry(_)))
+            }
+        };
+        let mut checks = writes.iter().zip(&found);
+        let has_conflict =
+            checks.any(|(write, found)| found.records().any(|(_, other)| conflicts(write, other)));
+        (has_conflict || found.iter().all(Replies::is_conclusive)).then_some(has_conflict)
+    }
+
+    /// Sends the current record of each key, so that a delete in the meantime is not undone.
+    async fn resend(&mut self, placement: &Placement) -> bool {
+        let (node, now) = (&self.group.node, self.group.node.clock.uptime_ms());
+        let current = self.evaluated.writes.iter().map(|write| {
+            let record = node.local.store.peek(&write.key, now)?;
+            let is_evicted = matches!(record, Record::Tombstone(Tombstone { cause: Cause::Evicted, .. }));
+            let is_own = record.version() == write.record.version();
+            let base =
+                if is_own { BaseVersion::evaluated_against(write.base) } else { BaseVersion::Unconditional };
+            let is_known = !is_evicted && record.version() >= write.record.version();
+            is_known.then(|| PendingWrite::new(0, &write.key, (record, now), base))
+        });
+        let Some(mut pending) = current.collect::<Option<Vec<_>>>() else { return self.abandon().await };
+        if !std::ptr::eq(placement, &**node.ownership.placement()) {
+            return false;
+        }
+        let progress = send(node, &mut pending, self.delivery(), 1).await;
+        self.advance(progress[0])
+    }
+
+    /// Stops replicating the commit. Returns `false` if it has to be reverted, but cannot be yet.
+    ///
+    /// If no other primary has acted, the records stay: the next primary waits for this node to sync them.
+    async fn abandon(&mut self) -> bool {
+        self.give_up();
+        let Some(before) = self.evaluated.before.as_ref().filter(|_| self.is_unconfirmed()) else {
+            return true;
+        };
+        if !self.may_be_replaced || is_injected("commit-is-never-reverted") {
+            return true;
+        }
+        let (node, writes) = (&self.group.node, &self.evaluated.writes);
+        let found = fetch::query_all(node, writes.iter().map(|write| &write.key)).await;
+        if !found.iter().all(|found| found.is_conclusive() && found.has_all_owners()) {
+            return false;
+        }
+        // The other nodes have all of the commit or none of it, so take each record from them.
+        let before: BTreeMap<_, _> = before.iter().map(|(key, held)| (key.as_bytes(), held)).collect();
+        for (write, found) in writes.iter().zip(&found) {
+            let own = before.get(write.key.as_bytes()).and_then(|held| Held::clone(held).into_record());
+            let theirs = found.records().filter(|(holder, _)| *holder != node.id()).map(|(_, record)| record);
+            let newest = theirs
+                .chain(&own)
+                .max_by_key(|record| (record.version(), matches!(record, Record::Entry(_))));
+            node.local.store.revert(&write.key, write.record.version(), newest, node.clock.uptime_ms());
+        }
+        true
+    }
+}

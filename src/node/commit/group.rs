@@ -1,0 +1,298 @@
+//! Group commit at the primary, for conditional writes and programs.
+//!
+//! A slot has at most one commit in flight. The operations that arrive meanwhile wait in a queue. They then
+//! run in order on one [`Txn`], and only the last record of each key is stored and replicated.
+//!
+//! Plain writes do not queue. A group therefore stores its records only if none of its keys has changed since
+//! it read them, and runs again otherwise (optimistic concurrency control; Kung and Robinson 1981).
+//!
+//! Invariant: an operation runs at most once, however often its coordinator sends it.
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, join_all};
+use smallvec::SmallVec;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+use super::confirm::{self, Commit};
+use super::queue::{Group, OwnerResult, Waiter};
+use crate::commands::{Abort, Txn, Write};
+use crate::node::local::is_late;
+use crate::node::message::{Refusal, RequestContext};
+use crate::node::recent::Decision;
+use crate::node::replicas::fetch;
+use crate::node::request::owner::{OwnerResults, Versioned};
+use crate::node::{Node, Operation, Outcome};
+use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES, run_to_completion, spawn};
+use crate::store::Held;
+use crate::types::{Key, Record, Slot, UnixMs, UptimeMs, Version, is_injected};
+
+/// How often a group runs before it gives up because plain writes keep changing its keys. The coordinators
+/// then retry.
+const ATTEMPTS_MAX: usize = 8;
+
+/// Executes conditional operations as the primary of their keys. Returns the results in request order.
+pub(crate) async fn submit(
+    node: &Node,
+    operations: &[Versioned<'_>],
+    context: RequestContext,
+    deadline: Instant,
+) -> OwnerResults {
+    let (mut groups, mut receivers) = (Vec::new(), SmallVec::<[_; 1]>::new());
+    for &(version, operation) in operations {
+        let ((result, receiver), context) = (oneshot::channel(), RequestContext { version, ..context });
+        let waiter =
+            Waiter { operation: operation.clone(), context, deadline, may_be_forgotten: false, result };
+        groups.extend(admit(node, waiter).and_then(|waiter| Group::start(node, waiter)));
+        receivers.push(receiver);
+    }
+    let mut results = OwnerResults::with_capacity(operations.len());
+    let waiting = async {
+        if !groups.is_empty() {
+            // Other operations queue behind these groups, so they must finish even if this request is canceled.
+            run_to_completion(run(groups)).await;
+        }
+    };
+    let _ = timeout_at(deadline, waiting).await;
+    for mut receiver in receivers {
+        results.push(match receiver.try_recv() {
+            Ok(result) => result,
+            Err(oneshot::error::TryRecvError::Closed) => Err(Refusal::Indeterminate),
+            Err(oneshot::error::TryRecvError::Empty) => match timeout_at(deadline, receiver).await {
+                Ok(result) => result.unwrap_or(Err(Refusal::Indeterminate)),
+                Err(_) => Err(Refusal::Unconfirmed),
+            },
+        });
+    }
+    results
+}
+
+/// Returns the waiter if its operation is to run. Otherwise answers it, for example because it is a retry.
+fn admit(node: &Node, mut waiter: Waiter) -> Option<Waiter> {
+    let (operation, id, recent) = (&waiter.operation, waiter.context.version, &node.local.recent);
+    let now = node.clock.uptime_ms();
+    let result = match may_commit(node, operation.key().slot(), waiter.context, now) {
+        false => Err(Refusal::NotSynced),
+        true if !operation.is_write() => return Some(waiter),
+        true => match (recent.begin(id), operation) {
+            (Some(Decision::Granted), Operation::Run(_)) => {
+                let replies = recent.replies(id).ok_or(Refusal::Indeterminate);
+                replies.map(|replies| Outcome::Ran { replies, is_written: true })
+            }
+            (Some(Decision::Granted), _) => Ok(operation.replayed_outcome(id, false)),
+            // The first attempt is still in progress on this node. The coordinator will retry.
+            (Some(Decision::Open), _) => Err(Refusal::NotSynced),
+            // The write will never be applied under this ID, so the coordinator can retry with a new one.
+            (Some(Decision::Refused), _) => Err(Refusal::Superseded(id)),
+            (Some(Decision::Indeterminate), _) => Err(Refusal::Indeterminate),
+            (Some(Decision::Deferred) | None, _) => {
+                // An earlier attempt may have run so long ago that it is forgotten, or before a restart. The
+                // version of a `Put` or `Delete` would reveal that, but nothing stops a program from running again.
+                let forgotten = recent.may_have_forgotten(id);
+                waiter.may_be_forgotten = forgotten.is_some();
+                let refusal = match (&waiter.operation, forgotten) {
+                    (Operation::Run(_), Some(forgotten)) => Refusal::Superseded(forgotten),
+                    (Operation::Run(_), None) if waiter.was_tried_before_start(now) => Refusal::Indeterminate,
+                    _ => return Some(waiter),
+                };
+                waiter.refuse(node, refusal);
+                return None;
+            }
+        },
+    };
+    // Sending cannot fail: `submit` holds the receiver.
+    let _ = waiter.result.send(result);
+    None
+}
+
+/// Returns whether this node may commit in the slot. It must be the primary in the coordinator's ring, and
+/// hold a lease from every other owner. Leases alone are not enough, because all owners can hold them at once.
+fn may_commit(node: &Node, slot: Slot, context: RequestContext, now: UptimeMs) -> bool {
+    let placement = node.ownership.placement();
+    node.lifecycle.is_admitted()
+        && placement.ring.primary(slot) == Some(node.id())
+        && context.ring == placement.ring.fingerprint()
+        && node.ownership.holds_all_leases(&placement, slot, now)
+}
+
+/// Runs groups of different slots, and replicates their commits together. Retries, and the groups that follow,
+/// run on tasks of their own.
+async fn run(groups: Vec<Group>) {
+    let Some(node) = groups.first().map(|group| group.node.clone()) else { return };
+    let unknown = fetch::missing(&node, groups.iter().flat_map(Group::keys)).await;
+    let (mut atomic, mut independent) = (Vec::new(), Vec::new());
+    for mut group in groups {
+        if unknown.contains(&group.slot) {
+            group.refuse(&Refusal::NotSynced);
+        }
+        if let Some(commit) = stage(group) {
+            if commit.is_atomic() { &mut atomic } else { &mut independent }.push(commit);
+        }
+    }
+    if atomic.is_empty() {
+        return confirm::replicate(&node, independent).await;
+    }
+    let frames = atomic.into_iter().map(|commit| vec![commit]).chain([independent]);
+    Box::pin(join_all(frames.map(|commits| confirm::replicate(&node, commits)))).await;
+}
+
+/// Runs one group. The future is boxed, because `run` and the tasks that it spawns refer to each other.
+fn run_boxed(group: Group) -> BoxFuture<'static, ()> {
+    run(vec![group]).boxed()
+}
+
+/// Ends a group and starts the next one.
+pub(super) fn finish(group: Group) {
+    if let Some(next) = group.next() {
+        spawn(run_boxed(next));
+    }
+}
+
+/// What a group's operations did to a private copy of their keys.
+pub(super) struct Evaluated {
+    /// For each operation, its result and whether it changed a key.
+    pub(super) results: Vec<(OwnerResult, bool)>,
+    pub(super) writes: Vec<Write>,
+    reads: Vec<(Key, Option<Version>)>,
+    /// The records from before the commit, if its writes must be atomic.
+    pub(super) before: Option<Vec<(Key, Held)>>,
+}
+
+/// Runs a group's operations and stores their writes. Returns the commit to replicate. If there is none, the
+/// group is finished or has been handed to another task.
+fn stage(mut group: Group) -> Option<Commit> {
+    let node = group.node.clone();
+    for _ in 0..ATTEMPTS_MAX {
+        let (now, slot) = (node.clock.now(), group.slot);
+        let is_refused = |waiter: &mut Waiter| {
+            waiter.deadline <= Instant::now() || !may_commit(&node, slot, waiter.context, now.ms())
+        };
+        group.waiters.extract_if(.., is_refused).for_each(|waiter| waiter.refuse(&node, Refusal::NotSynced));
+        let evaluated = evaluate(&mut group, now.ms());
+        // A request of a few bytes can produce a value of several megabytes, so groups take turns for memory.
+        let is_computed = |write: &&Write| write.delta.as_ref().is_none_or(|delta| !delta.splices.is_empty());
+        let bytes = evaluated.writes.iter().filter(is_computed).map(|write| write.record.value_bytes()).sum();
+        if bytes > SMALL_VALUE_BYTES && !node.local.commit_memory.try_charge(&mut group.memory, bytes) {
+            spawn(run_with_memory(group, bytes));
+            return None;
+        }
+        let is_hidden = evaluated.before.is_some() && node.ring().owners(slot).len() > 1;
+        match node.local.commit(&evaluated.writes, &evaluated.reads, is_hidden, now.ms()) {
+            Ok(()) => {
+                record_uses(&group, &evaluated, now.ms());
+                let mut commit = Commit::new(group, evaluated, now.ms());
+                if commit.has_writes() {
+                    return Some(commit);
+                }
+                commit.grant();
+                commit.finish();
+                return None;
+            }
+            Err(Refusal::Superseded(_)) => {}
+            // Do not let one operation's refusal fail the others.
+            Err(Refusal::OutOfMemory | Refusal::TooLarge(_)) if group.waiters.len() > 1 => group.truncate(1),
+            Err(refusal) => group.refuse(&refusal),
+        }
+    }
+    group.refuse(&Refusal::NotSynced);
+    finish(group);
+    None
+}
+
+async fn run_with_memory(mut group: Group, bytes: usize) {
+    group.memory = MemoryPermit::default();
+    match group.node.local.commit_memory.reserve(bytes).await {
+        Ok(memory) => group.memory = memory,
+        Err(_) => group.refuse(&Refusal::Overloaded),
+    }
+    run_boxed(group).await;
+}
+
+/// Runs the operations in order. If their writes or replies grow too large, leaves the rest to the next group.
+fn evaluate(group: &mut Group, now: UptimeMs) -> Evaluated {
+    loop {
+        let mut keys: SmallVec<[&Key; 4]> = group.keys().collect();
+        keys.dedup();
+        let held = group.node.local.store.snapshot(keys, now);
+        let records = held.iter().map(|(key, held)| (key.clone(), held.clone().into_record()));
+        let (mut txn, mut results) = (Txn::new(records, group.node.command_context(now)), Vec::new());
+        let overflow = group.waiters.iter().find_map(|waiter| {
+            let result = match is_outdated(waiter, &held, now) {
+                true => Err(Refusal::Outdated(group.node.local.latest_version())),
+                false => apply(waiter, &mut txn),
+            };
+            if let Err(refusal @ Refusal::TooLarge(_)) = result {
+                return Some(refusal);
+            }
+            let is_written = result.is_ok() && txn.changed_keys() > 0;
+            results.push((result, is_written));
+            None
+        });
+        match overflow {
+            Some(refusal) if results.is_empty() => group.waiters.remove(0).refuse(&group.node, refusal),
+            Some(_) => group.truncate(results.len()),
+            None => {
+                let (writes, reads) = txn.finish();
+                let is_atomic = writes.len() > 1
+                    && group.waiters.iter().any(|waiter| waiter.operation.has_several_keys());
+                return Evaluated { results, writes, reads, before: is_atomic.then_some(held) };
+            }
+        }
+    }
+}
+
+/// Returns whether a write was delayed for so long that the store may have forgotten a newer one. The write's
+/// old version must not bring back a key that was deleted in the meantime.
+fn is_outdated(waiter: &Waiter, held: &[(Key, Held)], now: UptimeMs) -> bool {
+    let assigned_at = waiter.context.assigned_at;
+    let is_forgotten = |(_, held): &(Key, Held)| matches!(held, Held::Nothing { low_water_mark, .. } if *low_water_mark >= Some(assigned_at.into()));
+    is_late(assigned_at, now)
+        && waiter.operation.is_write()
+        && held.iter().any(is_forgotten)
+        && !is_injected("late-write-is-fresh")
+}
+
+/// Applies one operation to `txn`. After [`Refusal::TooLarge`], `txn` must be discarded. Any other refusal
+/// leaves it unchanged.
+fn apply(waiter: &Waiter, txn: &mut Txn) -> OwnerResult {
+    let aborted = |abort| match abort {
+        Abort::ConditionFailed(reason) => Refusal::PreconditionFailed(reason),
+        Abort::TooLarge(reason) => Refusal::TooLarge(reason),
+    };
+    let (key, id) = (waiter.operation.key(), waiter.context.version);
+    let (new, condition) = match &waiter.operation {
+        Operation::Run(program) => {
+            let replies = program.run(txn, id).map_err(aborted)?;
+            return Ok(Outcome::Ran { replies, is_written: txn.changed_keys() > 0 });
+        }
+        Operation::Put(_, new, condition) => (Some(new), condition),
+        Operation::Delete(_, condition) => (None, condition),
+        Operation::Get(_) => return Err(Refusal::Invalid("a plain read needs no commit".into())),
+    };
+    condition.check(txn.get(key).map(|entry| entry.version)).map_err(Refusal::PreconditionFailed)?;
+    // The write must be stored under exactly its ID, so that another primary can recognize a retry.
+    if let Some(held) = txn.version(key).filter(|held| *held >= id) {
+        return Err(Refusal::Superseded(held));
+    }
+    txn.begin(id, UnixMs::default());
+    let outcome = match new {
+        Some(new) => {
+            txn.put(key, new.clone()).map_err(|error| Refusal::TooLarge(error.message.into()))?;
+            Outcome::Stored { version: id, degraded: false }
+        }
+        None => Outcome::Deleted { found: txn.delete(key), degraded: false },
+    };
+    txn.check_size().map(|()| outcome).map_err(aborted)
+}
+
+/// Marks the keys that a group has only read as recently used, and counts the hits and misses of its reads.
+fn record_uses(group: &Group, evaluated: &Evaluated, now: UptimeMs) {
+    let local = &group.node.local;
+    for (key, _) in evaluated.reads.iter().filter(|(_, version)| version.is_some()) {
+        local.find(key, now);
+    }
+    for read in group.waiters.iter().filter(|waiter| !waiter.operation.is_write()) {
+        let is_hit = |key| matches!(local.store.peek(key, now), Some(Record::Entry(_)));
+        read.operation.keys().for_each(|key| local.count(is_hit(key)));
+    }
+}

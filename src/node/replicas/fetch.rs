@@ -1,0 +1,115 @@
+//! Fetches the records that a primary needs for a commit but may not have, because it has evicted them or
+//! because a former owner has not handed them off yet.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::stream::{self, StreamExt};
+use tokio::time::Instant;
+
+use super::read_repair::Replies;
+use super::replicate::BATCH_LIMITS;
+use crate::link::{ItemSize, SILENCE_TIMEOUT, into_batches};
+use crate::node::leases::placement::Placement;
+use crate::node::repair::low_water;
+use crate::node::{Node, NodeError};
+use crate::types::{Key, Record, Slot};
+
+/// The maximum number of keys that are queried concurrently.
+const CONCURRENT_MAX: usize = 128;
+/// With more keys than this to fetch in one slot, one query first finds those that exist anywhere.
+const UNFILTERED_MAX: usize = 16;
+
+/// Makes sure that this primary has the newest record of each key. Returns the slots for which it cannot.
+pub(crate) async fn missing<'a>(node: &Node, keys: impl Iterator<Item = &'a Key>) -> BTreeSet<Slot> {
+    let (placement, now) = (node.ownership.placement_full(), node.clock.uptime_ms());
+    let (mut unknown, mut wanted) = (BTreeSet::new(), BTreeMap::<Slot, BTreeMap<&[u8], &Key>>::new());
+    let mut previous = None;
+    for key in keys.filter(|key| previous.replace(*key) != Some(key)) {
+        let slot = key.slot();
+        if placement.ring.primary(slot) != Some(node.id())
+            || !node.ownership.holds_all_leases(&placement, slot, now)
+        {
+            // Otherwise, a lease could arrive just before the commit, which would then skip the fetch.
+            unknown.insert(slot);
+        } else if !placement.is_synced(slot) || node.local.store.may_have_evicted(key, now) {
+            wanted.entry(slot).or_default().insert(key.as_bytes(), key);
+        }
+    }
+    if !wanted.is_empty() {
+        // Boxed to keep the fast path's future small.
+        Box::pin(fetch_all(node, &placement, wanted, &mut unknown)).await;
+    }
+    unknown
+}
+
+async fn fetch_all(
+    node: &Node,
+    placement: &Placement,
+    wanted: BTreeMap<Slot, BTreeMap<&[u8], &Key>>,
+    unknown: &mut BTreeSet<Slot>,
+) {
+    let mut fetches = Vec::new();
+    for (slot, keys) in wanted {
+        let (mut keys, is_synced): (Vec<&Key>, _) = (keys.into_values().collect(), placement.is_synced(slot));
+        if is_synced && keys.len() > UNFILTERED_MAX {
+            keys = held_elsewhere(node, placement, slot, keys).await.unwrap_or_else(|_| {
+                unknown.insert(slot);
+                Vec::new()
+            });
+        }
+        fetches.extend(keys.into_iter().map(|key| (key, is_synced)));
+    }
+    let deadline = Instant::now() + SILENCE_TIMEOUT;
+    let fetches: Vec<_> =
+        fetches.into_iter().map(|(key, is_synced)| fetch(node, key, is_synced, deadline)).collect();
+    unknown.extend(
+        stream::iter(fetches).buffered(CONCURRENT_MAX).collect::<Vec<_>>().await.into_iter().flatten(),
+    );
+}
+
+/// Returns the keys of `slot` that have a value on another owner.
+async fn held_elsewhere<'a>(
+    node: &Node,
+    placement: &Placement,
+    slot: Slot,
+    keys: Vec<&'a Key>,
+) -> Result<Vec<&'a Key>, NodeError> {
+    let mut found = Vec::new();
+    for batch in into_batches(keys, BATCH_LIMITS, ItemSize::of) {
+        for owner in placement.ring.owners(slot).skip(1) {
+            let keys = batch.iter().copied().cloned().collect();
+            let held = low_water::ask_held(node, owner, keys, None, node.deadline()).await?;
+            found.extend(held.into_iter().filter_map(|(index, _)| batch.get(index as usize)));
+        }
+    }
+    Ok(found)
+}
+
+/// Stores the newest record of `key` locally. Returns the key's slot if another node may have a newer one.
+async fn fetch(node: &Node, key: &Key, is_synced: bool, deadline: Instant) -> Option<Slot> {
+    let found = match is_synced {
+        true => node.query_other_owners(key, (node.id(), None), deadline).await,
+        false => node.query_owners(key, deadline).await,
+    };
+    let is_known = if is_synced { found.has_all_owners() } else { found.is_conclusive() };
+    if let Some(version) = found.ignored_at(node.id()) {
+        node.local.store.discard(key, version);
+    }
+    found.newest_for(key, node.id()).into_iter().for_each(|item| _ = node.receive(&item));
+    // The store rejects an entry when it is out of memory. It also rejects it as possibly stale after a recent
+    // eviction or tombstone purge in the slot.
+    let is_stored = match found.newest() {
+        Some((_, Record::Entry(entry))) => {
+            node.local.has_version_or_newer(key, entry.version, node.clock.uptime_ms())
+        }
+        _ => true,
+    };
+    (!is_known || !is_stored || found.has_unconfirmed()).then_some(key.slot())
+}
+
+/// Queries every node that may hold each of `keys`, and returns the responses in the same order.
+pub(crate) async fn query_all<'a>(node: &Node, keys: impl Iterator<Item = &'a Key>) -> Vec<Replies> {
+    let deadline = node.deadline();
+    let queries: Vec<_> = keys.map(|key| node.query_owners(key, deadline)).collect();
+    stream::iter(queries).buffered(CONCURRENT_MAX).collect().await
+}

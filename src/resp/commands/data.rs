@@ -1,0 +1,239 @@
+//! Plans the data commands of [`crate::commands`]. By default, a command runs as a program at an owner of its
+//! keys. The functions here are the exceptions:
+//!
+//! - `GET`, a plain `SET` and `DEL` are plain operations, which another owner serves if the primary is down.
+//! - Some commands also work on keys in several slots, but are not atomic then.
+
+use std::collections::BTreeMap;
+
+use super::{Call, Operations, Plan, Planned, first};
+use crate::commands::{self, CopyOptions, Error, Program, Reply, Spec};
+use crate::node::{NodeError, Operation, Outcome};
+use crate::resp::error::{CommandResult, ErrorExt};
+use crate::resp::requester::Requester;
+use crate::types::{Condition, Entry, Key, NewValue, UnixMs};
+
+/// Returns the function that plans a data command.
+pub(super) fn planner(spec: &Spec) -> fn(&mut Call<'_, '_>) -> Planned {
+    match spec.name {
+        "get" => |call| Plan::single(Operation::Get(call.key(1)?)),
+        "getex" => {
+            |call| if call.len() == 2 { Plan::single(Operation::Get(call.key(1)?)) } else { run(call) }
+        }
+        "set" | "setex" | "psetex" => set,
+        "setnx" => |call| Ok(Plan::Keys([put(call, 1, Condition::Absent)?].into(), Box::new(was_set))),
+        "mget" => mget,
+        "mset" => mset,
+        "msetnx" => msetnx,
+        "del" | "unlink" => |call| Plan::sum(call.each(|key| Operation::Delete(key, Condition::Always))?),
+        "exists" | "touch" => exists,
+        "rename" | "renamenx" | "copy" => rename_or_copy,
+        _ => run,
+    }
+}
+
+/// Builds the operation that runs one command on `key`; see [`commands::Call::new`].
+pub(super) fn on_key(name: &str, key: Key, arguments: &[bytes::Bytes], wall: UnixMs) -> Operation {
+    let call = commands::Call::new(name, key, arguments.iter().cloned());
+    Program::new(call, wall).expect("a call with one key should have one slot").into()
+}
+
+fn parse(call: &Call<'_, '_>) -> Result<commands::Call, Error> {
+    let spec = call.spec.data.expect("a data command should have a row in `commands`");
+    commands::Call::parse(spec, call.session.database, (1..call.len()).map(|index| call.value(index)))
+}
+
+fn run(call: &mut Call<'_, '_>) -> Planned {
+    Plan::single(Program::new(parse(call)?, call.wall())?.into())
+}
+
+fn set(call: &mut Call<'_, '_>) -> Planned {
+    if call.len() == 3 {
+        return Plan::single(put(call, 1, Condition::Always)?);
+    }
+    let (parsed, wall) = (parse(call)?, call.wall());
+    Plan::single(match parsed.as_put(wall) {
+        Some((new, condition)) => Operation::Put(parsed.keys()[0].clone(), new, condition),
+        None => Program::new(parsed, wall)?.into(),
+    })
+}
+
+/// Builds the write of the key at `index` and the value after it.
+fn put(call: &Call<'_, '_>, index: usize, condition: Condition) -> Result<Operation, Error> {
+    Ok(Operation::Put(call.key(index)?, NewValue::string(call.value(index + 1), None), condition))
+}
+
+fn was_set(replies: &mut dyn Iterator<Item = Reply>) -> CommandResult {
+    Ok((first(replies)? == Reply::OK).into())
+}
+
+/// Returns whether the operations have several keys that share a slot, and so can run atomically.
+fn share_a_slot(operations: &[Operation]) -> bool {
+    let first = operations[0].key();
+    operations.iter().all(|operation| operation.key().slot() == first.slot())
+        && operations.iter().any(|operation| operation.key() != first)
+}
+
+fn mget(call: &mut Call<'_, '_>) -> Planned {
+    let gets = call.each(Operation::Get)?;
+    if share_a_slot(&gets) {
+        return run(call);
+    }
+    let value = |reply: Reply| reply.into_result().unwrap_or(Reply::Null);
+    Ok(Plan::Keys(gets, Box::new(move |replies| Ok(Reply::Array(replies.map(value).collect())))))
+}
+
+fn exists(call: &mut Call<'_, '_>) -> Planned {
+    let wall = call.wall();
+    Plan::sum(call.each(|key| on_key("exists", key, &[], wall))?)
+}
+
+/// Builds a write for each pair of arguments. If a key is repeated, its last value wins.
+fn puts(call: &Call<'_, '_>, condition: &Condition) -> Result<Operations, Error> {
+    if call.len().is_multiple_of(2) {
+        return Err(call.wrong_arity());
+    }
+    let last: BTreeMap<&[u8], usize> =
+        (1..call.len()).step_by(2).map(|index| (call.get(index), index)).collect();
+    let mut indexes: Vec<usize> = last.into_values().collect();
+    indexes.sort_unstable();
+    indexes.into_iter().map(|index| put(call, index, condition.clone())).collect()
+}
+
+fn mset(call: &mut Call<'_, '_>) -> Planned {
+    let puts = puts(call, &Condition::Always)?;
+    if share_a_slot(&puts) {
+        return run(call);
+    }
+    Ok(Plan::Keys(
+        puts,
+        Box::new(|replies| replies.map(Reply::into_result).try_fold(Reply::OK, |_, reply| reply)),
+    ))
+}
+
+fn msetnx(call: &mut Call<'_, '_>) -> Planned {
+    let creates = puts(call, &Condition::Absent)?;
+    if creates.len() == 1 || share_a_slot(&creates) {
+        return run(call);
+    }
+    let requester = call.requester()?;
+    Plan::sequential(async move { create_all(&requester, creates.into_vec()).await.map(Reply::from) })
+}
+
+/// Executes all of the given conditional `Put`s, or none if any key exists. Returns whether it created them.
+///
+/// This is not atomic, because the keys may be on different nodes. If another client creates one of the keys
+/// first, this call deletes the keys that it created. Readers may see them before that. If two concurrent
+/// calls share a key, at most one succeeds.
+pub(super) async fn create_all(requester: &Requester, creates: Vec<Operation>) -> Result<bool, Error> {
+    let wall = requester.edge.node.clock.wall();
+    let checks = creates.iter().map(|create| on_key("exists", create.key().clone(), &[], wall));
+    if requester.execute(checks.collect()).await?.contains(&true.into()) {
+        return Ok(false);
+    }
+    let created = requester.execute(creates.clone()).await?;
+    if created.iter().all(|reply| *reply == Reply::OK) {
+        return Ok(true);
+    }
+    let deletes = creates.into_iter().zip(created).filter_map(|pair| match pair {
+        (Operation::Put(key, new, _), Reply::Status(_)) => Some(on_key("delifeq", key, &[new.value], wall)),
+        _ => None,
+    });
+    requester.execute(deletes.collect()).await.map(|_| false).map_err(Error::non_retryable)
+}
+
+fn rename_or_copy(call: &mut Call<'_, '_>) -> Planned {
+    let (parsed, requester, name) = (parse(call)?, call.requester()?, call.spec.name);
+    let (source, destination) = (parsed.keys()[0].clone(), parsed.keys()[1].clone());
+    if source.slot() == destination.slot() {
+        return Plan::single(Program::new(parsed, call.wall())?.into());
+    }
+    requester.check_call(&parsed)?;
+    let replaces = if name == "copy" { CopyOptions::of(&parsed)?.replaces } else { name == "rename" };
+    let transfer = Transfer {
+        requester,
+        source,
+        destination,
+        condition: if replaces { Condition::Always } else { Condition::Absent },
+    };
+    Plan::sequential(async move {
+        match name {
+            "copy" => Ok(matches!(transfer.copy().await?, Copied::Done { .. }).into()),
+            "rename" => transfer.rename().await.map(|_| Reply::OK),
+            _ => transfer.rename().await.map(Reply::from),
+        }
+    })
+}
+
+/// A `RENAME` or `COPY` between slots.
+struct Transfer {
+    requester: Requester,
+    source: Key,
+    destination: Key,
+    /// The condition for writing the destination.
+    condition: Condition,
+}
+
+enum Copied {
+    NoSource,
+    DestinationExists,
+    /// The conditions that hold while source and destination are unchanged.
+    Done {
+        source: Condition,
+        destination: Condition,
+    },
+}
+
+impl Transfer {
+    async fn copy(&self) -> Result<Copied, Error> {
+        let read = self.requester.perform(&Operation::Get(self.source.clone())).await;
+        let Outcome::Hit(entry) = read.map_err(Error::for_read)? else { return Ok(Copied::NoSource) };
+        let source = Condition::Versions(vec![entry.version]);
+        Ok(match self.write(entry).await? {
+            None => Copied::DestinationExists,
+            Some(destination) => Copied::Done { source, destination },
+        })
+    }
+
+    /// Writes the destination. Returns the condition that holds while it is unchanged, or `None` if
+    /// `self.condition` does not hold.
+    async fn write(&self, entry: Entry) -> Result<Option<Condition>, NodeError> {
+        let ttl = entry.ttl_left(self.requester.edge.node.clock.uptime_ms());
+        let new = NewValue { value: entry.value, kind: entry.kind, content_type: entry.content_type, ttl };
+        let put = Operation::Put(self.destination.clone(), new, self.condition.clone());
+        match self.requester.perform(&put).await {
+            Err(NodeError::PreconditionFailed(_)) => Ok(None),
+            written => Ok(Some(Condition::Versions(written?.version().into_iter().collect()))),
+        }
+    }
+
+    /// Deletes the source only once the destination has its value, so that no failure leaves neither key.
+    /// Returns whether the key was renamed.
+    async fn rename(mut self) -> Result<bool, Error> {
+        self.requester.check_quorum()?;
+        let (source, destination) = match self.copy().await? {
+            Copied::NoSource => return Err(Error::NO_SUCH_KEY),
+            Copied::DestinationExists => return Ok(false),
+            Copied::Done { source, destination } => (source, destination),
+        };
+        if self.condition != Condition::Always {
+            self.condition = destination;
+        }
+        let moved = match self.requester.perform(&Operation::Delete(self.source.clone(), source)).await {
+            Err(NodeError::PreconditionFailed(_)) => self.move_changed_source().await,
+            deleted => deleted.map(|_| ()).map_err(Error::from),
+        };
+        moved.map(|()| true).map_err(Error::non_retryable)
+    }
+
+    /// Completes a rename whose source has changed since it was copied. A busy key would change during every
+    /// further copy, so this reads and deletes it in one step.
+    async fn move_changed_source(&self) -> Result<(), Error> {
+        let take = on_key("take", self.source.clone(), &[], self.requester.edge.node.clock.wall());
+        let replies = self.requester.execute(vec![take]).await?;
+        let taken = if let [Reply::Array(taken)] = &replies[..] { &taken[..] } else { &[] };
+        let [Reply::Metadata(entry), Reply::Bulk(value)] = taken else { return Err(Error::NO_SUCH_KEY) };
+        self.write(Entry { value: value.clone(), ..Entry::clone(entry) }).await?;
+        Ok(())
+    }
+}

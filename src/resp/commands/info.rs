@@ -1,0 +1,162 @@
+//! `INFO`. Tools parse its reply, so it has the fields of Redis that they read.
+//!
+//! Invariant: every figure is measured, or is constant for a server without that feature. `Keyspace` describes
+//! the cluster, like `DBSIZE`. All other sections describe this node.
+
+use std::fmt::Write as _;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use parking_lot::Mutex;
+
+use super::server::REDIS_VERSION;
+use super::{Call, Plan, Planned, cluster, keyspace, reply};
+use crate::commands::Reply;
+use crate::node::Readiness;
+use crate::resp::{Port, Shared};
+use crate::security::Right;
+use crate::telemetry::{Limit, ProcessUsage};
+use crate::types::UptimeMs;
+
+/// The shortest time over which `instantaneous_ops_per_sec` is averaged.
+const RATE_WINDOW_MS: u64 = 1000;
+
+/// The statistics that only `INFO` reports.
+#[derive(Default)]
+pub(crate) struct Stats {
+    pub(crate) commands: AtomicU64,
+    /// The start of the current window, the number of commands by then, and the previous window's rate.
+    rate: Mutex<(UptimeMs, u64, u64)>,
+    /// The highest `used_memory` reported so far.
+    peak_bytes: AtomicUsize,
+}
+
+/// A section's title and its fields, separated by whitespace.
+type Section = (&'static str, String);
+
+/// The statistics sections require the `read` or `metrics` permission. The other sections are always returned,
+/// because clients need them during connection setup.
+pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
+    let is_requested =
+        |name: &str| call.command.from(1).any(|section| section.eq_ignore_ascii_case(name.as_bytes()));
+    let wants_all = call.len() == 1 || ["all", "default", "everything"].into_iter().any(is_requested);
+    let principal = &call.session.requester()?.principal;
+    let has_statistics =
+        [Right::Read, Right::Metrics].iter().any(|right| principal.check_any(*right).is_ok());
+    let mut sections = setup_sections(call);
+    if has_statistics {
+        sections.extend(statistics(call.session.shared));
+    }
+    sections.retain(|(name, _)| wants_all || is_requested(name));
+    if !has_statistics || call.session.port == Port::Sentinel || !wants_all && !is_requested("keyspace") {
+        return reply(render(&sections));
+    }
+    let (node, slots) = (call.session.shared.edge.node.clone(), keyspace::slots(call));
+    Plan::sequential(async move {
+        let databases = node.totals(&slots).await.into_iter().flatten().enumerate();
+        let line = |(number, [keys, expires]): (usize, [u64; 2])| {
+            format!("db{number}:keys={keys},expires={expires},avg_ttl=0 ")
+        };
+        sections.push(("Keyspace", databases.filter(|(_, [keys, _])| *keys > 0).map(line).collect()));
+        Ok(render(&sections))
+    })
+}
+
+fn setup_sections(call: &Call<'_, '_>) -> Vec<Section> {
+    let (shared, port) = (call.session.shared, call.session.port);
+    let uptime = shared.edge.node.clock.uptime().as_secs();
+    let server = format!(
+        "redis_version:{REDIS_VERSION} shoal_version:{} redis_mode:{} os:Linux arch_bits:{} multiplexing_api:epoll \
+         process_id:{} run_id:{} tcp_port:{} server_time_usec:{} uptime_in_seconds:{uptime} uptime_in_days:{}",
+        env!("CARGO_PKG_VERSION"),
+        port.mode(),
+        usize::BITS,
+        std::process::id(),
+        cluster::id(shared.edge.node.id()),
+        shared.endpoints.plain.1,
+        call.wall().0 * 1000,
+        uptime / 86_400,
+    );
+    let persistence = format!(
+        "loading:{} async_loading:0 rdb_bgsave_in_progress:0 aof_enabled:0 aof_rewrite_in_progress:0",
+        u8::from(call.readiness() != Readiness::Serving)
+    );
+    vec![
+        ("Server", server),
+        ("Persistence", persistence),
+        ("Replication", format!("role:{} connected_slaves:0 master_repl_offset:0", call.role())),
+        ("Cluster", format!("cluster_enabled:{}", u8::from(port == Port::Cluster))),
+    ]
+}
+
+fn statistics(shared: &Shared) -> [Section; 4] {
+    let (node, metrics, usage) = (&shared.edge.node, &shared.edge.node.metrics, ProcessUsage::read());
+    let (used, bytes_max) = (node.local.store.bytes(), node.local.store.bytes_max());
+    let peak = shared.stats.peak_bytes.fetch_max(used, Ordering::Relaxed).max(used);
+    let clients = format!(
+        "connected_clients:{} maxclients:{} blocked_clients:0 tracking_clients:0",
+        shared.clients.open.lock().len(),
+        shared.edge.limits.connections
+    );
+    let sizes = [
+        ("used_memory", used),
+        ("used_memory_rss", usage.resident_bytes),
+        ("used_memory_peak", peak),
+        ("maxmemory", bytes_max),
+    ];
+    let sizes = sizes.map(|(name, bytes)| format!("{name}:{bytes} {name}_human:{} ", human(bytes))).concat();
+    let fragmentation = usage.resident_bytes as f64 / used.max(1) as f64;
+    let memory = format!(
+        "{sizes} maxmemory_policy:{} mem_fragmentation_ratio:{fragmentation:.2}",
+        node.eviction_policy()
+    );
+    let commands = shared.stats.commands.load(Ordering::Relaxed);
+    let stats = format!(
+        "total_connections_received:{} total_commands_processed:{commands} instantaneous_ops_per_sec:{} \
+         rejected_connections:{} expired_keys:{} evicted_keys:{} keyspace_hits:{} keyspace_misses:{} \
+         pubsub_channels:0 pubsub_patterns:0",
+        shared.clients.last_id.load(Ordering::Relaxed),
+        shared.stats.rate(commands, node.clock.uptime_ms()),
+        metrics.refused(Limit::Connections) + metrics.refused(Limit::ConnectionsPerAddress),
+        metrics.expirations.get(),
+        metrics.evictions.get(),
+        metrics.hits.get(),
+        metrics.misses.get(),
+    );
+    let cpu = format!(
+        "used_cpu_sys:{:.6} used_cpu_user:{:.6}",
+        usage.system.as_secs_f64(),
+        usage.user.as_secs_f64()
+    );
+    [("Clients", clients), ("Memory", memory), ("Stats", stats), ("CPU", cpu)]
+}
+
+impl Stats {
+    /// Returns the commands per second since an earlier `INFO`, given that there were `commands` until `now`.
+    fn rate(&self, commands: u64, now: UptimeMs) -> u64 {
+        let (started, before, rate) = &mut *self.rate.lock();
+        if now.since(*started) >= RATE_WINDOW_MS {
+            *rate = commands.saturating_sub(*before) * 1000 / now.since(*started);
+            (*started, *before) = (now, commands);
+        }
+        *rate
+    }
+}
+
+/// Formats a size as Redis does, such as `1.50M`.
+fn human(bytes: usize) -> String {
+    match [(40, 'T'), (30, 'G'), (20, 'M'), (10, 'K')].into_iter().find(|(bits, _)| bytes as u64 >> bits > 0)
+    {
+        Some((bits, unit)) => format!("{:.2}{unit}", bytes as f64 / (1_u64 << bits) as f64),
+        None => format!("{bytes}B"),
+    }
+}
+
+fn render(sections: &[Section]) -> Reply {
+    let mut text = String::new();
+    for (name, fields) in sections {
+        let lines: String = fields.split_whitespace().map(|field| format!("{field}\r\n")).collect();
+        // Writing to a `String` cannot fail.
+        let _ = write!(text, "{}# {name}\r\n{lines}", if text.is_empty() { "" } else { "\r\n" });
+    }
+    Reply::Text(text)
+}

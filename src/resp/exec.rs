@@ -1,0 +1,381 @@
+//! Executes a transaction. The commands of one slot form one program, which is atomic and isolated.
+//!
+//! There is no two-phase commit across slots. Instead, the slots run in four phases:
+//!
+//! 1. The slot whose watched keys the transaction writes. If they have changed, nothing else runs.
+//! 2. The other slots, concurrently.
+//! 3. The slots whose writes end with a delete, so that a lock is released after the data is written.
+//! 4. The slot of the last write, so that a pointer never becomes visible before its value.
+//!
+//! A command that takes several steps, such as `FLUSHDB`, divides a transaction into *parts*, which run in
+//! turn. Each part that writes watched keys checks them again.
+//!
+//! Invariant: a transaction runs to its end before its first reply is sent, even if the client has gone.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::batch::{Batch, Executed, is_data_read, may_have_written, reply_count};
+use super::commands::transaction::Watched;
+use super::commands::{Finish, Job, Plan};
+use super::error::{CommandResult, ErrorExt};
+use super::requester::Requester;
+use crate::commands::{Call, Error, Flags, Program, Replies, Reply, ReplySize};
+use crate::node::{NodeError, Operation, ReadBudget};
+use crate::types::{Key, Slot, UnixMs};
+
+/// The memory that a multi-step command may hold while it waits for its turn.
+const JOB_BYTES: usize = 4 << 10;
+
+/// A transaction whose commands have been planned.
+pub(super) struct Exec {
+    requester: Requester,
+    watched: Watched,
+    wall: UnixMs,
+    parts: Vec<Part>,
+    /// The slot in which the transaction writes watched keys.
+    guarded: Option<Slot>,
+    /// How much more memory the replies that do not come from keys may take, in bytes.
+    room: usize,
+}
+
+/// Commands that run together, and the multi-step command after them.
+#[derive(Default)]
+struct Part {
+    batch: Batch,
+    /// The index of each slot's operation.
+    slots: BTreeMap<Slot, usize>,
+    last_write: Option<usize>,
+    commands: Vec<Command>,
+    job: Option<(Job, Effects)>,
+}
+
+/// What a multi-step command may write.
+#[derive(PartialEq)]
+pub(super) enum Effects {
+    None,
+    /// It may create these watched keys with these values, and write keys that are not watched.
+    Creates(Vec<(Key, Bytes)>),
+    /// It may delete any key.
+    Flush,
+}
+
+enum Command {
+    Ready(CommandResult),
+    Keys(Range<usize>, Finish),
+}
+
+/// The result of a transaction that was not aborted.
+pub(super) struct Finished {
+    /// Each command's reply, or a read that did not fit in memory and runs when its reply is due.
+    pub(super) replies: Vec<Result<Plan, Error>>,
+    /// The memory reserved for the replies.
+    #[expect(dead_code, reason = "guard that releases the memory when dropped")]
+    memory: Vec<Arc<ReadBudget>>,
+}
+
+impl Exec {
+    pub(super) fn new(requester: Requester, watched: Watched) -> Exec {
+        let (wall, room) = (requester.edge.node.clock.wall(), requester.edge.node.batch_read_bytes_max());
+        Exec { requester, watched, wall, parts: vec![Part::default()], guarded: None, room }
+    }
+
+    /// Adds a command. `effects` matters only if its plan is a job.
+    ///
+    /// # Errors
+    /// `CROSSSLOT` if the transaction could lose an update to a watched key.
+    pub(super) fn push(&mut self, plan: Result<Plan, Error>, effects: Effects) -> Result<(), Error> {
+        let command = match plan {
+            Ok(Plan::Keys(operations, finish)) => {
+                let first = self.part().batch.pushed();
+                operations.into_iter().try_for_each(|operation| self.push_operation(operation))?;
+                Command::Keys(first..self.part().batch.pushed(), finish)
+            }
+            Ok(Plan::Sequential(job)) if self.room >= JOB_BYTES => {
+                if let Effects::Creates(created) = &effects {
+                    created.iter().try_for_each(|(key, _)| self.note_write(key))?;
+                }
+                self.room -= JOB_BYTES;
+                self.part().job = Some((job, effects));
+                self.parts.push(Part::default());
+                return Ok(());
+            }
+            Ok(Plan::Sequential(_)) => {
+                return Err(Error::too_large("too many multi-step commands in the transaction"));
+            }
+            Ok(Plan::Reply(reply)) => Command::Ready(charge(&mut self.room, reply)),
+            Ok(Plan::Watch(_) | Plan::Exec(_)) => {
+                Command::Ready(Err(Error::new("command not allowed in a transaction")))
+            }
+            Err(error) => Command::Ready(Err(error)),
+        };
+        self.part().commands.push(command);
+        Ok(())
+    }
+
+    pub(super) fn is_watching(&self, key: &Key) -> bool {
+        self.watched.contains(key)
+    }
+
+    fn part(&mut self) -> &mut Part {
+        self.parts.last_mut().expect("a transaction should have a part")
+    }
+
+    fn push_operation(&mut self, operation: Operation) -> Result<(), Error> {
+        match operation.program() {
+            _ if self.watched.is_empty() || !operation.is_write() => {}
+            None => self.note_write(operation.key())?,
+            Some(program) => {
+                let writes = program.calls().iter().filter(|call| call.flags().contains(Flags::WRITE));
+                writes.flat_map(Call::keys).try_for_each(|key| self.note_write(key))?;
+            }
+        }
+        let (wall, part) = (self.wall, self.part());
+        let next = part.batch.operations.len();
+        let index = *part.slots.entry(operation.key().slot()).or_insert(next);
+        part.last_write = operation.is_write().then_some(index).or(part.last_write);
+        if index == next {
+            part.batch.push(operation);
+        } else {
+            part.batch.merge(index, operation, wall);
+        }
+        Ok(())
+    }
+
+    fn note_write(&mut self, key: &Key) -> Result<(), Error> {
+        match self.watched.contains(key) && *self.guarded.get_or_insert(key.slot()) != key.slot() {
+            true => Err(Program::CROSS_SLOT),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns how to execute the transaction.
+    ///
+    /// # Errors
+    /// Fails if a part of the transaction needs a quorum that the cluster does not have.
+    pub(super) fn into_plan(mut self) -> Result<Plan, Error> {
+        if let ([part], true) = (&self.parts[..], self.watched.is_empty())
+            && part.slots.len() == 1
+        {
+            return Ok(self.parts.remove(0).into_plan());
+        }
+        // Below the quorum, plain writes would succeed while the others fail, so reject them all.
+        let needs_quorum = |part: &Part| {
+            let is_guarded = |operation: &Operation| operation.is_write() && !self.watched.is_empty();
+            part.batch.operations.iter().any(|operation| operation.is_conditional() || is_guarded(operation))
+                || part.job.as_ref().is_some_and(|(_, effects)| *effects != Effects::None)
+        };
+        if self.parts.iter().any(needs_quorum) {
+            self.requester.check_quorum()?;
+        }
+        Ok(Plan::Exec(Box::new(self)))
+    }
+
+    /// Runs the transaction. Returns `None` if a watched key has changed.
+    ///
+    /// # Errors
+    /// Fails only if nothing was written.
+    pub(super) async fn run(self) -> Result<Option<Finished>, Error> {
+        let Exec { requester, mut watched, wall, parts, guarded, room } = self;
+        let guarded =
+            guarded.or_else(|| watched.slots().iter().find(|slot| parts[0].slots.contains_key(slot)));
+        // The first part's program checks the keys of the guarded slot itself.
+        let in_program = guarded.filter(|slot| parts[0].slots.contains_key(slot));
+        if !watched.is_unchanged(&requester, |key| Some(key.slot()) != in_program).await? {
+            return Ok(None);
+        }
+        let mut run = Run {
+            requester,
+            has_written: false,
+            failure: None,
+            replies: Vec::new(),
+            memory: Vec::new(),
+            room,
+        };
+        for mut part in parts {
+            let guard = guarded.and_then(|slot| Some((slot, *part.slots.get(&slot)?)));
+            // Once the transaction has written, it can no longer abort, so a conflict matters only to writes.
+            let guard =
+                guard.filter(|(_, index)| !run.has_written || part.batch.operations[*index].is_write());
+            let tracked =
+                guard.filter(|(_, index)| part.job.is_some() && part.batch.operations[*index].is_write());
+            if let Some((slot, index)) = guard {
+                watched.guard(slot, part.batch.program_mut(index, wall));
+            }
+            if let Some((slot, index)) = tracked {
+                watched.track(slot, part.batch.program_mut(index, wall), wall);
+            }
+            let results =
+                run.execute(&part.batch.operations, part.last_write, guard.map(|(_, index)| index)).await;
+            // The transaction's own writes are not a conflict for its later parts.
+            if let Some((slot, index)) = tracked
+                && let Some(Ok(replies)) = &results[index]
+            {
+                watched.advance(slot, replies);
+            }
+            match &run.failure {
+                Some(NodeError::PreconditionFailed(_)) if !run.has_written => return Ok(None),
+                Some(error) if !run.has_written => {
+                    run.requester.edge.count_failure(error);
+                    return Err(error.clone().into());
+                }
+                _ => {}
+            }
+            let own: Vec<_> = match run.finish(part, results).await {
+                Effects::None => Vec::new(),
+                Effects::Creates(created) => {
+                    created.into_iter().map(|(key, value)| (key, Some(value))).collect()
+                }
+                Effects::Flush => {
+                    guarded.iter().flat_map(|slot| watched.keys_in(*slot)).map(|key| (key, None)).collect()
+                }
+            };
+            for (key, value) in own {
+                watched.adopt(&run.requester, &key, value.as_ref()).await;
+            }
+        }
+        Ok(Some(Finished { replies: run.replies, memory: run.memory }))
+    }
+}
+
+impl Part {
+    /// Plans a part that has one operation, so that it can join a pipeline like any command.
+    fn into_plan(mut self) -> Plan {
+        let counts: Vec<usize> = self.commands.iter().map(|command| self.reply_count(command)).collect();
+        let operation = Arc::make_mut(&mut self.batch.operations).remove(0);
+        let finish = move |replies: &mut dyn Iterator<Item = Reply>| {
+            let reply = |(command, count)| match command {
+                Command::Ready(result) => result,
+                Command::Keys(_, finish) => {
+                    let mut own = Iterator::take(&mut *replies, count);
+                    let result = finish(&mut own);
+                    own.for_each(drop);
+                    result
+                }
+            };
+            let replies = self.commands.into_iter().zip(counts).map(reply);
+            Ok(Reply::Array(replies.map(|result| result.unwrap_or_else(Reply::Error)).collect()))
+        };
+        Plan::Keys([operation].into(), Box::new(finish))
+    }
+
+    fn reply_count(&self, command: &Command) -> usize {
+        if let Command::Keys(places, _) = command { self.batch.reply_count(places.clone()) } else { 0 }
+    }
+}
+
+/// A transaction in progress.
+struct Run {
+    requester: Requester,
+    /// Whether any write may have been applied.
+    has_written: bool,
+    /// The error of the first write that failed. Later phases do not run, and report this error.
+    failure: Option<NodeError>,
+    replies: Vec<Result<Plan, Error>>,
+    memory: Vec<Arc<ReadBudget>>,
+    room: usize,
+}
+
+/// The result of each operation of a part. `None` stands for a read that did not fit in memory.
+type Results = Vec<Option<Result<Replies, NodeError>>>;
+
+impl Run {
+    /// Executes the operations of a part, starting with the one at `guarded`.
+    async fn execute(
+        &mut self,
+        operations: &[Operation],
+        last_write: Option<usize>,
+        guarded: Option<usize>,
+    ) -> Results {
+        let has_other_writes =
+            |last: &usize| (0..operations.len()).any(|index| index != *last && operations[index].is_write());
+        let last = last_write.filter(|last| Some(*last) != guarded && has_other_writes(last));
+        let (deletes, mut others): (Vec<usize>, Vec<usize>) = (0..operations.len())
+            .filter(|index| ![guarded, last].contains(&Some(*index)))
+            .partition(|index| ends_with_delete(&operations[*index]));
+        // A read of one command can be repeated if it does not fit in memory, so the others go first.
+        let is_repeatable = |index: usize| {
+            is_data_read(&operations[index]) && reply_count(&operations[index]) == 1 && Some(index) != guarded
+        };
+        others.sort_by_key(|index| is_repeatable(*index));
+        let mut results: Results = vec![None; operations.len()];
+        for phase in [guarded.as_slice(), &others, &deletes, last.as_slice()]
+            .into_iter()
+            .filter(|phase| !phase.is_empty())
+        {
+            if let Some(failure) = &self.failure {
+                phase.iter().for_each(|index| results[*index] = Some(Err(skipped(failure))));
+                continue;
+            }
+            let chosen = Arc::new(phase.iter().map(|index| operations[*index].clone()).collect());
+            let executed = Executed::execute(&self.requester.edge, &chosen).await;
+            let fits = executed.fits_in_memory();
+            self.memory.extend(executed.memory.filter(|_| fits));
+            for (&index, result) in phase.iter().zip(executed.results) {
+                self.has_written |= may_have_written(&operations[index], &result);
+                if self.failure.is_none() && (operations[index].is_write() || Some(index) == guarded) {
+                    self.failure = result.as_ref().err().cloned();
+                }
+                results[index] = Some(result).filter(|_| fits || !is_repeatable(index));
+            }
+        }
+        results
+    }
+
+    /// Collects the replies of a part, and runs its job. Returns the job's effects.
+    async fn finish(&mut self, part: Part, results: Results) -> Effects {
+        let is_dropped: Vec<bool> = results.iter().map(Option::is_none).collect();
+        let too_large = || Err(NodeError::TooLarge("the transaction's replies do not fit in memory".into()));
+        let mut results: Vec<_> =
+            results.into_iter().map(|result| result.unwrap_or_else(too_large)).collect();
+        for command in part.commands {
+            self.replies.push(match command {
+                Command::Ready(result) => result.map(Plan::Reply),
+                Command::Keys(places, finish) => {
+                    let was_dropped = part.job.is_none()
+                        && part.batch.indexes(places.clone()).any(|index| is_dropped[index]);
+                    match was_dropped.then(|| part.batch.repeatable(places.clone())).flatten() {
+                        Some(operations) => Ok(Plan::Keys(operations, finish)),
+                        None => part
+                            .batch
+                            .reply(&self.requester.edge, &mut results, places, finish)
+                            .map(Plan::Reply),
+                    }
+                }
+            });
+        }
+        let Some((job, effects)) = part.job else { return Effects::None };
+        let result = match &self.failure {
+            Some(failure) => Err(skipped(failure).into()),
+            None => job.await.and_then(|reply| charge(&mut self.room, reply)),
+        };
+        self.has_written |= effects != Effects::None;
+        self.replies.push(result.map(Plan::Reply).map_err(Error::non_retryable));
+        effects
+    }
+}
+
+/// Whether the last write of an operation is a delete.
+fn ends_with_delete(operation: &Operation) -> bool {
+    let Some(program) = operation.program() else { return matches!(operation, Operation::Delete(..)) };
+    let last_write = program.calls().iter().map(Call::flags).rfind(|flags| flags.contains(Flags::WRITE));
+    last_write.is_some_and(|flags| flags.contains(Flags::DELETE))
+}
+
+/// The error for a command that did not run, because an earlier write of its transaction failed.
+fn skipped(failure: &NodeError) -> NodeError {
+    NodeError::Undecided(format!(
+        "not executed, because an earlier write of the transaction failed: {failure}"
+    ))
+}
+
+/// Subtracts the memory that `reply` takes from `room`, or fails if there is not enough.
+fn charge(room: &mut usize, reply: Reply) -> CommandResult {
+    let ReplySize { overhead_bytes, value_bytes } = ReplySize::of(std::slice::from_ref(&reply));
+    let left = room.checked_sub(overhead_bytes + value_bytes);
+    *room = left.ok_or(Error::too_large("the transaction's replies do not fit in memory"))?;
+    Ok(reply)
+}

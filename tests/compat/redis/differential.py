@@ -1,0 +1,240 @@
+#!/usr/bin/env python3
+"""Sends random commands to three nodes and to a real Redis, and compares the replies.
+
+    differential.py [SEED [STEPS]]      SEED defaults to a new one
+
+The commands are those with keys in shoal's COMMAND reply, so a new command is covered without a change here. Their arguments follow
+Redis's COMMAND DOCS. The replies may differ only as the table "Replies that differ" in docs/redis.md says.
+"""
+
+import math
+import random
+import re
+import socket
+import subprocess
+import sys
+import time
+from collections import Counter
+
+from nodes import PORTS, ROOT, WORK, Nodes, in_namespace
+
+KEYS = ["{t}a", "{t}b", "{t}c", "x", "y", "z"]
+INTEGERS = [0, 1, 1, 2, 3, 7, -1, -2, -7, 700, 2**31, 2**63 - 1, -(2**63), 2**63, "007", "+1", "1.5", " 1", ""]
+STRINGS = ["", "a", "b", "f", "10", "-3", "2.5", str(2**63 - 1), "\0\r\n", "long" * 200]
+FLOATS = [0, 1, -1, 0.5, -2.25, "1e3", "inf", "nan", "", "a"]
+# Commands without keys that are worth comparing.
+OTHERS = [["dbsize"], ["dbsize"], ["keys", "*"], ["keys", "{t}?"], ["select", 0], ["select", 0], ["select", 1], ["flushdb"], ["ping"]]
+
+
+class Error(str):
+    """An error reply."""
+
+
+class Connection:
+    """Returns each reply with its type byte, so that a difference in type is a difference."""
+
+    def __init__(self, port, protocol):
+        self.socket = socket.create_connection(("127.0.0.1", port), timeout=10)
+        self.file = self.socket.makefile("rb")
+        self.send([["hello", protocol]])
+
+    def send(self, commands):
+        words = [[str(word).encode() for word in command] for command in commands]
+        self.socket.sendall(b"".join(b"*%d\r\n" % len(all) + b"".join(b"$%d\r\n%s\r\n" % (len(w), w) for w in all) for all in words))
+        return [self.read() for _ in commands]
+
+    def read(self):
+        line = self.file.readline().decode()
+        kind, rest = line[0], line[1:-2]
+        if kind in "*%~" and rest != "-1":
+            return kind, [self.read() for _ in range(int(rest) * (2 if kind == "%" else 1))]
+        if kind in "$=" and rest != "-1":
+            return kind, self.file.read(int(rest) + 2)[:-2].decode()
+        return kind, int(rest) if kind in ":*$" else Error(rest) if kind == "-" else rest
+
+
+def plain(reply):
+    kind, value = reply
+    if kind == "%":
+        return dict(zip(map(plain, value[::2]), map(plain, value[1::2])))
+    return [plain(element) for element in value] if isinstance(value, list) else value
+
+
+class Generator:
+    """Generates commands from their documented arguments."""
+
+    def __init__(self, seed, shoal, redis):
+        self.random = random.Random(seed)
+        names = [name for name, _, _, first_key, *_ in plain(shoal.send([["command"]])[0]) if first_key and name != "watch"]
+        docs = plain(redis.send([["command", "docs", *names]])[0])
+        print("not in this Redis:", *sorted(set(names) - set(docs)))
+        self.grammars = []
+        for name, doc in sorted(docs.items()):
+            for full_name, variant in sorted(doc.get("subcommands", {name: doc}).items()):
+                if any(argument["type"] in ("key", "block") for argument in variant.get("arguments", [])):
+                    self.grammars.append((full_name.split("|"), variant["arguments"]))
+        self.tokens = sorted(set(re.findall(r"'token': '(\w+)'", repr(self.grammars))))
+
+    def command(self):
+        if self.random.random() < 0.03:
+            return self.random.choice(OTHERS)
+        words, arguments = self.random.choice(self.grammars)
+        command = words + [word for argument in arguments for word in self.argument(argument)]
+        if len(words) == 1 and self.random.random() < 0.1:
+            # Only words, because a small number could become a TTL that races with the test.
+            return self.random.choice([command[:-1], command + [self.random.choice(self.tokens)], command + ["junk"]])
+        return command
+
+    def argument(self, doc):
+        flags, choice = doc.get("flags", []), self.random.choice
+        if "optional" in flags and self.random.random() < 0.6:
+            return []
+        words = [doc["token"]] if "token" in doc else []
+        for _ in range(choice([1, 1, 2, 3]) if "multiple" in flags else 1):
+            if doc["type"] in ("oneof", "block"):
+                parts = doc["arguments"] if doc["type"] == "block" else [choice(doc["arguments"])]
+                words += [word for part in parts for word in self.argument(part)]
+            elif doc["type"] != "pure-token":
+                words.append(self.value(doc["type"], doc["name"]))
+        return words
+
+    def value(self, kind, name):
+        choice = self.random.choice
+        if kind == "unix-time" or "seconds" in name:
+            seconds = 100 * self.random.randrange(10, 10**6) + (2 * 10**9 if kind == "unix-time" else 0)
+            return choice([seconds * (1000 if "milli" in name else 1)] * 8 + [0, -1, "soon", 2**63])
+        if name in ("count", "cursor", "offset", "destination-db"):
+            return choice([0, 0, 0, 1, 1, 2, 15, -1, "many"] + {"count": [-3], "offset": [900, 2**40]}.get(name, []))
+        if name == "field":
+            return choice(["f", "g", "", "long" * 200])
+        return choice({"key": KEYS, "integer": INTEGERS, "double": FLOATS, "pattern": ["*", "f*", "[^f]", ""]}.get(kind, STRINGS))
+
+
+def unordered(reply, width):
+    kind, value = reply
+    return (kind, sorted(zip(*[iter(value)] * width))) if isinstance(value, list) else reply
+
+
+def shape(reply):
+    kind, value = reply
+    return kind, [shape(element) for element in value] if isinstance(value, list) else value if kind == "-" or value == -1 else None
+
+
+def differ_in_order(name, ours, theirs):
+    if name == "hscan" and ours[0] == theirs[0] == "*":
+        # Redis pages a hash with long fields, so its page need only be a part of ours.
+        [(ours_cursor, ours), (theirs_cursor, theirs)] = ours[1], theirs[1]
+        return set(unordered(theirs, 2)[1]) <= set(unordered(ours, 2)[1]) and ours_cursor == ("$", "0")
+    width = {"hgetall": 2, "hkeys": 1, "hvals": 1, "keys": 1}.get(name)
+    return width and unordered(ours, width) == unordered(theirs, width)
+
+
+def is_close(ours, theirs, **tolerance):
+    return ours[0] == theirs[0] and ours[0] in ":$" and math.isclose(float(ours[1]), float(theirs[1]), **tolerance)
+
+
+def is_refused(reply, code):
+    return reply[0] == "-" and reply[1].startswith(code)
+
+
+# For each row of the table in docs/redis.md: whether it explains a difference, and whether the data differs afterwards.
+DIFFERENCES = {
+    "Order": (differ_in_order, False),
+    "Random choices": (lambda name, ours, theirs: name == "hrandfield" and shape(ours) == shape(theirs), False),
+    "Remaining time": (
+        lambda name, ours, theirs: name in ("ttl", "pttl", "expiretime", "pexpiretime")
+        and is_close(ours, theirs, abs_tol=2000 if name[0] == "p" else 2)
+        and min(ours[1], theirs[1]) > 0,
+        False,
+    ),
+    "Internals": (
+        lambda name, ours, theirs: name in ("object", "memory") and (shape(ours) == shape(theirs) or "LFU" in str(theirs)),
+        False,
+    ),
+    "Floats": (lambda name, ours, theirs: name.endswith("incrbyfloat") and is_close(ours, theirs, rel_tol=1e-15), True),
+    "Limits": (lambda name, ours, theirs: is_refused(ours, "TOOLARGE") and "maximum allowed size" in str(theirs), False),
+    "Watched keys in several slots": (lambda name, ours, theirs: name == "exec" and is_refused(ours, "CROSSSLOT"), True),
+}
+
+
+def compare(commands, ours, theirs, counts):
+    """Checks the replies to a pipeline. Returns whether the two servers now hold different data."""
+    queued = None
+    for command, own, their in zip(commands, ours, theirs):
+        name = command[0]
+        if name == "exec" and isinstance(own[1], list) and isinstance(their[1], list) and len(own[1]) == len(their[1]):
+            if compare(queued, own[1], their[1], counts):
+                return True
+        elif own != their:
+            reason = next((reason for reason, (explains, _) in DIFFERENCES.items() if explains(name, own, their)), None)
+            assert reason, f"{command!r:.300}\n  shoal: {own!r:.300}\n  Redis: {their!r:.300}"
+            counts[reason] += 1
+            if DIFFERENCES[reason][1]:
+                return True
+        elif own == ("+", "QUEUED"):
+            queued.append(command)
+        queued = [] if name == "multi" else queued
+        counts["replies"] += 1
+    return False
+
+
+def check_refusals(shoal, redis):
+    """Checks that each Redis command that shoal lacks gets an error that clients raise."""
+    [ours], [theirs] = (map(plain, server.send([["command", "list"]])) for server in (shoal, redis))
+    lacking = sorted({name for name in theirs if "|" not in name} - set(ours))
+    replies = shoal.send([[name] for name in lacking])
+    swallowed = [name for name, reply in zip(lacking, replies) if not is_refused(reply, "UNSUPPORTED")]
+    assert not swallowed, f"list these commands in UNSUPPORTED, in src/resp/commands.rs: {swallowed}"
+
+
+def run(seed, steps):
+    clients = [(Connection(port, protocol), Connection(PORTS[3], protocol)) for port in PORTS[:3] for protocol in (2, 3)]
+    check_refusals(*clients[0])
+    generator, counts, recent = Generator(seed, *clients[1]), Counter(), []
+    choose, some = generator.random.choice, lambda: [generator.command() for _ in range(generator.random.randint(1, 6))]
+
+    def send(client, commands):
+        recent.append((clients.index(client), commands))
+        try:
+            is_diverged = compare(commands, *(server.send(commands) for server in client), counts)
+        except AssertionError as error:
+            history = "".join(f"  client {number}: {commands}\n".replace("long" * 200, "LONG") for number, commands in recent[-8:])
+            sys.exit(f"the replies differ with seed {seed}, after:\n{history}{error}")
+        if is_diverged:
+            for server in client:
+                server.send([["flushall"], ["unwatch"], ["select", 0]])
+        return is_diverged
+
+    for _ in range(steps):
+        client, kind = choose(clients), generator.random.random()
+        if kind < 0.1:
+            send(client, [["watch", *{choose(KEYS): 0, choose(KEYS): 0}]])
+            if not send(choose(clients), [generator.command()]):
+                send(client, [["multi"], *some(), choose([["exec"]] * 9 + [["discard"]])])
+            send(client, [["unwatch"]])
+        elif kind < 0.3:
+            send(client, [["multi"], *some(), ["exec"]] * choose([1, 1, 2]))
+        else:
+            send(client, some() if kind < 0.5 else [generator.command()])
+    print(f"differential: seed {seed}, {len(generator.grammars)} commands:", dict(counts))
+
+
+def main():
+    arguments = [word for word in sys.argv[1:] if word != "--inside"]
+    if "--inside" not in sys.argv:
+        table = (ROOT / "docs/redis.md").read_text().split("#### Replies that differ")[1].split("\n#")[0]
+        assert re.findall(r"^\| \*\*(.+?)\*\*", table, re.M) == list(DIFFERENCES), "docs/redis.md must list the same differences"
+        sys.exit(subprocess.run(in_namespace("--inside", *arguments)).returncode)
+    seed, steps = (int(word) for word in [*arguments, *[random.randrange(10**9), 10_000][len(arguments) :]])
+    WORK.mkdir(parents=True, exist_ok=True)
+    with open(WORK / "differential.servers.log", "w") as log, Nodes(log):
+        redis = subprocess.Popen(["redis-server", "--port", str(PORTS[3]), "--save", ""], stdout=log, cwd=WORK)
+        try:
+            while subprocess.run(["redis-cli", "-p", str(PORTS[3]), "ping"], capture_output=True).returncode:
+                time.sleep(0.05)
+            run(seed, steps)
+        finally:
+            redis.kill()
+
+
+main()

@@ -1,0 +1,140 @@
+//! Scenarios for group commit and for commits of several keys.
+
+use std::cell::Cell;
+use std::iter::repeat_n;
+use std::rc::Rc;
+
+use futures_util::future::join_all;
+use tokio::task::spawn_local;
+use tokio::time::Instant;
+
+use super::{Cluster, nodes_by_role, seeds};
+use crate::client::{redis, redis_pipeline};
+use crate::run::transfers::{ACCOUNTS_KEY, read_accounts, sum, transfer};
+use crate::schedule::{Direction, Schedule};
+use crate::world::{NetworkFaults, World};
+
+#[test]
+fn hot_counter_has_no_errors_while_its_replica_pauses_or_dies() {
+    type Fault = fn(&mut World, usize);
+    let pause: Fault = |world, node| world.pause(node, true);
+    let faults = [(pause, 400), (pause, 3_000), (World::kill, 3_000)];
+    for (seed, (inject, ms)) in seeds().flat_map(|seed| faults.map(|fault| (seed, fault))) {
+        let (mut cluster, [primary, replica, other]) = (Cluster::new(seed, 3), nodes_by_role());
+        cluster.start(0..3);
+        let (addresses, is_done) = (cluster.world.addresses(), Rc::new(Cell::new(false)));
+        let count = |(address, is_done): (_, Rc<Cell<bool>>)| async move {
+            let mut replies = Vec::new();
+            while !is_done.get() {
+                replies.push(redis(address, "INCR k0").await.expect("node should respond"));
+            }
+            replies
+        };
+        let clients = [primary, other].repeat(8).into_iter().map(|node| (addresses[node], is_done.clone()));
+        let clients = join_all(clients.map(count));
+        let clients = cluster.run(async move |_| Box::new(spawn_local(clients)));
+        cluster.wait(100);
+        inject(&mut cluster.world, replica);
+        cluster.wait(ms);
+        cluster.world.pause(replica, false);
+        cluster.wait(300);
+        is_done.set(true);
+        let mut replies =
+            cluster.run(async move |_| clients.await.expect("clients should not panic")).concat();
+        replies.sort_by_key(|reply| reply[1..].parse::<usize>().ok());
+        let wrong = (1..).zip(&replies).find(|(count, reply)| **reply != format!(":{count}"));
+        assert_eq!(wrong, None, "seed {seed}, after {ms} ms");
+    }
+}
+
+#[test]
+fn distant_set_and_del_are_not_starved_on_a_hot_counter() {
+    for seed in seeds() {
+        let (mut cluster, [primary, _, distant]) = (Cluster::new(seed, 3), nodes_by_role());
+        cluster.start(0..3);
+        cluster.world.set_latency(distant, 10);
+        let addresses = cluster.world.addresses();
+        let send = move |(address, command, times): (_, &'static str, _)| async move {
+            for _ in 0..times {
+                let started = Instant::now();
+                let (reply, elapsed_ms) = (redis(address, command).await, started.elapsed().as_millis());
+                let is_in_time =
+                    reply.as_ref().is_ok_and(|reply| !reply.starts_with('-')) && elapsed_ms <= 200;
+                assert!(is_in_time, "seed {seed}, {command}: {reply:?} after {elapsed_ms} ms");
+            }
+        };
+        let plain = ["SET k0 0", "DEL k0"].map(|command| (addresses[distant], command, 5));
+        let clients = repeat_n((addresses[primary], "INCR k0", 300), 8).chain(plain);
+        cluster.run(async move |_| join_all(clients.map(send)).await);
+    }
+}
+
+#[test]
+fn pipeline_on_one_key_takes_few_round_trips() {
+    for (seed, command) in seeds().flat_map(|seed| [(seed, "INCR k0"), (seed, "SET k0 250")]) {
+        let (mut cluster, [_, _, distant]) = (Cluster::new(seed, 3), nodes_by_role());
+        cluster.start(0..3);
+        cluster.world.set_latency(distant, 5);
+        let address = cluster.world.addresses()[distant];
+        let (replies, elapsed_ms) = cluster.run(async move |_| {
+            let (started, commands) =
+                (Instant::now(), [vec![command.to_owned(); 250], vec!["GET k0".into()]]);
+            (redis_pipeline(address, &commands.concat()).await, started.elapsed().as_millis())
+        });
+        let last = replies.expect("node should respond").concat().pop();
+        assert!(last == Some("250".into()) && elapsed_ms <= 150, "{command}: {last:?} after {elapsed_ms} ms");
+    }
+}
+
+#[test]
+fn primary_can_crash_at_any_moment_of_a_transfer() {
+    for (seed, after_ms) in seeds().flat_map(|seed| (0..16).step_by(2).map(move |ms| (seed, ms))) {
+        let owners = Schedule { nodes: 3, copies: 2, ..Schedule::default() }.owners(ACCOUNTS_KEY);
+        let mut cluster = Cluster::new(seed, 3);
+        cluster.start(0..3);
+        cluster.world.set_latency(owners[1], 3);
+        let [primary, successor] = [0, 1].map(|rank| cluster.world.addresses()[owners[rank]]);
+        cluster.run(async move |_| {
+            drop(spawn_local(async move { redis_pipeline(primary, &transfer(0, 10)).await }));
+        });
+        cluster.wait(after_ms);
+        cluster.world.kill(owners[0]);
+        cluster.wait(3_000);
+        let replies = cluster.run(async move |_| redis_pipeline(successor, &[read_accounts()]).await);
+        let balances = replies.expect("node should respond").concat();
+        assert!(sum(&balances) == Some(0), "seed {seed}: wrong balances: {balances:?}");
+    }
+}
+
+/// The primary stores a transfer that reaches no other node, and stalls. Its successor changes one of the two
+/// keys. When the primary returns, the other key's record is the newest one, but must not win.
+#[test]
+fn transfer_of_a_stalled_primary_is_reverted_as_a_whole() {
+    for (seed, blocked_ms) in seeds().flat_map(|seed| [(seed, 0), (seed, 300)]) {
+        let owners = Schedule { nodes: 3, copies: 2, ..Schedule::default() }.owners(ACCOUNTS_KEY);
+        let mut cluster = Cluster::new(seed, 3);
+        cluster.start(0..3);
+        let [primary, successor] = [0, 1].map(|rank| cluster.world.addresses()[owners[rank]]);
+        let run = |cluster: &mut Cluster, address, commands: Vec<String>| {
+            let replies = cluster.run(async move |_| redis_pipeline(address, &commands).await);
+            replies.expect("node should respond").pop().expect("pipeline should have a reply")
+        };
+        assert_eq!(run(&mut cluster, primary, transfer(0, 1).into()), [":-1", ":1"]);
+        cluster.block_tcp(owners[0], Direction::Both);
+        cluster.run(async move |_| {
+            drop(spawn_local(async move { redis_pipeline(primary, &transfer(0, 10)).await }));
+        });
+        cluster.wait(20);
+        cluster.world.pause(owners[0], true);
+        cluster.wait(3_000);
+        assert_eq!(run(&mut cluster, successor, transfer(1, 100).into()), [":-99", ":100"]);
+        cluster.world.pause(owners[0], false);
+        cluster.wait(blocked_ms);
+        cluster.world.set_network_faults(NetworkFaults::default());
+        for _ in 0..100 {
+            let balances = run(&mut cluster, successor, vec![read_accounts()]);
+            assert!(sum(&balances) == Some(0), "seed {seed}: wrong balances: {balances:?}");
+            cluster.wait(100);
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! Transactions and pipelines on real nodes, with concurrent clients. The simulation covers failures, and
+//! `tests/compat/redis/differential.py` compares single replies with Redis.
+
+use std::sync::Barrier;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use shoal_kit::resp::{Client, Reply};
+
+use crate::cluster::Cluster;
+use crate::process::{WAIT_TIMEOUT, poll};
+use crate::redis::Redis;
+
+#[test]
+fn one_time_token_is_redeemed_once() {
+    let (cluster, barrier) = (Cluster::start(3), Barrier::new(3));
+    let tokens: Vec<String> = (0..200).map(|number| format!("token{number}")).collect();
+    Client::connect(cluster[1].address).set_all(&tokens, "x");
+    let redeemed = at_each_node(&cluster, |client| {
+        let redeem = |token: &&String| {
+            barrier.wait();
+            exec(client, &[&format!("GET {token}"), &format!("DEL {token}")]).array()[0] != Reply::Nil
+        };
+        tokens.iter().filter(redeem).count()
+    });
+    assert_eq!(redeemed, tokens.len());
+}
+
+#[test]
+fn watched_transfers_in_one_slot_keep_their_sum() {
+    let cluster = Cluster::start(3);
+    Client::connect(cluster[1].address).query("MSET {a}1 4000 {a}2 0");
+    let moved = at_each_node(&cluster, |client| {
+        let mut transfer = || {
+            let read = client.pipeline(&["WATCH {a}1 {a}2", "MGET {a}1 {a}2"]);
+            let [first, second] = [0, 1].map(|index| number(&read[1].array()[index]));
+            assert_eq!(first + second, 4000);
+            exec(client, &[&format!("SET {{a}}1 {}", first - 1), &format!("SET {{a}}2 {}", second + 1)])
+                != Reply::Nil
+        };
+        (0..150).filter(|_| transfer()).count()
+    });
+    assert!(moved > 0 && cluster[2].value("{a}2") == Some(moved.to_string()));
+}
+
+#[test]
+fn watched_key_loses_no_update_whatever_else_the_transaction_does() {
+    let cluster = Cluster::start(3);
+    for (key, first) in [
+        ("a", "HDEL a error"),
+        ("b", "HSET b by me"),
+        ("c", "EXPIRE c 600"),
+        ("e", "COPY a x REPLACE"),
+        ("f", "HSET f by me,DBSIZE"),
+        ("d", "INCR log"),
+    ] {
+        let confirmed = at_each_node(&cluster, |client| {
+            let mut step = || {
+                let count = number(&client.pipeline(&[format!("WATCH {key}"), format!("HGET {key} n")])[1]);
+                let commands = format!("{first},HSET {key} n {}", count + 1);
+                let reply = exec(client, &commands.split(',').collect::<Vec<_>>());
+                reply != Reply::Nil && matches!(reply.array().last(), Some(Reply::Integer(_)))
+            };
+            (0..100).filter(|_| step()).count()
+        });
+        let mut client = Client::connect(cluster[1].address);
+        assert_eq!(number(&client.query(&format!("HGET {key} n"))), confirmed as i64, "{first}");
+        assert_eq!(number(&client.query("GET log")), if key == "d" { confirmed as i64 } else { 0 });
+    }
+}
+
+#[test]
+fn watch_across_slots_aborts_or_is_refused_before_any_write() {
+    let cluster = Cluster::start(3);
+    let (mut redis, mut other) = (Redis::connect(cluster[1].address), Redis::connect(cluster[2].address));
+    let mut run = |watched: &str, meanwhile: &str, commands: &[&str], expected: &str| {
+        redis.expect(&[("FLUSHALL", "OK"), (&format!("WATCH {watched}"), "OK"), ("MULTI", "OK")]);
+        other.query(meanwhile);
+        commands.iter().for_each(|command| redis.expect(&[(command, "QUEUED")]));
+        redis.expect(&[("EXEC", expected)]);
+        redis.query("MGET a b c")
+    };
+    assert_eq!(run("a b", "PING", &["SET c 1", "SET a 1", "SET b 1"], "-CROSSSLOT…"), "[nil nil nil]");
+    assert_eq!(run("a b", "SET b 2", &["SET c 1", "SET a 1"], "nil"), "[nil 2 nil]");
+    assert_eq!(
+        run("a", "SET a 2", &["SELECT 1", "SET c 1", "SELECT 0", "SET a 1", "SELECT 2"], "nil"),
+        "[2 nil nil]"
+    );
+    assert_eq!(run("a b", "PING", &["SET c 1", "GET b", "SET a 1"], "[OK nil OK]"), "[1 nil 1]");
+    // The transaction's own writes are not a conflict.
+    assert_eq!(run("a", "PING", &["MSETNX a 1 b 1", "SET a 2"], "[:1 OK]"), "[2 1 nil]");
+    assert_eq!(run("a", "PING", &["SET a 1", "FLUSHDB", "SET a 2"], "[OK OK OK]"), "[2 nil nil]");
+}
+
+#[test]
+fn transaction_completes_after_its_client_has_gone() {
+    let cluster = Cluster::start(3);
+    let mut client = Client::connect(cluster[2].address);
+    client.query(&format!("SET page {}", "v".repeat(100_000)));
+    for round in 1..=10 {
+        let commands = format!(
+            "{reads}MULTI\r\nSET lock 1\r\n{reads}GETEX page EX 600\r\nDEL lock\r\nINCR done\r\nEXEC\r\n",
+            reads = "GET page\r\n".repeat(4)
+        );
+        Redis::connect(cluster[1].address).send(commands.as_bytes());
+        assert!(poll(WAIT_TIMEOUT, || number(&client.query("GET done")) == round));
+        assert_eq!(client.query("GET lock"), Reply::Nil);
+    }
+}
+
+#[test]
+fn last_write_and_pipelined_delete_become_visible_after_earlier_writes() {
+    let (cluster, value) = (Cluster::start(3), "v".repeat(500_000));
+    let (mut writer, mut reader) = (Client::connect(cluster[1].address), Client::connect(cluster[2].address));
+    for round in 0..90 {
+        let (set, lock, is_reading) =
+            (format!("SET value{round} {value}"), format!("lock{round}"), AtomicBool::new(false));
+        writer.query(&format!("SET {lock} held"));
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                while reader.query(&format!("GET {lock}")) == Reply::Text("held".into()) {
+                    is_reading.store(true, Ordering::Relaxed);
+                }
+                assert_eq!(reader.query(&format!("EXISTS value{round}")), Reply::Integer(1), "round {round}");
+            });
+            assert!(poll(WAIT_TIMEOUT, || is_reading.load(Ordering::Relaxed)));
+            match round % 3 {
+                0 => drop(exec(&mut writer, &[&set, &format!("SET {lock} done")])),
+                1 => drop(exec(&mut writer, &[&set, &format!("DEL {lock}"), "INCR rounds"])),
+                _ => drop(writer.pipeline(&[set, format!("DEL {lock}")])),
+            }
+        });
+    }
+}
+
+#[test]
+fn transaction_can_read_more_data_than_fits_in_memory() {
+    let cluster = Cluster::start_with(2, &["--max-memory", "32MiB", "--max-value-size", "1MiB"]);
+    let (mut client, keys) = (Client::connect(cluster[1].address), shoal_kit::full::keys("key", 0..30));
+    client.set_all(&keys, &"v".repeat(300_000));
+    let gets: Vec<String> =
+        keys.iter().map(|key| format!("GET {key}")).chain(["INCR reads".into()]).collect();
+    let replies = exec(&mut client, &gets.iter().map(String::as_str).collect::<Vec<_>>());
+    assert!(replies.array()[..30].iter().all(|reply| reply.text().len() == 300_000));
+    assert_eq!(replies.array()[30], Reply::Integer(1));
+}
+
+#[test]
+fn large_transaction_on_one_slot_commits_in_a_full_cluster_or_changes_nothing() {
+    let _exclusive = crate::run_exclusively();
+    let cluster = Cluster::start_with(3, &["--max-memory", "16MiB", "--max-value-size", "1MiB"]);
+    shoal_kit::full::fill(&cluster);
+    shoal_kit::full::wait_until_replicated(&cluster);
+    let mut client = Client::connect(cluster[1].address);
+    let mut for_each_key = |count: usize, command: &str| {
+        let commands: Vec<_> = (0..count).map(|key| command.replace('#', &key.to_string())).collect();
+        exec(&mut client, &commands.iter().map(String::as_str).collect::<Vec<_>>())
+    };
+    assert_eq!(for_each_key(1000, "INCR {tag}#").array(), vec![Reply::Integer(1); 1000]);
+    let refused = for_each_key(5, "SETRANGE {tag}# 1000000 x");
+    assert!(matches!(&refused, Reply::Error(error) if error.starts_with("TOOLARGE")), "{refused:?}");
+    assert_eq!(for_each_key(5, "STRLEN {tag}#").array(), vec![Reply::Integer(1); 5]);
+}
+
+/// Runs `client` concurrently at every node, and adds up the results.
+fn at_each_node(cluster: &Cluster, client: impl Fn(&mut Client) -> usize + Sync) -> usize {
+    thread::scope(|scope| {
+        let start = |address| {
+            scope.spawn({
+                let client = &client;
+                move || client(&mut Client::connect(address))
+            })
+        };
+        let clients: Vec<_> = cluster.addresses().into_iter().map(start).collect();
+        clients.into_iter().map(|client| client.join().expect("client should not panic")).sum()
+    })
+}
+
+/// Runs a transaction and returns the reply to `EXEC`.
+fn exec(client: &mut Client, commands: &[&str]) -> Reply {
+    client.pipeline(&[&["MULTI"], commands, &["EXEC"]].concat()).pop().expect("EXEC should have a reply")
+}
+
+fn number(reply: &Reply) -> i64 {
+    if *reply == Reply::Nil { 0 } else { reply.text().parse().expect("value should be a number") }
+}
