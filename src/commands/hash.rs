@@ -21,6 +21,7 @@ commands! {
     "hvals"         2 [READ DATA]  FIRST |txn, call| fields_or_values(txn, call, 1);
     "hexists"       3 [READ]       FIRST |txn, call| Ok(get(&load(txn, call)?, call.get(2)).is_some().into());
     "hlen"          2 [READ]       FIRST |txn, call| Ok(Reply::count(pairs(&load(txn, call)?).count()));
+    "hstrlen"       3 [READ]       FIRST |txn, call| Ok(Reply::count(get(&load(txn, call)?, call.get(2)).map_or(0, <[u8]>::len)));
     "hscan"        -3 [READ DATA]  FIRST hscan;
     "hrandfield"   -2 [READ DATA]  FIRST hrandfield;
     "hset"         -4 [READ WRITE] FIRST |txn, call| hset(txn, call).map(Reply::count);
@@ -250,6 +251,8 @@ mod tests {
             HMGET h d x => ["5" nil]
             HEXISTS h c => 1
             HLEN h => 2
+            HSTRLEN h c => 4
+            HSTRLEN h x => 0
             HMSET h odd => ERR wrong number of arguments…
             HDEL h c d => 2
             EXISTS h => 0"#,
