@@ -95,8 +95,8 @@ fn record(node: u32, key: &str, version: u64, content_type: &str) -> Vec<u8> {
     let node = if node < 251 { vec![node as u8] } else { [&[252], &node.to_le_bytes()[..]].concat() };
     let length = [&[251], &(content_type.len() as u16).to_le_bytes()[..]].concat();
     let key = [&[key.len() as u8], key.as_bytes()].concat();
-    let (one_byte_entry, new_without_expiry_or_base) = (vec![0, 1, 1], vec![0; 4]);
-    [key, one_byte_entry, length, content_type.into(), time, node, new_without_expiry_or_base].concat()
+    let (one_byte_string, new_without_expiry_base_or_delta) = (vec![0, 1, 0, 1], vec![0; 5]);
+    [key, one_byte_string, length, content_type.into(), time, node, new_without_expiry_base_or_delta].concat()
 }
 
 /// Encodes a frame that replicates `records` to a node.

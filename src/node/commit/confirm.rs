@@ -270,12 +270,21 @@ impl Commit {
     async fn resend(&mut self, placement: &Placement) -> bool {
         let (node, now) = (&self.group.node, self.group.node.clock.uptime_ms());
         let current = self.evaluated.writes.iter().map(|write| {
-            let record = node.local.store.peek(&write.key, now)?;
+            let (record, version) = (node.local.store.peek(&write.key, now)?, write.record.version());
+            // The commit's own record undoes nothing if it was the last one, or if a flush hides it everywhere.
+            let is_harmless =
+                record.version() == version || node.local.store.flushed_at(&write.key) > Some(version);
+            let record = match record {
+                Record::Tombstone(Tombstone { cause: Cause::Evicted, .. }) if is_harmless => {
+                    write.record.clone()
+                }
+                record => record,
+            };
             let is_evicted = matches!(record, Record::Tombstone(Tombstone { cause: Cause::Evicted, .. }));
-            let is_own = record.version() == write.record.version();
+            let is_own = record.version() == version;
             let base =
                 if is_own { BaseVersion::evaluated_against(write.base) } else { BaseVersion::Unconditional };
-            let is_known = !is_evicted && record.version() >= write.record.version();
+            let is_known = !is_evicted && record.version() >= version;
             is_known.then(|| PendingWrite::new(0, &write.key, (record, now), base))
         });
         let Some(mut pending) = current.collect::<Option<Vec<_>>>() else { return self.abandon().await };

@@ -76,8 +76,9 @@ fn setup_sections(call: &Call<'_, '_>) -> Vec<Section> {
         call.wall().0 * 1000,
         uptime / 86_400,
     );
+    // No `async_loading:0`, because health checks search the reply for `loading:0`.
     let persistence = format!(
-        "loading:{} async_loading:0 rdb_bgsave_in_progress:0 aof_enabled:0 aof_rewrite_in_progress:0",
+        "loading:{} rdb_bgsave_in_progress:0 aof_enabled:0 aof_rewrite_in_progress:0",
         u8::from(call.readiness() != Readiness::Serving)
     );
     vec![

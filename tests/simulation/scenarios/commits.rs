@@ -48,6 +48,23 @@ fn hot_counter_has_no_errors_while_its_replica_pauses_or_dies() {
 }
 
 #[test]
+fn commit_that_waits_for_a_restarted_replica_survives_a_flush() {
+    for seed in seeds() {
+        let (mut cluster, [primary, replica, other]) = (Cluster::new(seed, 3), nodes_by_role());
+        cluster.start(0..3);
+        let [primary, other] = [primary, other].map(|node| cluster.world.addresses()[node]);
+        cluster.world.kill(replica);
+        let increment = cluster.run(async move |_| Box::new(spawn_local(redis(primary, "INCR k0"))));
+        cluster.wait(100);
+        cluster.world.start(replica, 3);
+        cluster.wait(150);
+        cluster.run(async move |_| redis(other, "FLUSHDB").await).expect("node should respond");
+        let reply = cluster.run(async move |_| increment.await.expect("client should not panic"));
+        assert_eq!(reply.ok().as_deref(), Some(":1"), "seed {seed}");
+    }
+}
+
+#[test]
 fn distant_set_and_del_are_not_starved_on_a_hot_counter() {
     for seed in seeds() {
         let (mut cluster, [primary, _, distant]) = (Cluster::new(seed, 3), nodes_by_role());
