@@ -52,7 +52,7 @@ fmt: ## Check formatting
 	$(CARGO) fmt --all --check
 
 # Without jemalloc, whose C code takes minutes to build.
-FEATURES := --no-default-features --features manual,top,traces,fuzzing
+FEATURES := --no-default-features --features libm,manual,top,traces,fuzzing
 # `--all-targets` omits the tests that `make test` does not run.
 LINT := $(CARGO) clippy --locked --workspace $(FEATURES)
 lint: ## Run Clippy with all features, denying warnings

@@ -6,6 +6,8 @@ mod allocator;
 #[cfg(all(test, not(feature = "jemalloc")))]
 #[path = "allocator/block_cache.rs"]
 mod block_cache;
+#[cfg(feature = "libm")]
+mod math;
 
 use std::process::ExitCode;
 
