@@ -39,6 +39,7 @@ fn failed_condition_or_superseded_write_changes_nothing() {
     let local = local();
     let first = local.versions.next_version(WALL);
     local.apply(&put(Condition::Absent), first, Ms(5), Ms(5)).unwrap();
+    assert_eq!(local.recent.base_version(first), Some(BaseVersion::Absent));
     let later = local.versions.next_version(WALL);
     let refused = local.apply(&put(Condition::Absent), later, Ms(6), Ms(6));
     assert!(matches!(refused, Err(Refusal::PreconditionFailed(_))));
