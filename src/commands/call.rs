@@ -9,7 +9,7 @@ use shoal_types::{Database, Key, integer, wire};
 use smallvec::SmallVec;
 
 use crate::table::UNKNOWN;
-use crate::{CopyOptions, Error, Flags, Spec, excerpt, string};
+use crate::{CopyOptions, Error, Flags, Spec, accepts_arity, excerpt, string};
 
 /// A command with its keys and other arguments.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -76,7 +76,7 @@ impl Call {
     }
 
     fn checked(self) -> Result<Call, Error> {
-        let is_complete = self.spec.accepts_arity(self.len())
+        let is_complete = accepts_arity(self.spec.arity, self.len())
             && self.keys.len() == self.spec.keys.indexes(self.len()).len();
         match self.keys.len() {
             0 if is_complete => Err(self.unknown_subcommand()),

@@ -31,5 +31,5 @@ pub use self::call::Call;
 pub use self::key::CopyOptions;
 pub use self::program::{Abort, Program, Replies};
 pub use self::reply::{Error, Reply, ReplySize, excerpt};
-pub use self::table::{Flags, KeyPositions, Spec};
+pub use self::table::{Flags, KeyPositions, Spec, accepts_arity};
 pub use self::txn::{Context, Txn, Write};

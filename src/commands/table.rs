@@ -46,12 +46,12 @@ impl Spec {
     pub fn find(name: &str) -> Option<&'static Spec> {
         Spec::all().find(|spec| spec.name == name)
     }
+}
 
-    /// Returns whether the command takes this many arguments, including its name.
-    #[must_use]
-    pub fn accepts_arity(&self, arguments: usize) -> bool {
-        if self.arity < 0 { arguments as i64 >= -self.arity } else { arguments as i64 == self.arity }
-    }
+/// Returns whether a command with this [`Spec::arity`] accepts that many `arguments`, including its name.
+#[must_use]
+pub fn accepts_arity(arity: i64, arguments: usize) -> bool {
+    if arity < 0 { arguments as i64 >= -arity } else { arguments as i64 == arity }
 }
 
 /// What a command does with its keys.

@@ -13,7 +13,7 @@ use smallvec::{SmallVec, smallvec};
 use super::commands::{Finish, Operations};
 use super::error::{CommandResult, ErrorExt};
 use super::requester::OPERATIONS_MAX;
-use crate::commands::{Call, Error, Program, Replies, Reply, ReplySize};
+use crate::commands::{Call, Error, Flags, Program, Replies, Reply, ReplySize};
 use crate::edge::{Edge, Routing};
 use crate::node::{Done, NodeError, Operation, Outcome, ReadBudget};
 use crate::runtime::SMALL_VALUE_BYTES;
@@ -138,6 +138,27 @@ pub(super) fn reply_count(operation: &Operation) -> usize {
 
 pub(super) fn is_data_read(operation: &Operation) -> bool {
     operation.returns_data() && !operation.is_write()
+}
+
+/// The kind of a write. A delete waits for earlier updates, so that "write, then unlock" is safe.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Write {
+    Update,
+    Delete,
+}
+
+/// The kind of each of an operation's writes, in order.
+pub(super) fn writes(operation: &Operation) -> impl DoubleEndedIterator<Item = Write> {
+    let (plain, calls) = match operation {
+        Operation::Get(_) => (None, &[][..]),
+        Operation::Put(..) => (Some(Write::Update), &[][..]),
+        Operation::Delete(..) => (Some(Write::Delete), &[][..]),
+        Operation::Run(program) => (None, program.calls()),
+    };
+    let kind = |flags: Flags| if flags.contains(Flags::DELETE) { Write::Delete } else { Write::Update };
+    plain
+        .into_iter()
+        .chain(calls.iter().map(Call::flags).filter(|flags| flags.contains(Flags::WRITE)).map(kind))
 }
 
 /// Expresses an operation as commands that have the same replies; see [`replies`].

@@ -25,7 +25,7 @@ use super::exec::Exec;
 use super::parser::Command;
 use super::requester::Requester;
 use super::session::Session;
-use crate::commands::{self, Error, Flags, KeyPositions, Reply, excerpt};
+use crate::commands::{self, Error, Flags, KeyPositions, Reply, accepts_arity, excerpt};
 use crate::node::{Operation, Readiness};
 use crate::security::Right;
 use crate::types::{Key, UnixMs, integer};
@@ -318,7 +318,7 @@ fn validate(session: &mut Session<'_>, command: &Command) -> Result<&'static Spe
             ["post", "host:"].iter().any(|word| command.get(0).eq_ignore_ascii_case(word.as_bytes()));
         return Err(unknown(command));
     };
-    if !spec.accepts_arity(command.len()) {
+    if !accepts_arity(spec.arity, command.len()) {
         return Err(Error::wrong_arity(spec.name));
     }
     if spec.class != Class::NoAuth {
@@ -374,9 +374,5 @@ impl Spec {
             Port::Sentinel => matches!(self.class, Class::Server | Class::NoAuth),
             Port::Plain | Port::Cluster => self.name != "sentinel",
         }
-    }
-
-    fn accepts_arity(&self, arguments: usize) -> bool {
-        if self.arity < 0 { arguments as i64 >= -self.arity } else { arguments as i64 == self.arity }
     }
 }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::batch::{Batch, Executed, is_data_read, may_have_written, reply_count};
+use super::batch::{Batch, Executed, Write, is_data_read, may_have_written, reply_count, writes};
 use super::commands::transaction::Watched;
 use super::commands::{Finish, Job, Plan};
 use super::error::{CommandResult, ErrorExt};
@@ -129,8 +129,8 @@ impl Exec {
             _ if self.watched.is_empty() || !operation.is_write() => {}
             None => self.note_write(operation.key())?,
             Some(program) => {
-                let writes = program.calls().iter().filter(|call| call.flags().contains(Flags::WRITE));
-                writes.flat_map(Call::keys).try_for_each(|key| self.note_write(key))?;
+                let calls = program.calls().iter().filter(|call| call.flags().contains(Flags::WRITE));
+                calls.flat_map(Call::keys).try_for_each(|key| self.note_write(key))?;
             }
         }
         let (wall, part) = (self.wall, self.part());
@@ -295,7 +295,7 @@ impl Run {
         let last = last_write.filter(|last| Some(*last) != guarded && has_other_writes(last));
         let (deletes, mut others): (Vec<usize>, Vec<usize>) = (0..operations.len())
             .filter(|index| ![guarded, last].contains(&Some(*index)))
-            .partition(|index| ends_with_delete(&operations[*index]));
+            .partition(|index| writes(&operations[*index]).next_back() == Some(Write::Delete));
         // A read of one command can be repeated if it does not fit in memory, so the others go first.
         let is_repeatable = |index: usize| {
             is_data_read(&operations[index]) && reply_count(&operations[index]) == 1 && Some(index) != guarded
@@ -356,13 +356,6 @@ impl Run {
         self.replies.push(result.map(Plan::Reply).map_err(Error::non_retryable));
         effects
     }
-}
-
-/// Whether the last write of an operation is a delete.
-fn ends_with_delete(operation: &Operation) -> bool {
-    let Some(program) = operation.program() else { return matches!(operation, Operation::Delete(..)) };
-    let last_write = program.calls().iter().map(Call::flags).rfind(|flags| flags.contains(Flags::WRITE));
-    last_write.is_some_and(|flags| flags.contains(Flags::DELETE))
 }
 
 /// The error for a command that did not run, because an earlier write of its transaction failed.

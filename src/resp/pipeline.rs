@@ -13,13 +13,13 @@
 use std::io;
 use std::ops::Range;
 
-use super::batch::{Batch, Executed, is_data_read};
+use super::batch::{Batch, Executed, Write, is_data_read, writes};
 use super::commands::{Finish, Operations};
 use super::error::{CommandResult, ErrorExt};
 use super::reply::RespVersion;
 use super::requester::OPERATIONS_MAX;
 use super::wire::Wire;
-use crate::commands::{Error, Flags, Replies, Reply};
+use crate::commands::{Error, Replies, Reply};
 use crate::edge::Edge;
 use crate::node::Operation;
 use crate::types::Condition;
@@ -95,7 +95,7 @@ impl Pipeline {
             && self.pending.len() < OPERATIONS_MAX
             && self.batch.pushed() + new.len() <= OPERATIONS_MAX
             && !((self.has_updates || is_last && earlier.iter().any(Operation::is_write))
-                && new.iter().any(|operation| has_write(operation, true)))
+                && new.iter().flat_map(writes).any(|write| write == Write::Delete))
             && !new.iter().filter(|operation| operation.is_write()).any(was_read)
     }
 
@@ -111,7 +111,7 @@ impl Pipeline {
         };
         let is_mergeable = |operation: &Operation| !operation.returns_data() && !operation.has_several_keys();
         for operation in operations {
-            self.has_updates = self.has_updates || has_write(&operation, false);
+            self.has_updates = self.has_updates || writes(&operation).any(|write| write == Write::Update);
             let mut candidates = self.batch.operations[..earlier].iter().enumerate();
             let previous = is_mergeable(&operation)
                 .then(|| candidates.rfind(|(_, other)| may_overlap(other, &operation)));
@@ -176,15 +176,4 @@ impl Pipeline {
 fn may_overlap(left: &Operation, right: &Operation) -> bool {
     left.key().slot() == right.key().slot()
         && (left.key() == right.key() || left.has_several_keys() || right.has_several_keys())
-}
-
-/// Whether an operation has a write that is a delete, or one that is not.
-fn has_write(operation: &Operation, is_delete: bool) -> bool {
-    let matches = |flags: Flags| flags.contains(Flags::WRITE) && flags.contains(Flags::DELETE) == is_delete;
-    match operation {
-        Operation::Get(_) => false,
-        Operation::Put(..) => !is_delete,
-        Operation::Delete(..) => is_delete,
-        Operation::Run(program) => program.calls().iter().any(|call| matches(call.flags())),
-    }
 }

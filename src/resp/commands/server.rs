@@ -1,7 +1,7 @@
 //! Connection and server commands. Clients send most of these during connection setup.
 
 use super::{Call, Class, Planned, Spec, TABLE, reply};
-use crate::commands::{Error, KeyPositions, Reply, excerpt};
+use crate::commands::{Error, KeyPositions, Reply, accepts_arity, excerpt};
 use crate::node::Readiness;
 use crate::resp::Port;
 use crate::resp::reply::RespVersion;
@@ -217,7 +217,7 @@ fn keys(call: &Call<'_, '_>) -> Result<impl Iterator<Item = usize> + use<>, Erro
     let (spec, length) =
         (Spec::find(call.get(2)).ok_or(Error::new("Invalid command specified"))?, call.len() - 2);
     let keys = match spec.keys {
-        _ if !spec.accepts_arity(length) => {
+        _ if !accepts_arity(spec.arity, length) => {
             return Err(Error::new("Invalid number of arguments specified for command"));
         }
         _ if spec.name.starts_with("eval") => {
