@@ -6,7 +6,7 @@
 //! Invariant: a lookup never returns data for a different write. A lookup can miss even for a recent write,
 //! because newer writes may have evicted it; see [`Recent::may_have_forgotten`].
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -24,7 +24,7 @@ const WAYS: usize = 4;
 
 /// The memory budget for the cached replies of programs. It fits `CAPACITY` programs that return one number.
 const RESULTS_BYTES_MAX: usize = 2 << 20;
-/// The overhead of a cached result in bytes, including its share of a B-tree node.
+/// The overhead of a cached result in bytes, including its share of spare capacity.
 const RESULT_OVERHEAD_BYTES: usize = 192;
 
 /// The outcome of a conditional write on this node.
@@ -79,8 +79,9 @@ pub(crate) struct Recent {
     /// For each key, the version of the newest write that the key's primary may not have seen. Indexed by
     /// [`cache_key`].
     unseen: VersionCache<Version>,
-    /// The replies of recent programs, and their total size in bytes.
-    results: Mutex<(BTreeMap<Version, Replies>, usize)>,
+    /// The replies of recent programs, oldest first, and their total size in bytes. Only a retry looks one up, so
+    /// they need no index.
+    results: Mutex<(VecDeque<(Version, Replies)>, usize)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -124,9 +125,9 @@ impl Recent {
         }
         let (results, bytes) = &mut *self.results.lock();
         *bytes += bytes_of(&replies);
-        *bytes -= results.insert(program, replies).as_ref().map_or(0, bytes_of);
+        results.push_back((program, replies));
         while *bytes > RESULTS_BYTES_MAX
-            && let Some((_, oldest)) = results.pop_first()
+            && let Some((_, oldest)) = results.pop_front()
         {
             *bytes -= bytes_of(&oldest);
         }
@@ -134,7 +135,7 @@ impl Recent {
 
     /// Returns the replies stored by [`Recent::record_replies`], if they are still cached.
     pub(crate) fn replies(&self, program: Version) -> Option<Replies> {
-        self.results.lock().0.get(&program).cloned()
+        self.results.lock().0.iter().rfind(|(id, _)| *id == program).map(|(_, replies)| replies.clone())
     }
 
     /// Records the outcome of a conditional write.

@@ -47,6 +47,11 @@ impl Batch {
         self.places.len()
     }
 
+    pub(super) fn reserve(&mut self, operations: usize) {
+        self.places.reserve(operations);
+        Arc::make_mut(&mut self.operations).reserve(operations);
+    }
+
     pub(super) fn push(&mut self, operation: Operation) {
         self.places.push(Place { operation: self.operations.len(), replies: 0..reply_count(&operation) });
         Arc::make_mut(&mut self.operations).push(operation);

@@ -110,6 +110,7 @@ impl Pipeline {
             matches!(operation, Operation::Put(_, new, Condition::Always) if new.value.len() <= bytes_max)
         };
         let is_mergeable = |operation: &Operation| !operation.returns_data() && !operation.has_several_keys();
+        self.batch.reserve(operations.len());
         for operation in operations {
             self.has_updates = self.has_updates || writes(&operation).any(|write| write == Write::Update);
             let mut candidates = self.batch.operations[..earlier].iter().enumerate();

@@ -123,6 +123,7 @@ impl Shard {
     }
 
     pub(super) fn held(&self, key: &Key, now: UptimeMs) -> Held {
+        self.slots.prefetch(key);
         self.read(key, |item| Held::Record(item.to_record(now), item.used_at())).unwrap_or_else(|| {
             let flush = self.flushes.tombstone(key.as_bytes(), None).map(Record::Tombstone);
             Held::Nothing { flush, low_water_mark: self.slots.get(key.slot()).low_water_mark() }
@@ -259,6 +260,7 @@ impl Shard {
 
     /// Returns the record that a write of `record` would replace. An entry restores its own evicted version.
     pub(super) fn replaced_by(&self, key: &Key, record: &Record, now: UptimeMs) -> Option<Current> {
+        self.slots.prefetch(key);
         let evicted = Current { version: record.version(), cause: Some(Cause::Evicted) };
         self.current(key, now).filter(|current| !(matches!(record, Record::Entry(_)) && *current == evicted))
     }

@@ -1,9 +1,10 @@
 //! A shard's statistics for each of its slots. They are updated on every change, so that keys can be counted
 //! and replicas compared without reading any records.
 
+use std::hint::black_box;
 use std::ops::Range;
 
-use shoal_types::{Database, Moment, Slot, SlotSet, is_injected, splitmix};
+use shoal_types::{Database, Key, Moment, Slot, SlotSet, is_injected, splitmix};
 
 use super::item::Item;
 
@@ -85,6 +86,15 @@ impl Slots {
                     (*keys + u64::from(entries.keys), *with_ttl + u64::from(entries.with_ttl));
             }
         }
+    }
+
+    /// Loads the statistics that a write of `key` will update. Called before the key is looked up, so that the
+    /// CPU overlaps the cache misses of both.
+    pub(super) fn prefetch(&self, key: &Key) {
+        black_box((
+            self.get(key.slot()).records,
+            self.entries(Database::of(key.as_bytes()), key.slot()).keys,
+        ));
     }
 
     pub(super) fn latest_mark(&self) -> Option<Moment> {

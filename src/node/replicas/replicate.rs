@@ -508,9 +508,10 @@ impl Node {
         let committed =
             if delivery == Delivery::Atomic { self.local.receive_all(&items, now) } else { Vec::new() };
         let (mut ack, mut is_full) = (ReplicaAck::default(), false);
+        let wall = self.clock.wall();
         for (index, item) in (0..).zip(&items) {
-            let (key, slot) = (&item.key, item.key.slot());
-            self.local.observe(item.record.version().time(), self.clock.wall());
+            let key = &item.key;
+            self.local.observe(item.record.version().time(), wall);
             if is_injected("no-versions")
                 && delivery == Delivery::Independent
                 && let Some(held) = self.local.store.peek(key, self.clock.uptime_ms())
@@ -525,12 +526,14 @@ impl Node {
                 ack.deleted.push(index);
             }
             is_full = is_full || self.local.store.is_full_at(key);
-            let placement = self.ownership.placement();
-            let is_foreign = theirs.is_some_and(|theirs| theirs != placement.ring.fingerprint());
-            if is_foreign || !placement.owns(slot) {
-                self.mark_out_of_sync(slot);
-            }
         }
+        // Read the ring after storing the records. If it changes later, sync finds them in the store.
+        let placement = self.ownership.placement();
+        let is_foreign = theirs.is_some_and(|theirs| theirs != placement.ring.fingerprint());
+        let slots = items.iter().map(|item| item.key.slot());
+        slots
+            .filter(|slot| is_foreign || !placement.owns(*slot))
+            .for_each(|slot| self.mark_out_of_sync(slot));
         ack.ring_mismatch = theirs.is_some_and(|theirs| self.has_ring_mismatch(theirs));
         ack.full = if is_full { self.local.store.full_slots() } else { SlotSet::empty() };
         Reply::Replicated(ack)
