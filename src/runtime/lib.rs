@@ -20,6 +20,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -57,11 +58,23 @@ where
 
 /// Runs `future` on the current task, but moves it to a task of its own if the caller stops waiting. The work
 /// therefore completes as if it had been spawned, without the cost of spawning in the common case.
-pub async fn run_to_completion<F>(future: F) -> F::Output
+pub fn run_to_completion<F>(future: F) -> impl Future<Output = F::Output> + Send
 where
     F: Future<Output: Send> + Send + 'static,
 {
     struct Unfinished<F: Future<Output: Send> + Send + 'static>(Option<Pin<Box<F>>>);
+
+    impl<F: Future<Output: Send> + Send + 'static> Future for Unfinished<F> {
+        type Output = F::Output;
+
+        fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+            // Take the future while polling it, so that it is not resumed after a panic.
+            let mut future = self.0.take().expect("future should not be polled after completion");
+            let polled = future.as_mut().poll(context);
+            self.0 = polled.is_pending().then_some(future);
+            polled
+        }
+    }
 
     impl<F: Future<Output: Send> + Send + 'static> Drop for Unfinished<F> {
         fn drop(&mut self) {
@@ -73,15 +86,8 @@ where
         }
     }
 
-    let mut unfinished = Unfinished(Some(Box::pin(task(future))));
-    std::future::poll_fn(|context| {
-        // Take the future while polling it, so that it is not resumed after a panic.
-        let mut future = unfinished.0.take().expect("future should not be polled after completion");
-        let polled = future.as_mut().poll(context);
-        unfinished.0 = polled.is_pending().then_some(future);
-        polled
-    })
-    .await
+    // Boxed at once, so that the callers' futures hold only a pointer and are cheap to move.
+    Unfinished(Some(Box::pin(task(future))))
 }
 
 /// Runs CPU-bound work that may take several milliseconds. On a multi-threaded runtime, the current worker's

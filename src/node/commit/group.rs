@@ -47,13 +47,11 @@ pub(crate) async fn submit(
         receivers.push(receiver);
     }
     let mut results = OwnerResults::with_capacity(operations.len());
-    let waiting = async {
-        if !groups.is_empty() {
-            // Other operations queue behind these groups, so they must finish even if this request is canceled.
-            run_to_completion(run(groups)).await;
-        }
-    };
-    let _ = timeout_at(deadline, waiting).await;
+    if !groups.is_empty() {
+        // Other operations queue behind these groups, so they must finish even if this request is canceled.
+        let running = run_to_completion(run(groups));
+        let _ = timeout_at(deadline, running).await;
+    }
     for mut receiver in receivers {
         results.push(match receiver.try_recv() {
             Ok(result) => result,

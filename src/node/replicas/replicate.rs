@@ -89,21 +89,15 @@ impl Node {
             .collect();
         let started = Instant::now();
         let timeout = deadline.saturating_duration_since(started) / 2;
-        let pending = &*written;
-        let send = async |(member, indexes): &Target| {
-            let (ring, deadline) = (placement.ring.fingerprint(), started + timeout);
-            let items = |is_whole| indexes.iter().map(move |&index| pending[index].to_item(is_whole));
-            match self.replicate_to(member, ring, items(false), delivery, deadline).await {
-                ReplicateResult::NoBase => {
-                    Box::pin(self.replicate_to(member, ring, items(true), delivery, deadline)).await
-                }
-                result => result,
-            }
-        };
+        let (ring, until) = (placement.ring.fingerprint(), started + timeout);
         let results: SmallVec<[ReplicateResult; 1]> = match &targets[..] {
             // Fast path: most writes have one other owner, so avoid allocating a list of futures.
-            [only] => smallvec![send(only).await],
-            several => join_all(several.iter().map(send)).await.into(),
+            [only] => smallvec![self.send_writes(only, written, ring, delivery, until).await],
+            several => {
+                let sending =
+                    several.iter().map(|target| self.send_writes(target, written, ring, delivery, until));
+                join_all(sending).await.into()
+            }
         };
         let (mut failed, mut lease_expiry) = (Vec::new(), UptimeMs::default());
         for ((unacknowledged, result), (member, indexes)) in
@@ -173,6 +167,24 @@ impl Node {
             written.iter().for_each(|write| self.remember(write));
         }
         failed
+    }
+
+    /// Sends one member its share of `written`. Sends whole values if it lacks the base version of a delta.
+    async fn send_writes(
+        &self,
+        (member, indexes): &Target,
+        written: &[PendingWrite<'_>],
+        ring: Fingerprint,
+        delivery: Delivery,
+        deadline: Instant,
+    ) -> ReplicateResult {
+        let items = |is_whole| indexes.iter().map(move |&index| written[index].to_item(is_whole));
+        match self.replicate_to(member, ring, items(false), delivery, deadline).await {
+            ReplicateResult::NoBase => {
+                Box::pin(self.replicate_to(member, ring, items(true), delivery, deadline)).await
+            }
+            result => result,
+        }
     }
 
     /// Sets a write's last-use time in the store to now, even if the store has already evicted the write.

@@ -146,7 +146,7 @@ impl Node {
                 // Fast path: there is no space to check, and no plain write to replicate.
                 true => {
                     self.local.observe(context.version.time(), self.clock.wall());
-                    Box::pin(group::submit(self, &operations, context, deadline)).await
+                    group::submit(self, &operations, context, deadline).await
                 }
                 false => Box::pin(self.serve_all(&operations, context, deadline)).await,
             };
