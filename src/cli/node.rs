@@ -1,19 +1,22 @@
 //! `shoal node`: runs a node until a signal stops it.
 
+use std::convert::Infallible;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::reload;
 use super::runtime::{self, NodeRuntime};
 use super::settings::Settings;
 use super::systemd;
-use crate::config::{Config, NodeArgs};
+use crate::config::{Config, MemoryFlags, NodeArgs};
 use crate::node::Stop;
-use crate::runtime::{NodeClock, critical, open_files_max};
+use crate::runtime::{AvailableMemory, NodeClock, critical, open_files_max};
 use crate::security::{OpenTo, Security};
 use crate::server;
 use crate::telemetry::{self, Logs, Traces};
@@ -42,7 +45,7 @@ async fn serve(args: &NodeArgs, settings: Settings, logs: &Logs, shortage: Optio
     let stop_requested = stop_signal();
     // Dropping `_traces` flushes the remaining spans and ends the export, so keep it until this function
     // returns.
-    let (started, _traces) = match start(args, logs, shortage).await {
+    let (started, memory, _traces) = match start(args, logs, shortage).await {
         Ok(started) => started,
         Err(reason) => return fail(&reason),
     };
@@ -50,6 +53,7 @@ async fn serve(args: &NodeArgs, settings: Settings, logs: &Logs, shortage: Optio
         stop = started.stop_requested() => stop,
         () = stop_requested => Stop::Leave,
         never = systemd::notify_loop(started.node()) => match never {},
+        never = memory.follow(&started) => match never {},
         never = reload::reload_loop(&started, logs, settings, hangup) => match never {},
     };
     systemd::stopping();
@@ -68,7 +72,7 @@ async fn start(
     args: &NodeArgs,
     logs: &Logs,
     shortage: Option<String>,
-) -> Result<(server::Server, Option<Traces>), String> {
+) -> Result<(server::Server, MemoryWatch, Option<Traces>), String> {
     let config = Config::try_from(args).map_err(|error| error.to_string())?;
     let security = Security::load(config.security.clone()).map_err(|error| error.to_string())?;
     let bound = server::bind(&config).await.map_err(|error| error.to_string())?;
@@ -78,6 +82,10 @@ async fn start(
     let traces = traces.map_err(|error| format!("--otlp-endpoint: {error}"))?;
     let open_to = Some(config.security.open_to).filter(|_| !config.listen.ip().is_loopback());
     let (files, entry_memory) = (config.limits.open_files(), config.entry_memory);
+    let memory = MemoryWatch {
+        flags: config.memory_flags,
+        limits: [entry_memory.bytes, config.limits.body_memory_bytes],
+    };
     let started = server::start(config, Arc::new(security), bound, NodeClock::system(), &mut rand::rng());
     info!(limits = %entry_memory, "memory limits configured");
     raise_file_limit(files);
@@ -97,7 +105,29 @@ async fn start(
             );
         }
     }
-    Ok((started, traces))
+    Ok((started, memory, traces))
+}
+
+/// Keeps the default memory limits in step with the container's, which an orchestrator can change in place.
+struct MemoryWatch {
+    flags: MemoryFlags,
+    limits: [usize; 2],
+}
+
+impl MemoryWatch {
+    const POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+    async fn follow(mut self, server: &server::Server) -> Infallible {
+        loop {
+            sleep(MemoryWatch::POLL_INTERVAL).await;
+            let Some(available) = AvailableMemory::try_read() else { continue };
+            let limits @ [max_memory, max_body_memory] = self.flags.resolve(available);
+            if std::mem::replace(&mut self.limits, limits) != limits {
+                info!(%available, max_memory, max_body_memory, "memory limits changed");
+                server.set_memory(limits);
+            }
+        }
+    }
 }
 
 /// Raises the soft limit on open files to the hard limit. The usual default of 1024 is too low for a node's

@@ -18,6 +18,9 @@ use crate::telemetry::log_fatal;
 
 /// An effectively infinite keep-alive time, so that idle threads never exit.
 const FOREVER: Duration = Duration::from_secs(1 << 32);
+/// The limit on threads for DNS lookups and long scans. Idle threads are kept, so tokio's default of 512 would
+/// let a burst of requests take their stacks and allocator caches for good.
+const BLOCKING_THREADS_MAX: usize = 32;
 /// How long to wait for a new thread to run its first task.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time to wait for the kernel to reap exited threads. Until they are reaped, they count against the
@@ -71,7 +74,8 @@ fn build(mut builder: Builder) -> Result<Runtime, String> {
         log_fatal(&spawn_error_message(&io::ErrorKind::WouldBlock.into()));
         std::process::exit(EXIT_USAGE.into());
     }));
-    let runtime = builder.enable_all().thread_keep_alive(FOREVER).build();
+    let runtime =
+        builder.enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).thread_keep_alive(FOREVER).build();
     let runtime = runtime.map_err(|error| format!("cannot create the tokio runtime: {error}"))?;
     let started = runtime
         .block_on(async { timeout(START_TIMEOUT, tokio::task::spawn_blocking(|| ())).await })

@@ -21,6 +21,8 @@ pub struct Program {
     watched: Vec<(Key, Condition)>,
     /// The wall clock of the node that received the request. Unix times in arguments are relative to it.
     wall: UnixMs,
+    /// The memory that the node that received the request has reserved for the replies, in bytes.
+    pub reserved_bytes: usize,
 }
 
 /// A program from another node, before its invariant is checked.
@@ -29,6 +31,7 @@ struct Unchecked {
     calls: SmallVec<[Call; 1]>,
     watched: Vec<(Key, Condition)>,
     wall: UnixMs,
+    reserved_bytes: usize,
 }
 
 /// The reason a program did not complete.
@@ -62,7 +65,8 @@ impl Program {
     /// # Errors
     /// [`Program::CROSS_SLOT`] if there is no call, or if the keys are in several slots.
     pub fn of(calls: impl IntoIterator<Item = Call>, wall: UnixMs) -> Result<Program, Error> {
-        Unchecked { calls: calls.into_iter().collect(), watched: Vec::new(), wall }.try_into()
+        Unchecked { calls: calls.into_iter().collect(), watched: Vec::new(), wall, reserved_bytes: 0 }
+            .try_into()
     }
 
     /// Appends the calls and conditions of `other`.
@@ -150,8 +154,8 @@ impl Program {
 impl TryFrom<Unchecked> for Program {
     type Error = Error;
 
-    fn try_from(Unchecked { calls, watched, wall }: Unchecked) -> Result<Program, Error> {
-        let program = Program { calls, watched, wall };
+    fn try_from(Unchecked { calls, watched, wall, reserved_bytes }: Unchecked) -> Result<Program, Error> {
+        let program = Program { calls, watched, wall, reserved_bytes };
         let is_valid =
             !program.calls.is_empty() && program.keys().all(|key| key.slot() == program.key().slot());
         if is_valid { Ok(program) } else { Err(Program::CROSS_SLOT) }

@@ -35,9 +35,9 @@ pub struct LimitArgs {
     /// connections that long. Does not apply to authenticated Redis connections
     #[arg(long, value_name = "DURATION", default_value = "75s", env = "SHOAL_IDLE_TIMEOUT")]
     pub idle_timeout: Timeout,
-    /// Maximum total memory for large request bodies: 1MiB to 1TiB. Responses have a separate budget of the
-    /// same size. Values larger than this limit are accepted one at a time [default: 1/12 of --max-memory,
-    /// between 4MiB and 256MiB]
+    /// Memory for all requests and responses in flight: 1MiB to 1TiB. One connection may use a third of it.
+    /// Larger values are accepted one at a time [default: 1/6 of --max-memory, or without that flag 1/9 of the
+    /// available memory; between 8MiB and 256MiB]
     #[arg(long, value_name = "SIZE", env = "SHOAL_MAX_BODY_MEMORY")]
     pub max_body_memory: Option<BodyMemory>,
     /// Maximum number of open connections: 1 to 1000000. At the limit, the client with the most connections
@@ -47,7 +47,7 @@ pub struct LimitArgs {
     /// Maximum number of open connections per IP address or public IPv6 /64 network: 1 to 1000000
     #[arg(long, value_name = "N", default_value = "2048", env = "SHOAL_MAX_CONNECTIONS_PER_ADDRESS")]
     pub max_connections_per_address: LargeCount,
-    /// Maximum number of requests in flight: 1 to 1000000
+    /// Maximum number of operations in flight per API key: 1 to 1000000. Further requests wait for up to 2s
     #[arg(long, value_name = "N", default_value = "4096", env = "SHOAL_MAX_REQUESTS")]
     pub max_requests: LargeCount,
     /// Maximum number of open event streams: 0 to 100000
@@ -59,8 +59,8 @@ pub struct LimitArgs {
 }
 
 impl LimitArgs {
-    /// Converts the flags into `Limits`. `body_memory_bytes` and `connections` are the defaults for
-    /// `--max-body-memory` and `--max-connections`.
+    /// Converts the flags into `Limits`. `body_memory_bytes` is the value of `--max-body-memory`, and
+    /// `connections` is the default for `--max-connections`.
     pub(super) fn resolve(&self, body_memory_bytes: usize, connections: usize) -> Limits {
         Limits {
             head_bytes: self.max_header_size.bytes(),
@@ -68,7 +68,7 @@ impl LimitArgs {
             head_timeout: self.header_timeout.duration(),
             body_timeout: self.body_timeout.duration(),
             idle_timeout: self.idle_timeout.duration(),
-            body_memory_bytes: self.max_body_memory.map_or(body_memory_bytes, BodyMemory::bytes),
+            body_memory_bytes,
             connections: self.max_connections.map_or(connections, Count::get),
             connections_per_address: self.max_connections_per_address.get(),
             requests: self.max_requests.get(),

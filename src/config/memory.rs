@@ -1,6 +1,6 @@
 //! Computes a node's memory budgets for entries, request bodies and the whole process.
 //!
-//! System limits are read once, at startup. Invariant: raising `--max-memory` or `--max-body-memory` above
+//! Invariant: raising `--max-memory` or `--max-body-memory` above
 //! its default is an error if the process could then exceed the container's memory limit.
 
 use std::fmt;
@@ -17,21 +17,22 @@ pub(super) type MaxMemory = Size<MIB, { usize::MAX }>;
 const ENTRY_BYTES_WITHOUT_LIMIT: usize = 256 * MIB;
 /// Default percentage of the available memory to use for entries.
 const ENTRIES_PERCENT: usize = 67;
-/// By default, request bodies may use 1/12 as much memory as cache entries, clamped to [`BODY_MEMORY_RANGE`].
-/// Responses have a separate budget of the same size.
-const BODY_MEMORY_DIVISOR: usize = 12;
-const BODY_MEMORY_RANGE: [usize; 2] = [4 * MIB, 256 * MIB];
+/// By default, requests and responses may use 1/6 as much memory as cache entries, clamped to
+/// [`BODY_MEMORY_RANGE`].
+const BODY_MEMORY_DIVISOR: usize = 6;
+const BODY_MEMORY_RANGE: [usize; 2] = [8 * MIB, 256 * MIB];
 /// The default connection limit allows one connection per this many bytes of available memory.
 ///
 /// A connection uses from 17 KiB up to 39 KiB (with TLS and 16 KiB of headers). At the default limit,
 /// connections therefore use at most about 15% of the available memory.
 const BYTES_PER_CONNECTION: usize = 256 << 10;
 const CONNECTIONS_RANGE: [usize; 2] = [64, 8192];
-/// The number of memory budgets for large values: request bodies, responses, and transfers from other nodes.
-/// Each can use up to `--max-body-memory` plus `--max-value-size` bytes.
-///
-/// Read-modify-write results are counted separately: `process()` adds one `--max-value-size` for them.
-const BUFFER_KINDS: usize = 3;
+/// The number of values that can be in flight outside `--max-body-memory`: one request, one response, one
+/// transfer from another node, and the result of one read-modify-write.
+const UNBUDGETED_VALUES: usize = 4;
+/// Transfers from other nodes are assumed to take half of `--max-body-memory`, but at most this much, which is
+/// what a link can queue.
+const TRANSFER_BYTES_MAX: usize = 64 * MIB;
 /// Fixed memory overhead of the process. It covers the 7 MiB that the process uses at startup, the
 /// allocator's caches, and an allowance for connections.
 const PROCESS_OVERHEAD_BYTES: usize = 16 * MIB;
@@ -47,9 +48,24 @@ pub struct EntryMemory {
     derived_from: Option<AvailableMemory>,
 }
 
+/// The memory limits that were given as flags. The others follow the available memory.
+#[derive(Clone, Copy, Debug)]
+pub struct MemoryFlags {
+    pub(super) entries: Option<MaxMemory>,
+    pub(super) body_bytes: Option<usize>,
+}
+
+impl MemoryFlags {
+    /// Returns the values of `--max-memory` and `--max-body-memory`, in bytes.
+    #[must_use]
+    pub fn resolve(self, available: AvailableMemory) -> [usize; 2] {
+        [entries(available, self.entries), self.body_bytes.unwrap_or_else(|| bodies(available, self.entries))]
+    }
+}
+
 /// Returns the memory limit for entries: `--max-memory` if it is set, otherwise a default derived from the
 /// available memory.
-pub(super) fn entries(available: AvailableMemory, given: Option<MaxMemory>) -> usize {
+fn entries(available: AvailableMemory, given: Option<MaxMemory>) -> usize {
     given.map_or_else(|| default_entry_bytes(available).max(MIB), MaxMemory::bytes)
 }
 
@@ -69,15 +85,16 @@ pub(super) fn process(
     bodies: usize,
     max_value_bytes: usize,
 ) -> Result<EntryMemory, ConfigError> {
+    let transfers = (bodies / 2).min(TRANSFER_BYTES_MAX);
     let buffered =
-        BUFFER_KINDS.saturating_mul(bodies.saturating_add(max_value_bytes)).saturating_add(max_value_bytes);
+        UNBUDGETED_VALUES.saturating_mul(max_value_bytes).saturating_add(bodies).saturating_add(transfers);
     let process_bytes = entries.saturating_add(buffered).saturating_add(PROCESS_OVERHEAD_BYTES);
-    if available.is_limited && process_bytes > available.bytes && bodies > self::bodies(entries) {
+    if available.is_limited && process_bytes > available.bytes && bodies > self::bodies(available, given) {
         let reason = format!(
             "too large for the available memory ({available}): the process could use up to {}MiB; the \
              default is {}MiB",
             process_bytes / MIB,
-            self::bodies(entries) / MIB
+            self::bodies(available, given) / MIB
         );
         return Err(invalid_flag("max-body-memory", &format!("{}MiB", bodies / MIB), reason));
     }
@@ -99,14 +116,17 @@ pub(super) fn process(
 }
 
 fn default_entry_bytes(available: AvailableMemory) -> usize {
-    let overhead = PROCESS_OVERHEAD_BYTES + available.bytes / BODY_MEMORY_DIVISOR;
+    let overhead = PROCESS_OVERHEAD_BYTES + available.bytes / (2 * BODY_MEMORY_DIVISOR);
     let part = (available.bytes / 100 * ENTRIES_PERCENT).min(available.bytes.saturating_sub(overhead));
     if available.is_limited { part } else { part.min(ENTRY_BYTES_WITHOUT_LIMIT) }
 }
 
-/// Returns the default memory budget for large request bodies. `entries` is the memory limit for entries, in
-/// bytes. Responses have a separate budget of the same size.
-pub(super) fn bodies(entries: usize) -> usize {
+/// Returns the default value of `--max-body-memory`. `given` is the value of `--max-memory`, if set.
+///
+/// Without it, the result follows the available memory even where the entries do not. Requests hold memory
+/// only briefly, and bulk jobs need a lot of it.
+fn bodies(available: AvailableMemory, given: Option<MaxMemory>) -> usize {
+    let entries = entries(AvailableMemory { is_limited: true, ..available }, given);
     (entries / BODY_MEMORY_DIVISOR).clamp(BODY_MEMORY_RANGE[0], BODY_MEMORY_RANGE[1])
 }
 
@@ -135,7 +155,7 @@ mod tests {
     fn memory(available: AvailableMemory, given: Option<&str>) -> Result<[usize; 2], String> {
         let given = given.map(|text| text.parse().unwrap());
         let bytes = entries(available, given);
-        let memory = process(available, bytes, given, bodies(bytes), 8 * MIB);
+        let memory = process(available, bytes, given, bodies(available, given), 8 * MIB);
         memory
             .map(|all| [all.bytes, all.process_bytes].map(|bytes| bytes / MIB))
             .map_err(|error| error.to_string())
@@ -145,12 +165,12 @@ mod tests {
     fn default_is_most_of_a_container_but_capped_on_a_host() {
         let machine = |mib: usize| AvailableMemory { is_limited: false, ..container(mib) };
         assert_eq!(memory(container(128), None), Ok([85, 128]));
-        assert_eq!(memory(container(4096), None), Ok([2744, 3478]));
+        assert_eq!(memory(container(4096), None), Ok([2744, 3112]));
         assert_eq!(memory(container(64), None), Ok([42, 64]), "the rest is process overhead");
         assert_eq!(memory(container(8), None), Ok([1, 8]));
-        assert_eq!(memory(machine(24 << 10), None), Ok([256, 367]));
+        assert_eq!(memory(machine(24 << 10), None), Ok([256, 624]));
         assert_eq!(memory(machine(256), None), Ok([171, 262]));
-        assert_eq!([1, 85, 4096].map(|mib| bodies(mib * MIB) / MIB), [4, 7, 256]);
+        assert_eq!([8, 128, 4096].map(|mib| bodies(container(mib), None) / MIB), [8, 14, 256]);
         assert_eq!([8, 128, 512, 4096].map(|mib| connections(container(mib))), [64, 512, 2048, 8192]);
     }
 
@@ -159,7 +179,7 @@ mod tests {
         let all = |available: AvailableMemory, bodies| process(available, 85 * MIB, None, bodies, 8 * MIB);
         let error = all(container(128), 100 << 30).unwrap_err().to_string();
         assert!(
-            error.starts_with("--max-body-memory \"102400MiB\"") && error.ends_with("the default is 7MiB"),
+            error.starts_with("--max-body-memory \"102400MiB\"") && error.ends_with("the default is 14MiB"),
             "{error}"
         );
         assert!(all(container(128), usize::MAX).is_err(), "the sum should not overflow");
@@ -176,7 +196,7 @@ mod tests {
         assert_eq!(memory(container(1024), Some("700MiB")), Ok([700, 922]));
         assert_eq!(
             memory(AvailableMemory { is_limited: false, ..container(128) }, Some("1GiB")),
-            Ok([1024, 1327])
+            Ok([1024, 1306])
         );
         assert_eq!(
             memory(container(128), Some("100MiB")).unwrap_err(),

@@ -24,8 +24,8 @@ use rand::RngExt;
 
 pub use self::addresses::{Advertise, Listen};
 pub use self::limits::LimitArgs;
-pub use self::memory::EntryMemory;
 use self::memory::MaxMemory;
+pub use self::memory::{EntryMemory, MemoryFlags};
 pub use self::redis::{RedisAdvertise, RedisArgs, RedisConfig};
 pub use self::security::SecurityArgs;
 pub(crate) use self::security::{SECRET_VARIABLE, check_is_path};
@@ -179,6 +179,8 @@ pub struct Config {
     /// The memory limit for entries, and how it was derived. The store capacity in `self.node` is computed
     /// from this limit.
     pub entry_memory: EntryMemory,
+    /// How the memory limits follow from the available memory.
+    pub memory_flags: MemoryFlags,
     /// Storage, replication and request handling configuration.
     pub node: NodeConfig,
     /// Membership configuration.
@@ -224,9 +226,11 @@ impl TryFrom<&NodeArgs> for Config {
             args.join.iter().flat_map(|list| &list.0).map(|seed| seed.as_str().into()).collect();
         let advertise = addresses::advertised(args.advertise.as_ref(), listen, &seeds)?;
         let available = AvailableMemory::read();
-        let (entry_bytes, value_bytes_max) =
-            (memory::entries(available, args.max_memory), args.max_value_size.bytes());
-        let limits = args.limits.resolve(memory::bodies(entry_bytes), memory::connections(available));
+        let body_bytes = args.limits.max_body_memory.map(Size::bytes);
+        let memory_flags = MemoryFlags { entries: args.max_memory, body_bytes };
+        let ([entry_bytes, body_bytes], value_bytes_max) =
+            (memory_flags.resolve(available), args.max_value_size.bytes());
+        let limits = args.limits.resolve(body_bytes, memory::connections(available));
         let entry_memory = memory::process(
             available,
             entry_bytes,
@@ -243,6 +247,7 @@ impl TryFrom<&NodeArgs> for Config {
             stop_delay: args.stop_delay.duration(),
             drain_timeout: args.drain_timeout.duration(),
             entry_memory,
+            memory_flags,
             node: NodeConfig {
                 copies: NonZeroU8::new(args.copies.get() as u8).expect("--copies should be from 1 to 8"),
                 store: StoreConfig {

@@ -10,9 +10,8 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::time::timeout;
 
-use super::budgets::MemoryBudgets;
 use crate::node::NodeError;
-use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
+use crate::runtime::{Account, MemoryPermit, SMALL_VALUE_BYTES};
 use crate::telemetry::{Limit, Metrics};
 
 /// Up to this size, a partially received request is not charged to a memory budget. The threshold applies
@@ -20,10 +19,15 @@ use crate::telemetry::{Limit, Metrics};
 /// a cache key of maximum length.
 pub(crate) const UNCOUNTED_BYTES: usize = 4 << 10;
 
-/// Enforces the memory and time limits for request bodies, across all connections.
+/// Maximum size of a buffer that counts as small.
+pub(crate) const BUFFER_BYTES_MAX: usize = 64 << 10;
+
+/// Enforces the memory and time limits for request bodies, across all connections of one tenant.
 pub(crate) struct BodyLimiter {
     timeout: Duration,
-    budgets: Arc<MemoryBudgets>,
+    /// Small buffers, such as a partial body, a request head or the commands of a pipeline.
+    pub(crate) buffers: Account,
+    requests: Account,
     metrics: Arc<Metrics>,
 }
 
@@ -36,8 +40,32 @@ pub(crate) struct BodyPermit {
 
 impl BodyLimiter {
     /// Creates a limiter. Each body must arrive within `timeout`.
-    pub(crate) fn new(timeout: Duration, budgets: Arc<MemoryBudgets>, metrics: Arc<Metrics>) -> BodyLimiter {
-        BodyLimiter { timeout, budgets, metrics }
+    pub(super) fn new(
+        timeout: Duration,
+        buffers: Account,
+        requests: Account,
+        metrics: Arc<Metrics>,
+    ) -> BodyLimiter {
+        BodyLimiter { timeout, buffers, requests, metrics }
+    }
+
+    /// Creates a limiter with a budget of its own, of which small buffers may use `buffer_bytes_max`.
+    #[cfg(test)]
+    pub(crate) fn for_test(bytes_max: usize, buffer_bytes_max: usize) -> BodyLimiter {
+        use crate::runtime::{AccountRules, MemoryBudget, Overdraft};
+        let metrics = Metrics::new(&crate::types::NodeId::parse("test").unwrap());
+        let budget = MemoryBudget::new(1 << 30, metrics.clone());
+        let account = |bytes_max, overdraft| {
+            budget.account(AccountRules { bytes_max, overdraft, limit: Limit::BodyMemory })
+        };
+        let (buffers, requests) =
+            (account(buffer_bytes_max, None), account(bytes_max, Some(Overdraft::default())));
+        BodyLimiter::new(Duration::from_secs(10), buffers, requests, metrics)
+    }
+
+    /// The memory reserved for buffers and bodies, in bytes.
+    pub(crate) fn reserved_bytes(&self) -> usize {
+        self.buffers.reserved_bytes() + self.requests.reserved_bytes()
     }
 
     /// Awaits `reading`. Returns `None` if it does not finish within the timeout for request bodies.
@@ -55,34 +83,38 @@ impl BodyLimiter {
 
     /// Grows `permit` to cover `bytes`, the number of body bytes received so far.
     ///
-    /// - A body larger than `SMALL_VALUE_BYTES` is charged to the large-body budget.
-    /// - A smaller, incomplete body is charged to the small-body budget once it exceeds `UNCOUNTED_BYTES`.
+    /// - A body larger than `SMALL_VALUE_BYTES` is charged to `requests`.
+    /// - A smaller, incomplete body is charged to `buffers` once it exceeds `UNCOUNTED_BYTES`.
     /// - A smaller, complete body is not charged, because `--max-requests` limits the number of such bodies.
     ///
-    /// The small-body budget overflows into the large-body budget. A burst of new connections can leave many
-    /// bodies incomplete, because TCP sends only about 14 KB in the first round trip (RFC 6928).
+    /// `buffers` overflows into `requests`. A burst of new connections can leave many bodies incomplete, because
+    /// TCP sends only about 14 KB in the first round trip (RFC 6928).
     ///
     /// # Errors
-    /// Returns [`NodeError::Overloaded`] if the large-body budget is still exhausted after a short wait.
+    /// Returns [`NodeError::Overloaded`] if the memory is still not available after a short wait.
     pub(crate) async fn count(
         &self,
         permit: &mut BodyPermit,
         bytes: usize,
         is_complete: bool,
     ) -> Result<(), NodeError> {
-        let MemoryBudgets { small_bodies: small, bodies, .. } = &*self.budgets;
+        let BodyLimiter { buffers, requests, .. } = self;
         if bytes > SMALL_VALUE_BYTES {
-            bodies.charge(&mut permit.large, bytes).await?;
+            requests.charge(&mut permit.large, bytes).await?;
             permit.small = MemoryPermit::default();
-        } else if !is_complete && bytes > UNCOUNTED_BYTES && !small.try_charge(&mut permit.small, bytes) {
-            bodies.charge(&mut permit.large, bytes).await?;
+        } else if !is_complete && bytes > UNCOUNTED_BYTES && !buffers.try_charge(&mut permit.small, bytes) {
+            requests.charge(&mut permit.large, bytes).await?;
         }
         Ok(())
     }
 
-    /// Tries to reserve `bytes` from the budget for large bodies, without waiting.
+    /// Tries to reserve `bytes` for input that is read in advance. Never waits, and never uses the overdraft,
+    /// because the client decides how long this memory is held.
     pub(crate) fn try_count(&self, permit: &mut BodyPermit, bytes: usize) -> bool {
-        self.budgets.bodies.try_charge(&mut permit.large, bytes)
+        match bytes {
+            ..=BUFFER_BYTES_MAX => self.buffers.try_charge(&mut permit.small, bytes),
+            _ => !permit.large.is_unbounded() && self.requests.try_charge(&mut permit.large, bytes),
+        }
     }
 
     /// Records in the metrics that a body exceeded the size limit.

@@ -17,12 +17,14 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
 use super::connections::ConnectionPermit;
+use super::cpu::CpuMeter;
 use super::protocol::{Protocol, Rejection};
 use super::state::{Edge, LogKind};
 use super::stream::TimeoutStream;
 use super::timeouts::ConnectionState;
 use crate::runtime::{TcpStream, peek_first_byte, set_dead_peer_timeout};
 use crate::security::{self, Session, Stream, TlsFailure};
+use crate::types::splitmix;
 
 /// How long an in-flight request may continue after the node decides to close its connection. This happens on
 /// shutdown, on eviction, or when the client's CA is no longer trusted.
@@ -42,6 +44,8 @@ pub(crate) struct Caller {
     /// The reason for rejecting this client, if any. The node still answers a rejected client's health
     /// probes, but no other requests.
     pub(crate) rejection: Option<Rejection>,
+    /// Measures the connection's CPU time; see [`Tenant::turn`](super::Tenant::turn).
+    pub(crate) cpu: Arc<CpuMeter>,
     /// Counts this connection toward the connection limits until the last clone of this `Caller` is dropped.
     admission: Arc<Admission>,
 }
@@ -80,21 +84,40 @@ pub(super) async fn serve<P: Protocol>(
     address: SocketAddr,
     admission: Admission,
 ) {
+    let hash = splitmix::mix(address.port().into()) as usize;
+    let cpu = Arc::new(CpuMeter::new(&edge.tenants.unauthenticated.cpu, hash));
+    cpu.measure(pin!(run(&edge, &*protocol, stream, address, admission, &cpu))).await;
+}
+
+async fn run<P: Protocol>(
+    edge: &Edge,
+    protocol: &P,
+    stream: TcpStream,
+    address: SocketAddr,
+    admission: Admission,
+    cpu: &Arc<CpuMeter>,
+) {
     // Ignore errors from setting the socket options. They occur only if the connection is already closed,
     // which the first read will detect.
     let _ = stream.set_nodelay(true);
     let _ = set_dead_peer_timeout(&stream, LOSS_TIMEOUT);
-    let Some((stream, session)) = accept_tls::<P>(&edge, stream, address).await else { return };
+    let Some((stream, session)) = accept_tls::<P>(edge, stream, address, cpu).await else { return };
     let rejection = match &admission {
         Admission::Rejected(rejection, _) => Some(*rejection),
         Admission::Admitted(_) => {
             edge.is_missing_certificate(session.as_ref()).then_some(Rejection::NoCertificate)
         }
     };
-    let caller =
-        Caller { address, session: session.map(Arc::new), rejection, admission: Arc::new(admission) };
+    let caller = Caller {
+        address,
+        session: session.map(Arc::new),
+        rejection,
+        cpu: cpu.clone(),
+        admission: Arc::new(admission),
+    };
     let state = ConnectionState::new(edge.node.metrics.clone());
-    let stream = TimeoutStream::new(stream, state.clone(), edge.budgets.clone(), P::rejection);
+    let heads = edge.tenants.unauthenticated.bodies.buffers.clone();
+    let stream = TimeoutStream::new(stream, state.clone(), heads, P::rejection);
     let limits = &edge.limits;
     // Timeouts are checked periodically. The interval is a quarter of the shortest timeout.
     let check_interval = limits.head_timeout.min(limits.body_timeout).min(limits.idle_timeout) / 4;
@@ -126,6 +149,7 @@ pub(super) async fn serve<P: Protocol>(
                 Err(_) => return debug!(peer = %address, reason, "connection closed after the drain timeout"),
             }
         }
+        state.check_revocation(&edge.authorizer);
         state.check(&mut snapshot, limits);
         watched.push(next_check());
     };
@@ -139,6 +163,7 @@ async fn accept_tls<P: Protocol>(
     edge: &Edge,
     mut stream: TcpStream,
     address: SocketAddr,
+    cpu: &CpuMeter,
 ) -> Option<(Stream, Option<Session>)> {
     let Some(tls) = &edge.tls else { return Some((Stream::Plain(stream), None)) };
     let (metrics, handshake_timeout) = (&edge.node.metrics, edge.limits.head_timeout);
@@ -150,6 +175,10 @@ async fn accept_tls<P: Protocol>(
             return None;
         }
         _ => return None,
+    }
+    // A handshake takes a millisecond of CPU time. Links must not wait behind a flood of them.
+    if !edge.node.is_member(address.ip().to_canonical()) {
+        edge.tenants.unauthenticated.turn(cpu).await;
     }
     match timeout(handshake_timeout, tls.accept(stream)).await {
         Ok(Ok((stream, session))) => Some((stream, Some(session))),

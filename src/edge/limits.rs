@@ -1,12 +1,8 @@
 //! Limits on the size, number and duration of client requests and connections.
 //!
-//! This module only defines the values. They are enforced in `budgets`, `connections` and `timeouts`.
+//! This module only defines the values. They are enforced in `tenant`, `connections` and `timeouts`.
 
 use std::time::Duration;
-
-/// Partially received request heads may use 1/16 of `--max-body-memory` in total. Partially received small
-/// bodies have a separate budget of the same size.
-const PARTIAL_BUDGET_DIVISOR: usize = 16;
 
 /// The number of file descriptors reserved for everything except client connections: node-to-node links,
 /// listening sockets and stdout.
@@ -26,14 +22,13 @@ pub struct Limits {
     pub body_timeout: Duration,
     /// Maximum time that a connection may stay open without a request.
     pub idle_timeout: Duration,
-    /// Maximum total size of buffered request bodies, in bytes. Bodies larger than this limit are accepted
-    /// one at a time. Responses have a separate budget of the same size.
+    /// The memory budget for all requests and responses in flight, in bytes.
     pub body_memory_bytes: usize,
     /// Maximum number of open connections.
     pub connections: usize,
     /// Maximum number of open connections from one address.
     pub connections_per_address: usize,
-    /// Maximum number of in-flight requests.
+    /// Maximum number of operations in flight for one tenant.
     pub requests: usize,
     /// Maximum number of open event streams.
     pub event_streams: usize,
@@ -47,11 +42,5 @@ impl Limits {
     #[must_use]
     pub fn open_files(&self) -> usize {
         self.connections + OTHER_FILES
-    }
-
-    /// Returns the memory budget for partially received request heads, in bytes. Partially received small
-    /// bodies have a separate budget of the same size.
-    pub(super) fn partial_bytes_max(&self) -> usize {
-        self.body_memory_bytes / PARTIAL_BUDGET_DIVISOR
     }
 }

@@ -1,5 +1,5 @@
-//! Infrastructure shared by all client protocols: connection limits, TLS, timeouts, memory budgets,
-//! authorization and the access log.
+//! Infrastructure shared by all client protocols: connection limits, TLS, timeouts, each tenant's
+//! share of memory and CPU, authorization and the access log.
 //!
 //! Each protocol implements the `Protocol` trait and executes its operations through `Edge`. This module does
 //! not depend on any specific protocol.
@@ -10,9 +10,9 @@
 mod accept;
 mod access_log;
 mod bodies;
-mod budgets;
 mod connection;
 mod connections;
+mod cpu;
 mod hot_keys;
 mod limits;
 mod operation;
@@ -21,11 +21,10 @@ mod protocol;
 mod sampler;
 mod state;
 mod stream;
+mod tenant;
 mod timeouts;
 
-pub(crate) use self::bodies::{BodyLimiter, BodyPermit, UNCOUNTED_BYTES};
-#[cfg(test)]
-pub(crate) use self::budgets::MemoryBudgets;
+pub(crate) use self::bodies::{BUFFER_BYTES_MAX, BodyLimiter, BodyPermit, UNCOUNTED_BYTES};
 pub(crate) use self::connection::{Caller, send_and_close};
 pub(crate) use self::hot_keys::HotKeys;
 pub use self::limits::Limits;
@@ -35,4 +34,5 @@ pub(crate) use self::protocol::{Protocol, Rejection};
 pub(crate) use self::state::Edge;
 pub use self::state::ReloadResult;
 pub(crate) use self::stream::TimeoutStream;
+pub(crate) use self::tenant::Tenant;
 pub(crate) use self::timeouts::ConnectionState;

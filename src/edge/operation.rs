@@ -3,7 +3,7 @@
 //!
 //! This module does not check permissions. The protocol handler checks them first, so that it can reject a
 //! request without reading the body. Invariant: a response value larger than [`SMALL_VALUE_BYTES`] counts
-//! against the memory budget until the value is freed.
+//! against the memory budget until the value is freed. The reservation for a write is made before the write.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,12 +11,12 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use tracing::info;
 
-use super::state::{Edge, InFlight, LogKind};
-use super::{Caller, Principal};
+use super::state::{Edge, LogKind};
+use super::{Caller, Principal, Tenant};
 use crate::node::{Done, NodeError, Operation, Outcome, ReadBudget};
 use crate::runtime::{MemoryPermit, Now, SMALL_VALUE_BYTES};
 use crate::telemetry::Route;
-use crate::types::{Entry, Key, Kind, Scope};
+use crate::types::{Entry, FlushQuota, Key, Kind, Scope};
 
 /// Where an operation is executed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -28,12 +28,12 @@ pub(crate) enum Routing {
 }
 
 /// The result of an operation. The request counts as in flight until this struct is dropped.
-pub(crate) struct Completed<'a> {
+pub(crate) struct Completed {
     pub(crate) done: Done,
     /// When the operation completed.
     pub(crate) at: Now,
     #[expect(dead_code, reason = "guard that counts the request as in flight until dropped")]
-    in_flight: InFlight<'a>,
+    in_flight: MemoryPermit,
 }
 
 impl Edge {
@@ -47,13 +47,18 @@ impl Edge {
     /// requests are in flight or the response memory budget is exhausted.
     pub(crate) async fn perform(
         &self,
+        tenant: &Tenant,
         operation: &Operation,
         routing: Routing,
         started: Now,
         will_send: impl Fn(&Entry) -> bool,
-    ) -> Result<Completed<'_>, NodeError> {
-        let in_flight = self.begin()?;
-        let result = self.run(operation, routing, started).await;
+    ) -> Result<Completed, NodeError> {
+        let in_flight = tenant.begin(1).await?;
+        let mut result = self.run(operation, routing, started).await;
+        if let Err(NodeError::NeedsMemory(bytes)) = result {
+            // Boxed to keep the fast path's future small.
+            result = Box::pin(self.write_again(tenant, operation, bytes)).await;
+        }
         let mut at = self.node.clock.now();
         self.record_operation(
             operation,
@@ -61,18 +66,11 @@ impl Edge {
             at.since(started),
         );
         let (mut done, _) = result?;
-        // Reserve response memory for large values in the outcome.
-        if let Some(bytes) = large_value_bytes(&done, will_send) {
-            if let Some(held) = self.budgets.responses.try_reserve(bytes) {
-                done = attach_reservation(done, held);
-            } else if operation.is_write() {
-                // Send the result even if no memory can be reserved, because the write has been applied. An
-                // error could make the client retry and apply it twice.
-                let held = Box::pin(self.budgets.responses.reserve(bytes)).await.unwrap_or_default();
+        if let Some(bytes) = large_value_bytes(&done, will_send).filter(|_| !operation.is_write()) {
+            if let Some(held) = tenant.responses.try_reserve(bytes) {
                 done = attach_reservation(done, held);
             } else {
-                // Boxed to keep the fast path's future small.
-                done = Box::pin(self.read_again(operation, routing, done)).await?;
+                done = Box::pin(self.read_again(tenant, operation, routing, done)).await?;
                 at = self.node.clock.now();
             }
         }
@@ -98,19 +96,19 @@ impl Edge {
     }
 
     /// Executes a batch of operations. `started` is the batch's arrival time, and `read` is the memory budget
-    /// for the returned values. The batch counts as one request toward `--max-requests`, but metrics are
-    /// recorded per operation.
+    /// for the returned values. Each operation counts toward `--max-requests` and in the metrics.
     ///
     /// # Errors
     /// Returns the errors of [`crate::node::Node::perform_all`]. Returns [`NodeError::Overloaded`], without
     /// executing any operation, if too many requests are in flight.
     pub(crate) async fn perform_all(
         &self,
+        tenant: &Tenant,
         operations: &Arc<Vec<Operation>>,
         read: &Arc<ReadBudget>,
         started: Now,
     ) -> Result<Vec<Result<Done, NodeError>>, NodeError> {
-        let _in_flight = self.begin()?;
+        let _in_flight = tenant.begin(operations.len()).await?;
         let results = self.node.perform_all(operations, read).await?;
         let elapsed = self.node.clock.now().since(started);
         let route =
@@ -136,9 +134,10 @@ impl Edge {
         principal: &Principal,
         caller: &Caller,
     ) -> Result<(), NodeError> {
-        let _in_flight = self.begin()?;
+        let _in_flight = self.tenants.of(principal).begin(1).await?;
         let prefix = scopes.first().map(|scope| scope.prefix().escape_ascii().to_string());
-        self.node.flush(scopes).await?;
+        let quota = FlushQuota { reserved: self.authorizer.prefixes(), own: principal.prefixes() };
+        self.node.flush(scopes, &quota).await?;
         let log_rate_limited = !self.has_access_log.load(Ordering::Relaxed);
         if !log_rate_limited || self.log_limiter.should_log(LogKind::Flush) {
             info!(
@@ -164,22 +163,33 @@ impl Edge {
         }
     }
 
+    /// Retries a write that the primary refused because its replies take `bytes`, for which no memory was reserved.
+    async fn write_again(
+        &self,
+        tenant: &Tenant,
+        operation: &Operation,
+        bytes: usize,
+    ) -> Result<(Done, Route), NodeError> {
+        let memory = self.node.read_budget(tenant.responses.clone());
+        let (done, route) = self.node.perform_with_memory(operation, bytes, &memory).await?;
+        let held = memory.keep(done.outcome.value_bytes());
+        Ok((attach_reservation(done, held), route))
+    }
+
     /// Retries a read whose value did not fit in the response memory budget. Drops the value, waits for
     /// memory, and reads the key again. This way, a waiting request does not hold a large value.
     async fn read_again(
         &self,
+        tenant: &Tenant,
         operation: &Operation,
         routing: Routing,
         done: Done,
     ) -> Result<Done, NodeError> {
         let bytes = large_value_bytes(&done, |_| true).unwrap_or_default();
         drop(done);
-        let mut held = self.budgets.responses.reserve(bytes).await?;
+        let mut held = tenant.responses.reserve(bytes).await?;
         let (done, _) = self.run(operation, routing, self.node.clock.now()).await?;
-        self.budgets
-            .responses
-            .grow(&mut held, large_value_bytes(&done, |_| true).unwrap_or_default())
-            .await?;
+        tenant.responses.grow(&mut held, large_value_bytes(&done, |_| true).unwrap_or_default()).await?;
         Ok(attach_reservation(done, held))
     }
 }

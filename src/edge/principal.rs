@@ -3,12 +3,13 @@
 //! Each protocol implementation extracts the API key from the request. Invariant: a remote client without a
 //! valid API key is accepted only if the operator has explicitly enabled anonymous access.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
 use crate::security::{ApiKeys, Grant, Hash, OpenTo, Right, Security};
-use crate::types::Key;
+use crate::types::{Database, Key};
 
 /// Authenticates clients by their API keys.
 pub(crate) struct Authorizer {
@@ -125,6 +126,17 @@ impl Authorizer {
         }
     }
 
+    /// Returns `true` if the principal's API key has been removed, and not merely given other rights.
+    pub(super) fn is_revoked(&self, principal: &Principal) -> bool {
+        matches!((principal, &self.api_keys), (Principal::Client(grant), Some(keys)) if !keys.load().has_key_of(grant))
+    }
+
+    /// Returns the cache key prefixes of all API keys.
+    pub(super) fn prefixes(&self) -> BTreeSet<Vec<u8>> {
+        let keys = self.api_keys.as_ref().map(|keys| keys.load_full()).unwrap_or_default();
+        keys.grants().flat_map(Grant::prefixes).map(|prefix| prefix.clone().into_bytes()).collect()
+    }
+
     /// Describes this node's client authentication settings. `shoal doctor` compares this text across nodes
     /// to find mismatched API keys or access settings.
     pub(super) fn describe(&self) -> String {
@@ -158,13 +170,22 @@ impl Principal {
         self.check_prefix(right, key.as_bytes())
     }
 
-    /// Checks that the principal has the permission `right` for all cache keys that start with `prefix`.
+    /// Checks that the principal has the permission `right` for all stored keys that start with `prefix`. An
+    /// API key grants the same permissions in every database.
     ///
     /// # Errors
     /// Returns [`Denial::Right`] or [`Denial::Prefix`].
     pub(crate) fn check_prefix(&self, right: Right, prefix: &[u8]) -> Result<(), Denial> {
+        self.check_name(right, Database::strip(prefix))
+    }
+
+    /// Like [`Principal::check_prefix`], for a name within a database.
+    ///
+    /// # Errors
+    /// Returns [`Denial::Right`] or [`Denial::Prefix`].
+    pub(crate) fn check_name(&self, right: Right, name: &[u8]) -> Result<(), Denial> {
         match self {
-            Principal::Client(grant) if !grant.allows(right, prefix) => Err(denied(grant, right)),
+            Principal::Client(grant) if !grant.allows(right, name) => Err(denied(grant, right)),
             _ => Ok(()),
         }
     }

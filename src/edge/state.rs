@@ -4,22 +4,21 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::bodies::BodyLimiter;
-use super::budgets::MemoryBudgets;
 use super::connection::Caller;
 use super::connections::ConnectionLimiter;
 use super::hot_keys::HotKey;
 use super::limits::Limits;
 use super::principal::Authorizer;
 use super::sampler::HotKeySampler;
+use super::tenant::{Tenant, Tenants};
 use crate::node::{Node, NodeError, Operation, Outcome, Readiness};
 use crate::security::{Security, Session, Tls, TlsFailure};
-use crate::telemetry::{Limit, LogLimiter, NodeSnapshot};
+use crate::telemetry::{LogLimiter, NodeSnapshot};
 use crate::types::UnixMs;
 
 /// A handle to the node and its client-facing limits. Clones share the state.
@@ -33,11 +32,7 @@ pub(crate) struct Inner {
     pub(crate) authorizer: Authorizer,
     pub(super) tls: Option<Arc<Tls>>,
     pub(super) connections: ConnectionLimiter,
-    /// The number of in-flight requests. This is an atomic counter because a semaphore would take a lock for
-    /// each request.
-    requests: AtomicUsize,
-    pub(crate) budgets: Arc<MemoryBudgets>,
-    pub(crate) bodies: BodyLimiter,
+    pub(crate) tenants: Tenants,
     pub(super) log_limiter: LogLimiter<LogKind>,
     hot_key_sampler: HotKeySampler,
     reloads: Reloads,
@@ -66,15 +61,6 @@ pub(super) enum LogKind {
     Flush,
 }
 
-/// A guard that counts a request as in flight until the guard is dropped.
-pub(crate) struct InFlight<'a>(&'a AtomicUsize);
-
-impl Drop for InFlight<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 impl Deref for Edge {
     type Target = Inner;
 
@@ -94,16 +80,12 @@ impl Edge {
         stopping: CancellationToken,
     ) -> Edge {
         let metrics = node.metrics.clone();
-        let budgets =
-            Arc::new(MemoryBudgets::new(limits.body_memory_bytes, limits.partial_bytes_max(), &metrics));
         let (sender, receiver) = mpsc::channel(1);
         Edge(Arc::new(Inner {
             authorizer: Authorizer::new(security),
             tls: security.tls(),
             connections: ConnectionLimiter::new(&limits, metrics.clone(), stopping.clone()),
-            requests: AtomicUsize::new(0),
-            bodies: BodyLimiter::new(limits.body_timeout, budgets.clone(), metrics),
-            budgets,
+            tenants: Tenants::new(&limits, metrics),
             log_limiter: LogLimiter::default(),
             node,
             limits,
@@ -112,23 +94,6 @@ impl Edge {
             reloads: Reloads { sender, receiver: Mutex::new(receiver) },
             stopping,
         }))
-    }
-
-    /// Counts a request as in flight until the returned guard is dropped.
-    ///
-    /// Call this after the request body has arrived, so that slow uploads do not count toward
-    /// `--max-requests`. Do not call it for endpoints that respond immediately. Those endpoints should stay
-    /// available to other nodes and operators during overload.
-    ///
-    /// # Errors
-    /// Returns [`NodeError::Overloaded`] if `--max-requests` is reached.
-    pub(crate) fn begin(&self) -> Result<InFlight<'_>, NodeError> {
-        let in_flight = InFlight(&self.requests);
-        let has_capacity = self.requests.fetch_add(1, Ordering::Relaxed) < self.limits.requests;
-        has_capacity.then_some(in_flight).ok_or_else(|| {
-            self.node.metrics.refuse(Limit::Requests);
-            NodeError::Overloaded("too many requests in flight (--max-requests)".into())
-        })
     }
 
     /// Describes the node's authentication and TLS requirements. `shoal doctor` compares this text across
@@ -161,7 +126,7 @@ impl Edge {
             NodeError::Joining(_) => "joining",
             NodeError::Undecided(_) => "undecided",
             NodeError::OutOfMemory => "out_of_memory",
-            NodeError::Overloaded(_) => {
+            NodeError::Overloaded(_) | NodeError::NeedsMemory(_) => {
                 self.count_unavailable();
                 "overloaded"
             }
@@ -183,8 +148,8 @@ impl Edge {
     /// Returns the current values of the node's gauges, including buffer usage and certificate expiry.
     pub(crate) fn readings(&self) -> NodeSnapshot {
         NodeSnapshot {
-            request_bytes: self.budgets.bodies.reserved_bytes(),
-            response_bytes: self.budgets.responses.reserved_bytes(),
+            request_bytes: self.tenants.sum(Tenant::request_bytes),
+            response_bytes: self.tenants.sum(|tenant| tenant.responses.reserved_bytes()),
             certificate_expiry: self.certificate_expiry().map_or(0, |at| (at.0 / 1000) as usize),
             ..self.node.readings()
         }

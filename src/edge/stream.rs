@@ -13,10 +13,9 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::bodies::UNCOUNTED_BYTES;
-use super::budgets::MemoryBudgets;
 use super::protocol::Rejection;
 use super::timeouts::{ConnectionState, Phase};
-use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
+use crate::runtime::{Account, MemoryPermit, SMALL_VALUE_BYTES};
 use crate::security::Stream;
 
 /// A stream with timeouts.
@@ -29,7 +28,8 @@ pub(crate) struct TimeoutStream {
     first: Option<u8>,
     /// Bytes that were read for protocol detection and then pushed back to be read again.
     unread: Bytes,
-    budgets: Arc<MemoryBudgets>,
+    /// The account for request heads, which are read before authentication.
+    heads: Account,
     /// The number of bytes received so far for the current request head.
     head_bytes: usize,
     head: MemoryPermit,
@@ -39,11 +39,11 @@ impl TimeoutStream {
     pub(super) fn new(
         stream: Stream,
         state: Arc<ConnectionState>,
-        budgets: Arc<MemoryBudgets>,
+        heads: Account,
         rejection: fn(Rejection, u8) -> Vec<u8>,
     ) -> TimeoutStream {
         let (unread, head) = (Bytes::new(), MemoryPermit::default());
-        TimeoutStream { stream, state, rejection, first: None, unread, budgets, head_bytes: 0, head }
+        TimeoutStream { stream, state, rejection, first: None, unread, heads, head_bytes: 0, head }
     }
 
     /// Pushes back bytes that were read for protocol detection, so that the next reads return them.
@@ -73,7 +73,7 @@ impl TimeoutStream {
         if self.head_bytes > SMALL_VALUE_BYTES {
             self.state.record_large_head();
         }
-        self.head_bytes <= UNCOUNTED_BYTES || self.budgets.heads.try_charge(&mut self.head, self.head_bytes)
+        self.head_bytes <= UNCOUNTED_BYTES || self.heads.try_charge(&mut self.head, self.head_bytes)
     }
 
     /// Sends the error message for `rejection` and marks the connection as closed. Sending is best effort: if

@@ -11,10 +11,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering};
 use std::task::Poll;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::limits::Limits;
+use super::principal::{Authorizer, Principal};
 use crate::telemetry::{Limit, Metrics};
+
+/// A connection is closed after this many requests without a valid credential. Some Redis clients send about
+/// ten commands in their handshake, and need the replies to report that a password is missing.
+const UNAUTHENTICATED_MAX: u32 = 16;
 
 /// The current activity of a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,8 +52,10 @@ pub(crate) struct ConnectionState {
     /// Whether the request head's memory stays reserved until the connection closes; see `keep_head`.
     keeps_head: AtomicBool,
     may_have_large_head: AtomicBool,
-    /// Whether the connection is exempt from the idle timeout.
-    may_idle: AtomicBool,
+    /// The client that exempts the connection from the idle timeout, for as long as its API key is valid.
+    idle_principal: Mutex<Option<Principal>>,
+    /// The number of requests that came without a valid credential.
+    unauthenticated: AtomicU32,
     pub(super) metrics: Arc<Metrics>,
 }
 
@@ -74,7 +82,8 @@ impl ConnectionState {
             is_closing: AtomicBool::new(false),
             keeps_head: AtomicBool::new(false),
             may_have_large_head: AtomicBool::new(false),
-            may_idle: AtomicBool::new(false),
+            idle_principal: Mutex::default(),
+            unauthenticated: AtomicU32::new(0),
             metrics,
         })
     }
@@ -106,10 +115,21 @@ impl ConnectionState {
         self.keeps_head.store(true, Ordering::Relaxed);
     }
 
-    /// Sets whether the connection is exempt from the idle timeout. An exempt connection can still be
-    /// evicted.
-    pub(crate) fn set_may_idle(&self, may_idle: bool) {
-        self.may_idle.store(may_idle, Ordering::Relaxed);
+    /// Exempts the connection from the idle timeout until the API key of `principal` is revoked. `None` ends the
+    /// exemption. An exempt connection can still be evicted.
+    pub(crate) fn allow_idling(&self, principal: Option<Principal>) {
+        *self.idle_principal.lock() = principal;
+    }
+
+    /// Ends the exemption from the idle timeout if its API key has been revoked.
+    pub(super) fn check_revocation(&self, authorizer: &Authorizer) {
+        self.idle_principal.lock().take_if(|principal| authorizer.is_revoked(principal));
+    }
+
+    /// Counts a request that came without a valid credential. Returns `true` if the caller must close the
+    /// connection after it, which makes guessing keys slow and limits the work that strangers can cause.
+    pub(crate) fn count_unauthenticated(&self) -> bool {
+        self.unauthenticated.fetch_add(1, Ordering::Relaxed) + 1 >= UNAUTHENTICATED_MAX
     }
 
     pub(super) fn keeps_head(&self) -> bool {
@@ -170,7 +190,7 @@ impl ConnectionState {
                 }
                 (Limit::ResponseTime, Phase::Closed)
             }
-            Phase::Idle if self.may_idle.load(Ordering::Relaxed) => return,
+            Phase::Idle if self.idle_principal.lock().is_some() => return,
             Phase::Idle if waited >= limits.idle_timeout => (Limit::Idle, Phase::Closed),
             Phase::Head if waited >= limits.head_timeout => (Limit::HeadTime, Phase::HeadTimedOut),
             Phase::Idle | Phase::Head | Phase::Busy => return,

@@ -42,6 +42,8 @@ pub(super) struct AccessRules {
 /// How a request was authenticated.
 #[derive(Debug)]
 pub(super) enum Admitted {
+    /// The path needs no credential.
+    Public,
     /// The request runs with the permissions of this principal.
     As(Principal),
     /// A member signed the request. Holds the body hash that the signature covers. The caller must still
@@ -85,7 +87,7 @@ impl AccessRules {
             return Err(rejection.into());
         }
         if is_probe || path == OPENAPI {
-            return Ok(Admitted::As(Principal::Anonymous));
+            return Ok(Admitted::Public);
         }
         let decrypted = self.decrypt_api_key(request, fields, edge)?;
         let token = decrypted.as_deref().or_else(|| credential(fields, "bearer"));
@@ -94,7 +96,7 @@ impl AccessRules {
             edge.authorizer.client(token, is_local)?
         } else if path == crate::link::PATH && self.keyring.is_some() {
             // The link handshake authenticates the peer, so the upgrade request needs no credential.
-            return Ok(Admitted::As(Principal::Anonymous));
+            return Ok(Admitted::Public);
         } else if path.starts_with("/internal/") {
             match &self.keyring {
                 Some(keyring) => {

@@ -94,8 +94,7 @@ fn parser(limits: &Limits) -> http1::Builder {
 impl Http {
     /// Creates the server. `link` configures the connections that are upgraded to node-to-node links.
     pub(crate) fn new(edge: Edge, config: HttpConfig, link: LinkConfig, security: &Security) -> Http {
-        let batch_operations = batch::max_concurrent_operations(edge.limits.body_memory_bytes);
-        let edge = HttpEdge::new(edge, &config, link, batch_operations);
+        let edge = HttpEdge::new(edge, &config, link);
         let access =
             AccessRules::new(security, &edge.link.cluster, edge.node.id(), AllowedHosts::new(config.hosts));
         Http { router: routes::router(edge.clone()), access, edge }
@@ -183,6 +182,7 @@ impl Http {
         if caller.rejection.is_none()
             && let Some(mut response) = self.handle_console(caller, &request, console_origin.as_ref())
         {
+            self.edge.tenants.unauthenticated.turn(&caller.cpu).await;
             response::add_security_headers(response.headers_mut());
             if should_close {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -190,18 +190,34 @@ impl Http {
             return Ok(response.map(Either::Right));
         }
         let admitted = fields.and_then(|fields| self.access.admit(&request, &fields, caller, &self.edge));
+        let tenant = match &admitted {
+            Ok(Admitted::As(principal)) => self.edge.tenants.of(principal),
+            Ok(Admitted::Signed(_)) => self.edge.tenants.operators.clone(),
+            Ok(Admitted::Public) | Err(_) => self.edge.tenants.unauthenticated.clone(),
+        };
+        // A health probe or a link does not wait behind other clients, unless its connection repeats it.
+        if !matches!(admitted, Ok(Admitted::Public)) || state.count_unauthenticated() {
+            tenant.turn(&caller.cpu).await;
+        }
         let has_body = !request.body().is_end_stream();
         let (mut response, unread) = match admitted {
             Ok(Admitted::As(principal)) if request.uri().path().starts_with(PREFIX) => {
                 let (head, mut body) = request.into_parts();
-                (keys::serve(&self.edge, Routing::Cluster, &principal, head, &mut body).await, Some(body))
+                (
+                    keys::serve(&self.edge, &tenant, Routing::Cluster, &principal, head, &mut body).await,
+                    Some(body),
+                )
             }
             Ok(Admitted::As(principal)) => (Box::pin(self.route(caller, principal, request)).await?, None),
+            Ok(Admitted::Public) => {
+                (Box::pin(self.route(caller, Principal::Anonymous, request)).await?, None)
+            }
             Ok(Admitted::Signed(expected)) => {
                 (Box::pin(self.handle_signed(caller, request, expected)).await?, None)
             }
             Err(error) => {
                 self.log_auth_failure(caller, &request, &error);
+                should_close |= error.status == StatusCode::UNAUTHORIZED && state.count_unauthenticated();
                 (error.to_response().map(Either::Left), Some(request.into_body()))
             }
         };
@@ -264,7 +280,7 @@ impl Http {
         let bytes_max = request::json_bytes_max(self.edge.value_bytes_max).max(batch::BODY_BYTES_MAX);
         // Drop the memory reservation that `read` returns. The handler will call `read` again and make its
         // own reservation, so keeping this one would count the body twice.
-        let read = bodies::read(&self.edge.bodies, &head.headers, body, bytes_max).await;
+        let read = bodies::read(&self.edge.tenants.operators.bodies, &head.headers, body, bytes_max).await;
         match read.map(|(body, _)| body) {
             Ok(body) if security::hash(&body) == expected => {
                 let request = Request::from_parts(head, Full::new(body));

@@ -28,7 +28,7 @@ pub enum NodeError {
     PreconditionFailed(String),
     /// The cluster has reached its limit on the number of flushed key prefixes. Nothing changed.
     #[error(
-        "too many flushes: the limit is {} prefixes per day; to make room, flush a shorter prefix that covers several earlier flushes",
+        "too many flushes: the limit is {} prefixes per day, of which one API key may take half; to make room, flush a shorter prefix that covers several earlier flushes",
         Flushes::COUNT_MAX
     )]
     TooManyFlushes,
@@ -42,6 +42,9 @@ pub enum NodeError {
     /// A bounded queue is full. Nothing changed.
     #[error("{0}")]
     Overloaded(String),
+    /// The replies of a write take this many bytes, for which no memory was reserved. Nothing changed.
+    #[error("node overloaded: no memory for a reply of {0} bytes (--max-body-memory)")]
+    NeedsMemory(usize),
     /// A conditional write, read-modify-write or flush cannot run safely right now, for example because the
     /// cluster has no quorum. Nothing changed.
     #[error("{0}")]
@@ -88,6 +91,7 @@ impl From<Refusal> for NodeError {
             Refusal::TooLarge(reason) => NodeError::TooLarge(reason),
             Refusal::PreconditionFailed(reason) => NodeError::PreconditionFailed(reason),
             Refusal::OutOfMemory => NodeError::OutOfMemory,
+            Refusal::NeedsMemory(bytes) => NodeError::NeedsMemory(bytes),
             Refusal::Overloaded => NodeError::Overloaded(refusal.to_string()),
             Refusal::NotOwner | Refusal::NotSynced => {
                 NodeError::ForwardFailed("the members do not yet agree on who owns the key".into())
@@ -149,6 +153,9 @@ pub enum Refusal {
     /// The receiver of a delta does not have its base version, and needs the whole value.
     #[error("the node does not have the base version of a delta")]
     NoBase,
+    /// The replies of a write would take this many bytes, which is more than its coordinator has reserved.
+    #[error("the coordinator has not reserved memory for a reply of {0} bytes")]
+    NeedsMemory(usize),
 }
 
 impl From<StoreError> for Refusal {

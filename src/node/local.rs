@@ -20,9 +20,9 @@ use super::request::barrier::FlushBarriers;
 use super::{Operation, Outcome};
 use crate::commands::Write;
 use crate::node::recent::{BaseVersion, Decision, Recent};
-use crate::runtime::{MemoryBudget, SMALL_VALUE_BYTES, block_in_place};
+use crate::runtime::{Account, AccountRules, MemoryBudget, Overdraft, SMALL_VALUE_BYTES, block_in_place};
 use crate::store::{Change, Current, Evicted, Lookup, Put, Source, Store, StoreConfig, StoreError, Summary};
-use crate::telemetry::Metrics;
+use crate::telemetry::{Limit, Metrics};
 use crate::types::{
     Cause, Clock, Entry, Key, Moment, NodeId, Record, Slot, SlotSet, Splice, Tombstone, UnixMs, UptimeMs,
     Version, is_injected,
@@ -79,7 +79,7 @@ pub(crate) struct Local {
     /// owners would evict the keys as unused.
     pub(crate) reads_queued: Notify,
     /// Limits the memory used by large values that programs have computed, until they are replicated.
-    pub(crate) commit_memory: MemoryBudget,
+    pub(crate) commit_memory: Account,
     pub(crate) unconfirmed: Unconfirmed,
     metrics: Arc<Metrics>,
 }
@@ -87,10 +87,11 @@ pub(crate) struct Local {
 impl Local {
     pub(crate) fn new(node_id: &NodeId, config: StoreConfig, metrics: Arc<Metrics>) -> Local {
         let (store, versions) = (Store::new(config), Clock::new(node_id));
-        let commit_memory = MemoryBudget::new(
-            store.value_bytes_max().max(COMMIT_BYTES_MIN) + SMALL_VALUE_BYTES,
-            metrics.clone(),
-        );
+        let bytes_max = store.value_bytes_max().max(COMMIT_BYTES_MIN) + SMALL_VALUE_BYTES;
+        let rules =
+            AccountRules { bytes_max, overdraft: Some(Overdraft::default()), limit: Limit::BodyMemory };
+        // This is the budget's only account, so its own limit is the only one that should apply.
+        let commit_memory = MemoryBudget::new(4 * bytes_max, metrics.clone()).account(rules);
         Local {
             store,
             versions,
@@ -428,7 +429,7 @@ impl Local {
         theirs.iter().filter(|(slot, theirs)| digest(slot) != Ok(*theirs)).map(|(slot, _)| *slot).collect()
     }
 
-    fn count_evicted(&self, evicted: Evicted) {
+    pub(crate) fn count_evicted(&self, evicted: Evicted) {
         self.metrics.evictions.inc_by(evicted.entries as u64);
         self.metrics.evicted_bytes.inc_by(evicted.bytes as u64);
     }

@@ -14,7 +14,7 @@ use super::commands::{Finish, Operations};
 use super::error::{CommandResult, ErrorExt};
 use super::requester::OPERATIONS_MAX;
 use crate::commands::{Call, Error, Flags, Program, Replies, Reply, ReplySize};
-use crate::edge::{Edge, Routing};
+use crate::edge::{Edge, Routing, Tenant};
 use crate::node::{Done, NodeError, Operation, Outcome, ReadBudget};
 use crate::runtime::SMALL_VALUE_BYTES;
 use crate::types::{Condition, Entry, Kind, UnixMs};
@@ -183,21 +183,21 @@ fn into_program(operation: Operation, wall: UnixMs) -> Program {
 
 impl Executed {
     /// Executes operations that have already been authorized.
-    pub(super) async fn execute(edge: &Edge, operations: &Arc<Vec<Operation>>) -> Executed {
+    pub(super) async fn execute(edge: &Edge, tenant: &Tenant, operations: &Arc<Vec<Operation>>) -> Executed {
         let started = edge.node.clock.now();
         if let [only] = &operations[..] {
-            let performed = edge.perform(only, Routing::Cluster, started, |_| true).await;
+            let performed = edge.perform(tenant, only, Routing::Cluster, started, |_| true).await;
             return Executed {
                 results: smallvec![replies(only, performed.map(|performed| performed.done))],
                 memory: None,
             };
         }
-        let memory = Arc::new(edge.node.read_budget(edge.budgets.responses.clone()));
+        let memory = Arc::new(edge.node.read_budget(tenant.responses.clone()));
         let mut results = SmallVec::with_capacity(operations.len());
         for chunk in operations.chunks(OPERATIONS_MAX.min(edge.limits.batch_operations)) {
             let chunk =
                 if chunk.len() == operations.len() { operations.clone() } else { Arc::new(chunk.to_vec()) };
-            let done = edge.perform_all(&chunk, &memory, started).await;
+            let done = edge.perform_all(tenant, &chunk, &memory, started).await;
             let done = done.unwrap_or_else(|error| vec![Err(error); chunk.len()]);
             results.extend(chunk.iter().zip(done).map(|(operation, done)| replies(operation, done)));
         }

@@ -30,6 +30,9 @@ use crate::node::{Operation, Readiness};
 use crate::security::Right;
 use crate::types::{Key, UnixMs, integer};
 
+/// The memory that a command, and each of its keys, takes for its operation, result and reply.
+const OPERATION_OVERHEAD_BYTES: usize = 224;
+
 /// How to execute a command.
 pub(super) enum Plan {
     /// Send this reply; there is nothing to execute.
@@ -156,7 +159,7 @@ impl<'a> Call<'a, '_> {
 
 /// An entry in the command table.
 #[derive(Clone, Copy)]
-struct Spec {
+pub(super) struct Spec {
     name: &'static str,
     /// The number of arguments, including the command name. As in Redis, `-n` means at least `n`.
     arity: i64,
@@ -281,19 +284,24 @@ const UNSUPPORTED: [(&str, &str); 10] = [
     ),
 ];
 
+/// Returns the memory that planning and executing `command` takes, in bytes. `spec` is its row in the table.
+pub(super) fn execution_bytes(session: &Session<'_>, spec: Option<&Spec>, command: &Command) -> usize {
+    match spec {
+        Some(Spec { name: "exec", .. }) => OPERATION_OVERHEAD_BYTES + session.transaction.execution_bytes(),
+        _ => OPERATION_OVERHEAD_BYTES * (1 + spec.map_or(0, |spec| spec.keys.indexes(command.len()).count())),
+    }
+}
+
 /// Validates a command and returns a `Plan` for executing it. Inside a transaction, queues the command
-/// instead. Sets `name` to the command's name for metrics.
-pub(super) fn plan(session: &mut Session<'_>, command: Command, name: &mut &'static str) -> Planned {
-    let spec = validate(session, &command).inspect_err(|_| {
-        *name = name_for_metrics(command.get(0));
-        session.transaction.fail();
-    })?;
-    *name = spec.name;
+/// instead. `spec` is its row in the table.
+pub(super) fn plan(session: &mut Session<'_>, spec: Option<&'static Spec>, command: Command) -> Planned {
+    let spec = validate(session, spec, &command).inspect_err(|_| session.transaction.fail())?;
     if session.transaction.is_open()
         && !["exec", "discard", "multi", "watch", "quit", "reset"].contains(&spec.name)
     {
-        let bytes_max = session.command_limits().command_bytes;
-        return session.transaction.queue(spec, command, bytes_max).map(Plan::Reply);
+        let execution_bytes = execution_bytes(session, Some(spec), &command);
+        session.transaction.queue(spec, command, execution_bytes);
+        return reply(Reply::status("QUEUED"));
     }
     plan_now(session, spec, &command)
 }
@@ -308,10 +316,14 @@ fn plan_now(session: &mut Session<'_>, spec: &'static Spec, command: &Command) -
     Ok(plan)
 }
 
-/// Looks up a command and checks that it is available on this port, that it has the right number of
+/// Checks that a command is available on this port, that it has the right number of
 /// arguments, and that the client is authorized to run it.
-fn validate(session: &mut Session<'_>, command: &Command) -> Result<&'static Spec, Error> {
-    let Some(spec) = Spec::find(command.get(0)).filter(|spec| spec.is_available_on(session.port)) else {
+fn validate(
+    session: &mut Session<'_>,
+    spec: Option<&'static Spec>,
+    command: &Command,
+) -> Result<&'static Spec, Error> {
+    let Some(spec) = spec.filter(|spec| spec.is_available_on(session.port)) else {
         // Close the connection if the input looks like an HTTP request. This prevents cross-protocol
         // scripting, in which a web page makes a browser send a request whose body contains Redis commands.
         session.is_closing |=
@@ -329,7 +341,7 @@ fn validate(session: &mut Session<'_>, command: &Command) -> Result<&'static Spe
             let right = if spec.class == Class::Write { Right::Write } else { Right::Read };
             let mut names = spec.keys.indexes(command.len()).map(|index| command.get(index));
             names
-                .try_for_each(|name| requester.principal.check_prefix(right, name))
+                .try_for_each(|name| requester.principal.check_name(right, name))
                 .map_err(|denial| requester.deny(&denial))?;
         }
     }
@@ -363,8 +375,17 @@ pub(super) fn name_for_metrics(name: &[u8]) -> &'static str {
 impl Spec {
     /// Looks up a command by name, ignoring case. A linear scan is fast enough, because frequent commands
     /// come first in the table and most comparisons fail on the length check.
-    fn find(name: &[u8]) -> Option<&'static Spec> {
+    pub(super) fn find(name: &[u8]) -> Option<&'static Spec> {
         TABLE.iter().find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
+    }
+
+    pub(super) fn name(&self) -> &'static str {
+        self.name
+    }
+
+    /// Whether the command only reads, so that it may be abandoned.
+    pub(super) fn is_read(&self) -> bool {
+        self.class == Class::Read
     }
 
     /// Returns whether the command is available on `port`. `SENTINEL` works only on the Sentinel port,

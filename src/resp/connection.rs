@@ -5,18 +5,20 @@
 //! connection has no deadline and reserves no memory.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tokio::time::{Instant, timeout_at};
 
 use super::Resp;
-use super::commands::transaction::Watched;
-use super::commands::{self, Plan, cluster};
+use super::commands::transaction::{Transaction, Watched};
+use super::commands::{self, Job, Plan, Spec, cluster};
 use super::error::CommandResult;
 use super::exec::Exec;
-use super::parser::{Command, Parser};
+use super::parser::{ARGUMENT_OVERHEAD_BYTES, Command, ParseError};
 use super::pipeline::{Pipeline, ReplyMode};
 use super::session::Session;
+use super::shed::Shed;
 use super::wire::Wire;
 use crate::commands::{Error, Reply};
 use crate::edge::{Caller, ConnectionState, Rejection, TimeoutStream};
@@ -25,56 +27,77 @@ use crate::runtime::{SMALL_VALUE_BYTES, run_to_completion};
 use crate::security::Right;
 use crate::telemetry::Limit;
 
-/// The number of commands that a connection processes before it yields to other tasks.
-const YIELD_AFTER_COMMANDS: usize = 512;
+/// The number of pipelined commands that a connection starts in one turn.
+const COMMANDS_PER_TURN: usize = 32;
 
 pub(super) struct Connection<'a> {
     session: Session<'a>,
+    state: &'a ConnectionState,
     wire: Wire<'a>,
-    parser: Parser,
     pipeline: Pipeline,
     /// The number of commands processed so far.
     processed: usize,
+    /// The number of commands that may still start in this turn.
+    turn_left: usize,
 }
 
 impl<'a> Connection<'a> {
-    pub(super) fn new(resp: &'a Resp, stream: TimeoutStream, caller: &'a Caller) -> Connection<'a> {
-        let (session, wire) = (Session::new(resp, caller), Wire::new(&resp.shared.edge, stream));
-        Connection { session, wire, parser: Parser::default(), pipeline: Pipeline::default(), processed: 0 }
+    pub(super) fn new(
+        resp: &'a Resp,
+        stream: TimeoutStream,
+        caller: &'a Caller,
+        state: &'a ConnectionState,
+    ) -> Connection<'a> {
+        let session = Session::new(resp, caller);
+        let wire = Wire::new(caller, session.tenant().clone(), stream);
+        let mut connection =
+            Connection { session, state, wire, pipeline: Pipeline::default(), processed: 0, turn_left: 0 };
+        connection.adopt_identity();
+        connection
     }
 
-    pub(super) async fn serve(mut self, state: &ConnectionState) -> io::Result<()> {
+    pub(super) async fn serve(mut self) -> io::Result<()> {
         while self.wire.read().await? {
-            let _serving = state.begin();
-            self.serve_input(state).await?;
+            let _serving = self.state.begin();
+            self.serve_input().await?;
             if self.session.is_closing {
                 return self.wire.close().await;
             }
-            // Exempt authenticated connections from the idle timeout. Redis clients keep pooled connections
-            // for hours, and many of them return an error instead of reconnecting when a pooled connection
-            // has been closed.
-            state.set_may_idle(self.session.requester.is_ok());
         }
         Ok(())
     }
 
+    /// Applies the limits of the session's client to the connection.
+    fn adopt_identity(&mut self) {
+        (self.wire.tenant, self.wire.limits) = (self.session.tenant().clone(), self.session.command_limits());
+        // Redis clients keep pooled connections for hours, and many of them return an error instead of
+        // reconnecting when a pooled connection has been closed.
+        self.state
+            .allow_idling(self.session.requester.as_ref().ok().map(|requester| requester.principal.clone()));
+    }
+
     /// Executes the commands in the input buffer and sends their replies. If the client is partway through a
     /// command or a large transaction, waits for the rest. Returns when the connection is idle or closing.
-    async fn serve_input(&mut self, state: &ConnectionState) -> io::Result<()> {
+    async fn serve_input(&mut self) -> io::Result<()> {
         let (mut deadline, mut last_processed) = (None, self.processed);
         loop {
-            self.session.refresh_auth();
-            self.wire.may_read_ahead = self.session.requester.is_ok();
+            if self.session.refresh_auth() {
+                self.adopt_identity();
+            }
+            self.wire.limits = self.session.command_limits();
             self.wire.read_rest()?;
             let before = self.processed;
             self.process_all().await?;
             self.session.shared.stats.commands.fetch_add((self.processed - before) as u64, Ordering::Relaxed);
-            let left = self.wire.input.len();
+            self.wire.has_new_input = false;
             self.flush_pipeline().await?;
             self.wire.flush().await?;
             self.wire.shrink(self.session.transaction.bytes());
-            self.session.is_closing |= state.take_closing();
-            if self.wire.input.is_empty() && !self.session.transaction.is_large() || self.session.is_closing {
+            self.session.is_closing |= self.state.take_closing();
+            let has_more = self.wire.has_new_input || self.wire.shed.is_some();
+            if !has_more && self.wire.input.is_empty() && !self.session.transaction.is_large()
+                || self.session.is_closing
+            {
                 return Ok(());
             }
             if std::mem::replace(&mut last_processed, self.processed) != self.processed {
@@ -82,7 +105,7 @@ impl<'a> Connection<'a> {
             }
             // `flush` may have read more commands while it waited to write. If so, process them without
             // waiting for more input.
-            if self.wire.input.len() == left {
+            if !has_more {
                 Box::pin(self.read_more(&mut deadline)).await?;
             }
         }
@@ -99,7 +122,7 @@ impl<'a> Connection<'a> {
         let deadline = if transaction.is_large() { &mut transaction.deadline } else { deadline };
         let deadline = *deadline.get_or_insert_with(|| Instant::now() + timeout);
         if let Err(error) = self.wire.count(self.session.transaction.bytes()).await {
-            return self.close_with_error(error.into()).await;
+            return self.refuse_partial(error.into()).await;
         }
         let Some(read) =
             timeout_at(deadline, self.wire.read()).await.ok().filter(|_| Instant::now() < deadline)
@@ -112,27 +135,73 @@ impl<'a> Connection<'a> {
     }
 
     async fn process_all(&mut self) -> io::Result<()> {
+        self.turn_left = 0;
         while !self.session.is_closing {
-            match self.parser.next(&mut self.wire.input, self.session.command_limits()) {
+            if self.wire.shed.is_some() {
+                Box::pin(self.refuse_shed()).await?;
+                continue;
+            }
+            if self.turn_left == 0 && !self.wire.input.is_empty() {
+                self.wire.turn().await;
+                self.turn_left = COMMANDS_PER_TURN;
+            }
+            let is_greeting = self.processed == 0 && self.wire.input.first() != Some(&b'*');
+            match self.wire.parser.next(&mut self.wire.input, self.wire.limits) {
+                Ok(Some(command)) if is_greeting && is_other_protocol(&command) => {
+                    let error = Error::new("Protocol error: the first line is not a Redis command");
+                    return Box::pin(self.close_with_error(error)).await;
+                }
                 Ok(Some(command)) => match self.try_fast_get(&command) {
                     Some(reply) => self.wire.send(&reply, self.session.resp_version).await?,
                     None => self.process(command).await?,
                 },
                 Ok(None) => break,
+                Err(error) if error.is_limit() => {
+                    self.session.shared.edge.node.metrics.refuse(Limit::BodySize);
+                    Box::pin(self.refuse_partial(error.into())).await?;
+                }
                 Err(error) => {
                     self.session.shared.edge.node.metrics.refuse(Limit::Malformed);
-                    let command = commands::name_for_metrics(self.parser.name(&self.wire.input));
-                    self.session.is_closing = true;
-                    return Box::pin(
-                        self.reply(Err(error.into()), ReplyMode { command, ..ReplyMode::default() }),
-                    )
-                    .await;
+                    return Box::pin(self.close_with_error(error.into())).await;
                 }
             }
-            self.processed += 1;
-            if self.processed.is_multiple_of(YIELD_AFTER_COMMANDS) {
-                tokio::task::yield_now().await;
-            }
+            (self.processed, self.turn_left) = (self.processed + 1, self.turn_left.saturating_sub(1));
+        }
+        Ok(())
+    }
+
+    /// Refuses the command that is being received, and discards the rest of it.
+    async fn refuse_partial(&mut self, error: Error) -> io::Result<()> {
+        let name = commands::name_for_metrics(self.wire.parser.name(&self.wire.input));
+        // Between two commands, only an open transaction holds memory. `EXEC` reports that it has failed.
+        if self.wire.input.is_empty() && self.session.transaction.is_open() {
+            self.session.transaction.fail();
+            return Ok(());
+        }
+        // An inline command cannot be skipped.
+        self.session.is_closing |= !self.wire.parser.skip();
+        self.refuse(name, error).await
+    }
+
+    /// Refuses a command that has not been planned.
+    async fn refuse(&mut self, name: &'static str, error: Error) -> io::Result<()> {
+        match name {
+            "exec" | "discard" => self.session.transaction = Transaction::default(),
+            "multi" => self.session.transaction = Transaction::failed(),
+            _ => self.session.transaction.fail(),
+        }
+        let mode = ReplyMode { command: name, ..self.session.next_reply_mode() };
+        self.reply(Err(error), mode).await
+    }
+
+    /// Sends the errors for the commands that were shed. More may be shed meanwhile.
+    async fn refuse_shed(&mut self) -> io::Result<()> {
+        while self.wire.shed.as_mut().is_some_and(Shed::take_one) {
+            self.wire.turn().await;
+            self.refuse("", Shed::ERROR).await?;
+        }
+        if let Some(shed) = self.wire.shed.take() {
+            shed.finish(&mut self.session);
         }
         Ok(())
     }
@@ -150,24 +219,43 @@ impl<'a> Connection<'a> {
             return None;
         }
         let (requester, name) = (self.session.requester.as_ref().ok()?, command.get(1));
-        requester.principal.check_prefix(Right::Read, name).ok()?;
+        requester.principal.check_name(Right::Read, name).ok()?;
         requester.edge.try_get_local(self.session.database.key(name).ok()?).map(Reply::from)
     }
 
     async fn process(&mut self, command: Command) -> io::Result<()> {
-        let bytes = command.memory_bytes() + self.session.transaction.bytes();
-        if bytes > SMALL_VALUE_BYTES
-            && let Err(error) = Box::pin(self.wire.count(bytes)).await
+        self.session.is_closing |= self.session.requester.is_err() && self.state.count_unauthenticated();
+        let spec = Spec::find(command.get(0));
+        let name = spec.map_or_else(|| commands::name_for_metrics(command.get(0)), Spec::name);
+        let execution_bytes = commands::execution_bytes(&self.session, spec, &command);
+        if !self
+            .pipeline
+            .try_reserve(&self.wire.tenant, execution_bytes + command.len() * ARGUMENT_OVERHEAD_BYTES)
         {
-            return Box::pin(self.close_with_error(error.into())).await;
+            Box::pin(self.flush_pipeline()).await?;
+        }
+        let bytes = command.memory_bytes() + execution_bytes + self.session.transaction.bytes();
+        if bytes > SMALL_VALUE_BYTES
+            && self.session.requester.is_ok()
+            && !["discard", "unwatch", "reset", "quit"].contains(&name)
+            && let Err(error) = Box::pin(self.reserve(name, bytes)).await
+        {
+            return Box::pin(self.refuse(name, error)).await;
         }
         // Do not reply `MOVED` to a pipelined command, because that would reorder the pipeline: the client
         // resends the redirected command after the later commands have run.
         let is_unpipelined = self.pipeline.is_empty() && self.wire.input.is_empty();
         let moved = is_unpipelined.then(|| cluster::moved(&mut self.session, &command)).flatten();
-        let (mut name, database) = ("", self.session.database);
-        let plan = moved.map_or_else(|| commands::plan(&mut self.session, command, &mut name), Err);
+        let database = self.session.database;
+        let plan = moved.map_or_else(|| commands::plan(&mut self.session, spec, command), Err);
         let mode = ReplyMode { command: name, ..self.session.next_reply_mode() };
+        if matches!(name, "auth" | "hello" | "reset" | "exec") {
+            // The earlier commands run at the expense of the client that sent them.
+            if !Arc::ptr_eq(self.session.tenant(), &self.wire.tenant) {
+                Box::pin(self.flush_pipeline()).await?;
+            }
+            self.adopt_identity();
+        }
         match plan {
             Ok(Plan::Exec(exec)) => {
                 if !Box::pin(self.exec(*exec, mode)).await? {
@@ -175,8 +263,34 @@ impl<'a> Connection<'a> {
                 }
                 Ok(())
             }
+            Ok(Plan::Sequential(job)) if spec.is_some_and(Spec::is_read) => {
+                Box::pin(self.read_unless_gone(job, mode)).await
+            }
             plan => self.dispatch(plan, mode).await,
         }
+    }
+
+    /// Reserves `bytes` for the command `name` and the transaction that it belongs to.
+    async fn reserve(&mut self, name: &str, bytes: usize) -> Result<(), Error> {
+        // Refuse the command with which the transaction grows too large, and not the `EXEC`.
+        let later = if name == "exec" { 0 } else { self.session.transaction.execution_bytes() };
+        let bytes_max = self.wire.limits.command_bytes;
+        if bytes + later > bytes_max {
+            self.session.shared.edge.node.metrics.refuse(Limit::BodySize);
+            return Err(ParseError::CommandLength(bytes_max).into());
+        }
+        Ok(self.wire.count(bytes).await?)
+    }
+
+    /// Runs a multi-step read, such as `KEYS`. Abandons it if the client goes away.
+    async fn read_unless_gone(&mut self, job: Job, mode: ReplyMode) -> io::Result<()> {
+        self.flush_pipeline().await?;
+        let reply = tokio::select! {
+            biased;
+            () = self.wire.until_gone() => Err(Error::new("command canceled: the client has closed the connection")),
+            reply = job => reply,
+        };
+        self.reply(reply, mode).await
     }
 
     /// Adds a command's execution plan to the current batch. If the plan cannot join that batch, executes the
@@ -227,6 +341,8 @@ impl<'a> Connection<'a> {
         if self.pipeline.is_empty() {
             return Ok(());
         }
+        // A batch can take much longer than parsing its commands did.
+        self.turn_left = 0;
         self.pipeline.flush(&self.session.shared.edge, &mut self.wire).await
     }
 
@@ -263,4 +379,12 @@ impl<'a> Connection<'a> {
         }
         self.flush_pipeline().await.map(|()| true)
     }
+}
+
+/// Whether the first line of a connection belongs to another protocol. A client of that protocol could be made
+/// to send Redis commands in its later lines (cross-protocol scripting). For example, `curl dict://` starts with
+/// `CLIENT libcurl`, and a web page can send `DEL /page HTTP/1.1`.
+fn is_other_protocol(line: &Command) -> bool {
+    let is_dict = line.get(0).eq_ignore_ascii_case(b"client") && line.get(1).starts_with(b"libcurl");
+    is_dict || Spec::find(line.get(0)).is_none() || line.from(1).any(|word| word.starts_with(b"HTTP/"))
 }

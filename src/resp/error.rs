@@ -42,6 +42,7 @@ impl From<NodeError> for Error {
             | NodeError::Overloaded(reason)
             | NodeError::Undecided(reason)
             | NodeError::NodeNotFound(reason) => Error::with_code(TRY_AGAIN, reason),
+            NodeError::NeedsMemory(_) => Error::with_code(TRY_AGAIN, error.to_string()),
             NodeError::TooLarge(_) | NodeError::TooManyFlushes => Error::too_large(error.to_string()),
             NodeError::PreconditionFailed(_) => Error::with_code(
                 "CROSSSLOT",
@@ -54,8 +55,10 @@ impl From<NodeError> for Error {
 
 impl From<ParseError> for Error {
     fn from(error: ParseError) -> Error {
-        let is_limit = matches!(error, ParseError::ArgumentLength(_) | ParseError::CommandLength(_));
-        Error::with_code(if is_limit { Error::TOO_LARGE } else { "ERR" }, format!("Protocol error: {error}"))
+        match error.is_limit() {
+            true => Error::too_large(error.to_string()),
+            false => Error::new(format!("Protocol error: {error}")),
+        }
     }
 }
 

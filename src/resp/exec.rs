@@ -311,7 +311,7 @@ impl Run {
                 continue;
             }
             let chosen = Arc::new(phase.iter().map(|index| operations[*index].clone()).collect());
-            let executed = Executed::execute(&self.requester.edge, &chosen).await;
+            let executed = Executed::execute(&self.requester.edge, &self.requester.tenant, &chosen).await;
             let fits = executed.fits_in_memory();
             self.memory.extend(executed.memory.filter(|_| fits));
             for (&index, result) in phase.iter().zip(executed.results) {

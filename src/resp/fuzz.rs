@@ -8,7 +8,7 @@ use crate::types::glob;
 /// Checks that the parser returns the same commands and the same error whether the input arrives all at once,
 /// byte by byte, or in larger chunks.
 pub(crate) fn resp(bytes: &[u8]) {
-    for limits in [CommandLimits::UNAUTHENTICATED, CommandLimits::new(1)] {
+    for limits in [CommandLimits::UNAUTHENTICATED, CommandLimits::new(1, 0)] {
         let expected = parse([bytes], limits);
         for chunk_size in [1, 2 + bytes.len() % 29] {
             assert_eq!(parse(bytes.chunks(chunk_size), limits), expected);
@@ -20,7 +20,8 @@ pub(crate) fn resp(bytes: &[u8]) {
     }
 }
 
-/// Feeds the chunks to the parser one at a time, stopping at the first error.
+/// Feeds the chunks to the parser one at a time, skipping commands over a limit. Stops at any
+/// other error.
 pub(super) fn parse<'a>(
     chunks: impl IntoIterator<Item = &'a [u8]>,
     limits: CommandLimits,
@@ -32,6 +33,7 @@ pub(super) fn parse<'a>(
             match parser.next(&mut input, limits) {
                 Ok(Some(command)) => commands.push(command),
                 Ok(None) => break,
+                Err(error) if error.is_limit() => _ = parser.skip(),
                 Err(error) => return (commands, Some(error)),
             }
         }

@@ -2,7 +2,8 @@
 //! replies.
 //!
 //! - [`crate::edge`] handles connections, limits and credentials.
-//! - `parser` and `reply` are the codec, and `wire` does the socket I/O.
+//! - `parser` and `reply` are the codec, and `wire` does the socket I/O. `shed` refuses a pipeline that
+//!   does not fit in memory.
 //! - `connection` processes commands in order.
 //! - `commands` turns each command into a *plan* that describes what to execute. This step does no I/O.
 //! - `pipeline` and `exec` collect the operations of pipelined commands and of a transaction in a `batch`.
@@ -23,6 +24,7 @@ mod pipeline;
 mod reply;
 mod requester;
 mod session;
+mod shed;
 mod wire;
 
 use std::io;
@@ -107,7 +109,7 @@ impl Protocol for Resp {
             send_and_close(&mut stream, &Resp::rejection(rejection, 0)).await;
             return Ok(());
         }
-        Connection::new(self, stream, caller).serve(state).await
+        Connection::new(self, stream, caller, state).serve().await
     }
 
     fn rejection(rejection: Rejection, _: u8) -> Vec<u8> {

@@ -12,7 +12,6 @@ use std::ops::Range;
 use bytes::{Buf, Bytes, BytesMut};
 use smallvec::SmallVec;
 
-use crate::link::BATCH_BYTES_MAX;
 use crate::runtime::SMALL_VALUE_BYTES;
 use crate::types::integer;
 
@@ -20,17 +19,22 @@ use crate::types::integer;
 const INLINE_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of a length prefix such as `$12`: a type byte, a sign, 19 digits and CRLF.
 const LENGTH_BYTES_MAX: usize = 23;
-/// The approximate memory overhead per argument while a command executes. In a command such as `MGET`, each
-/// argument needs its own operation and result.
-const ARGUMENT_OVERHEAD_BYTES: usize = 256;
+/// The memory that an argument takes once it is parsed, apart from its bytes.
+pub(super) const ARGUMENT_OVERHEAD_BYTES: usize = 32;
+/// The size of the shortest argument, `$0\r\n\r\n`.
+const ARGUMENT_BYTES_MIN: usize = 6;
+/// A command that announces more than this is taken for a corrupt stream, and is not skipped. Redis closes the
+/// connection at the same size (`client-query-buffer-limit`).
+const SKIPPED_BYTES_MAX: usize = 1 << 30;
 
 /// The size limits for a command.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CommandLimits {
     arguments: usize,
     argument_bytes: usize,
+    /// The limit on the memory that one command or transaction takes.
     pub(super) command_bytes: usize,
-    is_authenticated: bool,
+    pub(super) is_authenticated: bool,
 }
 
 impl CommandLimits {
@@ -44,25 +48,27 @@ impl CommandLimits {
 
     /// Returns the limits for an authenticated client. The maximum argument size is at least 64 KiB, so that
     /// scripts and patterns fit even if `value_bytes_max` is small. The store enforces the value size limit
-    /// separately.
-    pub(super) fn new(value_bytes_max: usize) -> CommandLimits {
+    /// separately. A command may take `memory_bytes`, or enough for two values if that is more.
+    pub(super) fn new(value_bytes_max: usize, memory_bytes: usize) -> CommandLimits {
         let argument_bytes = value_bytes_max.max(INLINE_BYTES_MAX);
-        let command_bytes = (2 * argument_bytes + INLINE_BYTES_MAX).max(BATCH_BYTES_MAX);
-        CommandLimits { arguments: 1 << 16, argument_bytes, command_bytes, is_authenticated: true }
+        let command_bytes = (2 * argument_bytes + INLINE_BYTES_MAX).max(memory_bytes.min(SKIPPED_BYTES_MAX));
+        let arguments = command_bytes / (ARGUMENT_BYTES_MIN + ARGUMENT_OVERHEAD_BYTES);
+        CommandLimits { arguments, argument_bytes, command_bytes, is_authenticated: true }
     }
 }
 
-/// A protocol error. The connection must be closed.
+/// The reason that the input is not an acceptable command. Unless it [is a limit](ParseError::is_limit), the
+/// connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ParseError {
-    #[error("invalid multibulk length: limit is {0} arguments")]
-    Arguments(usize),
-    #[error("invalid bulk length: limit is {0} bytes per argument (--max-value-size)")]
+    #[error("argument too large: limit is {0} bytes (--max-value-size)")]
     ArgumentLength(usize),
+    #[error("request too large: a command or transaction may take {0} bytes of memory (--max-body-memory)")]
+    CommandLength(usize),
+    #[error("invalid multibulk length")]
+    InvalidCount,
     #[error("invalid bulk length")]
     InvalidLength,
-    #[error("request too large: limit is {0} bytes per command")]
-    CommandLength(usize),
     #[error("unauthenticated {0} length")]
     Unauthenticated(&'static str),
     #[error("expected '$', got '{}'", .0.escape_ascii())]
@@ -73,6 +79,13 @@ pub(super) enum ParseError {
     UnbalancedQuotes,
     #[error("too big inline request")]
     InlineLength,
+}
+
+impl ParseError {
+    /// Whether the command is well-formed, so that the connection can go on after [`Parser::skip`].
+    pub(super) fn is_limit(self) -> bool {
+        matches!(self, ParseError::ArgumentLength(_) | ParseError::CommandLength(_))
+    }
 }
 
 /// A command name and its arguments. Never empty.
@@ -105,7 +118,7 @@ impl Command {
         self.bytes.slice_ref(self.get(index))
     }
 
-    /// Returns the approximate number of bytes that the command occupies until its reply is sent.
+    /// Returns the approximate number of bytes that the parsed command occupies.
     pub(super) fn memory_bytes(&self) -> usize {
         self.bytes.len() + self.len() * ARGUMENT_OVERHEAD_BYTES
     }
@@ -120,11 +133,12 @@ impl Command {
 /// The parser's state for the command that is currently being received.
 #[derive(Debug, Default)]
 pub(super) struct Parser {
-    /// The number of bytes parsed so far.
+    /// The number of bytes parsed so far. While skipping, the number of bytes to discard next.
     read: usize,
     /// The number of arguments still expected. Zero until the array length has been parsed.
     remaining: usize,
     arguments: Ranges,
+    is_skipping: bool,
 }
 
 impl Parser {
@@ -135,18 +149,26 @@ impl Parser {
         input: &mut BytesMut,
         limits: CommandLimits,
     ) -> Result<Option<Command>, ParseError> {
+        if self.is_skipping && !self.discard(input)? {
+            return Ok(None);
+        }
         while self.remaining == 0 {
             match input.first() {
                 None => return Ok(None),
                 Some(b'*') => {
-                    let error = ParseError::Arguments(limits.arguments);
-                    let Some((count, end)) = length(input, error)? else { return Ok(None) };
+                    let Some((count, end)) = length(input, ParseError::InvalidCount)? else {
+                        return Ok(None);
+                    };
                     match usize::try_from(count) {
                         // Redis ignores empty arrays and arrays with a negative length.
                         Ok(0) | Err(_) => input.advance(end),
-                        Ok(count) if count <= limits.arguments => (self.read, self.remaining) = (end, count),
-                        Ok(_) if limits.is_authenticated => return Err(error),
-                        Ok(_) => return Err(ParseError::Unauthenticated("multibulk")),
+                        Ok(count) if count > limits.arguments && !limits.is_authenticated => {
+                            return Err(ParseError::Unauthenticated("multibulk"));
+                        }
+                        Ok(count) if count > SKIPPED_BYTES_MAX / ARGUMENT_BYTES_MIN => {
+                            return Err(ParseError::InvalidCount);
+                        }
+                        Ok(count) => (self.read, self.remaining) = (end, count),
                     }
                 }
                 Some(_) => match self.line(input, limits)? {
@@ -159,9 +181,42 @@ impl Parser {
             let Some(range) = bulk(input, self.read, limits)? else { return Ok(None) };
             (self.read, self.remaining) = (range.end + 2, self.remaining - 1);
             self.arguments.push(range.start as u32..range.end as u32);
+            // Checked after the first argument, so that the error can be attributed to the command's name.
+            if self.arguments.len() + self.remaining > limits.arguments {
+                return Err(ParseError::CommandLength(limits.command_bytes));
+            }
         }
         let Parser { read, arguments, .. } = std::mem::take(self);
         Ok(Some(Command { bytes: input.split_to(read).freeze(), arguments }))
+    }
+
+    /// Abandons the command that is being received. [`Parser::next`] then discards its bytes as they arrive.
+    /// Returns `false`, and changes nothing, if it is an inline command or its length has not arrived.
+    pub(super) fn skip(&mut self) -> bool {
+        if self.remaining > 0 {
+            (self.arguments, self.is_skipping) = (Ranges::new(), true);
+        }
+        self.is_skipping
+    }
+
+    /// Discards the bytes of a skipped command. Returns whether it has ended.
+    fn discard(&mut self, input: &mut BytesMut) -> Result<bool, ParseError> {
+        loop {
+            let arrived = self.read.min(input.len());
+            input.advance(arrived);
+            self.read -= arrived;
+            if self.read > 0 || self.remaining == 0 {
+                self.is_skipping = self.read > 0;
+                return Ok(!self.is_skipping);
+            }
+            let Some(range) = payload(input, 0)? else { return Ok(false) };
+            (self.read, self.remaining) = (range.end + 2, self.remaining - 1);
+        }
+    }
+
+    /// The memory that the parsed part of the current command takes, apart from its bytes.
+    pub(super) fn overhead_bytes(&self) -> usize {
+        self.arguments.len() * ARGUMENT_OVERHEAD_BYTES
     }
 
     /// Returns the name of the command whose start is in `input`, if it has been parsed.
@@ -179,9 +234,7 @@ impl Parser {
             return if self.read < bytes_max { Ok(None) } else { Err(ParseError::InlineLength) };
         };
         let command = words(&input.split_to(std::mem::take(&mut self.read) + end + 1))?;
-        // Only unauthenticated clients can exceed the argument limit here. A line of `INLINE_BYTES_MAX` bytes
-        // is too short to reach the limit for authenticated clients.
-        if command.len() > limits.arguments {
+        if command.len() > limits.arguments && !limits.is_authenticated {
             Err(ParseError::Unauthenticated("inline"))
         } else {
             Ok(Some(command))
@@ -199,9 +252,9 @@ fn length(input: &[u8], error: ParseError) -> Result<Option<(i64, usize)>, Parse
     Ok(Some((number.ok_or(error)?, end + 1)))
 }
 
-/// Parses the bulk string at offset `at`. Returns the byte range of its payload, or `None` if the string is
-/// incomplete.
-fn bulk(input: &[u8], at: usize, limits: CommandLimits) -> Result<Option<Range<usize>>, ParseError> {
+/// Parses the length prefix of the bulk string at offset `at`. Returns the byte range that its payload will
+/// have, or `None` if the prefix is incomplete.
+fn payload(input: &[u8], at: usize) -> Result<Option<Range<usize>>, ParseError> {
     match input.get(at) {
         None => return Ok(None),
         Some(b'$') => {}
@@ -209,13 +262,19 @@ fn bulk(input: &[u8], at: usize, limits: CommandLimits) -> Result<Option<Range<u
     }
     let error = ParseError::InvalidLength;
     let Some((bytes, line)) = length(&input[at..], error)? else { return Ok(None) };
-    let bytes = usize::try_from(bytes).map_err(|_| error)?;
-    let range = at + line..(at + line).saturating_add(bytes);
+    let bytes = usize::try_from(bytes).ok().filter(|bytes| *bytes <= SKIPPED_BYTES_MAX).ok_or(error)?;
+    Ok(Some(at + line..at + line + bytes))
+}
+
+/// Parses the bulk string at offset `at`. Returns the byte range of its payload, or `None` if the string is
+/// incomplete.
+fn bulk(input: &[u8], at: usize, limits: CommandLimits) -> Result<Option<Range<usize>>, ParseError> {
+    let Some(range) = payload(input, at)? else { return Ok(None) };
     match range.end {
         end if end > limits.command_bytes && !limits.is_authenticated => {
             Err(ParseError::Unauthenticated("bulk"))
         }
-        _ if bytes > limits.argument_bytes => Err(ParseError::ArgumentLength(limits.argument_bytes)),
+        _ if range.len() > limits.argument_bytes => Err(ParseError::ArgumentLength(limits.argument_bytes)),
         end if end > limits.command_bytes => Err(ParseError::CommandLength(limits.command_bytes)),
         end => match input.get(end..end + 2) {
             None => Ok(None),
@@ -280,7 +339,7 @@ mod tests {
     use crate::resp::fuzz::parse;
 
     fn commands(input: &str) -> Result<Vec<Vec<String>>, ParseError> {
-        let (commands, error) = parse(input.as_bytes().chunks(1), CommandLimits::new(1 << 20));
+        let (commands, error) = parse(input.as_bytes().chunks(1), CommandLimits::new(1 << 16, 0));
         let words = |command: &Command| command.from(0).map(|word| word.escape_ascii().to_string()).collect();
         error.map_or_else(|| Ok(commands.iter().map(words).collect()), Err)
     }
@@ -301,10 +360,20 @@ mod tests {
     }
 
     #[test]
+    fn command_over_a_limit_is_skipped() {
+        let bulk = |bytes: usize| format!("${bytes}\r\n{}\r\n", "*".repeat(bytes));
+        for arguments in [vec![3, 70_000, 1], vec![60_000; 4], vec![0; 6000]] {
+            let large: String = arguments.iter().map(|bytes| bulk(*bytes)).collect();
+            let input = format!("A\r\n*{}\r\n{large}*1\r\n$1\r\nB\r\n", arguments.len());
+            assert_eq!(commands(&input).unwrap(), [["A"], ["B"]]);
+        }
+    }
+
+    #[test]
     fn oversized_length_is_rejected_before_the_payload_arrives() {
         for (input, error) in [
-            ("*1000000000\r\n", ParseError::Arguments(1 << 16)),
-            ("*1\r\n$9999999999\r\n", ParseError::ArgumentLength(1 << 20)),
+            ("*1000000000\r\n", ParseError::InvalidCount),
+            ("*1\r\n$9999999999\r\n", ParseError::InvalidLength),
             ("*1\r\n$-1\r\n", ParseError::InvalidLength),
             ("*1\r\n$111111111111111111111111", ParseError::InvalidLength),
             ("*1\r\n*1\r\n", ParseError::ExpectedBulk(b'*')),

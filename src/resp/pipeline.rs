@@ -20,8 +20,9 @@ use super::reply::RespVersion;
 use super::requester::OPERATIONS_MAX;
 use super::wire::Wire;
 use crate::commands::{Error, Replies, Reply};
-use crate::edge::Edge;
+use crate::edge::{Edge, Tenant};
 use crate::node::Operation;
+use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 use crate::types::Condition;
 
 /// Maximum capacity, in commands, of a batch buffer that is kept for the next batch. Reuse saves time: the
@@ -65,6 +66,9 @@ pub(super) struct Pipeline {
     batch: Batch,
     /// Whether the batch has a write that is not a delete.
     has_updates: bool,
+    /// The memory that the commands take until their replies are sent, apart from their values.
+    bytes: usize,
+    memory: MemoryPermit,
 }
 
 enum Pending {
@@ -78,6 +82,18 @@ enum Pending {
 impl Pipeline {
     pub(super) fn is_empty(&self) -> bool {
         self.pending.is_empty()
+    }
+
+    /// Accounts for one more command, which takes `bytes`. Returns `false` if there is no memory for it. The
+    /// caller must then execute the batch first, so a pipeline goes on with smaller batches.
+    pub(super) fn try_reserve(&mut self, tenant: &Tenant, bytes: usize) -> bool {
+        // The connection has accounted for the first command by itself.
+        self.bytes = if self.is_empty() { 0 } else { self.bytes + bytes };
+        self.bytes <= SMALL_VALUE_BYTES
+            || tenant
+                .bodies
+                .buffers
+                .try_charge(&mut self.memory, self.bytes.next_multiple_of(SMALL_VALUE_BYTES))
     }
 
     /// Whether a command with these operations can join the current batch. `is_last` tells whether it is
@@ -132,7 +148,7 @@ impl Pipeline {
     /// Executes all pending operations and writes the replies to `wire`.
     pub(super) async fn flush(&mut self, edge: &Edge, wire: &mut Wire<'_>) -> io::Result<()> {
         let batch = &self.batch;
-        let mut executed = Executed::execute(edge, &batch.operations).await;
+        let mut executed = Executed::execute(edge, &wire.tenant, &batch.operations).await;
         let retries_reads =
             self.pending.len() > 1 && batch.operations.len() > 1 && !executed.fits_in_memory();
         if retries_reads {
@@ -155,8 +171,9 @@ impl Pipeline {
                         Some(reads) => {
                             let mut own = Batch::default();
                             reads.into_iter().for_each(|read| own.push(read));
-                            let executed =
-                                retried.insert(Box::pin(Executed::execute(edge, &own.operations)).await);
+                            let executed = retried.insert(
+                                Box::pin(Executed::execute(edge, &wire.tenant, &own.operations)).await,
+                            );
                             own.reply(edge, &mut executed.results, 0..own.pushed(), finish)
                         }
                     }
@@ -168,7 +185,7 @@ impl Pipeline {
             self.pending = Vec::new();
         }
         self.batch.clear(RETAINED_CAPACITY);
-        self.has_updates = false;
+        (self.has_updates, self.bytes, self.memory) = Default::default();
         Ok(())
     }
 }

@@ -85,9 +85,9 @@ impl Output {
         self.tail.extend_from_slice(b"\r\n");
     }
 
-    /// Whether the buffer should be flushed before more replies are added.
-    pub(super) fn is_full(&self) -> bool {
-        !self.parts.is_empty() || self.tail.len() > 2 * SMALL_VALUE_BYTES
+    /// The number of bytes that have been copied into the buffer, or `None` if it holds a large value.
+    pub(super) fn copied_bytes(&self) -> Option<usize> {
+        self.parts.is_empty().then_some(self.tail.len())
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -1,17 +1,14 @@
 //! Checks a client's permissions, and executes the operations of its multi-step commands.
-//!
-//! Invariant: an API key grants the same permissions in every database. Stored keys start with a prefix that
-//! identifies their database, and permission checks strip that prefix first.
 
 use std::sync::Arc;
 
 use super::batch::{Executed, check_results};
 use crate::commands::{Call, Error, Flags, Reply};
-use crate::edge::{Denial, Edge, Principal, Routing};
+use crate::edge::{Denial, Edge, Principal, Routing, Tenant};
 use crate::node::{NodeError, Operation, Outcome};
 use crate::security::Right;
 use crate::telemetry::Limit;
-use crate::types::{Database, Key};
+use crate::types::Key;
 
 /// Maximum number of operations in flight per connection.
 pub(super) const OPERATIONS_MAX: usize = 256;
@@ -21,6 +18,7 @@ pub(super) const OPERATIONS_MAX: usize = 256;
 pub(super) struct Requester {
     pub(super) edge: Edge,
     pub(super) principal: Principal,
+    pub(super) tenant: Arc<Tenant>,
 }
 
 impl Requester {
@@ -42,8 +40,7 @@ impl Requester {
     }
 
     fn check_key(&self, right: Right, key: &Key) -> Result<(), Error> {
-        let name = &key.as_bytes()[Database::of(key.as_bytes()).prefix().len()..];
-        self.principal.check_prefix(right, name).map_err(|denial| self.deny(&denial))
+        self.principal.check(right, key).map_err(|denial| self.deny(&denial))
     }
 
     /// Records a permission failure in the metrics and converts it to an error.
@@ -63,15 +60,17 @@ impl Requester {
     pub(super) async fn execute(&self, operations: Vec<Operation>) -> Result<Vec<Reply>, Error> {
         operations.iter().try_for_each(|operation| self.check(operation))?;
         let operations = Arc::new(operations);
-        let Executed { results, .. } = Executed::execute(&self.edge, &operations).await;
+        let Executed { results, .. } = Executed::execute(&self.edge, &self.tenant, &operations).await;
         check_results(&self.edge, operations.iter().zip(&results))?;
         results.into_iter().flatten().flatten().map(Reply::into_result).collect()
     }
 
     /// Executes an operation that has already been authorized.
     pub(super) async fn perform(&self, operation: &Operation) -> Result<Outcome, NodeError> {
-        let performed =
-            self.edge.perform(operation, Routing::Cluster, self.edge.node.clock.now(), |_| true).await;
+        let performed = self
+            .edge
+            .perform(&self.tenant, operation, Routing::Cluster, self.edge.node.clock.now(), |_| true)
+            .await;
         performed.map(|performed| performed.done.outcome).inspect_err(|error| self.edge.count_failure(error))
     }
 }

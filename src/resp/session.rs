@@ -17,7 +17,7 @@ use super::reply::RespVersion;
 use super::requester::Requester;
 use super::{Port, Resp, Shared};
 use crate::commands::Error;
-use crate::edge::{Caller, Denial, Principal};
+use crate::edge::{Caller, Denial, Principal, Tenant};
 use crate::security::Right;
 use crate::telemetry::Limit;
 use crate::types::{Database, UptimeMs};
@@ -128,15 +128,15 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Re-authenticates the client if a reload of the API key file changed its permissions.
-    pub(super) fn refresh_auth(&mut self) {
-        if self
-            .requester
-            .as_ref()
-            .is_ok_and(|requester| !self.shared.edge.authorizer.is_still_valid(&requester.principal))
-        {
+    /// Re-authenticates the client if a reload of the API key file changed its permissions. Returns whether it did.
+    pub(super) fn refresh_auth(&mut self) -> bool {
+        let authorizer = &self.shared.edge.authorizer;
+        let is_outdated =
+            self.requester.as_ref().is_ok_and(|requester| !authorizer.is_still_valid(&requester.principal));
+        if is_outdated {
             self.requester = identify(self.shared, self.caller, self.api_key.as_deref());
         }
+        is_outdated
     }
 
     /// Returns whether the client is an operator, that is, whether it may use the `/admin` HTTP API.
@@ -162,10 +162,17 @@ impl<'a> Session<'a> {
         change(client)
     }
 
+    /// The tenant that pays for the connection's work.
+    pub(super) fn tenant(&self) -> &Arc<Tenant> {
+        self.requester
+            .as_ref()
+            .map_or(&self.shared.edge.tenants.unauthenticated, |requester| &requester.tenant)
+    }
+
     /// The size limits for the next command.
     pub(super) fn command_limits(&self) -> CommandLimits {
         if self.requester.is_ok() {
-            CommandLimits::new(self.shared.value_bytes_max)
+            CommandLimits::new(self.shared.value_bytes_max, self.shared.edge.tenants.connection_bytes_max())
         } else {
             CommandLimits::UNAUTHENTICATED
         }
@@ -194,10 +201,8 @@ impl Drop for Session<'_> {
 }
 
 fn identify(shared: &Shared, caller: &Caller, api_key: Option<&str>) -> Result<Requester, Denial> {
-    Ok(Requester {
-        principal: shared.edge.authorizer.client(api_key, || is_local(caller))?,
-        edge: shared.edge.clone(),
-    })
+    let principal = shared.edge.authorizer.client(api_key, || is_local(caller))?;
+    Ok(Requester { tenant: shared.edge.tenants.of(&principal), principal, edge: shared.edge.clone() })
 }
 
 fn is_local(caller: &Caller) -> bool {

@@ -3,49 +3,94 @@
 //! Invariant: a full output buffer is flushed before more replies are added to it. This applies backpressure
 //! to clients that do not read their replies.
 
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset};
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
 use futures_util::FutureExt;
 use smallvec::SmallVec;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::sleep;
 
+use super::parser::{CommandLimits, Parser};
 use super::reply::{Output, RespVersion};
+use super::shed::Shed;
 use crate::commands::Reply;
-use crate::edge::{BodyPermit, Edge, TimeoutStream, UNCOUNTED_BYTES, send_and_close};
-use crate::link::BATCH_BYTES_MAX;
+use crate::edge::{
+    BUFFER_BYTES_MAX, BodyPermit, Caller, Tenant, TimeoutStream, UNCOUNTED_BYTES, send_and_close,
+};
 use crate::node::NodeError;
-use crate::runtime::SMALL_VALUE_BYTES;
+use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 
-/// Maximum number of bytes of pipelined input to read before executing the first command.
-const PIPELINE_BYTES: usize = 64 << 10;
 /// Maximum size of a single read.
 const READ_BYTES_MAX: usize = 256 << 10;
+/// The size at which buffered replies are sent.
+const OUTPUT_BYTES_MAX: usize = 2 * SMALL_VALUE_BYTES;
+/// How long a client may read nothing, while its pipeline exceeds the memory, before the pipeline is refused.
+const SHED_AFTER: Duration = Duration::from_secs(1);
+/// How long a read runs before EOF cancels it. Tools such as `nc` shut down their side of the connection right
+/// after the last command, and still expect the replies.
+const CANCEL_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) struct Wire<'a> {
-    edge: &'a Edge,
+    caller: &'a Caller,
+    /// The tenant that pays for the connection's memory and CPU time.
+    pub(super) tenant: Arc<Tenant>,
+    pub(super) limits: CommandLimits,
     stream: TimeoutStream,
     pub(super) input: BytesMut,
+    pub(super) parser: Parser,
     output: Output,
     /// The memory reservation for `input`. A small input buffer does not need a reservation.
     permit: Option<BodyPermit>,
+    output_permit: MemoryPermit,
     /// Whether the last read returned as many bytes as requested. If so, more data may be available.
     is_filled: bool,
-    /// Whether the connection may reserve memory to read pipelined input in advance. `false` until the client
-    /// has authenticated.
-    pub(super) may_read_ahead: bool,
+    /// Whether input has arrived since this flag was last cleared.
+    pub(super) has_new_input: bool,
+    /// The commands that were discarded, and are still owed their errors.
+    pub(super) shed: Option<Shed>,
+    /// Whether a read was canceled because the input has ended.
+    has_canceled: bool,
     /// Whether the client has closed the connection, so that replies are discarded.
     pub(super) is_disconnected: bool,
 }
 
+/// What happened while a write was blocked.
+enum Progress {
+    Written,
+    Read { is_eof: bool },
+    None,
+}
+
 impl<'a> Wire<'a> {
-    pub(super) fn new(edge: &'a Edge, stream: TimeoutStream) -> Wire<'a> {
-        let (input, output, is_filled, may_read_ahead, is_disconnected) = Default::default();
-        Wire { edge, stream, input, output, permit: None, is_filled, may_read_ahead, is_disconnected }
+    pub(super) fn new(caller: &'a Caller, tenant: Arc<Tenant>, stream: TimeoutStream) -> Wire<'a> {
+        Wire {
+            caller,
+            tenant,
+            limits: CommandLimits::UNAUTHENTICATED,
+            stream,
+            input: BytesMut::new(),
+            parser: Parser::default(),
+            output: Output::default(),
+            permit: None,
+            output_permit: MemoryPermit::default(),
+            is_filled: false,
+            has_new_input: false,
+            shed: None,
+            has_canceled: false,
+            is_disconnected: false,
+        }
+    }
+
+    /// Waits until the connection may start new work.
+    pub(super) fn turn(&self) -> impl Future<Output = ()> {
+        self.tenant.turn(&self.caller.cpu)
     }
 
     /// Waits for more input. Returns false at EOF.
@@ -58,20 +103,22 @@ impl<'a> Wire<'a> {
         self.input.reserve(bytes_max);
         let bytes = self.stream.read_buf(&mut (&mut self.input).limit(bytes_max)).await?;
         self.is_filled = bytes == bytes_max;
+        self.has_new_input |= bytes > 0;
         Ok(bytes > 0)
     }
 
     /// Reads any pipelined input that has already arrived, without blocking. Does nothing if no memory can be
     /// reserved for the input.
     pub(super) fn read_rest(&mut self) -> io::Result<()> {
-        if self.is_filled && self.input.len() < PIPELINE_BYTES && self.try_reserve(PIPELINE_BYTES) {
-            self.read_at_most(PIPELINE_BYTES - self.input.len()).now_or_never().transpose()?;
+        if self.is_filled && self.input.len() < BUFFER_BYTES_MAX && self.try_reserve(BUFFER_BYTES_MAX) {
+            self.read_at_most(BUFFER_BYTES_MAX - self.input.len()).now_or_never().transpose()?;
         }
         Ok(())
     }
 
     fn try_reserve(&mut self, bytes: usize) -> bool {
-        self.may_read_ahead && self.edge.bodies.try_count(self.permit.get_or_insert_default(), bytes)
+        self.limits.is_authenticated
+            && self.tenant.bodies.try_count(self.permit.get_or_insert_default(), bytes)
     }
 
     /// Reserves memory for the input buffer, plus `taken` bytes for commands that are already parsed.
@@ -79,9 +126,9 @@ impl<'a> Wire<'a> {
     /// # Errors
     /// Fails if the shared memory budget for large requests is exhausted.
     pub(super) async fn count(&mut self, taken: usize) -> Result<(), NodeError> {
-        let bytes = self.input.len() + taken;
+        let bytes = self.input.len() + self.parser.overhead_bytes() + taken;
         if bytes > UNCOUNTED_BYTES {
-            self.edge.bodies.count(self.permit.get_or_insert_default(), bytes, false).await?;
+            self.tenant.bodies.count(self.permit.get_or_insert_default(), bytes, false).await?;
         }
         Ok(())
     }
@@ -99,34 +146,43 @@ impl<'a> Wire<'a> {
         // Flush between array elements, so that a large reply is never buffered in full. For example,
         // `MGET k k k ...` can produce a huge reply from a single stored value.
         for element in self.output.begin(reply, resp_version) {
-            if self.output.is_full() {
+            if self.is_output_full() {
                 self.flush().await?;
             }
             self.output.push(element, resp_version);
         }
-        if self.output.is_full() { self.flush().await } else { Ok(()) }
+        if self.is_output_full() { self.flush().await } else { Ok(()) }
     }
 
-    /// Sends all buffered replies. Keeps reading input while the socket is not writable, to avoid a deadlock:
-    /// many clients write a whole pipeline before they read any replies.
+    /// Whether the output must be flushed before more replies are added. Without memory, it stays small.
+    fn is_output_full(&mut self) -> bool {
+        match self.output.copied_bytes() {
+            Some(..=UNCOUNTED_BYTES) => false,
+            Some(..=OUTPUT_BYTES_MAX) => {
+                !self.tenant.bodies.buffers.try_charge(&mut self.output_permit, BUFFER_BYTES_MAX)
+            }
+            _ => true,
+        }
+    }
+
+    /// Sends all buffered replies.
     ///
     /// It is not an error if the client has gone, because the writes that it has sent must still run.
     pub(super) async fn flush(&mut self) -> io::Result<()> {
         while !self.output.is_empty() && !self.is_disconnected {
-            let written = poll_fn(|cx| {
-                let written = self.poll_write(cx);
-                if written.is_pending() {
-                    self.read_ahead(cx)?;
-                }
-                written
-            });
-            match written.await {
+            let written = match poll_fn(|cx| Poll::Ready(self.poll_write(cx))).await {
+                Poll::Ready(written) => written,
+                // Boxed to keep the fast path's future small.
+                Poll::Pending => Box::pin(self.write_blocked()).await,
+            };
+            match written {
                 Err(error) if matches!(error.kind(), BrokenPipe | ConnectionReset) => {
                     self.is_disconnected = true;
                 }
                 written => written?,
             }
         }
+        self.output_permit = MemoryPermit::default();
         if self.is_disconnected {
             self.output = Output::default();
             return Ok(());
@@ -146,22 +202,55 @@ impl<'a> Wire<'a> {
         Poll::Ready(if written == 0 { Err(io::ErrorKind::WriteZero.into()) } else { Ok(()) })
     }
 
-    /// Reads available input into the buffer without waiting. Stops once the buffer holds `BATCH_BYTES_MAX`
-    /// bytes or a quarter of `--max-body-memory`, whichever is less.
-    fn read_ahead(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        let bytes_max = (self.edge.limits.body_memory_bytes / 4).min(BATCH_BYTES_MAX);
-        while self.input.len() < bytes_max && self.try_reserve(self.input.len() + SMALL_VALUE_BYTES) {
-            if pin!(self.read_at_most(SMALL_VALUE_BYTES)).poll(cx)? != Poll::Ready(true) {
-                break;
+    /// Waits until some output has been written. Keeps reading meanwhile, to avoid a deadlock: many clients
+    /// write a whole pipeline before they read any replies. If it does not fit in memory, it is shed.
+    async fn write_blocked(&mut self) -> io::Result<()> {
+        let (mut stalled, mut expects_input) = (pin!(sleep(SHED_AFTER)), self.limits.is_authenticated);
+        loop {
+            let may_read = expects_input
+                && (self.shed.is_some() || self.try_reserve(self.input.len() + SMALL_VALUE_BYTES));
+            let progress = poll_fn(|cx| match self.poll_write(cx) {
+                Poll::Ready(written) => Poll::Ready(written.map(|()| Progress::Written)),
+                Poll::Pending if may_read => pin!(self.read_at_most(SMALL_VALUE_BYTES))
+                    .poll(cx)
+                    .map_ok(|has_more| Progress::Read { is_eof: !has_more }),
+                Poll::Pending if expects_input => stalled.as_mut().poll(cx).map(|()| Ok(Progress::None)),
+                Poll::Pending => Poll::Pending,
+            });
+            match progress.await? {
+                Progress::Written => return Ok(()),
+                Progress::Read { is_eof } => expects_input = !is_eof,
+                // A client whose input has all been read is slow, but is not waiting for this node.
+                Progress::None => match self.read_at_most(UNCOUNTED_BYTES).now_or_never().transpose()? {
+                    None => stalled.set(sleep(SHED_AFTER)),
+                    Some(false) => expects_input = false,
+                    Some(true) => self.shed = Some(Shed::default()),
+                },
             }
+            if let Some(shed) = &mut self.shed {
+                shed.discard(&mut self.parser, &mut self.input, self.limits);
+            }
+            self.turn().await;
         }
-        Ok(())
+    }
+
+    /// Waits until the client has gone. Never returns if there is no memory to read its remaining input.
+    pub(super) async fn until_gone(&mut self) {
+        if !self.is_disconnected && !self.has_canceled {
+            sleep(CANCEL_AFTER).await;
+        }
+        while !self.is_disconnected && !self.has_canceled {
+            if self.input.len() >= UNCOUNTED_BYTES && !self.try_reserve(self.input.len() + UNCOUNTED_BYTES) {
+                return pending().await;
+            }
+            self.has_canceled = !matches!(self.read_at_most(UNCOUNTED_BYTES).await, Ok(true));
+        }
     }
 
     /// Sends all buffered replies and closes the connection, lingering briefly so that the client can read
     /// them.
     pub(super) async fn close(&mut self) -> io::Result<()> {
-        self.may_read_ahead = false;
+        self.limits = CommandLimits::UNAUTHENTICATED;
         self.flush().await?;
         (self.input, self.permit) = (BytesMut::new(), None);
         send_and_close(&mut self.stream, b"").await;

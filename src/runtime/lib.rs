@@ -33,7 +33,9 @@ use tokio::net::lookup_host;
 pub use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
 pub use self::clock::{NodeClock, Now, WallClock, timestamp};
-pub use self::memory::{BudgetExhausted, MemoryBudget, MemoryPermit, SMALL_VALUE_BYTES};
+pub use self::memory::{
+    Account, AccountRules, BudgetExhausted, MemoryBudget, MemoryPermit, Overdraft, SMALL_VALUE_BYTES,
+};
 pub use self::resource_limits::{AvailableMemory, open_files_max};
 #[cfg(feature = "testing")]
 use self::simulated::lookup_host;
@@ -150,6 +152,16 @@ pub fn set_dead_peer_timeout(stream: &TcpStream, within: Duration) -> io::Result
     #[cfg(target_os = "linux")]
     sockopt::set_tcp_user_timeout(stream, within.as_millis() as u32)?;
     Ok(())
+}
+
+/// Sets how many connections may wait to be accepted. The kernel caps `backlog` at `net.core.somaxconn`.
+///
+/// # Errors
+/// Returns the error of listen(2).
+pub fn set_backlog(listener: &TcpListener, backlog: usize) -> io::Result<()> {
+    #[cfg(feature = "testing")]
+    let Some(listener) = listener.as_real() else { return Ok(()) };
+    Ok(rustix::net::listen(listener, backlog.try_into().unwrap_or(i32::MAX))?)
 }
 
 /// Peeks at the first byte without consuming it. Returns `None` if the peer closes the connection without

@@ -1,165 +1,283 @@
-//! A memory budget for large values that are being received or sent. Values in the store are not counted.
+//! A memory budget for requests and responses in flight. Values in the store are not counted.
 //!
-//! `MemoryBudget` only accounts for bytes; it does not allocate them. When the budget is exhausted, a new
-//! reservation waits until others are released. Invariant: a value counts against the budget until the last
-//! reference to it is dropped.
+//! The budget only accounts for bytes; it does not allocate them. Users reserve memory through an [`Account`].
+//! An account may hold at most as much as it leaves free (dynamic thresholds; Choudhury and Hahne 1998). One
+//! account can therefore take half of the budget, a second one half of the rest, and so on.
+//!
+//! Invariants:
+//! - A value counts against the budget until the last reference to it is dropped.
+//! - The waiters of an account are served in arrival order, and never delay those of another account.
 
+use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
 use shoal_telemetry::{Limit, Metrics};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
 /// Values up to this size do not count against the budget, unless the caller uses `charge` or `try_charge`.
-/// The limit on concurrent requests already bounds the memory that small values can use.
+/// They are part of the fixed allowance for each connection.
 pub const SMALL_VALUE_BYTES: usize = 16 << 10;
-/// Number of bytes per semaphore permit.
-const BYTES_PER_PERMIT: usize = 1 << 10;
+/// Reservations are rounded up to a multiple of this, so that most small increases cost nothing.
+const GRANULARITY_BYTES: usize = 1 << 10;
+/// Every account may hold this much even if nothing is free, so that others cannot lock it out.
+const GUARANTEED_BYTES: usize = 64 << 10;
 /// Maximum time to wait for capacity when the budget is exhausted. Most reservations are released within a
 /// few milliseconds, but a slow client can hold one for longer.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A limit on the total size of large values in flight.
-pub struct MemoryBudget {
-    /// Tracks the unreserved capacity. Each permit represents [`BYTES_PER_PERMIT`] bytes.
-    semaphore: Arc<Semaphore>,
-    permits: usize,
-    /// Lets one reservation at a time exceed the budget. This allows a value larger than the whole budget to
-    /// be transferred. It also prevents a deadlock in which several transfers each hold part of the budget
-    /// and wait for more.
-    overdraft: Arc<Semaphore>,
+/// A limit on the total size of all reservations. Clones share the state.
+#[derive(Clone)]
+pub struct MemoryBudget(Arc<Totals>);
+
+struct Totals {
+    bytes_max: AtomicUsize,
+    reserved: AtomicUsize,
+    /// The number of waiters in all accounts.
+    waiting: AtomicUsize,
+    released: Notify,
     metrics: Arc<Metrics>,
 }
 
-/// A memory reservation that is released on drop. Reserving a small value (see `SMALL_VALUE_BYTES`) returns
-/// an empty reservation.
-#[derive(Debug, Default)]
+/// One user's share of a [`MemoryBudget`]. Clones share the state.
+#[derive(Clone)]
+pub struct Account(Arc<Share>);
+
+struct Share {
+    budget: MemoryBudget,
+    rules: AccountRules,
+    reserved: AtomicUsize,
+    waiting: AtomicUsize,
+    /// Held by the first waiter. The lock is fair, so it keeps the others in order.
+    queue: Mutex<()>,
+}
+
+/// The settings of an [`Account`].
+#[derive(Clone)]
+pub struct AccountRules {
+    /// The most that the account may hold, however much is free.
+    pub bytes_max: usize,
+    /// The overdraft that the account may use, if any.
+    pub overdraft: Option<Overdraft>,
+    /// The label under which refusals are counted.
+    pub limit: Limit,
+}
+
+/// Lets one reservation at a time be of any size, outside the budget. This allows a value larger than the
+/// budget to be transferred. It also prevents a deadlock in which several transfers each hold part of an
+/// account and wait for more. Clones share the state.
+#[derive(Clone)]
+pub struct Overdraft(Arc<Semaphore>);
+
+impl Default for Overdraft {
+    fn default() -> Overdraft {
+        Overdraft(Arc::new(Semaphore::new(1)))
+    }
+}
+
+/// A memory reservation that is released on drop.
+#[derive(Default)]
 pub struct MemoryPermit {
-    permit: Option<OwnedSemaphorePermit>,
+    account: Option<Account>,
+    bytes: usize,
     overdraft: Option<OwnedSemaphorePermit>,
 }
 
 /// The error returned when a reservation times out because the memory budget is exhausted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("memory budget exhausted: too many large values in flight")]
-pub struct BudgetExhausted;
+#[error("node overloaded: {}", match .0 {
+    Limit::Requests => "too many operations in flight (--max-requests)",
+    _ => "too much data in flight (--max-body-memory)",
+})]
+pub struct BudgetExhausted(Limit);
 
 impl MemoryBudget {
-    /// Creates a budget of `bytes_max` bytes. At most one value at a time is allowed to exceed the budget.
+    /// Creates a budget of `bytes_max` bytes.
     #[must_use]
     pub fn new(bytes_max: usize, metrics: Arc<Metrics>) -> MemoryBudget {
-        let permits = (bytes_max / BYTES_PER_PERMIT).min(Semaphore::MAX_PERMITS);
-        let [semaphore, overdraft] = [permits, 1].map(|permits| Arc::new(Semaphore::new(permits)));
-        MemoryBudget { semaphore, permits, overdraft, metrics }
+        let (reserved, waiting, released) = Default::default();
+        MemoryBudget(Arc::new(Totals { bytes_max: bytes_max.into(), reserved, waiting, released, metrics }))
     }
 
-    /// Returns the number of bytes currently reserved. One reservation at a time may exceed the budget, but
-    /// its excess bytes are not counted here.
+    /// Changes the size of the budget. Existing reservations are kept.
+    pub fn resize(&self, bytes_max: usize) {
+        self.0.bytes_max.store(bytes_max, SeqCst);
+    }
+
+    /// Opens an account.
+    #[must_use]
+    pub fn account(&self, rules: AccountRules) -> Account {
+        let (reserved, waiting, queue) = Default::default();
+        Account(Arc::new(Share { budget: self.clone(), rules, reserved, waiting, queue }))
+    }
+
+    /// The size of the largest reservation that needs no overdraft. It is less than an account can hold, so
+    /// that one connection cannot lock out the others that share its account.
+    #[must_use]
+    pub fn permit_bytes_max(&self) -> usize {
+        (self.0.bytes_max.load(SeqCst) / 3).max(GUARANTEED_BYTES) / GRANULARITY_BYTES * GRANULARITY_BYTES
+    }
+}
+
+impl Account {
+    /// Returns the number of bytes currently reserved, not counting the overdraft.
     #[must_use]
     pub fn reserved_bytes(&self) -> usize {
-        (self.permits - self.semaphore.available_permits()) * BYTES_PER_PERMIT
+        self.0.reserved.load(SeqCst)
     }
 
-    /// Reserves `bytes` until the returned permit is dropped, waiting briefly if the budget is exhausted.
+    /// Reserves `bytes` until the returned permit is dropped, waiting briefly if the budget is exhausted. A
+    /// small value gets an empty reservation.
     ///
     /// # Errors
     /// Returns [`BudgetExhausted`] if the wait times out.
     pub async fn reserve(&self, bytes: usize) -> Result<MemoryPermit, BudgetExhausted> {
-        let mut reservation = MemoryPermit::default();
-        self.grow(&mut reservation, bytes).await?;
-        Ok(reservation)
+        let mut permit = MemoryPermit::default();
+        self.grow(&mut permit, bytes).await?;
+        Ok(permit)
     }
 
-    /// Reserves `bytes` without waiting. Returns `None` if the budget is exhausted.
+    /// Like `reserve`, but returns `None` instead of waiting.
     #[must_use]
     pub fn try_reserve(&self, bytes: usize) -> Option<MemoryPermit> {
-        let mut reservation = MemoryPermit::default();
-        (bytes <= SMALL_VALUE_BYTES || self.try_charge(&mut reservation, bytes)).then_some(reservation)
+        let mut permit = MemoryPermit::default();
+        (bytes <= SMALL_VALUE_BYTES || self.try_charge(&mut permit, bytes)).then_some(permit)
     }
 
-    /// Like `charge`, but returns `false` instead of waiting if the budget is exhausted.
-    pub fn try_charge(&self, reservation: &mut MemoryPermit, bytes: usize) -> bool {
-        reservation.overdraft.is_some() || self.try_acquire(reservation, bytes).is_ok()
-    }
-
-    /// Like [`MemoryBudget::grow`], but reserves memory even if `bytes` is at most `SMALL_VALUE_BYTES`.
+    /// Grows `permit` to at least `bytes`. Does nothing if `bytes` is at most [`SMALL_VALUE_BYTES`].
     ///
     /// # Errors
-    /// Same as [`MemoryBudget::reserve`].
-    pub async fn charge(&self, reservation: &mut MemoryPermit, bytes: usize) -> Result<(), BudgetExhausted> {
-        if reservation.overdraft.is_some() {
+    /// Same as [`Account::reserve`].
+    pub async fn grow(&self, permit: &mut MemoryPermit, bytes: usize) -> Result<(), BudgetExhausted> {
+        if bytes <= SMALL_VALUE_BYTES { Ok(()) } else { self.charge(permit, bytes).await }
+    }
+
+    /// Like [`Account::grow`], but reserves memory for a small value too.
+    ///
+    /// # Errors
+    /// Same as [`Account::reserve`].
+    pub async fn charge(&self, permit: &mut MemoryPermit, bytes: usize) -> Result<(), BudgetExhausted> {
+        if self.try_charge(permit, bytes) {
             return Ok(());
         }
-        match self.try_acquire(reservation, bytes) {
-            Ok(()) => Ok(()),
-            // Box the slow path so that it does not increase the size of this function's future.
-            Err(additional) => Box::pin(self.wait(reservation, additional)).await,
+        // Boxed to keep the fast path's future small.
+        Box::pin(self.wait(permit, bytes)).await
+    }
+
+    /// Like `charge`, but returns `false` instead of waiting. Never overtakes a waiter.
+    pub fn try_charge(&self, permit: &mut MemoryPermit, bytes: usize) -> bool {
+        permit.is_unbounded()
+            || bytes <= permit.bytes
+            || self.0.waiting.load(SeqCst) == 0 && self.try_acquire(permit, bytes)
+    }
+
+    /// Tries to grow `permit` to `bytes`. A permit of another account moves to this one.
+    fn try_acquire(&self, permit: &mut MemoryPermit, bytes: usize) -> bool {
+        let (share, totals) = (&*self.0, &*self.0.budget.0);
+        if bytes > share.budget.permit_bytes_max() {
+            return false;
         }
+        let bytes = bytes.next_multiple_of(GRANULARITY_BYTES);
+        let is_own = permit.account.as_ref().is_some_and(|account| Arc::ptr_eq(&account.0, &self.0));
+        let more = if is_own { bytes - permit.bytes } else { bytes };
+        let admit = |total: usize| {
+            let (held, free) =
+                (self.reserved_bytes() + more, totals.bytes_max.load(SeqCst).saturating_sub(total + more));
+            (held <= free.max(GUARANTEED_BYTES).min(share.rules.bytes_max)).then_some(total + more)
+        };
+        if totals.reserved.fetch_update(SeqCst, SeqCst, admit).is_err() {
+            return false;
+        }
+        share.reserved.fetch_add(more, SeqCst);
+        if !is_own {
+            permit.release(0);
+            permit.account = Some(self.clone());
+        }
+        permit.bytes = bytes;
+        true
     }
 
-    /// Grows `reservation` to at least `bytes`. Does nothing if `bytes` is at most [`SMALL_VALUE_BYTES`].
-    ///
-    /// # Errors
-    /// Same as [`MemoryBudget::reserve`].
-    pub async fn grow(&self, reservation: &mut MemoryPermit, bytes: usize) -> Result<(), BudgetExhausted> {
-        if bytes <= SMALL_VALUE_BYTES { Ok(()) } else { self.charge(reservation, bytes).await }
-    }
-
-    /// Tries to grow `reservation` to `bytes`. On failure, returns the number of additional permits needed.
-    fn try_acquire(&self, reservation: &mut MemoryPermit, bytes: usize) -> Result<(), u32> {
-        let permits = reservation.permit.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-        let additional = bytes.div_ceil(BYTES_PER_PERMIT).saturating_sub(permits) as u32;
-        reservation.add(self.semaphore.clone().try_acquire_many_owned(additional).map_err(|_| additional)?);
-        Ok(())
-    }
-
-    async fn wait(&self, reservation: &mut MemoryPermit, additional: u32) -> Result<(), BudgetExhausted> {
-        // The semaphores are never closed, so acquiring cannot fail.
-        tokio::select! {
-            biased;
-            Ok(permit) = self.semaphore.clone().acquire_many_owned(additional) => reservation.add(permit),
-            Ok(overdraft) = self.overdraft.clone().acquire_owned() => reservation.overdraft = Some(overdraft),
-            () = sleep(WAIT_TIMEOUT) => {
-                self.metrics.refuse(Limit::BodyMemory);
-                return Err(BudgetExhausted);
+    async fn wait(&self, permit: &mut MemoryPermit, bytes: usize) -> Result<(), BudgetExhausted> {
+        let (share, totals) = (&*self.0, &*self.0.budget.0);
+        let within_budget = async {
+            // A reservation that can never fit must not hold up the queue.
+            if bytes > share.budget.permit_bytes_max() {
+                return std::future::pending().await;
             }
-        }
+            let _waiting = [Waiting::new(&share.waiting), Waiting::new(&totals.waiting)];
+            let _first = share.queue.lock().await;
+            loop {
+                // Subscribe before the attempt, so that no release is missed.
+                let released = totals.released.notified();
+                if self.try_acquire(permit, bytes) {
+                    return;
+                }
+                released.await;
+            }
+        };
+        let overdraft = async { share.rules.overdraft.as_ref()?.0.clone().acquire_owned().await.ok() };
+        let overdraft = tokio::select! {
+            biased;
+            () = within_budget => return Ok(()),
+            Some(overdraft) = overdraft => overdraft,
+            () = sleep(WAIT_TIMEOUT) => {
+                totals.metrics.refuse(share.rules.limit);
+                return Err(BudgetExhausted(share.rules.limit));
+            }
+        };
+        permit.release(0);
+        permit.overdraft = Some(overdraft);
         Ok(())
     }
 }
 
+/// Counts a waiter until it is dropped.
+struct Waiting<'a>(&'a AtomicUsize);
+
+impl<'a> Waiting<'a> {
+    fn new(count: &'a AtomicUsize) -> Waiting<'a> {
+        count.fetch_add(1, SeqCst);
+        Waiting(count)
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, SeqCst);
+    }
+}
+
 impl MemoryPermit {
-    fn add(&mut self, additional: OwnedSemaphorePermit) {
-        match &mut self.permit {
-            Some(permit) => permit.merge(additional),
-            None => self.permit = Some(additional),
-        }
+    /// The number of bytes reserved within the budget.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
     }
 
-    /// Returns whether this reservation may exceed the budget. Only one reservation at a time can do so.
+    /// Returns whether this reservation holds an [`Overdraft`].
     #[must_use]
     pub fn is_unbounded(&self) -> bool {
         self.overdraft.is_some()
     }
 
-    /// Merges `other` into this reservation.
-    pub fn merge(&mut self, other: MemoryPermit) {
-        if let Some(permit) = other.permit {
-            self.add(permit);
-        }
-        // Only one reservation at a time may exceed the budget, so at most one `overdraft` is `Some`.
-        self.overdraft = self.overdraft.take().or(other.overdraft);
+    /// Merges `other`, which must be of the same account, into this reservation.
+    pub fn merge(&mut self, mut other: MemoryPermit) {
+        self.bytes += std::mem::take(&mut other.bytes);
+        self.account = self.account.take().or(other.account.take());
+        self.overdraft = self.overdraft.take().or(other.overdraft.take());
     }
 
-    /// Shrinks the reservation to `bytes`, releasing the rest.
+    /// Shrinks the reservation to `bytes`. Keeps the overdraft only if it is still needed.
+    #[must_use]
     pub fn shrink_to(mut self, bytes: usize) -> MemoryPermit {
-        let permits = bytes.div_ceil(BYTES_PER_PERMIT);
-        if let Some(permit) = self.permit.as_mut().filter(|permit| permit.num_permits() >= permits) {
-            drop(permit.split(permit.num_permits() - permits));
+        if bytes <= self.bytes.max(SMALL_VALUE_BYTES) {
             self.overdraft = None;
         }
+        self.release(bytes.next_multiple_of(GRANULARITY_BYTES));
         self
     }
 
@@ -167,10 +285,33 @@ impl MemoryPermit {
     /// the buffer is dropped.
     #[must_use]
     pub fn attach_to(self, bytes: Bytes) -> Bytes {
-        if self.permit.is_none() && self.overdraft.is_none() {
+        if self.bytes == 0 && self.overdraft.is_none() {
             return bytes;
         }
         Bytes::from_owner(ReservedBytes { bytes, reservation: self })
+    }
+
+    /// Releases all but `kept` bytes.
+    fn release(&mut self, kept: usize) {
+        let Some(Account(share)) = self.account.as_ref().filter(|_| self.bytes > kept) else { return };
+        let (totals, bytes) = (&share.budget.0, std::mem::replace(&mut self.bytes, kept) - kept);
+        share.reserved.fetch_sub(bytes, SeqCst);
+        totals.reserved.fetch_sub(bytes, SeqCst);
+        if totals.waiting.load(SeqCst) > 0 {
+            totals.released.notify_waiters();
+        }
+    }
+}
+
+impl Drop for MemoryPermit {
+    fn drop(&mut self) {
+        self.release(0);
+    }
+}
+
+impl fmt::Debug for MemoryPermit {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "MemoryPermit({} bytes, unbounded: {})", self.bytes, self.is_unbounded())
     }
 }
 
@@ -188,50 +329,79 @@ impl AsRef<[u8]> for ReservedBytes {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use futures_util::FutureExt;
     use shoal_types::NodeId;
 
-    const LARGE: usize = 20 << 10;
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    /// Returns accounts that share a budget of 16 MiB and, if `has_overdraft` is set, one overdraft.
+    fn accounts<const N: usize>(has_overdraft: bool) -> [Account; N] {
+        let budget = MemoryBudget::new(16 * MIB, Metrics::new(&NodeId::parse("test").unwrap()));
+        let overdraft = has_overdraft.then(Overdraft::default);
+        let rules = AccountRules { bytes_max: usize::MAX, overdraft, limit: Limit::BodyMemory };
+        [(); N].map(|()| budget.account(rules.clone()))
+    }
+
+    fn exhaust(account: &Account) -> Vec<MemoryPermit> {
+        std::iter::from_fn(|| account.try_reserve(32 << 10)).collect()
+    }
+
+    #[test]
+    fn each_account_takes_at_most_half_of_what_is_left() {
+        let accounts = accounts::<12>(false);
+        let _held = accounts.each_ref().map(exhaust);
+        let kib = accounts.each_ref().map(|account| account.reserved_bytes() >> 10);
+        assert_eq!(kib, [8192, 4096, 2048, 1024, 512, 256, 128, 64, 64, 64, 64, 64]);
+    }
 
     #[tokio::test(start_paused = true)]
-    async fn large_value_is_charged_until_last_reference_drops() {
-        let memory = MemoryBudget::new(2 * LARGE, Metrics::new(&NodeId::parse("test").unwrap()));
-        let value = || Bytes::from(vec![1; LARGE]);
-        let first = memory.reserve(LARGE).await.unwrap();
-        let second = memory.reserve(LARGE).await.unwrap().attach_to(value());
-        let overdraft =
-            memory.reserve(10 * LARGE).await.expect("one value should be allowed to exceed the budget");
-        assert!(matches!(memory.reserve(LARGE).await, Err(BudgetExhausted)));
-        assert!(memory.try_reserve(SMALL_VALUE_BYTES).is_some(), "small values should always fit");
-        let part = second.slice(..1);
-        drop(second);
-        assert!(memory.try_reserve(LARGE).is_none(), "a slice should keep the whole reservation");
+    async fn one_reservation_leaves_room_in_its_account() {
+        let [account] = accounts(true);
+        let mut greedy = account.reserve(5 * MIB).await.unwrap();
+        assert!(!account.try_charge(&mut greedy, 6 * MIB) && account.try_reserve(2 * MIB).is_some());
+        account.charge(&mut greedy, 100 * MIB).await.expect("the overdraft should be free");
+        assert_eq!(account.reserved_bytes(), 0);
+        assert!(account.reserve(6 * MIB).await.is_err(), "the overdraft should be taken");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiters_are_served_in_order_and_do_not_delay_other_accounts() {
+        let [account, other] = accounts(false);
+        let mut held = exhaust(&account);
+        let [mut large, mut small] = [MIB, 32 << 10].map(|bytes| Box::pin(account.reserve(bytes)));
+        assert!((&mut large).now_or_never().is_none() && (&mut small).now_or_never().is_none());
+        held.pop();
+        assert!((&mut small).now_or_never().is_none() && account.try_reserve(32 << 10).is_none());
+        assert!(other.try_reserve(MIB).is_some());
+        held.clear();
+        assert!(large.await.is_ok() && small.await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn value_is_charged_until_its_last_reference_drops() {
+        let [account, other] = accounts(false);
+        let mut permit = other.reserve(MIB).await.unwrap();
+        account.charge(&mut permit, 3 * MIB).await.unwrap();
+        let part = permit.shrink_to(2 * MIB).attach_to(vec![1; 2 * MIB].into()).slice(..1);
+        assert_eq!([account.reserved_bytes(), other.reserved_bytes()], [2 * MIB, 0]);
         drop(part);
-        let third = memory.try_reserve(LARGE);
-        assert!(third.is_some() && memory.try_reserve(LARGE).is_none());
-        drop((first, third));
-        let mut both = memory.reserve(2 * LARGE).await.unwrap();
-        both.merge(overdraft);
-        let rest = both.shrink_to(LARGE);
-        assert!(
-            !rest.is_unbounded()
-                && memory.try_reserve(LARGE).is_some()
-                && memory.try_reserve(2 * LARGE).is_none()
-        );
+        assert_eq!(account.reserved_bytes(), 0);
     }
 
     #[tokio::test(start_paused = true)]
     async fn partially_received_values_do_not_deadlock() {
-        let memory = MemoryBudget::new(2 * LARGE, Metrics::new(&NodeId::parse("test").unwrap()));
+        let [account] = accounts(true);
         let receive = async |_| {
-            let mut reservation = MemoryPermit::default();
-            for bytes in 1..=4 {
-                memory.grow(&mut reservation, bytes * LARGE).await?;
+            let mut permit = MemoryPermit::default();
+            for mib in 1..=4 {
+                account.grow(&mut permit, mib * MIB).await?;
                 tokio::task::yield_now().await;
             }
             Ok::<_, BudgetExhausted>(())
         };
-        let all = futures_util::future::join_all((0..8).map(receive)).await;
+        let all = futures_util::future::join_all((0..16).map(receive)).await;
         assert!(all.iter().all(Result::is_ok), "{all:?}");
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::fs;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use rustix::process::{Resource, getrlimit};
@@ -22,13 +23,25 @@ pub struct AvailableMemory {
 }
 
 impl AvailableMemory {
-    /// Reads the cgroup memory limits and the machine's total memory.
+    /// Reads the cgroup memory limits and the machine's total memory. Assumes that there is no limit if the
+    /// cgroup files cannot be read.
     #[must_use]
     pub fn read() -> AvailableMemory {
+        AvailableMemory::try_read().unwrap_or_else(|| AvailableMemory::with_limit(None))
+    }
+
+    /// Like [`AvailableMemory::read`], but returns `None` if a file exists and cannot be read, for example because
+    /// the process is out of file descriptors.
+    #[must_use]
+    pub fn try_read() -> Option<AvailableMemory> {
+        let groups = read_if_present(Path::new("/proc/self/cgroup")).ok()?;
+        cgroup_limit(&groups, Path::new("/sys/fs/cgroup")).ok().map(AvailableMemory::with_limit)
+    }
+
+    fn with_limit(limit: Option<usize>) -> AvailableMemory {
         let system = rustix::system::sysinfo();
         let machine = (system.totalram as usize).saturating_mul(system.mem_unit as usize);
-        let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        match cgroup_limit(&groups, Path::new("/sys/fs/cgroup")).filter(|limit| *limit < machine) {
+        match limit.filter(|limit| *limit < machine) {
             Some(bytes) => AvailableMemory { bytes, is_limited: true },
             None => AvailableMemory { bytes: machine, is_limited: false },
         }
@@ -47,7 +60,7 @@ impl fmt::Display for AvailableMemory {
 ///
 /// Inside a container, `groups` may list host paths that do not exist under `mount_point`. In that case, the
 /// container's limit is read from the root cgroup.
-fn cgroup_limit(groups: &str, mount_point: &Path) -> Option<usize> {
+fn cgroup_limit(groups: &str, mount_point: &Path) -> io::Result<Option<usize>> {
     let files = groups.lines().filter_map(|line| {
         let (_, rest) = line.split_once(':')?;
         match rest.split_once(':')? {
@@ -56,15 +69,20 @@ fn cgroup_limit(groups: &str, mount_point: &Path) -> Option<usize> {
             _ => None,
         }
     });
-    let limits = files.flat_map(|(hierarchy, file, path)| {
+    let texts = files.flat_map(|(hierarchy, file, path)| {
         let groups = Path::new(path.trim_start_matches('/')).ancestors();
-        groups.filter_map(move |group| {
-            // An unlimited cgroup needs no special case. cgroup v2 reports `max`, which is skipped because it
-            // is not a number. cgroup v1 reports a number larger than any machine's memory.
-            fs::read_to_string(mount_point.join(hierarchy).join(group).join(file)).ok()?.trim().parse().ok()
-        })
+        groups.map(move |group| read_if_present(&mount_point.join(hierarchy).join(group).join(file)))
     });
-    limits.min()
+    // An unlimited cgroup needs no special case. cgroup v2 reports `max`, which is skipped because it is not a
+    // number. cgroup v1 reports a number larger than any machine's memory.
+    Ok(texts.collect::<io::Result<Vec<_>>>()?.iter().filter_map(|text| text.trim().parse().ok()).min())
+}
+
+/// Reads a file. One that does not exist, or that a sandbox hides, counts as empty.
+fn read_if_present(path: &Path) -> io::Result<String> {
+    let is_hidden =
+        |error: &io::Error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied);
+    fs::read_to_string(path).or_else(|error| if is_hidden(&error) { Ok(String::new()) } else { Err(error) })
 }
 
 #[cfg(test)]
@@ -83,7 +101,7 @@ mod tests {
         write("pod/node/memory.max", "max\n");
         write("memory/memory.limit_in_bytes", "500\n");
         write("memory/docker/memory.limit_in_bytes", "9223372036854771712\n");
-        let limit = |groups| cgroup_limit(groups, &mount_point);
+        let limit = |groups| cgroup_limit(groups, &mount_point).unwrap();
         assert_eq!(limit("0::/pod/node\n"), Some(1000));
         assert_eq!(limit("0::/elsewhere\n"), None);
         assert_eq!(limit("5:cpu,cpuacct:/docker\n4:memory:/docker/of-the-host\n"), Some(500));

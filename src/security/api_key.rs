@@ -253,6 +253,17 @@ impl ApiKeys {
         self.0.get(&grant.hash).is_some_and(|current| **current == *grant)
     }
 
+    /// Returns whether the API key of `grant` is still in this set, with any permissions.
+    #[must_use]
+    pub fn has_key_of(&self, grant: &Grant) -> bool {
+        self.0.contains_key(&grant.hash)
+    }
+
+    /// Returns the permissions of all API keys.
+    pub fn grants(&self) -> impl Iterator<Item = &Grant> {
+        self.0.values().map(Arc::as_ref)
+    }
+
     /// Returns a short hash of all API keys and their permissions, regardless of their order in the file.
     /// Used to check whether two sets of API keys are identical.
     #[must_use]

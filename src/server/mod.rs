@@ -28,8 +28,9 @@ use crate::link::{LinkConfig, PeerIdentity, Pool, Protocols};
 use crate::node::{Node, Stop};
 use crate::resp::{Port, Resp};
 use crate::ring::RingSettings;
-use crate::runtime::{NodeClock, TcpListener, UdpSocket, critical_forever, spawn_critical};
+use crate::runtime::{NodeClock, TcpListener, UdpSocket, critical_forever, set_backlog, spawn_critical};
 use crate::security::{FileError, RENEWAL_DAYS, Security};
+use crate::store::StoreConfig;
 use crate::telemetry::Metrics;
 
 #[doc(hidden)]
@@ -91,7 +92,7 @@ pub async fn bind(config: &Config) -> Result<BoundSockets, StartError> {
     let mut attempts = if config.listen.port() == 0 { PORT_ATTEMPTS } else { 1 };
     let mut bound = loop {
         attempts -= 1;
-        let (tcp, address) = listen(config.listen, "listen").await?;
+        let (tcp, address) = listen(config, config.listen, "listen").await?;
         match UdpSocket::bind(address).await {
             Ok(udp) => break BoundSockets { tcp, udp, address, redis: Vec::new() },
             Err(error) if attempts == 0 => return Err(start_error(address, "UDP", "listen", error)),
@@ -104,16 +105,23 @@ pub async fn bind(config: &Config) -> Result<BoundSockets, StartError> {
     ];
     for (port, address, flag) in extra_ports {
         if let Some(address) = address {
-            let (listener, address) = listen(address, flag).await?;
+            let (listener, address) = listen(config, address, flag).await?;
             bound.redis.push((port, listener, address));
         }
     }
     Ok(bound)
 }
 
-async fn listen(address: SocketAddr, flag: &'static str) -> Result<(TcpListener, SocketAddr), StartError> {
-    let listening =
-        TcpListener::bind(address).await.and_then(|tcp| tcp.local_addr().map(|bound| (tcp, bound)));
+async fn listen(
+    config: &Config,
+    address: SocketAddr,
+    flag: &'static str,
+) -> Result<(TcpListener, SocketAddr), StartError> {
+    let listening = TcpListener::bind(address).await.and_then(|tcp| {
+        // When a node dies, all of its clients reconnect at once.
+        set_backlog(&tcp, config.limits.open_files())?;
+        tcp.local_addr().map(|bound| (tcp, bound))
+    });
     listening.map_err(|error| start_error(address, "TCP", flag, error))
 }
 
@@ -250,6 +258,16 @@ impl Server {
     /// Waits until a client requests a configuration reload.
     pub async fn reload_requested(&self) -> ReloadResult {
         self.edge.reload_requested().await
+    }
+
+    /// Applies new values of `--max-memory` and `--max-body-memory`, in bytes.
+    pub fn set_memory(&self, [entry_bytes, body_bytes]: [usize; 2]) {
+        self.edge
+            .node
+            .local
+            .store
+            .set_bytes_max(StoreConfig::for_resident(entry_bytes, 0, 0).memory_bytes_max);
+        self.edge.tenants.resize(body_bytes);
     }
 
     /// Enables or disables the access log.

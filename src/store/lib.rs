@@ -116,7 +116,10 @@ impl StoreConfig {
 /// A thread-safe, in-memory store for a node's records.
 pub struct Store {
     shards: Box<[Mutex<Shard>]>,
-    shard_bytes_max: usize,
+    /// The budget of each shard. After a change, the shards follow in [`Store::resize`].
+    shard_bytes_max: AtomicUsize,
+    /// The lowest value of `shard_bytes_max`, at which a value that other owners accept still fits.
+    shard_bytes_min: usize,
     value_bytes_max: usize,
     policy: EvictionPolicy,
     /// The index of the shard at which the next sweep starts.
@@ -154,7 +157,8 @@ impl Store {
         };
         Store {
             shards: (0..shards).map(shard).collect(),
-            shard_bytes_max,
+            shard_bytes_max: shard_bytes_max.into(),
+            shard_bytes_min: shard_bytes_max.min(wanted / ENTRIES_PER_SHARD_MIN * 5 / 4),
             value_bytes_max,
             policy,
             sweep_cursor: AtomicUsize::new(0),
@@ -250,7 +254,7 @@ impl Store {
         };
         let item =
             if is_unshared { Item::sharing(key, record, used_at) } else { Item::new(key, record, used_at) };
-        check(item.cost(), Shard::item_bytes_max(self.shard_bytes_max)).map(|()| item)
+        check(item.cost(), Shard::item_bytes_max(self.shard_bytes_max())).map(|()| item)
     }
 
     /// Removes a key's entry or tombstone if it has exactly this version. Returns whether a record was
@@ -350,7 +354,7 @@ impl Store {
     /// such a value, the caller checks that the key's other owners have space. Smaller values need no check,
     /// because each shard keeps some memory in reserve.
     pub fn may_overfill(&self, value_bytes: usize) -> bool {
-        self.policy == EvictionPolicy::VolatileLru && value_bytes > self.shard_bytes_max / 256
+        self.policy == EvictionPolicy::VolatileLru && value_bytes > self.shard_bytes_max() / 256
     }
 
     /// Frees expired entries in small batches, so that no shard stays locked for long. Stops early and
@@ -423,7 +427,24 @@ impl Store {
     /// Returns the upper limit of [`Store::bytes`]: the configured budget, rounded down to a multiple of the
     /// shard count.
     pub fn bytes_max(&self) -> usize {
-        self.shard_bytes_max * self.shards.len()
+        self.shard_bytes_max() * self.shards.len()
+    }
+
+    /// Changes the memory budget; see [`StoreConfig::memory_bytes_max`]. Call [`Store::resize`] to apply it.
+    pub fn set_bytes_max(&self, bytes_max: usize) {
+        self.shard_bytes_max
+            .store((bytes_max / self.shards.len()).max(self.shard_bytes_min), Ordering::Relaxed);
+    }
+
+    /// Moves the shards one step toward the memory budget. Returns what that evicted, or `None` if they all have
+    /// their budget already.
+    pub fn resize(&self, now: UptimeMs) -> Option<Evicted> {
+        let (budget, mut evicted) = (self.shard_bytes_max(), Evicted::default());
+        self.shards.iter().any(|shard| shard.lock().resize(budget, &mut evicted, now)).then_some(evicted)
+    }
+
+    fn shard_bytes_max(&self) -> usize {
+        self.shard_bytes_max.load(Ordering::Relaxed)
     }
 
     fn shard(&self, key: &Key) -> &Mutex<Shard> {

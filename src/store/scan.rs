@@ -149,7 +149,8 @@ impl Store {
     ) -> Option<Position> {
         self.visit(Selection { tables: ENTRIES, slots: &filter.slots, first, end, share: 1 }, |item| {
             let has_type = filter.kind.is_none_or(|kind| Some(kind) == item.kind());
-            if !item.is_expired(now) && filter.scope.covers(item.key()) && has_type {
+            if !item.is_expired(now) && has_type && filter.scopes.iter().any(|scope| scope.covers(item.key()))
+            {
                 visitor(item.position(), item.key());
             }
         })

@@ -32,6 +32,9 @@ const HEADROOM_SHARE: usize = 16;
 /// order and force frequent sorting.
 const RECENT_MS: u64 = 250;
 
+/// How much a shard shrinks while it holds its lock once. Evicting this much takes about a millisecond.
+const SHRINK_STEP_BYTES: usize = 128 << 10;
+
 // The indexes of a shard's tables.
 const EVICTABLE: usize = 0;
 /// The table of non-evictable entries: under `volatile-lru`, the entries without a TTL.
@@ -73,6 +76,20 @@ impl Shard {
     /// Returns the memory cost of the largest item that fits in a shard with the given budget.
     pub(super) fn item_bytes_max(budget: usize) -> usize {
         Table::item_bytes_max(budget - budget / TOMBSTONES_SHARE)
+    }
+
+    /// Moves the shard's budget toward `budget`, and evicts what no longer fits. Returns whether it has changed.
+    pub(super) fn resize(&mut self, budget: usize, evicted: &mut Evicted, now: UptimeMs) -> bool {
+        let before = self.entries_budget + self.tombstones_budget;
+        if budget == before {
+            return false;
+        }
+        let budget = budget.max(before.saturating_sub(SHRINK_STEP_BYTES));
+        (self.entries_budget, self.tombstones_budget) =
+            (budget - budget / TOMBSTONES_SHARE, budget / TOMBSTONES_SHARE);
+        while self.bytes(ENTRIES) > self.entries_budget && self.make_space(evicted, now) {}
+        self.trim_tombstones();
+        true
     }
 
     pub(super) fn len(&self, tables: Range<usize>) -> usize {
@@ -411,6 +428,10 @@ impl Shard {
         self.slots.add(&item);
         let table = if item.stored_cause() == Some(Cause::Expired) { EXPIRED } else { DELETED };
         self.tables[table].insert(position, item);
+        self.trim_tombstones();
+    }
+
+    fn trim_tombstones(&mut self) {
         while self.bytes(TOMBSTONES) > self.tombstones_budget {
             let is_over = self.tables[EXPIRED].bytes() > self.tombstones_budget / 2;
             self.forget_tombstone(if is_over { EXPIRED } else { DELETED });

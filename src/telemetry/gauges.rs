@@ -69,7 +69,7 @@ gauges! {
     below_quorum: "shoal_below_quorum", "1 if the ring has fewer members than the quorum, 0 otherwise.";
     under_replicated_slots: "shoal_under_replicated_slots", "Slots in which another owner may be missing writes that this node has.";
     out_of_sync_slots: "shoal_out_of_sync_slots", "Slots in which this node may be missing writes that another node has.";
-    request_bytes: "shoal_request_memory_bytes", "Bytes reserved for large request bodies in flight. Also includes small bodies when the budget for small bodies is exhausted.";
+    request_bytes: "shoal_request_memory_bytes", "Bytes reserved for request bodies, pipelines, transactions and operations in flight.";
     response_bytes: "shoal_response_memory_bytes", "Bytes reserved for large values being sent to clients.";
     certificate_expiry: "shoal_tls_certificate_expiry_timestamp_seconds", "Expiry time of the node's TLS certificate or CA certificate in Unix seconds, or 0 if TLS is disabled.";
 }

@@ -6,9 +6,11 @@
 //! - Nodes that have received the same flushes have the same list, regardless of arrival order.
 //! - A flush is kept until it expires or a newer flush covers its scope.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
-use super::{Scope, Tombstone, UptimeMs, Version, splitmix, wire};
+use super::{Database, Scope, Tombstone, UptimeMs, Version, splitmix, wire};
 
 /// A range tombstone for a key prefix or a Redis database. It hides every matching record that has an older
 /// version.
@@ -48,12 +50,39 @@ pub struct Flushes {
     digest: u64,
 }
 
+/// How clients share the list of flushes.
+#[derive(Debug, Default)]
+pub struct FlushQuota<'a> {
+    /// The prefixes of all API keys. These and the whole databases can be flushed even if the list is full.
+    pub reserved: BTreeSet<Vec<u8>>,
+    /// The prefixes of the client's own API key. Flushes within them count twice, so that the client leaves as
+    /// many places free as it takes.
+    pub own: &'a [String],
+}
+
+impl FlushQuota<'_> {
+    fn is_reserved(&self, scope: &Scope) -> bool {
+        let name = Database::strip(scope.prefix());
+        name.is_empty() || self.reserved.contains(name)
+    }
+
+    fn weigh<'a>(&self, scopes: impl Iterator<Item = &'a Scope>) -> usize {
+        let is_own = |scope: &Scope| {
+            self.own.iter().any(|own| Database::strip(scope.prefix()).starts_with(own.as_bytes()))
+        };
+        scopes.filter(|scope| !self.is_reserved(scope)).map(|scope| 1 + usize::from(is_own(scope))).sum()
+    }
+}
+
 impl Flushes {
-    /// A node rejects a new flush if its list would grow past this length. The limit does not apply when
-    /// nodes merge their lists, for example after a network partition.
+    /// A node rejects a new flush if its list would have more than this many, not counting those of
+    /// [`FlushQuota::reserved`] scopes. The limit does not apply when nodes merge their lists, for example after a
+    /// network partition.
     pub const COUNT_MAX: usize = 1000;
-    /// The maximum length of a flush prefix in bytes. This limit ensures that [`Flushes::COUNT_MAX`] flushes
-    /// fit in one RPC message.
+    /// The limit on the whole list. It leaves room for 400 API keys to flush all databases.
+    const RESERVED_COUNT_MAX: usize = 8 * Flushes::COUNT_MAX;
+    /// The maximum length of a flush prefix in bytes. This limit ensures that the whole list
+    /// fits in one RPC message.
     pub const PREFIX_BYTES_MAX: usize = 256;
 
     /// Merges `more` into the list and drops expired flushes. Returns the new list, or `None` if nothing
@@ -80,13 +109,22 @@ impl Flushes {
         Some(merged)
     }
 
-    /// Returns whether the list has room for one new flush per scope in `scopes`.
-    ///
-    /// The limit is [`Flushes::COUNT_MAX`], or the list's current length if that is greater. Older flushes
-    /// within `scopes` do not count, because the new flushes replace them.
-    pub fn has_capacity_for(&self, scopes: &[Scope]) -> bool {
-        let is_kept = |flush: &&Flush| !scopes.iter().any(|scope| scope.contains(&flush.scope));
-        self.list.iter().filter(is_kept).count() + scopes.len() <= Flushes::COUNT_MAX.max(self.list.len())
+    /// Returns whether the list has room for flushes of `scopes`, beside those that are `in_progress`. Older
+    /// flushes within any of them do not count, because the new flushes replace them.
+    pub fn has_capacity_for(
+        &self,
+        scopes: &[Scope],
+        in_progress: &BTreeSet<Scope>,
+        quota: &FlushQuota<'_>,
+    ) -> bool {
+        let new: BTreeSet<&Scope> = scopes.iter().chain(in_progress).collect();
+        let old = self.list.iter().map(|flush| &flush.scope);
+        let kept = old.clone().filter(|old| !new.iter().any(|scope| scope.contains(old)));
+        let all = kept.chain(new.iter().copied());
+        match scopes.iter().all(|scope| quota.is_reserved(scope)) {
+            true => all.count() <= Flushes::RESERVED_COUNT_MAX.max(self.list.len()),
+            false => quota.weigh(all) <= Flushes::COUNT_MAX.max(quota.weigh(old)),
+        }
     }
 
     /// Finds the newest flush that covers `key`. If that flush is newer than `held` (the key's stored
@@ -147,7 +185,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::Database;
 
     const NOW: UptimeMs = UptimeMs(5);
 
@@ -188,12 +225,35 @@ mod tests {
         let all: Vec<Flush> =
             (0..Flushes::COUNT_MAX).map(|user| flush(&format!("user:{user}:"), 1)).collect();
         let full = Flushes::default().with(&all, NOW).unwrap();
-        assert!(!full.has_capacity_for(&[Scope::new(b"page:")]));
-        assert!(
-            full.has_capacity_for(&[Scope::new(b"user:7:")])
-                && full.has_capacity_for(&[Scope::new(b"user:")])
-        );
+        let accepts = |prefix: &str| {
+            full.has_capacity_for(&[Scope::new(prefix.as_bytes())], &BTreeSet::new(), &FlushQuota::default())
+        };
+        assert_eq!(["page:", "user:7:", "user:"].map(accepts), [false, true, true]);
         assert_eq!(full.with(&[flush("user:", 2)], NOW).unwrap().list().len(), 1);
+    }
+
+    #[test]
+    fn one_api_key_cannot_fill_the_list() {
+        let mut known = Flushes::default();
+        // Flushes prefixes until one is rejected, and returns how many were accepted.
+        let mut flush_all = |own: &[String], prefixes: &mut dyn Iterator<Item = String>| {
+            let quota = FlushQuota { reserved: [b"a/".to_vec(), b"b/".to_vec(), b"c/".to_vec()].into(), own };
+            let accepted = prefixes.map_while(|prefix| {
+                let new = flush(&prefix, 1);
+                let fits = known.has_capacity_for(std::slice::from_ref(&new.scope), &BTreeSet::new(), &quota);
+                fits.then(|| known = known.with(&[new], NOW).unwrap())
+            });
+            accepted.count()
+        };
+        for (own, accepted) in [("a/", 500), ("b/", 250)] {
+            assert_eq!(
+                flush_all(&[own.into()], &mut (0..).map(|number| format!("{own}{number}/"))),
+                accepted
+            );
+        }
+        assert_eq!(flush_all(&[], &mut (0..).map(|number| format!("{number}/"))), 250);
+        let reserved = ["c/", "\x003\0c/", "\x004\0", "c/1"];
+        assert_eq!(flush_all(&["c/".into()], &mut reserved.into_iter().map(String::from)), 3);
     }
 
     #[test]

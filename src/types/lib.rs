@@ -28,7 +28,7 @@ pub use address::host_port;
 pub use condition::Condition;
 pub use content_type::{ContentType, ContentTypeError};
 pub use delta::{Delta, Splice};
-pub use flushes::{Flush, Flushes};
+pub use flushes::{Flush, FlushQuota, Flushes};
 pub use injected::is_injected;
 pub use key::{Key, KeyError, NodeId, NodeIdError, Slot};
 pub use listing::{Filter, Listing, Position, shard_of};

@@ -77,8 +77,8 @@ pub fn shard_of(slot: usize, shards: usize) -> usize {
 /// Selects the keys to list or count.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Filter {
-    /// The key prefix to match.
-    pub scope: Scope,
+    /// The key prefixes, one of which must match.
+    pub scopes: Vec<Scope>,
     /// The slots to include.
     pub slots: SlotSet,
     /// The data type to match, or `None` for all.
@@ -91,14 +91,13 @@ impl Filter {
     /// Returns whether a stored key matches the pattern. A malicious pattern can take milliseconds per key,
     /// so do not call this while holding a lock.
     pub fn matches_pattern(&self, key: &[u8]) -> bool {
-        let name = &key[Database::of(key).prefix().len()..];
-        self.pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, name))
+        self.pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, Database::strip(key)))
     }
 }
 
 impl From<Scope> for Filter {
     fn from(scope: Scope) -> Filter {
-        Filter { scope, slots: SlotSet::full(), kind: None, pattern: None }
+        Filter { scopes: vec![scope], slots: SlotSet::full(), kind: None, pattern: None }
     }
 }
 

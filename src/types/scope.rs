@@ -55,6 +55,11 @@ impl Database {
         Database::all().skip(1).find(|database| key.starts_with(database.prefix())).unwrap_or_default()
     }
 
+    /// Returns a stored key without its database prefix.
+    pub fn strip(key: &[u8]) -> &[u8] {
+        &key[Database::of(key).prefix().len()..]
+    }
+
     /// Returns the database number as an array index, which is less than [`Database::COUNT`].
     pub fn index(self) -> usize {
         self.0.into()

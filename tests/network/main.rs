@@ -8,5 +8,6 @@
 mod clocks;
 mod fault;
 mod memory;
+mod overload;
 mod schedules;
 mod table;

@@ -23,14 +23,15 @@ const OVERHEAD_BYTES: usize = 100;
 const BATCH: usize = 1000;
 
 /// A cgroup. It is removed on drop if all of its processes have exited.
-struct Cgroup {
+pub(crate) struct Cgroup {
     dir: PathBuf,
+    limit: &'static str,
     peak: &'static str,
 }
 
 impl Cgroup {
     /// Creates a cgroup with an optional memory limit, in bytes.
-    fn new(name: &str, bytes: Option<usize>) -> Cgroup {
+    pub(crate) fn new(name: &str, bytes: Option<usize>) -> Cgroup {
         let version_1 = Path::new("/sys/fs/cgroup/memory");
         let (parent, limit, peak) = match version_1.exists() {
             true => (version_1, "memory.limit_in_bytes", "memory.max_usage_in_bytes"),
@@ -38,21 +39,24 @@ impl Cgroup {
         };
         let dir = parent.join(format!("shoal-{name}-{}", std::process::id()));
         fs::create_dir(&dir).expect("cgroup should be created");
-        if let Some(bytes) = bytes {
-            fs::write(dir.join(limit), bytes.to_string()).expect("memory limit should be set");
-        }
-        Cgroup { dir, peak }
+        let cgroup = Cgroup { dir, limit, peak };
+        bytes.into_iter().for_each(|bytes| cgroup.set_limit(bytes));
+        cgroup
+    }
+
+    fn set_limit(&self, bytes: usize) {
+        fs::write(self.dir.join(self.limit), bytes.to_string()).expect("memory limit should be set");
     }
 
     /// Starts a node in this cgroup.
-    fn start(&self, id: &str, flags: &[&str]) -> Node {
+    pub(crate) fn start(&self, id: &str, flags: &[&str]) -> Node {
         let dir = self.dir.to_str().expect("cgroup path should be UTF-8");
         let command = ["sh", "-c", r#"echo $$ >"$0/cgroup.procs" && exec "$@""#, dir, &binary()];
         Node::start_with_command(&command, id, ([127, 0, 0, 1], 0).into(), flags)
     }
 
     /// Returns the peak memory usage of the cgroup.
-    fn peak_bytes(&self) -> usize {
+    pub(crate) fn peak_bytes(&self) -> usize {
         let text =
             fs::read_to_string(self.dir.join(self.peak)).expect("peak memory usage should be readable");
         text.trim().parse().expect("peak memory usage should be a number")
@@ -278,5 +282,16 @@ fn peak_memory_stays_within_the_startup_estimate() {
             Workload { nodes, limit_mib: None, flags, value_bytes, request_bytes, writers, sent_mib: 600 };
         let Outcome { peak_mib, estimate_mib, .. } = run(&workload);
         assert!(peak_mib <= estimate_mib);
+    }
+}
+
+#[test]
+fn store_follows_the_memory_limit_of_its_container() {
+    let cgroup = Cgroup::new("resize", Some(256 * MIB));
+    let node = cgroup.start("n1", &[]);
+    for (limit_mib, store_mib) in [(512, 321), (128, 80)] {
+        cgroup.set_limit(limit_mib * MIB);
+        let actual_mib = || node.metric("shoal_store_max_bytes") as usize / MIB;
+        assert!(poll(WAIT_TIMEOUT, || actual_mib() == store_mib), "{} MiB", actual_mib());
     }
 }

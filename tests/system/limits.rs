@@ -207,7 +207,7 @@ fn batch_fetches_remote_values_only_up_to_the_response_limit() {
 
 #[test]
 fn slow_clients_use_bounded_memory_and_do_not_block_small_requests() {
-    let flags = ["--max-body-memory", "96MiB", "--max-requests", "3", "--body-timeout", "5s"];
+    let flags = ["--max-body-memory", "192MiB", "--max-requests", "3", "--body-timeout", "5s"];
     let mut cluster = Cluster::start_with(1, &flags);
     let value = vec![b'x'; 8 << 20];
     assert_eq!(cluster[1].request("PUT", &key_path("long"), &[], &value).status, 204);
@@ -273,7 +273,7 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
     // budget.
     let memory_rejections = |node: &Node| refused(node, "head_memory") + refused(node, "body_memory");
     for (bytes, what, memory, kept_at_least) in
-        [(&head, "heads", "160MiB", 100), (&body, "bodies", "8MiB", 500)]
+        [(&head, "heads", "320MiB", 100), (&body, "bodies", "16MiB", 500)]
     {
         let mut cluster = Cluster::start_with(1, &["--max-body-memory", memory]);
         cluster[1].put("key", "value");
@@ -311,9 +311,9 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
 #[test]
 fn requests_waiting_for_an_owner_do_not_use_header_memory() {
     const CLIENTS: usize = 300;
-    // `--max-body-memory 16MiB` gives the node a 1 MiB budget for reading headers, enough for only 128 of
+    // `--max-body-memory 32MiB` gives the node a 1 MiB budget for reading headers, enough for only 128 of
     // these requests. Each of the 300 must release its header memory before it waits for the paused owner.
-    let mut cluster = Cluster::start_with(2, &["--max-body-memory", "16MiB"]);
+    let mut cluster = Cluster::start_with(2, &["--max-body-memory", "32MiB"]);
     cluster.stop(2);
     let (node, value) = (&cluster[1], vec![b'x'; 20 << 10]);
     std::thread::scope(|scope| {

@@ -28,6 +28,7 @@ mod logs;
 mod malformed_http;
 mod memory;
 mod mitm;
+mod overload;
 mod partition;
 mod poison;
 mod proxy;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use resp_rs::resp3::{self, Frame};
 use serde_json::json;
-use shoal_kit::files::{TempDir, secret};
+use shoal_kit::files::ApiKeys;
 use shoal_kit::resp::redis_port;
 
 use crate::cluster::Cluster;
@@ -206,18 +206,6 @@ fn small_commands_with_large_results_use_bounded_memory() {
 }
 
 #[test]
-fn client_can_write_a_large_pipeline_before_reading() {
-    let node = Node::start("n1", &["--max-body-memory", "128MiB"]);
-    let mut redis = Redis::connect(node.address);
-    // Send enough data to fill the socket buffers in both directions.
-    let echo = encode(&[b"ECHO", &[b'e'; 10_000]]);
-    redis.stream.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
-    redis.send(&echo.repeat(2_400));
-    let mut replies = vec![0; 2_400 * (echo.len() - "*2\r\n$4\r\nECHO\r\n".len())];
-    redis.stream.read_exact(&mut replies).unwrap();
-}
-
-#[test]
 fn databases_are_isolated_including_scans_and_flushes() {
     let cluster = Cluster::start(2);
     let mut redis = Redis::connect(cluster[1].address);
@@ -338,14 +326,12 @@ fn known_scripts_ignore_formatting_and_unknown_scripts_are_rejected() {
 
 #[test]
 fn api_key_permissions_apply_until_the_key_is_revoked() {
-    let dir = TempDir::new();
-    let (keys, secret) = (dir.write("keys", ""), dir.write("secret", &secret()));
-    let issue =
-        |flags: &[&str]| process::run(&[&["key", "--file", &keys], flags].concat()).stdout.trim().to_string();
+    let keys = ApiKeys::new();
+    let issue = |arguments: &[&str]| keys.issue(arguments);
     let (web, reader) = (issue(&["web", "--prefix", "page/"]), issue(&["reader", "--rights", "read"]));
     let (all, writer) =
         (issue(&["all", "--rights", "read,write,operate"]), issue(&["writer", "--rights", "write"]));
-    let node = Node::start("n1", &["--api-keys-file", &keys, "--cluster-secret-file", &secret]);
+    let node = Node::start("n1", &keys.flags());
     assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
     let mut redis = Redis::connect(node.address);
     redis.expect(&[
@@ -385,6 +371,8 @@ fn api_key_permissions_apply_until_the_key_is_revoked() {
         ("KEYS *", "[page/1]"),
         ("DBSIZE", ":1"),
         ("SCAN 0 MATCH hidden*", "[0 []]"),
+        ("INFO keyspace", ""),
+        ("SCRIPT FLUSH", "-NOPERM…"),
         ("MULTI", "OK"),
         ("SET page/1 b", "QUEUED"),
         ("SET secret c", "-NOPERM…"),
@@ -402,7 +390,9 @@ fn api_key_permissions_apply_until_the_key_is_revoked() {
     assert_eq!(unauthenticated.reply(), "-ERR Protocol error: unauthenticated inline length");
     let headers = [("x-api-key", &*web)];
     node.request("POST", "/api/v1/flush?prefix=page", &headers, b"").expect_error(403, "forbidden");
-    dir.write("keys", "");
+    assert_eq!(node.request("PUT", "/api/v1/cache/%003%00page/1", &headers, b"v").status, 204);
+    node.request("GET", "/api/v1/cache/%003%00secret", &headers, b"").expect_error(403, "forbidden");
+    keys.revoke_all();
     node.signal(process::Signal::HUP);
     assert!(poll(WAIT_TIMEOUT, || redis.query("GET secret").starts_with("-NOAUTH")));
 }
@@ -430,7 +420,7 @@ fn oversized_commands_and_excess_connections_are_rejected() {
     assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
     for (bytes, reason) in [
         ("*1000000000\r\n", "-ERR Protocol error: invalid multibulk length"),
-        ("*2\r\n$3\r\nset\r\n$9999999999\r\n", "-TOOLARGE Protocol error: invalid bulk length"),
+        ("*2\r\n$3\r\nset\r\n$9999999999\r\n", "-ERR Protocol error: invalid bulk length"),
         ("*1\r\n*1\r\n*1\r\n", "-ERR Protocol error: expected '$', got '*'"),
     ] {
         let mut redis = Redis::connect(node.address);

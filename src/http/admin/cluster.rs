@@ -93,7 +93,7 @@ pub(crate) async fn reload(State(edge): State<HttpEdge>) -> Result<Json<Value>, 
 
 /// `POST /admin/cluster/rebalance`
 pub(crate) async fn rebalance(State(edge): State<HttpEdge>) -> Result<Json<Value>, ApiError> {
-    let _in_flight = edge.begin()?;
+    let _in_flight = edge.tenants.operators.begin(1).await?;
     let report = edge.node.rebalance().await?;
     Ok(Json(json!({
         "message": "rebalance completed",
@@ -106,7 +106,7 @@ pub(crate) async fn rebalance(State(edge): State<HttpEdge>) -> Result<Json<Value
 /// `GET /admin/locate/{key}`
 pub(crate) async fn locate(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<Value>, ApiError> {
     let key = request::key(uri.path().strip_prefix("/admin/locate/").unwrap_or_default())?;
-    let _in_flight = edge.begin()?;
+    let _in_flight = edge.tenants.operators.begin(1).await?;
     let location = edge.node.locate(&key).await;
     let owners: Vec<_> =
         location.owners.iter().map(|(node_id, holds)| json!({"node_id": node_id, "holds": holds})).collect();

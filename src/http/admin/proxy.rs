@@ -74,7 +74,7 @@ pub(crate) async fn fetch(edge: &HttpEdge, member: &NodeId, uri: &Uri) -> Result
     if edge.node.members().get(member).is_none() {
         return Err(ApiError::not_a_member(member));
     }
-    let _in_flight = edge.begin()?;
+    let _in_flight = edge.tenants.operators.begin(1).await?;
     let (status, body) = edge.node.admin_request(member, &target).await?;
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
     let mut response = response::json(status, body);

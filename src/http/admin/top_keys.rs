@@ -76,12 +76,14 @@ pub(crate) async fn hot(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<V
 /// `GET /admin/largest-keys`: scans the entire store.
 pub(crate) async fn largest(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<Value>, ApiError> {
     let params = parse_params(&uri)?;
-    let _in_flight = edge.begin()?;
+    let scanning = edge.tenants.operators.begin_scan().await?;
     let local = edge
         .node
         .largest_keys(KEYS_MAX)
         .into_iter()
         .map(|(key, bytes)| Ranked::new(key.as_bytes(), bytes, &edge.node));
+    // Do not hold the lock while asking the other members, which may be waiting for this node in turn.
+    drop(scanning);
     let keys = rank(&edge.node, uri.path(), &params, local.collect(), |key| key.bytes as f64).await;
     Ok(Json(json!({"keys": keys, "timestamp": rfc3339(edge.node.clock.wall())})))
 }

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::{Extension, State};
 use axum::response::Response;
@@ -10,8 +9,6 @@ use bytes::Bytes;
 use hyper::StatusCode;
 use serde::de::{Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-use tokio::sync::Semaphore;
-use tokio::time::timeout;
 
 use super::rmw::{Delta, JsonRmw};
 use super::ttl::JsonTtl;
@@ -31,24 +28,10 @@ use crate::types::Condition;
 /// if JSON escaping doubles their size.
 pub(crate) const BODY_BYTES_MAX: usize = request::json_bytes_max(BATCH_BYTES_MAX / 2);
 
-/// Upper bound on the memory that one operation uses while it executes.
-const WORK_BYTES: usize = 4 << 10;
 /// Minimum size of one operation in a JSON request body, in bytes.
 const OPERATION_BYTES_MIN: usize = 20;
 /// Approximate size of one error in the response.
 const ERROR_BYTES: usize = 200;
-/// How long a batch waits to start when too many operations are already running. After this timeout, the
-/// batch fails with `overloaded`.
-const PERMIT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Returns how many operations can run at once, across all batches, within `--max-body-memory`. The result is
-/// at least `BATCH_OPERATIONS_MAX`, so that the largest batch can always run.
-///
-/// While that many operations are running, new batches wait. A waiting batch uses little memory, because it
-/// is not parsed yet.
-pub(crate) fn max_concurrent_operations(body_memory_bytes: usize) -> usize {
-    (body_memory_bytes / WORK_BYTES).clamp(BATCH_OPERATIONS_MAX, Semaphore::MAX_PERMITS)
-}
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -211,14 +194,11 @@ pub(crate) async fn serve(
     let started = edge.node.clock.now();
     let (head, body) = request.into_parts();
     request::check_is_json(&head.headers)?;
-    let bytes_max = BODY_BYTES_MAX.min(edge.limits.body_memory_bytes);
-    let (body, _held) = bodies::read(&edge.bodies, &head.headers, body, bytes_max).await?;
-    let _in_flight = edge.begin()?;
-    let operations = (body.len() / OPERATION_BYTES_MIN).clamp(1, BATCH_OPERATIONS_MAX) as u32;
-    let Ok(Ok(_permits)) = timeout(PERMIT_TIMEOUT, edge.batches.acquire_many(operations)).await else {
-        edge.node.metrics.refuse(Limit::BodyMemory);
-        return Err(ApiError::overloaded("node overloaded: too many batches in flight (--max-body-memory)"));
-    };
+    let (tenant, bytes_max) =
+        (edge.tenants.of(&principal), BODY_BYTES_MAX.min(edge.limits.body_memory_bytes / 2));
+    let (body, _held) = bodies::read(&tenant.bodies, &head.headers, body, bytes_max).await?;
+    // Wait before parsing, because the parsed operations take more memory than the body.
+    let _in_flight = tenant.begin((body.len() / OPERATION_BYTES_MIN).clamp(1, BATCH_OPERATIONS_MAX)).await?;
     let (parsed, count) = parse_body(&body, edge.value_bytes_max, &principal)?;
     // Free the raw body, but keep its memory reservation (`_held`) to cover the parsed operations.
     drop(body);
@@ -237,7 +217,7 @@ pub(crate) async fn serve(
         positions.push(parsed_item.map(|operation| operations.push(operation)));
     }
     let (operations, budget) =
-        (Arc::new(operations), Arc::new(edge.node.read_budget(edge.budgets.responses.clone())));
+        (Arc::new(operations), Arc::new(edge.node.read_budget(tenant.responses.clone())));
     let done = edge.node.perform_all(&operations, &budget).await?;
     let mut done = operations.iter().zip(done);
     let missing_result =

@@ -10,7 +10,7 @@ use hyper::http::request::Parts;
 use super::condition::{ReadConditions, Verdict};
 use super::rmw::JsonRmw;
 use super::{condition, json, reply, rmw, value};
-use crate::edge::{Denial, Principal, Routing};
+use crate::edge::{Denial, Principal, Routing, Tenant};
 use crate::http::shared::error::{ApiError, excerpt};
 use crate::http::shared::negotiation::Choice;
 use crate::http::shared::paths::{INTERNAL_PREFIX, PREFIX};
@@ -27,6 +27,7 @@ use crate::types::{ContentType, Entry, Key, Kind, UptimeMs};
 /// and with [`INTERNAL_PREFIX`] otherwise.
 pub(crate) async fn serve<B>(
     edge: &HttpEdge,
+    tenant: &Tenant,
     reach: Routing,
     principal: &Principal,
     head: Parts,
@@ -39,7 +40,7 @@ where
     let prefix = if reach == Routing::Cluster { PREFIX } else { INTERNAL_PREFIX };
     let result = match request::key(&head.uri.path()[prefix.len()..]) {
         Ok(key) => match check_rights(principal, &head.method, &key) {
-            Ok(()) => handle(edge, reach, key, (head, body), started).await,
+            Ok(()) => handle(edge, tenant, reach, key, (head, body), started).await,
             Err(denial) => Err(denial.into()),
         },
         Err(error) => Err(error),
@@ -58,6 +59,7 @@ fn check_rights(principal: &Principal, method: &Method, key: &Key) -> Result<(),
 
 async fn handle<B>(
     edge: &HttpEdge,
+    tenant: &Tenant,
     reach: Routing,
     key: Key,
     request: (Parts, B),
@@ -66,11 +68,11 @@ async fn handle<B>(
 where
     B: Body<Data = Bytes, Error: std::fmt::Display> + Unpin,
 {
-    let (operation, response_format, conditions) = parse_request(edge, reach, key, request).await?;
+    let (operation, response_format, conditions) = parse_request(edge, tenant, reach, key, request).await?;
     let conditions = conditions.as_deref();
     let is_wanted =
         |entry: &Entry| conditions.is_none_or(|expected| expected.evaluate(entry.version) == Verdict::Send);
-    let mut performed = edge.perform(&operation, reach, started, is_wanted).await?;
+    let mut performed = edge.perform(tenant, &operation, reach, started, is_wanted).await?;
     rmw::convert_to_read(&mut performed.done)?;
     let (done, now) = (&performed.done, performed.at.ms());
     if let Some(response) = check_preconditions(done, conditions, now)? {
@@ -78,7 +80,7 @@ where
     }
     Ok(match (&done.outcome, response_format) {
         (Outcome::Hit(entry), response_format) if entry.kind == Kind::Hash => {
-            Box::pin(hash_response(edge, &operation, done, entry, &response_format, now)).await?
+            Box::pin(hash_response(tenant, &operation, done, entry, &response_format, now)).await?
         }
         (Outcome::Hit(entry), ResponseFormat::Negotiated(accepted)) => {
             match negotiation::choose(&accepted, entry.content_type.as_ref().map(ContentType::as_str)) {
@@ -102,7 +104,7 @@ where
 ///
 /// The body is fully buffered and counts against the response memory budget.
 async fn hash_response(
-    edge: &HttpEdge,
+    tenant: &Tenant,
     operation: &Operation,
     done: &Done,
     entry: &Entry,
@@ -114,7 +116,7 @@ async fn hash_response(
     } else {
         Choice::Json
     };
-    let held = edge.budgets.responses.reserve(2 * entry.value.len()).await.map_err(NodeError::from)?;
+    let held = tenant.responses.reserve(2 * entry.value.len()).await.map_err(NodeError::from)?;
     let mut body = Vec::new();
     match choice {
         Choice::Json => json::write_body(&mut body, operation, done, now, None, None),
@@ -169,6 +171,7 @@ enum ResponseFormat {
 /// reuse the connection's read buffer.
 async fn parse_request<B>(
     edge: &HttpEdge,
+    tenant: &Tenant,
     reach: Routing,
     key: Key,
     (head, body): (Parts, B),
@@ -189,7 +192,7 @@ where
         }
         Method::PUT => {
             let format = request::format(&head.headers)?;
-            let (bytes_max, bodies) = (edge.value_bytes_max, &edge.bodies);
+            let (bytes_max, bodies) = (edge.value_bytes_max, &tenant.bodies);
             // Box the `new_value` future. Otherwise it would make this function's future larger for every
             // request, including GETs.
             let query = head.uri.query();
@@ -210,7 +213,7 @@ where
             let response_format = negotiation::accept_header(&head.headers)?
                 .map_or(ResponseFormat::Json, ResponseFormat::Negotiated);
             let (body, _) =
-                Box::pin(bodies::read(&edge.bodies, &head.headers, body, rmw::BODY_BYTES_MAX)).await?;
+                Box::pin(bodies::read(&tenant.bodies, &head.headers, body, rmw::BODY_BYTES_MAX)).await?;
             Ok((JsonRmw::parse(&body, key, condition::for_put(&head.headers)?)?, response_format, None))
         }
         other => {

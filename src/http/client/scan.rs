@@ -48,9 +48,10 @@ pub(crate) async fn serve(
     if !(1..=KEYS_MAX).contains(&limit) {
         return Err(ApiError::invalid(format!("invalid limit {limit}: must be between 1 and {KEYS_MAX}")));
     }
-    let _in_flight = edge.begin()?;
+    let tenant = edge.tenants.of(&principal);
+    let _scanning = tenant.begin_scan().await?;
     // Reserve memory for two full pages of keys: one for the members' responses, one for the merged result.
-    let held = edge.budgets.responses.reserve(2 * Listing::BYTES_MAX).await.map_err(NodeError::from)?;
+    let held = tenant.responses.reserve(2 * Listing::BYTES_MAX).await.map_err(NodeError::from)?;
     let page = edge.node.scan(&Scope::new(prefix.as_bytes()).into(), first, limit).await?;
     let body = block_in_place(|| {
         // Clients expect `keys` to be a list of strings, so non-UTF-8 keys go in a separate list.

@@ -17,6 +17,10 @@ export class Cluster extends EventTarget {
   base = location.origin;
   /** The API key. Kept only in memory, so that it is discarded when the page closes. */
   key = '';
+  /** The origin that may receive the key. It is cleared when that node is lost, because any process can take its port. */
+  trusted = location.origin;
+  /** Asks the operator whether an origin may receive the key. */
+  confirm = async () => false;
   addresses = [];
   /** Addresses of dead members. Another process may be listening there now. */
   dead = [];
@@ -28,6 +32,8 @@ export class Cluster extends EventTarget {
       return await this.#fetch(base, path, { method, signal: AbortSignal.timeout(timeout), ...options });
     } catch (error) {
       if (error instanceof HttpError) throw error;
+      // A slow node still has its port. If it dies instead, its event stream ends.
+      if (error.name !== 'TimeoutError') this.#distrust(base);
       await this.#failOver(base);
       if (method !== 'GET') throw error;
       return this.#fetch(this.base, path, { method, signal: AbortSignal.timeout(timeout), ...options });
@@ -42,11 +48,9 @@ export class Cluster extends EventTarget {
   async follow(onEvent) {
     for (;;) {
       const base = this.base;
-      try {
-        await this.#read(base, onEvent);
-      } catch (error) {
-        if (error instanceof HttpError) await sleep(1000);
-      }
+      const error = await this.#read(base, onEvent).catch((error) => error);
+      if (error instanceof HttpError) await sleep(1000);
+      else this.#distrust(base);
       await this.#failOver(base).catch(() => sleep(500));
     }
   }
@@ -72,6 +76,11 @@ export class Cluster extends EventTarget {
 
   async #fetch(base, path, { headers = {}, ...options }) {
     const { key } = this;
+    // Over HTTPS, the certificate proves that the process is a member.
+    if (key && base !== this.trusted && location.protocol !== 'https:') {
+      this.#askToTrust();
+      throw new HttpError(401, null);
+    }
     if (key) headers = { ...headers, authorization: `Bearer ${key}` };
     const response = await fetch(base + path, { headers, cache: 'no-store', credentials: 'omit', ...options });
     if (response.ok || response.status === 404 && path.startsWith('/api/v1/cache/')) return response;
@@ -84,6 +93,23 @@ export class Cluster extends EventTarget {
       this.dispatchEvent(new CustomEvent('rejected', { detail: body.message }));
     }
     throw new HttpError(response.status, body);
+  }
+
+  /** Sets the key, which the operator has entered for the connected node. */
+  unlock(key) {
+    Object.assign(this, { key, trusted: this.base });
+  }
+
+  #distrust(base) {
+    if (this.trusted === base) this.trusted = null;
+  }
+
+  #askToTrust() {
+    const { base } = this;
+    this.pendingQuestion ??= this.confirm(base).then((isConfirmed) => {
+      if (!isConfirmed) this.key = '';
+      else if (base === this.base) this.trusted = base;
+    }).finally(() => { this.pendingQuestion = null; });
   }
 
   /** Switches to a live member, unless another call already has. Probes all candidates concurrently. */

@@ -229,7 +229,7 @@ async function unlock() {
   unlock.isPrompting = true;
   const input = h('input', { type: 'password', id: 'api-key', required: true, autocomplete: 'off', 'aria-label': t('apiKey') });
   const entered = await showDialog(t(cluster.key ? 'wrongKey' : 'enterKey'), t('enter'), input);
-  if (entered) cluster.key = entered;
+  if (entered) cluster.unlock(entered);
   unlock.isPrompting = false;
 }
 
@@ -245,6 +245,7 @@ function applyLanguage(toggle) {
 }
 
 cluster.addEventListener('locked', unlock);
+cluster.confirm = (origin) => showDialog(t('confirmKey', origin), t('sendKey'));
 // If the node has no API keys configured, its error message explains how to get access.
 cluster.addEventListener('rejected', ({ detail }) => { if (!members.length) showHealth({ text: detail, status: 'unhealthy' }); });
 cluster.addEventListener('moved', ({ detail }) => {

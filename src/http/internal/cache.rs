@@ -18,5 +18,5 @@ where
     B: Body<Data = Bytes, Error: Display> + Unpin,
 {
     let (head, body) = request.into_parts();
-    keys::serve(edge, Routing::Local, principal, head, body).await
+    keys::serve(edge, &edge.tenants.operators, Routing::Local, principal, head, body).await
 }

@@ -48,7 +48,7 @@ pub(crate) async fn join(
     request: axum::extract::Request,
 ) -> Result<Json<Value>, ApiError> {
     let Join { node_id, address, .. } = read_json_body(&edge, request, "{\"node_id\", \"address\"}").await?;
-    let _in_flight = edge.begin()?;
+    let _in_flight = edge.tenants.operators.begin(1).await?;
     let node_id = parse_node_id(&node_id)?;
     let resolved = resolve(&host_port(&address).unwrap_or_default())
         .await
@@ -73,7 +73,7 @@ pub(crate) async fn leave(
     request: axum::extract::Request,
 ) -> Result<Json<Value>, ApiError> {
     let Leave { node_id, .. } = read_json_body(&edge, request, "{\"node_id\"}").await?;
-    let _in_flight = edge.begin()?;
+    let _in_flight = edge.tenants.operators.begin(1).await?;
     let node_id = parse_node_id(&node_id)?;
     edge.node
         .remove(&node_id)
@@ -105,6 +105,6 @@ async fn read_json_body<T: serde::de::DeserializeOwned>(
 ) -> Result<T, ApiError> {
     let (head, body) = request.into_parts();
     request::check_is_json(&head.headers)?;
-    let (body, _) = bodies::read(&edge.bodies, &head.headers, body, 16 << 10).await?;
+    let (body, _) = bodies::read(&edge.tenants.operators.bodies, &head.headers, body, 16 << 10).await?;
     request::parse_json(&body, expected)
 }

@@ -114,25 +114,13 @@ pub(crate) fn too_large(bytes: usize, bytes_max: usize) -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-    use std::time::Duration;
-
     use futures_util::{FutureExt, StreamExt};
     use http_body_util::{Full, StreamBody};
     use hyper::body::Frame;
 
     use super::*;
-    use crate::edge::MemoryBudgets;
-    use crate::telemetry::Metrics;
-    use crate::types::NodeId;
 
     const LARGE: usize = 20 << 10;
-
-    fn bodies() -> (Arc<MemoryBudgets>, BodyLimiter) {
-        let metrics = Metrics::new(&NodeId::parse("test").unwrap());
-        let account = Arc::new(MemoryBudgets::new(2 * LARGE, 12 << 10, &metrics));
-        (account.clone(), BodyLimiter::new(Duration::from_secs(10), account, metrics))
-    }
 
     async fn read_whole<B>(bodies: &BodyLimiter, body: B) -> Result<Bytes, ApiError>
     where
@@ -145,7 +133,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn small_body_is_counted_only_while_incomplete() {
-        let (account, bodies) = bodies();
+        let bodies = BodyLimiter::for_test(2 * LARGE, 12 << 10);
         let chunk = |bytes: usize| Ok::<_, std::io::Error>(Frame::data(Bytes::from(vec![1; bytes])));
         let slow = || {
             let pending = futures_util::stream::iter([chunk(12 << 10)]);
@@ -158,7 +146,10 @@ mod tests {
             pending.iter_mut().all(|body| body.now_or_never().is_none()),
             "incomplete bodies should be pending"
         );
-        let held = || [account.small_bodies.reserved_bytes() >> 10, account.bodies.reserved_bytes() >> 10];
+        let held = || {
+            [bodies.buffers.reserved_bytes(), bodies.reserved_bytes() - bodies.buffers.reserved_bytes()]
+                .map(|bytes| bytes >> 10)
+        };
         assert_eq!(held(), [12, 36]);
         let whole = read_whole(&bodies, Full::new(Bytes::from(vec![1; 12 << 10]))).await;
         assert!(whole.is_ok(), "a fully received body should need no reservation");

@@ -34,8 +34,6 @@ pub(crate) struct HttpEdge {
     /// Configuration for connections that are upgraded to node-to-node links.
     pub(crate) link: Arc<LinkConfig>,
     pub(crate) event_streams: Arc<Semaphore>,
-    /// The semaphore that limits concurrent batch operations. Each operation holds one permit.
-    pub(crate) batches: Arc<Semaphore>,
     pub(crate) log_limiter: Arc<LogLimiter<LogKind>>,
 }
 
@@ -55,14 +53,7 @@ pub(crate) enum LogKind {
 }
 
 impl HttpEdge {
-    /// Creates the handler state. `batch_operations` is the maximum number of in-flight operations across all
-    /// batches.
-    pub(crate) fn new(
-        edge: Edge,
-        config: &HttpConfig,
-        link: LinkConfig,
-        batch_operations: usize,
-    ) -> HttpEdge {
+    pub(crate) fn new(edge: Edge, config: &HttpConfig, link: LinkConfig) -> HttpEdge {
         let streams = edge.limits.event_streams;
         HttpEdge {
             edge,
@@ -70,7 +61,6 @@ impl HttpEdge {
             process_bytes_max: config.process_bytes_max,
             link: Arc::new(link),
             event_streams: Arc::new(Semaphore::new(streams)),
-            batches: Arc::new(Semaphore::new(batch_operations)),
             log_limiter: Arc::default(),
         }
     }

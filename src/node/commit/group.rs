@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::confirm::{self, Commit};
 use super::queue::{Group, OwnerResult, Waiter};
-use crate::commands::{Abort, Txn, Write};
+use crate::commands::{Abort, Flags, ReplySize, Txn, Write};
 use crate::node::local::is_late;
 use crate::node::message::{Refusal, RequestContext};
 use crate::node::recent::Decision;
@@ -219,7 +219,7 @@ fn evaluate(group: &mut Group, now: UptimeMs) -> Evaluated {
                 true => Err(Refusal::Outdated(group.node.local.latest_version())),
                 false => apply(waiter, &mut txn),
             };
-            if let Err(refusal @ Refusal::TooLarge(_)) = result {
+            if let Err(refusal @ (Refusal::TooLarge(_) | Refusal::NeedsMemory(_))) = result {
                 return Some(refusal);
             }
             let is_written = result.is_ok() && txn.changed_keys() > 0;
@@ -250,8 +250,8 @@ fn is_outdated(waiter: &Waiter, held: &[(Key, Held)], now: UptimeMs) -> bool {
         && !is_injected("late-write-is-fresh")
 }
 
-/// Applies one operation to `txn`. After [`Refusal::TooLarge`], `txn` must be discarded. Any other refusal
-/// leaves it unchanged.
+/// Applies one operation to `txn`. After [`Refusal::TooLarge`] or [`Refusal::NeedsMemory`], `txn` must be
+/// discarded. Any other refusal leaves it unchanged.
 fn apply(waiter: &Waiter, txn: &mut Txn) -> OwnerResult {
     let aborted = |abort| match abort {
         Abort::ConditionFailed(reason) => Refusal::PreconditionFailed(reason),
@@ -261,6 +261,13 @@ fn apply(waiter: &Waiter, txn: &mut Txn) -> OwnerResult {
     let (new, condition) = match &waiter.operation {
         Operation::Run(program) => {
             let replies = program.run(txn, id).map_err(aborted)?;
+            // Once a write is committed, its coordinator can no longer refuse it for lack of memory.
+            if program.has(Flags::DATA) && program.has(Flags::WRITE) {
+                let bytes = ReplySize::of(&replies).value_bytes;
+                if bytes > program.reserved_bytes.max(SMALL_VALUE_BYTES) {
+                    return Err(Refusal::NeedsMemory(bytes));
+                }
+            }
             return Ok(Outcome::Ran { replies, is_written: txn.changed_keys() > 0 });
         }
         Operation::Put(_, new, condition) => (Some(new), condition),

@@ -1,5 +1,5 @@
 //! Background expiry: frees the memory of expired and flushed records. Reads never return such records, even
-//! before they are freed.
+//! before they are freed. Also applies a change of the store's memory budget.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -41,6 +41,10 @@ pub(crate) async fn run(node: Node) {
         if store.has_reads() {
             node.local.reads_queued.notify_one();
         }
+        repeat(|| {
+            store.resize(node.clock.uptime_ms()).map(|evicted| node.local.count_evicted(evicted)).and(Some(1))
+        })
+        .await;
         let sweep = |sweep, visits_max| store.sweep(sweep, visits_max, node.clock.uptime_ms());
         repeat(|| (!sweep(Sweep::Dense, STEP_RECORDS)).then_some(1)).await;
         sweep(Sweep::All, SPARSE_VISITS_PER_TICK);

@@ -119,10 +119,15 @@ impl Node {
                 let mut done = Vec::with_capacity(chain.len());
                 for index in chain {
                     let operation = &operations[index];
-                    done.push((
-                        index,
-                        read.bounded(operation, node.perform_with_deadline(operation, deadline)).await,
-                    ));
+                    let performed = async {
+                        match node.perform_with_deadline(operation, deadline).await {
+                            Err(NodeError::NeedsMemory(bytes)) => {
+                                Box::pin(node.perform_with_memory(operation, bytes, &read)).await
+                            }
+                            result => result,
+                        }
+                    };
+                    done.push((index, read.bounded(operation, performed).await));
                 }
                 Results { done, misses: Vec::new() }
             })));

@@ -30,7 +30,7 @@ use crate::node::message::{Reply, Request};
 use crate::node::recent::BaseVersion;
 use crate::node::{Node, NodeError};
 use crate::ring::Fingerprint;
-use crate::types::{Flush, Flushes, NodeId, Scope, Version, is_injected};
+use crate::types::{Flush, FlushQuota, Flushes, NodeId, Scope, Version, is_injected};
 
 /// How long the coordinator waits for a member's response in each round of a flush.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(400);
@@ -44,10 +44,10 @@ impl Node {
     ///   [`NodeError::Undecided`]: nothing was flushed.
     /// - [`NodeError::ForwardFailed`]: some nodes may have applied the flush. If any did, it eventually
     ///   spreads to all nodes.
-    pub async fn flush(&self, scopes: Vec<Scope>) -> Result<(), NodeError> {
+    pub async fn flush(&self, scopes: Vec<Scope>, quota: &FlushQuota<'_>) -> Result<(), NodeError> {
         let deadline = self.deadline();
         self.check_admitted(deadline).await?;
-        self.check_flush_capacity(&scopes)?;
+        self.check_flush_capacity(&scopes, quota)?;
         let (mut backoff, mut may_be_applied) = (Backoff::until(deadline), false);
         loop {
             if !may_be_applied {
@@ -58,7 +58,7 @@ impl Node {
             let newest = self.broadcast_round(prepare.clone(), deadline).await;
             // The store can track only a limited number of flushes. Check that limit again, because
             // concurrent flushes may have started since the first check.
-            let capacity = self.check_flush_capacity(&scopes);
+            let capacity = self.check_flush_capacity(&scopes, quota);
             if let (Some(newest), Ok(())) = (newest, &capacity) {
                 let commit = FlushRound { version: Some(self.next_version_after(newest)), ..prepare };
                 may_be_applied = true;
@@ -86,15 +86,14 @@ impl Node {
     }
 
     /// Checks that the store can track a flush of `scopes` in addition to the flushes already in progress.
-    fn check_flush_capacity(&self, scopes: &[Scope]) -> Result<(), NodeError> {
+    fn check_flush_capacity(&self, scopes: &[Scope], quota: &FlushQuota<'_>) -> Result<(), NodeError> {
         let (bytes, limit) =
             (scopes.iter().map(|scope| scope.prefix().len()).max(), Flushes::PREFIX_BYTES_MAX);
         if let Some(bytes) = bytes.filter(|bytes| *bytes > limit) {
             return Err(NodeError::TooLarge(format!("prefix too long: {bytes} bytes (limit {limit})")));
         }
-        let mut all = self.local.flush_barriers.scopes(self.clock.uptime_ms());
-        all.extend(scopes.iter().cloned());
-        let has_capacity = self.local.store.flushes().has_capacity_for(&Vec::from_iter(all));
+        let in_progress = self.local.flush_barriers.scopes(self.clock.uptime_ms());
+        let has_capacity = self.local.store.flushes().has_capacity_for(scopes, &in_progress, quota);
         has_capacity.then_some(()).ok_or(NodeError::TooManyFlushes)
     }
 

@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 use super::route::Routed;
 use crate::link::BATCH_BYTES_MAX;
 use crate::node::{Done, Node, NodeError, Operation};
-use crate::runtime::{MemoryBudget, MemoryPermit};
+use crate::runtime::{Account, MemoryPermit, SMALL_VALUE_BYTES};
 
 /// The concurrency limit, per batch, for reads that are executed as individual requests.
 const CONCURRENT_READS_MAX: usize = 16;
@@ -25,8 +25,10 @@ const READ_BYTES_MIN: usize = 4 << 20;
 /// Tracks how many bytes one batch has read, and holds the memory reserved for those values. Dropping the
 /// budget releases the memory.
 pub struct ReadBudget {
-    memory: Arc<MemoryBudget>,
+    memory: Account,
     held: Mutex<MemoryPermit>,
+    /// Held while waiting for memory, so that one part of a batch never waits for the overdraft of another.
+    growing: tokio::sync::Mutex<()>,
     bytes_max: usize,
     /// The total size of the values read so far.
     bytes: AtomicUsize,
@@ -46,23 +48,29 @@ impl ReadBudget {
     /// requests to release memory.
     ///
     /// # Errors
-    /// Returns an error if [`MemoryBudget::reserve`] fails.
+    /// Returns an error if [`Account::reserve`] fails.
     pub async fn hold(&self, bytes: usize) -> Result<(), NodeError> {
-        if !self.try_hold(bytes) {
-            let more = self.memory.reserve(bytes).await?;
-            self.held.lock().merge(more);
+        if self.try_hold(bytes) {
+            return Ok(());
         }
+        let _growing = self.growing.lock().await;
+        let mut held = std::mem::take(&mut *self.held.lock());
+        let total = held.bytes() + bytes;
+        let charged = self.memory.charge(&mut held, total).await;
+        self.held.lock().merge(held);
+        charged?;
         Ok(())
     }
 
     /// Reserves an additional `bytes` bytes of memory without waiting. Returns `false` if not enough is
     /// available.
     pub(crate) fn try_hold(&self, bytes: usize) -> bool {
-        if bytes == 0 {
+        if bytes <= SMALL_VALUE_BYTES {
             return true;
         }
         let mut held = self.held.lock();
-        held.is_unbounded() || self.memory.try_reserve(bytes).map(|more| held.merge(more)).is_some()
+        let total = held.bytes() + bytes;
+        self.memory.try_charge(&mut held, total)
     }
 
     /// Transfers `bytes` bytes of the reserved memory to the caller and releases the rest.
@@ -111,10 +119,7 @@ impl ReadBudget {
         let (done, _) = perform.await?;
         let bytes = done.outcome.value_bytes();
         if operation.is_write() {
-            // The write has already been applied, so report success even if there is no memory for its
-            // result. In that case, count the result as larger than `bytes_max`, so that the batch reads no
-            // more values.
-            let bytes = self.hold(bytes).await.map_or(self.bytes_max + 1, |()| bytes);
+            // The write has been applied, so it must not fail. Its memory was reserved beforehand.
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             return Ok(done);
         }
@@ -144,9 +149,36 @@ impl Node {
     /// Creates the read budget for one batch. Memory for the values that the batch reads is reserved from
     /// `memory`.
     #[must_use]
-    pub fn read_budget(&self, memory: Arc<MemoryBudget>) -> ReadBudget {
+    pub fn read_budget(&self, memory: Account) -> ReadBudget {
         let (bytes_max, in_flight) = (self.batch_read_bytes_max(), Semaphore::new(CONCURRENT_READS_MAX));
-        ReadBudget { memory, held: Mutex::default(), bytes_max, bytes: AtomicUsize::new(0), in_flight }
+        let (held, growing, bytes) = Default::default();
+        ReadBudget { memory, held, growing, bytes_max, bytes, in_flight }
+    }
+
+    /// Retries a write that failed with [`NodeError::NeedsMemory`], after reserving those `bytes` in `memory`.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub async fn perform_with_memory(
+        &self,
+        operation: &Operation,
+        mut bytes: usize,
+        memory: &ReadBudget,
+    ) -> Routed {
+        let (mut operation, mut reserved) = (operation.clone(), 0);
+        // The value may grow in the meantime, so the later attempts reserve more than the last one needed.
+        for factor in [1, 2, 4] {
+            memory.hold(factor * bytes - reserved).await?;
+            reserved = factor * bytes;
+            if let Operation::Run(program) = &mut operation {
+                Arc::make_mut(program).reserved_bytes = reserved;
+            }
+            match self.perform_with_deadline(&operation, self.deadline()).await {
+                Err(NodeError::NeedsMemory(more)) => bytes = more.max(bytes),
+                result => return result,
+            }
+        }
+        Err(NodeError::NeedsMemory(bytes))
     }
 
     /// Returns the maximum total size of the values that a batch may read. The limit is the greater of the

@@ -277,7 +277,9 @@ impl Node {
                 // retried create-if-absent would fail because its own first attempt created the key. Whenever
                 // that is possible, the next arm reports an unknown outcome instead.
                 Err(Failure::Permanent(
-                    error @ (NodeError::PreconditionFailed(_) | NodeError::TooLarge(_)),
+                    error @ (NodeError::PreconditionFailed(_)
+                    | NodeError::TooLarge(_)
+                    | NodeError::NeedsMemory(_)),
                 )) if !may_be_applied_elsewhere => {
                     return Err(error);
                 }

@@ -47,7 +47,9 @@ pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
         sections.extend(statistics(call.session.shared));
     }
     sections.retain(|(name, _)| wants_all || is_requested(name));
-    if !has_statistics || call.session.port == Port::Sentinel || !wants_all && !is_requested("keyspace") {
+    // A key with prefixes must not learn how many keys the others have.
+    let has_keyspace = has_statistics && principal.prefixes().is_empty();
+    if !has_keyspace || call.session.port == Port::Sentinel || !wants_all && !is_requested("keyspace") {
         return reply(render(&sections));
     }
     let (node, slots) = (call.session.shared.edge.node.clone(), keyspace::slots(call));

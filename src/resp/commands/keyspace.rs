@@ -4,10 +4,7 @@
 //! authorized to read or write. On the Redis Cluster port, commands that list or count keys cover only the
 //! slots that this node advertises, because cluster clients combine the replies from all nodes.
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use tokio::time::Instant;
 
 use super::{Call, Plan, Planned, reply};
 use crate::commands::{Error, Reply};
@@ -15,7 +12,7 @@ use crate::node::NodeError;
 use crate::resp::Port;
 use crate::resp::error::ErrorExt;
 use crate::resp::requester::Requester;
-use crate::runtime::{MemoryPermit, block_in_place};
+use crate::runtime::MemoryPermit;
 use crate::security::Right;
 use crate::types::{
     Database, Filter, Key, Kind, Listing, Position, Scope, Slot, SlotSet, glob, integer, splitmix,
@@ -25,9 +22,6 @@ use crate::types::{
 /// requires a request to every member. Redis defines `COUNT` as a hint, so the requested count can be clamped
 /// to this range.
 const PAGE_KEYS: [usize; 2] = [1000, 50_000];
-/// The time limit for matching a pattern against one page of keys. A malicious pattern can take milliseconds
-/// per key.
-const MATCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The per-key memory overhead in a reply.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
@@ -40,8 +34,13 @@ pub(super) fn count(call: &Call<'_, '_>, slots: SlotSet) -> Planned {
     let requester = call.requester()?;
     let scopes = scopes(&requester, Right::Read, call.session.database)?;
     Plan::sequential(async move {
-        let (_in_flight, mut keys) = (requester.edge.begin()?, 0);
+        let (_in_flight, mut keys) = (requester.tenant.begin(1).await?, 0);
         for scope in scopes {
+            // Anything but a whole database is counted by a scan.
+            let _scanning = match scope.as_database() {
+                Some(_) => None,
+                None => Some(requester.tenant.begin_scan().await?),
+            };
             keys += requester.edge.node.count(scope, slots.clone()).await.map_err(Error::for_read)?;
         }
         Ok(Reply::Integer(keys as i64))
@@ -164,7 +163,7 @@ fn flush(call: &Call<'_, '_>, scopes: Vec<Scope>) -> Planned {
     if !matches!((call.len(), &*call.keyword(1)), (1, _) | (2, "async" | "sync")) {
         return Err(Error::SYNTAX);
     }
-    let (Requester { edge, principal }, caller) = (call.requester()?, call.session.caller.clone());
+    let (Requester { edge, principal, .. }, caller) = (call.requester()?, call.session.caller.clone());
     Plan::sequential(async move {
         edge.flush(scopes, &principal, &caller).await.inspect_err(|error| edge.count_failure(error))?;
         Ok(Reply::OK)
@@ -194,9 +193,6 @@ pub(super) fn slots(call: &Call<'_, '_>) -> SlotSet {
 pub(super) struct Search {
     requester: Requester,
     database: Database,
-    /// The pattern to match on this node. `None` if the pattern is `*`, or if the keys' owners do the
-    /// matching (see `filter.pattern`).
-    pattern: Option<Box<[u8]>>,
     filter: Filter,
     pub(super) found: Vec<Bytes>,
     bytes: usize,
@@ -211,63 +207,38 @@ impl Search {
         if pattern.len() > glob::BYTES_MAX {
             return Err(Error::too_large(format!("pattern too long: limit is {} bytes", glob::BYTES_MAX)));
         }
-        // Narrow the scan to the pattern's literal prefix (`user:` for `user:*`). Never scan a prefix that the
-        // client has no access to: the number of pages would reveal whether it has keys. To return an empty
-        // result in that case, scan one of the client's own prefixes instead.
+        // Narrow the scan to the pattern's literal prefix (`user:` for `user:*`). The owners must match only keys
+        // that the client may read. Otherwise, the cursors would reveal something about the others.
         let wanted = database.scope(glob::prefix(pattern));
-        let within: Vec<&Scope> = granted.iter().filter(|scope| wanted.contains(scope)).collect();
-        let scope = match within[..] {
-            [only] => only.clone(),
-            [] if !granted.iter().any(|scope| scope.contains(&wanted)) => granted[0].clone(),
-            _ => wanted,
+        let scopes = match granted.iter().any(|scope| scope.contains(&wanted)) {
+            true => vec![wanted],
+            false => {
+                granted.into_iter().filter(|scope| scope.prefix().starts_with(wanted.prefix())).collect()
+            }
         };
-        // Send the pattern to the owners only if the client may read every key in the scope. When the owners
-        // do the filtering, the returned cursor depends on which keys matched. By trying patterns and
-        // comparing cursors, a client could work out the names of forbidden keys.
-        let pattern = (pattern != b"*").then(|| pattern.into());
-        let is_readable = granted.iter().any(|granted| granted.contains(&scope));
-        let (theirs, pattern) = if is_readable { (pattern, None) } else { (None, pattern) };
-        let filter = Filter { scope, slots: slots(call), kind: None, pattern: theirs };
-        Ok(Search {
-            requester,
-            database,
-            pattern,
-            filter,
-            found: Vec::new(),
-            bytes: 0,
-            held: MemoryPermit::default(),
-        })
+        let filter = Filter {
+            scopes,
+            slots: slots(call),
+            kind: None,
+            pattern: (pattern != b"*").then(|| pattern.into()),
+        };
+        Ok(Search { requester, database, filter, found: Vec::new(), bytes: 0, held: MemoryPermit::default() })
     }
 
-    /// Fetches one page of keys and appends the matching ones to `found`. Returns the position of the next
-    /// page, if any.
+    /// Fetches one page of keys and appends them to `found`. Returns the position of the next page, if any.
     async fn page(&mut self, first: Position, keys_max: usize) -> Result<Option<Position>, Error> {
-        let Requester { edge, principal } = &self.requester;
-        let _in_flight = edge.begin()?;
+        let Requester { edge, tenant, .. } = &self.requester;
+        let _scanning = tenant.begin_scan().await?;
         // Reserve memory for two more pages of keys: one for the members' responses, and one for the merged
         // result.
         let capacity = self.bytes + 2 * Listing::BYTES_MAX.min(keys_max * Key::STORED_BYTES_MAX);
-        edge.budgets.responses.grow(&mut self.held, capacity).await.map_err(NodeError::from)?;
+        tenant.responses.grow(&mut self.held, capacity).await.map_err(NodeError::from)?;
         let page = edge.node.scan(&self.filter, first, keys_max).await.map_err(Error::for_read)?;
-        let names = page.keys().filter_map(|key| key.strip_prefix(self.database.prefix()));
-        let (names, deadline) = (
-            names.filter(|name| principal.check_prefix(Right::Read, name).is_ok()),
-            Instant::now() + MATCH_TIMEOUT,
-        );
-        let matching: Vec<&[u8]> = match &self.pattern {
-            None => names.collect(),
-            Some(pattern) => block_in_place(|| {
-                let in_time = names.take_while(|_| Instant::now() < deadline);
-                in_time.filter(|name| glob::matches(pattern, name)).collect()
-            }),
-        };
-        if self.pattern.is_some() && Instant::now() >= deadline {
-            return Err(Error::new("pattern matching timed out; use a simpler pattern or a lower COUNT"));
-        }
-        for name in matching {
+        for name in page.keys().filter_map(|key| key.strip_prefix(self.database.prefix())) {
             self.bytes += name.len() + KEY_OVERHEAD_BYTES;
             self.found.push(Bytes::copy_from_slice(name));
         }
+        self.held = std::mem::take(&mut self.held).shrink_to(self.bytes);
         Ok(page.end())
     }
 
@@ -289,7 +260,7 @@ impl Search {
     /// sent.
     fn into_replies(mut self) -> Vec<Reply> {
         if let Some(last) = self.found.last_mut() {
-            *last = self.held.shrink_to(self.bytes).attach_to(std::mem::take(last));
+            *last = self.held.attach_to(std::mem::take(last));
         }
         self.found.into_iter().map(Reply::Bulk).collect()
     }

@@ -109,7 +109,8 @@ pub(super) fn script(call: &mut Call<'_, '_>) -> Planned {
         }
         ("flush", 2 | 3) => {
             let requester = call.session.requester()?;
-            requester.principal.check_any(Right::Write).map_err(|denial| requester.deny(&denial))?;
+            // All API keys share the scripts, so a key with prefixes must not remove them.
+            requester.principal.check_name(Right::Write, b"").map_err(|denial| requester.deny(&denial))?;
             loaded.lock().clear();
             reply(Reply::OK)
         }

@@ -10,7 +10,6 @@ use super::data::on_key;
 use super::{Call, Class, Plan, Planned, Spec, plan_now, reply};
 use crate::commands::{self, Error, Program, Reply};
 use crate::node::{Operation, Outcome};
-use crate::resp::error::CommandResult;
 use crate::resp::exec::{Effects, Exec};
 use crate::resp::parser::Command;
 use crate::resp::requester::Requester;
@@ -19,6 +18,9 @@ use crate::types::{Condition, Key, Slot, SlotSet, UnixMs, Version};
 
 /// The memory overhead of each watched key. A hash table that has just grown is 7/16 full.
 const WATCH_OVERHEAD_BYTES: usize = size_of::<(Key, Option<Version>)>() * 16 / 7;
+
+/// The memory overhead of each queued command, in a vector that may have just doubled.
+const QUEUE_OVERHEAD_BYTES: usize = 3 * size_of::<(&Spec, Command)>() / 2;
 
 /// The transaction state of one connection.
 #[derive(Default)]
@@ -29,6 +31,8 @@ pub(crate) struct Transaction {
     has_failed: bool,
     watched: Watched,
     queued_bytes: usize,
+    /// The additional memory that the queued commands take once `EXEC` has arrived.
+    execution_bytes: usize,
     /// The time by which the client must finish sending a large transaction.
     pub(crate) deadline: Option<Instant>,
 }
@@ -56,21 +60,28 @@ impl Transaction {
         self.bytes() > SMALL_VALUE_BYTES
     }
 
-    /// Records that a command was rejected, so that `EXEC` aborts the open transaction.
-    pub(crate) fn fail(&mut self) {
-        self.has_failed |= self.is_open();
+    pub(crate) fn execution_bytes(&self) -> usize {
+        self.execution_bytes
     }
 
-    pub(super) fn queue(&mut self, spec: &'static Spec, command: Command, bytes_max: usize) -> CommandResult {
-        if self.bytes() + command.memory_bytes() > bytes_max {
-            self.fail();
-            return Err(Error::too_large(format!(
-                "transaction too large: queued commands are limited to {bytes_max} bytes"
-            )));
+    /// Records that a command was rejected, so that `EXEC` aborts the open transaction. Frees its commands.
+    pub(crate) fn fail(&mut self) {
+        if self.is_open() {
+            *self = Transaction::failed();
         }
-        self.queued_bytes += command.memory_bytes();
-        self.queued.get_or_insert_default().push((spec, command.detached()));
-        Ok(Reply::status("QUEUED"))
+    }
+
+    /// Returns an open transaction that `EXEC` will abort.
+    pub(crate) fn failed() -> Transaction {
+        Transaction { queued: Some(Vec::new()), has_failed: true, ..Transaction::default() }
+    }
+
+    pub(super) fn queue(&mut self, spec: &'static Spec, command: Command, execution_bytes: usize) {
+        if !self.has_failed {
+            self.queued_bytes += command.memory_bytes() + QUEUE_OVERHEAD_BYTES;
+            self.execution_bytes += execution_bytes;
+            self.queued.get_or_insert_default().push((spec, command.detached()));
+        }
     }
 
     /// Adds watched keys. A key that is already watched keeps its original version.
@@ -218,14 +229,8 @@ fn end(call: &mut Call<'_, '_>) -> Result<Transaction, Error> {
 }
 
 pub(super) fn watch(call: &mut Call<'_, '_>) -> Planned {
-    let (transaction, bytes_max) = (&call.session.transaction, call.session.command_limits().command_bytes);
-    if transaction.is_open() {
+    if call.session.transaction.is_open() {
         return Err(Error::new("WATCH inside MULTI is not allowed"));
-    }
-    if transaction.bytes() + call.command.memory_bytes() > bytes_max {
-        return Err(Error::too_large(format!(
-            "too many watched keys: their total size is limited to {bytes_max} bytes"
-        )));
     }
     (1..call.len()).map(|index| call.key(index)).collect::<Result<_, _>>().map(Plan::Watch)
 }

@@ -30,6 +30,11 @@ impl TcpListener {
         }))
     }
 
+    /// Returns the real socket, or `None` if the listener is simulated.
+    pub(crate) fn as_real(&self) -> Option<&net::TcpListener> {
+        if let Either::Left(listener) = &self.0 { Some(listener) } else { None }
+    }
+
     /// Accepts an incoming connection.
     ///
     /// # Errors

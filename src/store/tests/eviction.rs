@@ -21,6 +21,23 @@ fn offer(number: usize, used_at: UptimeMs) -> Summary {
 }
 
 #[test]
+fn store_follows_its_budget_down_and_up() {
+    let (store, now) = (Store::new(config(4 << 20, 1000)), NOW + 60_000);
+    let fill = |numbers: std::ops::Range<usize>| {
+        numbers.for_each(|number| _ = put_at(&store, number, entry(1, 100), NOW + number as u64));
+    };
+    fill(0..30_000);
+    let before = store.len();
+    store.set_bytes_max(2 << 20);
+    let evicted: usize = std::iter::from_fn(|| store.resize(now)).map(|evicted| evicted.entries).sum();
+    assert!(store.bytes() <= 2 << 20 && evicted == before - store.len() && holds(&store, 27_000..30_000));
+    store.set_bytes_max(8 << 20);
+    while store.resize(now).is_some() {}
+    fill(30_000..60_000);
+    assert!(store.bytes() > 5 << 20, "{}", store.bytes());
+}
+
+#[test]
 fn recently_used_entries_survive_eviction() {
     let store = store(16 << 20);
     let mut writes = 0;

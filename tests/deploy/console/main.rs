@@ -5,6 +5,9 @@
 mod browser;
 
 use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::sync::mpsc;
 
 use browser::Browser;
 use shoal_kit::cluster::Cluster;
@@ -128,4 +131,35 @@ fn console_prompts_for_api_key_and_rejects_a_wrong_one() {
         width.as_f64().is_some_and(|width| width <= 0.0),
         "the page overflows a phone screen by {width} pixels"
     );
+}
+
+#[test]
+fn console_does_not_send_the_key_to_whoever_takes_the_port() {
+    let dir = TempDir::new();
+    let access = |name: &str| dir.path(name).display().to_string();
+    assert_eq!(run(&["init", &access("")]).code, 0);
+    let flags = ["--cluster-secret-file", &access("cluster-secret"), "--api-keys-file", &access("api-keys")];
+    let mut node = Node::start("n1", &flags);
+    let key = fs::read_to_string(access("admin-key")).expect("key file should be readable");
+    let page = Browser::open(&format!("http://{}/console", node.address), (800, 800));
+    page.wait_for("#dialog", "This cluster requires an API key");
+    page.press(&format!("{}\u{e007}", key.trim()));
+    page.wait_for("#health", "The node is healthy");
+    node.process().kill();
+    let (impostor, (sender, requests)) =
+        (TcpListener::bind(node.address).expect("port should be free"), mpsc::channel());
+    std::thread::spawn(move || {
+        for mut stream in impostor.incoming().flatten() {
+            let mut request = [0; 4096];
+            let bytes = stream.read(&mut request).unwrap_or_default();
+            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 2\r\n\r\n{}");
+            let _ = sender.send(String::from_utf8_lossy(&request[..bytes]).into_owned());
+        }
+    });
+    page.wait_for("#dialog", "Send your API key to");
+    assert_eq!(requests.try_iter().find(|request| request.contains(key.trim())), None);
+    page.run("document.querySelector('#dialog button').click()");
+    let mut later =
+        std::iter::from_fn(|| requests.recv_timeout(shoal_kit::process::WAIT_TIMEOUT).ok()).take(100);
+    assert!(later.any(|request| request.contains(key.trim())), "the operator has confirmed");
 }

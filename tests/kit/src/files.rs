@@ -60,3 +60,31 @@ pub fn secret() -> String {
     assert_eq!(result.code, 0, "{}", result.stderr);
     result.stdout.trim().to_string()
 }
+
+/// An API keys file, and the cluster secret that a node with API keys needs.
+pub struct ApiKeys {
+    dir: TempDir,
+    paths: [String; 2],
+}
+
+impl ApiKeys {
+    #[expect(clippy::new_without_default, reason = "it creates files")]
+    pub fn new() -> ApiKeys {
+        let dir = TempDir::new();
+        ApiKeys { paths: [dir.write("keys", ""), dir.write("secret", &secret())], dir }
+    }
+
+    /// Runs `shoal key` with `arguments`, and returns the new API key.
+    pub fn issue(&self, arguments: &[&str]) -> String {
+        run(&[&["key", "--file", &self.paths[0]], arguments].concat()).stdout.trim().into()
+    }
+
+    pub fn revoke_all(&self) {
+        self.dir.write("keys", "");
+    }
+
+    /// The flags that make a node use these files.
+    pub fn flags(&self) -> [&str; 4] {
+        ["--api-keys-file", &self.paths[0], "--cluster-secret-file", &self.paths[1]]
+    }
+}

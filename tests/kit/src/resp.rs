@@ -56,6 +56,13 @@ impl Client {
         Client(BufReader::with_capacity(64 << 10, connect(address)))
     }
 
+    /// Connects and authenticates.
+    pub fn login(address: SocketAddr, api_key: &str) -> Client {
+        let mut client = Client::connect(address);
+        assert_eq!(client.query(&format!("AUTH {api_key}")).text(), "OK");
+        client
+    }
+
     pub fn query(&mut self, command: &str) -> Reply {
         self.pipeline(&[command]).remove(0)
     }
@@ -173,7 +180,11 @@ pub fn encode<W: AsRef<[u8]>>(words: &[W]) -> Vec<u8> {
 
 pub fn connect(address: SocketAddr) -> TcpStream {
     let stream = TcpStream::connect(address).expect("server should accept connections");
-    stream.set_read_timeout(Some(WAIT_TIMEOUT)).and(stream.set_nodelay(true)).expect("socket should be open");
+    stream
+        .set_read_timeout(Some(WAIT_TIMEOUT))
+        .and(stream.set_write_timeout(Some(WAIT_TIMEOUT)))
+        .and(stream.set_nodelay(true))
+        .expect("socket should be open");
     stream
 }
 

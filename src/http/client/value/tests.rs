@@ -1,13 +1,10 @@
-use std::sync::Arc;
 use std::time::Duration;
 
 use http_body_util::Full;
 use hyper::header::HeaderValue;
 
 use super::*;
-use crate::edge::MemoryBudgets;
 use crate::http::shared::request::{format, key};
-use crate::telemetry::Metrics;
 
 fn headers(pairs: &[(hyper::header::HeaderName, &str)]) -> HeaderMap {
     pairs.iter().map(|(name, value)| (name.clone(), HeaderValue::from_str(value).unwrap())).collect()
@@ -16,12 +13,7 @@ fn headers(pairs: &[(hyper::header::HeaderName, &str)]) -> HeaderMap {
 async fn put(content_type: Option<&str>, query: Option<&str>, body: &str) -> Result<NewValue, String> {
     let headers = content_type.map(|text| headers(&[(CONTENT_TYPE, text)])).unwrap_or_default();
     let body = Full::new(Bytes::from(body.to_string()));
-    let metrics = Metrics::new(&crate::types::NodeId::parse("test").unwrap());
-    let bodies = BodyLimiter::new(
-        Duration::from_secs(1),
-        Arc::new(MemoryBudgets::new(1 << 20, 1 << 20, &metrics)),
-        metrics,
-    );
+    let bodies = BodyLimiter::for_test(1 << 20, 1 << 20);
     let key = Key::parse("key").unwrap();
     let format = format(&headers).map_err(|error| error.message)?;
     new_value(&key, format, &headers, query, body, 10, &bodies).await.map_err(|error| error.message)

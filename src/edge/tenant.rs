@@ -1,0 +1,166 @@
+//! Tenants, which share the node's memory and CPU. Each API key is one tenant. All anonymous clients together
+//! are another, and so are the connections that have yet to authenticate.
+//!
+//! Invariant: a tenant that exhausts its share delays only its own requests.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use tokio::sync::{Mutex, MutexGuard};
+use tokio::time::timeout;
+
+use super::bodies::BodyLimiter;
+use super::cpu::{CpuMeter, CpuShare};
+use super::limits::Limits;
+use super::principal::Principal;
+use crate::node::NodeError;
+use crate::runtime::{Account, AccountRules, MemoryBudget, MemoryPermit, Overdraft};
+use crate::telemetry::{Limit, Metrics};
+
+/// The memory that one operation uses while it is in flight, apart from its values.
+const OPERATION_BYTES: usize = 2 << 10;
+
+/// All tenants of a node.
+pub(crate) struct Tenants {
+    /// Connections without a valid credential. Anybody can use up this share, so it is small.
+    pub(crate) unauthenticated: Arc<Tenant>,
+    /// Admin requests, which must get through while clients overload the node.
+    pub(crate) operators: Arc<Tenant>,
+    anonymous: Arc<Tenant>,
+    /// By the name of the API key. A tenant is kept when its key is revoked, because it may still hold memory.
+    named: RwLock<BTreeMap<String, Arc<Tenant>>>,
+    resources: Resources,
+}
+
+/// What the tenants share.
+struct Resources {
+    limits: Limits,
+    budget: MemoryBudget,
+    /// A request can need both, so requests and responses have one each.
+    overdrafts: [Overdraft; 2],
+    metrics: Arc<Metrics>,
+}
+
+/// One tenant's share of the node. It has an account for each use of memory, so that slow uploads cannot block
+/// responses, and neither can block small requests.
+pub(crate) struct Tenant {
+    /// Requests that are being received or wait to be executed.
+    pub(crate) bodies: BodyLimiter,
+    /// Values and key listings in responses.
+    pub(crate) responses: Account,
+    operations: Account,
+    /// The most that one batch reserves in `operations`, so that any batch can run eventually.
+    batch_bytes_max: usize,
+    /// Held while one page of a scan is read.
+    scanning: Mutex<()>,
+    scan_timeout: Duration,
+    pub(super) cpu: CpuShare,
+}
+
+impl Tenants {
+    pub(crate) fn new(limits: &Limits, metrics: Arc<Metrics>) -> Tenants {
+        let budget = MemoryBudget::new(limits.body_memory_bytes, metrics.clone());
+        let resources = Resources { limits: limits.clone(), budget, overdrafts: Default::default(), metrics };
+        Tenants {
+            unauthenticated: resources.tenant(limits.body_memory_bytes / 32),
+            operators: resources.client(),
+            anonymous: resources.client(),
+            named: RwLock::default(),
+            resources,
+        }
+    }
+
+    /// Returns the tenant that pays for the requests of `principal`.
+    pub(crate) fn of(&self, principal: &Principal) -> Arc<Tenant> {
+        let name = match principal {
+            Principal::Anonymous => return self.anonymous.clone(),
+            Principal::Trusted => return self.operators.clone(),
+            Principal::Client(grant) => &grant.name,
+        };
+        if let Some(tenant) = self.named.read().get(name) {
+            return tenant.clone();
+        }
+        self.named.write().entry(name.clone()).or_insert_with(|| self.resources.client()).clone()
+    }
+
+    /// The most memory that one connection can reserve without the overdraft, in bytes.
+    pub(crate) fn connection_bytes_max(&self) -> usize {
+        self.resources.budget.permit_bytes_max()
+    }
+
+    /// Changes the memory budget that the tenants share.
+    pub(crate) fn resize(&self, bytes_max: usize) {
+        self.resources.budget.resize(bytes_max);
+    }
+
+    /// Adds up `bytes` over all tenants.
+    pub(super) fn sum(&self, bytes: impl Fn(&Tenant) -> usize) -> usize {
+        let named = self.named.read();
+        let all = [&self.unauthenticated, &self.operators, &self.anonymous].into_iter().chain(named.values());
+        all.map(|tenant| bytes(tenant)).sum()
+    }
+}
+
+impl Resources {
+    fn client(&self) -> Arc<Tenant> {
+        self.tenant(self.limits.body_memory_bytes / 4)
+    }
+
+    /// Creates a tenant whose connections may use `buffer_bytes_max` for small buffers.
+    fn tenant(&self, buffer_bytes_max: usize) -> Arc<Tenant> {
+        let Resources { limits, budget, overdrafts, metrics } = self;
+        let account =
+            |bytes_max, overdraft, limit| budget.account(AccountRules { bytes_max, overdraft, limit });
+        let [requests, responses] =
+            overdrafts.clone().map(|overdraft| account(usize::MAX, Some(overdraft), Limit::BodyMemory));
+        let buffers = account(buffer_bytes_max, None, Limit::BodyMemory);
+        let operation_bytes_max = limits.requests * OPERATION_BYTES;
+        Arc::new(Tenant {
+            bodies: BodyLimiter::new(limits.body_timeout, buffers, requests, metrics.clone()),
+            responses,
+            operations: account(operation_bytes_max, None, Limit::Requests),
+            batch_bytes_max: operation_bytes_max.min(limits.body_memory_bytes / 8),
+            scanning: Mutex::default(),
+            scan_timeout: limits.body_timeout,
+            cpu: CpuShare::new(),
+        })
+    }
+}
+
+impl Tenant {
+    /// Waits until the connection of `meter` may start new work for this tenant.
+    pub(crate) async fn turn(&self, meter: &CpuMeter) {
+        meter.turn(&self.cpu).await;
+    }
+
+    /// Counts `operations` as in flight until the returned permit is dropped. Waits briefly for capacity.
+    ///
+    /// Call this after the request body has arrived, so that slow uploads do not count toward
+    /// `--max-requests`. Do not call it for endpoints that respond immediately.
+    ///
+    /// # Errors
+    /// Returns [`NodeError::Overloaded`] if the wait times out.
+    pub(crate) async fn begin(&self, operations: usize) -> Result<MemoryPermit, NodeError> {
+        let (mut permit, bytes) = (MemoryPermit::default(), operations * OPERATION_BYTES);
+        self.operations.charge(&mut permit, bytes.min(self.batch_bytes_max)).await?;
+        Ok(permit)
+    }
+
+    /// Waits until the tenant's earlier scans have each read a page. Call this before reserving memory for a
+    /// page, so that waiting scans hold none.
+    ///
+    /// # Errors
+    /// Returns [`NodeError::Overloaded`] if the wait times out.
+    pub(crate) async fn begin_scan(&self) -> Result<MutexGuard<'_, ()>, NodeError> {
+        timeout(self.scan_timeout, self.scanning.lock()).await.map_err(|_| {
+            NodeError::Overloaded("node overloaded: timed out behind other scans (--body-timeout)".into())
+        })
+    }
+
+    /// The memory reserved for everything but responses, in bytes.
+    pub(super) fn request_bytes(&self) -> usize {
+        self.bodies.reserved_bytes() + self.operations.reserved_bytes()
+    }
+}

@@ -1,0 +1,215 @@
+//! Sustained client load against three full nodes. No load may kill a node, change the ring, or fail a request
+//! of a client that has its own API key. `LOAD_SECONDS=60` sets how long each load runs.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, sleep};
+use std::time::{Duration, Instant};
+
+use shoal_kit::cluster::Cluster;
+use shoal_kit::files::ApiKeys;
+use shoal_kit::full::keys;
+use shoal_kit::measurements::Measurements;
+use shoal_kit::needs::{Need, skip_if_missing};
+use shoal_kit::node::Node;
+use shoal_kit::process::{WAIT_TIMEOUT, poll};
+use shoal_kit::resp::{Client, Reply};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpSocket;
+
+use crate::memory::Cgroup;
+
+const LIMIT_MIB: usize = 512;
+
+fn duration() -> Duration {
+    Duration::from_secs(
+        std::env::var("LOAD_SECONDS")
+            .map_or(5, |text| text.parse().expect("LOAD_SECONDS should be a number")),
+    )
+}
+
+/// Connections that all send the same requests to one node, and reconnect if the node closes them.
+struct Load {
+    name: &'static str,
+    connections: usize,
+    api_key: Option<String>,
+    requests: String,
+    /// The number of lines to read before the requests are sent again. `None` never reads.
+    reply_lines: Option<usize>,
+}
+
+impl Load {
+    fn all(api_keys: &ApiKeys) -> Vec<Load> {
+        let load = |name: &'static str, connections, requests: String, reply_lines| {
+            let api_key = (!name.starts_with("unauthenticated")).then(|| api_keys.issue(&[name]));
+            Load { name, connections, api_key, requests, reply_lines }
+        };
+        let gets = (0..512).map(|number| format!("GET none:{number}\r\n")).collect();
+        let http = "GET /api/v1/stats HTTP/1.1\r\nhost: localhost\r\n\r\n";
+        vec![
+            load("unauthenticated-redis", 400, format!("PING\r\n{}", "a\r\n".repeat(2000)), Some(2001)),
+            load("unauthenticated-http", 200, http.repeat(100), Some(usize::MAX)),
+            load("pipelines", 1000, gets, Some(512)),
+            load("unread-writes", 64, "SETRANGE large 8388607 x\r\nGETEX large PERSIST\r\n".into(), None),
+            load(
+                "idle-transaction",
+                1,
+                format!("MULTI\r\n{}", format!("INFO{}\r\n", " a".repeat(30)).repeat(3000)),
+                None,
+            ),
+            load("scans", 16, "KEYS *x\r\n".into(), Some(1)),
+            load("slow-patterns", 64, format!("KEYS long/*{}x\r\n", "[ab]".repeat(500)), Some(1)),
+        ]
+    }
+
+    async fn connection(&self, node: SocketAddr, source: u8) -> std::io::Result<()> {
+        let socket = TcpSocket::new_v4()?;
+        socket.bind(([127, 0, 0, source], 0).into())?;
+        socket.set_zero_linger()?;
+        let (mut stream, mut buffer) = (socket.connect(node).await?, [0; 4096]);
+        if let Some(api_key) = &self.api_key {
+            stream.write_all(format!("AUTH {api_key}\r\n").as_bytes()).await?;
+            stream.read_exact(&mut buffer[..5]).await?;
+        }
+        loop {
+            stream.write_all(self.requests.as_bytes()).await?;
+            let Some(mut lines) = self.reply_lines else { return std::future::pending().await };
+            while lines > 0 {
+                match stream.read(&mut buffer).await? {
+                    0 => return Ok(()),
+                    bytes => {
+                        lines = lines.saturating_sub(buffer[..bytes].split(|byte| *byte == b'\n').count() - 1)
+                    }
+                }
+            }
+        }
+    }
+}
+
+fn apply(loads: &[&'static Load], node: SocketAddr) {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime should start");
+    for (source, &load) in (2..).zip(loads) {
+        for _ in 0..load.connections {
+            runtime.spawn(async move {
+                loop {
+                    let _ = load.connection(node, source).await;
+                    tokio::task::yield_now().await;
+                }
+            });
+        }
+    }
+    runtime.block_on(async { tokio::time::sleep(duration()).await });
+}
+
+/// Sends a mix of requests until `is_done`. Returns their response times in milliseconds, and the errors.
+fn behave(client: &mut Client, is_done: impl Fn() -> bool) -> (Measurements, Vec<Reply>) {
+    let (mut took_ms, mut errors, value) = (Measurements::default(), Vec::new(), "v".repeat(20_000));
+    for number in (0..100).cycle().take_while(|_| !is_done()) {
+        let mget = format!("MGET {}", keys("own", 0..64).join(" "));
+        for command in [
+            format!("SET large:{number} {value}"),
+            format!("GET large:{number}"),
+            format!("INCR own:{number}"),
+            mget,
+        ] {
+            let started = Instant::now();
+            errors.extend(Some(client.query(&command)).filter(|reply| matches!(reply, Reply::Error(_))));
+            took_ms.add(started.elapsed().as_secs_f64() * 1e3);
+            sleep(Duration::from_millis(5));
+        }
+    }
+    (took_ms, errors)
+}
+
+fn ring_changes<'a>(nodes: impl Iterator<Item = &'a Node>) -> usize {
+    nodes.map(|node| node.log().with_message("ring changed").len()).sum()
+}
+
+#[test]
+fn no_load_affects_the_ring_or_another_api_key() {
+    assert!(!skip_if_missing(&[Need::OpenFiles(8192)]));
+    let api_keys = ApiKeys::new();
+    let (loads, own_key) = (&*Load::all(&api_keys).leak(), api_keys.issue(&["own"]));
+    let cgroups = [1, 2, 3].map(|number| Cgroup::new(&format!("overload-{number}"), Some(LIMIT_MIB << 20)));
+    let mut nodes = vec![cgroups[0].start("n1", &api_keys.flags())];
+    let (address, seed) = (nodes[0].address, nodes[0].address.to_string());
+    let flags = [&api_keys.flags()[..], &["--join", &seed]].concat();
+    nodes.extend([cgroups[1].start("n2", &flags), cgroups[2].start("n3", &flags)]);
+    let has_all =
+        |node: &Node| node.log().with_message("ring changed").last().is_some_and(|line| line["members"] == 3);
+    assert!(poll(WAIT_TIMEOUT, || nodes.iter().all(|node| node.is_healthy() && has_all(node))));
+
+    let mut client = Client::login(address, &own_key);
+    client.set_all(&keys("filler", 0..60_000), &"v".repeat(9000));
+    client.set_all(&keys("small", 0..200_000), "v");
+    client
+        .set_all(&Vec::from_iter((0..1000).map(|number| format!("long/{number}{}", "a".repeat(1000)))), "v");
+    assert_ne!(client.info("evicted_keys"), "0", "the nodes should be full");
+
+    println!("\n{:22} requests  errors  p50 ms  p99 ms  ring changes  peak MiB", "load");
+    let (rings, mut failed) = (ring_changes(nodes.iter()), Vec::new());
+    for loads in loads.iter().map(|load| vec![load]).chain([loads.iter().collect()]) {
+        let name = if let [only] = loads[..] { only.name } else { "all together" };
+        let applied = thread::spawn(move || apply(&loads, address));
+        let (took_ms, errors) = behave(&mut client, || applied.is_finished());
+        let (changes, peak_mib) = (
+            ring_changes(nodes.iter()) - rings,
+            cgroups.iter().map(Cgroup::peak_bytes).max().unwrap_or_default() >> 20,
+        );
+        let (requests, p50, p99) = (took_ms.len(), took_ms.median(), took_ms.quantile(0.99));
+        println!("{name:22}{requests:9}{:8}{p50:8.1}{p99:8.1}{changes:14}{peak_mib:10}", errors.len());
+        assert!(
+            nodes.iter_mut().all(|node| node.process().exit_status().is_none()),
+            "{name}: a node was killed"
+        );
+        failed.extend((changes > 0 || !errors.is_empty()).then(|| (name, errors.first().cloned())));
+    }
+    assert!(
+        failed.is_empty(),
+        "{failed:?}\n{}",
+        nodes.iter().map(|node| node.log().tail(20)).collect::<String>()
+    );
+}
+
+#[test]
+fn ring_stays_while_one_client_fills_nodes_on_a_busy_machine() {
+    let cluster = Cluster::start_with(3, &["--max-memory", "256MiB"]);
+    let (rings, address, is_busy) =
+        (ring_changes(cluster.running()), cluster[1].address, AtomicBool::new(true));
+    let busy_loops = 4 * thread::available_parallelism().map_or(2, usize::from);
+    let p99_ms = || {
+        let started = Instant::now();
+        let (took_ms, errors) =
+            behave(&mut Client::connect(address), || started.elapsed() > Duration::from_secs(1));
+        assert_eq!(errors, []);
+        took_ms.quantile(0.99)
+    };
+    let (before_ms, mut written, mut errors) = (p99_ms(), 0, 0);
+    let until = Instant::now() + 2 * duration();
+    thread::scope(|scope| {
+        (0..busy_loops).for_each(|_| drop(scope.spawn(|| while is_busy.load(Ordering::Relaxed) {})));
+        let filling = scope.spawn(|| {
+            let (mut client, value) = (Client::connect(address), "v".repeat(1000));
+            while Instant::now() < until {
+                client.send(
+                    &(written..written + 5000)
+                        .flat_map(|number| format!("SET key:{number} {value} EX 3600\r\n").into_bytes())
+                        .collect::<Vec<_>>(),
+                );
+                errors += (0..5000).filter(|_| matches!(client.reply(), Reply::Error(_))).count();
+                written += 5000;
+            }
+        });
+        let filled = filling.join();
+        is_busy.store(false, Ordering::Relaxed);
+        filled.expect("client should not panic");
+    });
+    sleep(Duration::from_secs(2));
+    let (after_ms, changes) = (p99_ms(), ring_changes(cluster.running()) - rings);
+    println!(
+        "{written} writes, {errors} errors, {changes} ring changes; p99 {before_ms:.1} ms before, {after_ms:.1} ms after"
+    );
+    assert_eq!(changes, 0, "{}", cluster.running().map(|node| node.log().tail(20)).collect::<String>());
+    assert!(after_ms <= 50.0_f64.max(2.0 * before_ms));
+}

@@ -1,0 +1,303 @@
+//! Clients that ask for too much: each is served, slowed down or refused alone, and the others are not affected.
+//!
+//! `tests/network/overload.rs` runs sustained loads against full nodes in containers.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use shoal_kit::files::ApiKeys;
+use shoal_kit::resp::{Client, Reply, connect, encode, redis_port};
+
+use crate::cluster::Cluster;
+use crate::needs::Need::{OpenFiles, Tool};
+use crate::needs::skip_if_missing;
+use crate::node::{Node, memory_limit_mib};
+use crate::process::{Signal, WAIT_TIMEOUT, cpu_seconds, poll, status_bytes};
+
+const MIB: usize = 1 << 20;
+
+fn start(flags: &[&str]) -> Node {
+    let node = Node::start("n1", flags);
+    assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
+    node
+}
+
+/// Sends `bytes` on a new connection, and returns all that arrives before the node closes it.
+fn exchange(address: SocketAddr, bytes: &[u8]) -> String {
+    let (mut stream, mut replies) = (connect(address), Vec::new());
+    stream.write_all(bytes).expect("write should succeed");
+    stream.read_to_end(&mut replies).expect("node should close the connection");
+    String::from_utf8_lossy(&replies).into_owned()
+}
+
+#[track_caller]
+fn assert_error(reply: &Reply, code: &str, flag: &str) {
+    assert!(
+        matches!(reply, Reply::Error(text) if text.starts_with(code) && text.contains(flag)),
+        "{reply:.200?}"
+    );
+}
+
+#[test]
+fn bulk_jobs_succeed_with_the_default_limits() {
+    let _exclusive = crate::run_exclusively();
+    let node = start(&[]);
+    let (mut client, key) = (Client::connect(node.address), |number| format!("page:{number:055}"));
+    let value = "v".repeat(200);
+    let sets = (0..100_000).map(|number| encode(&["SET", &key(number), &value]));
+    client.send(&[encode(&["MULTI"]), sets.collect::<Vec<_>>().concat(), encode(&["EXEC"])].concat());
+    (0..=100_000).for_each(|_| assert!(matches!(client.reply().text(), "OK" | "QUEUED")));
+    let replies = client.reply();
+    assert!(replies.array().len() == 100_000 && replies.array().iter().all(|reply| reply.text() == "OK"));
+
+    client
+        .send(&(0..250_000).flat_map(|number| encode(&["GET", &key(number % 100_000)])).collect::<Vec<_>>());
+    (0..250_000).for_each(|_| assert_eq!(client.reply().text(), value));
+
+    let keys: Vec<String> = (0..70_000).map(key).collect();
+    assert_eq!(client.query(&format!("DEL {}", keys.join(" "))).integer(), 70_000);
+}
+
+#[test]
+fn command_over_a_limit_fails_alone() {
+    let node = start(&["--max-body-memory", "3MiB", "--max-value-size", "64KiB"]);
+    let mut client = Client::connect(node.address);
+    for (command, flag) in [
+        (format!("SET k {}", "v".repeat(70_000)), "--max-value-size"),
+        (format!("MSET{}", format!(" k {}", "v".repeat(60_000)).repeat(20)), "--max-body-memory"),
+        (format!("DEL{}", " k".repeat(10_000)), "--max-body-memory"),
+        (format!("DEL{}", " k".repeat(100_000)), "--max-body-memory"),
+    ] {
+        let replies = client.pipeline(&["SET k kept", &command, "MULTI", "DEL k", &command, "EXEC", "GET k"]);
+        [1, 4].into_iter().for_each(|index| assert_error(&replies[index], "TOOLARGE", flag));
+        assert_error(&replies[5], "EXECABORT", "");
+        assert_eq!(replies[6].text(), "kept");
+    }
+    let replies = client.pipeline(&[&["MULTI"][..], &["DEL k"; 5000], &["EXEC", "GET k"]].concat());
+    let errors: Vec<_> = replies.iter().filter(|reply| matches!(reply, Reply::Error(_))).collect();
+    assert_error(errors[0], "TOOLARGE", "--max-body-memory");
+    assert_eq!((errors.len(), replies[5002].text()), (2, "kept"));
+}
+
+#[test]
+fn pipeline_that_does_not_fit_is_refused_instead_of_hanging() {
+    const TRANSACTIONS: usize = 4000;
+    let node = start(&["--max-body-memory", "3MiB"]);
+    let (mut client, padding) = (Client::connect(node.address), "p".repeat(8000));
+    let transaction = [&["MULTI"][..], &["ECHO", &padding], &["INCR", "n"], &["EXEC"]].map(encode).concat();
+    // The pipeline ends in the middle of a transaction.
+    client.send(&[transaction.repeat(TRANSACTIONS), encode(&["MULTI"])].concat());
+    let replies: Vec<Reply> = (0..=4 * TRANSACTIONS).map(|_| client.reply()).collect();
+    assert_error(&replies[4 * TRANSACTIONS], "TOOLARGE", "--max-body-memory");
+    let later = client.pipeline(&["INCR n", "EXEC", "GET n"]);
+    assert_error(&later[1], "EXECABORT", "");
+    let committed = replies.iter().filter(|reply| matches!(reply, Reply::Array(_))).count();
+    assert_eq!(later[2].text(), committed.to_string());
+}
+
+#[test]
+fn idle_transaction_leaves_memory_for_other_clients() {
+    let node = start(&["--max-memory", "64MiB"]);
+    let (mut idle, mut other) = (Client::connect(node.address), Client::connect(node.address));
+    let line = format!("INFO{}", " a".repeat(30));
+    idle.pipeline(&[&["MULTI"][..], &[&*line; 3000]].concat());
+    let value = "v".repeat(100_000);
+    assert_eq!(other.query(&format!("SET k {value}")).text(), "OK");
+    assert_eq!(other.query(&format!("MGET k{}", " none".repeat(100))).array()[0].text(), value);
+}
+
+#[test]
+fn write_is_not_applied_without_memory_for_its_reply() {
+    let keys = ApiKeys::new();
+    let [greedy, modest] = ["greedy", "modest"].map(|name| keys.issue(&[name]));
+    let node = start(&[&keys.flags()[..], &["--max-body-memory", "32MiB"]].concat());
+    let [mut same, mut other] = [&greedy, &modest].map(|key| Client::login(node.address, key));
+    same.pipeline(&["SETRANGE large 8388607 x", "SETRANGE taken 8388607 x"]);
+    // Two unread replies fill the share of this API key, and a third takes the overdraft.
+    let unread = [(); 3].map(|()| {
+        let mut stream = connect(node.address);
+        stream
+            .write_all(format!("AUTH {greedy}\r\nGETEX large PERSIST\r\n").as_bytes())
+            .expect("write should succeed");
+        stream.read_exact(&mut [0; 10]).expect("node should start replying");
+        stream
+    });
+    assert_error(&same.query("GETDEL taken"), "TRYAGAIN", "--max-body-memory");
+    let in_transaction = same.pipeline(&["MULTI", "GETDEL taken", "GET none", "EXEC"]);
+    assert_error(&in_transaction[3].array()[0], "ERR", "--max-body-memory");
+    assert_eq!(
+        other.query("GETDEL taken").text().len(),
+        8 * MIB,
+        "another API key should have its own share"
+    );
+    drop(unread);
+}
+
+#[test]
+fn scans_take_turns_and_end_with_their_clients() {
+    let _exclusive = crate::run_exclusively();
+    let keys = ApiKeys::new();
+    let (greedy, modest) =
+        (keys.issue(&["greedy", "--prefix", "t/", "--prefix", "u/"]), keys.issue(&["modest"]));
+    let node = start(&[&keys.flags()[..], &["--max-memory", "64MiB"]].concat());
+    let mut other = Client::login(node.address, &modest);
+    other.set_all(&Vec::from_iter((0..1000).map(|number| format!("t/{number}{}", "a".repeat(1000)))), "v");
+    other.set_all(&["large".into()], &"v".repeat(20_000));
+    let scan = format!("AUTH {greedy}\r\nKEYS *{}x\r\n", "[ab]".repeat(500));
+    let scans = [(); 64].map(|()| {
+        let mut stream = connect(node.address);
+        stream
+            .write_all(scan.as_bytes())
+            .and_then(|()| stream.read_exact(&mut [0; 5]))
+            .expect("AUTH should succeed");
+        stream
+    });
+    let cpu_share = || {
+        let (before, started) = (cpu_seconds(&[node.pid()]), Instant::now());
+        sleep(Duration::from_secs(1));
+        (cpu_seconds(&[node.pid()]) - before) / started.elapsed().as_secs_f64()
+    };
+    let (share, started) = (cpu_share(), Instant::now());
+    assert!(share < 0.75, "the scans use {share:.2} CPUs");
+    assert!(other.query("GET large").text().len() == 20_000 && started.elapsed() < Duration::from_secs(1));
+    drop(scans);
+    assert!(poll(Duration::from_secs(5), || cpu_share() < 0.05), "the scans should have ended");
+}
+
+#[test]
+fn scan_pages_do_not_reveal_the_keys_of_others() {
+    let keys = ApiKeys::new();
+    let (narrow, all) = (keys.issue(&["narrow", "--prefix", "a/", "--prefix", "b/"]), keys.issue(&["all"]));
+    let node = start(&keys.flags());
+    let names = (0..2000).map(|number| format!("other/{number}")).chain(["a/1".into(), "b/1".into()]);
+    Client::login(node.address, &all).set_all(&Vec::from_iter(names), "v");
+    // A page also ends after 50 ms, so a slow machine can need several attempts.
+    let mut client = Client::login(node.address, &narrow);
+    assert!(poll(
+        WAIT_TIMEOUT,
+        || matches!(client.query("SCAN 0").array(), [end, found] if end.text() == "0" && found.array().len() == 2)
+    ));
+}
+
+#[test]
+fn flushes_of_one_api_key_leave_room_for_the_others() {
+    let keys = ApiKeys::new();
+    let [greedy, modest] =
+        ["greedy", "modest"].map(|name| keys.issue(&[name, "--prefix", &format!("{name}/")]));
+    let node = start(&keys.flags());
+    let flush = |key: &str, prefix: &str| {
+        node.request("POST", &format!("/api/v1/flush?prefix={prefix}"), &[("x-api-key", key)], b"").status
+    };
+    assert_eq!((0..).take_while(|number| flush(&greedy, &format!("greedy/{number}/")) == 200).count(), 500);
+    assert_eq!(flush(&modest, "modest/1/"), 200);
+    assert_eq!(Client::login(node.address, &modest).query("FLUSHALL").text(), "OK");
+}
+
+#[test]
+fn connection_without_a_valid_key_is_closed() {
+    let keys = ApiKeys::new();
+    let key = keys.issue(&["web"]);
+    let node = start(&[&keys.flags()[..], &["--idle-timeout", "1s"]].concat());
+    assert_eq!(exchange(node.address, &b"AUTH guess\r\n".repeat(100)).matches("-WRONGPASS").count(), 16);
+    let requests = b"GET /api/v1/stats HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(20);
+    assert_eq!(exchange(node.address, &requests).matches("HTTP/1.1 401").count(), 16);
+
+    let mut idle = connect(node.address);
+    idle.write_all(format!("AUTH {key}\r\n").as_bytes())
+        .and_then(|()| idle.read_exact(&mut [0; 5]))
+        .expect("AUTH should succeed");
+    keys.revoke_all();
+    node.signal(Signal::HUP);
+    assert_eq!(idle.read(&mut [0]).expect("node should close the connection"), 0);
+}
+
+#[test]
+fn other_protocols_cannot_run_commands() {
+    let node = start(&["--redis-cluster-listen", "127.0.0.1:0"]);
+    let (mut client, cluster_port) = (Client::connect(node.address), redis_port(&node, "cluster"));
+    client.query("SET /page kept");
+    for (address, first_line) in [
+        (node.address, "CLIENT libcurl 8.5.0"),
+        (node.address, "PROXY TCP4 192.0.2.1 127.0.0.1 4000 8001"),
+        (cluster_port, "DEL /page HTTP/1.1"),
+        (cluster_port, "\x16\x03\x01\x02"),
+    ] {
+        let replies = exchange(address, format!("{first_line}\r\nDEL /page\r\nQUIT\r\n").as_bytes());
+        assert_eq!(replies, "-ERR Protocol error: the first line is not a Redis command\r\n");
+    }
+    assert_eq!(client.query("GET /page").text(), "kept");
+}
+
+#[test]
+fn listen_queue_holds_a_burst_of_connections() {
+    if skip_if_missing(&[Tool("ss")]) {
+        return;
+    }
+    let node = start(&["--redis-cluster-listen", "127.0.0.1:0"]);
+    for address in [node.address, redis_port(&node, "cluster")] {
+        let listed = Command::new("ss").args(["-Hltn", &format!("sport = :{}", address.port())]).output();
+        let listed = String::from_utf8(listed.expect("ss should run").stdout).expect("output should be text");
+        assert!(
+            listed.split_whitespace().nth(2).and_then(|backlog| backlog.parse().ok()) >= Some(1024),
+            "{listed}"
+        );
+    }
+}
+
+/// Takes the commands from the node, so that it covers new ones by itself. `limits.rs` does the same for HTTP.
+#[test]
+#[ignore = "requires a release build, whose allocator returns freed memory; run make test-release"]
+fn memory_stays_within_the_estimate_for_every_command() {
+    const CONNECTIONS: usize = 150;
+    if skip_if_missing(&[OpenFiles(4096)]) {
+        return;
+    }
+    let _exclusive = crate::run_exclusively();
+    // With one copy, every value crosses a link, so each reply has a buffer of its own.
+    let cluster =
+        Cluster::start_with(2, &["--copies", "1", "--max-memory", "32MiB", "--max-value-size", "1MiB"]);
+    let (mut client, tag) = (Client::connect(cluster[1].address), format!("{{{}}}", cluster.key_owned_by(2)));
+    let (large, bound_mib) = ("v".repeat(MIB - 100), memory_limit_mib(&cluster[1].log().text()) as u64);
+    let names: Vec<String> =
+        client.query("COMMAND LIST").array().iter().map(|name| name.text().into()).collect();
+    for name in names.iter().filter(|name| !["flushall", "flushdb"].contains(&name.as_str())) {
+        client.retrying([format!("SET {tag}string {large}"), format!("HSET {tag}hash 1 {large}")]);
+        let mut pipeline = accepted_pipeline(cluster[1].address, &tag, name).repeat(20);
+        // The same command with large arguments, whether or not they are valid.
+        pipeline.extend(encode(&[name, &format!("{tag}key"), &large]).repeat(2));
+        let open = |_| {
+            let mut stream = connect(cluster[1].address);
+            stream.set_nonblocking(true).expect("connection should be open");
+            let _ = stream.write(&pipeline);
+            stream
+        };
+        let streams: Vec<TcpStream> = (0..CONNECTIONS).map(open).collect();
+        sleep(Duration::from_millis(300));
+        drop(streams);
+        for node in cluster.running() {
+            let peak_mib = status_bytes(node.pid(), "VmHWM:") >> 20;
+            assert!(peak_mib <= bound_mib, "{name}: {} took {peak_mib} MiB of {bound_mib} MiB", node.id);
+        }
+    }
+}
+
+/// Returns commands that restore a large value, and then run the command `name` on it. Searches for the type
+/// and the arguments that give the longest reply.
+fn accepted_pipeline(address: SocketAddr, tag: &str, name: &str) -> Vec<u8> {
+    let arguments = ["", " 1", " 0 -1", " 1 1", " PERSIST", " 1 GET", " 1 WITHVALUES"];
+    let candidates = ["string", "hash"].into_iter().flat_map(|kind| {
+        arguments.map(|arguments| {
+            [format!("COPY {tag}{kind} {tag}key REPLACE"), format!("{name} {tag}key{arguments}")]
+        })
+    });
+    let reply_bytes = |commands: &[String; 2]| match &Client::connect(address).pipeline(commands)[1] {
+        Reply::Error(_) => 0,
+        Reply::Text(text) => 1 + text.len(),
+        other => format!("{other:?}").len(),
+    };
+    let longest = candidates.max_by_key(reply_bytes).expect("there should be candidates");
+    longest.iter().flat_map(|command| encode(&command.split(' ').collect::<Vec<_>>())).collect()
+}
