@@ -16,7 +16,7 @@ use super::settings::Settings;
 use super::systemd;
 use crate::config::{Config, MemoryFlags, NodeArgs};
 use crate::node::Stop;
-use crate::runtime::{AvailableMemory, NodeClock, critical, open_files_max};
+use crate::runtime::{AvailableMemory, NodeClock, Threads, critical, open_files_max};
 use crate::security::{OpenTo, Security};
 use crate::server;
 use crate::telemetry::{self, Logs, Traces};
@@ -27,17 +27,23 @@ pub(super) fn run(args: &NodeArgs, settings: Settings) -> ExitCode {
         Ok(logs) => logs,
         Err(error) => return super::fail(&runtime::spawn_error_message(&error)),
     };
-    let NodeRuntime { runtime, shortage } = match runtime::for_node() {
+    let NodeRuntime { runtime, threads, shortage } = match runtime::for_node() {
         Ok(started) => started,
         Err(reason) => return fail(&reason),
     };
-    let code = runtime.block_on(critical("main", serve(args, settings, &logs, shortage)));
+    let code = runtime.block_on(critical("main", serve(args, settings, &logs, threads, shortage)));
     // Exit without waiting for pending DNS lookups.
     runtime.shutdown_background();
     code
 }
 
-async fn serve(args: &NodeArgs, settings: Settings, logs: &Logs, shortage: Option<String>) -> ExitCode {
+async fn serve(
+    args: &NodeArgs,
+    settings: Settings,
+    logs: &Logs,
+    threads: Threads,
+    shortage: Option<String>,
+) -> ExitCode {
     // Install the SIGHUP handler first, because SIGHUP terminates the process by default.
     let hangup = signal(SignalKind::hangup()).expect("SIGHUP should be catchable");
     // Install the SIGTERM and SIGINT handlers before starting the node. Otherwise, either signal would kill
@@ -45,7 +51,7 @@ async fn serve(args: &NodeArgs, settings: Settings, logs: &Logs, shortage: Optio
     let stop_requested = stop_signal();
     // Dropping `_traces` flushes the remaining spans and ends the export, so keep it until this function
     // returns.
-    let (started, memory, _traces) = match start(args, logs, shortage).await {
+    let (started, memory, _traces) = match start(args, logs, threads, shortage).await {
         Ok(started) => started,
         Err(reason) => return fail(&reason),
     };
@@ -71,11 +77,12 @@ async fn serve(args: &NodeArgs, settings: Settings, logs: &Logs, shortage: Optio
 async fn start(
     args: &NodeArgs,
     logs: &Logs,
+    threads: Threads,
     shortage: Option<String>,
 ) -> Result<(server::Server, MemoryWatch, Option<Traces>), String> {
     let config = Config::try_from(args).map_err(|error| error.to_string())?;
     let security = Security::load(config.security.clone()).map_err(|error| error.to_string())?;
-    let bound = server::bind(&config).await.map_err(|error| error.to_string())?;
+    let bound = server::bind(&config, threads).await.map_err(|error| error.to_string())?;
     let node_id = config.node_id(bound.address());
     logs.init(args.log_format, &args.log, &node_id).map_err(|error| error.to_string())?;
     let traces = args.otlp_endpoint.as_ref().map(|endpoint| Traces::init(endpoint, &node_id)).transpose();

@@ -14,6 +14,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
 use super::EXIT_USAGE;
+use crate::runtime::Threads;
 use crate::telemetry::log_fatal;
 
 /// An effectively infinite keep-alive time, so that idle threads never exit.
@@ -29,6 +30,7 @@ const THREAD_REAP_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(super) struct NodeRuntime {
     pub(super) runtime: Runtime,
+    pub(super) threads: Threads,
     /// A message that explains why the runtime has fewer worker threads than requested. `None` if all
     /// requested threads started.
     pub(super) shortage: Option<String>,
@@ -37,9 +39,9 @@ pub(super) struct NodeRuntime {
 /// Builds a node's runtime with one worker thread per CPU, or fewer if the system's thread limit is too low.
 pub(super) fn for_node() -> Result<NodeRuntime, String> {
     let wanted = default_workers();
-    // Reserve one extra thread for DNS lookups.
-    let (allowed, error) = probe_thread_limit(wanted + 1);
-    let workers = allowed.saturating_sub(1);
+    // Reserve one extra thread for DNS lookups, and one for the control plane.
+    let (allowed, error) = probe_thread_limit(wanted + 2);
+    let workers = allowed.saturating_sub(2);
     let mut builder = Builder::new_multi_thread();
     let shortage = match error {
         Some(error) if workers == 0 => return Err(spawn_error_message(&error)),
@@ -49,7 +51,9 @@ pub(super) fn for_node() -> Result<NodeRuntime, String> {
         }
         None => None,
     };
-    Ok(NodeRuntime { runtime: build(builder)?, shortage })
+    let runtime = build(builder)?;
+    let threads = Threads::start(runtime.handle().clone()).map_err(|error| spawn_error_message(&error))?;
+    Ok(NodeRuntime { runtime, threads, shortage })
 }
 
 /// Builds the single-threaded runtime used by every command except `node`.

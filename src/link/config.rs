@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_ring::RingSettings;
-use shoal_runtime::NodeClock;
+use shoal_runtime::{NodeClock, Threads};
 use shoal_security::{SharedKeyring, Tls};
 use tokio::sync::watch;
 
 use super::identity::{Nonces, PeerIdentity};
+use super::message::Lane;
 use super::protocols::Protocols;
 
 /// The protocol name in the `Upgrade` header. Two nodes can connect only if they use the same name, so
@@ -50,6 +51,11 @@ pub(super) const QUEUED_BYTES_MAX: usize = 64 << 20;
 /// If a peer sends nothing for this long while a request is pending, the peer is assumed to be stalled or
 /// unreachable. Such a peer is called *silent*.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long the request lane may leave a probe unanswered before the peer counts as silent, although its control
+/// lane works. Busy workers need less. A lane that takes longer is stuck, for example because large packets are lost.
+pub(super) const REQUEST_LANE_GRACE: Duration = Duration::from_millis(400);
+/// How often an idle request lane is probed. The probes also keep the peer's estimate of transit delays exact.
+pub(super) const IDLE_PROBE_PERIOD: Duration = Duration::from_secs(1);
 /// After a peer exceeds `SILENCE_TIMEOUT`, requests to it fail fast for this long, or until it sends data
 /// again. Some requests are exempt; see [`Message::waits_for_deadline`](super::Message::waits_for_deadline).
 pub(super) const SILENT_BACKOFF: Duration = Duration::from_secs(1);
@@ -87,9 +93,16 @@ pub struct LinkConfig {
     pub clock: NodeClock,
     /// A random seed for backoff jitter.
     pub seed: u64,
+    /// The runtimes that the connections run on.
+    pub threads: Threads,
 }
 
 impl LinkConfig {
+    /// Calls `start`. The tasks that it spawns run where the connections of `lane` do.
+    pub fn on_lane<T>(&self, lane: Lane, start: impl FnOnce() -> T) -> T {
+        if lane == Lane::Control { self.threads.on_control(start) } else { self.threads.on_workers(start) }
+    }
+
     /// Returns the maximum frame size that this node accepts: enough for the largest value plus a full batch.
     #[must_use]
     pub fn frame_bytes_max(&self) -> usize {

@@ -20,12 +20,12 @@ use tokio::time::{Duration, Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::buffers::{Inbox, Outbox};
-use super::config::{LinkConfig, ONE_WAY_ID, OUTSTANDING_MAX, QUEUED_BYTES_MAX};
+use super::config::{BULK_BYTES, LinkConfig, ONE_WAY_ID, OUTSTANDING_MAX, QUEUED_BYTES_MAX};
 use super::error::LinkError;
 use super::frame::Tag;
 use super::identity::{PeerIdentity, Target};
 use super::liveness::Liveness;
-use super::message::Message;
+use super::message::{Lane, Message};
 use super::upgrade::Upgraded;
 
 /// `Connection::retire` checks for in-flight requests at this interval, up to `RETIRE_ROUNDS_MAX` times. The
@@ -36,6 +36,7 @@ const RETIRE_ROUNDS_MAX: usize = 65;
 /// An open connection. When either side closes it, pending calls fail with [`LinkError::Broken`].
 pub(super) struct Connection<M: Message> {
     address: SocketAddr,
+    lane: Lane,
     /// The ID of the cluster secret that authenticated the peer, and that peer's identity. `None` if the
     /// cluster has no secret.
     authenticated: Option<(KeyId, PeerIdentity)>,
@@ -65,15 +66,17 @@ impl<M: Message> Connection<M> {
         address: SocketAddr,
         upgraded: Upgraded,
         liveness: Arc<Liveness>,
-        sent_bytes_max: usize,
+        lane: Lane,
         config: &LinkConfig,
         metrics: &Arc<Metrics>,
     ) -> Arc<Connection<M>> {
+        let sent_bytes_max = if lane == Lane::Requests { BULK_BYTES } else { upgraded.peer_frame_bytes_max };
         let Upgraded { stream, buffered, session, authenticated, ciphers, protocol, .. } = upgraded;
         let (encryptor, decryptor) = ciphers.unzip();
         let out = Outbox::new(encryptor.is_some());
         let connection = Arc::new(Connection {
             address,
+            lane,
             authenticated,
             session,
             queue: Mutex::new(Queue { out, last_id: 0, outstanding: BTreeMap::new() }),
@@ -159,6 +162,7 @@ impl<M: Message> Connection<M> {
         let mut probe = self.probe.lock();
         if probe.as_mut().is_none_or(|pending| !matches!(pending.try_recv(), Err(TryRecvError::Empty))) {
             let (reply_sender, reply) = oneshot::channel();
+            self.liveness.expect_response(self.lane);
             *probe = self.enqueue(&M::probe(), None, Some(reply_sender)).is_ok().then_some(reply);
         }
     }

@@ -14,7 +14,7 @@ use shoal_types::{NodeId, splitmix};
 use tokio::task::unconstrained;
 use tokio::time::{Duration, Instant, timeout};
 
-use super::config::{BULK_BYTES, CONNECT_TIMEOUT, LinkConfig};
+use super::config::{CONNECT_TIMEOUT, LinkConfig};
 use super::connection::Connection;
 use super::error::LinkError;
 use super::identity::Target;
@@ -25,7 +25,7 @@ use super::upgrade::{Upgraded, upgrade};
 /// Minimum and maximum backoff after a failed connection attempt. Jitter shortens each delay by up to half.
 const BACKOFF: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 
-/// Manages one of the two connections to a peer. Holds the open connection, or the backoff state if
+/// Manages one of the connections to a peer. Holds the open connection, or the backoff state if
 /// connecting failed.
 pub(super) struct Connector<M: Message> {
     current: ArcSwapOption<Connection<M>>,
@@ -84,9 +84,7 @@ impl<M: Message> Connector<M> {
         config: &LinkConfig,
         metrics: &Arc<Metrics>,
     ) -> Arc<Connection<M>> {
-        let sent_bytes_max = if lane == Lane::Requests { BULK_BYTES } else { upgraded.peer_frame_bytes_max };
-        let connection =
-            Connection::start(address, upgraded, liveness.clone(), sent_bytes_max, config, metrics);
+        let connection = Connection::start(address, upgraded, liveness.clone(), lane, config, metrics);
         if let Some(previous) = self.current.swap(Some(connection.clone())) {
             // Close the previous connection, which may still be open. For example, it may lead to a node that
             // no longer has this address.
@@ -111,6 +109,7 @@ impl<M: Message> Connector<M> {
         if let Some(connection) = self.open().filter(|connection| connection.is_connected_to(target)) {
             return Ok(connection);
         }
+        liveness.expect_response(lane);
         if let Some(failed) = backoff.as_ref().filter(|failed| Instant::now() < failed.until) {
             return Err(failed.error.clone());
         }
@@ -125,7 +124,7 @@ impl<M: Message> Connector<M> {
         match upgraded {
             Ok(upgraded) => {
                 metrics.link_connects.inc();
-                liveness.record_contact();
+                liveness.record_contact(lane);
                 let connection = self.start(address, lane, upgraded, &liveness, &config, &metrics);
                 // If the secrets or certificates changed during the handshake, the new connection is already
                 // outdated. Close it here, because the pool checked only the connections that were open at

@@ -99,6 +99,7 @@ fn handshake(head: &str) {
         value_bytes_max: 1 << 20,
         clock: NodeClock::system(),
         seed: 1,
+        threads: shoal_runtime::Threads::default(),
     };
     let _ = respond(&config, Lane::Requests, None, |name| header(head, name));
 }

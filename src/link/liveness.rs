@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::config::SILENT_BACKOFF;
+use super::config::{IDLE_PROBE_PERIOD, REQUEST_LANE_GRACE, SILENT_BACKOFF};
+use super::message::Lane;
 
 /// Liveness state shared by all connections to one peer.
 #[derive(Debug)]
@@ -20,6 +21,10 @@ pub(super) struct Liveness {
     epoch: Instant,
     /// When data was last received directly from the peer.
     direct_contact_ms: AtomicU64,
+    /// When data was last received on the request lane.
+    request_lane_contact_ms: AtomicU64,
+    /// Since when a probe or a connection attempt on the request lane has had no response, or [`NEVER`].
+    unanswered_since_ms: AtomicU64,
     /// When data was last received through a relay.
     relayed_contact_ms: AtomicU64,
     /// Requests to the peer fail fast until this time.
@@ -30,6 +35,8 @@ pub(super) struct Liveness {
     streak_start_ms: AtomicU64,
 }
 
+const NEVER: u64 = u64::MAX;
+
 /// Late responses belong to the same series (a streak) if they are at most this far apart. After a longer
 /// gap, the peer counts as recovered.
 const LATE_STREAK_GAP: Duration = Duration::from_millis(2500);
@@ -39,6 +46,8 @@ impl Default for Liveness {
         Liveness {
             epoch: Instant::now(),
             direct_contact_ms: AtomicU64::new(0),
+            request_lane_contact_ms: AtomicU64::new(0),
+            unanswered_since_ms: AtomicU64::new(NEVER),
             relayed_contact_ms: AtomicU64::new(0),
             silent_until_ms: AtomicU64::new(0),
             last_late_ms: AtomicU64::new(0),
@@ -48,10 +57,39 @@ impl Default for Liveness {
 }
 
 impl Liveness {
-    /// Records that data was received directly from the peer.
-    pub(super) fn record_contact(&self) {
-        self.direct_contact_ms.store(self.since_epoch(Instant::now()), Ordering::Relaxed);
+    /// Records that data was received directly from the peer, on `lane`.
+    pub(super) fn record_contact(&self, lane: Lane) {
+        let now_ms = self.since_epoch(Instant::now());
+        self.direct_contact_ms.store(now_ms, Ordering::Relaxed);
         self.silent_until_ms.store(0, Ordering::Relaxed);
+        if lane == Lane::Requests {
+            self.request_lane_contact_ms.store(now_ms, Ordering::Relaxed);
+            self.unanswered_since_ms.store(NEVER, Ordering::Relaxed);
+        }
+    }
+
+    /// Records that the peer is about to be asked for a response on `lane`.
+    pub(super) fn expect_response(&self, lane: Lane) {
+        if lane == Lane::Requests {
+            self.unanswered_since_ms.fetch_min(self.since_epoch(Instant::now()), Ordering::Relaxed);
+        }
+    }
+
+    /// Whether the request lane is idle or owes a response, so that it is time to probe it.
+    pub(super) fn needs_probe(&self) -> bool {
+        let contact = Duration::from_millis(self.request_lane_contact_ms.load(Ordering::Relaxed));
+        self.epoch.elapsed() >= contact + IDLE_PROBE_PERIOD
+            || self.unanswered_since_ms.load(Ordering::Relaxed) != NEVER
+    }
+
+    /// Returns when the direct path was last known to carry requests. Unlike `last_direct_contact`, it stops
+    /// advancing if the request lane is stuck.
+    pub(super) fn last_usable(&self) -> Instant {
+        let stuck_ms = self
+            .unanswered_since_ms
+            .load(Ordering::Relaxed)
+            .saturating_add(REQUEST_LANE_GRACE.as_millis() as u64);
+        self.epoch + Duration::from_millis(self.direct_contact_ms.load(Ordering::Relaxed).min(stuck_ms))
     }
 
     /// Records that data was received through a relay.
@@ -117,6 +155,19 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn control_lane_covers_for_a_slow_request_lane_but_not_for_a_stuck_one() {
+        let (peer, asked_at) = (Liveness::default(), Instant::now());
+        for waited in [1, 2, 3].map(|halves| halves * REQUEST_LANE_GRACE / 2) {
+            peer.expect_response(Lane::Requests);
+            advance(REQUEST_LANE_GRACE / 2).await;
+            peer.record_contact(Lane::Control);
+            assert_eq!(peer.last_usable(), asked_at + waited.min(REQUEST_LANE_GRACE));
+        }
+        peer.record_contact(Lane::Requests);
+        assert!(peer.last_usable() == Instant::now() && !peer.needs_probe());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn late_responses_every_second_form_one_streak() {

@@ -3,23 +3,25 @@
 //! Each concrete message type is defined in the module that sends it. The link layer uses only this trait.
 
 use bytes::Bytes;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use shoal_types::NodeId;
 
-/// Identifies one of the two connections to a peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Identifies one of the connections to a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Lane {
+    /// Messages that decide whether a member is alive. They never wait behind the work of clients.
+    Control,
     /// Requests and small values.
     Requests,
     /// Large values, and transfers of cache records between nodes.
     Bulk,
 }
 
-/// The purpose of a connection: whether it carries small or large messages, and which end sends the requests.
+/// The purpose of a connection: which messages it carries, and which end sends the requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionKind {
-    /// Whether the connection is for small or large messages.
+    /// The messages that the connection carries.
     pub lane: Lane,
     /// Whether the client and server roles are swapped, so that the connecting node serves requests instead
     /// of sending them. If node A cannot connect to node B, then B opens a reversed connection to A.
@@ -34,7 +36,7 @@ impl ConnectionKind {
     /// missing or unknown.
     #[must_use]
     pub fn parse(header: Option<&str>) -> ConnectionKind {
-        let kinds = [Lane::Requests, Lane::Bulk]
+        let kinds = [Lane::Control, Lane::Requests, Lane::Bulk]
             .map(|lane| [false, true].map(|is_reversed| ConnectionKind { lane, is_reversed }));
         let matching = kinds.into_iter().flatten().find(|kind| Some(kind.as_str()) == header);
         matching.unwrap_or(Lane::Requests.into())
@@ -42,6 +44,8 @@ impl ConnectionKind {
 
     pub(super) fn as_str(self) -> &'static str {
         match (self.lane, self.is_reversed) {
+            (Lane::Control, false) => "control",
+            (Lane::Control, true) => "control-reversed",
             (Lane::Requests, false) => "requests",
             (Lane::Bulk, false) => "bulk",
             (Lane::Requests, true) => "requests-reversed",
@@ -62,8 +66,8 @@ pub trait Message: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// itself.
     type Reply: Serialize + DeserializeOwned + From<LinkReply> + Send + 'static;
 
-    /// Returns which of the two connections to send this request on. A large request always uses
-    /// `Lane::Bulk`, whatever this method returns.
+    /// Returns which connection to send this request on. A large request uses `Lane::Bulk` instead of
+    /// `Lane::Requests`.
     fn lane(&self) -> Lane;
 
     /// Returns whether the call keeps waiting for an unresponsive peer until the deadline. If `false`, the

@@ -1,4 +1,4 @@
-//! Per-peer state: the two connections to a peer, and the timeouts for calls to that peer.
+//! Per-peer state: the connections to a peer, and the timeouts for calls to that peer.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -20,8 +20,8 @@ pub(super) struct Peer<M: Message> {
     pub(super) liveness: Arc<Liveness>,
     /// Ensures that at most one `Pool::serve_reversed` call runs for this peer.
     pub(super) serving_reversed: tokio::sync::Mutex<()>,
-    /// The connector for small messages and the connector for large ones, indexed by [`Lane`].
-    pub(super) lanes: [Arc<Connector<M>>; 2],
+    /// The connectors, indexed by [`Lane`].
+    pub(super) lanes: [Arc<Connector<M>>; 3],
     /// Notified to abort all calls that are waiting for a connection to the peer to open.
     pub(super) abandoned: Notify,
 }
@@ -40,7 +40,7 @@ impl<M: Message> Peer<M> {
     /// Waits for `response` until the deadline.
     ///
     /// Fails early if the peer sends nothing for `SILENCE_TIMEOUT`. This method pings the peer while it
-    /// waits, so a healthy peer keeps sending data even if the request is slow. Set `waits_for_deadline` to
+    /// waits, so a healthy peer keeps sending data even if the request is slow or its workers are busy. Set `waits_for_deadline` to
     /// disable the early failure.
     pub(super) async fn wait_for<F: Future>(
         &self,
@@ -60,7 +60,7 @@ impl<M: Message> Peer<M> {
             alive_at = if stalled_for(until, now, STALL_THRESHOLD).is_some() {
                 now
             } else {
-                alive_at.max(self.liveness.last_direct_contact())
+                alive_at.max(self.liveness.last_usable())
             };
             let is_silent = now.duration_since(alive_at) >= SILENCE_TIMEOUT;
             if is_silent {
@@ -72,9 +72,8 @@ impl<M: Message> Peer<M> {
             if is_silent {
                 return Err(LinkError::Silent(self.address));
             }
-            if let Some(connection) = self.lanes[Lane::Requests as usize].open() {
-                connection.probe();
-            }
+            let probed = [Lane::Control, Lane::Requests].map(|lane| self.lanes[lane as usize].open());
+            probed.into_iter().flatten().for_each(|connection| connection.probe());
         }
     }
 

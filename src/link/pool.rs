@@ -1,4 +1,4 @@
-//! The client side of links: a pool with two connections per peer, which are opened on first use and reopened
+//! The client side of links: a pool with one connection per peer and lane, which are opened on first use and reopened
 //! after a failure.
 
 use std::collections::BTreeMap;
@@ -8,10 +8,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use arc_swap::ArcSwap;
 use parking_lot::RwLock;
-use shoal_runtime::spawn;
+use shoal_runtime::{Threads, spawn};
 use shoal_telemetry::Metrics;
 use shoal_types::NodeId;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -54,6 +55,11 @@ impl<M: Message> Pool<M> {
             timeout_multiplier: AtomicU32::new(1),
             stopped,
         }
+    }
+
+    /// The runtimes that the connections run on.
+    pub fn threads(&self) -> &Threads {
+        &self.config.threads
     }
 
     /// Sends a request to `target` and waits for the reply until `deadline`. The target is either a specific
@@ -109,7 +115,8 @@ impl<M: Message> Pool<M> {
                 result => return result,
             }
         }
-        self.call_on_lane(&peer, target, Lane::Bulk, request, deadline).await
+        let lane = if request.lane() == Lane::Control { Lane::Control } else { Lane::Bulk };
+        self.call_on_lane(&peer, target, lane, request, deadline).await
     }
 
     /// Sends a one-way request over an existing connection.
@@ -118,16 +125,28 @@ impl<M: Message> Pool<M> {
     /// Fails without sending anything if no connection is open or the send queue is full.
     pub fn send_one_way<'a>(&self, target: impl Into<Target<'a>>, request: &M) -> Result<(), LinkError> {
         let target = target.into();
-        let open = self.peer(target.address).lanes[Lane::Requests as usize].open();
+        let open = self.peer(target.address).lanes[request.lane() as usize].open();
         let connection = open.filter(|connection| connection.is_connected_to(target));
         let connection = connection.ok_or(LinkError::Broken(target.address))?;
         connection.send_one_way(request)
     }
 
+    /// Keeps the request lane to `target` open and checks that it works, if the control lane is open. Call this on
+    /// every heartbeat.
+    pub fn maintain<'a>(&self, target: impl Into<Target<'a>>) {
+        let target = target.into();
+        let peer = self.peer(target.address);
+        match [Lane::Control, Lane::Requests].map(|lane| peer.lanes[lane as usize].open()) {
+            [Some(_), None] => drop(self.connect(&peer, target, Lane::Requests)),
+            [Some(_), Some(requests)] if peer.liveness.needs_probe() => requests.probe(),
+            _ => {}
+        }
+    }
+
     /// Restarts the timeouts for the peer at `address`, as if the peer had just sent data. Call this when a
     /// peer joins the cluster, for example.
     pub fn record_contact(&self, address: SocketAddr) {
-        self.peer(address).liveness.record_contact();
+        self.peer(address).liveness.record_contact(Lane::Requests);
     }
 
     /// Records that the peer at `address` responded to a request sent with [`Pool::send_one_way`].
@@ -142,7 +161,7 @@ impl<M: Message> Pool<M> {
         if is_doubtful || self.has_relay(address) {
             self.record_relayed_contact(address);
         } else {
-            self.record_contact(address);
+            self.peer(address).liveness.record_contact(Lane::Control);
         }
     }
 
@@ -249,12 +268,13 @@ impl<M: Message> Pool<M> {
     }
 
     /// Returns the time since data was last received directly from the node at `address`. If the node has
-    /// never sent data, the time is measured from when it was added to the pool.
+    /// never sent data, the time is measured from when it was added to the pool. Data on the other lanes
+    /// stops counting once the request lane is stuck.
     ///
     /// The result is divided by the timeout multiplier, which gives the node more time to respond under
     /// overload; see `set_late_members`.
     pub fn silent_for(&self, address: SocketAddr) -> Duration {
-        self.scale_silence(self.peer(address).liveness.last_direct_contact().elapsed())
+        self.scale_silence(self.peer(address).liveness.last_usable().elapsed())
     }
 
     /// Records that a response from the node at `address` arrived late.
@@ -274,12 +294,12 @@ impl<M: Message> Pool<M> {
         self.peer(address).liveness.late_streak()
     }
 
-    /// Returns `true` if the node at `address` has an open `Lane::Requests` connection and has sent data
+    /// Returns `true` if the node at `address` has an open `Lane::Control` connection and has sent data
     /// directly in the last `within`. The limit is longer while the cluster is overloaded; see
     /// `set_late_members`.
     pub fn is_linked(&self, address: SocketAddr, within: Duration) -> bool {
         let Some(peer) = self.peers.read().get(&address).cloned() else { return false };
-        peer.lanes[Lane::Requests as usize].open().is_some()
+        peer.lanes[Lane::Control as usize].open().is_some()
             && self.scale_silence(peer.liveness.last_direct_contact().elapsed()) < within
     }
 
@@ -305,9 +325,7 @@ impl<M: Message> Pool<M> {
         let connection = match peer.lanes[lane as usize].open() {
             Some(connection) if connection.is_connected_to(target) => connection,
             _ => {
-                // Connect in a separate task, so that the attempt continues for other callers if this call
-                // times out.
-                let connecting = spawn(self.connect(peer, target, lane));
+                let connecting = self.connect(peer, target, lane);
                 let connected = tokio::select! {
                     biased;
                     connected = peer.wait_for(connecting, waits_for_deadline, deadline) => connected?,
@@ -322,14 +340,17 @@ impl<M: Message> Pool<M> {
         peer.wait_for(outstanding.reply(), waits_for_deadline, deadline).await?
     }
 
+    /// Connects in a separate task, so that the attempt continues for other callers if this one times out.
     fn connect(
         &self,
         peer: &Peer<M>,
         target: Target<'_>,
         lane: Lane,
-    ) -> impl Future<Output = Result<Arc<Connection<M>>, LinkError>> + Send + use<M> {
+    ) -> JoinHandle<Result<Arc<Connection<M>>, LinkError>> {
         let (connector, liveness) = (peer.lanes[lane as usize].clone(), peer.liveness.clone());
         let (node_id, config, metrics) = (target.node_id.cloned(), self.config.clone(), self.metrics.clone());
-        connector.connect(target.address, node_id, lane, liveness, config, metrics)
+        self.config.on_lane(lane, || {
+            spawn(connector.connect(target.address, node_id, lane, liveness, config, metrics))
+        })
     }
 }

@@ -62,6 +62,7 @@ fn config() -> LinkConfig {
         value_bytes_max: 1 << 20,
         clock: NodeClock::system(),
         seed: 1,
+        threads: shoal_runtime::Threads::default(),
     }
 }
 

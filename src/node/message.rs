@@ -1,7 +1,7 @@
 //! The messages that nodes exchange.
 //!
 //! This module also defines which requests are idempotent, and which *lane* each request uses. A lane is one
-//! of the two TCP connections to a peer: one carries small requests, and the other carries bulk transfers.
+//! of the three TCP connections to a peer, which carry leases and pings, small requests, and bulk transfers.
 //!
 //! Each feature's module defines its own payload types and handlers. Values and slot sets are sent as raw
 //! bytes after the message; see [`wire`]. Invariant: the order of variants and fields defines the wire
@@ -297,16 +297,16 @@ impl Message for Request {
     type Reply = Reply;
 
     fn lane(&self) -> Lane {
-        let is_bulk = match self {
-            Request::Relay { route, .. } => route.is_bulk,
+        match self {
+            Request::Relay { route, .. } => route.lane,
+            Request::Lease { .. } | Request::Ping => Lane::Control,
             Request::Replicate(None, _)
             | Request::Digests(_)
             | Request::Versions { .. }
             | Request::LowWaterMarks(_)
-            | Request::Delegate(_) => true,
-            _ => false,
-        };
-        if is_bulk { Lane::Bulk } else { Lane::Requests }
+            | Request::Delegate(_) => Lane::Bulk,
+            _ => Lane::Requests,
+        }
     }
 
     fn waits_for_deadline(&self) -> bool {
@@ -358,7 +358,7 @@ impl Message for Request {
     fn relay(&self, to: &NodeId, head: Vec<u8>, values: Bytes) -> Request {
         let route = RelayRoute {
             to: to.clone(),
-            is_bulk: self.lane() == Lane::Bulk,
+            lane: self.lane(),
             waits_for_deadline: self.waits_for_deadline(),
             is_repeatable: self.is_idempotent(),
         };
@@ -384,7 +384,7 @@ impl Message for Request {
 pub struct RelayRoute {
     /// The destination member.
     pub to: NodeId,
-    is_bulk: bool,
+    lane: Lane,
     waits_for_deadline: bool,
     is_repeatable: bool,
 }
@@ -416,7 +416,7 @@ mod tests {
         let relayed = Request::Members.relay(&n1, vec![9], Bytes::new());
         for (frame, message) in [
             (frame(&Request::Ping), &[6][..]),
-            (frame(&relayed), &[10, 2, b'n', b'1', 0, 1, 1, 1, 9, 0, 0]),
+            (frame(&relayed), &[10, 2, b'n', b'1', 1, 1, 1, 1, 9, 0, 0]),
             (frame(&Reply::from(LinkReply::Overloaded)), &[12, 6]),
         ] {
             assert_eq!(&frame[HEADER_BYTES..], message);

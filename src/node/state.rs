@@ -151,7 +151,9 @@ impl Node {
         // keyring and certificate updates have both closed.
         let links = node.links.clone();
         tasks.spawn(task(critical("links", async move { links.watch_credentials().await })));
-        tasks.spawn(task(critical_forever("leases", lease::run(node.clone()))));
+        node.links
+            .threads()
+            .on_control(|| tasks.spawn(task(critical_forever("leases", lease::run(node.clone())))));
         tasks.spawn(task(critical_forever("joining", join::run(node.clone()))));
         tasks.spawn(task(critical_forever("sync", sync::run(node.clone()))));
         tasks.spawn(task(critical_forever("scrubbing", scrub::run(node.clone()))));

@@ -43,6 +43,7 @@ fn frame_bytes_max(value_bytes_max: usize) -> usize {
         value_bytes_max,
         clock: crate::runtime::NodeClock::system(),
         seed: 1,
+        threads: crate::runtime::Threads::default(),
     };
     config.frame_bytes_max()
 }

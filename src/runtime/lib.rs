@@ -13,6 +13,7 @@ mod resource_limits;
 #[cfg(feature = "testing")]
 mod simulated;
 mod stall;
+mod threads;
 
 use std::any::Any;
 use std::future::Future;
@@ -42,6 +43,7 @@ use self::simulated::lookup_host;
 #[cfg(feature = "testing")]
 pub use self::simulated::{DatagramFaults, Process, Task, TcpListener, TcpStream, UdpSocket, task};
 pub use self::stall::{StallDetector, stalled_for};
+pub use self::threads::Threads;
 
 /// Timeout for DNS resolution.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);

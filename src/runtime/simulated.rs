@@ -249,6 +249,11 @@ impl UdpSocket {
         }))
     }
 
+    /// Returns the real socket, or `None` if it is simulated.
+    pub(crate) fn as_real_mut(&mut self) -> Option<&mut tokio::net::UdpSocket> {
+        if let Either::Left(socket) = &mut self.0 { Some(socket) } else { None }
+    }
+
     /// Waits until the socket is readable.
     ///
     /// # Errors

@@ -24,6 +24,14 @@ impl Stream {
             Stream::Tls(stream) => stream.get_ref().0,
         }
     }
+
+    /// Returns the underlying TCP stream for modification.
+    pub fn tcp_mut(&mut self) -> &mut TcpStream {
+        match self {
+            Stream::Plain(stream) => stream,
+            Stream::Tls(stream) => stream.get_mut().0,
+        }
+    }
 }
 
 macro_rules! delegate {

@@ -7,7 +7,7 @@ use clap::Parser;
 
 use super::{bind, start};
 use crate::config::{Config, NodeArgs};
-use crate::runtime::NodeClock;
+use crate::runtime::{NodeClock, Threads};
 use crate::security::{Security, SecurityConfig};
 
 #[derive(Parser)]
@@ -29,7 +29,7 @@ pub fn example<E: Debug>(example: impl AsyncFnOnce(String) -> Result<(), E>) {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("runtime should start");
     runtime.block_on(async {
-        let bound = bind(&config).await.expect("a port should be free");
+        let bound = bind(&config, Threads::default()).await.expect("a port should be free");
         let server = start(config, security, bound, NodeClock::system(), &mut rand::rng());
         server.node().lifecycle.joined().await;
         example(server.address().to_string()).await.expect("example should succeed");

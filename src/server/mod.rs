@@ -28,7 +28,9 @@ use crate::link::{LinkConfig, PeerIdentity, Pool, Protocols};
 use crate::node::{Node, Stop};
 use crate::resp::{Port, Resp};
 use crate::ring::RingSettings;
-use crate::runtime::{NodeClock, TcpListener, UdpSocket, critical_forever, set_backlog, spawn_critical};
+use crate::runtime::{
+    NodeClock, TcpListener, Threads, UdpSocket, critical_forever, set_backlog, spawn_critical,
+};
 use crate::security::{FileError, RENEWAL_DAYS, Security};
 use crate::store::StoreConfig;
 use crate::telemetry::Metrics;
@@ -48,6 +50,7 @@ pub struct BoundSockets {
     address: SocketAddr,
     /// The additional listeners for Redis clients, with their addresses.
     redis: Vec<(Port, TcpListener, SocketAddr)>,
+    threads: Threads,
 }
 
 impl BoundSockets {
@@ -84,21 +87,25 @@ pub enum StartError {
 }
 
 /// Binds TCP and UDP sockets to the node's address, and a TCP listener to each additional Redis port. If a
-/// port is 0, a free port is chosen.
+/// port is 0, a free port is chosen. The node will run on `threads`.
 ///
 /// # Errors
 /// Fails if a port is in use or an address is not local to this machine.
-pub async fn bind(config: &Config) -> Result<BoundSockets, StartError> {
+pub async fn bind(config: &Config, threads: Threads) -> Result<BoundSockets, StartError> {
     let mut attempts = if config.listen.port() == 0 { PORT_ATTEMPTS } else { 1 };
     let mut bound = loop {
         attempts -= 1;
         let (tcp, address) = listen(config, config.listen, "listen").await?;
         match UdpSocket::bind(address).await {
-            Ok(udp) => break BoundSockets { tcp, udp, address, redis: Vec::new() },
+            Ok(udp) => break BoundSockets { tcp, udp, address, redis: Vec::new(), threads },
             Err(error) if attempts == 0 => return Err(start_error(address, "UDP", "listen", error)),
             Err(_) => {}
         }
     };
+    bound
+        .threads
+        .move_udp_to_control(&mut bound.udp)
+        .map_err(|error| start_error(bound.address, "UDP", "listen", error))?;
     let extra_ports = [
         (Port::Sentinel, config.redis.sentinel, "redis-sentinel-listen"),
         (Port::Cluster, config.redis.cluster, "redis-cluster-listen"),
@@ -176,18 +183,21 @@ pub fn start(
         value_bytes_max: config.http.value_bytes_max,
         clock: clock.clone(),
         seed: config.gossip.seed,
+        threads: bound.threads.clone(),
     };
     let links = Arc::new(Pool::new(link.clone(), Arc::clone(&metrics)));
     let encryption = GossipEncryption { keyring: security.keyring(), nonce_seed: random.random() };
-    let (gossip, gossip_task) = gossip::start(
-        bound.udp,
-        &config.gossip,
-        identity,
-        encryption,
-        Node::liveness_check(&links),
-        clock.clone(),
-        metrics.clone(),
-    );
+    let (gossip, gossip_task) = bound.threads.on_control(|| {
+        gossip::start(
+            bound.udp,
+            &config.gossip,
+            identity,
+            encryption,
+            Node::liveness_check(&links),
+            clock.clone(),
+            metrics.clone(),
+        )
+    });
     tasks.spawn(critical_forever("gossip", async move {
         // Ignore the join error: if the gossip task panics, the process exits anyway.
         let _ = gossip_task.await;

@@ -19,7 +19,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal::config::{Config, NodeArgs};
 use shoal::node::Stop;
-use shoal::runtime::{DatagramFaults, NodeClock, Process, WallClock};
+use shoal::runtime::{DatagramFaults, NodeClock, Process, Threads, WallClock};
 use shoal::security::{OpenTo, SecretSource, Security, SecurityConfig};
 use shoal::server;
 use shoal::types::UnixMs;
@@ -285,7 +285,7 @@ async fn supervise(launches: Option<mpsc::UnboundedReceiver<Launch>>) -> turmoil
 async fn run(launch: Launch) {
     let Launch { config, security, wall, seed, leave, fatal_errors, .. } = launch;
     let report_fatal = |reason: String| fatal_errors.borrow_mut().push(reason);
-    let bound = match server::bind(&config).await {
+    let bound = match server::bind(&config, Threads::default()).await {
         Ok(bound) => bound,
         Err(error) => return report_fatal(error.to_string()),
     };

@@ -15,8 +15,9 @@ use crate::edge::Caller;
 use crate::http::shared::error::ApiError;
 use crate::http::shared::state::{HttpEdge, LogKind};
 use crate::http::shared::stream::HttpStream;
-use crate::link::{self, ConnectionKind, LinkRejection, Responder};
+use crate::link::{self, Ciphers, ConnectionKind, Lane, LinkRejection, Responder};
 use crate::runtime::{set_dead_peer_timeout, spawn_critical};
+use crate::security::Stream;
 
 /// `GET /internal/link`: upgrades the connection to a node-to-node link.
 ///
@@ -133,6 +134,23 @@ async fn run_link(
             return log_rejected_link(&edge, &caller, LogKind::AuthFailed(discriminant(&reason)), &reason);
         }
     };
+    if line.lane == Lane::Control
+        && let Err(error) = edge.link.threads.move_to_control(stream.tcp_mut())
+    {
+        return log_rejected_link(&edge, &caller, LogKind::Upgrade, &error);
+    }
+    let serving =
+        serve_link(edge.clone(), caller, (stream, buffered, ciphers), (line, frame_bytes), handshake);
+    edge.link.on_lane(line.lane, || spawn_critical("link", serving));
+}
+
+async fn serve_link(
+    edge: HttpEdge,
+    caller: Caller,
+    (stream, buffered, ciphers): (Stream, BytesMut, Ciphers),
+    (line, frame_bytes): (ConnectionKind, usize),
+    handshake: Responder,
+) {
     let close = |reason: String| {
         edge.node.metrics.link_rejected.inc();
         warn!(peer = %caller.address, reason, "link closed");

@@ -97,7 +97,7 @@ impl<M: Message> Connection<M> {
                 read = stream.read_buf(&mut buffer) => match read {
                     Ok(0) => break "closed by peer".to_string(),
                     Ok(bytes) => {
-                        self.liveness.record_contact();
+                        self.liveness.record_contact(self.lane);
                         metrics.link_received_bytes.inc_by(bytes as u64);
                     }
                     Err(error) => break error.to_string(),

@@ -354,6 +354,9 @@ pub(crate) async fn run(node: Node) {
         for (member, address) in placement.others().filter(|(member, _)| is_contacted(member)) {
             let granted_at_us = placement.requested_us(member).unwrap_or_default();
             let has_responded = node.clock.uptime_us() < granted_at_us + SILENT_AFTER.as_micros() as u64;
+            if is_heartbeat {
+                node.links.maintain((member, address));
+            }
             if is_heartbeat || !has_responded && !node.is_silent(address) {
                 node.request_lease(
                     &placement,

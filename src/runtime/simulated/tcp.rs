@@ -107,6 +107,10 @@ impl TcpStream {
         if let Either::Left(stream) = &self.0 { Some(stream) } else { None }
     }
 
+    pub(crate) fn as_real_mut(&mut self) -> Option<&mut net::TcpStream> {
+        if let Either::Left(stream) = &mut self.0 { Some(stream) } else { None }
+    }
+
     /// Reads available data into `buffer` without consuming it.
     ///
     /// # Errors

@@ -1,0 +1,141 @@
+//! The node's two runtimes. The *workers* serve clients and move data. The *control thread* runs gossip, leases
+//! and liveness pings, so that client load never delays them.
+//!
+//! Invariant: the control thread does not run while the workers are stuck. A deadlocked node therefore looks like
+//! a stopped process to its peers, and is removed like one.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::sync::mpsc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::net;
+use tokio::runtime::{Builder, Handle};
+
+use crate::{TcpStream, UdpSocket};
+
+/// How often the control thread checks that the workers run, and how long they may take to respond. A worker
+/// looks for new tasks several times per millisecond, however long its queue is, so load alone does not delay it.
+const WATCHDOG_PERIOD: Duration = Duration::from_millis(150);
+
+/// Handles to the runtimes. By default, everything runs on the caller's runtime, as in a simulation.
+#[derive(Clone, Debug, Default)]
+pub struct Threads {
+    workers: Option<Handle>,
+    control: Option<Handle>,
+}
+
+impl Threads {
+    /// Starts the control thread, which runs until the process exits.
+    ///
+    /// # Errors
+    /// Fails if the thread or its runtime cannot be created.
+    pub fn start(workers: Handle) -> io::Result<Threads> {
+        let watchdog =
+            Mutex::new(Watchdog { workers: workers.clone(), sent_at: Instant::now(), response: None });
+        let runtime = Builder::new_current_thread()
+            .enable_all()
+            .on_thread_unpark(move || watchdog.lock().check())
+            .build()?;
+        let control = runtime.handle().clone();
+        thread::Builder::new()
+            .name("control".into())
+            .spawn(move || runtime.block_on(std::future::pending::<()>()))?;
+        Ok(Threads { workers: Some(workers), control: Some(control) })
+    }
+
+    /// Calls `start`. The tasks that it spawns run on the control thread.
+    pub fn on_control<T>(&self, start: impl FnOnce() -> T) -> T {
+        let _entered = self.control.as_ref().map(Handle::enter);
+        start()
+    }
+
+    /// Calls `start`. The tasks that it spawns run on the workers.
+    pub fn on_workers<T>(&self, start: impl FnOnce() -> T) -> T {
+        let _entered = self.workers.as_ref().map(Handle::enter);
+        start()
+    }
+
+    /// Makes the control thread poll `stream`. A socket is otherwise polled by the runtime that created it.
+    ///
+    /// # Errors
+    /// Fails if the process is out of file descriptors. The stream is unchanged in that case.
+    pub fn move_to_control(&self, stream: &mut TcpStream) -> io::Result<()> {
+        #[cfg(feature = "testing")]
+        let Some(stream) = stream.as_real_mut() else { return Ok(()) };
+        // A duplicate, because the stream may be inside a TLS session, which cannot be taken apart.
+        let socket = stream.as_fd().try_clone_to_owned()?;
+        *stream = self.on_control(|| net::TcpStream::from_std(socket.into()))?;
+        Ok(())
+    }
+
+    /// Like [`Threads::move_to_control`], for a UDP socket.
+    ///
+    /// # Errors
+    /// Fails if the process is out of file descriptors.
+    pub fn move_udp_to_control(&self, socket: &mut UdpSocket) -> io::Result<()> {
+        #[cfg(feature = "testing")]
+        let Some(socket) = socket.as_real_mut() else { return Ok(()) };
+        let duplicate = socket.as_fd().try_clone_to_owned()?;
+        *socket = self.on_control(|| net::UdpSocket::from_std(duplicate.into()))?;
+        Ok(())
+    }
+}
+
+/// Blocks the control thread while the workers are stuck.
+struct Watchdog {
+    workers: Handle,
+    sent_at: Instant,
+    /// Disconnects when the workers have run the last task that was sent to them.
+    response: Option<mpsc::Receiver<()>>,
+}
+
+impl Watchdog {
+    /// Called whenever the control thread wakes up.
+    fn check(&mut self) {
+        if self.sent_at.elapsed() < WATCHDOG_PERIOD {
+            return;
+        }
+        let (sender, response) = mpsc::channel();
+        if let Some(previous) = self.response.replace(response) {
+            let _ = previous.recv();
+        }
+        self.sent_at = Instant::now();
+        self.workers.spawn(async move { drop(sender) });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_thread_runs_beside_busy_workers_but_not_beside_stuck_ones() {
+        let workers = Builder::new_multi_thread().worker_threads(1).build().unwrap();
+        let (threads, (tick, ticks)) = (Threads::start(workers.handle().clone()).unwrap(), mpsc::channel());
+        threads.on_control(|| {
+            tokio::spawn(async move {
+                while tick.send(()).is_ok() {
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                }
+            })
+        });
+        let pauses_within =
+            |ticks_max: usize| (0..ticks_max).any(|_| ticks.recv_timeout(Duration::from_secs(1)).is_err());
+        // Three seconds of queued work.
+        for _ in 0..3000 {
+            workers.spawn(async {
+                tokio::task::yield_now().await;
+                thread::sleep(Duration::from_millis(1));
+            });
+        }
+        assert!(!pauses_within(100));
+        let (unblock, blocked) = mpsc::channel::<()>();
+        workers.spawn(async move { blocked.recv() });
+        assert!(pauses_within(500));
+        drop(unblock);
+        assert!(!pauses_within(10));
+    }
+}
