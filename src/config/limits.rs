@@ -37,7 +37,7 @@ pub struct LimitArgs {
     pub idle_timeout: Timeout,
     /// Memory for all requests and responses in flight: 1MiB to 1TiB. One connection may use a third of it.
     /// Larger values are accepted one at a time [default: 1/6 of --max-memory, or without that flag 1/9 of the
-    /// available memory; between 8MiB and 256MiB]
+    /// available memory; between 8MiB and 384MiB]
     #[arg(long, value_name = "SIZE", env = "SHOAL_MAX_BODY_MEMORY")]
     pub max_body_memory: Option<BodyMemory>,
     /// Maximum number of open connections: 1 to 1000000. At the limit, the client with the most connections

@@ -20,7 +20,7 @@ const ENTRIES_PERCENT: usize = 67;
 /// By default, requests and responses may use 1/6 as much memory as cache entries, clamped to
 /// [`BODY_MEMORY_RANGE`].
 const BODY_MEMORY_DIVISOR: usize = 6;
-const BODY_MEMORY_RANGE: [usize; 2] = [8 * MIB, 256 * MIB];
+const BODY_MEMORY_RANGE: [usize; 2] = [8 * MIB, 384 * MIB];
 /// The default connection limit allows one connection per this many bytes of available memory.
 ///
 /// A connection uses from 17 KiB up to 39 KiB (with TLS and 16 KiB of headers). At the default limit,
@@ -165,12 +165,12 @@ mod tests {
     fn default_is_most_of_a_container_but_capped_on_a_host() {
         let machine = |mib: usize| AvailableMemory { is_limited: false, ..container(mib) };
         assert_eq!(memory(container(128), None), Ok([85, 128]));
-        assert_eq!(memory(container(4096), None), Ok([2744, 3112]));
+        assert_eq!(memory(container(4096), None), Ok([2744, 3240]));
         assert_eq!(memory(container(64), None), Ok([42, 64]), "the rest is process overhead");
         assert_eq!(memory(container(8), None), Ok([1, 8]));
-        assert_eq!(memory(machine(24 << 10), None), Ok([256, 624]));
+        assert_eq!(memory(machine(24 << 10), None), Ok([256, 752]));
         assert_eq!(memory(machine(256), None), Ok([171, 262]));
-        assert_eq!([8, 128, 4096].map(|mib| bodies(container(mib), None) / MIB), [8, 14, 256]);
+        assert_eq!([8, 128, 4096].map(|mib| bodies(container(mib), None) / MIB), [8, 14, 384]);
         assert_eq!([8, 128, 512, 4096].map(|mib| connections(container(mib))), [64, 512, 2048, 8192]);
     }
 

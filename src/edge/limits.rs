@@ -37,6 +37,21 @@ pub struct Limits {
 }
 
 impl Limits {
+    #[cfg(test)]
+    pub(super) const FOR_TESTS: Limits = Limits {
+        head_bytes: 0,
+        headers: 0,
+        head_timeout: Duration::ZERO,
+        body_timeout: Duration::ZERO,
+        idle_timeout: Duration::ZERO,
+        body_memory_bytes: 0,
+        connections: 0,
+        connections_per_address: 0,
+        requests: 0,
+        event_streams: 0,
+        batch_operations: 0,
+    };
+
     /// Returns the total number of file descriptors that the node may need: the connection limit plus a fixed
     /// reserve.
     #[must_use]

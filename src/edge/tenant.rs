@@ -164,3 +164,22 @@ impl Tenant {
         self.bodies.reserved_bytes() + self.operations.reserved_bytes()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::NodeId;
+
+    #[tokio::test(start_paused = true)]
+    async fn operations_in_flight_are_limited_for_each_tenant() {
+        let limits = Limits { requests: 10, body_memory_bytes: 1 << 20, ..Limits::FOR_TESTS };
+        let metrics = Metrics::new(&NodeId::parse("test").unwrap());
+        let Tenants { anonymous, operators, .. } = Tenants::new(&limits, metrics.clone());
+        let batch = anonymous.begin(1000).await.expect("a batch over the limit should run alone");
+        let error = anonymous.begin(1).await.unwrap_err().to_string();
+        assert!(error.contains("--max-requests") && metrics.refused(Limit::Requests) == 1, "{error}");
+        assert!(operators.begin(1).await.is_ok());
+        drop(batch);
+        assert!(anonymous.begin(1).await.is_ok());
+    }
+}

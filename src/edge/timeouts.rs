@@ -127,7 +127,7 @@ impl ConnectionState {
     }
 
     /// Counts a request that came without a valid credential. Returns `true` if the caller must close the
-    /// connection after it, which makes guessing keys slow and limits the work that strangers can cause.
+    /// connection after it, which makes guessing keys slow and limits the work that untrusted clients can cause.
     pub(crate) fn count_unauthenticated(&self) -> bool {
         self.unauthenticated.fetch_add(1, Ordering::Relaxed) + 1 >= UNAUTHENTICATED_MAX
     }
@@ -263,17 +263,10 @@ mod tests {
     const BODY_TIMEOUT: Duration = Duration::from_secs(2);
     const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
     const LIMITS: Limits = Limits {
-        head_bytes: 0,
-        headers: 0,
         head_timeout: HEAD_TIMEOUT,
         body_timeout: BODY_TIMEOUT,
         idle_timeout: IDLE_TIMEOUT,
-        body_memory_bytes: 0,
-        connections: 0,
-        connections_per_address: 0,
-        requests: 0,
-        event_streams: 0,
-        batch_operations: 0,
+        ..Limits::FOR_TESTS
     };
 
     /// Asserts that the phase is unchanged just before `timeout`, and becomes `next` at `timeout`.

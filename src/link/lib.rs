@@ -1,5 +1,5 @@
 //! Node-to-node links, which carry framed, multiplexed requests and replies. Each link has three TCP
-//! connections, called lanes: the control lane for leases and pings, the request lane for small messages, and
+//! connections, called lanes: the control lane for membership and leases, the request lane for small messages, and
 //! the bulk lane for large ones. The control lane runs on the control thread at both ends.
 //!
 //! A connection starts as an HTTP upgrade on the peer's HTTP port, then carries frames in both directions.

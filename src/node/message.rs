@@ -1,7 +1,7 @@
 //! The messages that nodes exchange.
 //!
 //! This module also defines which requests are idempotent, and which *lane* each request uses. A lane is one
-//! of the three TCP connections to a peer, which carry leases and pings, small requests, and bulk transfers.
+//! of the three TCP connections to a peer, which carry membership messages, small requests, and bulk transfers.
 //!
 //! Each feature's module defines its own payload types and handlers. Values and slot sets are sent as raw
 //! bytes after the message; see [`wire`]. Invariant: the order of variants and fields defines the wire
@@ -299,7 +299,12 @@ impl Message for Request {
     fn lane(&self) -> Lane {
         match self {
             Request::Relay { route, .. } => route.lane,
-            Request::Lease { .. } | Request::Ping => Lane::Control,
+            Request::Lease { .. }
+            | Request::Ping
+            | Request::Members
+            | Request::CallBack { .. }
+            | Request::UdpReceived { .. }
+            | Request::Leave => Lane::Control,
             Request::Replicate(None, _)
             | Request::Digests(_)
             | Request::Versions { .. }
@@ -312,16 +317,9 @@ impl Message for Request {
     fn waits_for_deadline(&self) -> bool {
         match self {
             Request::Relay { route, .. } => route.waits_for_deadline,
-            // These requests test whether the peer is reachable, so they must not fail fast even if the peer
-            // has been unresponsive.
-            Request::Lease { .. }
-            | Request::Ping
-            | Request::Members
-            | Request::CallBack { .. }
-            | Request::UdpReceived { .. }
-            | Request::Leave => true,
-            // Bulk transfers run in the background. No client is waiting, so they do not need to fail fast.
-            _ => self.lane() == Lane::Bulk,
+            // Control requests test whether the peer is reachable, so they must not fail fast even if the peer
+            // has been unresponsive. Bulk transfers need not, because no client is waiting for them.
+            _ => self.lane() != Lane::Requests,
         }
     }
 
@@ -416,7 +414,7 @@ mod tests {
         let relayed = Request::Members.relay(&n1, vec![9], Bytes::new());
         for (frame, message) in [
             (frame(&Request::Ping), &[6][..]),
-            (frame(&relayed), &[10, 2, b'n', b'1', 1, 1, 1, 1, 9, 0, 0]),
+            (frame(&relayed), &[10, 2, b'n', b'1', 0, 1, 1, 1, 9, 0, 0]),
             (frame(&Reply::from(LinkReply::Overloaded)), &[12, 6]),
         ] {
             assert_eq!(&frame[HEADER_BYTES..], message);

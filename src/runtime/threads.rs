@@ -6,7 +6,6 @@
 
 use std::io;
 use std::os::fd::AsFd;
-use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -16,8 +15,7 @@ use tokio::runtime::{Builder, Handle};
 
 use crate::{TcpStream, UdpSocket};
 
-/// How often the control thread checks that the workers run, and how long they may take to respond. A worker
-/// looks for new tasks several times per millisecond, however long its queue is, so load alone does not delay it.
+/// How often the control thread checks that the workers run, and how long they may take to show progress.
 const WATCHDOG_PERIOD: Duration = Duration::from_millis(150);
 
 /// Handles to the runtimes. By default, everything runs on the caller's runtime, as in a simulation.
@@ -34,7 +32,7 @@ impl Threads {
     /// Fails if the thread or its runtime cannot be created.
     pub fn start(workers: Handle) -> io::Result<Threads> {
         let watchdog =
-            Mutex::new(Watchdog { workers: workers.clone(), sent_at: Instant::now(), response: None });
+            Mutex::new(Watchdog { workers: workers.clone(), checked_at: Instant::now(), progress: None });
         let runtime = Builder::new_current_thread()
             .enable_all()
             .on_thread_unpark(move || watchdog.lock().check())
@@ -87,28 +85,39 @@ impl Threads {
 /// Blocks the control thread while the workers are stuck.
 struct Watchdog {
     workers: Handle,
-    sent_at: Instant,
-    /// Disconnects when the workers have run the last task that was sent to them.
-    response: Option<mpsc::Receiver<()>>,
+    checked_at: Instant,
+    /// The value of [`Watchdog::progress`] at the last check.
+    progress: Option<(u64, Duration)>,
 }
 
 impl Watchdog {
     /// Called whenever the control thread wakes up.
     fn check(&mut self) {
-        if self.sent_at.elapsed() < WATCHDOG_PERIOD {
+        if self.checked_at.elapsed() < WATCHDOG_PERIOD {
             return;
         }
-        let (sender, response) = mpsc::channel();
-        if let Some(previous) = self.response.replace(response) {
-            let _ = previous.recv();
+        while Some(self.progress()) == self.progress {
+            thread::sleep(Duration::from_millis(1));
         }
-        self.sent_at = Instant::now();
-        self.workers.spawn(async move { drop(sender) });
+        (self.checked_at, self.progress) = (Instant::now(), Some(self.progress()));
+        // Give idle workers something to make progress on.
+        self.workers.spawn(async {});
+    }
+
+    /// Returns counters that a worker advances when it parks, and after every 61 tasks. Unlike the latency of
+    /// a task, they do not depend on the length of the workers' queues.
+    fn progress(&self) -> (u64, Duration) {
+        let metrics = self.workers.metrics();
+        let workers = 0..metrics.num_workers();
+        let parks = workers.clone().map(|worker| metrics.worker_park_count(worker)).sum();
+        (parks, workers.map(|worker| metrics.worker_total_busy_duration(worker)).sum())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+
     use super::*;
 
     #[test]

@@ -273,7 +273,7 @@ fn partial_requests_use_bounded_memory_and_do_not_block_small_requests() {
     // budget.
     let memory_rejections = |node: &Node| refused(node, "head_memory") + refused(node, "body_memory");
     for (bytes, what, memory, kept_at_least) in
-        [(&head, "heads", "320MiB", 100), (&body, "bodies", "16MiB", 500)]
+        [(&head, "heads", "320MiB", 100), (&body, "bodies", "14MiB", 500)]
     {
         let mut cluster = Cluster::start_with(1, &["--max-body-memory", memory]);
         cluster[1].put("key", "value");
@@ -350,13 +350,8 @@ fn request_stream_and_batch_limits_are_enforced() {
     }
     let responses: Vec<_> =
         writing.into_iter().map(|thread| thread.join().expect("thread should not panic")).collect();
-    let (stored, others): (Vec<_>, Vec<_>) = responses.iter().partition(|response| response.status == 204);
-    assert!(stored.len() >= 2 && !others.is_empty(), "{responses:?}");
-    for response in others {
-        response.expect_error(503, "overloaded");
-        assert_eq!(response.header("retry-after"), Some("1"));
-    }
-    assert!(refused(&cluster[1], "requests") >= 1);
+    // Only two writes are in flight at a time. The others wait for them.
+    assert!(responses.iter().all(|response| response.status == 204), "{responses:?}");
     cluster.resume(2);
 
     let stream = || {

@@ -127,7 +127,7 @@ fn write_is_not_applied_without_memory_for_its_reply() {
     });
     assert_error(&same.query("GETDEL taken"), "TRYAGAIN", "--max-body-memory");
     let in_transaction = same.pipeline(&["MULTI", "GETDEL taken", "GET none", "EXEC"]);
-    assert_error(&in_transaction[3].array()[0], "ERR", "--max-body-memory");
+    assert_error(&in_transaction[3], "TRYAGAIN", "--max-body-memory");
     assert_eq!(
         other.query("GETDEL taken").text().len(),
         8 * MIB,
@@ -146,14 +146,10 @@ fn scans_take_turns_and_end_with_their_clients() {
     let mut other = Client::login(node.address, &modest);
     other.set_all(&Vec::from_iter((0..1000).map(|number| format!("t/{number}{}", "a".repeat(1000)))), "v");
     other.set_all(&["large".into()], &"v".repeat(20_000));
-    let scan = format!("AUTH {greedy}\r\nKEYS *{}x\r\n", "[ab]".repeat(500));
     let scans = [(); 64].map(|()| {
-        let mut stream = connect(node.address);
-        stream
-            .write_all(scan.as_bytes())
-            .and_then(|()| stream.read_exact(&mut [0; 5]))
-            .expect("AUTH should succeed");
-        stream
+        let mut client = Client::login(node.address, &greedy);
+        client.send(format!("KEYS *{}x\r\n", "[ab]".repeat(500)).as_bytes());
+        client
     });
     let cpu_share = || {
         let (before, started) = (cpu_seconds(&[node.pid()]), Instant::now());

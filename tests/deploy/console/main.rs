@@ -134,7 +134,7 @@ fn console_prompts_for_api_key_and_rejects_a_wrong_one() {
 }
 
 #[test]
-fn console_does_not_send_the_key_to_whoever_takes_the_port() {
+fn console_does_not_send_the_key_to_another_process_on_the_port() {
     let dir = TempDir::new();
     let access = |name: &str| dir.path(name).display().to_string();
     assert_eq!(run(&["init", &access("")]).code, 0);
