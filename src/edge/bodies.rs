@@ -56,7 +56,7 @@ impl BodyLimiter {
         let metrics = Metrics::new(&crate::types::NodeId::parse("test").unwrap());
         let budget = MemoryBudget::new(1 << 30, metrics.clone());
         let account = |bytes_max, overdraft| {
-            budget.account(AccountRules { bytes_max, overdraft, limit: Limit::BodyMemory })
+            budget.account(AccountRules { bytes_min: 0, bytes_max, overdraft, limit: Limit::BodyMemory })
         };
         let (buffers, requests) =
             (account(buffer_bytes_max, None), account(bytes_max, Some(Overdraft::default())));
@@ -113,8 +113,21 @@ impl BodyLimiter {
     pub(crate) fn try_count(&self, permit: &mut BodyPermit, bytes: usize) -> bool {
         match bytes {
             ..=BUFFER_BYTES_MAX => self.buffers.try_charge(&mut permit.small, bytes),
-            _ => !permit.large.is_unbounded() && self.requests.try_charge(&mut permit.large, bytes),
+            _ if permit.large.is_unbounded() => self.requests.try_charge(&mut permit.small, bytes),
+            _ => self.requests.try_charge(&mut permit.large, bytes),
         }
+    }
+
+    /// Shrinks `permit` to `bytes`. Returns whether that has released most of it.
+    pub(crate) fn shrink(&self, permit: &mut BodyPermit, bytes: usize) -> bool {
+        if permit.large.is_unbounded() {
+            return self.requests.try_reserve(bytes).map(|large| permit.large = large).is_some();
+        }
+        let is_oversized = permit.large.bytes() > 2 * bytes.max(BUFFER_BYTES_MAX);
+        if is_oversized {
+            permit.large = std::mem::take(&mut permit.large).shrink_to(bytes);
+        }
+        is_oversized
     }
 
     /// Records in the metrics that a body exceeded the size limit.
@@ -124,6 +137,11 @@ impl BodyLimiter {
 }
 
 impl BodyPermit {
+    /// Whether the permit holds the overdraft, which all tenants share.
+    pub(crate) fn is_unbounded(&self) -> bool {
+        self.large.is_unbounded()
+    }
+
     /// Returns the memory reservation to keep for a fully received body of size `bytes`. Only large bodies
     /// keep a reservation.
     pub(crate) fn complete(self, bytes: usize) -> MemoryPermit {

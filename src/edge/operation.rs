@@ -96,19 +96,16 @@ impl Edge {
     }
 
     /// Executes a batch of operations. `started` is the batch's arrival time, and `read` is the memory budget
-    /// for the returned values. Each operation counts toward `--max-requests` and in the metrics.
+    /// for the returned values. The caller must have admitted the operations with [`Tenant::begin`].
     ///
     /// # Errors
-    /// Returns the errors of [`crate::node::Node::perform_all`]. Returns [`NodeError::Overloaded`], without
-    /// executing any operation, if too many requests are in flight.
+    /// Returns the errors of [`crate::node::Node::perform_all`].
     pub(crate) async fn perform_all(
         &self,
-        tenant: &Tenant,
         operations: &Arc<Vec<Operation>>,
         read: &Arc<ReadBudget>,
         started: Now,
     ) -> Result<Vec<Result<Done, NodeError>>, NodeError> {
-        let _in_flight = tenant.begin(operations.len()).await?;
         let results = self.node.perform_all(operations, read).await?;
         let elapsed = self.node.clock.now().since(started);
         let route =

@@ -15,12 +15,15 @@ use super::bodies::BodyLimiter;
 use super::cpu::{CpuMeter, CpuShare};
 use super::limits::Limits;
 use super::principal::Principal;
-use crate::node::NodeError;
+use crate::node::{BATCH_OPERATIONS_MAX, NodeError};
 use crate::runtime::{Account, AccountRules, MemoryBudget, MemoryPermit, Overdraft};
 use crate::telemetry::{Limit, Metrics};
 
 /// The memory that one operation uses while it is in flight, apart from its values.
 const OPERATION_BYTES: usize = 2 << 10;
+
+/// The memory that a tenant gets for each use, however much the others hold.
+const GUARANTEED_BYTES: usize = 64 << 10;
 
 /// All tenants of a node.
 pub(crate) struct Tenants {
@@ -51,7 +54,7 @@ pub(crate) struct Tenant {
     /// Values and key listings in responses.
     pub(crate) responses: Account,
     operations: Account,
-    /// The most that one batch reserves in `operations`, so that any batch can run eventually.
+    /// The most that one batch reserves in `operations`, which is always available to the tenant.
     batch_bytes_max: usize,
     /// Held while one page of a scan is read.
     scanning: Mutex<()>,
@@ -111,17 +114,28 @@ impl Resources {
     /// Creates a tenant whose connections may use `buffer_bytes_max` for small buffers.
     fn tenant(&self, buffer_bytes_max: usize) -> Arc<Tenant> {
         let Resources { limits, budget, overdrafts, metrics } = self;
-        let account =
-            |bytes_max, overdraft, limit| budget.account(AccountRules { bytes_max, overdraft, limit });
-        let [requests, responses] =
-            overdrafts.clone().map(|overdraft| account(usize::MAX, Some(overdraft), Limit::BodyMemory));
-        let buffers = account(buffer_bytes_max, None, Limit::BodyMemory);
-        let operation_bytes_max = limits.requests * OPERATION_BYTES;
+        let account = |bytes_max, overdraft| {
+            budget.account(AccountRules {
+                bytes_min: GUARANTEED_BYTES,
+                bytes_max,
+                overdraft,
+                limit: Limit::BodyMemory,
+            })
+        };
+        let [requests, responses] = overdrafts.clone().map(|overdraft| account(usize::MAX, Some(overdraft)));
+        let buffers = account(buffer_bytes_max, None);
+        let bytes_max = limits.requests * OPERATION_BYTES;
+        let batch_bytes_max =
+            bytes_max.min(limits.body_memory_bytes / 8).min(BATCH_OPERATIONS_MAX * OPERATION_BYTES)
+                / OPERATION_BYTES
+                * OPERATION_BYTES;
+        let operations =
+            AccountRules { bytes_min: batch_bytes_max, bytes_max, overdraft: None, limit: Limit::Requests };
         Arc::new(Tenant {
             bodies: BodyLimiter::new(limits.body_timeout, buffers, requests, metrics.clone()),
             responses,
-            operations: account(operation_bytes_max, None, Limit::Requests),
-            batch_bytes_max: operation_bytes_max.min(limits.body_memory_bytes / 8),
+            operations: budget.account(operations),
+            batch_bytes_max,
             scanning: Mutex::default(),
             scan_timeout: limits.body_timeout,
             cpu: CpuShare::new(),

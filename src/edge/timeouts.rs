@@ -56,6 +56,8 @@ pub(crate) struct ConnectionState {
     idle_principal: Mutex<Option<Principal>>,
     /// The number of requests that came without a valid credential.
     unauthenticated: AtomicU32,
+    /// The number of health probes since the last timeout check.
+    probes: AtomicU32,
     pub(super) metrics: Arc<Metrics>,
 }
 
@@ -84,6 +86,7 @@ impl ConnectionState {
             may_have_large_head: AtomicBool::new(false),
             idle_principal: Mutex::default(),
             unauthenticated: AtomicU32::new(0),
+            probes: AtomicU32::new(0),
             metrics,
         })
     }
@@ -116,8 +119,11 @@ impl ConnectionState {
     }
 
     /// Exempts the connection from the idle timeout until the API key of `principal` is revoked. `None` ends the
-    /// exemption. An exempt connection can still be evicted.
+    /// exemption. An exempt connection can still be evicted. Its earlier unauthenticated requests are forgiven.
     pub(crate) fn allow_idling(&self, principal: Option<Principal>) {
+        if principal.is_some() {
+            self.unauthenticated.store(0, Ordering::Relaxed);
+        }
         *self.idle_principal.lock() = principal;
     }
 
@@ -130,6 +136,11 @@ impl ConnectionState {
     /// connection after it, which makes guessing keys slow and limits the work that untrusted clients can cause.
     pub(crate) fn count_unauthenticated(&self) -> bool {
         self.unauthenticated.fetch_add(1, Ordering::Relaxed) + 1 >= UNAUTHENTICATED_MAX
+    }
+
+    /// Counts a request that needs no credential. Returns `true` if they come faster than health probes do.
+    pub(crate) fn count_probe(&self) -> bool {
+        self.probes.fetch_add(1, Ordering::Relaxed) >= UNAUTHENTICATED_MAX
     }
 
     pub(super) fn keeps_head(&self) -> bool {
@@ -173,6 +184,7 @@ impl ConnectionState {
     /// phase on its next read or write.
     pub(super) fn check(&self, previous: &mut Snapshot, limits: &Limits) {
         let now = self.snapshot();
+        self.probes.store(0, Ordering::Relaxed);
         // Receiving part of a request head or sending part of a response does not reset the timeout.
         // Otherwise a client could keep the connection open forever by trickling bytes.
         if (now.phase, now.events) != (previous.phase, previous.events) {

@@ -195,8 +195,8 @@ impl Http {
             Ok(Admitted::Signed(_)) => self.edge.tenants.operators.clone(),
             Ok(Admitted::Public) | Err(_) => self.edge.tenants.unauthenticated.clone(),
         };
-        // A health probe or a link does not wait behind other clients, unless its connection repeats it.
-        if !matches!(admitted, Ok(Admitted::Public)) || state.count_unauthenticated() {
+        // A health probe or a link does not wait behind other clients, unless its connection floods the node.
+        if !matches!(admitted, Ok(Admitted::Public)) || state.count_probe() {
             tenant.turn(&caller.cpu).await;
         }
         let has_body = !request.body().is_end_stream();

@@ -88,8 +88,12 @@ impl Local {
     pub(crate) fn new(node_id: &NodeId, config: StoreConfig, metrics: Arc<Metrics>) -> Local {
         let (store, versions) = (Store::new(config), Clock::new(node_id));
         let bytes_max = store.value_bytes_max().max(COMMIT_BYTES_MIN) + SMALL_VALUE_BYTES;
-        let rules =
-            AccountRules { bytes_max, overdraft: Some(Overdraft::default()), limit: Limit::BodyMemory };
+        let rules = AccountRules {
+            bytes_min: 0,
+            bytes_max,
+            overdraft: Some(Overdraft::default()),
+            limit: Limit::BodyMemory,
+        };
         // This is the budget's only account, so its own limit is the only one that should apply.
         let commit_memory = MemoryBudget::new(4 * bytes_max, metrics.clone()).account(rules);
         Local {

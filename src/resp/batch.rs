@@ -16,7 +16,7 @@ use super::requester::OPERATIONS_MAX;
 use crate::commands::{Call, Error, Flags, Program, Replies, Reply, ReplySize};
 use crate::edge::{Edge, Routing, Tenant};
 use crate::node::{Done, NodeError, Operation, Outcome, ReadBudget};
-use crate::runtime::SMALL_VALUE_BYTES;
+use crate::runtime::{Now, SMALL_VALUE_BYTES};
 use crate::types::{Condition, Entry, Kind, UnixMs};
 
 #[derive(Default)]
@@ -192,12 +192,28 @@ impl Executed {
                 memory: None,
             };
         }
-        let memory = Arc::new(edge.node.read_budget(tenant.responses.clone()));
+        match tenant.begin(operations.len().min(OPERATIONS_MAX)).await {
+            Ok(_in_flight) => {
+                Executed::admitted(edge, operations, edge.node.read_budget(tenant.responses.clone()), started)
+                    .await
+            }
+            Err(error) => Executed { results: smallvec![Err(error); operations.len()], memory: None },
+        }
+    }
+
+    /// Executes operations that already count as in flight, and reserves their values in `memory`.
+    pub(super) async fn admitted(
+        edge: &Edge,
+        operations: &Arc<Vec<Operation>>,
+        memory: ReadBudget,
+        started: Now,
+    ) -> Executed {
+        let memory = Arc::new(memory);
         let mut results = SmallVec::with_capacity(operations.len());
         for chunk in operations.chunks(OPERATIONS_MAX.min(edge.limits.batch_operations)) {
             let chunk =
                 if chunk.len() == operations.len() { operations.clone() } else { Arc::new(chunk.to_vec()) };
-            let done = edge.perform_all(tenant, &chunk, &memory, started).await;
+            let done = edge.perform_all(&chunk, &memory, started).await;
             let done = done.unwrap_or_else(|error| vec![Err(error); chunk.len()]);
             results.extend(chunk.iter().zip(done).map(|(operation, done)| replies(operation, done)));
         }

@@ -5,15 +5,17 @@
 //! connection has no deadline and reserves no memory.
 
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
 
 use super::Resp;
 use super::commands::transaction::{Transaction, Watched};
 use super::commands::{self, Job, Plan, Spec, cluster};
-use super::error::CommandResult;
+use super::error::{CANCELED, CommandResult};
 use super::exec::Exec;
 use super::parser::{ARGUMENT_OVERHEAD_BYTES, Command, ParseError};
 use super::pipeline::{Pipeline, ReplyMode};
@@ -59,12 +61,22 @@ impl<'a> Connection<'a> {
     pub(super) async fn serve(mut self) -> io::Result<()> {
         while self.wire.read().await? {
             let _serving = self.state.begin();
+            let processed = self.processed;
             self.serve_input().await?;
+            self.wire.cancel_at = None;
+            // Empty lines count too. Otherwise, they could keep the connection open.
+            if self.processed == processed {
+                self.count_unauthenticated();
+            }
             if self.session.is_closing {
                 return self.wire.close().await;
             }
         }
         Ok(())
+    }
+
+    fn count_unauthenticated(&mut self) {
+        self.session.is_closing |= self.session.requester.is_err() && self.state.count_unauthenticated();
     }
 
     /// Applies the limits of the session's client to the connection.
@@ -100,7 +112,9 @@ impl<'a> Connection<'a> {
             {
                 return Ok(());
             }
-            if std::mem::replace(&mut last_processed, self.processed) != self.processed {
+            if std::mem::replace(&mut last_processed, self.processed) != self.processed
+                && !self.wire.has_overdraft()
+            {
                 deadline = None;
             }
             // `flush` may have read more commands while it waited to write. If so, process them without
@@ -122,7 +136,12 @@ impl<'a> Connection<'a> {
         let deadline = if transaction.is_large() { &mut transaction.deadline } else { deadline };
         let deadline = *deadline.get_or_insert_with(|| Instant::now() + timeout);
         if let Err(error) = self.wire.count(self.session.transaction.bytes()).await {
-            return self.refuse_partial(error.into()).await;
+            if !self.session.transaction.is_large() {
+                return self.refuse_partial(error.into()).await;
+            }
+            // No command is waiting for a reply. `EXEC` reports that the transaction has failed.
+            self.session.transaction.abandon();
+            return Ok(());
         }
         let Some(read) =
             timeout_at(deadline, self.wire.read()).await.ok().filter(|_| Instant::now() < deadline)
@@ -173,11 +192,6 @@ impl<'a> Connection<'a> {
     /// Refuses the command that is being received, and discards the rest of it.
     async fn refuse_partial(&mut self, error: Error) -> io::Result<()> {
         let name = commands::name_for_metrics(self.wire.parser.name(&self.wire.input));
-        // Between two commands, only an open transaction holds memory. `EXEC` reports that it has failed.
-        if self.wire.input.is_empty() && self.session.transaction.is_open() {
-            self.session.transaction.fail();
-            return Ok(());
-        }
         // An inline command cannot be skipped.
         self.session.is_closing |= !self.wire.parser.skip();
         self.refuse(name, error).await
@@ -224,7 +238,6 @@ impl<'a> Connection<'a> {
     }
 
     async fn process(&mut self, command: Command) -> io::Result<()> {
-        self.session.is_closing |= self.session.requester.is_err() && self.state.count_unauthenticated();
         let spec = Spec::find(command.get(0));
         let name = spec.map_or_else(|| commands::name_for_metrics(command.get(0)), Spec::name);
         let execution_bytes = commands::execution_bytes(&self.session, spec, &command);
@@ -256,6 +269,7 @@ impl<'a> Connection<'a> {
             }
             self.adopt_identity();
         }
+        self.count_unauthenticated();
         match plan {
             Ok(Plan::Exec(exec)) => {
                 if !Box::pin(self.exec(*exec, mode)).await? {
@@ -287,7 +301,7 @@ impl<'a> Connection<'a> {
         self.flush_pipeline().await?;
         let reply = tokio::select! {
             biased;
-            () = self.wire.until_gone() => Err(Error::new("command canceled: the client has closed the connection")),
+            () = self.wire.until_gone() => Err(CANCELED),
             reply = job => reply,
         };
         self.reply(reply, mode).await
@@ -369,7 +383,17 @@ impl<'a> Connection<'a> {
     /// Executes a transaction that has several steps. Returns whether it ran.
     async fn exec(&mut self, exec: Exec, mode: ReplyMode) -> io::Result<bool> {
         self.flush_pipeline().await?;
-        let mut finished = match run_to_completion(exec.run()).await {
+        let gone = CancellationToken::new();
+        let (mut running, cancel) = (pin!(run_to_completion(exec.run(gone.clone()))), gone.drop_guard());
+        let result = tokio::select! {
+            biased;
+            result = &mut running => result,
+            () = self.wire.until_gone() => {
+                drop(cancel);
+                running.await
+            }
+        };
+        let mut finished = match result {
             Ok(Some(finished)) => finished,
             aborted => return self.reply(aborted.map(|_| Reply::NullArray), mode).await.map(|()| false),
         };

@@ -11,6 +11,9 @@ use crate::node::NodeError;
 /// The result of a command: a reply or an error.
 pub(super) type CommandResult = Result<Reply, Error>;
 
+pub(super) const CANCELED: Error =
+    Error::from_static("ERR", "command canceled: the client has closed the connection");
+
 const TRY_AGAIN: &str = "TRYAGAIN";
 
 /// Controls whether clients retry after an error.

@@ -17,14 +17,16 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio_util::sync::CancellationToken;
 
 use super::batch::{Batch, Executed, Write, is_data_read, may_have_written, reply_count, writes};
 use super::commands::transaction::Watched;
 use super::commands::{Finish, Job, Plan};
-use super::error::{CommandResult, ErrorExt};
-use super::requester::Requester;
+use super::error::{CANCELED, CommandResult, ErrorExt};
+use super::requester::{OPERATIONS_MAX, Requester};
 use crate::commands::{Call, Error, Flags, Program, Replies, Reply, ReplySize};
-use crate::node::{NodeError, Operation, ReadBudget};
+use crate::node::{NodeError, Operation};
+use crate::runtime::MemoryPermit;
 use crate::types::{Key, Slot, UnixMs};
 
 /// The memory that a multi-step command may hold while it waits for its turn.
@@ -74,7 +76,7 @@ pub(super) struct Finished {
     pub(super) replies: Vec<Result<Plan, Error>>,
     /// The memory reserved for the replies.
     #[expect(dead_code, reason = "guard that releases the memory when dropped")]
-    memory: Vec<Arc<ReadBudget>>,
+    memory: MemoryPermit,
 }
 
 impl Exec {
@@ -174,11 +176,11 @@ impl Exec {
         Ok(Plan::Exec(Box::new(self)))
     }
 
-    /// Runs the transaction. Returns `None` if a watched key has changed.
+    /// Runs the transaction. Returns `None` if a watched key has changed. Scans stop once `gone` is canceled.
     ///
     /// # Errors
     /// Fails only if nothing was written.
-    pub(super) async fn run(self) -> Result<Option<Finished>, Error> {
+    pub(super) async fn run(self, gone: CancellationToken) -> Result<Option<Finished>, Error> {
         let Exec { requester, mut watched, wall, parts, guarded, room } = self;
         let guarded =
             guarded.or_else(|| watched.slots().iter().find(|slot| parts[0].slots.contains_key(slot)));
@@ -192,7 +194,9 @@ impl Exec {
             has_written: false,
             failure: None,
             replies: Vec::new(),
-            memory: Vec::new(),
+            memory: MemoryPermit::default(),
+            value_bytes: 0,
+            gone,
             room,
         };
         for mut part in parts {
@@ -275,7 +279,11 @@ struct Run {
     /// The error of the first write that failed. Later phases do not run, and report this error.
     failure: Option<NodeError>,
     replies: Vec<Result<Plan, Error>>,
-    memory: Vec<Arc<ReadBudget>>,
+    /// The reservation for all replies so far. The phases share it, so that none waits for an earlier one's memory.
+    memory: MemoryPermit,
+    /// The total size of the values in those replies.
+    value_bytes: usize,
+    gone: CancellationToken,
     room: usize,
 }
 
@@ -302,6 +310,10 @@ impl Run {
         };
         others.sort_by_key(|index| is_repeatable(*index));
         let mut results: Results = vec![None; operations.len()];
+        // Admit all phases at once, so that overload does not stop a transaction halfway.
+        let Requester { edge, tenant, .. } = self.requester.clone();
+        let in_flight = tenant.begin(operations.len().min(OPERATIONS_MAX)).await;
+        self.failure = self.failure.take().or(in_flight.as_ref().err().cloned());
         for phase in [guarded.as_slice(), &others, &deletes, last.as_slice()]
             .into_iter()
             .filter(|phase| !phase.is_empty())
@@ -311,16 +323,22 @@ impl Run {
                 continue;
             }
             let chosen = Arc::new(phase.iter().map(|index| operations[*index].clone()).collect());
-            let executed = Executed::execute(&self.requester.edge, &self.requester.tenant, &chosen).await;
+            let memory = edge
+                .node
+                .read_budget(tenant.responses.clone())
+                .starting_with(std::mem::take(&mut self.memory));
+            let executed = Executed::admitted(&edge, &chosen, memory, edge.node.clock.now()).await;
             let fits = executed.fits_in_memory();
-            self.memory.extend(executed.memory.filter(|_| fits));
             for (&index, result) in phase.iter().zip(executed.results) {
                 self.has_written |= may_have_written(&operations[index], &result);
                 if self.failure.is_none() && (operations[index].is_write() || Some(index) == guarded) {
                     self.failure = result.as_ref().err().cloned();
                 }
                 results[index] = Some(result).filter(|_| fits || !is_repeatable(index));
+                let kept = results[index].iter().flatten();
+                self.value_bytes += kept.map(|replies| ReplySize::of(replies).value_bytes).sum::<usize>();
             }
+            self.memory = executed.memory.map(|memory| memory.keep(self.value_bytes)).unwrap_or_default();
         }
         results
     }
@@ -350,8 +368,12 @@ impl Run {
         let Some((job, effects)) = part.job else { return Effects::None };
         let result = match &self.failure {
             Some(failure) => Err(skipped(failure).into()),
-            None => job.await.and_then(|reply| charge(&mut self.room, reply)),
+            None if effects == Effects::None => {
+                self.gone.run_until_cancelled(job).await.unwrap_or(Err(CANCELED))
+            }
+            None => job.await,
         };
+        let result = result.and_then(|reply| charge(&mut self.room, reply));
         self.has_written |= effects != Effects::None;
         self.replies.push(result.map(Plan::Reply).map_err(Error::non_retryable));
         effects

@@ -54,7 +54,9 @@ impl Shed {
         match name_for_metrics(name) {
             "multi" => self.is_in_transaction = Some(true),
             "exec" | "discard" => self.is_in_transaction = Some(false),
-            "select" | "auth" | "hello" | "reset" | "client" | "watch" | "quit" => self.must_close = true,
+            "select" | "auth" | "hello" | "reset" | "client" | "watch" | "unwatch" | "quit" => {
+                self.must_close = true;
+            }
             _ => {}
         }
     }

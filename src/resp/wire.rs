@@ -15,7 +15,7 @@ use bytes::{BufMut, BytesMut};
 use futures_util::FutureExt;
 use smallvec::SmallVec;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::parser::{CommandLimits, Parser};
 use super::reply::{Output, RespVersion};
@@ -33,7 +33,7 @@ const READ_BYTES_MAX: usize = 256 << 10;
 const OUTPUT_BYTES_MAX: usize = 2 * SMALL_VALUE_BYTES;
 /// How long a client may read nothing, while its pipeline exceeds the memory, before the pipeline is refused.
 const SHED_AFTER: Duration = Duration::from_secs(1);
-/// How long a read runs before EOF cancels it. Tools such as `nc` shut down their side of the connection right
+/// How long reads run before EOF cancels them. Tools such as `nc` shut down their side of the connection right
 /// after the last command, and still expect the replies.
 const CANCEL_AFTER: Duration = Duration::from_secs(1);
 
@@ -55,6 +55,8 @@ pub(super) struct Wire<'a> {
     pub(super) has_new_input: bool,
     /// The commands that were discarded, and are still owed their errors.
     pub(super) shed: Option<Shed>,
+    /// From when EOF cancels reads. `None` until a read runs, and again once the connection is idle.
+    pub(super) cancel_at: Option<Instant>,
     /// Whether a read was canceled because the input has ended.
     has_canceled: bool,
     /// Whether the client has closed the connection, so that replies are discarded.
@@ -83,6 +85,7 @@ impl<'a> Wire<'a> {
             is_filled: false,
             has_new_input: false,
             shed: None,
+            cancel_at: None,
             has_canceled: false,
             is_disconnected: false,
         }
@@ -133,12 +136,22 @@ impl<'a> Wire<'a> {
         Ok(())
     }
 
-    /// Releases the memory reservation if the input buffer and the connection's transaction together fit in
-    /// `SMALL_VALUE_BYTES`. `taken` is the transaction's size in bytes.
+    /// Releases the memory of the commands that have completed. `taken` is the size of the connection's
+    /// transaction in bytes.
     pub(super) fn shrink(&mut self, taken: usize) {
-        if self.input.len() + taken <= SMALL_VALUE_BYTES && self.permit.take().is_some() {
-            self.input = BytesMut::from(&self.input[..]);
+        let Some(permit) = &mut self.permit else { return };
+        let bytes = self.input.len() + self.parser.overhead_bytes() + taken;
+        if bytes <= SMALL_VALUE_BYTES {
+            self.permit = None;
+        } else if !self.tenant.bodies.shrink(permit, bytes) {
+            return;
         }
+        self.input = BytesMut::from(&self.input[..]);
+    }
+
+    /// Whether the connection holds memory that the clients of other API keys may be waiting for.
+    pub(super) fn has_overdraft(&self) -> bool {
+        self.permit.as_ref().is_some_and(BodyPermit::is_unbounded)
     }
 
     /// Buffers a reply, and flushes if the buffer is full.
@@ -221,6 +234,7 @@ impl<'a> Wire<'a> {
                 Progress::Written => return Ok(()),
                 Progress::Read { is_eof } => expects_input = !is_eof,
                 // A client whose input has all been read is slow, but is not waiting for this node.
+                Progress::None if self.try_reserve(self.input.len() + SMALL_VALUE_BYTES) => {}
                 Progress::None => match self.read_at_most(UNCOUNTED_BYTES).now_or_never().transpose()? {
                     None => stalled.set(sleep(SHED_AFTER)),
                     Some(false) => expects_input = false,
@@ -237,7 +251,7 @@ impl<'a> Wire<'a> {
     /// Waits until the client has gone. Never returns if there is no memory to read its remaining input.
     pub(super) async fn until_gone(&mut self) {
         if !self.is_disconnected && !self.has_canceled {
-            sleep(CANCEL_AFTER).await;
+            sleep_until(*self.cancel_at.get_or_insert_with(|| Instant::now() + CANCEL_AFTER)).await;
         }
         while !self.is_disconnected && !self.has_canceled {
             if self.input.len() >= UNCOUNTED_BYTES && !self.try_reserve(self.input.len() + UNCOUNTED_BYTES) {

@@ -24,8 +24,6 @@ use tokio::time::sleep;
 pub const SMALL_VALUE_BYTES: usize = 16 << 10;
 /// Reservations are rounded up to a multiple of this, so that most small increases cost nothing.
 const GRANULARITY_BYTES: usize = 1 << 10;
-/// Every account may hold this much even if nothing is free, so that others cannot lock it out.
-const GUARANTEED_BYTES: usize = 64 << 10;
 /// Maximum time to wait for capacity when the budget is exhausted. Most reservations are released within a
 /// few milliseconds, but a slow client can hold one for longer.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -61,6 +59,8 @@ struct Share {
 pub struct AccountRules {
     /// The most that the account may hold, however much is free.
     pub bytes_max: usize,
+    /// What the account may hold even if nothing is free, so that others cannot lock it out.
+    pub bytes_min: usize,
     /// The overdraft that the account may use, if any.
     pub overdraft: Option<Overdraft>,
     /// The label under which refusals are counted.
@@ -119,7 +119,7 @@ impl MemoryBudget {
     /// that one connection cannot lock out the others that share its account.
     #[must_use]
     pub fn permit_bytes_max(&self) -> usize {
-        (self.0.bytes_max.load(SeqCst) / 3).max(GUARANTEED_BYTES) / GRANULARITY_BYTES * GRANULARITY_BYTES
+        (self.0.bytes_max.load(SeqCst) / 3) / GRANULARITY_BYTES * GRANULARITY_BYTES
     }
 }
 
@@ -187,7 +187,7 @@ impl Account {
         let admit = |total: usize| {
             let (held, free) =
                 (self.reserved_bytes() + more, totals.bytes_max.load(SeqCst).saturating_sub(total + more));
-            (held <= free.max(GUARANTEED_BYTES).min(share.rules.bytes_max)).then_some(total + more)
+            (held <= free.max(share.rules.bytes_min).min(share.rules.bytes_max)).then_some(total + more)
         };
         if totals.reserved.fetch_update(SeqCst, SeqCst, admit).is_err() {
             return false;
@@ -340,7 +340,8 @@ mod tests {
     fn accounts<const N: usize>(has_overdraft: bool) -> [Account; N] {
         let budget = MemoryBudget::new(16 * MIB, Metrics::new(&NodeId::parse("test").unwrap()));
         let overdraft = has_overdraft.then(Overdraft::default);
-        let rules = AccountRules { bytes_max: usize::MAX, overdraft, limit: Limit::BodyMemory };
+        let rules =
+            AccountRules { bytes_min: 64 << 10, bytes_max: usize::MAX, overdraft, limit: Limit::BodyMemory };
         [(); N].map(|()| budget.account(rules.clone()))
     }
 

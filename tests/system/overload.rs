@@ -137,6 +137,24 @@ fn write_is_not_applied_without_memory_for_its_reply() {
 }
 
 #[test]
+fn transaction_does_not_wait_for_its_own_memory() {
+    let node = start(&["--max-body-memory", "8MiB"]);
+    let setup = ["SETRANGE a 3000000 x", "SETRANGE b 3000000 x"];
+    let replies = Client::connect(node.address)
+        .pipeline(&[&setup[..], &["MULTI", "GETDEL a", "GETDEL b", "EXEC"]].concat());
+    assert!(replies[5].array().iter().all(|value| value.text().len() == 3_000_001));
+}
+
+#[test]
+fn connection_releases_the_memory_of_completed_commands() {
+    let node = start(&["--max-body-memory", "8MiB"]);
+    let (mut slow, mut other) = (Client::connect(node.address), Client::connect(node.address));
+    let (large, next) = ("v".repeat(3 * MIB), encode(&["SET", "k", &"v".repeat(30_000)]));
+    slow.send(&[&encode(&["SET", "k", &large])[..], &next[..25_000]].concat());
+    assert_eq!([slow.reply().text(), other.query(&format!("SET k {large}")).text()], ["OK"; 2]);
+}
+
+#[test]
 fn scans_take_turns_and_end_with_their_clients() {
     let _exclusive = crate::run_exclusively();
     let keys = ApiKeys::new();
@@ -146,11 +164,14 @@ fn scans_take_turns_and_end_with_their_clients() {
     let mut other = Client::login(node.address, &modest);
     other.set_all(&Vec::from_iter((0..1000).map(|number| format!("t/{number}{}", "a".repeat(1000)))), "v");
     other.set_all(&["large".into()], &"v".repeat(20_000));
-    let scans = [(); 64].map(|()| {
+    let keys = format!("KEYS *{}x\r\n", "[ab]".repeat(500));
+    let in_transaction = format!("MULTI\r\n{}EXEC\r\n", keys.repeat(5));
+    let scans = [[&keys, &in_transaction]; 32].as_flattened().to_vec().into_iter().map(|commands| {
         let mut client = Client::login(node.address, &greedy);
-        client.send(format!("KEYS *{}x\r\n", "[ab]".repeat(500)).as_bytes());
+        client.send(commands.as_bytes());
         client
     });
+    let scans = Vec::from_iter(scans);
     let cpu_share = || {
         let (before, started) = (cpu_seconds(&[node.pid()]), Instant::now());
         sleep(Duration::from_secs(1));
@@ -200,6 +221,10 @@ fn connection_without_a_valid_key_is_closed() {
     assert_eq!(exchange(node.address, &b"AUTH guess\r\n".repeat(100)).matches("-WRONGPASS").count(), 16);
     let requests = b"GET /api/v1/stats HTTP/1.1\r\nhost: localhost\r\n\r\n".repeat(20);
     assert_eq!(exchange(node.address, &requests).matches("HTTP/1.1 401").count(), 16);
+
+    let login = format!("AUTH {key}");
+    let replies = Client::connect(node.address).pipeline(&["RESET", &login].repeat(20));
+    assert_eq!(replies[39].text(), "OK");
 
     let mut idle = connect(node.address);
     idle.write_all(format!("AUTH {key}\r\n").as_bytes())

@@ -32,12 +32,20 @@ pub struct ReadBudget {
     bytes_max: usize,
     /// The total size of the values read so far.
     bytes: AtomicUsize,
+    /// How much of the reservation is set aside for the small replies of writes, and is not in use.
+    spare: AtomicUsize,
     /// Limits the number of concurrent reads. The size of a value is known only after it has been read, so
     /// many concurrent reads could overshoot `bytes_max` by a large amount.
     in_flight: Semaphore,
 }
 
 impl ReadBudget {
+    /// Makes the batch extend `held`, an earlier reservation of the same request.
+    #[must_use]
+    pub fn starting_with(self, held: MemoryPermit) -> ReadBudget {
+        ReadBudget { held: Mutex::new(held), ..self }
+    }
+
     /// The maximum total size of the values that a batch may read, in bytes.
     #[must_use]
     pub fn bytes_max(&self) -> usize {
@@ -50,9 +58,11 @@ impl ReadBudget {
     /// # Errors
     /// Returns an error if [`Account::reserve`] fails.
     pub async fn hold(&self, bytes: usize) -> Result<(), NodeError> {
-        if self.try_hold(bytes) {
-            return Ok(());
-        }
+        if self.try_hold(bytes) { Ok(()) } else { self.charge(bytes).await }
+    }
+
+    /// Like `hold`, but also for a small value.
+    async fn charge(&self, bytes: usize) -> Result<(), NodeError> {
         let _growing = self.growing.lock().await;
         let mut held = std::mem::take(&mut *self.held.lock());
         let total = held.bytes() + bytes;
@@ -116,10 +126,18 @@ impl ReadBudget {
         if self.bytes.load(Ordering::Relaxed) > self.bytes_max {
             return Err(self.too_large());
         }
+        // A write must not fail once it is applied, so its memory is reserved first. This covers a small reply.
+        // The primary refuses a larger one until `perform_with_memory` has reserved that too.
+        let take_spare = |spare: usize| spare.checked_sub(SMALL_VALUE_BYTES);
+        if operation.is_write()
+            && self.spare.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take_spare).is_err()
+        {
+            self.charge(SMALL_VALUE_BYTES).await?;
+        }
         let (done, _) = perform.await?;
         let bytes = done.outcome.value_bytes();
         if operation.is_write() {
-            // The write has been applied, so it must not fail. Its memory was reserved beforehand.
+            self.spare.fetch_add(SMALL_VALUE_BYTES.saturating_sub(bytes), Ordering::Relaxed);
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             return Ok(done);
         }
@@ -152,7 +170,7 @@ impl Node {
     pub fn read_budget(&self, memory: Account) -> ReadBudget {
         let (bytes_max, in_flight) = (self.batch_read_bytes_max(), Semaphore::new(CONCURRENT_READS_MAX));
         let (held, growing, bytes) = Default::default();
-        ReadBudget { memory, held, growing, bytes_max, bytes, in_flight }
+        ReadBudget { memory, held, growing, bytes_max, bytes, spare: SMALL_VALUE_BYTES.into(), in_flight }
     }
 
     /// Retries a write that failed with [`NodeError::NeedsMemory`], after reserving those `bytes` in `memory`.

@@ -67,8 +67,13 @@ impl Transaction {
     /// Records that a command was rejected, so that `EXEC` aborts the open transaction. Frees its commands.
     pub(crate) fn fail(&mut self) {
         if self.is_open() {
-            *self = Transaction::failed();
+            self.abandon();
         }
+    }
+
+    /// Frees the queued commands and the watched keys, and makes the next `EXEC` abort.
+    pub(crate) fn abandon(&mut self) {
+        *self = Transaction { queued: self.is_open().then(Vec::new), ..Transaction::failed() };
     }
 
     /// Returns an open transaction that `EXEC` will abort.
@@ -236,6 +241,6 @@ pub(super) fn watch(call: &mut Call<'_, '_>) -> Planned {
 }
 
 pub(super) fn unwatch(call: &mut Call<'_, '_>) -> Planned {
-    (call.session.transaction.watched, call.session.transaction.deadline) = Default::default();
+    call.session.transaction = Transaction::default();
     reply(Reply::OK)
 }
