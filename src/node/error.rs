@@ -93,6 +93,7 @@ impl From<Refusal> for NodeError {
             Refusal::OutOfMemory => NodeError::OutOfMemory,
             Refusal::NeedsMemory(bytes) => NodeError::NeedsMemory(bytes),
             Refusal::Overloaded => NodeError::Overloaded(refusal.to_string()),
+            Refusal::NoQuorum => NodeError::Undecided(refusal.to_string()),
             Refusal::NotOwner | Refusal::NotSynced => {
                 NodeError::ForwardFailed("the members do not yet agree on who owns the key".into())
             }
@@ -156,6 +157,9 @@ pub enum Refusal {
     /// The replies of a write would take this many bytes, which is more than its coordinator has reserved.
     #[error("the coordinator has not reserved memory for a reply of {0} bytes")]
     NeedsMemory(usize),
+    /// The slot has a commit that cannot be completed or reverted until the primary has a quorum again.
+    #[error("no quorum: the slot's last write is undecided until the ring has enough members (--quorum)")]
+    NoQuorum,
 }
 
 impl From<StoreError> for Refusal {

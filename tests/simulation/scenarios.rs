@@ -93,6 +93,31 @@ fn quorum_protects_locks_and_counters_from_an_isolated_node() {
 }
 
 #[test]
+fn node_that_stalls_while_joining_starts_no_second_cluster() {
+    for seed in seeds() {
+        let mut cluster = Cluster::new(seed, 2);
+        cluster.start(0..2);
+        cluster.world.kill(1);
+        cluster.wait(3_000);
+        let [first, second] = [0, 1].map(|node| cluster.world.addresses()[node]);
+        cluster.run(async move |_| redis(first, "SET k0 1").await).expect("node should respond");
+        cluster.world.pause(0, true);
+        cluster.world.start(1, 2);
+        cluster.wait(1_200);
+        cluster.world.pause(1, true);
+        cluster.world.pause(0, false);
+        cluster.wait(6_000);
+        let increment =
+            cluster.run(async move |_| Box::new(tokio::task::spawn_local(redis(second, "INCR k0"))));
+        cluster.wait(20);
+        cluster.world.pause(1, false);
+        let reply = cluster.run(async move |_| increment.await.expect("client should not panic"));
+        let reply = reply.expect("node should respond");
+        assert!(reply == ":2" || reply.contains("has not joined"), "seed {seed}: {reply}");
+    }
+}
+
+#[test]
 fn key_deleted_during_an_eleven_minute_pause_stays_deleted() {
     let mut cluster = Cluster::new(1, 3);
     cluster.start(0..3);

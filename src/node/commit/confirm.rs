@@ -266,26 +266,27 @@ impl Commit {
         (has_conflict || found.iter().all(Replies::is_conclusive)).then_some(has_conflict)
     }
 
-    /// Sends the current record of each key, so that a delete in the meantime is not undone.
+    /// Sends the current record of each key, so that a delete in the meantime is not undone. If that record was
+    /// evicted, sends the eviction's tombstone, which removes older values and yields to the value itself.
     async fn resend(&mut self, placement: &Placement) -> bool {
         let (node, now) = (&self.group.node, self.group.node.clock.uptime_ms());
         let current = self.evaluated.writes.iter().map(|write| {
-            let (record, version) = (node.local.store.peek(&write.key, now)?, write.record.version());
-            // The commit's own record undoes nothing if it was the last one, or if a flush hides it everywhere.
-            let is_harmless =
-                record.version() == version || node.local.store.flushed_at(&write.key) > Some(version);
-            let record = match record {
-                Record::Tombstone(Tombstone { cause: Cause::Evicted, .. }) if is_harmless => {
+            let version = write.record.version();
+            let record = match node.local.store.peek(&write.key, now) {
+                // The commit's own record undoes nothing if it was the last one, or if a flush hides it everywhere.
+                Some(Record::Tombstone(Tombstone { cause: Cause::Evicted, version: held }))
+                    if held == version || node.local.store.flushed_at(&write.key) > Some(version) =>
+                {
                     write.record.clone()
                 }
-                record => record,
+                Some(record) => record,
+                None => Record::Tombstone(Tombstone::for_evicted(version)),
             };
-            let is_evicted = matches!(record, Record::Tombstone(Tombstone { cause: Cause::Evicted, .. }));
-            let is_own = record.version() == version;
-            let base =
-                if is_own { BaseVersion::evaluated_against(write.base) } else { BaseVersion::Unconditional };
-            let is_known = !is_evicted && record.version() >= version;
-            is_known.then(|| PendingWrite::new(0, &write.key, (record, now), base))
+            let base = match record.version() == version {
+                true => BaseVersion::evaluated_against(write.base),
+                false => BaseVersion::Unconditional,
+            };
+            (record.version() >= version).then(|| PendingWrite::new(0, &write.key, (record, now), base))
         });
         let Some(mut pending) = current.collect::<Option<Vec<_>>>() else { return self.abandon().await };
         if !std::ptr::eq(placement, &**node.ownership.placement()) {

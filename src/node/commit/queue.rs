@@ -95,9 +95,15 @@ impl Group {
 
     /// Returns the queued operations to their coordinators, which retry them. Left in the queue, they could
     /// time out with an unknown outcome, although they were never applied.
+    ///
+    /// Below the quorum, the group cannot finish, so reads fail at once. Writes fail at their coordinators.
     pub(super) fn refuse_queued(&self) {
         let queued = self.node.commit_queues.0.lock().get_mut(&self.slot).map(std::mem::take);
-        queued.into_iter().flatten().for_each(|waiter| waiter.refuse(&self.node, Refusal::NotSynced));
+        let has_quorum = self.node.lifecycle.quorum.check(&self.node.ring()).is_ok();
+        for waiter in queued.into_iter().flatten() {
+            let may_retry = has_quorum || waiter.operation.is_write();
+            waiter.refuse(&self.node, if may_retry { Refusal::NotSynced } else { Refusal::NoQuorum });
+        }
     }
 }
 

@@ -242,7 +242,12 @@ fn possible_member(observation: &Observation<'_>) -> Option<String> {
 pub(crate) async fn run(node: &Node) {
     let mut bootstrapper =
         Bootstrapper::new(!node.config.join.is_empty(), node.config.join_timeout, Instant::now());
+    let mut resumed_at = node.resumed_at();
     while !node.lifecycle.is_admitted() {
+        // A stalled process hears from no member, so the stall must not count toward the timeouts.
+        if std::mem::replace(&mut resumed_at, node.resumed_at()) != resumed_at {
+            (bootstrapper.member_seen_at, bootstrapper.ready_at) = (Instant::now(), None);
+        }
         let verdict = node.evaluate_admission(&mut bootstrapper);
         if verdict == Verdict::Bootstrap {
             if bootstrapper.has_seeds {

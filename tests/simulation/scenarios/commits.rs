@@ -11,13 +11,13 @@ use tokio::time::Instant;
 use super::{Cluster, nodes_by_role, seeds};
 use crate::client::{redis, redis_pipeline};
 use crate::run::transfers::{ACCOUNTS_KEY, read_accounts, sum, transfer};
-use crate::schedule::{Direction, Schedule};
-use crate::world::{NetworkFaults, World};
+use crate::schedule::{Direction, Fault, Schedule};
+use crate::world::{NetworkFaults, SMALL_NODE_BYTES, World};
 
 #[test]
 fn hot_counter_has_no_errors_while_its_replica_pauses_or_dies() {
-    type Fault = fn(&mut World, usize);
-    let pause: Fault = |world, node| world.pause(node, true);
+    type Inject = fn(&mut World, usize);
+    let pause: Inject = |world, node| world.pause(node, true);
     let faults = [(pause, 400), (pause, 3_000), (World::kill, 3_000)];
     for (seed, (inject, ms)) in seeds().flat_map(|seed| faults.map(|fault| (seed, fault))) {
         let (mut cluster, [primary, replica, other]) = (Cluster::new(seed, 3), nodes_by_role());
@@ -153,5 +153,50 @@ fn transfer_of_a_stalled_primary_is_reverted_as_a_whole() {
             assert!(sum(&balances) == Some(0), "seed {seed}: wrong balances: {balances:?}");
             cluster.wait(100);
         }
+    }
+}
+
+#[test]
+fn commit_that_waits_for_a_replica_survives_an_overwrite_and_an_eviction() {
+    for seed in seeds() {
+        let (mut cluster, [primary, replica, _]) = (Cluster::new(seed, 3), nodes_by_role());
+        cluster.world.shrink_memory();
+        cluster.start(0..3);
+        let primary = cluster.world.addresses()[primary];
+        cluster.world.kill(replica);
+        let increment = cluster.run(async move |_| Box::new(spawn_local(redis(primary, "INCR k0"))));
+        cluster.wait(20);
+        cluster.run(async move |_| drop(spawn_local(redis(primary, "SET k0 5"))));
+        cluster.wait(20);
+        cluster.run(async move |_| {
+            let value = "v".repeat(2_000);
+            for pipeline in 0..10 {
+                let set = |number| format!("SET {{k0}}{pipeline}:{number} {value}");
+                let sets = Vec::from_iter((0..SMALL_NODE_BYTES / 10_000).map(set));
+                drop(spawn_local(async move { redis_pipeline(primary, &sets).await }));
+            }
+        });
+        let reply = cluster.run(async move |_| increment.await.expect("client should not panic"));
+        assert_eq!(reply.ok().as_deref(), Some(":1"), "seed {seed}");
+    }
+}
+
+#[test]
+fn read_behind_an_undecided_transfer_fails_for_lack_of_a_quorum() {
+    for seed in seeds() {
+        let node = Schedule { nodes: 3, copies: 2, ..Schedule::default() }.owners(ACCOUNTS_KEY)[0];
+        let mut cluster = Cluster::new(seed, 3);
+        cluster.world.set_quorum(2);
+        cluster.start(0..3);
+        let primary = cluster.world.addresses()[node];
+        let pairs = Fault::Isolate { node }.blocked_links(3).into_iter().collect();
+        cluster.world.set_network_faults(NetworkFaults { pairs, ..NetworkFaults::default() });
+        cluster
+            .run(async move |_| redis_pipeline(primary, &transfer(0, 10)).await)
+            .expect("node should respond");
+        cluster.wait(3_000);
+        let replies = cluster.run(async move |_| redis_pipeline(primary, &[read_accounts()]).await);
+        let reply = replies.expect("node should respond").concat().concat();
+        assert!(reply.contains("no quorum"), "seed {seed}: {reply}");
     }
 }
