@@ -20,6 +20,8 @@ use crate::message::Message;
 /// Maximum number of times the writer yields to the scheduler to collect more requests. A yield does not wait
 /// for I/O, so the added latency is a few microseconds at most.
 const COALESCE_ROUNDS_MAX: usize = 16;
+/// The reader yields to the scheduler after this many bytes.
+const READ_AHEAD_BYTES: usize = 1 << 20;
 
 impl<M: Message> Connection<M> {
     pub(super) async fn write(
@@ -83,8 +85,14 @@ impl<M: Message> Connection<M> {
         metrics: Arc<Metrics>,
     ) {
         let mut closing = pin!(self.closed.cancelled());
+        let mut unyielded_bytes = 0;
         let reason = loop {
             match self.deliver(&mut buffer, &mut inbox, self.clock.now().ms()) {
+                // A reply counts against no budget until its caller runs, so do not get far ahead of the callers.
+                Ok(()) if unyielded_bytes >= READ_AHEAD_BYTES => {
+                    unyielded_bytes = 0;
+                    tokio::task::yield_now().await;
+                }
                 Ok(()) => {}
                 Err(error) => {
                     metrics.link_rejected.inc();
@@ -97,6 +105,7 @@ impl<M: Message> Connection<M> {
                 read = stream.read_buf(&mut buffer) => match read {
                     Ok(0) => break "closed by peer".to_string(),
                     Ok(bytes) => {
+                        unyielded_bytes += bytes;
                         self.liveness.record_contact(self.lane);
                         metrics.link_received_bytes.inc_by(bytes as u64);
                     }

@@ -127,7 +127,7 @@ impl Node {
                             result => result,
                         }
                     };
-                    done.push((index, read.bounded(operation, performed).await));
+                    done.push((index, read.bounded(&node, operation, performed).await));
                 }
                 Results { done, misses: Vec::new() }
             })));
@@ -204,7 +204,7 @@ impl Node {
         let fetched = fetched.into_iter().map(async |(index, holder, evicted)| {
             let (operation, miss) = (&operations[index], Ok(Outcome::Miss(evicted)));
             let completed = self.complete(operation, miss, &holder, Route::Forwarded, context, deadline);
-            (index, read.bounded(operation, completed).await)
+            (index, read.bounded(self, operation, completed).await)
         });
         if fetched.len() > 0 {
             results.extend(stream::iter(fetched).buffered(FAILOVERS_MAX).collect::<Vec<_>>().await);
@@ -250,7 +250,7 @@ impl Node {
             let (operation, context): (&Operation, _) =
                 (&operations[index], RequestContext { version, ..context });
             let completed = self.complete(operation, outcome, primary, Route::Forwarded, context, deadline);
-            (index, read.bounded(operation, completed).await)
+            (index, read.bounded(self, operation, completed).await)
         });
         if completing.len() > 0 {
             results.extend(stream::iter(completing).buffered(FAILOVERS_MAX).collect::<Vec<_>>().await);

@@ -114,7 +114,12 @@ impl ReadBudget {
 
     /// Executes an operation and counts the size of its returned value toward `bytes_max`. Once the batch has
     /// exceeded `bytes_max`, any operation that returns a value fails without being executed.
-    pub(crate) async fn bounded<F>(&self, operation: &Operation, perform: F) -> Result<Done, NodeError>
+    pub(crate) async fn bounded<F>(
+        &self,
+        node: &Node,
+        operation: &Operation,
+        perform: F,
+    ) -> Result<Done, NodeError>
     where
         F: Future<Output = Routed>,
     {
@@ -141,7 +146,14 @@ impl ReadBudget {
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             return Ok(done);
         }
+        if self.try_hold(bytes) {
+            return self.count(done);
+        }
+        // As in `within`, do not keep the value while waiting for its memory.
+        drop(done);
         self.hold(bytes).await?;
+        let (done, _) = Box::pin(node.perform_with_deadline(operation, node.deadline())).await?;
+        self.hold(done.outcome.value_bytes().saturating_sub(bytes)).await?;
         self.count(done)
     }
 
