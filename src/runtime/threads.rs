@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::net;
+use tokio::net::{TcpStream as RealStream, UdpSocket as RealSocket};
 use tokio::runtime::{Builder, Handle};
 
 use crate::{TcpStream, UdpSocket};
@@ -65,7 +65,7 @@ impl Threads {
         let Some(stream) = stream.as_real_mut() else { return Ok(()) };
         // A duplicate, because the stream may be inside a TLS session, which cannot be taken apart.
         let socket = stream.as_fd().try_clone_to_owned()?;
-        *stream = self.on_control(|| net::TcpStream::from_std(socket.into()))?;
+        *stream = self.on_control(|| RealStream::from_std(socket.into()))?;
         Ok(())
     }
 
@@ -77,7 +77,7 @@ impl Threads {
         #[cfg(feature = "testing")]
         let Some(socket) = socket.as_real_mut() else { return Ok(()) };
         let duplicate = socket.as_fd().try_clone_to_owned()?;
-        *socket = self.on_control(|| net::UdpSocket::from_std(duplicate.into()))?;
+        *socket = self.on_control(|| RealSocket::from_std(duplicate.into()))?;
         Ok(())
     }
 }

@@ -78,7 +78,8 @@ impl Load {
                 match stream.read(&mut buffer).await? {
                     0 => return Ok(()),
                     bytes => {
-                        lines = lines.saturating_sub(buffer[..bytes].split(|byte| *byte == b'\n').count() - 1)
+                        lines =
+                            lines.saturating_sub(buffer[..bytes].split(|byte| *byte == b'\n').count() - 1);
                     }
                 }
             }
@@ -188,7 +189,13 @@ fn ring_stays_while_one_client_fills_nodes_on_a_busy_machine() {
     let (before_ms, mut written, mut errors) = (p99_ms(), 0, 0);
     let until = Instant::now() + 2 * duration();
     thread::scope(|scope| {
-        (0..busy_loops).for_each(|_| drop(scope.spawn(|| while is_busy.load(Ordering::Relaxed) {})));
+        for _ in 0..busy_loops {
+            scope.spawn(|| {
+                while is_busy.load(Ordering::Relaxed) {
+                    std::hint::spin_loop();
+                }
+            });
+        }
         let filling = scope.spawn(|| {
             let (mut client, value) = (Client::connect(address), "v".repeat(1000));
             while Instant::now() < until {
