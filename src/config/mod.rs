@@ -238,6 +238,11 @@ impl TryFrom<&NodeArgs> for Config {
             limits.body_memory_bytes,
             value_bytes_max,
         )?;
+        let detection = match args.detection {
+            DetectionArg::Lan => Detection::Lan,
+            DetectionArg::Fast => Detection::Fast,
+            DetectionArg::Relaxed => Detection::Relaxed,
+        };
         let mut random = rand::rng();
         let seed = random.random();
         Ok(Config {
@@ -255,21 +260,14 @@ impl TryFrom<&NodeArgs> for Config {
                     ..StoreConfig::for_resident(entry_memory.bytes, value_bytes_max, random.random())
                 },
                 request_timeout: args.request_timeout.duration(),
+                detection_timeout: detection.timeout(),
                 random_seed: seed,
                 join: seeds,
                 join_timeout: args.join_timeout.duration(),
                 quorum: args.quorum.get(),
                 endpoints: None,
             },
-            gossip: GossipConfig {
-                cluster: args.cluster.as_str().into(),
-                detection: match args.detection {
-                    DetectionArg::Lan => Detection::Lan,
-                    DetectionArg::Fast => Detection::Fast,
-                    DetectionArg::Relaxed => Detection::Relaxed,
-                },
-                seed,
-            },
+            gossip: GossipConfig { cluster: args.cluster.as_str().into(), detection, seed },
             http: HttpConfig {
                 value_bytes_max,
                 hosts: args.hosts(),

@@ -66,6 +66,13 @@ pub enum Detection {
 }
 
 impl Detection {
+    /// Roughly how long a member can be unresponsive before it is declared dead.
+    #[must_use]
+    pub fn timeout(self) -> Duration {
+        let config = self.foca_config();
+        config.probe_period + config.probe_rtt + config.suspect_to_down_after
+    }
+
     fn foca_config(self) -> foca::Config {
         let [probe_period, probe_rtt, suspect_to_down, gossip] = match self {
             Detection::Lan => [200, 80, 600, 100],

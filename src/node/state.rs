@@ -44,6 +44,8 @@ pub struct NodeConfig {
     pub store: StoreConfig,
     /// The total time allowed for one request.
     pub request_timeout: Duration,
+    /// How long gossip tolerates an unresponsive member.
+    pub detection_timeout: Duration,
     /// The seed for the random number generator. It must be different on each node, but does not have to be
     /// secret.
     pub random_seed: u64,

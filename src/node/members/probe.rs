@@ -12,7 +12,7 @@ use tracing::{info, warn};
 
 use super::events::EventPayload;
 use super::mtu_check;
-use super::reachability::{Action, LinkStats, PROBE_PERIOD, REPORT_AFTER, SLOW_AFTER, Tick};
+use super::reachability::{Action, LinkStats, PROBE_PERIOD, SLOW_AFTER, Tick};
 use crate::link::SILENCE_TIMEOUT;
 use crate::node::Node;
 use crate::node::leases::granted::Leases;
@@ -34,14 +34,16 @@ pub(crate) fn check_reachability(node: &Node, placement: &Placement, contacted: 
     node.links.set_late_members(node.health.count_late(|member| placement.is_member(member)));
 
     let (resumed_at, is_leaving) = (node.resumed_at(), node.lifecycle.is_leaving());
-    let tick = Tick { now, resumed_at, contacted, is_leaving, members: &members, placement };
+    let detection_timeout = node.config.detection_timeout;
+    let tick =
+        Tick { now, resumed_at, contacted, is_leaving, detection_timeout, members: &members, placement };
     let output = node.reachability.lock().tick(&tick, &*node.links);
 
     for (member, address, action) in output.actions {
         let news = EventPayload::Path { node_id: member.clone(), address, protocol: "tcp" };
         match action {
             Action::Reported { is_slow } => {
-                spawn(log_cause(member, address, is_slow));
+                spawn(log_cause(member, address, is_slow, node.links.silent_for(address)));
                 node.publish("member_unreachable", news);
             }
             Action::Withdrawn => {
@@ -86,7 +88,7 @@ async fn probe(node: Node, member: NodeId, address: SocketAddr, is_continuous: b
 }
 
 /// Logs the likely reason why a member is reported as unreachable.
-async fn log_cause(member: NodeId, address: SocketAddr, is_slow: bool) {
+async fn log_cause(member: NodeId, address: SocketAddr, is_slow: bool, silence: Duration) {
     if mtu_check::is_black_hole(address).await {
         warn!(%member, %address, cause = mtu_check::CAUSE, "full-size TCP packets are dropped");
     } else if is_slow {
@@ -95,7 +97,7 @@ async fn log_cause(member: NodeId, address: SocketAddr, is_slow: bool) {
         warn!(%member, %address, late_for_ms, hint, "member is responding too slowly");
     } else {
         let hint = "UDP is working, so check that the firewall allows TCP and that no certificate has expired; meanwhile, requests go through a relay if one is available";
-        let silent_for_ms = REPORT_AFTER.as_millis() as u64;
+        let silent_for_ms = silence.as_millis() as u64;
         warn!(%member, %address, silent_for_ms, hint, "member unreachable over TCP");
     }
 }

@@ -40,7 +40,7 @@ const RELAY_AFTER: Duration = SILENT_AFTER;
 /// - The member's last response can arrive up to 200 ms after the failure.
 /// - This node reports the member 1 s later, on the first heartbeat after `REPORT_AFTER` has elapsed.
 /// - The ring changes on the next heartbeat, another 200 ms later.
-pub(super) const REPORT_AFTER: Duration = Duration::from_millis(900);
+const REPORT_AFTER: Duration = Duration::from_millis(900);
 /// If a member keeps responding late for this long, this node reports it as unreachable.
 pub(super) const SLOW_AFTER: Duration = Duration::from_millis(2500);
 /// The grace period after this process stalls, during which no member counts as unreachable. A stall suggests
@@ -108,6 +108,8 @@ pub(crate) struct Tick<'a> {
     /// The number of members that this node sends the current heartbeat to.
     pub(crate) contacted: usize,
     pub(crate) is_leaving: bool,
+    /// How long gossip tolerates an unresponsive member.
+    pub(crate) detection_timeout: Duration,
     pub(crate) members: &'a Members,
     pub(crate) placement: &'a Placement,
 }
@@ -331,6 +333,7 @@ struct Conditions {
     is_reliable: bool,
     /// Late responses older than this are ignored when deciding whether a member is slow.
     lateness_window: Duration,
+    detection_timeout: Duration,
 }
 
 impl Conditions {
@@ -350,6 +353,7 @@ impl Conditions {
             now: tick.now,
             running_for: elapsed(tick.resumed_at, tick.now).saturating_sub(grace),
             is_reliable,
+            detection_timeout: tick.detection_timeout,
             lateness_window: if is_reliable { ring_age } else { ring_age.min(SLOW_AFTER) },
         }
     }
@@ -389,8 +393,11 @@ impl Path {
         let is_slow = conditions.is_reliable && links.lateness(address) >= Some(SLOW_AFTER);
         let silence = if is_slow { SLOW_AFTER } else { links.silence(address) }.min(conditions.running_for);
         // Report a member as unreachable only if gossip considers it healthy. Gossip already handles members
-        // that are suspect or have left. This check does not affect whether requests use a relay.
-        let may_report = conditions.is_reliable && known.is_some_and(|known| known.status == Status::Healthy);
+        // that are suspect or have left, but needs time to notice. This check does not affect whether requests
+        // use a relay.
+        let may_report = conditions.is_reliable
+            && silence >= conditions.detection_timeout
+            && known.is_some_and(|known| known.status == Status::Healthy);
         let has_changed = self.update(boot_id, silence, may_report, conditions.now);
         has_changed.then_some(if self.is_reported { Action::Reported { is_slow } } else { Action::Withdrawn })
     }

@@ -4,7 +4,7 @@ use std::num::NonZeroU8;
 use proptest::prelude::*;
 
 use super::*;
-use crate::gossip::{Absence, ActiveMember};
+use crate::gossip::{Absence, ActiveMember, Detection};
 use crate::types::UptimeMs as Ms;
 
 const MS: Duration = Duration::from_millis(1);
@@ -71,6 +71,7 @@ struct Scenario {
     quiet: &'static [usize],
     resumed_ago: Option<u64>,
     ring_age: Option<u64>,
+    detection: Detection,
 }
 
 impl Scenario {
@@ -106,7 +107,15 @@ impl Scenario {
             &Placement::new(&id(1), &addresses, &BTreeMap::new(), NonZeroU8::MIN, ago(self.ring_age));
         let resumed_at = ago(self.resumed_ago);
         state.tick(
-            &Tick { now, resumed_at, contacted: 4, is_leaving: false, members: &members, placement },
+            &Tick {
+                now,
+                resumed_at,
+                contacted: 4,
+                is_leaving: false,
+                detection_timeout: self.detection.timeout(),
+                members: &members,
+                placement,
+            },
             links,
         )
     }
@@ -120,12 +129,15 @@ fn link_statistics_decide_reports_and_probes() {
     const CONTINUOUS: Action = Action::Probe { is_continuous: true };
     let base = Scenario::default;
     let silent = || Scenario { silent: &[(2, 900)], ..base() };
+    let relaxed = |silent| Scenario { silent, detection: Detection::Relaxed, ..base() };
     let slow = || Scenario { late: &[(2, 2500)], ..base() };
-    let table: [(&str, Scenario, &[Action]); 14] = [
+    let table: [(&str, Scenario, &[Action]); 16] = [
         ("healthy", base(), &[]),
         ("short silence", Scenario { silent: &[(2, 499)], ..base() }, &[]),
         ("needs a relay", Scenario { silent: &[(2, 899)], ..base() }, &[ONCE]),
         ("silent", silent(), &[SILENT, CONTINUOUS]),
+        ("gossip needs more time", relaxed(&[(2, 1699)]), &[ONCE]),
+        ("gossip has had its time", relaxed(&[(2, 1700)]), &[SILENT, CONTINUOUS]),
         ("suspected by gossip", Scenario { suspects: &[2], ..silent() }, &[ONCE]),
         ("restarted", Scenario { restarted: &[2], ..silent() }, &[]),
         ("this node stalled", Scenario { resumed_ago: Some(1499), ..silent() }, &[]),
