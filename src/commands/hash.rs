@@ -16,9 +16,9 @@ use crate::{Call, Error, Reply, Txn};
 commands! {
     "hget"          3 [READ DATA]  FIRST |txn, call| Ok(field(&load(txn, call)?, call.get(2)));
     "hmget"        -3 [READ DATA]  FIRST hmget;
-    "hgetall"       2 [READ DATA]  FIRST |txn, call| Ok(Reply::Map(parts(&load(txn, call)?).collect()));
-    "hkeys"         2 [READ DATA]  FIRST |txn, call| fields_or_values(txn, call, 0);
-    "hvals"         2 [READ DATA]  FIRST |txn, call| fields_or_values(txn, call, 1);
+    "hgetall"       2 [READ DATA]  FIRST |txn, call| parts(txn, call, 0, 1).map(Reply::Map);
+    "hkeys"         2 [READ DATA]  FIRST |txn, call| parts(txn, call, 0, 2).map(Reply::Array);
+    "hvals"         2 [READ DATA]  FIRST |txn, call| parts(txn, call, 1, 2).map(Reply::Array);
     "hexists"       3 [READ]       FIRST |txn, call| Ok(get(&load(txn, call)?, call.get(2)).is_some().into());
     "hlen"          2 [READ]       FIRST |txn, call| Ok(Reply::count(pairs(&load(txn, call)?).count()));
     "hstrlen"       3 [READ]       FIRST |txn, call| Ok(Reply::count(get(&load(txn, call)?, call.get(2)).map_or(0, <[u8]>::len)));
@@ -36,8 +36,8 @@ commands! {
 const FIELDS_MAX: usize = 1024;
 /// The maximum number of fields that `HRANDFIELD` returns with repetitions.
 const SAMPLES_MAX: u64 = 50_000;
-/// The limit on the work of an `HSCAN`: the length of its pattern times the total length of the fields.
-const MATCH_STEPS_MAX: usize = 1 << 26;
+/// The work of matching one byte of a pattern with one byte of a field; see [`Txn::work_bytes`].
+const MATCH_WORK_BYTES: usize = 4;
 const LENGTH_BYTES: usize = size_of::<u32>();
 
 /// Iterates over the field-value pairs of an encoded hash.
@@ -68,9 +68,15 @@ fn encode<'a>(strings: impl IntoIterator<Item = &'a [u8]>) -> Bytes {
     encoded.into()
 }
 
-/// Returns the encoded hash at the call's key. A missing key is an empty hash.
-fn load(txn: &Txn, call: &Call) -> Result<Bytes, Error> {
-    Ok(txn.value(call.key(), Kind::Hash)?.cloned().unwrap_or_default())
+/// Returns the encoded hash at the call's key, for one lookup. A missing key is an empty hash.
+fn load(txn: &mut Txn, call: &Call) -> Result<Bytes, Error> {
+    let hash = txn.value(call.key(), Kind::Hash)?.cloned().unwrap_or_default();
+    txn.spend(lookup_bytes(&hash, call.get(2))).map(|()| hash)
+}
+
+/// An upper bound on the bytes that a search for `field` reads.
+fn lookup_bytes(hash: &[u8], field: &[u8]) -> usize {
+    hash.len().min(FIELDS_MAX * (2 * LENGTH_BYTES).max(field.len()))
 }
 
 fn get<'a>(hash: &'a [u8], field: &[u8]) -> Option<&'a [u8]> {
@@ -81,13 +87,12 @@ fn field(hash: &Bytes, name: &[u8]) -> Reply {
     get(hash, name).map(|value| hash.slice_ref(value)).into()
 }
 
-/// Returns the fields and values in alternating order.
-fn parts(hash: &Bytes) -> impl Iterator<Item = Reply> {
-    pairs(hash).flat_map(<[&[u8]; 2]>::from).map(|part| Reply::Bulk(hash.slice_ref(part)))
-}
-
-fn fields_or_values(txn: &Txn, call: &Call, first: usize) -> Result<Reply, Error> {
-    Ok(Reply::Array(parts(&load(txn, call)?).skip(first).step_by(2).collect()))
+/// Returns every `step`th of the alternating fields and values, starting with the one at `first`.
+fn parts(txn: &mut Txn, call: &Call, first: usize, step: usize) -> Result<Vec<Reply>, Error> {
+    let hash = load(txn, call)?;
+    txn.spend_on_reply(2 * pairs(&hash).count() / step)?;
+    let parts = pairs(&hash).flat_map(<[&[u8]; 2]>::from).skip(first).step_by(step);
+    Ok(parts.map(|part| Reply::Bulk(hash.slice_ref(part))).collect())
 }
 
 fn too_many_fields() -> Error {
@@ -99,6 +104,7 @@ fn hmget(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
     if call.from(2).len() > FIELDS_MAX {
         return Err(too_many_fields());
     }
+    txn.spend(call.from(3).map(|name| lookup_bytes(&hash, name)).sum())?;
     Ok(Reply::Array(call.from(2).map(|name| field(&hash, name)).collect()))
 }
 
@@ -120,10 +126,12 @@ fn hscan(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
             _ => return Err(Error::SYNTAX),
         }
     }
-    let field_bytes: usize = pairs(&hash).map(|(field, _)| field.len()).sum();
-    if pattern.len() > glob::BYTES_MAX || pattern.len().saturating_mul(field_bytes) > MATCH_STEPS_MAX {
-        return Err(Error::too_large("pattern too long for the fields of this hash"));
+    if pattern.len() > glob::BYTES_MAX {
+        return Err(Error::too_large(format!("pattern too long: limit is {} bytes", glob::BYTES_MAX)));
     }
+    let field_bytes: usize = pairs(&hash).map(|(field, _)| field.len()).sum();
+    txn.spend(MATCH_WORK_BYTES * pattern.len() * field_bytes)?;
+    txn.spend_on_reply(width * pairs(&hash).count())?;
     let matching = pairs(&hash).filter(|(field, _)| glob::matches(pattern, field));
     let page = matching.flat_map(|(field, value)| [field, value].into_iter().take(width));
     let page = page.map(|part| Reply::Bulk(hash.slice_ref(part)));
@@ -143,7 +151,10 @@ fn hrandfield(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
     }
     let hash = load(txn, call)?;
     let (mut rest, mut chosen): (Vec<_>, _) = (pairs(&hash).collect(), Vec::new());
-    while !rest.is_empty() && (chosen.len() as u64) < count.unwrap_or(1).unsigned_abs() {
+    let wanted = count.unwrap_or(1).unsigned_abs() as usize;
+    let samples = if count < Some(0) && !rest.is_empty() { wanted } else { wanted.min(rest.len()) };
+    txn.spend_on_reply(width * samples)?;
+    for _ in 0..samples {
         let index = txn.random(rest.len());
         chosen.push(if count < Some(0) { rest[index] } else { rest.swap_remove(index) });
     }
@@ -191,6 +202,8 @@ fn hset(txn: &mut Txn, call: &Call) -> Result<usize, Error> {
     if !call.len().is_multiple_of(2) {
         return Err(call.wrong_arity());
     }
+    // Do not keep the hash, because a shared value cannot be changed in place.
+    load(txn, call)?;
     let new = (2..call.len()).step_by(2).map(|index| (&call.get(index)[..], &call.get(index + 1)[..]));
     set(txn, call.key(), &new.collect::<Vec<_>>())
 }
@@ -201,6 +214,7 @@ fn hsetnx(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
 }
 
 fn hdel(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    load(txn, call)?;
     let Some(hash) = txn.value(call.key(), Kind::Hash)? else { return Ok(Reply::Integer(0)) };
     let fields: BTreeSet<&[u8]> = call.from(2).map(|field| &field[..]).collect();
     let (mut splices, mut removed) = (Vec::new(), 0);

@@ -43,6 +43,7 @@ fn rename(txn: &mut Txn, call: &Call, replaces: bool) -> Result<bool, Error> {
     if source == destination || !replaces && txn.get(destination).is_some() {
         return Ok(false);
     }
+    txn.spend(entry.value.len())?;
     txn.insert(destination, entry)?;
     Ok(txn.delete(source))
 }
@@ -90,8 +91,11 @@ fn copy(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
     if source == destination {
         return Err(Error::new("source and destination objects are the same"));
     }
-    match txn.get(source).filter(|_| options.replaces || txn.get(destination).is_none()) {
-        Some(entry) => txn.insert(destination, entry.clone()).map(|()| true.into()),
+    match txn.get(source).filter(|_| options.replaces || txn.get(destination).is_none()).cloned() {
+        Some(entry) => {
+            txn.spend(entry.value.len())?;
+            txn.insert(destination, entry).map(|()| true.into())
+        }
         None => Ok(false.into()),
     }
 }

@@ -23,6 +23,8 @@ pub struct Program {
     wall: UnixMs,
     /// The memory that the node that received the request has reserved for the replies, in bytes.
     pub reserved_bytes: usize,
+    /// Whether the program has waited for its turn at that node, and may therefore be expensive.
+    pub has_turn: bool,
 }
 
 /// A program from another node, before its invariant is checked.
@@ -32,6 +34,7 @@ struct Unchecked {
     watched: Vec<(Key, Condition)>,
     wall: UnixMs,
     reserved_bytes: usize,
+    has_turn: bool,
 }
 
 /// The reason a program did not complete.
@@ -43,6 +46,9 @@ pub enum Abort {
     /// The writes or the replies exceed a limit. The [`Txn`] must be discarded.
     #[error("{0}")]
     TooLarge(String),
+    /// The program needs more work than it was allowed. The [`Txn`] must be discarded.
+    #[error("the commands exceed their work allowance")]
+    OverAllowance,
 }
 
 impl Program {
@@ -65,8 +71,14 @@ impl Program {
     /// # Errors
     /// [`Program::CROSS_SLOT`] if there is no call, or if the keys are in several slots.
     pub fn of(calls: impl IntoIterator<Item = Call>, wall: UnixMs) -> Result<Program, Error> {
-        Unchecked { calls: calls.into_iter().collect(), watched: Vec::new(), wall, reserved_bytes: 0 }
-            .try_into()
+        Unchecked {
+            calls: calls.into_iter().collect(),
+            watched: Vec::new(),
+            wall,
+            reserved_bytes: 0,
+            has_turn: false,
+        }
+        .try_into()
     }
 
     /// Appends the calls and conditions of `other`.
@@ -125,14 +137,16 @@ impl Program {
 
     /// Runs the program on `txn`, which must hold all of its keys. As in Redis, a call that fails does not
     /// stop the others. `id` is unique to this request, and determines the versions of its writes.
+    /// `allowance` limits what the program may add to [`Txn::work_bytes`].
     ///
     /// # Errors
     /// See [`Abort`].
-    pub fn run(&self, txn: &mut Txn, id: Version) -> Result<Replies, Abort> {
+    pub fn run(&self, txn: &mut Txn, id: Version, allowance: usize) -> Result<Replies, Abort> {
         for (key, condition) in &self.watched {
             condition.check(txn.get(key).map(|entry| entry.version)).map_err(Abort::ConditionFailed)?;
         }
         txn.begin(id, self.wall);
+        txn.allow(allowance);
         let mut replies = Replies::with_capacity(self.calls.len());
         for call in &self.calls {
             let stored_bytes = txn.stored_bytes(call);
@@ -141,7 +155,8 @@ impl Program {
                 _ => (call.spec.run)(txn, call).unwrap_or_else(Reply::Error),
             };
             // A reply may be a slice of a value. A small one must not keep the whole value in memory.
-            if txn.count_reply(&reply) < stored_bytes / 2 {
+            let reply_bytes = txn.count_reply(&reply);
+            if reply_bytes < stored_bytes / 2 && txn.spend(reply_bytes).is_ok() {
                 reply.for_each_value(&mut |value| *value = Bytes::copy_from_slice(value));
             }
             txn.check_size()?;
@@ -154,8 +169,10 @@ impl Program {
 impl TryFrom<Unchecked> for Program {
     type Error = Error;
 
-    fn try_from(Unchecked { calls, watched, wall, reserved_bytes }: Unchecked) -> Result<Program, Error> {
-        let program = Program { calls, watched, wall, reserved_bytes };
+    fn try_from(
+        Unchecked { calls, watched, wall, reserved_bytes, has_turn }: Unchecked,
+    ) -> Result<Program, Error> {
+        let program = Program { calls, watched, wall, reserved_bytes, has_turn };
         let is_valid =
             !program.calls.is_empty() && program.keys().all(|key| key.slot() == program.key().slot());
         if is_valid { Ok(program) } else { Err(Program::CROSS_SLOT) }
@@ -211,6 +228,32 @@ mod tests {
         let run = |lines: [&str; 2]| Keyspace::default().run(&program(&lines.repeat(15_000))).is_ok();
         assert!(run([&fill, "STRLEN a"]));
         assert!(!run([&fill, "DEL a"]));
+    }
+
+    #[test]
+    fn work_that_the_request_does_not_bound_needs_an_allowance() {
+        let (mut keyspace, long) = (Keyspace::default(), "a".repeat(9000));
+        keyspace.expect(&format!("SET text {long} => OK\nHSET hash {long} v => 1\nHSET tiny f v => 1"));
+        keyspace.allowance = Some(2000);
+        assert!(
+            keyspace
+                .run(&program(&["EXPIRE text 9", "GET text", "HGETALL tiny", &format!("SET k {long}")]))
+                .is_ok()
+        );
+        for line in [
+            "SETRANGE new 9000 x",
+            "APPEND text x",
+            "GETRANGE text 0 4000",
+            "COPY text new",
+            "RENAME text new",
+            "HEXISTS hash f",
+            "HSET hash f v",
+            "HDEL hash f",
+            "HRANDFIELD tiny -100",
+            &format!("HSCAN tiny 0 MATCH {}", "*".repeat(2000)),
+        ] {
+            assert_eq!(keyspace.run(&program(&[line])), Err(Abort::OverAllowance), "{line}");
+        }
     }
 
     #[test]

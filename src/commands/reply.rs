@@ -37,13 +37,15 @@ pub enum Reply {
     Metadata(Box<Entry>),
 }
 
-/// The space that replies take in a message between nodes.
+/// The space that replies take in a message between nodes, and in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplySize {
     /// An upper bound on the bytes of everything but bulk strings.
     pub overhead_bytes: usize,
     /// The total length of the bulk strings.
     pub value_bytes: usize,
+    /// The memory that arrays, maps and texts take, apart from the contents of bulk strings.
+    pub heap_bytes: usize,
 }
 
 impl Reply {
@@ -70,6 +72,12 @@ impl Reply {
     /// Creates a map whose keys are bulk strings.
     pub fn map<'a>(pairs: impl IntoIterator<Item = (&'a str, Reply)>) -> Reply {
         Reply::Map(pairs.into_iter().flat_map(|(name, value)| [Reply::bulk(name), value]).collect())
+    }
+
+    /// Measures the reply.
+    #[must_use]
+    pub fn size(&self) -> ReplySize {
+        ReplySize::of(std::slice::from_ref(self))
     }
 
     /// Separates an error reply from the others.
@@ -106,15 +114,25 @@ impl ReplySize {
         size
     }
 
+    /// The memory that the replies hold, in bytes.
+    #[must_use]
+    pub fn memory_bytes(self) -> usize {
+        self.value_bytes + self.heap_bytes
+    }
+
     pub(crate) fn add(&mut self, reply: &Reply) {
         self.overhead_bytes += ReplySize::ELEMENT_BYTES;
         match reply {
             Reply::Status(text) => self.overhead_bytes += text.len(),
-            Reply::Text(text) => self.overhead_bytes += text.len(),
+            Reply::Text(text) => {
+                self.overhead_bytes += text.len();
+                self.heap_bytes += text.len();
+            }
             Reply::Error(error) => self.overhead_bytes += error.code.len() + error.message.len() + 8,
             Reply::Metadata(_) => self.overhead_bytes += ReplySize::METADATA_BYTES,
             Reply::Bulk(value) => self.value_bytes += value.len(),
             Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) => {
+                self.heap_bytes += size_of_val(&all[..]);
                 all.iter().for_each(|one| self.add(one));
             }
             Reply::Integer(_) | Reply::ArrayHeader(_) | Reply::Null | Reply::NullArray => {}

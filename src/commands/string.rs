@@ -271,7 +271,13 @@ pub(crate) fn float_sum(old: f64, step: f64) -> Result<Bytes, Error> {
 
 /// Parses a floating-point number, rejecting NaN.
 pub(crate) fn float(text: &[u8]) -> Option<f64> {
-    str::from_utf8(text).ok()?.parse().ok().filter(|number: &f64| !number.is_nan())
+    /// The same limit as in Redis. It keeps a large value from being parsed.
+    const BYTES_MAX: usize = 5119;
+    str::from_utf8(Some(text).filter(|text| text.len() <= BYTES_MAX)?)
+        .ok()?
+        .parse()
+        .ok()
+        .filter(|number: &f64| !number.is_nan())
 }
 
 #[cfg(test)]

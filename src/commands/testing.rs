@@ -37,6 +37,7 @@ pub(crate) struct Keyspace {
     records: HashMap<Key, Record>,
     last_writes: Vec<Write>,
     requests: u64,
+    pub(crate) allowance: Option<usize>,
 }
 
 impl Keyspace {
@@ -70,7 +71,8 @@ impl Keyspace {
             Context { now: UptimeMs(5), seed: self.requests << 32, value_bytes_max, total_bytes_max };
         let mut txn =
             Txn::new(program.keys().map(|key| (key.clone(), self.records.get(key).cloned())), context);
-        let replies = program.run(&mut txn, Version::new(self.requests, 1))?;
+        let replies =
+            program.run(&mut txn, Version::new(self.requests, 1), self.allowance.unwrap_or(usize::MAX))?;
         self.last_writes = txn.finish().0;
         assert!(self.last_writes.is_empty() || !matches!(replies[..], [Reply::Error(_)]));
         for Write { key, record, delta, .. } in &self.last_writes {

@@ -21,9 +21,10 @@ const WHOLE_BYTES_MAX: usize = 512;
 const SPLICES_MAX: usize = 1024;
 /// The limit on everything but values in a commit or a reply, each of which must fit in one frame.
 const OVERHEAD_BYTES_MAX: usize = 2 << 20;
-/// The limit on the work of all splices, in bytes copied. A `Txn` does not yield, so this bounds how long it
-/// blocks its thread.
-const COPIED_BYTES_MAX: usize = 256 << 20;
+/// The limit on [`Txn::work_bytes`]. A `Txn` does not yield, so this bounds how long it blocks its slot.
+const WORK_BYTES_MAX: usize = 256 << 20;
+/// The work of building, encoding and decoding one element of a reply.
+const ELEMENT_WORK_BYTES: usize = 512;
 /// Upper bounds on what a record and a splice add to a frame, apart from key, content type and value.
 const RECORD_BYTES: usize = 128;
 const SPLICE_BYTES: usize = 16;
@@ -54,7 +55,9 @@ pub struct Txn {
     changed: u64,
     written: ReplySize,
     returned: ReplySize,
-    copied_bytes: usize,
+    work_bytes: usize,
+    /// The value of `work_bytes` at which the current request has used up its allowance.
+    allowed_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -90,7 +93,7 @@ impl Txn {
         let mut rows: SmallVec<[Row; 1]> = records.into_iter().map(Row::new).collect();
         rows.sort_unstable_by(|left, right| order(&left.key, &right.key));
         rows.dedup_by(|left, right| left.key == right.key);
-        let (written, returned, copied_bytes) = Default::default();
+        let (written, returned, work_bytes) = Default::default();
         Txn {
             rows,
             context,
@@ -99,13 +102,21 @@ impl Txn {
             changed: 0,
             written,
             returned,
-            copied_bytes,
+            work_bytes,
+            allowed_bytes: usize::MAX,
         }
     }
 
     /// Starts the request `id`, whose clock shows `wall`.
     pub fn begin(&mut self, id: Version, wall: UnixMs) {
-        (self.id, self.wall, self.changed) = (id, wall, 0);
+        (self.id, self.wall, self.changed, self.allowed_bytes) = (id, wall, 0, usize::MAX);
+    }
+
+    /// The work so far that the size of the requests does not bound, as the number of bytes that could be copied
+    /// in the same time.
+    #[must_use]
+    pub fn work_bytes(&self) -> usize {
+        self.work_bytes
     }
 
     /// Returns a key's entry.
@@ -150,13 +161,9 @@ impl Txn {
     /// within its limit.
     ///
     /// # Errors
-    /// [`Abort::TooLarge`].
+    /// [`Abort::TooLarge`] or [`Abort::OverAllowance`].
     pub fn check_size(&self) -> Result<(), Abort> {
-        if self.copied_bytes > COPIED_BYTES_MAX.max(self.context.total_bytes_max) {
-            return Err(Abort::TooLarge(format!(
-                "the commands on one slot copy more than {COPIED_BYTES_MAX} bytes"
-            )));
-        }
+        self.check_work()?;
         let bytes_max = self.context.total_bytes_max;
         for (size, what) in [(self.written, "written"), (self.returned, "returned")] {
             if size.value_bytes > bytes_max {
@@ -164,7 +171,9 @@ impl Txn {
                 return Err(Abort::TooLarge(reason));
             }
             if size.overhead_bytes > OVERHEAD_BYTES_MAX {
-                return Err(Abort::TooLarge(format!("too many values {what} in one slot")));
+                return Err(Abort::TooLarge(format!(
+                    "too many values {what} in one slot: their keys and metadata exceed the fixed limit of {OVERHEAD_BYTES_MAX} bytes"
+                )));
             }
         }
         Ok(())
@@ -184,6 +193,32 @@ impl Txn {
             writes.push(Write { key, delta: delta.filter(is_shorter), record, base });
         }
         (writes, reads)
+    }
+
+    /// Limits the further work of the current request to `bytes`.
+    pub(crate) fn allow(&mut self, bytes: usize) {
+        self.allowed_bytes = self.work_bytes.saturating_add(bytes);
+    }
+
+    /// Accounts for work that a command is about to do. After an error, the program is aborted.
+    pub(crate) fn spend(&mut self, bytes: usize) -> Result<(), Error> {
+        self.work_bytes = self.work_bytes.saturating_add(bytes);
+        self.check_work().map_err(|abort| Error::too_large(abort.to_string()))
+    }
+
+    /// Like `spend`, for building and sending a reply of that many `elements`.
+    pub(crate) fn spend_on_reply(&mut self, elements: usize) -> Result<(), Error> {
+        self.spend(elements * ELEMENT_WORK_BYTES)
+    }
+
+    fn check_work(&self) -> Result<(), Abort> {
+        let bytes_max = WORK_BYTES_MAX.max(self.context.total_bytes_max);
+        if self.work_bytes > bytes_max {
+            return Err(Abort::TooLarge(format!(
+                "the commands on one slot copy or search more than {bytes_max} bytes"
+            )));
+        }
+        if self.work_bytes > self.allowed_bytes { Err(Abort::OverAllowance) } else { Ok(()) }
     }
 
     pub(crate) fn now(&self) -> UptimeMs {
@@ -249,8 +284,7 @@ impl Txn {
         let before = self.value(key, kind)?.map_or(0, Bytes::len);
         let length = splices.iter().fold(before, |length, splice| splice.length_after(length));
         self.check_length(length)?;
-        self.copied_bytes +=
-            self.get(key).map_or(length, |entry| Splice::cost(splices, &entry.value, length));
+        self.spend(self.get(key).map_or(length, |entry| Splice::cost(splices, &entry.value, length)))?;
         self.change(key, |row| {
             let entry = row.entry.get_or_insert_with(|| Entry::empty(kind, id));
             entry.value = Splice::apply_all(splices, std::mem::take(&mut entry.value));
@@ -320,7 +354,11 @@ impl Row {
             + self.key.as_bytes().len()
             + content_type.map_or(0, |text| ContentType::as_str(text).len())
             + self.delta.as_ref().map_or(0, |delta| SPLICE_BYTES * delta.splices.len());
-        ReplySize { overhead_bytes, value_bytes: self.entry.as_ref().map_or(0, |entry| entry.value.len()) }
+        ReplySize {
+            overhead_bytes,
+            value_bytes: self.entry.as_ref().map_or(0, |entry| entry.value.len()),
+            heap_bytes: 0,
+        }
     }
 }
 

@@ -54,11 +54,7 @@ impl Edge {
         will_send: impl Fn(&Entry) -> bool,
     ) -> Result<Completed, NodeError> {
         let in_flight = tenant.begin(1).await?;
-        let mut result = self.run(operation, routing, started).await;
-        if let Err(NodeError::NeedsMemory(bytes)) = result {
-            // Boxed to keep the fast path's future small.
-            result = Box::pin(self.write_again(tenant, operation, bytes)).await;
-        }
+        let result = self.run(tenant, operation, routing, started).await;
         let mut at = self.node.clock.now();
         self.record_operation(
             operation,
@@ -147,12 +143,20 @@ impl Edge {
 
     async fn run(
         &self,
+        tenant: &Tenant,
         operation: &Operation,
         routing: Routing,
         started: Now,
     ) -> Result<(Done, Route), NodeError> {
         match routing {
-            Routing::Cluster => self.node.perform(operation, started).await,
+            Routing::Cluster => {
+                let error = match self.node.perform(operation, started).await {
+                    Err(error) => error,
+                    done => return done,
+                };
+                // Boxed to keep the fast path's future small.
+                Box::pin(self.retry_refused(tenant, operation, error)).await
+            }
             Routing::Local => self
                 .node
                 .apply_locally(operation)
@@ -160,16 +164,16 @@ impl Edge {
         }
     }
 
-    /// Retries a write that the primary refused because its replies take `bytes`, for which no memory was reserved.
-    async fn write_again(
+    /// Retries a program that its owner refused for lack of reserved memory or of the tenant's turn.
+    async fn retry_refused(
         &self,
         tenant: &Tenant,
         operation: &Operation,
-        bytes: usize,
+        error: NodeError,
     ) -> Result<(Done, Route), NodeError> {
-        let memory = self.node.read_budget(tenant.responses.clone());
-        let (done, route) = self.node.perform_with_memory(operation, bytes, &memory).await?;
-        let held = memory.keep(done.outcome.value_bytes());
+        let memory = tenant.read_budget(&self.node);
+        let (done, route) = self.node.retry_refused(operation, error, &memory).await?;
+        let held = memory.keep(done.outcome.memory_bytes());
         Ok((attach_reservation(done, held), route))
     }
 
@@ -185,7 +189,7 @@ impl Edge {
         let bytes = large_value_bytes(&done, |_| true).unwrap_or_default();
         drop(done);
         let mut held = tenant.responses.reserve(bytes).await?;
-        let (done, _) = self.run(operation, routing, self.node.clock.now()).await?;
+        let (done, _) = self.run(tenant, operation, routing, self.node.clock.now()).await?;
         tenant.responses.grow(&mut held, large_value_bytes(&done, |_| true).unwrap_or_default()).await?;
         Ok(attach_reservation(done, held))
     }
@@ -194,15 +198,16 @@ impl Edge {
 /// Returns the total size of the values in an outcome, if that is large and they will be sent to the client.
 fn large_value_bytes(done: &Done, will_send: impl Fn(&Entry) -> bool) -> Option<usize> {
     let is_sent = || if let Outcome::Hit(entry) = &done.outcome { will_send(entry) } else { true };
-    Some(done.outcome.value_bytes()).filter(|bytes| *bytes > SMALL_VALUE_BYTES && is_sent())
+    Some(done.outcome.memory_bytes()).filter(|bytes| *bytes > SMALL_VALUE_BYTES && is_sent())
 }
 
 /// Ties the memory reservation to the last value, so that the reservation is released once that value has
 /// been sent.
 fn attach_reservation(mut done: Done, held: MemoryPermit) -> Done {
-    let (mut left, mut held) = (done.outcome.value_bytes(), Some(held));
+    let (mut left, mut held) = (0, Some(held));
+    done.outcome.for_each_value(|_| left += 1);
     done.outcome.for_each_value(|value| {
-        left -= value.len();
+        left -= 1;
         if let Some(held) = held.take_if(|_| left == 0) {
             *value = held.attach_to(std::mem::take(value));
         }

@@ -126,7 +126,7 @@ impl Edge {
             NodeError::Joining(_) => "joining",
             NodeError::Undecided(_) => "undecided",
             NodeError::OutOfMemory => "out_of_memory",
-            NodeError::Overloaded(_) | NodeError::NeedsMemory(_) => {
+            NodeError::Overloaded(_) | NodeError::NeedsMemory(_) | NodeError::NeedsTurn => {
                 self.count_unavailable();
                 "overloaded"
             }

@@ -15,7 +15,7 @@ use super::bodies::BodyLimiter;
 use super::cpu::{CpuMeter, CpuShare};
 use super::limits::Limits;
 use super::principal::Principal;
-use crate::node::{BATCH_OPERATIONS_MAX, NodeError};
+use crate::node::{BATCH_OPERATIONS_MAX, Node, NodeError, ReadBudget, Turn};
 use crate::runtime::{Account, AccountRules, MemoryBudget, MemoryPermit, Overdraft};
 use crate::telemetry::{Limit, Metrics};
 
@@ -59,6 +59,7 @@ pub(crate) struct Tenant {
     /// Held while one page of a scan is read.
     scanning: Mutex<()>,
     scan_timeout: Duration,
+    expensive: Turn,
     pub(super) cpu: CpuShare,
 }
 
@@ -138,6 +139,7 @@ impl Resources {
             batch_bytes_max,
             scanning: Mutex::default(),
             scan_timeout: limits.body_timeout,
+            expensive: Turn::default(),
             cpu: CpuShare::new(),
         })
     }
@@ -147,6 +149,11 @@ impl Tenant {
     /// Waits until the connection of `meter` may start new work for this tenant.
     pub(crate) async fn turn(&self, meter: &CpuMeter) {
         meter.turn(&self.cpu).await;
+    }
+
+    /// Creates the budget for one batch of this tenant.
+    pub(crate) fn read_budget(&self, node: &Node) -> ReadBudget {
+        node.read_budget(self.responses.clone(), self.expensive.clone())
     }
 
     /// Counts `operations` as in flight until the returned permit is dropped. Waits briefly for capacity.

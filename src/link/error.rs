@@ -68,7 +68,9 @@ pub enum LinkError {
     #[error("{0} runs an older release that does not support this request")]
     Unsupported(SocketAddr),
     /// The request does not fit in a frame. Nothing was sent.
-    #[error("request exceeds the peer's maximum frame size")]
+    #[error(
+        "request exceeds the peer's maximum frame size: it has too many keys in one slot, or a value over the peer's --max-value-size"
+    )]
     TooLarge,
 }
 

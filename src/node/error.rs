@@ -45,6 +45,9 @@ pub enum NodeError {
     /// The replies of a write take this many bytes, for which no memory was reserved. Nothing changed.
     #[error("node overloaded: no memory for a reply of {0} bytes (--max-body-memory)")]
     NeedsMemory(usize),
+    /// The program is expensive, and must wait for its tenant's [`Turn`](super::Turn). Nothing changed.
+    #[error("node overloaded: the command is expensive and must wait for its turn")]
+    NeedsTurn,
     /// A conditional write, read-modify-write or flush cannot run safely right now, for example because the
     /// cluster has no quorum. Nothing changed.
     #[error("{0}")]
@@ -92,6 +95,7 @@ impl From<Refusal> for NodeError {
             Refusal::PreconditionFailed(reason) => NodeError::PreconditionFailed(reason),
             Refusal::OutOfMemory => NodeError::OutOfMemory,
             Refusal::NeedsMemory(bytes) => NodeError::NeedsMemory(bytes),
+            Refusal::NeedsTurn => NodeError::NeedsTurn,
             Refusal::Overloaded => NodeError::Overloaded(refusal.to_string()),
             Refusal::NoQuorum => NodeError::Undecided(refusal.to_string()),
             Refusal::NotOwner | Refusal::NotSynced => {
@@ -160,6 +164,9 @@ pub enum Refusal {
     /// The slot has a commit that cannot be completed or reverted until the primary has a quorum again.
     #[error("no quorum: the slot's last write is undecided until the ring has enough members (--quorum)")]
     NoQuorum,
+    /// The program needs more work than this node allows one that has not waited for its turn.
+    #[error("the command is expensive and must wait for its turn")]
+    NeedsTurn,
 }
 
 impl From<StoreError> for Refusal {

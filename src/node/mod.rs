@@ -39,6 +39,7 @@ mod request {
     pub(crate) mod owner;
     pub(crate) mod route;
     pub(crate) mod scan;
+    pub(crate) mod throttle;
 }
 
 mod commit {
@@ -105,4 +106,5 @@ pub use self::repair::sync::SyncReport;
 pub use self::request::batch::BATCH_OPERATIONS_MAX;
 pub use self::request::memory::ReadBudget;
 pub use self::request::operation::{Done, Operation, Outcome};
+pub use self::request::throttle::Turn;
 pub use self::state::{Components, Node, NodeConfig, PeerAdminRequest};

@@ -112,7 +112,7 @@ impl Recent {
     pub(crate) fn record_replies(&self, program: Version, replies: &Replies) {
         let bytes_of = |replies: &Replies| {
             // A reply takes about four times as much space in memory as in a frame.
-            let ReplySize { overhead_bytes, value_bytes } = ReplySize::of(replies);
+            let ReplySize { overhead_bytes, value_bytes, .. } = ReplySize::of(replies);
             RESULT_OVERHEAD_BYTES + 4 * overhead_bytes + value_bytes
         };
         if bytes_of(replies) > RESULTS_BYTES_MAX / 4 {

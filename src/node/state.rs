@@ -26,6 +26,7 @@ use super::members::reachability::Reachability;
 use super::members::{join, ring_change};
 use super::message::{Links, Reply, Request};
 use super::repair::{expiry, handoff, recency, scrub, sync};
+use super::request::throttle::Throttle;
 use crate::gossip::{Gossip, Members};
 use crate::link::LinkError;
 use crate::node::commit::queue::Queues;
@@ -82,6 +83,7 @@ pub struct Components {
     pub clock: NodeClock,
     pub(crate) local: Local,
     pub(crate) commit_queues: Queues,
+    pub(crate) throttle: Throttle,
     pub(crate) ownership: Ownership,
     /// The connections to other nodes, keyed by address. Includes nodes that are not members.
     pub links: Arc<Links>,
@@ -126,8 +128,10 @@ impl Node {
         let placement =
             Placement::new(&identity.node_id, &alone, &BTreeMap::new(), config.copies, UptimeMs(0));
         placement.refresh(true, |_| false);
+        let local = Local::new(&identity.node_id, config.store, metrics.clone());
         let node = Node(Arc::new(Components {
-            local: Local::new(&identity.node_id, config.store, metrics.clone()),
+            throttle: Throttle::new(clock.clone(), local.commit_memory.clone()),
+            local,
             commit_queues: Queues::default(),
             ownership: Ownership::new(&identity.node_id, placement),
             links,

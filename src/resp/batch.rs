@@ -194,8 +194,7 @@ impl Executed {
         }
         match tenant.begin(operations.len().min(OPERATIONS_MAX)).await {
             Ok(_in_flight) => {
-                Executed::admitted(edge, operations, edge.node.read_budget(tenant.responses.clone()), started)
-                    .await
+                Executed::admitted(edge, operations, tenant.read_budget(&edge.node), started).await
             }
             Err(error) => Executed { results: smallvec![Err(error); operations.len()], memory: None },
         }
@@ -224,7 +223,7 @@ impl Executed {
     /// Returns whether all of the values fit in the memory budget.
     pub(super) fn fits_in_memory(&self) -> bool {
         let is_too_large = |result: &Result<Replies, _>| matches!(result, Err(NodeError::TooLarge(_)));
-        let lengths = self.results.iter().flatten().map(|replies| ReplySize::of(replies).value_bytes);
+        let lengths = self.results.iter().flatten().map(|replies| ReplySize::of(replies).memory_bytes());
         let small_bytes = lengths.filter(|bytes| *bytes <= SMALL_VALUE_BYTES).sum();
         !self.results.iter().any(is_too_large)
             && self.memory.as_ref().is_none_or(|memory| memory.try_hold(small_bytes))

@@ -24,7 +24,7 @@ use super::shed::Shed;
 use super::wire::Wire;
 use crate::commands::{Error, Reply};
 use crate::edge::{Caller, ConnectionState, Rejection, TimeoutStream};
-use crate::node::Operation;
+use crate::node::{NodeError, Operation};
 use crate::runtime::{SMALL_VALUE_BYTES, run_to_completion};
 use crate::security::Right;
 use crate::telemetry::Limit;
@@ -280,8 +280,19 @@ impl<'a> Connection<'a> {
             Ok(Plan::Sequential(job)) if spec.is_some_and(Spec::is_read) => {
                 Box::pin(self.read_unless_gone(job, mode)).await
             }
+            Ok(Plan::Reply(reply @ (Reply::Array(_) | Reply::Text(_)))) => {
+                Box::pin(self.send_listing(reply, mode)).await
+            }
             plan => self.dispatch(plan, mode).await,
         }
+    }
+
+    /// Sends a reply that can be large although it has no stored data, such as that of `CLIENT LIST`.
+    async fn send_listing(&mut self, reply: Reply, mode: ReplyMode) -> io::Result<()> {
+        let bytes = reply.size().memory_bytes();
+        let permit = self.wire.tenant.responses.try_reserve(bytes);
+        let reply = permit.as_ref().map(|_| reply).ok_or_else(|| NodeError::NeedsMemory(bytes).into());
+        self.reply(reply, mode).await
     }
 
     /// Reserves `bytes` for the command `name` and the transaction that it belongs to.

@@ -45,7 +45,9 @@ impl From<NodeError> for Error {
             | NodeError::Overloaded(reason)
             | NodeError::Undecided(reason)
             | NodeError::NodeNotFound(reason) => Error::with_code(TRY_AGAIN, reason),
-            NodeError::NeedsMemory(_) => Error::with_code(TRY_AGAIN, error.to_string()),
+            NodeError::NeedsMemory(_) | NodeError::NeedsTurn => {
+                Error::with_code(TRY_AGAIN, error.to_string())
+            }
             NodeError::TooLarge(_) | NodeError::TooManyFlushes => Error::too_large(error.to_string()),
             NodeError::PreconditionFailed(_) => Error::with_code(
                 "CROSSSLOT",

@@ -26,7 +26,7 @@ use super::error::{CANCELED, CommandResult, ErrorExt};
 use super::requester::{OPERATIONS_MAX, Requester};
 use crate::commands::{Call, Error, Flags, Program, Replies, Reply, ReplySize};
 use crate::node::{NodeError, Operation};
-use crate::runtime::MemoryPermit;
+use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 use crate::types::{Key, Slot, UnixMs};
 
 /// The memory that a multi-step command may hold while it waits for its turn.
@@ -40,8 +40,14 @@ pub(super) struct Exec {
     parts: Vec<Part>,
     /// The slot in which the transaction writes watched keys.
     guarded: Option<Slot>,
-    /// How much more memory the replies that do not come from keys may take, in bytes.
-    room: usize,
+    room: Room,
+}
+
+/// The memory of a transaction's jobs, and of its replies that do not come from keys.
+struct Room {
+    bytes: usize,
+    bytes_max: usize,
+    permit: MemoryPermit,
 }
 
 /// Commands that run together, and the multi-step command after them.
@@ -76,19 +82,22 @@ pub(super) struct Finished {
     pub(super) replies: Vec<Result<Plan, Error>>,
     /// The memory reserved for the replies.
     #[expect(dead_code, reason = "guard that releases the memory when dropped")]
-    memory: MemoryPermit,
+    memory: [MemoryPermit; 2],
 }
 
 impl Exec {
     pub(super) fn new(requester: Requester, watched: Watched) -> Exec {
-        let (wall, room) = (requester.edge.node.clock.wall(), requester.edge.node.batch_read_bytes_max());
+        let (wall, bytes_max) =
+            (requester.edge.node.clock.wall(), requester.edge.node.batch_read_bytes_max());
+        let room = Room { bytes: 0, bytes_max, permit: MemoryPermit::default() };
         Exec { requester, watched, wall, parts: vec![Part::default()], guarded: None, room }
     }
 
     /// Adds a command. `effects` matters only if its plan is a job.
     ///
     /// # Errors
-    /// `CROSSSLOT` if the transaction could lose an update to a watched key.
+    /// `CROSSSLOT` if the transaction could lose an update to a watched key. Also fails if there is no memory
+    /// for the plan.
     pub(super) fn push(&mut self, plan: Result<Plan, Error>, effects: Effects) -> Result<(), Error> {
         let command = match plan {
             Ok(Plan::Keys(operations, finish)) => {
@@ -96,19 +105,19 @@ impl Exec {
                 operations.into_iter().try_for_each(|operation| self.push_operation(operation))?;
                 Command::Keys(first..self.part().batch.pushed(), finish)
             }
-            Ok(Plan::Sequential(job)) if self.room >= JOB_BYTES => {
+            Ok(Plan::Sequential(job)) => {
                 if let Effects::Creates(created) = &effects {
                     created.iter().try_for_each(|(key, _)| self.note_write(key))?;
                 }
-                self.room -= JOB_BYTES;
+                self.room.reserve(&self.requester, JOB_BYTES)?;
                 self.part().job = Some((job, effects));
                 self.parts.push(Part::default());
                 return Ok(());
             }
-            Ok(Plan::Sequential(_)) => {
-                return Err(Error::too_large("too many multi-step commands in the transaction"));
+            Ok(Plan::Reply(reply)) => {
+                self.room.reserve(&self.requester, reply.size().heap_bytes)?;
+                Command::Ready(Ok(reply))
             }
-            Ok(Plan::Reply(reply)) => Command::Ready(charge(&mut self.room, reply)),
             Ok(Plan::Watch(_) | Plan::Exec(_)) => {
                 Command::Ready(Err(Error::new("command not allowed in a transaction")))
             }
@@ -161,6 +170,7 @@ impl Exec {
     pub(super) fn into_plan(mut self) -> Result<Plan, Error> {
         if let ([part], true) = (&self.parts[..], self.watched.is_empty())
             && part.slots.len() == 1
+            && self.room.bytes == 0
         {
             return Ok(self.parts.remove(0).into_plan());
         }
@@ -241,7 +251,7 @@ impl Exec {
                 watched.adopt(&run.requester, &key, value.as_ref()).await;
             }
         }
-        Ok(Some(Finished { replies: run.replies, memory: run.memory }))
+        Ok(Some(Finished { replies: run.replies, memory: [run.memory, run.room.permit] }))
     }
 }
 
@@ -284,7 +294,7 @@ struct Run {
     /// The total size of the values in those replies.
     value_bytes: usize,
     gone: CancellationToken,
-    room: usize,
+    room: Room,
 }
 
 /// The result of each operation of a part. `None` stands for a read that did not fit in memory.
@@ -323,10 +333,7 @@ impl Run {
                 continue;
             }
             let chosen = Arc::new(phase.iter().map(|index| operations[*index].clone()).collect());
-            let memory = edge
-                .node
-                .read_budget(tenant.responses.clone())
-                .starting_with(std::mem::take(&mut self.memory));
+            let memory = tenant.read_budget(&edge.node).starting_with(std::mem::take(&mut self.memory));
             let executed = Executed::admitted(&edge, &chosen, memory, edge.node.clock.now()).await;
             let fits = executed.fits_in_memory();
             for (&index, result) in phase.iter().zip(executed.results) {
@@ -336,7 +343,7 @@ impl Run {
                 }
                 results[index] = Some(result).filter(|_| fits || !is_repeatable(index));
                 let kept = results[index].iter().flatten();
-                self.value_bytes += kept.map(|replies| ReplySize::of(replies).value_bytes).sum::<usize>();
+                self.value_bytes += kept.map(|replies| ReplySize::of(replies).memory_bytes()).sum::<usize>();
             }
             self.memory = executed.memory.map(|memory| memory.keep(self.value_bytes)).unwrap_or_default();
         }
@@ -373,7 +380,11 @@ impl Run {
             }
             None => job.await,
         };
-        let result = result.and_then(|reply| charge(&mut self.room, reply));
+        let result = result.and_then(|reply| {
+            // `JOB_BYTES` covers a small reply, such as that of a write. A scan has reserved its own memory.
+            let bytes = reply.size().memory_bytes().saturating_sub(JOB_BYTES);
+            self.room.count(bytes).map(|()| reply)
+        });
         self.has_written |= effects != Effects::None;
         self.replies.push(result.map(Plan::Reply).map_err(Error::non_retryable));
         effects
@@ -387,10 +398,22 @@ fn skipped(failure: &NodeError) -> NodeError {
     ))
 }
 
-/// Subtracts the memory that `reply` takes from `room`, or fails if there is not enough.
-fn charge(room: &mut usize, reply: Reply) -> CommandResult {
-    let ReplySize { overhead_bytes, value_bytes } = ReplySize::of(std::slice::from_ref(&reply));
-    let left = room.checked_sub(overhead_bytes + value_bytes);
-    *room = left.ok_or(Error::too_large("the transaction's replies do not fit in memory"))?;
-    Ok(reply)
+impl Room {
+    /// Counts `bytes` more toward the limit.
+    fn count(&mut self, bytes: usize) -> Result<(), Error> {
+        if self.bytes + bytes > self.bytes_max {
+            let reason = format!("the transaction's replies exceed {} bytes (--max-memory)", self.bytes_max);
+            return Err(Error::too_large(reason));
+        }
+        self.bytes += bytes;
+        Ok(())
+    }
+
+    /// Counts and reserves `bytes` more. Never waits, because they are already allocated.
+    fn reserve(&mut self, requester: &Requester, bytes: usize) -> Result<(), Error> {
+        self.count(bytes)?;
+        let fits = self.bytes <= SMALL_VALUE_BYTES
+            || requester.tenant.responses.try_charge(&mut self.permit, self.bytes);
+        if fits { Ok(()) } else { Err(NodeError::NeedsMemory(self.bytes).into()) }
+    }
 }

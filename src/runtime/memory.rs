@@ -130,6 +130,12 @@ impl Account {
         self.0.reserved.load(SeqCst)
     }
 
+    /// Returns whether any reservation is waiting for memory.
+    #[must_use]
+    pub fn has_waiters(&self) -> bool {
+        self.0.waiting.load(SeqCst) > 0
+    }
+
     /// Reserves `bytes` until the returned permit is dropped, waiting briefly if the budget is exhausted. A
     /// small value gets an empty reservation.
     ///
@@ -172,7 +178,7 @@ impl Account {
     pub fn try_charge(&self, permit: &mut MemoryPermit, bytes: usize) -> bool {
         permit.is_unbounded()
             || bytes <= permit.bytes
-            || self.0.waiting.load(SeqCst) == 0 && self.try_acquire(permit, bytes)
+            || !self.has_waiters() && self.try_acquire(permit, bytes)
     }
 
     /// Tries to grow `permit` to `bytes`. A permit of another account moves to this one.

@@ -45,6 +45,7 @@ impl Load {
             Load { name, connections, api_key, requests, reply_lines }
         };
         let gets = (0..512).map(|number| format!("GET none:{number}\r\n")).collect();
+        let hscan = format!("HSCAN fields 0 MATCH *{}x\r\n", "a".repeat(1000));
         let http = "GET /api/v1/stats HTTP/1.1\r\nhost: localhost\r\n\r\n";
         vec![
             load("unauthenticated-redis", 400, format!("PING\r\n{}", "a\r\n".repeat(2000)), Some(2001)),
@@ -59,6 +60,18 @@ impl Load {
             ),
             load("scans", 16, "KEYS *x\r\n".into(), Some(1)),
             load("slow-patterns", 64, format!("KEYS long/*{}x\r\n", "[ab]".repeat(500)), Some(1)),
+            load(
+                "padding",
+                16,
+                (0..100).map(|number| format!("SETRANGE pad:{number} 8388607 x\r\n")).collect(),
+                Some(100),
+            ),
+            load(
+                "field-patterns",
+                4,
+                format!("HSET fields {} v\r\n{}", "a".repeat(20_000), hscan.repeat(50)),
+                Some(201),
+            ),
         ]
     }
 

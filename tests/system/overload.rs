@@ -146,6 +146,30 @@ fn transaction_does_not_wait_for_its_own_memory() {
 }
 
 #[test]
+fn expensive_commands_are_applied_once_and_in_order() {
+    let cluster = Cluster::start(3);
+    for node in cluster.running() {
+        let replies = Client::connect(node.address).pipeline(&[
+            "DEL a b",
+            "APPEND a x",
+            "SETRANGE b 5000000 x",
+            "SETRANGE a 6000000 y",
+            "APPEND a z",
+            "GETRANGE a -2 -1",
+            "HSET h f v",
+            "HRANDFIELD h -20000",
+            "MULTI",
+            "APPEND b y",
+            "GETDEL b",
+            "EXEC",
+        ]);
+        assert_eq!([1, 2, 4].map(|index| replies[index].integer()), [1, 5_000_001, 6_000_002]);
+        assert_eq!((replies[5].text(), replies[7].array().len()), ("yz", 20_000));
+        assert_eq!(replies[11].array()[1].text().len(), 5_000_002);
+    }
+}
+
+#[test]
 fn connection_releases_the_memory_of_completed_commands() {
     let node = start(&["--max-body-memory", "8MiB"]);
     let (mut slow, mut other) = (Client::connect(node.address), Client::connect(node.address));
@@ -286,16 +310,21 @@ fn memory_stays_within_the_estimate_for_every_command() {
         client.query("COMMAND LIST").array().iter().map(|name| name.text().into()).collect();
     for name in names.iter().filter(|name| !["flushall", "flushdb"].contains(&name.as_str())) {
         client.retrying([format!("SET {tag}string {large}"), format!("HSET {tag}hash 1 {large}")]);
-        let mut pipeline = accepted_pipeline(cluster[1].address, &tag, name).repeat(20);
+        client.retrying([format!("HSET {tag}tiny 1 1")]);
+        let [restore, command] = accepted_commands(cluster[1].address, &tag, name);
+        let mut pipeline = [&restore[..], &command].concat().repeat(20);
         // The same command with large arguments, whether or not they are valid.
         pipeline.extend(encode(&[name, &format!("{tag}key"), &large]).repeat(2));
-        let open = |_| {
+        let batch = [restore, command.repeat(200)].concat();
+        let pipelines =
+            [pipeline, [encode(&["MULTI"]), batch.clone(), encode(&["EXEC"])].concat().repeat(3), batch];
+        let open = |pipeline: &Vec<u8>| {
             let mut stream = connect(cluster[1].address);
             stream.set_nonblocking(true).expect("connection should be open");
-            let _ = stream.write(&pipeline);
+            let _ = stream.write(pipeline);
             stream
         };
-        let streams: Vec<TcpStream> = (0..CONNECTIONS).map(open).collect();
+        let streams: Vec<TcpStream> = pipelines.iter().cycle().take(CONNECTIONS).map(open).collect();
         sleep(Duration::from_millis(300));
         drop(streams);
         for node in cluster.running() {
@@ -307,9 +336,9 @@ fn memory_stays_within_the_estimate_for_every_command() {
 
 /// Returns commands that restore a large value, and then run the command `name` on it. Searches for the type
 /// and the arguments that give the longest reply.
-fn accepted_pipeline(address: SocketAddr, tag: &str, name: &str) -> Vec<u8> {
-    let arguments = ["", " 1", " 0 -1", " 1 1", " PERSIST", " 1 GET", " 1 WITHVALUES"];
-    let candidates = ["string", "hash"].into_iter().flat_map(|kind| {
+fn accepted_commands(address: SocketAddr, tag: &str, name: &str) -> [Vec<u8>; 2] {
+    let arguments = ["", " 1", " 0 -1", " 1 1", " PERSIST", " 1 GET", " 1 WITHVALUES", " -50000"];
+    let candidates = ["string", "hash", "tiny"].into_iter().flat_map(|kind| {
         arguments.map(|arguments| {
             [format!("COPY {tag}{kind} {tag}key REPLACE"), format!("{name} {tag}key{arguments}")]
         })
@@ -317,8 +346,9 @@ fn accepted_pipeline(address: SocketAddr, tag: &str, name: &str) -> Vec<u8> {
     let reply_bytes = |commands: &[String; 2]| match &Client::connect(address).pipeline(commands)[1] {
         Reply::Error(_) => 0,
         Reply::Text(text) => 1 + text.len(),
+        Reply::Array(all) => 64 * all.len() + format!("{all:?}").len(),
         other => format!("{other:?}").len(),
     };
     let longest = candidates.max_by_key(reply_bytes).expect("there should be candidates");
-    longest.iter().flat_map(|command| encode(&command.split(' ').collect::<Vec<_>>())).collect()
+    longest.map(|command| encode(&command.split(' ').collect::<Vec<_>>()))
 }

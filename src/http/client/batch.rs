@@ -216,8 +216,7 @@ pub(crate) async fn serve(
     for parsed_item in parsed {
         positions.push(parsed_item.map(|operation| operations.push(operation)));
     }
-    let (operations, budget) =
-        (Arc::new(operations), Arc::new(edge.node.read_budget(tenant.responses.clone())));
+    let (operations, budget) = (Arc::new(operations), Arc::new(tenant.read_budget(&edge.node)));
     let done = edge.node.perform_all(&operations, &budget).await?;
     let mut done = operations.iter().zip(done);
     let missing_result =

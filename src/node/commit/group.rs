@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::confirm::{self, Commit};
 use super::queue::{Group, OwnerResult, Waiter};
-use crate::commands::{Abort, Flags, ReplySize, Txn, Write};
+use crate::commands::{Flags, ReplySize, Txn, Write};
 use crate::node::local::is_late;
 use crate::node::message::{Refusal, RequestContext};
 use crate::node::recent::Decision;
@@ -217,9 +217,11 @@ fn evaluate(group: &mut Group, now: UptimeMs) -> Evaluated {
         let overflow = group.waiters.iter().find_map(|waiter| {
             let result = match is_outdated(waiter, &held, now) {
                 true => Err(Refusal::Outdated(group.node.local.latest_version())),
-                false => apply(waiter, &mut txn),
+                false => apply(&group.node, waiter, &mut txn),
             };
-            if let Err(refusal @ (Refusal::TooLarge(_) | Refusal::NeedsMemory(_))) = result {
+            if let Err(refusal @ (Refusal::TooLarge(_) | Refusal::NeedsMemory(_) | Refusal::NeedsTurn)) =
+                result
+            {
                 return Some(refusal);
             }
             let is_written = result.is_ok() && txn.changed_keys() > 0;
@@ -250,20 +252,16 @@ fn is_outdated(waiter: &Waiter, held: &[(Key, Held)], now: UptimeMs) -> bool {
         && !is_injected("late-write-is-fresh")
 }
 
-/// Applies one operation to `txn`. After [`Refusal::TooLarge`] or [`Refusal::NeedsMemory`], `txn` must be
-/// discarded. Any other refusal leaves it unchanged.
-fn apply(waiter: &Waiter, txn: &mut Txn) -> OwnerResult {
-    let aborted = |abort| match abort {
-        Abort::ConditionFailed(reason) => Refusal::PreconditionFailed(reason),
-        Abort::TooLarge(reason) => Refusal::TooLarge(reason),
-    };
+/// Applies one operation to `txn`. After [`Refusal::TooLarge`], [`Refusal::NeedsMemory`] or
+/// [`Refusal::NeedsTurn`], `txn` must be discarded. Any other refusal leaves it unchanged.
+fn apply(node: &Node, waiter: &Waiter, txn: &mut Txn) -> OwnerResult {
     let (key, id) = (waiter.operation.key(), waiter.context.version);
     let (new, condition) = match &waiter.operation {
         Operation::Run(program) => {
-            let replies = program.run(txn, id).map_err(aborted)?;
+            let replies = node.throttle.run(program, txn, id)?;
             // Once a write is committed, its coordinator can no longer refuse it for lack of memory.
             if program.has(Flags::DATA) && program.has(Flags::WRITE) {
-                let bytes = ReplySize::of(&replies).value_bytes;
+                let bytes = ReplySize::of(&replies).memory_bytes();
                 if bytes > program.reserved_bytes.max(SMALL_VALUE_BYTES) {
                     return Err(Refusal::NeedsMemory(bytes));
                 }
@@ -287,7 +285,8 @@ fn apply(waiter: &Waiter, txn: &mut Txn) -> OwnerResult {
         }
         None => Outcome::Deleted { found: txn.delete(key), degraded: false },
     };
-    txn.check_size().map(|()| outcome).map_err(aborted)
+    txn.check_size()?;
+    Ok(outcome)
 }
 
 /// Marks the keys that a group has only read as recently used, and counts the hits and misses of its reads.

@@ -91,7 +91,7 @@ impl Node {
                 }
                 // Serve local reads inline where possible, because spawning a task costs more than the read.
                 let operation = &operations[index];
-                match self.read_locally(operation, now, |found| read.try_hold(found.value_bytes())) {
+                match self.read_locally(operation, now, |found| read.try_hold(found.memory_bytes())) {
                     Some(Outcome::Miss(evicted)) => misses.push((index, self.id().clone(), evicted)),
                     Some(found) => results[index] = Some(read.count(Done::at(self.id(), found))),
                     None => {
@@ -119,14 +119,7 @@ impl Node {
                 let mut done = Vec::with_capacity(chain.len());
                 for index in chain {
                     let operation = &operations[index];
-                    let performed = async {
-                        match node.perform_with_deadline(operation, deadline).await {
-                            Err(NodeError::NeedsMemory(bytes)) => {
-                                Box::pin(node.perform_with_memory(operation, bytes, &read)).await
-                            }
-                            result => result,
-                        }
-                    };
+                    let performed = node.perform_with_deadline(operation, deadline);
                     done.push((index, read.bounded(&node, operation, performed).await));
                 }
                 Results { done, misses: Vec::new() }
@@ -197,7 +190,10 @@ impl Node {
                 true => fetched.push((index, node_id, evicted)),
                 false => {
                     let outcome = self.answer(&operations[index], Outcome::Miss(None), now);
-                    results.push((index, Ok(Done { outcome, node_id })));
+                    results.push((
+                        index,
+                        outcome.map(|outcome| Done { outcome, node_id }).map_err(NodeError::from),
+                    ));
                 }
             }
         }
@@ -275,7 +271,7 @@ impl Node {
                 own.map(|(offset, &index)| (context.version.nth(offset), &operations[index])).collect();
             async move { self.serve_all(&own, context, deadline).await }
         };
-        let bytes = |found: &OwnerResults| found.iter().flatten().map(Outcome::value_bytes).sum();
+        let bytes = |found: &OwnerResults| found.iter().flatten().map(Outcome::memory_bytes).sum();
         let (written, found) = tokio::join!(serve(&writes), read.within(|| serve(&reads), bytes));
         let found = match found {
             Ok(found) => found.into_iter().map(|outcome| outcome.map_err(Failure::from)).collect(),
@@ -313,7 +309,7 @@ impl Node {
             done.iter()
                 .flat_map(|(first, more)| once(first).chain(more))
                 .flatten()
-                .map(Outcome::value_bytes)
+                .map(Outcome::memory_bytes)
                 .sum()
         };
         let done = read.within(send, bytes).await.unwrap_or_else(|error| Err(Failure::Permanent(error)));

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::route::Routed;
+use super::throttle::Turn;
 use crate::link::BATCH_BYTES_MAX;
 use crate::node::{Done, Node, NodeError, Operation};
 use crate::runtime::{Account, MemoryPermit, SMALL_VALUE_BYTES};
@@ -26,6 +27,9 @@ const READ_BYTES_MIN: usize = 4 << 20;
 /// budget releases the memory.
 pub struct ReadBudget {
     memory: Account,
+    turn: Turn,
+    /// Held while waiting for the turn, so that the operations of a batch do not time out behind each other.
+    queued: tokio::sync::Mutex<()>,
     held: Mutex<MemoryPermit>,
     /// Held while waiting for memory, so that one part of a batch never waits for the overdraft of another.
     growing: tokio::sync::Mutex<()>,
@@ -124,7 +128,7 @@ impl ReadBudget {
         F: Future<Output = Routed>,
     {
         if !operation.returns_data() {
-            return perform.await.map(|(done, _)| done);
+            return self.or_retry(node, operation, perform.await).await;
         }
         // Ignore the result: `acquire` fails only on a closed semaphore, and this one is never closed.
         let _permit = self.in_flight.acquire().await;
@@ -132,15 +136,15 @@ impl ReadBudget {
             return Err(self.too_large());
         }
         // A write must not fail once it is applied, so its memory is reserved first. This covers a small reply.
-        // The primary refuses a larger one until `perform_with_memory` has reserved that too.
+        // The primary refuses a larger one until `retry_refused` has reserved that too.
         let take_spare = |spare: usize| spare.checked_sub(SMALL_VALUE_BYTES);
         if operation.is_write()
             && self.spare.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take_spare).is_err()
         {
             self.charge(SMALL_VALUE_BYTES).await?;
         }
-        let (done, _) = perform.await?;
-        let bytes = done.outcome.value_bytes();
+        let done = self.or_retry(node, operation, perform.await).await?;
+        let bytes = done.outcome.memory_bytes();
         if operation.is_write() {
             self.spare.fetch_add(SMALL_VALUE_BYTES.saturating_sub(bytes), Ordering::Relaxed);
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -152,15 +156,23 @@ impl ReadBudget {
         // As in `within`, do not keep the value while waiting for its memory.
         drop(done);
         self.hold(bytes).await?;
-        let (done, _) = Box::pin(node.perform_with_deadline(operation, node.deadline())).await?;
-        self.hold(done.outcome.value_bytes().saturating_sub(bytes)).await?;
+        let reread = Box::pin(node.perform_with_deadline(operation, node.deadline())).await;
+        let done = self.or_retry(node, operation, reread).await?;
+        self.hold(done.outcome.memory_bytes().saturating_sub(bytes)).await?;
         self.count(done)
+    }
+
+    async fn or_retry(&self, node: &Node, operation: &Operation, first: Routed) -> Result<Done, NodeError> {
+        match first {
+            Ok((done, _)) => Ok(done),
+            Err(error) => Ok(Box::pin(node.retry_refused(operation, error, self)).await?.0),
+        }
     }
 
     /// Adds the size of the value in `done` to the batch's total. Returns an error if the total exceeds the
     /// read limit.
     pub(crate) fn count(&self, done: Done) -> Result<Done, NodeError> {
-        let bytes = done.outcome.value_bytes();
+        let bytes = done.outcome.memory_bytes();
         if bytes > 0 && self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > self.bytes_max {
             return Err(self.too_large());
         }
@@ -177,38 +189,57 @@ impl ReadBudget {
 
 impl Node {
     /// Creates the read budget for one batch. Memory for the values that the batch reads is reserved from
-    /// `memory`.
+    /// `memory`, and its expensive programs wait for `turn`.
     #[must_use]
-    pub fn read_budget(&self, memory: Account) -> ReadBudget {
+    pub fn read_budget(&self, memory: Account, turn: Turn) -> ReadBudget {
         let (bytes_max, in_flight) = (self.batch_read_bytes_max(), Semaphore::new(CONCURRENT_READS_MAX));
-        let (held, growing, bytes) = Default::default();
-        ReadBudget { memory, held, growing, bytes_max, bytes, spare: SMALL_VALUE_BYTES.into(), in_flight }
+        let (queued, held, growing, bytes) = Default::default();
+        ReadBudget {
+            memory,
+            turn,
+            queued,
+            held,
+            growing,
+            bytes_max,
+            bytes,
+            spare: SMALL_VALUE_BYTES.into(),
+            in_flight,
+        }
     }
 
-    /// Retries a write that failed with [`NodeError::NeedsMemory`], after reserving those `bytes` in `memory`.
+    /// Retries a program that failed with [`NodeError::NeedsMemory`] or [`NodeError::NeedsTurn`], after obtaining
+    /// what it needs from `budget`.
     ///
     /// # Errors
-    /// See [`NodeError`].
-    pub async fn perform_with_memory(
+    /// Returns any other `error` as it is. See also [`NodeError`].
+    pub async fn retry_refused(
         &self,
         operation: &Operation,
-        mut bytes: usize,
-        memory: &ReadBudget,
+        mut error: NodeError,
+        budget: &ReadBudget,
     ) -> Routed {
-        let (mut operation, mut reserved) = (operation.clone(), 0);
+        let Operation::Run(mut program) = operation.clone() else { return Err(error) };
         // The value may grow in the meantime, so the later attempts reserve more than the last one needed.
-        for factor in [1, 2, 4] {
-            memory.hold(factor * bytes - reserved).await?;
-            reserved = factor * bytes;
-            if let Operation::Run(program) = &mut operation {
-                Arc::make_mut(program).reserved_bytes = reserved;
+        let mut factors = [1, 2, 4].into_iter();
+        loop {
+            match error {
+                NodeError::NeedsMemory(bytes) => {
+                    let more = (factors.next().ok_or(error)? * bytes).saturating_sub(program.reserved_bytes);
+                    budget.hold(more).await?;
+                    Arc::make_mut(&mut program).reserved_bytes += more;
+                }
+                NodeError::NeedsTurn if !program.has_turn => Arc::make_mut(&mut program).has_turn = true,
+                _ => return Err(error),
             }
-            match self.perform_with_deadline(&operation, self.deadline()).await {
-                Err(NodeError::NeedsMemory(more)) => bytes = more.max(bytes),
-                result => return result,
+            let _turn = match program.has_turn {
+                true => Some((budget.queued.lock().await, budget.turn.take(self.deadline()).await?)),
+                false => None,
+            };
+            match self.perform_with_deadline(&Operation::Run(program.clone()), self.deadline()).await {
+                Err(next) => error = next,
+                done => return done,
             }
         }
-        Err(NodeError::NeedsMemory(bytes))
     }
 
     /// Returns the maximum total size of the values that a batch may read. The limit is the greater of the

@@ -63,12 +63,12 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// The total size of the stored data that goes to the client, in bytes.
+    /// The memory that the data for the client takes, in bytes.
     #[must_use]
-    pub fn value_bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         match self {
             Outcome::Hit(entry) => entry.value.len(),
-            Outcome::Ran { replies, .. } => ReplySize::of(replies).value_bytes,
+            Outcome::Ran { replies, .. } => ReplySize::of(replies).memory_bytes(),
             _ => 0,
         }
     }

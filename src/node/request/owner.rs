@@ -159,19 +159,30 @@ impl Node {
         self.check_may_serve(key.slot(), context, now)?;
         Ok(match self.local.lookup(key, now) {
             miss @ Outcome::Miss(_) => miss,
-            found => self.answer(operation, found, now),
+            found => self.answer(operation, found, now)?,
         })
     }
 
     /// Returns the outcome of a plain read, given the final result of looking up its key.
-    pub(crate) fn answer(&self, operation: &Operation, found: Outcome, now: UptimeMs) -> Outcome {
-        let Operation::Run(program) = operation else { return found };
+    ///
+    /// # Errors
+    /// [`Refusal::NeedsTurn`].
+    pub(crate) fn answer(
+        &self,
+        operation: &Operation,
+        found: Outcome,
+        now: UptimeMs,
+    ) -> Result<Outcome, Refusal> {
+        let Operation::Run(program) = operation else { return Ok(found) };
         let record = if let Outcome::Hit(entry) = found { Some(Record::Entry(entry)) } else { None };
         let mut txn = Txn::new([(program.key().clone(), record)], self.command_context(now));
-        let replies = program.run(&mut txn, Version::new(0, 0)).unwrap_or_else(|abort| {
-            program.calls().iter().map(|_| CommandReply::Error(Error::too_large(abort.to_string()))).collect()
-        });
-        Outcome::Ran { replies, is_written: false }
+        let replies = match self.throttle.run(program, &mut txn, Version::new(0, 0)) {
+            Err(Refusal::TooLarge(reason)) => {
+                SmallVec::from_elem(CommandReply::Error(Error::too_large(reason)), program.calls().len())
+            }
+            result => result?,
+        };
+        Ok(Outcome::Ran { replies, is_written: false })
     }
 
     /// Returns the limits and the clock for commands that run on this node.
@@ -311,6 +322,13 @@ pub(crate) fn handle(
     deadline: Instant,
 ) -> ServiceReply<Reply> {
     if more.is_empty() {
+        if first.program().is_some_and(|program| program.has_turn) {
+            return defer(node, async move |node| {
+                // The first poll is on the link's task, where other requests would wait for this one.
+                tokio::task::yield_now().await;
+                Reply::Executed(node.serve(&first, context, deadline).await, Vec::new())
+            });
+        }
         return match first.is_plain_read() {
             true => ServiceReply::Ready(Reply::Executed(node.read(&first, context), Vec::new())),
             false => defer(node, async move |node| {

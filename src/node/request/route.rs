@@ -52,7 +52,7 @@ impl Node {
     pub async fn perform(&self, operation: &Operation, started: Now) -> Routed {
         match self.read_locally(operation, started, |_| true) {
             Some(miss @ Outcome::Miss(_)) => {
-                let done = self.confirm_outcome(operation, miss, self.id(), self.deadline()).await;
+                let done = self.confirm_outcome(operation, miss, self.id(), self.deadline()).await?;
                 Ok((done, Route::Local))
             }
             Some(outcome) => Ok((Done::at(self.id(), outcome), Route::Local)),
@@ -69,8 +69,8 @@ impl Node {
         }
     }
 
-    /// Serves a read from the local store. Returns `None` for a write, or if this node cannot be sure that
-    /// its data is up to date at `now`.
+    /// Serves a read from the local store. Returns `None` for a write or an expensive read, or if this node
+    /// cannot be sure that its data is up to date at `now`.
     ///
     /// Also returns `None` if `accept` rejects the outcome. The hit and miss counters then stay unchanged,
     /// because the caller will repeat the read.
@@ -86,13 +86,14 @@ impl Node {
             self.lifecycle.is_admitted() && self.ownership.can_serve_locally(&placement, key.slot(), now);
         let found = can_serve_locally.then(|| self.local.find(key, now))?;
         let is_hit = matches!(found, Outcome::Hit(_));
-        let outcome = if let Outcome::Miss(_) = found { found } else { self.answer(operation, found, now) };
+        let outcome =
+            if let Outcome::Miss(_) = found { found } else { self.answer(operation, found, now).ok()? };
         Some(outcome).filter(accept).inspect(|_| self.local.count(is_hit))
     }
 
     pub(crate) async fn perform_with_deadline(&self, operation: &Operation, deadline: Instant) -> Routed {
         if let Some(outcome) = self.read_locally(operation, self.clock.now(), |_| true) {
-            let done = self.confirm_outcome(operation, outcome, self.id(), deadline).await;
+            let done = self.confirm_outcome(operation, outcome, self.id(), deadline).await?;
             return Ok((done, Route::Local));
         }
         self.route_to_primary(operation, deadline).await
@@ -183,7 +184,7 @@ impl Node {
     ) -> Routed {
         match outcome {
             Ok(miss @ Outcome::Miss(_)) => {
-                Ok((self.confirm_outcome(operation, miss, holder, deadline).await, route))
+                Ok((self.confirm_outcome(operation, miss, holder, deadline).await?, route))
             }
             Ok(outcome) => Ok((Done::at(holder, outcome), route)),
             Err(Failure::Permanent(error)) => Err(error),
@@ -213,9 +214,9 @@ impl Node {
         outcome: Outcome,
         holder: &NodeId,
         deadline: Instant,
-    ) -> Done {
+    ) -> Result<Done, NodeError> {
         let Outcome::Miss(evicted) = outcome else {
-            return Done::at(holder, outcome);
+            return Ok(Done::at(holder, outcome));
         };
         // The key may have been evicted on `holder` but still exist on another owner. Box this future, so
         // that it does not enlarge the future of every cache hit.
@@ -279,7 +280,8 @@ impl Node {
                 Err(Failure::Permanent(
                     error @ (NodeError::PreconditionFailed(_)
                     | NodeError::TooLarge(_)
-                    | NodeError::NeedsMemory(_)),
+                    | NodeError::NeedsMemory(_)
+                    | NodeError::NeedsTurn),
                 )) if !may_be_applied_elsewhere => {
                     return Err(error);
                 }
@@ -311,7 +313,7 @@ impl Node {
                     if found.is_conclusive()
                         || found.newest().is_some() && Instant::now() + BEST_EFFORT_MARGIN >= deadline =>
                 {
-                    let done = self.finish_read(operation, &found, first, deadline).await;
+                    let done = self.finish_read(operation, &found, first, deadline).await?;
                     return Ok((done, Route::Forwarded));
                 }
                 (false, Some(_)) => found.failure(),
@@ -339,7 +341,7 @@ impl Node {
         found: &Replies,
         first: &NodeId,
         deadline: Instant,
-    ) -> Done {
+    ) -> Result<Done, NodeError> {
         let (holder, found) = match found.newest() {
             Some((holder, Record::Entry(entry))) => {
                 // Limit the repair time, so that a slow owner does not hold up the read.
@@ -348,7 +350,7 @@ impl Node {
             }
             _ => (first, Outcome::Gone),
         };
-        Done::at(holder, self.answer(operation, found, self.clock.uptime_ms()))
+        Ok(Done::at(holder, self.answer(operation, found, self.clock.uptime_ms())?))
     }
 
     /// Tries a write on one owner after another, until one executes it. Only owners with a response in
