@@ -2,11 +2,12 @@
 //! replica, in interleaved rounds. CPU time is summed over all servers. Clients connect to one node,
 //! except on the cluster port.
 //!
-//! - `--base BINARY`: also measures another build of shoal.
-//! - `--rows TEXT`: measures only the rows whose name contains `TEXT`.
+//! - `--base BINARY`: compares with another build of shoal instead of with Redis.
+//! - `--rows TEXT`: measures only the rows whose name contains `TEXT`, or is in the list `NAME;NAME`.
 //! - `--rounds N`: the number of rounds per row.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
@@ -15,11 +16,12 @@ use shoal_kit::baseline::Pair;
 use shoal_kit::cluster::Cluster;
 use shoal_kit::measurements::{Measurements, flag};
 use shoal_kit::node::Node;
-use shoal_kit::process::cpu_seconds;
 use shoal_kit::resp::{Client, Reply, encode, redis_port};
 use shoal_types::Slot;
 
 const ROUND: Duration = Duration::from_millis(700);
+/// The speed of a shared machine changes within a second. Resolving a few percent takes many short rounds.
+const SHORT_ROUND: Duration = Duration::from_millis(80);
 const FLAGS: &[&str] = &["--max-memory=512MiB", "--redis-cluster-listen=127.0.0.1:0"];
 
 /// One row of the table. In its commands, `#` stands for a key number, `HOT` for a key whose primary is
@@ -128,31 +130,33 @@ struct Results {
 
 /// Prints a Markdown table. Returns whether all rows are within their limits.
 pub(super) fn run() -> bool {
-    let (base, selected) = (flag("--base", String::new()), flag("--rows", String::new()));
+    let base = flag("--base", String::new());
+    if !base.is_empty() {
+        compare_builds(&base);
+        return true;
+    }
     let (redis, cluster) = (Pair::start(), Cluster::start_with(3, FLAGS));
-    let base = (!base.is_empty()).then(|| Cluster::start_with_binary(&base, 3, FLAGS));
     let (hot, mut passed) = (cluster.key_owned_by(2), true);
     println!(
-        "| Command | Redis, µs | With `WAIT 1` | shoal | Range | Limit | Cluster port | shoal ÷ base | Rate \
+        "| Command | Redis, µs | With `WAIT 1` | shoal | Range | Limit | Cluster port | Rate \
          | Redis p50 / p99, ms | shoal p50 / p99, ms |\n|{}",
-        " --- |".repeat(11)
+        " --- |".repeat(10)
     );
-    for row in ROWS.iter().filter(|row| row.name.contains(&selected)) {
+    for row in selected_rows() {
         let at_redis = || Target::at(redis.primary.address, redis.pids());
         let targets = [
             Some(at_redis()),
             (!row.commands.contains("GET")).then(|| Target { waits: true, ..at_redis() }),
             Some(Target::plain_port(&cluster)),
             (!row.commands.contains("MGET")).then(|| Target::cluster_port(&cluster)),
-            base.as_ref().map(Target::plain_port),
         ];
-        let mut results: [Results; 5] = Default::default();
+        let mut results: [Results; 4] = Default::default();
         for _ in 0..flag("--rounds", 5) {
             for (target, results) in targets.iter().zip(&mut results) {
-                target.iter().for_each(|target| round(row, &hot, target, results));
+                target.iter().for_each(|target| round(row, &hot, target, ROUND, results));
             }
         }
-        let [redis, waiting, shoal, cluster_port, base] = &results;
+        let [redis, waiting, shoal, cluster_port] = &results;
         let cell = |ratio: f64| if ratio.is_finite() { format!("{ratio:.2}") } else { "–".into() };
         let cpu = |of: &Results, to: &Results| cell(of.cpu_us.divided_by(&to.cpu_us).median());
         let latency =
@@ -166,7 +170,6 @@ pub(super) fn run() -> bool {
             format!("{:.2} to {:.2}", ratios.min(), ratios.max()),
             cell(row.limit),
             cpu(cluster_port, redis),
-            cpu(shoal, base),
             cell(shoal.per_second.divided_by(&redis.per_second).median()),
             latency(redis),
             latency(shoal),
@@ -177,8 +180,46 @@ pub(super) fn run() -> bool {
     passed
 }
 
+/// Prints the median ratio of each row's CPU time to that of the build `base`, with its 95% confidence interval
+/// from the sign test.
+fn compare_builds(base: &str) {
+    let clusters = [Cluster::start_with(3, FLAGS), Cluster::start_with_binary(base, 3, FLAGS)];
+    let (hot, targets, rounds) =
+        (clusters[0].key_owned_by(2), clusters.each_ref().map(Target::plain_port), flag("--rounds", 60));
+    println!("| Command | shoal ÷ base | 95% interval |\n| --- | --- | --- |");
+    for row in selected_rows() {
+        let mut results: [Results; 2] = Default::default();
+        for index in [0, 1, 1, 0].into_iter().cycle().take(2 * rounds) {
+            round(row, &hot, &targets[index], SHORT_ROUND, &mut results[index]);
+        }
+        let (ratios, margin) =
+            (results[0].cpu_us.divided_by(&results[1].cpu_us), 0.98 / (rounds as f64).sqrt());
+        let [median, low, high] = [0.0, -margin, margin].map(|offset| ratios.quantile(0.5 + offset));
+        println!("| {} | {median:.3} | {low:.3} to {high:.3} |", row.name);
+    }
+}
+
+fn selected_rows() -> impl Iterator<Item = &'static Row> {
+    let selected = flag("--rows", String::new());
+    ROWS.iter()
+        .filter(move |row| row.name.contains(&selected) || selected.split(';').any(|name| name == row.name))
+}
+
+/// The CPU time of the running threads of these processes. The kernel reports that of a whole process only in
+/// steps of 10 ms.
+fn cpu_seconds(pids: &[u32]) -> f64 {
+    let threads =
+        pids.iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task")).expect("process should exist"));
+    let nanoseconds = |thread: fs::DirEntry| {
+        let text =
+            fs::read_to_string(thread.path().join("schedstat")).expect("thread should have statistics");
+        text.split(' ').next().and_then(|time| time.parse::<f64>().ok()).expect("run time should be a number")
+    };
+    threads.flatten().map(nanoseconds).sum::<f64>() / 1e9
+}
+
 /// Keeps one pipeline in flight on each connection for one round, and adds the measurements to `results`.
-fn round(row: &Row, hot: &str, target: &Target, results: &mut Results) {
+fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mut Results) {
     if !row.setup.is_empty() {
         let mut setups: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for number in 0..row.keys {
@@ -195,7 +236,7 @@ fn round(row: &Row, hot: &str, target: &Target, results: &mut Results) {
     let replies = row.depth * row.commands.split(',').count() + usize::from(target.waits);
     let (started, before, mut commands) = (Instant::now(), cpu_seconds(&target.pids), 0.0);
     loop {
-        let is_running = started.elapsed() < ROUND;
+        let is_running = started.elapsed() < duration;
         for (server, client, sent_at) in &mut clients {
             if let Some(sent_at) = Option::<Instant>::take(sent_at) {
                 for reply in (0..replies).map(|_| client.reply()) {
