@@ -52,7 +52,7 @@ fmt: ## Check formatting
 	$(CARGO) fmt --all --check
 
 # Without jemalloc, whose C code takes minutes to build.
-FEATURES := --no-default-features --features libm,manual,top,traces,fuzzing
+FEATURES := --no-default-features --features manual,top,traces,fuzzing
 # `--all-targets` omits the tests that `make test` does not run.
 LINT := $(CARGO) clippy --locked --workspace $(FEATURES)
 lint: ## Run Clippy with all features, denying warnings
@@ -173,7 +173,8 @@ SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold pa
   when_a_partition_heals:forget-at-heal clock_far_ahead_expires:forget-ahead before_it_reconnects:stall-is-silence \
   delayed_write_arrives:late-write-is-fresh than_a_forgotten_write:late-write-is-fresh \
   node_that_restarts_in_a_partition:forget-after-restart at_any_moment_of_a_transfer:commit-in-two-frames \
-  reverted_as_a_whole:repair-spreads-commit reverted_as_a_whole:commit-is-never-reverted
+  reverted_as_a_whole:repair-spreads-commit reverted_as_a_whole:commit-is-never-reverted \
+  grants_each_lock_once:script-writes-blindly
 
 model: ## Model-check leases and conditional writes, and find a counterexample for each disabled rule; takes over ten minutes
 	$(CARGO) test --locked --package shoal-model-checker -- --include-ignored

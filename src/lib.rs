@@ -19,6 +19,7 @@
 //! | 2 | [`gossip`] | membership and failure detection: SWIM over UDP |
 //! | 2 | [`link`] | node-to-node RPC over TCP |
 //! | 2 | [`client`] | the Rust SDK |
+//! | 1 | [`lua`] | the sandbox for the scripts of `EVAL` |
 //! | 1 | [`security`] | cluster secrets, TLS and API keys |
 //! | 1 | [`runtime`] | sockets, clocks and tasks, real or simulated |
 //! | 1 | [`telemetry`] | logs, metrics and traces |
@@ -54,7 +55,8 @@
 //!
 //! Anything else, such as `INCR` or a transaction, is a [`commands::Program`]. It runs at an owner, so the
 //! stored value does not travel. The primary runs the programs that wait for a slot as one group, and
-//! replicates their effects once (`node/commit`).
+//! replicates their effects once (`node/commit`). A Lua script is a call in such a program (`resp/eval.rs`,
+//! `node/scripts`).
 //!
 //! # A node failure
 //!
@@ -78,6 +80,7 @@ pub use shoal_client as client;
 pub use shoal_commands as commands;
 pub use shoal_gossip as gossip;
 pub use shoal_link as link;
+pub use shoal_lua as lua;
 pub use shoal_ring as ring;
 pub use shoal_runtime as runtime;
 pub use shoal_security as security;

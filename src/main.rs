@@ -6,8 +6,6 @@ mod allocator;
 #[cfg(all(test, not(feature = "jemalloc")))]
 #[path = "allocator/block_cache.rs"]
 mod block_cache;
-#[cfg(feature = "libm")]
-mod math;
 
 use std::process::ExitCode;
 

@@ -19,7 +19,7 @@ use crate::telemetry::log_fatal;
 
 /// An effectively infinite keep-alive time, so that idle threads never exit.
 const FOREVER: Duration = Duration::from_secs(1 << 32);
-/// The limit on threads for DNS lookups and long scans. Idle threads are kept, so tokio's default of 512 would
+/// The limit on threads for DNS lookups, long scans and scripts. Idle threads are kept, so tokio's default of 512 would
 /// let a burst of requests take their stacks and allocator caches for good.
 const BLOCKING_THREADS_MAX: usize = 32;
 /// How long to wait for a new thread to run its first task.

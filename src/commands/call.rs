@@ -3,13 +3,15 @@
 //! Invariant: a call has as many arguments and keys as its row of the command table requires, and at least
 //! one key. Commands can therefore index them without checks.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use shoal_types::{Database, Key, integer, wire};
 use smallvec::SmallVec;
 
 use crate::table::UNKNOWN;
-use crate::{CopyOptions, Error, Flags, Spec, accepts_arity, excerpt, string};
+use crate::{CopyOptions, Error, Flags, Invocation, Spec, accepts_arity, excerpt, expiry, string};
 
 /// A command with its keys and other arguments.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -21,10 +23,13 @@ pub struct Call {
     arguments: Vec<Argument>,
     /// Whether the call is skipped if the previous one failed.
     pub(crate) is_dependent: bool,
+    /// The script that runs in place of the command.
+    pub(crate) script: Option<Arc<Invocation>>,
 }
 
+/// An argument of a command. Between nodes, it is sent without a copy.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-struct Argument(#[serde(with = "wire::value")] Bytes);
+pub struct Argument(#[serde(with = "wire::value")] pub Bytes);
 
 /// A call from another node, before its invariant is checked.
 #[derive(Deserialize)]
@@ -33,6 +38,7 @@ struct Unchecked {
     keys: SmallVec<[Key; 1]>,
     arguments: Vec<Argument>,
     is_dependent: bool,
+    script: Option<Arc<Invocation>>,
 }
 
 impl Call {
@@ -46,7 +52,7 @@ impl Call {
         arguments: impl Iterator<Item = Bytes>,
     ) -> Result<Call, Error> {
         let arguments = arguments.map(Argument).collect();
-        let mut call = Call { spec, keys: SmallVec::new(), arguments, is_dependent: false };
+        let mut call = Call { spec, keys: SmallVec::new(), arguments, is_dependent: false, script: None };
         for index in spec.keys.indexes(call.len()) {
             let database = match (spec.name, index) {
                 ("copy", 2) => CopyOptions::of(&call)?.database.unwrap_or(database),
@@ -64,8 +70,15 @@ impl Call {
     pub fn new(name: &str, key: Key, arguments: impl IntoIterator<Item = Bytes>) -> Call {
         let spec = Spec::find(name).expect("command should exist");
         let arguments = std::iter::once(Bytes::new()).chain(arguments).map(Argument).collect();
-        let call = Call { spec, keys: [key].into(), arguments, is_dependent: false };
+        let call = Call { spec, keys: [key].into(), arguments, is_dependent: false, script: None };
         call.checked().expect("arguments should match the command")
+    }
+
+    /// Creates the call of a script whose first command is on `key`.
+    #[must_use]
+    pub fn script(key: Key, invocation: Arc<Invocation>) -> Call {
+        let name = if invocation.is_read_only || !invocation.rights.may_write { "eval_ro" } else { "eval" };
+        Call { script: Some(invocation), ..Call::new(name, key, []) }
     }
 
     /// Makes the call depend on the previous one in its program. If that one fails, this one is skipped and
@@ -99,6 +112,19 @@ impl Call {
         } else {
             self.spec.flags
         }
+    }
+
+    /// Whether the command only reads or changes a TTL.
+    #[must_use]
+    pub fn is_about_ttl(&self) -> bool {
+        expiry::COMMANDS.contains(self.spec)
+    }
+
+    /// Whether the command adds to a counter. Adding zero is a way to read one, and does not count.
+    #[must_use]
+    pub fn is_increment(&self) -> bool {
+        ["incr", "decr"].iter().any(|verb| self.spec.name.contains(verb))
+            && string::float(self.get(self.len() - 1)) != Some(0.0)
     }
 
     /// The first key.
@@ -143,8 +169,8 @@ impl Call {
 impl TryFrom<Unchecked> for Call {
     type Error = Error;
 
-    fn try_from(Unchecked { spec, keys, arguments, is_dependent }: Unchecked) -> Result<Call, Error> {
-        Call { spec, keys, arguments, is_dependent }.checked()
+    fn try_from(Unchecked { spec, keys, arguments, is_dependent, script }: Unchecked) -> Result<Call, Error> {
+        Call { spec, keys, arguments, is_dependent, script }.checked()
     }
 }
 

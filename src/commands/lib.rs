@@ -27,9 +27,10 @@ mod table;
 mod testing;
 mod txn;
 
-pub use self::call::Call;
+pub use self::call::{Argument, Call};
 pub use self::key::CopyOptions;
-pub use self::program::{Abort, Program, Replies};
+pub use self::program::{Abort, Program, Replies, RunScript};
 pub use self::reply::{Error, Reply, ReplySize, excerpt};
+pub use self::script::{Invocation, Rights};
 pub use self::table::{Flags, KeyPositions, Spec, accepts_arity};
 pub use self::txn::{Context, Txn, Write};

@@ -2,15 +2,20 @@
 //!
 //! Invariant: a program has at least one key, and all of its keys are in one slot.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use shoal_types::{Condition, Key, UnixMs, Version};
 use smallvec::SmallVec;
 
-use crate::{Call, Error, Flags, Reply, Txn};
+use crate::{Call, Error, Flags, Invocation, Reply, Txn};
 
 /// The replies to a program's calls, in order.
 pub type Replies = SmallVec<[Reply; 1]>;
+
+/// Runs a script. It can add keys with [`Txn::load`], and run commands with [`Txn::run`].
+pub type RunScript<'a> = &'a mut dyn FnMut(&mut Txn, &Arc<Invocation>) -> Result<Reply, Abort>;
 
 /// Calls on the keys of one slot, which run in order, in isolation, and with one reading of the clock.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -49,6 +54,9 @@ pub enum Abort {
     /// The program needs more work than it was allowed. The [`Txn`] must be discarded.
     #[error("the commands exceed their work allowance")]
     OverAllowance,
+    /// A script needs more than its slot. The [`Txn`] must be discarded.
+    #[error("the script uses several slots")]
+    CrossSlot,
 }
 
 impl Program {
@@ -117,10 +125,15 @@ impl Program {
         self.calls.iter().flat_map(Call::keys).chain(self.watched.iter().map(|(key, _)| key))
     }
 
-    /// Whether the program has more than one distinct key.
+    /// Whether the program may use more than one distinct key.
     #[must_use]
     pub fn has_several_keys(&self) -> bool {
-        self.keys().skip(1).any(|key| key != self.key())
+        self.keys().skip(1).any(|key| key != self.key()) || self.scripts().next().is_some()
+    }
+
+    /// The scripts among the calls.
+    pub fn scripts(&self) -> impl Iterator<Item = &Invocation> {
+        self.calls.iter().filter_map(|call| call.script.as_deref())
     }
 
     /// Whether the program has conditions.
@@ -141,7 +154,13 @@ impl Program {
     ///
     /// # Errors
     /// See [`Abort`].
-    pub fn run(&self, txn: &mut Txn, id: Version, allowance: usize) -> Result<Replies, Abort> {
+    pub fn run(
+        &self,
+        txn: &mut Txn,
+        id: Version,
+        allowance: usize,
+        run_script: RunScript<'_>,
+    ) -> Result<Replies, Abort> {
         for (key, condition) in &self.watched {
             condition.check(txn.get(key).map(|entry| entry.version)).map_err(Abort::ConditionFailed)?;
         }
@@ -150,8 +169,9 @@ impl Program {
         let mut replies = Replies::with_capacity(self.calls.len());
         for call in &self.calls {
             let stored_bytes = txn.stored_bytes(call);
-            let mut reply = match replies.last() {
-                Some(error @ Reply::Error(_)) if call.is_dependent => error.clone(),
+            let mut reply = match (replies.last(), &call.script) {
+                (Some(error @ Reply::Error(_)), _) if call.is_dependent => error.clone(),
+                (_, Some(script)) => run_script(txn, script)?,
                 _ => (call.spec.run)(txn, call).unwrap_or_else(Reply::Error),
             };
             // A reply may be a slice of a value. A small one must not keep the whole value in memory.

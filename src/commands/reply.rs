@@ -35,6 +35,8 @@ pub enum Reply {
     Pairs(#[serde(deserialize_with = "nested")] Vec<Reply>),
     /// An entry without its value. Only internal commands return it.
     Metadata(Box<Entry>),
+    /// The result of a script, already encoded in its client's protocol. It counts as a bulk string.
+    Encoded(#[serde(with = "wire::value")] Bytes),
 }
 
 /// The space that replies take in a message between nodes, and in memory.
@@ -91,7 +93,7 @@ impl Reply {
     /// Calls `visit` on each bulk string, in order.
     pub fn for_each_value(&mut self, visit: &mut impl FnMut(&mut Bytes)) {
         match self {
-            Reply::Bulk(value) => visit(value),
+            Reply::Bulk(value) | Reply::Encoded(value) => visit(value),
             Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) => {
                 all.iter_mut().for_each(|element| element.for_each_value(visit));
             }
@@ -130,7 +132,7 @@ impl ReplySize {
             }
             Reply::Error(error) => self.overhead_bytes += error.code.len() + error.message.len() + 8,
             Reply::Metadata(_) => self.overhead_bytes += ReplySize::METADATA_BYTES,
-            Reply::Bulk(value) => self.value_bytes += value.len(),
+            Reply::Bulk(value) | Reply::Encoded(value) => self.value_bytes += value.len(),
             Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) => {
                 self.heap_bytes += size_of_val(&all[..]);
                 all.iter().for_each(|one| self.add(one));
@@ -176,7 +178,7 @@ pub struct Error {
 }
 
 impl Error {
-    /// The code for a command or script that shoal does not have. It is not `ERR`, because phpredis turns
+    /// The code for a command that shoal does not have. It is not `ERR`, because phpredis turns
     /// that into `false`, and the application goes on as if the key were missing.
     pub const UNSUPPORTED: &str = "UNSUPPORTED";
     /// The code for a value, collection, request or reply over its limit; not `ERR`, for the same reason.
@@ -242,7 +244,8 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "{} {}", self.code, self.message)
+        let separator = if self.message.is_empty() { "" } else { " " };
+        write!(out, "{}{separator}{}", self.code, self.message)
     }
 }
 

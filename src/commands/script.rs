@@ -1,70 +1,72 @@
-//! Native versions of the Lua scripts of lock and cache libraries that no sequence of commands can replace.
+//! A Lua script as one call of a program. The caller of [`Program::run`](crate::Program::run) provides the engine.
 
-use shoal_types::{Expiry, Kind};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use shoal_types::{Database, Key, wire};
 
-use crate::expiry::{Deadline, PX};
 use crate::table::commands;
-use crate::{Call, Error, Reply, Txn, string};
+use crate::{Argument, Call, Error, Flags};
 
+// The key is the first one that the script touches.
 commands! {
-    "lock.renew"      4 [READ WRITE INTERNAL] FIRST |txn, call| update_lock(txn, call, |_, _, new| Some(Some(new)));
-    "lock.reacquire"  4 [READ WRITE INTERNAL] FIRST |txn, call| update_lock(txn, call, reacquired);
-    "lock.reset"      4 [READ WRITE INTERNAL] FIRST |txn, call| update_lock(txn, call, |txn, old, new| reacquired(txn, Some(old?), new));
-    "lock.extend"     4 [READ WRITE INTERNAL] FIRST |txn, call| update_lock(txn, call, extended);
-    "incrby.existing" 3 [READ WRITE INTERNAL] FIRST increment_existing;
+    "eval"    2 [READ WRITE DATA INTERNAL] FIRST |_, _| Err(NO_SCRIPT);
+    "eval_ro" 2 [READ DATA INTERNAL]       FIRST |_, _| Err(NO_SCRIPT);
 }
 
-/// Computes a lock's next expiry from its current one and the requested one. `None` refuses the request.
-type Update = fn(&Txn, Option<Expiry>, Expiry) -> Option<Option<Expiry>>;
+const NO_SCRIPT: Error = Error::from_static("ERR", "internal error: the call has no script");
 
-/// `… key token ms`: updates the TTL of a lock whose value is `token`, and replies with whether it did.
-fn update_lock(txn: &mut Txn, call: &Call, update: Update) -> Result<Reply, Error> {
-    let (key, new) = (call.key(), Deadline::parse(call, 3, PX, txn.wall())?.expiry(txn));
-    let is_held = txn.value(key, Kind::String)? == Some(call.get(2));
-    let expiry = txn.get(key).filter(|_| is_held).and_then(|entry| update(txn, entry.expiry, new));
-    Ok(expiry.map(|expiry| txn.expire(key, expiry)).is_some().into())
+/// A script with its arguments, and with what it needs to know about its client.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Invocation {
+    /// The script's text. Compiled code never crosses a link.
+    #[serde(with = "wire::value")]
+    pub source: Bytes,
+    /// `KEYS`, in which applications also pass things that are not keys.
+    pub keys: Vec<Argument>,
+    /// `ARGV`.
+    pub arguments: Vec<Argument>,
+    /// The client's database.
+    pub database: Database,
+    /// Whether the client speaks RESP3.
+    pub is_resp3: bool,
+    /// Whether the command was `EVAL_RO` or `EVALSHA_RO`.
+    pub is_read_only: bool,
+    /// What the client may do.
+    pub rights: Rights,
 }
 
-/// A requested TTL of zero keeps the current one.
-fn reacquired(txn: &Txn, old: Option<Expiry>, new: Expiry) -> Option<Option<Expiry>> {
-    Some(if new.at > txn.now() { Some(new) } else { old })
+/// A client's rights. They travel with a script, because its commands are known only where it runs.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Rights {
+    /// The name of the client's API key. Empty for an anonymous client.
+    pub tenant: String,
+    /// Whether the client has the right `read`.
+    pub may_read: bool,
+    /// Whether the client has the right `write`.
+    pub may_write: bool,
+    /// The prefixes of the keys that the client may use in any database. Empty for all keys.
+    pub prefixes: Vec<String>,
 }
 
-fn extended(txn: &Txn, old: Option<Expiry>, new: Expiry) -> Option<Option<Expiry>> {
-    Some(Some(Expiry { at: old?.at + new.at.since(txn.now()), unix_time: None }))
-}
-
-fn increment_existing(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let step = call.integer(2)?;
-    if txn.get(call.key()).is_some() { string::add(txn, call.key(), step) } else { Ok(Reply::Null) }
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::testing::expect;
-
-    #[test]
-    fn only_the_holder_updates_a_lock() {
-        expect(
-            "SET lock mine => OK
-            LOCK.EXTEND lock mine 100 => 0
-            LOCK.RESET lock mine 100 => 0
-            LOCK.RENEW lock yours 100 => 0
-            LOCK.RENEW lock mine 100 => 1
-            LOCK.EXTEND lock mine 50 => 1
-            LOCK.REACQUIRE lock mine 0 => 1
-            PTTL lock => 150
-            LOCK.RESET lock mine 70 => 1
-            PTTL lock => 70",
-        );
+impl Rights {
+    /// Whether `key` has one of the client's prefixes.
+    #[must_use]
+    pub fn covers(&self, key: &Key) -> bool {
+        let name = Database::strip(key.as_bytes());
+        self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| name.starts_with(prefix.as_bytes()))
     }
 
-    #[test]
-    fn missing_counter_is_not_created() {
-        expect(
-            "INCRBY.EXISTING n 2 => nil
-            SET n 1 => OK
-            INCRBY.EXISTING n 2 => 3",
-        );
+    /// Checks that the client may run `call`.
+    ///
+    /// # Errors
+    /// `NOPERM`.
+    pub fn check(&self, call: &Call) -> Result<(), Error> {
+        let reason = match call.flags() {
+            flags if flags.contains(Flags::WRITE) && !self.may_write => "is not allowed to write".into(),
+            flags if flags.contains(Flags::READ) && !self.may_read => "is not allowed to read".into(),
+            _ if call.keys().iter().all(|key| self.covers(key)) => return Ok(()),
+            _ => format!("has no access to the requested cache key; allowed prefixes: {:?}", self.prefixes),
+        };
+        Err(Error::with_code("NOPERM", format!("API key {:?} {reason}", self.tenant)))
     }
 }

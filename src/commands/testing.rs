@@ -71,8 +71,12 @@ impl Keyspace {
             Context { now: UptimeMs(5), seed: self.requests << 32, value_bytes_max, total_bytes_max };
         let mut txn =
             Txn::new(program.keys().map(|key| (key.clone(), self.records.get(key).cloned())), context);
-        let replies =
-            program.run(&mut txn, Version::new(self.requests, 1), self.allowance.unwrap_or(usize::MAX))?;
+        let replies = program.run(
+            &mut txn,
+            Version::new(self.requests, 1),
+            self.allowance.unwrap_or(usize::MAX),
+            &mut |_, _| unreachable!(),
+        )?;
         self.last_writes = txn.finish().0;
         assert!(self.last_writes.is_empty() || !matches!(replies[..], [Reply::Error(_)]));
         for Write { key, record, delta, .. } in &self.last_writes {

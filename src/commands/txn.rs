@@ -25,6 +25,8 @@ const OVERHEAD_BYTES_MAX: usize = 2 << 20;
 const WORK_BYTES_MAX: usize = 256 << 20;
 /// The work of building, encoding and decoding one element of a reply.
 const ELEMENT_WORK_BYTES: usize = 512;
+/// Moving rows within a warm buffer is about this many times faster than copying a value.
+const MOVE_DISCOUNT: usize = 8;
 /// Upper bounds on what a record and a splice add to a frame, apart from key, content type and value.
 const RECORD_BYTES: usize = 128;
 const SPLICE_BYTES: usize = 16;
@@ -117,6 +119,27 @@ impl Txn {
     #[must_use]
     pub fn work_bytes(&self) -> usize {
         self.work_bytes
+    }
+
+    /// Adds a key with the record that `read` returns, unless the key is loaded.
+    ///
+    /// # Errors
+    /// Same as [`Txn::check_size`].
+    pub fn load(&mut self, key: &Key, read: impl FnOnce() -> Option<Record>) -> Result<(), Abort> {
+        if let Err(index) = self.rows.binary_search_by(|row| order(&row.key, key)) {
+            self.work_bytes += size_of_val(&self.rows[index..]) / MOVE_DISCOUNT;
+            self.rows.insert(index, Row::new((key.clone(), read())));
+        }
+        self.check_work()
+    }
+
+    /// Runs a command for a script. Its keys must be loaded.
+    ///
+    /// # Errors
+    /// Same as [`Txn::check_size`]. The command's own error is a reply.
+    pub fn run(&mut self, call: &Call) -> Result<Reply, Abort> {
+        let reply = (call.spec.run)(self, call).unwrap_or_else(Reply::Error);
+        self.check_size().map(|()| reply)
     }
 
     /// Returns a key's entry.

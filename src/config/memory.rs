@@ -7,6 +7,7 @@ use std::fmt;
 
 use super::units::Size;
 use super::{ConfigError, invalid_flag};
+use crate::node::script_memory_bytes;
 use crate::runtime::AvailableMemory;
 
 const MIB: usize = 1 << 20;
@@ -88,7 +89,9 @@ pub(super) fn process(
     let transfers = (bodies / 2).min(TRANSFER_BYTES_MAX);
     let buffered =
         UNBUDGETED_VALUES.saturating_mul(max_value_bytes).saturating_add(bodies).saturating_add(transfers);
-    let process_bytes = entries.saturating_add(buffered).saturating_add(PROCESS_OVERHEAD_BYTES);
+    let process_bytes = entries
+        .saturating_add(buffered)
+        .saturating_add(PROCESS_OVERHEAD_BYTES + script_memory_bytes(entries));
     if available.is_limited && process_bytes > available.bytes && bodies > self::bodies(available, given) {
         let reason = format!(
             "too large for the available memory ({available}): the process could use up to {}MiB; the \
@@ -137,8 +140,13 @@ pub(super) fn connections(available: AvailableMemory) -> usize {
 
 impl fmt::Display for EntryMemory {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [entries, process] = [self.bytes, self.process_bytes].map(|bytes| bytes / MIB);
+        let [entries, scripts, process] =
+            [self.bytes, script_memory_bytes(self.bytes), self.process_bytes].map(|bytes| bytes / MIB);
         write!(out, "entries {entries}MiB, whole process {process}MiB")?;
+        // A container's limit can cap the total, which is then not a sum.
+        if self.derived_from.is_none_or(|available| available.bytes != self.process_bytes) {
+            write!(out, " including scripts {scripts}MiB")?;
+        }
         self.derived_from.map_or(Ok(()), |available| write!(out, " (default, because {available})"))
     }
 }
@@ -165,11 +173,11 @@ mod tests {
     fn default_is_most_of_a_container_but_capped_on_a_host() {
         let machine = |mib: usize| AvailableMemory { is_limited: false, ..container(mib) };
         assert_eq!(memory(container(128), None), Ok([85, 128]));
-        assert_eq!(memory(container(4096), None), Ok([2744, 3240]));
+        assert_eq!(memory(container(4096), None), Ok([2744, 3278]));
         assert_eq!(memory(container(64), None), Ok([42, 64]), "the rest is process overhead");
         assert_eq!(memory(container(8), None), Ok([1, 8]));
-        assert_eq!(memory(machine(24 << 10), None), Ok([256, 752]));
-        assert_eq!(memory(machine(256), None), Ok([171, 262]));
+        assert_eq!(memory(machine(24 << 10), None), Ok([256, 790]));
+        assert_eq!(memory(machine(256), None), Ok([171, 300]));
         assert_eq!([8, 128, 4096].map(|mib| bodies(container(mib), None) / MIB), [8, 14, 384]);
         assert_eq!([8, 128, 512, 4096].map(|mib| connections(container(mib))), [64, 512, 2048, 8192]);
     }
@@ -190,18 +198,18 @@ mod tests {
     fn oversized_max_memory_error_suggests_the_default() {
         assert_eq!(
             memory(container(128), Some("85MiB")),
-            Ok([85, 154]),
+            Ok([85, 181]),
             "a value up to the default is always accepted"
         );
-        assert_eq!(memory(container(1024), Some("700MiB")), Ok([700, 922]));
+        assert_eq!(memory(container(1024), Some("700MiB")), Ok([700, 960]));
         assert_eq!(
             memory(AvailableMemory { is_limited: false, ..container(128) }, Some("1GiB")),
-            Ok([1024, 1306])
+            Ok([1024, 1344])
         );
         assert_eq!(
             memory(container(128), Some("100MiB")).unwrap_err(),
             "--max-memory \"100MiB\": too large for the available memory (the container allows 128MiB): the \
-             process could use up to 172MiB. Use the default of 85MiB, or lower --max-value-size or \
+             process could use up to 203MiB. Use the default of 85MiB, or lower --max-value-size or \
              --max-body-memory"
         );
     }

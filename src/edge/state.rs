@@ -130,7 +130,10 @@ impl Edge {
                 self.count_unavailable();
                 "overloaded"
             }
-            NodeError::TooLarge(_) | NodeError::PreconditionFailed(_) | NodeError::TooManyFlushes => return,
+            NodeError::TooLarge(_)
+            | NodeError::PreconditionFailed(_)
+            | NodeError::TooManyFlushes
+            | NodeError::CrossSlot => return,
         };
         self.node.metrics.record_error(name);
     }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use tokio::sync::{Mutex, MutexGuard};
-use tokio::time::timeout;
+use tokio::sync::{Mutex, MutexGuard, Semaphore, SemaphorePermit};
+use tokio::time::{timeout, timeout_at};
 
 use super::bodies::BodyLimiter;
 use super::cpu::{CpuMeter, CpuShare};
@@ -24,6 +24,9 @@ const OPERATION_BYTES: usize = 2 << 10;
 
 /// The memory that a tenant gets for each use, however much the others hold.
 const GUARANTEED_BYTES: usize = 64 << 10;
+
+/// The number of scripts that a tenant may have in flight. It bounds their queue at a primary, where each holds a slot.
+const SCRIPTS_MAX: usize = 64;
 
 /// All tenants of a node.
 pub(crate) struct Tenants {
@@ -60,6 +63,7 @@ pub(crate) struct Tenant {
     scanning: Mutex<()>,
     scan_timeout: Duration,
     expensive: Turn,
+    scripts: Semaphore,
     pub(super) cpu: CpuShare,
 }
 
@@ -140,6 +144,7 @@ impl Resources {
             scanning: Mutex::default(),
             scan_timeout: limits.body_timeout,
             expensive: Turn::default(),
+            scripts: Semaphore::new(SCRIPTS_MAX),
             cpu: CpuShare::new(),
         })
     }
@@ -178,6 +183,15 @@ impl Tenant {
         timeout(self.scan_timeout, self.scanning.lock()).await.map_err(|_| {
             NodeError::Overloaded("node overloaded: timed out behind other scans (--body-timeout)".into())
         })
+    }
+
+    /// Counts a script as in flight until the returned permit is dropped. Waits briefly for capacity.
+    ///
+    /// # Errors
+    /// Returns [`NodeError::Overloaded`] if the wait times out.
+    pub(crate) async fn begin_script(&self, node: &Node) -> Result<SemaphorePermit<'_>, NodeError> {
+        let acquired = timeout_at(node.deadline(), self.scripts.acquire()).await;
+        acquired.ok().and_then(Result::ok).ok_or_else(|| NodeError::behind("scripts"))
     }
 
     /// The memory reserved for everything but responses, in bytes.

@@ -48,6 +48,9 @@ pub enum NodeError {
     /// The program is expensive, and must wait for its tenant's [`Turn`](super::Turn). Nothing changed.
     #[error("node overloaded: the command is expensive and must wait for its turn")]
     NeedsTurn,
+    /// A script used more than its slot. Nothing changed.
+    #[error("the script uses several slots")]
+    CrossSlot,
     /// A conditional write, read-modify-write or flush cannot run safely right now, for example because the
     /// cluster has no quorum. Nothing changed.
     #[error("{0}")]
@@ -64,6 +67,11 @@ pub enum NodeError {
 }
 
 impl NodeError {
+    /// The error for a request that has waited too long behind its tenant's `others`.
+    pub(crate) fn behind(others: &str) -> NodeError {
+        NodeError::Overloaded(format!("node overloaded: timed out behind other {others} (--request-timeout)"))
+    }
+
     /// Returns `true` if the write may have been applied despite this error.
     #[must_use]
     pub fn may_be_applied(&self) -> bool {
@@ -96,6 +104,7 @@ impl From<Refusal> for NodeError {
             Refusal::OutOfMemory => NodeError::OutOfMemory,
             Refusal::NeedsMemory(bytes) => NodeError::NeedsMemory(bytes),
             Refusal::NeedsTurn => NodeError::NeedsTurn,
+            Refusal::CrossSlot => NodeError::CrossSlot,
             Refusal::Overloaded => NodeError::Overloaded(refusal.to_string()),
             Refusal::NoQuorum => NodeError::Undecided(refusal.to_string()),
             Refusal::NotOwner | Refusal::NotSynced => {
@@ -167,6 +176,9 @@ pub enum Refusal {
     /// The program needs more work than this node allows one that has not waited for its turn.
     #[error("the command is expensive and must wait for its turn")]
     NeedsTurn,
+    /// A script used more than its slot.
+    #[error("the script uses several slots")]
+    CrossSlot,
 }
 
 impl From<StoreError> for Refusal {

@@ -21,6 +21,7 @@ pub use super::repair::transfer::Offered;
 pub use super::replicas::message::{Item, Knowledge, Origin, PeekResponse, ReplicaAck, ReplicaState};
 pub use super::request::message::{FlushRound, RequestContext};
 use super::request::operation::{Operation, Outcome};
+pub use super::scripts::cache::{Script, ScriptRequest};
 use crate::link::{Lane, LinkReply, Message, Pool};
 use crate::ring::Fingerprint;
 use crate::types::{Filter, Key, NodeId, Position, Scope, Slot, SlotSet, UnixMs, UptimeMs, Version, wire};
@@ -180,6 +181,8 @@ pub enum Request {
     },
     /// Asks for the number of keys that each database has in these slots.
     Totals(SlotSet),
+    /// Reads or changes the receiver's cache of Lua scripts.
+    Scripts(ScriptRequest),
 }
 
 /// The reply to a request. Large, rarely used variants are boxed to keep the enum cheap to move.
@@ -277,6 +280,8 @@ pub enum Reply {
     /// Reply to `Request::Totals`: for each database, its keys and those with a TTL. `None` while the
     /// responder may be missing writes, or is freeing flushed keys.
     Totals(Option<Vec<[u64; 2]>>),
+    /// Reply to `Request::Scripts`.
+    Scripts(Vec<Script>),
 }
 
 impl From<LinkReply> for Reply {

@@ -9,6 +9,7 @@
 //! | --- | --- |
 //! | `request` | routing and retries at the coordinator, execution at the owner; batches, scans, flushes |
 //! | `commit` | group commit of conditional writes and programs at the primary |
+//! | `scripts` | the threads for Lua scripts, their atomic run at the primary, and the cache of their texts |
 //! | `replicas` | replicating and acknowledging writes; read repair |
 //! | `leases` | which slots this node owns, and when it may serve them locally |
 //! | `repair` | background tasks: replica sync, handoff, scrubbing, sharing LRU access times, expiry |
@@ -46,6 +47,12 @@ mod commit {
     pub(crate) mod confirm;
     pub(crate) mod group;
     pub(crate) mod queue;
+}
+
+pub(crate) mod scripts {
+    pub(crate) mod atomic;
+    pub(crate) mod cache;
+    pub(crate) mod engine;
 }
 
 mod replicas {
@@ -107,4 +114,5 @@ pub use self::request::batch::BATCH_OPERATIONS_MAX;
 pub use self::request::memory::ReadBudget;
 pub use self::request::operation::{Done, Operation, Outcome};
 pub use self::request::throttle::Turn;
+pub use self::scripts::engine::script_memory_bytes;
 pub use self::state::{Components, Node, NodeConfig, PeerAdminRequest};

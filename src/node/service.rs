@@ -32,6 +32,7 @@ impl Service for Node {
                     false => Reply::Refused(Refusal::NotSynced),
                 }
             }
+            Request::Scripts(request) => Reply::Scripts(self.script_cache.handle(request)),
             Request::Totals(slots) => scan::totals(self, &slots),
             Request::Peek { key, ring, is_use } => {
                 Reply::Peeked(Box::new(self.peek_locally(&key, ring, is_use)))

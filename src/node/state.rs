@@ -27,6 +27,8 @@ use super::members::{join, ring_change};
 use super::message::{Links, Reply, Request};
 use super::repair::{expiry, handoff, recency, scrub, sync};
 use super::request::throttle::Throttle;
+use super::scripts::cache::{self, Cache};
+use super::scripts::engine::Engine;
 use crate::gossip::{Gossip, Members};
 use crate::link::LinkError;
 use crate::node::commit::queue::Queues;
@@ -84,6 +86,8 @@ pub struct Components {
     pub(crate) local: Local,
     pub(crate) commit_queues: Queues,
     pub(crate) throttle: Throttle,
+    pub(crate) scripts: Engine,
+    pub(crate) script_cache: Cache,
     pub(crate) ownership: Ownership,
     /// The connections to other nodes, keyed by address. Includes nodes that are not members.
     pub links: Arc<Links>,
@@ -132,6 +136,8 @@ impl Node {
         let node = Node(Arc::new(Components {
             throttle: Throttle::new(clock.clone(), local.commit_memory.clone()),
             local,
+            scripts: Engine::new(links.threads().clone(), config.store.memory_bytes_max),
+            script_cache: Cache::default(),
             commit_queues: Queues::default(),
             ownership: Ownership::new(&identity.node_id, placement),
             links,
@@ -166,6 +172,7 @@ impl Node {
         tasks.spawn(task(critical_forever("handoff", handoff::run(node.clone()))));
         tasks.spawn(task(critical_forever("expiry", expiry::run(node.clone()))));
         tasks.spawn(task(critical_forever("recency", recency::run(node.clone()))));
+        tasks.spawn(task(cache::copy_after_join(node.clone())));
         node
     }
 

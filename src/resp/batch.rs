@@ -3,6 +3,7 @@
 //!
 //! Invariant: each command gets the replies that it would get if its operations ran alone, in the same order.
 
+use std::collections::BTreeMap;
 use std::mem::replace;
 use std::ops::Range;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use crate::commands::{Call, Error, Flags, Program, Replies, Reply, ReplySize};
 use crate::edge::{Edge, Routing, Tenant};
 use crate::node::{Done, NodeError, Operation, Outcome, ReadBudget};
 use crate::runtime::{Now, SMALL_VALUE_BYTES};
-use crate::types::{Condition, Entry, Kind, UnixMs};
+use crate::types::{Condition, Entry, Kind, Slot, UnixMs};
 
 #[derive(Default)]
 pub(super) struct Batch {
@@ -64,6 +65,23 @@ impl Batch {
         program.append(into_program(operation, wall));
         let replies = first..program.calls().len();
         self.places.push(Place { operation: index, replies });
+    }
+
+    /// Adds `operation` so that each slot has one operation, and returns the index of that. `slots` has those
+    /// indexes so far.
+    pub(super) fn push_by_slot(
+        &mut self,
+        slots: &mut BTreeMap<Slot, usize>,
+        operation: Operation,
+        wall: UnixMs,
+    ) -> usize {
+        let index = *slots.entry(operation.key().slot()).or_insert(self.operations.len());
+        if index == self.operations.len() {
+            self.push(operation);
+        } else {
+            self.merge(index, operation, wall);
+        }
+        index
     }
 
     /// Replaces the plain `Put` at `index` with a later one of the same key. Both get the later one's reply.

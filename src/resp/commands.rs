@@ -8,7 +8,7 @@ pub(super) mod cluster;
 mod data;
 pub(super) mod info;
 mod keyspace;
-pub(super) mod scripts;
+mod scripts;
 mod sentinel;
 mod server;
 pub(super) mod transaction;
@@ -21,6 +21,7 @@ use smallvec::{SmallVec, smallvec};
 
 use super::Port;
 use super::error::CommandResult;
+use super::eval::Eval;
 use super::exec::Exec;
 use super::parser::Command;
 use super::requester::Requester;
@@ -45,6 +46,8 @@ pub(super) enum Plan {
     Watch(Vec<Key>),
     /// Execute a transaction that is more than one operation.
     Exec(Box<Exec>),
+    /// Run this script after all earlier commands have completed.
+    Eval(Box<Eval>),
 }
 
 pub(super) type Operations = SmallVec<[Operation; 1]>;
@@ -78,7 +81,7 @@ fn reply(reply: Reply) -> Planned {
 }
 
 /// Takes the next of an operation's replies.
-fn first(replies: &mut dyn Iterator<Item = Reply>) -> CommandResult {
+pub(super) fn first(replies: &mut dyn Iterator<Item = Reply>) -> CommandResult {
     replies.next().unwrap_or(Reply::Null).into_result()
 }
 
@@ -216,7 +219,9 @@ const OTHER_COMMANDS: &[Spec] = table! {
     "unwatch"      1 Read   NONE  transaction::unwatch;
 
     "eval"        -3 Write  NONE  scripts::eval;
-    "evalsha"     -3 Write  NONE  scripts::evalsha;
+    "evalsha"     -3 Write  NONE  scripts::eval;
+    "eval_ro"     -3 Read   NONE  scripts::eval;
+    "evalsha_ro"  -3 Read   NONE  scripts::eval;
     "script"      -2 Write  NONE  scripts::script;
     "function"    -2 Write  NONE  scripts::function;
 
@@ -280,7 +285,7 @@ const UNSUPPORTED: [(&str, &str); 10] = [
     ),
     (
         "this command",
-        "acl debug delex digest eval_ro evalsha_ro fcall fcall_ro hgetdel latency lcs lolwut module monitor msetex replicaof shutdown slaveof slowlog sort sort_ro",
+        "acl debug delex digest fcall fcall_ro hgetdel latency lcs lolwut module monitor msetex replicaof shutdown slaveof slowlog sort sort_ro",
     ),
 ];
 
@@ -288,6 +293,7 @@ const UNSUPPORTED: [(&str, &str); 10] = [
 pub(super) fn execution_bytes(session: &Session<'_>, spec: Option<&Spec>, command: &Command) -> usize {
     match spec {
         Some(Spec { name: "exec", .. }) => OPERATION_OVERHEAD_BYTES + session.transaction.execution_bytes(),
+        Some(spec) if spec.name.starts_with("eval") => OPERATION_OVERHEAD_BYTES * command.len(),
         _ => OPERATION_OVERHEAD_BYTES * (1 + spec.map_or(0, |spec| spec.keys.indexes(command.len()).count())),
     }
 }
@@ -386,6 +392,10 @@ impl Spec {
     /// Whether the command only reads, so that it may be abandoned.
     pub(super) fn is_read(&self) -> bool {
         self.class == Class::Read
+    }
+
+    pub(super) fn is_write(&self) -> bool {
+        self.class == Class::Write
     }
 
     /// Returns whether the command is available on `port`. `SENTINEL` works only on the Sentinel port,

@@ -380,6 +380,7 @@ impl<'a> Connection<'a> {
     async fn execute_sequential(&mut self, plan: Plan) -> CommandResult {
         match plan {
             Plan::Sequential(job) => job.await,
+            Plan::Eval(eval) => run_to_completion(eval.run()).await,
             Plan::Watch(keys) => {
                 let watched = Watched::read(self.session.requester()?, keys).await?;
                 self.session.transaction.watch(watched);

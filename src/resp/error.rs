@@ -4,7 +4,7 @@
 //! automatically after `TRYAGAIN`, which could apply an increment twice.
 
 use super::parser::ParseError;
-use crate::commands::{Error, Reply};
+use crate::commands::{Error, Program, Reply};
 use crate::edge::{Denial, Rejection};
 use crate::node::NodeError;
 
@@ -49,6 +49,7 @@ impl From<NodeError> for Error {
                 Error::with_code(TRY_AGAIN, error.to_string())
             }
             NodeError::TooLarge(_) | NodeError::TooManyFlushes => Error::too_large(error.to_string()),
+            NodeError::CrossSlot => Program::CROSS_SLOT,
             NodeError::PreconditionFailed(_) => Error::with_code(
                 "CROSSSLOT",
                 "a watched key was modified between the parts of the transaction",

@@ -8,7 +8,8 @@
 //! 4. The slot of the last write, so that a pointer never becomes visible before its value.
 //!
 //! A command that takes several steps, such as `FLUSHDB`, divides a transaction into *parts*, which run in
-//! turn. Each part that writes watched keys checks them again.
+//! turn. Each part that writes watched keys checks them again. A script is such a command, unless the whole
+//! transaction stays in one slot.
 //!
 //! Invariant: a transaction runs to its end before its first reply is sent, even if the client has gone.
 
@@ -19,10 +20,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
-use super::batch::{Batch, Executed, Write, is_data_read, may_have_written, reply_count, writes};
+use super::batch::{
+    Batch, Executed, Write, check_results, is_data_read, may_have_written, reply_count, writes,
+};
 use super::commands::transaction::Watched;
-use super::commands::{Finish, Job, Plan};
+use super::commands::{Finish, Job, Operations, Plan, first};
 use super::error::{CANCELED, CommandResult, ErrorExt};
+use super::eval::Route;
 use super::requester::{OPERATIONS_MAX, Requester};
 use crate::commands::{Call, Error, Flags, Program, Replies, Reply, ReplySize};
 use crate::node::{NodeError, Operation};
@@ -38,6 +42,8 @@ pub(super) struct Exec {
     watched: Watched,
     wall: UnixMs,
     parts: Vec<Part>,
+    /// The commands of a transaction with scripts, until the slots of those are known.
+    deferred: Option<Vec<(Result<Plan, Error>, Effects)>>,
     /// The slot in which the transaction writes watched keys.
     guarded: Option<Slot>,
     room: Room,
@@ -86,11 +92,19 @@ pub(super) struct Finished {
 }
 
 impl Exec {
-    pub(super) fn new(requester: Requester, watched: Watched) -> Exec {
+    pub(super) fn new(requester: Requester, watched: Watched, has_scripts: bool) -> Exec {
         let (wall, bytes_max) =
             (requester.edge.node.clock.wall(), requester.edge.node.batch_read_bytes_max());
         let room = Room { bytes: 0, bytes_max, permit: MemoryPermit::default() };
-        Exec { requester, watched, wall, parts: vec![Part::default()], guarded: None, room }
+        Exec {
+            requester,
+            watched,
+            wall,
+            parts: vec![Part::default()],
+            deferred: has_scripts.then(Vec::new),
+            guarded: None,
+            room,
+        }
     }
 
     /// Adds a command. `effects` matters only if its plan is a job.
@@ -99,7 +113,25 @@ impl Exec {
     /// `CROSSSLOT` if the transaction could lose an update to a watched key. Also fails if there is no memory
     /// for the plan.
     pub(super) fn push(&mut self, plan: Result<Plan, Error>, effects: Effects) -> Result<(), Error> {
+        match &plan {
+            Ok(Plan::Sequential(_) | Plan::Eval(_)) => self.room.reserve(&self.requester, JOB_BYTES)?,
+            Ok(Plan::Reply(reply)) => self.room.reserve(&self.requester, reply.size().heap_bytes)?,
+            _ => {}
+        }
+        match &mut self.deferred {
+            Some(deferred) => deferred.push((plan, effects)),
+            None => self.place(plan, effects)?,
+        }
+        Ok(())
+    }
+
+    /// Adds a command to the last part.
+    fn place(&mut self, plan: Result<Plan, Error>, effects: Effects) -> Result<(), Error> {
         let command = match plan {
+            Ok(Plan::Eval(_)) if !self.watched.is_empty() => return Err(Program::CROSS_SLOT),
+            Ok(Plan::Eval(eval)) => {
+                return self.place(Ok(Plan::Sequential(Box::pin(eval.run()))), Effects::Creates(Vec::new()));
+            }
             Ok(Plan::Keys(operations, finish)) => {
                 let first = self.part().batch.pushed();
                 operations.into_iter().try_for_each(|operation| self.push_operation(operation))?;
@@ -109,15 +141,11 @@ impl Exec {
                 if let Effects::Creates(created) = &effects {
                     created.iter().try_for_each(|(key, _)| self.note_write(key))?;
                 }
-                self.room.reserve(&self.requester, JOB_BYTES)?;
                 self.part().job = Some((job, effects));
                 self.parts.push(Part::default());
                 return Ok(());
             }
-            Ok(Plan::Reply(reply)) => {
-                self.room.reserve(&self.requester, reply.size().heap_bytes)?;
-                Command::Ready(Ok(reply))
-            }
+            Ok(Plan::Reply(reply)) => Command::Ready(Ok(reply)),
             Ok(Plan::Watch(_) | Plan::Exec(_)) => {
                 Command::Ready(Err(Error::new("command not allowed in a transaction")))
             }
@@ -144,15 +172,9 @@ impl Exec {
                 calls.flat_map(Call::keys).try_for_each(|key| self.note_write(key))?;
             }
         }
-        let (wall, part) = (self.wall, self.part());
-        let next = part.batch.operations.len();
-        let index = *part.slots.entry(operation.key().slot()).or_insert(next);
-        part.last_write = operation.is_write().then_some(index).or(part.last_write);
-        if index == next {
-            part.batch.push(operation);
-        } else {
-            part.batch.merge(index, operation, wall);
-        }
+        let (wall, is_write, part) = (self.wall, operation.is_write(), self.part());
+        let index = part.batch.push_by_slot(&mut part.slots, operation, wall);
+        part.last_write = is_write.then_some(index).or(part.last_write);
         Ok(())
     }
 
@@ -174,7 +196,12 @@ impl Exec {
         {
             return Ok(self.parts.remove(0).into_plan());
         }
-        // Below the quorum, plain writes would succeed while the others fail, so reject them all.
+        self.check_quorum()?;
+        Ok(Plan::Exec(Box::new(self)))
+    }
+
+    /// Below the quorum, plain writes would succeed while the others fail, so this rejects them all.
+    fn check_quorum(&self) -> Result<(), Error> {
         let needs_quorum = |part: &Part| {
             let is_guarded = |operation: &Operation| operation.is_write() && !self.watched.is_empty();
             part.batch.operations.iter().any(|operation| operation.is_conditional() || is_guarded(operation))
@@ -183,15 +210,78 @@ impl Exec {
         if self.parts.iter().any(needs_quorum) {
             self.requester.check_quorum()?;
         }
-        Ok(Plan::Exec(Box::new(self)))
+        Ok(())
+    }
+
+    /// Runs a transaction with scripts as one program, and replaces each plan with its reply. Does nothing if the
+    /// transaction uses several slots. Returns `false` if a watched key has changed.
+    async fn try_in_one_slot(&mut self, plans: &mut [(Result<Plan, Error>, Effects)]) -> Result<bool, Error> {
+        let Requester { edge, tenant, .. } = self.requester.clone();
+        let _admitted = tenant.begin_script(&edge.node).await?;
+        let (mut batch, mut slots, mut places) = (Batch::default(), BTreeMap::new(), Vec::new());
+        for (plan, _) in &mut *plans {
+            let operations = match plan {
+                Ok(Plan::Keys(operations, _)) => operations.clone(),
+                Ok(Plan::Eval(eval)) => {
+                    match eval.route().await.unwrap_or_else(|error| Route::Done(Reply::Error(error))) {
+                        Route::Slot(operation) => [operation].into(),
+                        Route::Stepwise => return Ok(true),
+                        Route::Done(reply) => {
+                            self.room.reserve(
+                                &self.requester,
+                                reply.size().memory_bytes().min(SMALL_VALUE_BYTES),
+                            )?;
+                            *plan = Ok(Plan::Reply(reply));
+                            Operations::new()
+                        }
+                    }
+                }
+                Ok(Plan::Sequential(_)) => return Ok(true),
+                _ => Operations::new(),
+            };
+            places.push(batch.pushed()..batch.pushed() + operations.len());
+            operations
+                .into_iter()
+                .for_each(|operation| _ = batch.push_by_slot(&mut slots, operation, self.wall));
+            if slots.len() > 1 {
+                return Ok(true);
+            }
+        }
+        let Some(&slot) = slots.keys().next() else { return Ok(true) };
+        if !self.watched.is_unchanged(&self.requester, |key| key.slot() != slot).await? {
+            return Ok(false);
+        }
+        self.watched.guard(slot, batch.program_mut(0, self.wall));
+        let Executed { mut results, .. } = Executed::execute(&edge, &tenant, &batch.operations).await;
+        match results[0] {
+            Err(NodeError::CrossSlot) => return Ok(true),
+            Err(NodeError::PreconditionFailed(_)) => return Ok(false),
+            _ => check_results(&edge, batch.operations.iter().zip(&results))?,
+        }
+        for ((plan, _), places) in plans.iter_mut().zip(places).filter(|(_, places)| !places.is_empty()) {
+            let finish = match std::mem::replace(plan, Err(CANCELED)) {
+                Ok(Plan::Keys(_, finish)) => finish,
+                _ => Box::new(first),
+            };
+            *plan = batch.reply(&edge, &mut results, places, finish).map(Plan::Reply);
+        }
+        self.watched = Watched::default();
+        Ok(true)
     }
 
     /// Runs the transaction. Returns `None` if a watched key has changed. Scans stop once `gone` is canceled.
     ///
     /// # Errors
-    /// Fails only if nothing was written.
-    pub(super) async fn run(self, gone: CancellationToken) -> Result<Option<Finished>, Error> {
-        let Exec { requester, mut watched, wall, parts, guarded, room } = self;
+    /// Fails only if nothing was written, or if the outcome of its only program is unknown.
+    pub(super) async fn run(mut self, gone: CancellationToken) -> Result<Option<Finished>, Error> {
+        if let Some(mut plans) = self.deferred.take() {
+            if !Box::pin(self.try_in_one_slot(&mut plans)).await? {
+                return Ok(None);
+            }
+            plans.into_iter().try_for_each(|(plan, effects)| self.place(plan, effects))?;
+            self.check_quorum()?;
+        }
+        let Exec { requester, mut watched, wall, parts, guarded, room, .. } = self;
         let guarded =
             guarded.or_else(|| watched.slots().iter().find(|slot| parts[0].slots.contains_key(slot)));
         // The first part's program checks the keys of the guarded slot itself.
@@ -320,6 +410,9 @@ impl Run {
         };
         others.sort_by_key(|index| is_repeatable(*index));
         let mut results: Results = vec![None; operations.len()];
+        if operations.is_empty() {
+            return results;
+        }
         // Admit all phases at once, so that overload does not stop a transaction halfway.
         let Requester { edge, tenant, .. } = self.requester.clone();
         let in_flight = tenant.begin(operations.len().min(OPERATIONS_MAX)).await;

@@ -7,6 +7,7 @@
 //! - `connection` processes commands in order.
 //! - `commands` turns each command into a *plan* that describes what to execute. This step does no I/O.
 //! - `pipeline` and `exec` collect the operations of pipelined commands and of a transaction in a `batch`.
+//! - `eval` routes a Lua script, and runs one that uses several slots.
 //! - `requester` checks permissions.
 //!
 //! Invariant: replies are sent in the order in which the commands arrived. Commands on the same key also
@@ -16,6 +17,7 @@ mod batch;
 mod commands;
 mod connection;
 mod error;
+mod eval;
 mod exec;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
@@ -30,7 +32,7 @@ mod wire;
 use std::io;
 use std::sync::Arc;
 
-use self::commands::{cluster::Tables, info::Stats, scripts::Scripts};
+use self::commands::{cluster::Tables, info::Stats};
 use self::connection::Connection;
 use self::session::Clients;
 use crate::commands::Error;
@@ -61,7 +63,6 @@ struct Shared {
     sentinel_name: String,
     value_bytes_max: usize,
     clients: Clients,
-    scripts: Scripts,
     tables: Tables,
     stats: Stats,
     /// Rate-limits the warning about invalid API keys.
@@ -76,18 +77,9 @@ impl Resp {
         sentinel_name: String,
         value_bytes_max: usize,
     ) -> Resp {
-        let (clients, scripts, tables, stats, log_limiter) = Default::default();
-        let shared = Shared {
-            edge,
-            endpoints,
-            sentinel_name,
-            value_bytes_max,
-            clients,
-            scripts,
-            tables,
-            stats,
-            log_limiter,
-        };
+        let (clients, tables, stats, log_limiter) = Default::default();
+        let shared =
+            Shared { edge, endpoints, sentinel_name, value_bytes_max, clients, tables, stats, log_limiter };
         Resp { shared: Arc::new(shared), port: Port::Plain }
     }
 

@@ -98,6 +98,14 @@ pub(super) struct Command {
 type Ranges = SmallVec<[Range<u32>; 6]>;
 
 impl Command {
+    /// Creates a command from its name and arguments.
+    pub(super) fn of(arguments: &[Bytes]) -> Command {
+        let range = |end: &mut u32, argument: &Bytes| {
+            Some(std::mem::replace(end, *end + argument.len() as u32)..*end)
+        };
+        Command { bytes: arguments.concat().into(), arguments: arguments.iter().scan(0, range).collect() }
+    }
+
     /// The number of arguments, including the command name.
     pub(super) fn len(&self) -> usize {
         self.arguments.len()

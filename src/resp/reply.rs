@@ -51,6 +51,10 @@ impl Output {
                 self.tail.put_slice(b"\r\n");
             }
             (Reply::Bulk(value), _) => self.string(b'$', value),
+            (Reply::Encoded(bytes), _) if bytes.len() > SMALL_VALUE_BYTES => {
+                self.parts.extend([self.tail.split().freeze(), bytes.clone()]);
+            }
+            (Reply::Encoded(bytes), _) => self.tail.extend_from_slice(bytes),
             (Reply::Text(text), RespVersion::Resp2) => self.string(b'$', text.as_bytes()),
             (Reply::Text(text), RespVersion::Resp3) => self.string(b'=', format!("txt:{text}").as_bytes()),
             (Reply::Null | Reply::NullArray, RespVersion::Resp3) => self.line(b'_', b""),

@@ -22,6 +22,11 @@ pub(super) struct Requester {
 }
 
 impl Requester {
+    /// The name of the client's API key. Empty for an anonymous client.
+    pub(super) fn tenant_name(&self) -> &str {
+        self.principal.key_name().unwrap_or_default()
+    }
+
     /// Checks the client's permissions for an operation.
     pub(super) fn check(&self, operation: &Operation) -> Result<(), Error> {
         match operation {

@@ -76,18 +76,31 @@ impl<'a> Session<'a> {
         let (address, since) = (caller.address, shared.edge.node.clock.uptime_ms());
         let client = Client { address, since, name, library, library_version, database, resp_version };
         shared.clients.open.lock().insert(id, client);
+        let mut session = Session::unlisted(shared, *port, caller, identify(shared, caller, None));
+        session.id = id;
+        session.table_version = if *port == Port::Cluster { shared.table().version } else { 0 };
+        session
+    }
+
+    /// Creates a session that `CLIENT LIST` does not show, as for the commands of a script.
+    pub(super) fn unlisted(
+        shared: &'a Arc<Shared>,
+        port: Port,
+        caller: &'a Caller,
+        requester: Result<Requester, Denial>,
+    ) -> Session<'a> {
         Session {
             shared,
-            port: *port,
+            port,
             caller,
-            id,
-            requester: identify(shared, caller, None),
+            id: 0,
+            requester,
             api_key: None,
-            database,
-            resp_version,
+            database: Database::default(),
+            resp_version: RespVersion::default(),
             replies: Replies::All,
             transaction: Transaction::default(),
-            table_version: if *port == Port::Cluster { shared.table().version } else { 0 },
+            table_version: 0,
             is_closing: false,
         }
     }

@@ -56,6 +56,20 @@ impl Threads {
         start()
     }
 
+    /// Whether everything runs on the caller's runtime.
+    #[must_use]
+    pub fn is_inline(&self) -> bool {
+        self.workers.is_none()
+    }
+
+    /// Runs `work` on a thread of its own, or at once if [`Threads::is_inline`]. It may spawn tasks.
+    pub fn spawn_blocking(&self, work: impl FnOnce() + Send + 'static) {
+        match &self.workers {
+            Some(workers) => drop(workers.spawn_blocking(work)),
+            None => work(),
+        }
+    }
+
     /// Makes the control thread poll `stream`. A socket is otherwise polled by the runtime that created it.
     ///
     /// # Errors

@@ -46,6 +46,6 @@ counters! {
     sync_bytes: "shoal_sync_bytes_total", "Total size of the entries sent to out-of-sync members, in bytes.";
     sync_failures: "shoal_sync_failures_total", "Sync attempts that the target member did not acknowledge.";
     sync_skipped: "shoal_sync_skipped_total", "Entries skipped during sync because the target member rejected them.";
-    unknown_scripts: "shoal_redis_unknown_scripts_total", "Unrecognized Lua scripts rejected by the Redis API.";
+    cross_slot_scripts: "shoal_redis_cross_slot_scripts_total", "Lua scripts that ran without isolation, because they used several slots.";
     link_relayed: "shoal_link_relayed_total", "Requests relayed through another member.";
 }

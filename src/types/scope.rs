@@ -11,8 +11,17 @@ use super::{Key, KeyError};
 
 /// One of the 16 databases available through `SELECT`. Keys in databases 1 to 15 are stored with a prefix:
 /// the database number between two NUL bytes. Keys in database 0 have no prefix.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "u8")]
 pub struct Database(u8);
+
+impl TryFrom<u8> for Database {
+    type Error = &'static str;
+
+    fn try_from(number: u8) -> Result<Database, &'static str> {
+        Database::new(number).ok_or("database number out of range")
+    }
+}
 
 const PREFIXES: [&[u8]; Database::COUNT as usize] = [
     b"",

@@ -58,6 +58,18 @@ impl Load {
                 format!("MULTI\r\n{}", format!("INFO{}\r\n", " a".repeat(30)).repeat(3000)),
                 None,
             ),
+            load(
+                "endless-scripts",
+                100,
+                "EVAL \"redis.call('incr', 'spin') while true do end\" 0\r\n".into(),
+                Some(1),
+            ),
+            load(
+                "script-memory",
+                100,
+                "EVAL \"local s = ('x'):rep(7e6) redis.call('mget', 'a', 'b') return s\" 0\r\n".repeat(9),
+                None,
+            ),
             load("scans", 16, "KEYS *x\r\n".into(), Some(1)),
             load("slow-patterns", 64, format!("KEYS long/*{}x\r\n", "[ab]".repeat(500)), Some(1)),
             load(

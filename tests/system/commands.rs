@@ -113,7 +113,7 @@ fn refusals_have_their_own_codes_and_are_counted_by_command() {
     redis.expect(&[
         ("SADD s a", "-UNSUPPORTED…"),
         ("JSON.GET k", "-UNSUPPORTED…"),
-        ("EVAL return 0", "-UNSUPPORTED…"),
+        ("EVAL redis.call('xlen','s') 0", "-UNSUPPORTED…"),
     ]);
     redis.expect(&[
         (&format!("SET k {}", "v".repeat(1025)), "-TOOLARGE…"),

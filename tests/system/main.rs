@@ -38,6 +38,7 @@ mod redis;
 mod replication;
 mod request_cost;
 mod rmw;
+mod scripts;
 mod sdk;
 mod secret;
 mod settings;

@@ -307,24 +307,6 @@ fn owner_crash_neither_loses_nor_repeats_increments() {
 }
 
 #[test]
-fn known_scripts_ignore_formatting_and_unknown_scripts_are_rejected() {
-    let node = Node::start("n1", &[]);
-    let mut redis = Redis::connect(node.address);
-    let release = b"if redis.call('get', KEYS[1]) == ARGV[1] then -- ours?\n return redis.call(\"del\", KEYS[1])\nelse return 0 end";
-    assert!(poll(WAIT_TIMEOUT, || redis.query("SET lock mine NX") == "OK"));
-    assert_eq!(redis.call(&[b"EVAL", release, b"1", b"lock", b"yours"]), ":0");
-    let sha = redis.call(&[b"SCRIPT", b"LOAD", release]);
-    redis.expect(&[
-        (&format!("EVALSHA {sha} 1 lock mine"), ":1"),
-        ("EXISTS lock", ":0"),
-        ("EVALSHA ffff 0", "-NOSCRIPT…"),
-    ]);
-    redis.expect(&[("EVAL return(1) 0", "-UNSUPPORTED unsupported Lua script…"); 2]);
-    node.log().only("unsupported Lua script rejected");
-    assert_eq!(node.metric("shoal_redis_unknown_scripts_total"), 2);
-}
-
-#[test]
 fn api_key_permissions_apply_until_the_key_is_revoked() {
     let keys = ApiKeys::new();
     let issue = |arguments: &[&str]| keys.issue(arguments);
@@ -372,7 +354,6 @@ fn api_key_permissions_apply_until_the_key_is_revoked() {
         ("DBSIZE", ":1"),
         ("SCAN 0 MATCH hidden*", "[0 []]"),
         ("INFO keyspace", ""),
-        ("SCRIPT FLUSH", "-NOPERM…"),
         ("MULTI", "OK"),
         ("SET page/1 b", "QUEUED"),
         ("SET secret c", "-NOPERM…"),

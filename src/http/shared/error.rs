@@ -179,7 +179,7 @@ impl From<NodeError> for ApiError {
         let message = error.to_string();
         match error {
             NodeError::TooLarge(_) => ApiError::too_large(message),
-            NodeError::PreconditionFailed(_) => ApiError::precondition_failed(message),
+            NodeError::PreconditionFailed(_) | NodeError::CrossSlot => ApiError::precondition_failed(message),
             NodeError::TooManyFlushes => {
                 ApiError::new(StatusCode::TOO_MANY_REQUESTS, "too_many_flushes", message)
             }

@@ -15,13 +15,15 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::confirm::{self, Commit};
-use super::queue::{Group, OwnerResult, Waiter};
-use crate::commands::{Flags, ReplySize, Txn, Write};
+use super::queue::{Group, OwnerResult, Scripted, Waiter};
+use crate::commands::{Flags, ReplySize, RunScript, Txn, Write};
 use crate::node::local::is_late;
 use crate::node::message::{Refusal, RequestContext};
 use crate::node::recent::Decision;
 use crate::node::replicas::fetch;
 use crate::node::request::owner::{OwnerResults, Versioned};
+use crate::node::scripts::atomic::Attempt;
+use crate::node::scripts::engine::Priority;
 use crate::node::{Node, Operation, Outcome};
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES, run_to_completion, spawn};
 use crate::store::Held;
@@ -30,6 +32,8 @@ use crate::types::{Key, Record, Slot, UnixMs, UptimeMs, Version, is_injected};
 /// How often a group runs before it gives up because plain writes keep changing its keys. The coordinators
 /// then retry.
 const ATTEMPTS_MAX: usize = 8;
+/// The maximum number of operations in a group that has scripts. It keeps a run well below the lease period.
+const SCRIPTED_OPERATIONS_MAX: usize = 32;
 
 /// Executes conditional operations as the primary of their keys. Returns the results in request order.
 pub(crate) async fn submit(
@@ -123,7 +127,9 @@ async fn run(groups: Vec<Group>) {
         if unknown.contains(&group.slot) {
             group.refuse(&Refusal::NotSynced);
         }
-        if let Some(commit) = stage(group) {
+        if group.scripts().next().is_some() {
+            spawn(run_scripted(group));
+        } else if let Some(commit) = stage(group) {
             if commit.is_atomic() { &mut atomic } else { &mut independent }.push(commit);
         }
     }
@@ -132,6 +138,26 @@ async fn run(groups: Vec<Group>) {
     }
     let frames = atomic.into_iter().map(|commit| vec![commit]).chain([independent]);
     Box::pin(join_all(frames.map(|commits| confirm::replicate(&node, commits)))).await;
+}
+
+/// Stages a group on a script thread, and replicates its commit.
+async fn run_scripted(mut group: Group) {
+    let node = group.node.clone();
+    let tenant = group.scripts().next().map(|script| script.rights.tenant.clone()).unwrap_or_default();
+    if group.scripted.is_none() {
+        // A tenant must not spend another one's time on the script threads.
+        let is_own = |waiter: &&Waiter| {
+            waiter
+                .operation
+                .program()
+                .is_none_or(|program| program.scripts().all(|script| script.rights.tenant == tenant))
+        };
+        group.truncate(group.waiters.iter().take_while(is_own).count().clamp(1, SCRIPTED_OPERATIONS_MAX));
+        let time_us = node.scripts.reserve_times(node.clock.wall(), group.scripts().count());
+        group.scripted = Some(Box::new(Scripted { time_us, keys: Vec::new() }));
+    }
+    let commit = node.scripts.run(&tenant, Priority::Commit, move || stage(group)).await;
+    confirm::replicate(&node, commit.flatten().into_iter().collect()).await;
 }
 
 /// Runs one group. The future is boxed, because `run` and the tasks that it spawns refer to each other.
@@ -166,7 +192,10 @@ fn stage(mut group: Group) -> Option<Commit> {
             waiter.deadline <= Instant::now() || !may_commit(&node, slot, waiter.context, now.ms())
         };
         group.waiters.extract_if(.., is_refused).for_each(|waiter| waiter.refuse(&node, Refusal::NotSynced));
-        let evaluated = evaluate(&mut group, now.ms());
+        let Some(evaluated) = evaluate(&mut group, now.ms()) else {
+            spawn(run_boxed(group));
+            return None;
+        };
         // A request of a few bytes can produce a value of several megabytes, so groups take turns for memory.
         let is_computed = |write: &&Write| write.delta.as_ref().is_none_or(|delta| !delta.splices.is_empty());
         let bytes = evaluated.writes.iter().filter(is_computed).map(|write| write.record.value_bytes()).sum();
@@ -207,20 +236,34 @@ async fn run_with_memory(mut group: Group, bytes: usize) {
 }
 
 /// Runs the operations in order. If their writes or replies grow too large, leaves the rest to the next group.
-fn evaluate(group: &mut Group, now: UptimeMs) -> Evaluated {
+/// Returns `None` if scripts have used further keys, so that the group must start again.
+fn evaluate(group: &mut Group, now: UptimeMs) -> Option<Evaluated> {
     loop {
         let mut keys: SmallVec<[&Key; 4]> = group.keys().collect();
         keys.dedup();
         let held = group.node.local.store.snapshot(keys, now);
         let records = held.iter().map(|(key, held)| (key.clone(), held.clone().into_record()));
         let (mut txn, mut results) = (Txn::new(records, group.node.command_context(now)), Vec::new());
+        let time_us = group.scripted.as_ref().map_or(0, |scripted| scripted.time_us);
+        let mut scripts = Attempt {
+            node: &group.node,
+            slot: group.slot,
+            now,
+            time_us,
+            undeclared: Vec::new(),
+            cpu_time: None,
+        };
         let overflow = group.waiters.iter().find_map(|waiter| {
             let result = match is_outdated(waiter, &held, now) {
                 true => Err(Refusal::Outdated(group.node.local.latest_version())),
-                false => apply(&group.node, waiter, &mut txn),
+                false => apply(&group.node, waiter, &mut txn, &mut scripts),
             };
-            if let Err(refusal @ (Refusal::TooLarge(_) | Refusal::NeedsMemory(_) | Refusal::NeedsTurn)) =
-                result
+            if let Err(
+                refusal @ (Refusal::TooLarge(_)
+                | Refusal::NeedsMemory(_)
+                | Refusal::NeedsTurn
+                | Refusal::CrossSlot),
+            ) = result
             {
                 return Some(refusal);
             }
@@ -228,6 +271,13 @@ fn evaluate(group: &mut Group, now: UptimeMs) -> Evaluated {
             results.push((result, is_written));
             None
         });
+        // A script that has reached a limit could find more keys in every run.
+        if let Some(scripted) = group.scripted.as_mut().filter(|_| !scripts.undeclared.is_empty())
+            && !matches!(overflow, Some(Refusal::NeedsTurn | Refusal::TooLarge(_)))
+        {
+            scripted.keys.append(&mut scripts.undeclared);
+            return None;
+        }
         match overflow {
             Some(refusal) if results.is_empty() => group.waiters.remove(0).refuse(&group.node, refusal),
             Some(_) => group.truncate(results.len()),
@@ -235,7 +285,7 @@ fn evaluate(group: &mut Group, now: UptimeMs) -> Evaluated {
                 let (writes, reads) = txn.finish();
                 let is_atomic = writes.len() > 1
                     && group.waiters.iter().any(|waiter| waiter.operation.has_several_keys());
-                return Evaluated { results, writes, reads, before: is_atomic.then_some(held) };
+                return Some(Evaluated { results, writes, reads, before: is_atomic.then_some(held) });
             }
         }
     }
@@ -252,13 +302,16 @@ fn is_outdated(waiter: &Waiter, held: &[(Key, Held)], now: UptimeMs) -> bool {
         && !is_injected("late-write-is-fresh")
 }
 
-/// Applies one operation to `txn`. After [`Refusal::TooLarge`], [`Refusal::NeedsMemory`] or
-/// [`Refusal::NeedsTurn`], `txn` must be discarded. Any other refusal leaves it unchanged.
-fn apply(node: &Node, waiter: &Waiter, txn: &mut Txn) -> OwnerResult {
+/// Applies one operation to `txn`. After [`Refusal::TooLarge`], [`Refusal::NeedsMemory`],
+/// [`Refusal::NeedsTurn`] or [`Refusal::CrossSlot`], `txn` must be discarded. Any other refusal leaves it
+/// unchanged.
+fn apply(node: &Node, waiter: &Waiter, txn: &mut Txn, scripts: &mut Attempt<'_>) -> OwnerResult {
     let (key, id) = (waiter.operation.key(), waiter.context.version);
     let (new, condition) = match &waiter.operation {
         Operation::Run(program) => {
-            let replies = node.throttle.run(program, txn, id)?;
+            scripts.cpu_time = None;
+            let run_script: RunScript<'_> = &mut |txn, script| scripts.run(txn, script, program.has_turn);
+            let replies = node.throttle.run(program, txn, id, run_script)?;
             // Once a write is committed, its coordinator can no longer refuse it for lack of memory.
             if program.has(Flags::DATA) && program.has(Flags::WRITE) {
                 let bytes = ReplySize::of(&replies).memory_bytes();

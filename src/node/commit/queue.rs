@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::commands::{Invocation, Program};
 use crate::node::message::{Refusal, RequestContext};
 use crate::node::recent::Decision;
 use crate::node::{Node, Operation, Outcome};
@@ -43,7 +44,17 @@ pub(super) struct Group {
     pub(super) waiters: Vec<Waiter>,
     /// The memory reserved for the values that the group has computed.
     pub(super) memory: MemoryPermit,
+    /// `None` unless the group has scripts.
+    pub(super) scripted: Option<Box<Scripted>>,
     has_turn: bool,
+}
+
+/// What the scripts of a group keep from one run to the next.
+pub(super) struct Scripted {
+    /// The first script's reply to `TIME`.
+    pub(super) time_us: u64,
+    /// The keys that the scripts turned out to use.
+    pub(super) keys: Vec<Key>,
 }
 
 impl Group {
@@ -58,12 +69,19 @@ impl Group {
             }
         }
         let memory = MemoryPermit::default();
-        Some(Group { node: node.clone(), slot, waiters: vec![waiter], memory, has_turn: true })
+        Some(Group {
+            node: node.clone(),
+            slot,
+            waiters: vec![waiter],
+            memory,
+            scripted: None,
+            has_turn: true,
+        })
     }
 
     /// Ends this group, whose waiters must have their results. Returns the next one, if any operation waits.
     pub(super) fn next(mut self) -> Option<Group> {
-        self.memory = MemoryPermit::default();
+        (self.memory, self.scripted) = Default::default();
         let mut queues = self.node.commit_queues.0.lock();
         if let Some(queue) = queues.get_mut(&self.slot) {
             self.waiters.extend(queue.drain(..queue.len().min(OPERATIONS_MAX)));
@@ -78,7 +96,13 @@ impl Group {
 
     /// The keys of all operations. A key can occur more than once.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
-        self.waiters.iter().flat_map(|waiter| waiter.operation.keys())
+        let found = self.scripted.iter().flat_map(|scripted| &scripted.keys);
+        self.waiters.iter().flat_map(|waiter| waiter.operation.keys()).chain(found)
+    }
+
+    /// The scripts of all operations.
+    pub(super) fn scripts(&self) -> impl Iterator<Item = &Invocation> {
+        self.waiters.iter().filter_map(|waiter| waiter.operation.program()).flat_map(Program::scripts)
     }
 
     /// Leaves all but the first `count` operations to the next group.

@@ -286,6 +286,10 @@ impl Lifecycle {
         self.admission.admitted.initialized()
     }
 
+    pub(crate) async fn until_admitted(&self) {
+        self.admission.admitted.wait().await;
+    }
+
     /// Returns why this node has not joined or started a cluster yet, or `None` if it has.
     #[must_use]
     pub fn why_not_admitted(&self) -> Option<String> {
@@ -347,7 +351,7 @@ impl Node {
             && self.lifecycle.quorum.check(&self.ring()).is_ok()
         {
             // Ignore a timeout here, because `check_admitted_now` below returns the error.
-            let _ = timeout_at(deadline, self.lifecycle.admission.admitted.wait()).await;
+            let _ = timeout_at(deadline, self.lifecycle.until_admitted()).await;
         }
         self.lifecycle.check_admitted_now()
     }

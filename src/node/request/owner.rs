@@ -20,7 +20,7 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::message::RequestContext;
-use crate::commands::{Context, Error, Reply as CommandReply, Txn};
+use crate::commands::{Context, Error, Reply as CommandReply, RunScript, Txn};
 use crate::link::{BatchLimits, FrameBudget, ItemSize, ServiceReply};
 use crate::node::commit::group;
 use crate::node::local::Applied;
@@ -176,7 +176,8 @@ impl Node {
         let Operation::Run(program) = operation else { return Ok(found) };
         let record = if let Outcome::Hit(entry) = found { Some(Record::Entry(entry)) } else { None };
         let mut txn = Txn::new([(program.key().clone(), record)], self.command_context(now));
-        let replies = match self.throttle.run(program, &mut txn, Version::new(0, 0)) {
+        let no_script: RunScript<'_> = &mut |_, _| unreachable!("a script is never a plain read");
+        let replies = match self.throttle.run(program, &mut txn, Version::new(0, 0), no_script) {
             Err(Refusal::TooLarge(reason)) => {
                 SmallVec::from_elem(CommandReply::Error(Error::too_large(reason)), program.calls().len())
             }

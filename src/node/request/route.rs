@@ -281,7 +281,8 @@ impl Node {
                     error @ (NodeError::PreconditionFailed(_)
                     | NodeError::TooLarge(_)
                     | NodeError::NeedsMemory(_)
-                    | NodeError::NeedsTurn),
+                    | NodeError::NeedsTurn
+                    | NodeError::CrossSlot),
                 )) if !may_be_applied_elsewhere => {
                     return Err(error);
                 }

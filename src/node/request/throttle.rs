@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout_at};
 
-use crate::commands::{Abort, Program, Replies, Txn};
+use crate::commands::{Abort, Program, Replies, RunScript, Txn};
 use crate::node::NodeError;
 use crate::node::message::Refusal;
 use crate::runtime::{Account, NodeClock, block_in_place};
@@ -50,15 +50,22 @@ impl Throttle {
     }
 
     /// Runs `program` within its allowance; see [`Program::run`].
-    pub(crate) fn run(&self, program: &Program, txn: &mut Txn, id: Version) -> Result<Replies, Refusal> {
+    pub(crate) fn run(
+        &self,
+        program: &Program,
+        txn: &mut Txn,
+        id: Version,
+        run_script: RunScript<'_>,
+    ) -> Result<Replies, Refusal> {
         if program.has_turn {
-            return Ok(block_in_place(|| program.run(txn, id, usize::MAX))?);
+            return Ok(block_in_place(|| program.run(txn, id, usize::MAX, run_script))?);
         }
         let free_bytes = FREE_BYTES + FREE_BYTES_PER_CALL * program.calls().len();
         let (started_us, before) = (self.clock.uptime_us(), txn.work_bytes());
         let has_capacity = self.empty_at_us.load(Ordering::Relaxed) <= started_us + BURST_US
             && !self.commit_memory.has_waiters();
-        let result = program.run(txn, id, free_bytes + if has_capacity { SPARE_BYTES } else { 0 });
+        let result =
+            program.run(txn, id, free_bytes + if has_capacity { SPARE_BYTES } else { 0 }, run_script);
         if has_capacity && txn.work_bytes() - before > free_bytes {
             self.empty_at_us.fetch_max(started_us, Ordering::Relaxed);
             // The cap keeps a stall of the process from counting as work.
@@ -72,11 +79,7 @@ impl Throttle {
 impl Turn {
     /// Waits until the tenant's earlier expensive programs have completed.
     pub(super) async fn take(&self, deadline: Instant) -> Result<MutexGuard<'_, ()>, NodeError> {
-        timeout_at(deadline, self.0.lock()).await.map_err(|_| {
-            NodeError::Overloaded(
-                "node overloaded: timed out behind other expensive commands (--request-timeout)".into(),
-            )
-        })
+        timeout_at(deadline, self.0.lock()).await.map_err(|_| NodeError::behind("expensive commands"))
     }
 }
 
@@ -85,6 +88,7 @@ impl From<Abort> for Refusal {
         match abort {
             Abort::ConditionFailed(reason) => Refusal::PreconditionFailed(reason),
             Abort::TooLarge(reason) => Refusal::TooLarge(reason),
+            Abort::CrossSlot => Refusal::CrossSlot,
             Abort::OverAllowance => Refusal::NeedsTurn,
         }
     }

@@ -14,9 +14,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::scripts::sha1;
 use super::{Call, Planned, Spec, keyspace, reply};
 use crate::commands::{Error, Reply};
+use crate::lua::sha1;
 use crate::node::Readiness;
 use crate::resp::parser::Command;
 use crate::resp::session::Session;

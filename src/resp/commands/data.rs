@@ -125,7 +125,7 @@ fn msetnx(call: &mut Call<'_, '_>) -> Planned {
 /// This is not atomic, because the keys may be on different nodes. If another client creates one of the keys
 /// first, this call deletes the keys that it created. Readers may see them before that. If two concurrent
 /// calls share a key, at most one succeeds.
-pub(super) async fn create_all(requester: &Requester, creates: Vec<Operation>) -> Result<bool, Error> {
+async fn create_all(requester: &Requester, creates: Vec<Operation>) -> Result<bool, Error> {
     let wall = requester.edge.node.clock.wall();
     let checks = creates.iter().map(|create| on_key("exists", create.key().clone(), &[], wall));
     if requester.execute(checks.collect()).await?.contains(&true.into()) {

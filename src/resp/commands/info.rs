@@ -109,8 +109,9 @@ fn statistics(shared: &Shared) -> [Section; 4] {
     let sizes = sizes.map(|(name, bytes)| format!("{name}:{bytes} {name}_human:{} ", human(bytes))).concat();
     let fragmentation = usage.resident_bytes as f64 / used.max(1) as f64;
     let memory = format!(
-        "{sizes} maxmemory_policy:{} mem_fragmentation_ratio:{fragmentation:.2}",
-        node.eviction_policy()
+        "{sizes} maxmemory_policy:{} mem_fragmentation_ratio:{fragmentation:.2} number_of_cached_scripts:{}",
+        node.eviction_policy(),
+        node.script_cache.len()
     );
     let commands = shared.stats.commands.load(Ordering::Relaxed);
     let stats = format!(

@@ -190,18 +190,18 @@ pub(super) fn slots(call: &Call<'_, '_>) -> SlotSet {
 }
 
 /// An in-progress search for the keys that match a pattern.
-pub(super) struct Search {
+struct Search {
     requester: Requester,
     database: Database,
     filter: Filter,
-    pub(super) found: Vec<Bytes>,
+    found: Vec<Bytes>,
     bytes: usize,
     /// The memory reservation for `found`.
     held: MemoryPermit,
 }
 
 impl Search {
-    pub(super) fn new(call: &Call<'_, '_>, pattern: &[u8]) -> Result<Search, Error> {
+    fn new(call: &Call<'_, '_>, pattern: &[u8]) -> Result<Search, Error> {
         let (requester, database) = (call.requester()?, call.session.database);
         let granted = scopes(&requester, Right::Read, database)?;
         if pattern.len() > glob::BYTES_MAX {
@@ -243,7 +243,7 @@ impl Search {
     }
 
     /// Finds all matching keys. Fails if they exceed the reply size limit.
-    pub(super) async fn all(&mut self) -> Result<(), Error> {
+    async fn all(&mut self) -> Result<(), Error> {
         let (mut next, bytes_max) = (Some(Position::START), self.requester.edge.node.batch_read_bytes_max());
         while let Some(first) = next {
             next = self.page(first, PAGE_KEYS[1]).await?;

@@ -17,7 +17,7 @@ use crate::runtime::SMALL_VALUE_BYTES;
 use crate::types::{Condition, Key, Slot, SlotSet, UnixMs, Version};
 
 /// The memory overhead of each watched key. A hash table that has just grown is 7/16 full.
-const WATCH_OVERHEAD_BYTES: usize = size_of::<(Key, Option<Version>)>() * 16 / 7;
+pub(crate) const WATCH_OVERHEAD_BYTES: usize = size_of::<(Key, Option<Version>)>() * 16 / 7;
 
 /// The memory overhead of each queued command, in a vector that may have just doubled.
 const QUEUE_OVERHEAD_BYTES: usize = 3 * size_of::<(&Spec, Command)>() / 2;
@@ -158,8 +158,7 @@ impl Watched {
     /// Makes `program` depend on the watched keys in `slot`.
     pub(crate) fn guard(&self, slot: Slot, program: &mut Program) {
         for key in self.keys_in(slot) {
-            let condition =
-                self.versions[&key].map_or(Condition::Absent, |version| Condition::Versions(vec![version]));
+            let condition = unchanged_since(self.versions[&key]);
             program.watch(key, condition);
         }
     }
@@ -176,8 +175,13 @@ impl Watched {
     }
 }
 
+/// Returns the condition that holds while a key has `version`, or stays absent.
+pub(crate) fn unchanged_since(version: Option<Version>) -> Condition {
+    version.map_or(Condition::Absent, |version| Condition::Versions(vec![version]))
+}
+
 /// Returns the version in the reply to `metadata`.
-fn version(reply: &Reply) -> Option<Version> {
+pub(crate) fn version(reply: &Reply) -> Option<Version> {
     if let Reply::Metadata(entry) = reply { Some(entry.version) } else { None }
 }
 
@@ -199,7 +203,8 @@ pub(super) fn exec(call: &mut Call<'_, '_>) -> Planned {
 }
 
 fn plan_all(exec: &mut Call<'_, '_>, queued: Vec<(&'static Spec, Command)>, watched: Watched) -> Planned {
-    let mut transaction = Exec::new(exec.requester()?, watched);
+    let has_scripts = queued.iter().any(|(spec, _)| spec.name.starts_with("eval"));
+    let mut transaction = Exec::new(exec.requester()?, watched, has_scripts);
     for (spec, command) in queued {
         let plan = plan_now(exec.session, spec, &command);
         let is_writing_job = spec.class == Class::Write && matches!(plan, Ok(Plan::Sequential(_)));

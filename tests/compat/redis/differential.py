@@ -24,6 +24,9 @@ STRINGS = ["", "a", "b", "f", "10", "-3", "2.5", str(2**63 - 1), "\0\r\n", "long
 FLOATS = [0, 1, -1, 0.5, -2.25, "1e3", "inf", "nan", "", "a"]
 # Commands without keys that are worth comparing.
 OTHERS = [["dbsize"], ["dbsize"], ["keys", "*"], ["keys", "{t}?"], ["select", 0], ["select", 0], ["select", 1], ["flushdb"], ["ping"]]
+# Runs its arguments as a command. The variants first read another key, or leave the slot.
+CALL = "local reply = redis.pcall(unpack(ARGV)) return type(reply) == 'number' and math.abs(reply) > 2^53 and 'large' or reply"
+WRAPPERS = [start + CALL for start in ("", "redis.setresp(3) ", "redis.call('exists', '{t}c') ", "redis.call('exists', 'x', '{t}a') ")]
 
 
 class Error(str):
@@ -76,6 +79,10 @@ class Generator:
         self.tokens = sorted(set(re.findall(r"'token': '(\w+)'", repr(self.grammars))))
 
     def command(self):
+        command = self.direct()
+        return ["eval", self.random.choice(WRAPPERS), 0, *command] if self.random.random() < 0.1 else command
+
+    def direct(self):
         if self.random.random() < 0.03:
             return self.random.choice(OTHERS)
         words, arguments = self.random.choice(self.grammars)
@@ -154,6 +161,7 @@ DIFFERENCES = {
     "Floats": (lambda name, ours, theirs: name.endswith("incrbyfloat") and is_close(ours, theirs, rel_tol=1e-15), True),
     "Limits": (lambda name, ours, theirs: is_refused(ours, "TOOLARGE") and "maximum allowed size" in str(theirs), False),
     "Watched keys in several slots": (lambda name, ours, theirs: name == "exec" and is_refused(ours, "CROSSSLOT"), True),
+    "Scripts in several slots": (lambda name, ours, theirs: name in ("rename", "renamenx", "copy") and is_refused(ours, "CROSSSLOT"), True),
 }
 
 
@@ -161,7 +169,7 @@ def compare(commands, ours, theirs, counts):
     """Checks the replies to a pipeline. Returns whether the two servers now hold different data."""
     queued = None
     for command, own, their in zip(commands, ours, theirs):
-        name = command[0]
+        name = command[3] if command[0] == "eval" and len(command) > 3 else command[0]
         if name == "exec" and isinstance(own[1], list) and isinstance(their[1], list) and len(own[1]) == len(their[1]):
             if compare(queued, own[1], their[1], counts):
                 return True
@@ -205,6 +213,9 @@ def run(seed, steps):
                 server.send([["flushall"], ["unwatch"], ["select", 0]])
         return is_diverged
 
+    for script in (ROOT / "tests/compat/redis/scripts.txt").read_text().splitlines()[1:]:
+        for client in clients[:2]:
+            send(client, [["eval", script, 0]])
     for _ in range(steps):
         client, kind = choose(clients), generator.random.random()
         if kind < 0.1:

@@ -33,8 +33,8 @@ COMMANDS = """get set setex psetex setnx getset getdel getex mget mset msetnx de
     keys randomkey flushdb flushall hello auth ping echo quit reset select client|id client|info client|list client|setname
     client|getname client|no-evict client|reply command info time role readonly readwrite asking config|get object function|flush
     multi exec discard watch unwatch hset hmset hget hmget hgetall hdel hexists hlen hkeys hvals hincrby
-    hincrbyfloat hsetnx hstrlen hrandfield hscan rename renamenx copy memory|usage""".split()
-SCRIPTS = ["eval", "evalsha", "script|load", "script|exists", "script|flush"]
+    hincrbyfloat hsetnx hstrlen hrandfield hscan rename renamenx copy memory|usage
+    eval evalsha eval_ro evalsha_ro script|load script|exists script|flush""".split()
 
 
 def tcl(*units):
@@ -70,10 +70,9 @@ SUITES = {
     "redis-py+resp3": redis_py(3, *CLIENT),
     "redis-py": redis_py(2, *CLIENT),
     "redis-py-lock": redis_py(3, "lock"),
+    "tcl-scripting": tcl("scripting"),
     "tcl-multi": tcl("multi"),
 }
-# These send only scripts that shoal supports, so the oracle runs them, too.
-WITH_SCRIPTS = ["django-redis", "redis-py-lock"]
 
 
 def fetch():
@@ -99,8 +98,8 @@ def fetch():
 
 
 @contextlib.contextmanager
-def oracle(log, name):
-    rules = [f"+{command}" for command in COMMANDS + SCRIPTS * (name in WITH_SCRIPTS)]
+def oracle(log):
+    rules = [f"+{command}" for command in COMMANDS]
     user = ["--user", "default", "on", "nopass", "~*", "&*", "-@all", *rules]
     servers = [subprocess.Popen(["redis-server", "--port", str(port), "--save", "", *user], stdout=log, cwd=WORK) for port in PORTS[:2]]
     for port in PORTS[:2]:
@@ -131,7 +130,7 @@ def run_suite(name, is_oracle):
     variables = {**os.environ, "PYTHONPATH": str(HERE), "PYTHONDONTWRITEBYTECODE": "1", "CI": "true", "TERM": "dumb"}
     if not is_oracle:
         variables["LISTED"] = str(listing(name))
-    with open(WORK / f"{name}.servers.log", "w") as log, oracle(log, name) if is_oracle else Nodes(log) as nodes:
+    with open(WORK / f"{name}.servers.log", "w") as log, oracle(log) if is_oracle else Nodes(log) as nodes:
         stop, client_port = threading.Event(), PORTS[name.startswith("cachelib")]
         killing = threading.Thread(target=kill_in_turn, args=(nodes, [port for port in PORTS[:3] if port != client_port], stop))
         if name.endswith("+kills"):

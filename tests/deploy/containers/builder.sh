@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../../.."
 root=$(mktemp -d)
 trap 'rm -rf --one-file-system "$root"' EXIT
-debootstrap --variant=minbase --include=gcc,libc6-dev,make bookworm "$root" >"$root.log" || { cat "$root.log"; exit 1; }
+debootstrap --variant=minbase --include=g++,libc6-dev,make bookworm "$root" >"$root.log" || { cat "$root.log"; exit 1; }
 rm -rf "$root.log" "$root"/var/cache/apt/* "$root"/var/lib/apt/lists/*
 cargo fetch --locked
 # Keep the host's path, because Cargo recompiles a crate whose sources have moved.

@@ -288,10 +288,9 @@ pub fn batch(node: SocketAddr, operations: &[Value]) -> io::Result<Vec<Value>> {
     }
 }
 
-/// Parses a node's startup log and returns the memory limit of the process in MiB.
+/// Parses a node's startup log and returns the memory limit of the process in MiB, as long as it runs no scripts.
 pub fn memory_limit_mib(log: &str) -> usize {
-    let (_, rest) = log.split_once("whole process ").expect("log should contain the process memory limit");
-    rest.split_once("MiB")
-        .and_then(|(mib, _)| mib.parse().ok())
-        .expect("memory limit should be a number of MiB")
+    let mib = |name: &str| log.split_once(name)?.1.split_once("MiB")?.0.parse::<usize>().ok();
+    let process = mib("whole process ").expect("log should contain the process memory limit");
+    process - mib("including scripts ").unwrap_or(0)
 }

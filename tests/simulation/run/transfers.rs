@@ -25,10 +25,16 @@ const PAUSE_MS: std::ops::Range<u64> = 5..60;
 /// the primary.
 pub(super) type Step = (Operation, Option<i64>);
 
-/// Returns the commands that move `amount` from one account to the next.
+/// Returns the commands that move `amount` from one account to the next. Some amounts are moved by a script.
 pub(crate) fn transfer(from: usize, amount: i64) -> [String; 4] {
     let (debit, credit) = (account(from), account((from + 1) % ACCOUNTS));
-    ["MULTI".into(), format!("DECRBY {debit} {amount}"), format!("INCRBY {credit} {amount}"), "EXEC".into()]
+    // The script learns of its second key only at the primary.
+    let script = "redis.call('get',ARGV[1])return(redis.call('incrby',ARGV[2],ARGV[3]))";
+    let credit = match amount % 8 {
+        7 => format!("EVAL {script} 0 {debit} {credit} {amount}"),
+        _ => format!("INCRBY {credit} {amount}"),
+    };
+    ["MULTI".into(), format!("DECRBY {debit} {amount}"), credit, "EXEC".into()]
 }
 
 /// Returns the command that reads all accounts.

@@ -103,6 +103,41 @@ fn pipeline_on_one_key_takes_few_round_trips() {
     }
 }
 
+/// The shape of Laravel's `Redis::funnel`: read all places, then take a free one.
+#[test]
+fn script_across_slots_grants_each_lock_once() {
+    const TAKE: &str = "EVAL for\ti,held\tin\tipairs(redis.call('mget',unpack(KEYS)))do\n\
+        if\tnot\theld\tthen\tredis.call('set',KEYS[i],1)return(i)end\nend\nreturn(0) 3 k0 k1 k2";
+    for seed in seeds() {
+        let mut cluster = Cluster::new(seed, 3);
+        cluster.start(0..3);
+        let clients = cluster.world.addresses().repeat(3).into_iter().map(|address| redis(address, TAKE));
+        let mut replies: Vec<_> =
+            cluster.run(async move |_| join_all(clients).await).into_iter().flatten().collect();
+        replies.sort();
+        assert!(replies.concat() == ":0:0:0:0:0:0:1:2:3", "seed {seed}: wrong grants: {replies:?}");
+    }
+}
+
+#[test]
+fn scripts_across_slots_share_counters_without_conflicts() {
+    const COUNT: &str = "EVAL redis.call('incr','k0')redis.call('incr','k1')redis.call('incr','k0')\
+        return(redis.call('expire','k0',99)) 0";
+    for seed in seeds() {
+        let mut cluster = Cluster::new(seed, 3);
+        cluster.start(0..3);
+        let addresses = cluster.world.addresses();
+        let clients = addresses.repeat(2).into_iter().map(|address| redis(address, COUNT));
+        let replies =
+            cluster.run(async move |_| [join_all(clients).await, vec![redis(addresses[0], "GET k0").await]]);
+        assert_eq!(
+            Vec::from_iter(replies.concat().into_iter().flatten()).join(" "),
+            ":1 :1 :1 :1 :1 :1 12",
+            "seed {seed}"
+        );
+    }
+}
+
 #[test]
 fn primary_can_crash_at_any_moment_of_a_transfer() {
     for (seed, after_ms) in seeds().flat_map(|seed| (0..16).step_by(2).map(move |ms| (seed, ms))) {

@@ -1,0 +1,241 @@
+//! One run of a script.
+//!
+//! Invariant: a [`Request`] for a data command has been checked against the caller's rights.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use mlua::{IntoLuaMulti, MultiValue, Table, Thread, Value};
+use shoal_commands::{Call, Error, Flags, Invocation, Reply, Spec, accepts_arity, excerpt};
+use shoal_types::{Database, integer, splitmix};
+
+use crate::budget::Limit;
+use crate::convert::{self, Encoder};
+use crate::vm::{Vm, sha1};
+
+/// The commands that a script may call although they need the whole node or cluster.
+const KEYSPACE: [&str; 7] = ["scan", "keys", "dbsize", "randomkey", "info", "flushdb", "flushall"];
+/// The commands that need a connection or block. Redis refuses them in scripts, too.
+const NOT_ALLOWED: &str = "auth blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin client cluster config \
+    discard eval eval_ro evalsha evalsha_ro exec function hello multi quit reset script unwatch watch";
+/// The maximum number of arguments of one command.
+const ARGUMENTS_MAX: usize = 16_384;
+
+const WRONG_ARITY: Error =
+    Error::from_static("ERR", "Wrong number of args calling Redis command from script");
+const READ_ONLY: Error = Error::from_static("ERR", "Write commands are not allowed from read-only scripts.");
+
+/// A script that is running or waits for a reply.
+pub struct Execution {
+    /// `None` until the script has started.
+    thread: Option<Thread>,
+    invocation: Arc<Invocation>,
+    is_read_only: bool,
+    database: Database,
+    /// Whether the script has called `redis.setresp(3)`.
+    is_resp3: bool,
+    time_us: u64,
+    /// The total length of the commands since the last [`Execution::grant`], which the caller may still hold.
+    command_bytes: usize,
+    vm: Vm,
+}
+
+/// Why a script has stopped running.
+#[derive(Debug)]
+pub enum Step {
+    /// It has ended with this reply, which can be an error. As in Redis, an error does not undo its writes.
+    Done(Reply),
+    /// It waits for the reply to a command.
+    Request(Request),
+}
+
+/// A command that a script has called.
+#[derive(Debug)]
+pub struct Request {
+    /// The script's current database.
+    pub database: Database,
+    /// The command's name and arguments.
+    pub arguments: Vec<Bytes>,
+    /// The parsed command, or `None` if it is for the whole keyspace.
+    pub call: Option<Call>,
+}
+
+impl Execution {
+    /// Prepares to run a script in `vm`.
+    #[must_use]
+    pub fn new(vm: Vm, invocation: Arc<Invocation>) -> Execution {
+        Execution {
+            thread: None,
+            is_read_only: invocation.is_read_only,
+            database: invocation.database,
+            invocation,
+            is_resp3: false,
+            time_us: 0,
+            command_bytes: 0,
+            vm,
+        }
+    }
+
+    /// Lets the script use `cpu_time` of the calling thread from now on. `time_us` is the Unix time that `TIME`
+    /// returns, in microseconds. Its first value also seeds `math.random`, so that a run can be repeated.
+    pub fn grant(&mut self, cpu_time: Duration, time_us: u64) {
+        self.vm.budget.grant(cpu_time);
+        (self.time_us, self.command_bytes) = (time_us, 0);
+    }
+
+    /// Runs the script until its next step. `reply` answers the previous step, and is ignored at the start.
+    ///
+    /// # Errors
+    /// Fails if the script exceeds a limit. It cannot go on then.
+    pub fn resume(&mut self, reply: Reply) -> Result<Step, Limit> {
+        let step = self.advance(reply).unwrap_or_else(|error| {
+            Step::Done(Reply::Error(Error::new(format!("{:.1000}", self.vm.budget.describe(&error)))))
+        });
+        self.vm.budget.exceeded().map_or(Ok(step), Err)
+    }
+
+    /// What is left of the CPU time from [`Execution::grant`].
+    #[must_use]
+    pub fn time_left(&self) -> Duration {
+        self.vm.budget.time_left()
+    }
+
+    /// The memory of the script's heap and of its recent commands, in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.vm.lua.used_memory() + self.command_bytes
+    }
+
+    /// Ends the script, whether or not it is done.
+    #[must_use]
+    pub fn into_vm(self) -> Vm {
+        self.vm
+    }
+
+    fn advance(&mut self, mut reply: Reply) -> mlua::Result<Step> {
+        loop {
+            let (thread, arguments) = match self.thread.take() {
+                Some(thread) => {
+                    (thread, MultiValue::from_iter([convert::to_lua(&self.vm, &reply, self.is_resp3)?]))
+                }
+                None => match self.vm.compile(&self.invocation.source) {
+                    Err(error) => return Ok(Step::Done(Reply::Error(error))),
+                    Ok(script) => {
+                        self.is_read_only |= script.is_read_only;
+                        self.set_arguments()?;
+                        let (lua, seed) = (&self.vm.lua, splitmix::mix(self.time_us) as i32);
+                        (
+                            lua.create_thread(self.vm.run.clone())?,
+                            (script.function, seed).into_lua_multi(lua)?,
+                        )
+                    }
+                },
+            };
+            let (value, protocol, error_line): (Value, u8, Option<i64>) = thread.resume(arguments)?;
+            self.is_resp3 = protocol == 3;
+            let Some(list) = value.as_table().filter(|_| self.thread.insert(thread).is_resumable()) else {
+                return self.finish(&value, error_line).map(Step::Done);
+            };
+            reply = match self.arguments(list)?.and_then(|arguments| self.dispatch(arguments)) {
+                Ok(Step::Done(reply)) => reply,
+                Ok(request) => return Ok(request),
+                Err(error) => Reply::Error(error),
+            };
+        }
+    }
+
+    fn set_arguments(&self) -> mlua::Result<()> {
+        let Vm { lua, globals, budget, .. } = &self.vm;
+        for (name, strings) in [("KEYS", &self.invocation.keys), ("ARGV", &self.invocation.arguments)] {
+            let list = lua.create_table_with_capacity(strings.len(), 0)?;
+            for string in strings {
+                budget.check()?;
+                list.raw_push(lua.create_string(&string.0)?)?;
+            }
+            globals.set_readonly(false);
+            let result = globals.raw_set(name, list);
+            globals.set_readonly(true);
+            result?;
+        }
+        Ok(())
+    }
+
+    fn finish(&self, value: &Value, error_line: Option<i64>) -> mlua::Result<Reply> {
+        let (Value::String(message), Some(line)) = (value, error_line) else {
+            return Encoder::new(&self.vm.budget, self.is_resp3, self.invocation.is_resp3).finish(value);
+        };
+        let message = convert::line(&message.as_bytes())
+            .replace("attempt to modify a readonly", "Attempt to modify a readonly");
+        let name = sha1(&self.invocation.source);
+        Ok(Reply::Error(convert::error(&format!("{message} script: {name}, on @user_script:{line}."))))
+    }
+
+    /// Converts the packed arguments of `redis.call`.
+    fn arguments(&mut self, list: &Table) -> mlua::Result<Result<Vec<Bytes>, Error>> {
+        let count: usize = list.raw_get("n")?;
+        if count > ARGUMENTS_MAX {
+            return Ok(Err(Error::too_large(format!(
+                "too many arguments: limit is {ARGUMENTS_MAX} in a script"
+            ))));
+        }
+        let mut arguments = Vec::with_capacity(count);
+        for index in 1..=count {
+            let value = list.raw_get(index)?;
+            let argument: Bytes = match (&value, convert::number(&value)) {
+                (Value::String(string), _) => string.as_bytes().to_vec().into(),
+                (_, Some(number)) => convert::format_number(number, 17).into(),
+                _ => {
+                    return Ok(Err(Error::new(
+                        "Lua redis lib command arguments must be strings or integers",
+                    )));
+                }
+            };
+            self.command_bytes += argument.len() + size_of::<Bytes>();
+            self.vm.budget.check_bytes(self.command_bytes)?;
+            arguments.push(argument);
+        }
+        Ok(Ok(arguments))
+    }
+
+    /// Checks a command. Returns its reply as [`Step::Done`] if it needs no keys.
+    fn dispatch(&mut self, arguments: Vec<Bytes>) -> Result<Step, Error> {
+        let missing = Error::new("Please specify at least one argument for this redis lib call");
+        let name = excerpt(arguments.first().ok_or(missing)?).to_ascii_lowercase();
+        let call = match Spec::find(&name).filter(|spec| !spec.flags.contains(Flags::INTERNAL)) {
+            Some(spec) if !accepts_arity(spec.arity, arguments.len()) => return Err(WRONG_ARITY),
+            Some(spec) => Some(Call::parse(spec, self.database, arguments[1..].iter().cloned())?),
+            None if KEYSPACE.contains(&&*name) => None,
+            None => return self.answer(&name, &arguments[1..]).map(Step::Done),
+        };
+        let is_write =
+            call.as_ref().map_or(name.starts_with("flush"), |call| call.flags().contains(Flags::WRITE));
+        if is_write && self.is_read_only {
+            return Err(READ_ONLY);
+        }
+        call.iter().try_for_each(|call| self.invocation.rights.check(call))?;
+        Ok(Step::Request(Request { database: self.database, arguments, call }))
+    }
+
+    fn answer(&mut self, name: &str, arguments: &[Bytes]) -> Result<Reply, Error> {
+        match (name, arguments) {
+            ("ping", []) => Ok(Reply::status("PONG")),
+            ("ping" | "echo", [message]) => Ok(Reply::Bulk(message.clone())),
+            ("time", []) => {
+                let parts = [self.time_us / 1_000_000, self.time_us % 1_000_000];
+                Ok(Reply::Array(parts.map(|part| Reply::bulk(part.to_string())).into()))
+            }
+            ("select", [number]) => {
+                let database =
+                    u8::try_from(integer(number).ok_or(Error::NOT_INTEGER)?).ok().and_then(Database::new);
+                self.database = database.ok_or(Error::new("DB index is out of range"))?;
+                Ok(Reply::OK)
+            }
+            ("ping" | "echo" | "time" | "select", _) => Err(WRONG_ARITY),
+            _ if NOT_ALLOWED.split(' ').any(|other| other == name) => {
+                Err(Error::new("This Redis command is not allowed from script"))
+            }
+            _ => Err(Error::unsupported(format!("Unknown Redis command called from script: '{name}'"))),
+        }
+    }
+}

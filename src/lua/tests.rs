@@ -1,0 +1,148 @@
+//! Tests of the sandbox. `tests/compat/redis` compares conversions and libraries with a real Redis.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use proptest::collection::vec;
+use proptest::prelude::*;
+use shoal_commands::{Argument, Invocation, Reply};
+
+use super::*;
+
+const BYTES_MAX: usize = 4 << 20;
+/// For the tests that are not about time, because an unoptimized engine is slow.
+const AMPLE: Duration = Duration::from_secs(10);
+
+fn run_in(vm: Vm, time: Duration, source: &str, arguments: &[&[u8]]) -> (Result<String, Limit>, Vm) {
+    let arguments = arguments.iter().map(|bytes| Argument(Bytes::copy_from_slice(bytes))).collect();
+    let invocation = Invocation { source: source.to_owned().into(), arguments, ..Invocation::default() };
+    let mut execution = Execution::new(vm, Arc::new(invocation));
+    execution.grant(time, 1);
+    let reply = execution.resume(Reply::Null).map(|step| match step {
+        Step::Done(Reply::Encoded(bytes)) => String::from_utf8_lossy(&bytes).trim_end().replace("\r\n", " "),
+        Step::Done(Reply::Error(error)) => error.to_string(),
+        other => panic!("{other:?}"),
+    });
+    (reply, execution.into_vm())
+}
+
+fn run(source: &str, arguments: &[&[u8]]) -> String {
+    run_in(Vm::new(BYTES_MAX), AMPLE, source, arguments).0.unwrap()
+}
+
+#[test]
+fn limits_cannot_be_caught() {
+    let (memory, shared) =
+        (Limit::Memory(BYTES_MAX), "local t = {('x'):rep(1e5)} for i = 1, 14 do t = {t, t} end");
+    for (body, limit) in [
+        ("while true do end", Limit::Time),
+        ("while true do pcall(function() while true do end end) end", Limit::Time),
+        ("while true do redis.call('ping') for i = 1, 100 do end end", Limit::Time),
+        ("string.find(('a'):rep(99), ('a*'):rep(30) .. 'b')", Limit::Time),
+        (
+            "local s, t = ('a'):rep(1e6), {} local u = {s .. 'a', s .. 'b'} for i = 1, 9000 do t[i] = u[i % 2 + 1] end table.sort(t)",
+            Limit::Time,
+        ),
+        ("local s = 'x' while true do s = s .. s end", memory),
+        ("local t = {} for i = 1, 1e9 do t[i] = {} end", memory),
+        ("local s, t = ('0'):rep(1e6), {} for i = 1, 7000 do t[i] = s end math.max(unpack(t))", memory),
+        ("string.rep('x', 1e9)", memory),
+        ("cjson.decode('[' .. ('[],'):rep(2e5) .. '1]')", memory),
+        (&format!("{shared} cjson.encode(t)"), memory),
+        (&format!("{shared} cmsgpack.pack(t)"), memory),
+        ("local s = ('x'):rep(1e6) redis.call('echo', s, s, s, s, s)", memory),
+        ("local _ = ('a'):find(('a'):rep(257), 1, true)", Limit::Pattern),
+        ("string.match(('a'):rep(1e6), '[' .. ('b'):rep(200) .. 'a]*')", Limit::Pattern),
+    ] {
+        for wrapper in ["BODY", "pcall(function() BODY end)", "xpcall(function() BODY end, type)"] {
+            let (source, time) =
+                (wrapper.replace("BODY", body), if limit == Limit::Time { TIME_MAX } else { AMPLE });
+            let (result, vm) = run_in(Vm::new(BYTES_MAX), time, &source, &[]);
+            assert_eq!((result, vm.is_reusable()), (Err(limit), false), "{source}");
+        }
+    }
+    assert_eq!(run_in(Vm::new(BYTES_MAX), AMPLE, &format!("{shared} return t"), &[]).0, Err(memory));
+}
+
+#[test]
+fn deep_recursion_is_an_error() {
+    for source in [
+        "return unpack({1, 2, 3}, 0, 2147483647)",
+        "local function f() return 1 + f() end return f()",
+        "local function f() return (('x'):gsub('.', f)) end return f()",
+        "return cjson.decode(('['):rep(1e5))",
+        "local t = {} t.t = t return cjson.encode(t)",
+        "return cmsgpack.unpack(('\\145'):rep(1e5))",
+        &format!("return {}", "(".repeat(60_000)),
+        &format!("return {}", "{".repeat(60_000)),
+        &format!("return 1{}", "+1".repeat(30_000)),
+        &format!("return a{}", ".a".repeat(30_000)),
+        &format!("return a{}", "()".repeat(30_000)),
+        &"return function() ".repeat(3000),
+        &format!("return {}a{}", "(".repeat(35), format!("{})", ".a".repeat(900)).repeat(35)),
+        &format!("return {}a{}", "(".repeat(35), format!("{})", "()".repeat(900)).repeat(35)),
+        &"do ".repeat(20_000),
+        &format!("local a: {}", "{".repeat(60_000)),
+    ] {
+        let reply = run(source, &[]);
+        assert!(reply.starts_with("ERR"), "{source:.80}: {reply:.80}");
+    }
+}
+
+#[test]
+fn script_reaches_only_frozen_tables_and_listed_globals() {
+    let source = "local names = {}
+        for name, value in pairs(_G) do
+          if type(value) ~= 'table' or pcall(rawset, value, 1, 1) then names[#names + 1] = name end
+        end
+        assert(not pcall(rawset, getmetatable(''), 1, 1) and not pcall(rawset, getmetatable(_G), 1, 1))
+        assert(getmetatable('').__index == string)
+        table.sort(names)
+        return {ok = table.concat(names, ' ')}";
+    assert_eq!(
+        run(source, &[]),
+        "+ARGV KEYS _VERSION assert error getmetatable ipairs next pairs pcall rawequal rawget rawset select \
+         setmetatable tonumber tostring type unpack xpcall"
+    );
+    let bytecode = mlua::chunk::Compiler::new().compile("return 1").unwrap();
+    assert!(Vm::new(BYTES_MAX).check(&bytecode.into()).is_err());
+}
+
+#[test]
+fn settings_do_not_reach_the_next_script() {
+    let probe = "return {cjson.encode(1/3), false, math.random(1e9), KEYS[1]}";
+    let change = "cjson.encode_number_precision(2) redis.setresp(3) math.randomseed(7) KEYS[1] = 'x'";
+    let (_, vm) = run_in(Vm::new(BYTES_MAX), AMPLE, change, &[]);
+    assert!(vm.is_reusable());
+    assert_eq!(run_in(vm, AMPLE, probe, &[]).0, Ok(run(probe, &[])));
+}
+
+// `PROPTEST_CASES=1000000` makes these a fuzzing run.
+proptest! {
+    #[test]
+    fn decoders_accept_or_reject_any_input(
+        json in r#"(\[|\]|\{|\}|,|:|"|"a"|\\|\\u|d83d|de00|-|1|\.|e|null| ){0,12}"#,
+        layout in "([bBhHlLTiIfdxcs<>! ][0-9]{0,2}){0,5}",
+        data in vec(any::<u8>(), 0..40),
+    ) {
+        let source = "local is_json, value = pcall(cjson.decode, ARGV[1])
+            if is_json then pcall(cjson.encode, value) end
+            pcall(cjson.decode, ARGV[3])
+            pcall(function() cmsgpack.pack(cmsgpack.unpack_one(ARGV[3])) cmsgpack.unpack(ARGV[3]) end)
+            pcall(function() struct.pack(ARGV[2], struct.unpack(ARGV[2], ARGV[3])) struct.size(ARGV[2]) end)
+            return 1";
+        prop_assert_eq!(run(source, &[json.as_bytes(), layout.as_bytes(), &data]), ":1");
+    }
+
+    #[test]
+    fn values_survive_a_round_trip(bytes in vec(any::<u8>(), 0..300), number in prop_oneof![any::<f64>(), -1e18..1e18, -1.0..1.0]) {
+        let source = "local s, n = ARGV[1], struct.unpack('d', ARGV[2])
+            assert(cjson.decode(cjson.encode({[s] = {s}}))[s][1] == s)
+            assert(cmsgpack.unpack(cmsgpack.pack({[s] = {n}}))[s][1] == n)
+            assert(struct.unpack('>Hc0', struct.pack('>Hc0', #s, s)) == s)
+            assert(n == 0 or cjson.encode(n) == tostring(n) and redis.call('echo', n) == ('%.17g'):format(n))
+            return 1";
+        prop_assert_eq!(run(source, &[&bytes, &number.to_le_bytes()]), ":1");
+    }
+}

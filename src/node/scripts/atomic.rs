@@ -1,0 +1,68 @@
+//! Runs scripts at the primary, as a part of a group commit. Replicas receive only their effects.
+//!
+//! A script's keys are known only once it has run. It therefore reads an undeclared key straight from the store,
+//! and the group then runs again with that key declared, so that it is fetched and read like the others
+//! (reconnaissance queries; Thomson et al., "Calvin", 2012). The clock and the random seed stay the same.
+//!
+//! Invariant: a run that finds an undeclared key commits nothing, and returns no data.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::commands::{Abort, Invocation, Reply, Txn};
+use crate::lua::{Execution, Limit, Request, Step};
+use crate::node::Node;
+use crate::types::{Key, Slot, UptimeMs};
+
+/// One run of the scripts of a group.
+pub(crate) struct Attempt<'a> {
+    pub(crate) node: &'a Node,
+    pub(crate) slot: Slot,
+    pub(crate) now: UptimeMs,
+    /// The next script's reply to `TIME`.
+    pub(crate) time_us: u64,
+    /// The keys that the scripts have used, but that the group had not loaded.
+    pub(crate) undeclared: Vec<Key>,
+    /// The CPU time that the current program has left, once one of its scripts has run.
+    pub(crate) cpu_time: Option<Duration>,
+}
+
+impl Attempt<'_> {
+    /// Runs one script. Call this on a script thread. `has_turn` is that of its program.
+    pub(crate) fn run(
+        &mut self,
+        txn: &mut Txn,
+        invocation: &Arc<Invocation>,
+        has_turn: bool,
+    ) -> Result<Reply, Abort> {
+        let (engine, tenant) = (&self.node.scripts, &invocation.rights.tenant);
+        let mut execution = Execution::new(engine.vm(tenant), invocation.clone());
+        execution.grant(self.cpu_time.unwrap_or(engine.commit_time(has_turn)), self.time_us);
+        self.time_us += 1;
+        let mut reply = Ok(Reply::Null);
+        let result = loop {
+            match reply.map(|reply| execution.resume(reply)) {
+                Ok(Ok(Step::Request(request))) => reply = self.serve(txn, request),
+                Ok(Ok(Step::Done(reply))) => break Ok(reply),
+                Ok(Err(Limit::Time)) if !has_turn => break Err(Abort::OverAllowance),
+                Ok(Err(limit)) => break Err(Abort::TooLarge(limit.to_string())),
+                Err(abort) => break Err(abort),
+            }
+        };
+        self.cpu_time = Some(execution.time_left());
+        engine.release(tenant, execution.into_vm());
+        result
+    }
+
+    fn serve(&mut self, txn: &mut Txn, request: Request) -> Result<Reply, Abort> {
+        let call = request.call.filter(|call| call.keys().iter().all(|key| key.slot() == self.slot));
+        let call = call.ok_or(Abort::CrossSlot)?;
+        for key in call.keys() {
+            txn.load(key, || {
+                self.undeclared.push(key.clone());
+                self.node.local.store.peek(key, self.now)
+            })?;
+        }
+        txn.run(&call)
+    }
+}

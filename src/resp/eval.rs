@@ -1,0 +1,335 @@
+//! Executes a Lua script for a client, in up to three stages:
+//!
+//! 1. This node runs it until its first command on a key, to find its slot.
+//! 2. The slot's primary runs it atomically, from the start.
+//! 3. If it leaves the slot, that attempt is abandoned with nothing written. This node then runs it *stepwise*,
+//!    and sends each command to its owner.
+//!
+//! Invariant: in a stepwise run, a key that the script has read is changed only if no other client has changed it
+//! since, apart from [counters](Seen::tolerates). A lock or a limit on that key is therefore never granted twice.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use tokio::time::{Instant, timeout_at};
+
+use super::batch::{Batch, Executed, check_results, may_have_written};
+use super::commands::transaction::{WATCH_OVERHEAD_BYTES, unchanged_since, version};
+use super::commands::{self, Finish, Operations, Plan};
+use super::error::{CommandResult, ErrorExt};
+use super::parser::Command;
+use super::requester::Requester;
+use super::session::Session;
+use super::{Port, Shared};
+use crate::commands::{Call, Error, Flags, Invocation, Program, Reply};
+use crate::edge::Caller;
+use crate::lua::{Execution, Request, Step, TIME_MAX};
+use crate::node::scripts::cache::{self, Script};
+use crate::node::scripts::engine::{Engine, Priority};
+use crate::node::{NodeError, Operation, ReadBudget};
+use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
+use crate::types::{Condition, Key, Version, is_injected};
+
+/// The memory that a stepwise run waits for before it starts. Few scripts need more.
+const STEPWISE_BYTES: usize = 1 << 20;
+
+const NO_SCRIPT: Error = Error::from_static("NOSCRIPT", "No matching script. Please use EVAL.");
+const CONFLICT: Error = Error::from_static(
+    "CROSSSLOT",
+    "a key that the script had read has changed or expired; the script's earlier writes remain. Give its keys a common hash tag to make it atomic",
+);
+
+/// A script that a client has sent.
+pub(super) struct Eval {
+    pub(super) shared: Arc<Shared>,
+    pub(super) port: Port,
+    pub(super) caller: Caller,
+    pub(super) requester: Requester,
+    /// The script's hash, while its text has yet to be looked up.
+    pub(super) sha: Option<String>,
+    pub(super) invocation: Arc<Invocation>,
+}
+
+/// Where a script has to run.
+pub(super) enum Route {
+    /// It touches no key, and has ended with this reply.
+    Done(Reply),
+    /// It starts in one slot. This operation fails with [`NodeError::CrossSlot`] if it does not stay there.
+    Slot(Operation),
+    Stepwise,
+}
+
+impl Eval {
+    pub(super) async fn run(mut self: Box<Eval>) -> CommandResult {
+        let Requester { edge, tenant, .. } = self.requester.clone();
+        let admitted = tenant.begin_script(&edge.node).await?;
+        match self.route().await? {
+            Route::Done(reply) => return Ok(reply),
+            Route::Slot(operation) => {
+                let operations = Arc::new(vec![operation]);
+                let Executed { results, .. } = Executed::execute(&edge, &tenant, &operations).await;
+                if !matches!(results[0], Err(NodeError::CrossSlot)) {
+                    check_results(&edge, operations.iter().zip(&results))?;
+                    return commands::first(&mut results.into_iter().flatten().flatten());
+                }
+            }
+            Route::Stepwise => {}
+        }
+        // A stepwise run can take long, but holds no slot. Its memory limits how many there are.
+        drop(admitted);
+        Box::pin(self.run_stepwise()).await
+    }
+
+    /// Finds the script's text and its slot. Changes no key.
+    pub(super) async fn route(&mut self) -> Result<Route, Error> {
+        let (node, is_new) = (&self.requester.edge.node, self.sha.is_none());
+        if let Some(sha) = &self.sha {
+            let source = cache::find(node, self.requester.tenant_name(), sha).await.ok_or(NO_SCRIPT)?;
+            Arc::make_mut(&mut self.invocation).source = source;
+        }
+        let (invocation, requester) = (self.invocation.clone(), self.requester.clone());
+        on_script_thread(&self.requester, move |engine, tenant| {
+            let (node, mut vm) = (&requester.edge.node, engine.vm(tenant));
+            if is_new && vm.check(&invocation.source).is_ok() {
+                node.script_cache.insert(Script {
+                    tenant: tenant.into(),
+                    is_loaded: false,
+                    source: invocation.source.clone(),
+                });
+            }
+            let mut execution = Execution::new(vm, invocation.clone());
+            let step = resume(&requester, &mut execution, Reply::Null);
+            engine.release(tenant, execution.into_vm());
+            let first = match step? {
+                Step::Done(reply) => return Ok(Route::Done(reply)),
+                Step::Request(Request { call: Some(call), .. }) => call.keys()[0].clone(),
+                Step::Request(_) => return Ok(Route::Stepwise),
+            };
+            let mut program =
+                Program::new(Call::script(first.clone(), invocation.clone()), node.clock.wall())?;
+            // Declaring the likely keys saves the primary a second run.
+            let likely = invocation.keys.iter().filter_map(|name| invocation.database.key(&name.0).ok());
+            for key in likely
+                .filter(|key| key.slot() == first.slot() && *key != first && invocation.rights.covers(key))
+            {
+                program.watch(key, Condition::Always);
+            }
+            Ok(Route::Slot(program.into()))
+        })
+        .await
+    }
+
+    async fn run_stepwise(&self) -> CommandResult {
+        let Requester { edge, tenant, .. } = &self.requester;
+        edge.node.metrics.cross_slot_scripts.inc();
+        let (mut memory, bytes) =
+            (MemoryPermit::default(), STEPWISE_BYTES.min(edge.limits.body_memory_bytes / 8));
+        tenant.bodies.buffers.charge(&mut memory, bytes).await.map_err(NodeError::from)?;
+        let deadline = Instant::now() + edge.limits.body_timeout;
+        loop {
+            let mut run = Stepwise {
+                eval: self,
+                seen: HashMap::new(),
+                seen_bytes: 0,
+                reply_memory: None,
+                has_written: false,
+            };
+            match run.run(bytes, deadline).await {
+                Err(error) if run.has_written => return Err(error.non_retryable()),
+                Err(error) if error == CONFLICT => {}
+                result => return result,
+            }
+        }
+    }
+}
+
+/// Runs `work` on a script thread, with the name of the client's tenant.
+pub(super) async fn on_script_thread<T: Send + 'static>(
+    requester: &Requester,
+    work: impl FnOnce(&Engine, &str) -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    let (node, own) = (&requester.edge.node, requester.clone());
+    let job = node.scripts.run(requester.tenant_name(), Priority::Normal, move || {
+        work(&own.edge.node.scripts, own.tenant_name())
+    });
+    let result = timeout_at(node.deadline(), job).await.map_err(|_| NodeError::behind("scripts"))?;
+    result.unwrap_or(Err(Error::new("internal error while running the script; see the node's log")))
+}
+
+/// Runs a script until its next step, and reserves the memory of its final reply. Call this on a script thread.
+fn resume(requester: &Requester, execution: &mut Execution, reply: Reply) -> Result<Step, Error> {
+    let node = &requester.edge.node;
+    execution.grant(TIME_MAX, node.scripts.reserve_times(node.clock.wall(), 1));
+    match execution.resume(reply).map_err(|limit| Error::too_large(limit.to_string()))? {
+        Step::Done(Reply::Encoded(bytes)) => {
+            let permit = requester
+                .tenant
+                .responses
+                .try_reserve(bytes.len())
+                .ok_or(NodeError::NeedsMemory(bytes.len()))?;
+            Ok(Step::Done(Reply::Encoded(permit.attach_to(bytes))))
+        }
+        step => Ok(step),
+    }
+}
+
+/// One stepwise run. An error ends it without the script seeing the error.
+struct Stepwise<'a> {
+    eval: &'a Eval,
+    seen: HashMap<Key, Seen>,
+    seen_bytes: usize,
+    /// The reservation for the last reply, which the script may not have received yet.
+    reply_memory: Option<Arc<ReadBudget>>,
+    /// Whether any write may have been applied.
+    has_written: bool,
+}
+
+/// What a script knows about a key that it has read.
+#[derive(Default)]
+struct Seen {
+    /// The version that the key has if only the script has changed it since.
+    version: Option<Version>,
+    is_incremented: bool,
+    /// Whether the script has used the value for anything but increments.
+    is_inspected: bool,
+}
+
+impl Seen {
+    fn note(&mut self, call: &Call) {
+        self.is_incremented |= call.is_increment();
+        self.is_inspected |= !call.is_increment() && !call.is_about_ttl();
+    }
+
+    /// Whether `call` may run although another client has changed the key. Increments commute, and refusing the
+    /// `EXPIRE` after one would leave a counter that never expires.
+    fn tolerates(&self, call: &Call) -> bool {
+        self.is_incremented && (call.is_about_ttl() || call.is_increment() && !self.is_inspected)
+    }
+}
+
+impl Stepwise<'_> {
+    /// `reserved_bytes` is the memory that the caller holds for this run.
+    async fn run(&mut self, reserved_bytes: usize, deadline: Instant) -> CommandResult {
+        let (mut suspended, mut reply) = (None, Reply::Null);
+        while Instant::now() < deadline {
+            let (requester, invocation, seen_bytes) =
+                (self.eval.requester.clone(), self.eval.invocation.clone(), self.seen_bytes);
+            let stepped = on_script_thread(&self.eval.requester, move |engine, tenant| {
+                let start = || (Execution::new(engine.vm(tenant), invocation), MemoryPermit::default());
+                let (mut execution, mut memory) = suspended.unwrap_or_else(start);
+                let step = resume(&requester, &mut execution, reply)?;
+                if let Step::Done(_) = step {
+                    engine.release(tenant, execution.into_vm());
+                    return Ok((step, None));
+                }
+                // Never wait for this memory, because it is already allocated.
+                let bytes = (execution.memory_bytes() + seen_bytes).saturating_sub(reserved_bytes);
+                if bytes > SMALL_VALUE_BYTES && !requester.tenant.responses.try_charge(&mut memory, bytes) {
+                    return Err(Error::too_large(
+                        "no memory for a script that uses several slots (--max-body-memory)",
+                    ));
+                }
+                Ok((step, Some((execution, memory))))
+            });
+            (reply, suspended) = match stepped.await? {
+                (Step::Done(reply), _) => return Ok(reply),
+                (Step::Request(request), execution) => (self.serve(request).await?, execution),
+            };
+        }
+        Err(Error::too_large("script on several slots timed out (--body-timeout); its earlier writes remain"))
+    }
+
+    /// Executes one command as if the client had sent it.
+    async fn serve(&mut self, Request { database, arguments, call }: Request) -> CommandResult {
+        self.reply_memory = None;
+        let (Eval { shared, port, caller, requester, .. }, command) = (self.eval, Command::of(&arguments));
+        let spec = commands::Spec::find(command.get(0));
+        let mut session = Session::unlisted(shared, *port, caller, Ok(requester.clone()));
+        session.database = database;
+        match (commands::plan(&mut session, spec, command), call) {
+            (Ok(Plan::Keys(operations, finish)), Some(call)) => {
+                match self.execute(&call, operations, finish).await {
+                    Err(error)
+                        if error == CONFLICT
+                            && self.seen.get(&call.keys()[0]).is_some_and(|seen| seen.tolerates(&call)) =>
+                    {
+                        self.has_written = true;
+                        let program = Program::new(call, requester.edge.node.clock.wall())?;
+                        commands::first(&mut requester.execute(vec![program.into()]).await?.into_iter())
+                    }
+                    result => result,
+                }
+            }
+            (Ok(Plan::Sequential(job)), call) => {
+                match (spec.map_or("", commands::Spec::name), call.as_ref().map_or(&[][..], Call::keys)) {
+                    // A job cannot check versions.
+                    ("rename" | "copy", [_, destination]) if self.seen.contains_key(destination) => {
+                        return Err(Program::CROSS_SLOT);
+                    }
+                    ("rename" | "renamenx", [source, _]) if self.seen.contains_key(source) => {
+                        return Err(Program::CROSS_SLOT);
+                    }
+                    ("flushdb" | "flushall", _) => self.seen.clear(),
+                    _ => {}
+                }
+                self.has_written |= spec.is_some_and(commands::Spec::is_write);
+                let reply = match job.await {
+                    Err(error) if error == Error::NO_SUCH_KEY => return Ok(Reply::Error(error)),
+                    result => result?,
+                };
+                // The job's own writes are not a conflict. `COPY` does not write its source.
+                if let Some(call) = call.filter(|_| reply != false.into()) {
+                    let sources = usize::from(spec.is_some_and(|spec| spec.name() == "copy"));
+                    call.keys()[sources..].iter().for_each(|key| _ = self.seen.remove(key));
+                }
+                Ok(reply)
+            }
+            (Ok(Plan::Reply(reply)), _) => Ok(reply),
+            (Err(error), _) => Ok(Reply::Error(error)),
+            (Ok(_), _) => Err(Error::new("internal error: unexpected plan")),
+        }
+    }
+
+    /// Executes the operations of `call`. Each slot's program checks the versions that the script has seen, and
+    /// ends by reading the new ones.
+    async fn execute(&mut self, call: &Call, operations: Operations, finish: Finish) -> CommandResult {
+        let Requester { edge, tenant, .. } = &self.eval.requester;
+        let (wall, flags) = (edge.node.clock.wall(), call.flags());
+        let (mut batch, mut slots, mut tracked) = (Batch::default(), BTreeMap::new(), Vec::new());
+        operations.into_iter().for_each(|operation| _ = batch.push_by_slot(&mut slots, operation, wall));
+        for key in call.keys() {
+            let (index, seen) = (slots[&key.slot()], self.seen.get(key));
+            if !flags.contains(if seen.is_some() { Flags::WRITE } else { Flags::READ }) {
+                continue;
+            }
+            let program = batch.program_mut(index, wall);
+            if let Some(seen) = seen.filter(|_| !is_injected("script-writes-blindly")) {
+                program.watch(key.clone(), unchanged_since(seen.version));
+            }
+            tracked.push((key, index, program.calls().len()));
+            program.append(Program::new(Call::new("metadata", key.clone(), []), wall)?);
+        }
+        let Executed { mut results, memory } = Executed::execute(edge, tenant, &batch.operations).await;
+        self.has_written |= batch
+            .operations
+            .iter()
+            .zip(&results)
+            .any(|(operation, result)| may_have_written(operation, result));
+        if results.iter().any(|result| matches!(result, Err(NodeError::PreconditionFailed(_)))) {
+            return Err(CONFLICT);
+        }
+        check_results(edge, batch.operations.iter().zip(&results))?;
+        for (key, index, at) in tracked {
+            let seen = self.seen.entry(key.clone()).or_insert_with(|| {
+                self.seen_bytes += key.as_bytes().len() + WATCH_OVERHEAD_BYTES;
+                Seen::default()
+            });
+            seen.version = results[index].iter().find_map(|replies| version(replies.get(at)?));
+        }
+        for key in call.keys() {
+            self.seen.get_mut(key).into_iter().for_each(|seen| seen.note(call));
+        }
+        self.reply_memory = memory;
+        Ok(batch.reply(edge, &mut results, 0..batch.pushed(), finish).unwrap_or_else(Reply::Error))
+    }
+}

@@ -1,0 +1,148 @@
+//! Lua scripts on real nodes. `tests/compat/redis` compares their replies with Redis, and `src/lua` tests the sandbox.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use shoal_kit::files::ApiKeys;
+use shoal_kit::full;
+use shoal_kit::resp::{Client, Reply, encode};
+
+use crate::cluster::Cluster;
+use crate::node::Node;
+use crate::process::{WAIT_TIMEOUT, poll};
+use crate::redis::Redis;
+
+const CROSS_SLOT_METRIC: &str = "shoal_redis_cross_slot_scripts_total";
+
+fn load(client: &mut Client, script: &str) -> String {
+    client.send(&encode(&["SCRIPT", "LOAD", script]));
+    client.reply().text().into()
+}
+
+fn eval(client: &mut Client, script: &str) -> Reply {
+    client.send(&encode(&["EVAL", script, "0"]));
+    client.reply()
+}
+
+fn is_error(reply: &Reply, code: &str) -> bool {
+    matches!(reply, Reply::Error(text) if text.starts_with(code))
+}
+
+#[test]
+fn script_in_one_slot_is_atomic_in_a_full_cluster() {
+    let cluster = Cluster::start_with(3, &["--max-memory", "16MiB", "--max-value-size", "1MiB"]);
+    full::fill(&cluster);
+    // It declares no key, and computes the name of one from the value of another.
+    let take_ticket = "local n = (redis.call('get', '{t}last') or 0) + 1
+        redis.call('set', '{t}last', n)
+        assert(redis.call('set', '{t}' .. n, 'taken', 'nx', 'px', 200))
+        return n";
+    let run = format!("EVALSHA {} 1 not-a-key", load(&mut Client::connect(cluster[1].address), take_ticket));
+    thread::scope(|scope| {
+        for address in cluster.addresses().repeat(2) {
+            let (mut client, run) = (Client::connect(address), &*run);
+            scope.spawn(move || {
+                for _ in 0..40 {
+                    let replies = client.pipeline(&[run, "MULTI", run, "GET {t}last", "EXEC"]);
+                    let [ticket, last] = replies[4].array() else { panic!("{replies:?}") };
+                    assert!(
+                        replies[0].integer() < ticket.integer()
+                            && ticket.integer().to_string() == last.text()
+                    );
+                }
+            });
+        }
+    });
+    assert_eq!(Client::connect(cluster[1].address).query("GET {t}last").text(), "480");
+    assert_eq!(full::total(&cluster, CROSS_SLOT_METRIC), 0);
+}
+
+#[test]
+fn script_that_leaves_its_slot_runs_once_and_is_counted() {
+    let cluster = Cluster::start(3);
+    let mut client = Client::connect(cluster[1].address);
+    client.set_all(&full::keys("group", 0..1200), "v");
+    let flush = "redis.call('incr', 'flushes')
+        local cursor, deleted = 0, 0
+        repeat
+          local page = redis.call('scan', cursor, 'match', 'group*')
+          cursor = tonumber(page[1])
+          for _, key in ipairs(page[2]) do deleted = deleted + redis.call('del', key) end
+        until cursor == 0
+        return deleted";
+    assert_eq!(eval(&mut client, flush).integer(), 1200);
+    assert_eq!((client.query("GET flushes").text(), client.query("DBSIZE").integer()), ("1", 1));
+    assert_eq!(cluster[1].metric(CROSS_SLOT_METRIC), 1);
+    // Such a script could overwrite a watched key unchecked.
+    let run = format!("EVALSHA {} 0", load(&mut client, flush));
+    let replies = client.pipeline(&["WATCH flushes", "MULTI", &run, "EXEC", "GET flushes"]);
+    assert!(is_error(&replies[3], "CROSSSLOT") && replies[4].text() == "1", "{replies:?}");
+}
+
+#[test]
+fn loaded_script_survives_a_rolling_restart() {
+    let mut cluster = Cluster::start(2);
+    let run = format!("EVALSHA {} 0", load(&mut Client::connect(cluster[1].address), "return 7"));
+    for number in [1, 2] {
+        cluster.kill(number);
+        cluster.restart(number);
+        cluster.wait_until("the node has the script", WAIT_TIMEOUT, || {
+            cluster.is_converged()
+                && Client::connect(cluster[number].address).info("number_of_cached_scripts") == "1"
+        });
+    }
+    let [mut first, mut second] = [1, 2].map(|number| Redis::connect(cluster[number].address));
+    first.expect(&[(&run, ":7"), ("EVAL return(8) 0", ":8")]);
+    second
+        .expect(&[(&format!("EVALSHA {} 0", shoal::lua::sha1(b"return(8)")), ":8"), ("SCRIPT FLUSH", "OK")]);
+    first.expect(&[(&run, "-NOSCRIPT…")]);
+}
+
+#[test]
+fn script_has_only_the_rights_and_the_cache_of_its_api_key() {
+    let keys = ApiKeys::new();
+    let issued = [&["all"][..], &["narrow", "--prefix", "own/"], &["reader", "--rights", "read"]]
+        .map(|flags| keys.issue(flags));
+    let node = Node::start("n1", &keys.flags());
+    assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
+    let [mut all, mut narrow, mut reader] = issued.map(|key| Client::login(node.address, &key));
+    all.query("SET {t}secret kept");
+    // The three stages of a script: finding its slot, at the primary, and across slots.
+    for start in ["", "redis.call('get', 'own/{t}')", "redis.call('dbsize')"] {
+        assert!(is_error(
+            &eval(&mut narrow, &format!("{start} return redis.call('get', '{{t}}secret')")),
+            "NOPERM"
+        ));
+        assert!(is_error(
+            &eval(&mut reader, &format!("{start} return redis.call('del', '{{t}}secret')")),
+            "NOPERM"
+        ));
+    }
+    assert!(is_error(&eval(&mut reader, "redis.call('flushall')"), "NOPERM"));
+    assert_eq!(eval(&mut narrow, "redis.call('flushall') return redis.call('keys', '*')").array(), []);
+    let run = format!("EVALSHA {} 0", load(&mut reader, "return redis.call('get', '{t}secret')"));
+    assert!(is_error(&all.query(&run), "NOSCRIPT") && all.query("SCRIPT FLUSH").text() == "OK");
+    assert_eq!(reader.query(&run).text(), "kept");
+}
+
+#[test]
+fn hostile_script_ends_quickly_and_writes_nothing() {
+    let cluster = Cluster::start(3);
+    let _exclusive = crate::run_exclusively();
+    let (mut client, key) = (Client::connect(cluster[1].address), cluster.key_owned_by(2));
+    for body in [
+        "while true do pcall(function() while true do end end) end",
+        "for i = 1, 1e9 do redis.call('set', '{' .. key .. '}' .. i, i) end",
+        "pcall(function() local s = 'x' while true do s = s .. s end end)",
+        "string.find(('a'):rep(99), ('a*'):rep(30) .. 'b')",
+    ] {
+        let started = Instant::now();
+        let reply = eval(&mut client, &format!("local key = '{key}' redis.call('set', key, 1) {body}"));
+        let elapsed = started.elapsed();
+        assert!(
+            is_error(&reply, "TOOLARGE") && elapsed < Duration::from_millis(200),
+            "{body}: {reply:?} after {elapsed:?}"
+        );
+    }
+    assert!(client.query("DBSIZE").integer() == 0 && cluster.is_converged());
+}
