@@ -121,10 +121,11 @@ fn may_commit(node: &Node, slot: Slot, context: RequestContext, now: UptimeMs) -
 /// run on tasks of their own.
 async fn run(groups: Vec<Group>) {
     let Some(node) = groups.first().map(|group| group.node.clone()) else { return };
-    let unknown = fetch::missing(&node, groups.iter().flat_map(Group::keys)).await;
+    let mut fetched = fetch::missing(&node, groups.iter().flat_map(Group::keys)).await;
     let (mut atomic, mut independent) = (Vec::new(), Vec::new());
     for mut group in groups {
-        if unknown.contains(&group.slot) {
+        group.ignored = fetched.ignored.remove(&group.slot);
+        if fetched.unknown.contains(&group.slot) {
             group.refuse(&Refusal::NotSynced);
         }
         if group.scripts().next().is_some() {
@@ -192,7 +193,7 @@ fn stage(mut group: Group) -> Option<Commit> {
             waiter.deadline <= Instant::now() || !may_commit(&node, slot, waiter.context, now.ms())
         };
         group.waiters.extract_if(.., is_refused).for_each(|waiter| waiter.refuse(&node, Refusal::NotSynced));
-        let Some(evaluated) = evaluate(&mut group, now.ms()) else {
+        let Some(mut evaluated) = evaluate(&mut group, now.ms()) else {
             spawn(run_boxed(group));
             return None;
         };
@@ -207,6 +208,12 @@ fn stage(mut group: Group) -> Option<Commit> {
         match node.local.commit(&evaluated.writes, &evaluated.reads, is_hidden, now.ms()) {
             Ok(()) => {
                 record_uses(&group, &evaluated, now.ms());
+                // A replica must not report a record as a conflict that this node has seen and counted as deleted.
+                if let Some(ignored) = &group.ignored {
+                    for write in &mut evaluated.writes {
+                        write.base = write.base.max(ignored.get(&write.key).copied());
+                    }
+                }
                 let mut commit = Commit::new(group, evaluated, now.ms());
                 if commit.has_writes() {
                     return Some(commit);

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use crate::commands::{Invocation, Program};
 use crate::node::message::{Refusal, RequestContext};
 use crate::node::recent::Decision;
+use crate::node::replicas::fetch::Ignored;
 use crate::node::{Node, Operation, Outcome};
 use crate::runtime::MemoryPermit;
 use crate::types::{Key, Slot, UptimeMs};
@@ -46,6 +47,8 @@ pub(super) struct Group {
     pub(super) memory: MemoryPermit,
     /// `None` unless the group has scripts.
     pub(super) scripted: Option<Box<Scripted>>,
+    /// The possibly stale records of its keys that other nodes still have, if any.
+    pub(super) ignored: Option<Ignored>,
     has_turn: bool,
 }
 
@@ -75,6 +78,7 @@ impl Group {
             waiters: vec![waiter],
             memory,
             scripted: None,
+            ignored: None,
             has_turn: true,
         })
     }

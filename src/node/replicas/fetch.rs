@@ -1,7 +1,7 @@
 //! Fetches the records that a primary needs for a commit but may not have, because it has evicted them or
 //! because a former owner has not handed them off yet.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use futures_util::stream::{self, StreamExt};
 use tokio::time::Instant;
@@ -12,17 +12,29 @@ use crate::link::{ItemSize, SILENCE_TIMEOUT, into_batches};
 use crate::node::leases::placement::Placement;
 use crate::node::repair::low_water;
 use crate::node::{Node, NodeError};
-use crate::types::{Key, Record, Slot};
+use crate::types::{Key, Record, Slot, Version, is_injected};
 
 /// The maximum number of keys that are queried concurrently.
 const CONCURRENT_MAX: usize = 128;
 /// With more keys than this to fetch in one slot, one query first finds those that exist anywhere.
 const UNFILTERED_MAX: usize = 16;
 
-/// Makes sure that this primary has the newest record of each key. Returns the slots for which it cannot.
-pub(crate) async fn missing<'a>(node: &Node, keys: impl Iterator<Item = &'a Key>) -> BTreeSet<Slot> {
+/// What a primary has learned about the keys of its commits.
+#[derive(Default)]
+pub(crate) struct Fetched {
+    /// The slots in which another node may have a newer record.
+    pub(crate) unknown: BTreeSet<Slot>,
+    /// By slot, the records on other nodes that count as deleted, because they may be stale.
+    pub(crate) ignored: BTreeMap<Slot, Ignored>,
+}
+
+/// The version of each key's ignored record.
+pub(crate) type Ignored = HashMap<Key, Version>;
+
+/// Makes sure that this primary has the newest record of each key.
+pub(crate) async fn missing<'a>(node: &Node, keys: impl Iterator<Item = &'a Key>) -> Fetched {
     let (placement, now) = (node.ownership.placement_full(), node.clock.uptime_ms());
-    let (mut unknown, mut wanted) = (BTreeSet::new(), BTreeMap::<Slot, BTreeMap<&[u8], &Key>>::new());
+    let (mut fetched, mut wanted) = (Fetched::default(), BTreeMap::<Slot, BTreeMap<&[u8], &Key>>::new());
     let mut previous = None;
     for key in keys.filter(|key| previous.replace(*key) != Some(key)) {
         let slot = key.slot();
@@ -30,23 +42,23 @@ pub(crate) async fn missing<'a>(node: &Node, keys: impl Iterator<Item = &'a Key>
             || !node.ownership.holds_all_leases(&placement, slot, now)
         {
             // Otherwise, a lease could arrive just before the commit, which would then skip the fetch.
-            unknown.insert(slot);
+            fetched.unknown.insert(slot);
         } else if !placement.is_synced(slot) || node.local.store.may_have_evicted(key, now) {
             wanted.entry(slot).or_default().insert(key.as_bytes(), key);
         }
     }
     if !wanted.is_empty() {
         // Boxed to keep the fast path's future small.
-        Box::pin(fetch_all(node, &placement, wanted, &mut unknown)).await;
+        Box::pin(fetch_all(node, &placement, wanted, &mut fetched)).await;
     }
-    unknown
+    fetched
 }
 
 async fn fetch_all(
     node: &Node,
     placement: &Placement,
     wanted: BTreeMap<Slot, BTreeMap<&[u8], &Key>>,
-    unknown: &mut BTreeSet<Slot>,
+    Fetched { unknown, ignored }: &mut Fetched,
 ) {
     let mut fetches = Vec::new();
     for (slot, keys) in wanted {
@@ -62,9 +74,13 @@ async fn fetch_all(
     let deadline = Instant::now() + SILENCE_TIMEOUT;
     let fetches: Vec<_> =
         fetches.into_iter().map(|(key, is_synced)| fetch(node, key, is_synced, deadline)).collect();
-    unknown.extend(
-        stream::iter(fetches).buffered(CONCURRENT_MAX).collect::<Vec<_>>().await.into_iter().flatten(),
-    );
+    for (key, is_unknown, version) in stream::iter(fetches).buffered(CONCURRENT_MAX).collect::<Vec<_>>().await
+    {
+        unknown.extend(is_unknown.then_some(key.slot()));
+        if let Some(version) = version.filter(|_| !is_injected("ignored-is-unseen")) {
+            ignored.entry(key.slot()).or_default().insert(key.clone(), version);
+        }
+    }
 }
 
 /// Returns the keys of `slot` that have a value on another owner.
@@ -85,8 +101,14 @@ async fn held_elsewhere<'a>(
     Ok(found)
 }
 
-/// Stores the newest record of `key` locally. Returns the key's slot if another node may have a newer one.
-async fn fetch(node: &Node, key: &Key, is_synced: bool, deadline: Instant) -> Option<Slot> {
+/// Stores the newest record of `key` locally. Returns the key, whether another node may have a newer record, and
+/// the newest version that was ignored.
+async fn fetch<'a>(
+    node: &Node,
+    key: &'a Key,
+    is_synced: bool,
+    deadline: Instant,
+) -> (&'a Key, bool, Option<Version>) {
     let found = match is_synced {
         true => node.query_other_owners(key, (node.id(), None), deadline).await,
         false => node.query_owners(key, deadline).await,
@@ -104,7 +126,12 @@ async fn fetch(node: &Node, key: &Key, is_synced: bool, deadline: Instant) -> Op
         }
         _ => true,
     };
-    (!is_known || !is_stored || found.has_unconfirmed()).then_some(key.slot())
+    let others = found.responses.iter().filter(|(member, _)| member != node.id());
+    (
+        key,
+        !is_known || !is_stored || found.has_unconfirmed(),
+        others.filter_map(|(member, _)| found.ignored_at(member)).max(),
+    )
 }
 
 /// Queries every node that may hold each of `keys`, and returns the responses in the same order.

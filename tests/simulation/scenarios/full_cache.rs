@@ -61,6 +61,25 @@ fn resumed_node_of_a_pair_reads_the_writes_that_it_missed() {
     }
 }
 
+/// The resumed replica still has the old values, which the primary has forgotten and counts as deleted.
+#[test]
+fn create_succeeds_while_a_resumed_replica_has_a_forgotten_value() {
+    for (seed, after_ms) in seeds().flat_map(|seed| [(seed, 70), (seed, 100)]) {
+        let mut cluster = FullCluster::start(seed, 2);
+        cluster.set(KEYS, "old");
+        cluster.pause(1);
+        cluster.inner.wait(3_000);
+        cluster.fill(2 * TURNOVER_BYTES);
+        cluster.inner.world.pause(1, false);
+        cluster.inner.wait(after_ms);
+        let replies = cluster.each(0, KEYS, "SET", "new NX");
+        assert!(
+            replies.iter().all(|reply| !reply.starts_with('-')),
+            "seed {seed}: wrong replies: {replies:?}"
+        );
+    }
+}
+
 #[test]
 fn pause_with_many_deletes_leaves_two_replicas_of_every_live_key() {
     for seed in seeds() {
