@@ -68,8 +68,9 @@ fn create_succeeds_while_a_resumed_replica_has_a_forgotten_value() {
         let mut cluster = FullCluster::start(seed, 2);
         cluster.set(KEYS, "old");
         cluster.pause(1);
-        cluster.inner.wait(3_000);
-        cluster.fill(2 * TURNOVER_BYTES);
+        cluster.fill(TURNOVER_BYTES);
+        cluster.delete_absent_keys(4 * OVERFLOW);
+        cluster.inner.wait(1_000);
         cluster.inner.world.pause(1, false);
         cluster.inner.wait(after_ms);
         let replies = cluster.each(0, KEYS, "SET", "new NX");
