@@ -174,7 +174,8 @@ SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold pa
   delayed_write_arrives:late-write-is-fresh than_a_forgotten_write:late-write-is-fresh \
   node_that_restarts_in_a_partition:forget-after-restart at_any_moment_of_a_transfer:commit-in-two-frames \
   reverted_as_a_whole:repair-spreads-commit reverted_as_a_whole:commit-is-never-reverted \
-  grants_each_lock_once:script-writes-blindly has_a_forgotten_value:ignored-is-unseen
+  grants_each_lock_once:script-writes-blindly has_a_forgotten_value:ignored-is-unseen \
+  survives_a_forgotten_delete:evicted-overwrite-is-unseen
 
 model: ## Model-check leases and conditional writes, and find a counterexample for each disabled rule; takes over ten minutes
 	$(CARGO) test --locked --package shoal-model-checker -- --include-ignored

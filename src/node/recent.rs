@@ -166,6 +166,13 @@ impl Recent {
         self.arrived.find(write).map(|arrival| arrival.base_version)
     }
 
+    /// Returns whether `write` is an unconditional write that first arrived at this node at or after `since`.
+    pub(crate) fn is_overwrite_since(&self, write: Version, since: UptimeMs) -> bool {
+        self.arrived
+            .find(write)
+            .is_some_and(|arrival| arrival.base_version == BaseVersion::Unconditional && arrival.at >= since)
+    }
+
     /// Decides whether `write` can be acknowledged even though the store already has a newer write,
     /// `greater`. It can if clients could believe that `write` was applied first and then overwritten.
     /// `since` is when the client sent `write`.

@@ -289,6 +289,9 @@ impl Commit {
             (record.version() >= version).then(|| PendingWrite::new(0, &write.key, (record, now), base))
         });
         let Some(mut pending) = current.collect::<Option<Vec<_>>>() else { return self.abandon().await };
+        let committed_at = Some(self.stored_at)
+            .filter(|_| !self.may_be_replaced && !is_injected("evicted-overwrite-is-unseen"));
+        pending.iter_mut().for_each(|write| write.committed_at = committed_at);
         if !std::ptr::eq(placement, &**node.ownership.placement()) {
             return false;
         }

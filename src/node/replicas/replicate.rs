@@ -44,6 +44,9 @@ pub(crate) struct PendingWrite<'a> {
     delta: Option<&'a Delta>,
     /// The time at which this node checked its leases and applied the write.
     applied_at: UptimeMs,
+    /// For a commit that is sent again, when it was stored. A plain write since then is not a conflict, even if
+    /// this node has evicted its record.
+    pub(crate) committed_at: Option<UptimeMs>,
     /// Whether any owner is missing the write.
     pub(crate) degraded: bool,
     /// Whether at least one member may have missed the write. Unlike `degraded`, this also counts former
@@ -227,6 +230,7 @@ impl Node {
             conflict,
             is_conflict_known: conflict.is_some_and(|conflict| {
                 self.local.has_version_or_newer(write.key, conflict, self.clock.uptime_ms())
+                    || write.committed_at.is_some_and(|at| self.local.recent.is_overwrite_since(conflict, at))
             }),
             has_leases: match write.is_conditional() {
                 true => self.holds_all_leases(placement, write.key.slot()),
@@ -286,6 +290,7 @@ impl<'a> PendingWrite<'a> {
             key,
             record,
             applied_at,
+            committed_at: None,
             degraded: false,
             missed: false,
             was_unknown: false,

@@ -216,6 +216,35 @@ fn commit_that_waits_for_a_replica_survives_an_overwrite_and_an_eviction() {
     }
 }
 
+/// The replica resumes with a delete that the primary has applied after the commit, and has forgotten since.
+#[test]
+fn commit_that_waits_for_a_paused_replica_survives_a_forgotten_delete() {
+    for seed in seeds() {
+        let (mut cluster, [primary, replica, _]) = (Cluster::new(seed, 3), nodes_by_role());
+        cluster.world.shrink_memory();
+        cluster.start(0..3);
+        let primary = cluster.world.addresses()[primary];
+        cluster.world.pause(replica, true);
+        let increment = cluster.run(async move |_| Box::new(spawn_local(redis(primary, "INCR k0"))));
+        cluster.wait(20);
+        cluster.run(async move |_| drop(spawn_local(redis(primary, "DEL k0"))));
+        // Keep deleting keys that the paused node does not own, to push out the primary's tombstones.
+        let schedule = Schedule { nodes: 3, copies: 2, ..Schedule::default() };
+        let tags = Vec::from_iter((1..100).filter(|key| !schedule.owners(*key).contains(&replica)));
+        cluster.wait(600);
+        cluster.run(async move |_| {
+            let delete = |tag| {
+                format!("DEL{}", String::from_iter((0..150).map(|number| format!(" {{k{tag}}}{number}"))))
+            };
+            let deletes = Vec::from_iter(tags.iter().map(delete));
+            join_all(deletes.iter().map(|command| redis(primary, command))).await
+        });
+        cluster.world.pause(replica, false);
+        let reply = cluster.run(async move |_| increment.await.expect("client should not panic"));
+        assert!(reply.as_deref().is_ok_and(|reply| reply == ":1"), "seed {seed}: wrong reply: {reply:?}");
+    }
+}
+
 #[test]
 fn read_behind_an_undecided_transfer_fails_for_lack_of_a_quorum() {
     for seed in seeds() {
