@@ -25,16 +25,18 @@ const PAUSE_MS: std::ops::Range<u64> = 5..60;
 /// the primary.
 pub(super) type Step = (Operation, Option<i64>);
 
-/// Returns the commands that move `amount` from one account to the next. Some amounts are moved by a script.
+/// Returns the commands that move `amount` from one account to the next.
 pub(crate) fn transfer(from: usize, amount: i64) -> [String; 4] {
     let (debit, credit) = (account(from), account((from + 1) % ACCOUNTS));
-    // The script learns of its second key only at the primary.
+    ["MULTI".into(), format!("DECRBY {debit} {amount}"), format!("INCRBY {credit} {amount}"), "EXEC".into()]
+}
+
+/// Like [`transfer`], but a script credits the amount. It learns of that key only at the primary.
+fn scripted_transfer(from: usize, amount: i64) -> [String; 4] {
     let script = "redis.call('get',ARGV[1])return(redis.call('incrby',ARGV[2],ARGV[3]))";
-    let credit = match amount % 8 {
-        7 => format!("EVAL {script} 0 {debit} {credit} {amount}"),
-        _ => format!("INCRBY {credit} {amount}"),
-    };
-    ["MULTI".into(), format!("DECRBY {debit} {amount}"), credit, "EXEC".into()]
+    let mut commands = transfer(from, amount);
+    commands[2] = format!("EVAL {script} 0 {} {} {amount}", account(from), account((from + 1) % ACCOUNTS));
+    commands
 }
 
 /// Returns the command that reads all accounts.
@@ -56,7 +58,10 @@ impl Workload {
         let mut steps = Vec::new();
         while now_ms() < WORKLOAD_MS {
             if let Some(node) = self.random_node(&mut random) {
-                let transfers = if random.random() { TRANSFERS_PER_PIPELINE } else { 0 };
+                // A script is sent alone. In a pipeline, its request timeout would start only after the earlier commands.
+                let transfers =
+                    [0, 0, 0, 1, TRANSFERS_PER_PIPELINE, TRANSFERS_PER_PIPELINE][random.random_range(0..6)];
+                let transfer = if transfers == 1 { scripted_transfer } else { transfer };
                 let commands = (0..transfers)
                     .map(|_| transfer(random.random_range(0..ACCOUNTS), random.random_range(1..1000)));
                 steps.extend(self.send_transfers(node, commands.flatten().collect()).await);
