@@ -249,12 +249,16 @@ impl Commit {
         if !self.may_be_replaced && placement.is_synced(self.group.slot) {
             return Some(false);
         }
-        let writes = &self.evaluated.writes;
-        let found = fetch::query_all(&self.group.node, writes.iter().map(|write| &write.key)).await;
+        let (node, writes) = (&self.group.node, &self.evaluated.writes);
+        let found = fetch::query_all(node, writes.iter().map(|write| &write.key)).await;
+        // The last member of a ring receives nothing from another primary, so all later writes are its own.
+        let is_alone = placement.ring.members().len() == 1
+            && node.resumed_at() <= self.stored_at
+            && !is_injected("own-overwrite-is-conflict");
         let conflicts = |write: &Write, other: &Record| match other.version() {
             // Under the same primary, a later version is a plain write, which simply overwrites the commit.
             version if version >= write.record.version() => {
-                version != write.record.version() && self.may_be_replaced
+                version != write.record.version() && self.may_be_replaced && !is_alone
             }
             version => {
                 Some(version) > write.base && (write.base.is_some() || matches!(other, Record::Entry(_)))

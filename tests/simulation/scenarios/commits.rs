@@ -216,6 +216,22 @@ fn commit_that_waits_for_a_replica_survives_an_overwrite_and_an_eviction() {
     }
 }
 
+#[test]
+fn commit_of_the_last_member_survives_an_overwrite() {
+    for (seed, overwrite) in seeds().flat_map(|seed| [(seed, "SET k0 5"), (seed, "DEL k0")]) {
+        let owners = Schedule { nodes: 2, copies: 2, ..Schedule::default() }.owners(0);
+        let mut cluster = Cluster::new(seed, 2);
+        cluster.start(0..2);
+        let primary = cluster.world.addresses()[owners[0]];
+        cluster.world.kill(owners[1]);
+        let increment = cluster.run(async move |_| Box::new(spawn_local(redis(primary, "INCR k0"))));
+        cluster.wait(20);
+        cluster.run(async move |_| drop(spawn_local(redis(primary, overwrite))));
+        let reply = cluster.run(async move |_| increment.await.expect("client should not panic"));
+        assert!(reply.as_deref().is_ok_and(|reply| reply == ":1"), "seed {seed}: wrong reply: {reply:?}");
+    }
+}
+
 /// The replica resumes with a delete that the primary has applied after the commit, and has forgotten since.
 #[test]
 fn commit_that_waits_for_a_paused_replica_survives_a_forgotten_delete() {
