@@ -1,4 +1,4 @@
-//! `shoal get`: writes a value to stdout.
+//! `shoal get`: writes a value to stdout. A collection is written as one line of JSON for each page.
 
 use std::io::{self, IsTerminal};
 
@@ -15,8 +15,13 @@ pub(super) struct GetArgs {
 }
 
 pub(super) async fn run(args: &GetArgs) -> Result<(), Failure> {
-    let hit = args.target.client().await?.get(&args.key).await?;
-    let hit = hit.ok_or_else(|| Failure::Refused(format!("{:?} not found", args.key)))?;
+    let (client, not_found) =
+        (args.target.client().await?, || Failure::Refused(format!("{:?} not found", args.key)));
+    let mut hit = client.get(&args.key).await?.ok_or_else(not_found)?;
     output::write(&hit.value).await?;
+    while let Some(offset) = hit.next_offset {
+        hit = client.get_page(&args.key, offset).await?.ok_or_else(not_found)?;
+        output::write([b"\n", &hit.value[..]].concat()).await?;
+    }
     if io::stdout().is_terminal() { output::write("\n").await } else { Ok(()) }
 }

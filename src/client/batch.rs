@@ -54,8 +54,9 @@ struct BatchResponse<'a> {
 #[derive(Deserialize)]
 pub(super) struct JsonResult<'a> {
     status: u16,
-    /// The value as a JSON string, or as a JSON object if the key holds a Redis hash.
+    /// The value as a JSON string, or the first page of a collection.
     value: Option<Value>,
+    next_offset: Option<u32>,
     encoding: Option<&'a str>,
     etag: Option<&'a str>,
     ttl: Option<u64>,
@@ -288,10 +289,16 @@ impl JsonResult<'_> {
                 .decode(text)
                 .map_err(|error| ClientError::Protocol(format!("invalid base64 value in response: {error}")))?
                 .into(),
-            (Some(hash), _) => hash.to_string().into(),
+            (Some(page), _) => page.to_string().into(),
         };
         let ttl = outcome.ttl.map(Duration::from_secs);
-        Ok(Some(Hit { value, content_type: None, ttl, version: outcome.version()? }))
+        Ok(Some(Hit {
+            value,
+            content_type: None,
+            ttl,
+            next_offset: outcome.next_offset,
+            version: outcome.version()?,
+        }))
     }
 
     fn version(self) -> Result<Version> {

@@ -67,6 +67,11 @@ impl Call {
         Call::for_key(Method::GET, key, OCTETS)
     }
 
+    pub(super) fn get_page(key: &str, offset: u32) -> Call {
+        let call = Call::get(key);
+        Call { path: format!("{}?offset={offset}", call.path), ..call }
+    }
+
     pub(super) fn put(key: &str, value: Bytes, options: &WriteOptions) -> Result<Call> {
         let mut call = Call::for_key(Method::PUT, key, JSON);
         if let Some(ttl) = options.ttl {

@@ -113,6 +113,15 @@ impl Client {
         self.call(&Call::get(key)).await?.hit()
     }
 
+    /// Reads the page of a collection that starts at `offset`; see [`Hit::next_offset`]. Pages fit together if
+    /// they have the same version.
+    ///
+    /// # Errors
+    /// See [`ClientError`](super::ClientError).
+    pub async fn get_page(&self, key: &str, offset: u32) -> Result<Option<Hit>> {
+        self.call(&Call::get_page(key, offset)).await?.hit()
+    }
+
     /// Stores a value. The request is sent when the returned [`Put`] is awaited; use its methods to set
     /// options.
     ///

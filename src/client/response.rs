@@ -16,7 +16,7 @@ use super::{ClientError, Result};
 /// A value found in the cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hit {
-    /// The value's bytes.
+    /// The value's bytes. For a hash, list, set or sorted set, this is one page of it as JSON.
     pub value: Bytes,
     /// The media type that the value was stored with. Always `None` in batch results.
     pub content_type: Option<String>,
@@ -24,6 +24,8 @@ pub struct Hit {
     pub version: Version,
     /// The remaining TTL, in whole seconds. `None` if the value does not expire.
     pub ttl: Option<Duration>,
+    /// Where the next page of a large collection starts; see [`Client::get_page`](crate::Client::get_page).
+    pub next_offset: Option<u32>,
 }
 
 /// An opaque version identifier, used in conditional writes. Every write to a key produces a new version.
@@ -146,7 +148,10 @@ impl RawResponse {
             age.parse().ok().map(Duration::from_secs)
         });
         let content_type = response.header(CONTENT_TYPE).map(str::to_string);
-        Ok(Some(Hit { content_type, version: response.version()?, ttl, value: response.body }))
+        let next_offset = response
+            .header(HeaderName::from_static("shoal-next-offset"))
+            .and_then(|offset| offset.parse().ok());
+        Ok(Some(Hit { content_type, next_offset, version: response.version()?, ttl, value: response.body }))
     }
 
     /// Returns the version of the value that was read or written.

@@ -3,11 +3,12 @@
 //! Invariant: a call has as many arguments and keys as its row of the command table requires, and at least
 //! one key. Commands can therefore index them without checks.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use shoal_types::{Database, Key, integer, wire};
+use shoal_types::{Database, Key, Kind, Value, integer, wire};
 use smallvec::SmallVec;
 
 use crate::table::UNKNOWN;
@@ -25,6 +26,28 @@ pub struct Call {
     pub(crate) is_dependent: bool,
     /// The script that runs in place of the command.
     pub(crate) script: Option<Arc<Invocation>>,
+    /// The copies that stand in for keys of other slots, by index into `keys`.
+    operands: Option<Arc<BTreeMap<usize, Operand>>>,
+}
+
+/// A copy of a key's value, or `None` if the key does not exist.
+pub type Operand = Option<(Kind, Value)>;
+
+/// What a script learns about a key by a command, and so may base a later write on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Usage {
+    /// The command only reads or changes the TTL.
+    Ttl,
+    /// It adds to a counter, and returns the sum.
+    Increment,
+    /// It sets the members that it names, and returns no value.
+    Update,
+    /// It removes the members that it names.
+    Removal,
+    /// It returns a page of members, which is no snapshot in Redis either.
+    Scan,
+    /// Anything else.
+    Inspection,
 }
 
 /// An argument of a command. Between nodes, it is sent without a copy.
@@ -39,6 +62,7 @@ struct Unchecked {
     arguments: Vec<Argument>,
     is_dependent: bool,
     script: Option<Arc<Invocation>>,
+    operands: Option<Arc<BTreeMap<usize, Operand>>>,
 }
 
 impl Call {
@@ -52,8 +76,15 @@ impl Call {
         arguments: impl Iterator<Item = Bytes>,
     ) -> Result<Call, Error> {
         let arguments = arguments.map(Argument).collect();
-        let mut call = Call { spec, keys: SmallVec::new(), arguments, is_dependent: false, script: None };
-        for index in spec.keys.indexes(call.len()) {
+        let mut call = Call {
+            spec,
+            keys: SmallVec::new(),
+            arguments,
+            is_dependent: false,
+            script: None,
+            operands: None,
+        };
+        for index in spec.keys.indexes(call.len(), |index| call.get(index)) {
             let database = match (spec.name, index) {
                 ("copy", 2) => CopyOptions::of(&call)?.database.unwrap_or(database),
                 _ => database,
@@ -70,7 +101,8 @@ impl Call {
     pub fn new(name: &str, key: Key, arguments: impl IntoIterator<Item = Bytes>) -> Call {
         let spec = Spec::find(name).expect("command should exist");
         let arguments = std::iter::once(Bytes::new()).chain(arguments).map(Argument).collect();
-        let call = Call { spec, keys: [key].into(), arguments, is_dependent: false, script: None };
+        let call =
+            Call { spec, keys: [key].into(), arguments, is_dependent: false, script: None, operands: None };
         call.checked().expect("arguments should match the command")
     }
 
@@ -88,9 +120,31 @@ impl Call {
         Call { is_dependent: true, ..self }
     }
 
+    /// The keys that are not in the slot of the first one.
+    pub fn foreign_keys(&self) -> impl Iterator<Item = &Key> {
+        self.keys.iter().filter(|key| key.slot() != self.key().slot())
+    }
+
+    /// Makes a command with [`Flags::COMBINES`] fit in one slot. `operands` has a copy of each of its
+    /// [`Call::foreign_keys`].
+    #[must_use]
+    pub fn with_operands(mut self, operands: impl IntoIterator<Item = Operand>) -> Call {
+        let first = self.key().clone();
+        let foreign = self.keys.iter_mut().enumerate().filter(|(_, key)| key.slot() != first.slot());
+        let indexes = foreign.map(|(index, key)| {
+            *key = first.clone();
+            index
+        });
+        self.operands = Some(Arc::new(indexes.zip(operands).collect()));
+        self
+    }
+
     fn checked(self) -> Result<Call, Error> {
         let is_complete = accepts_arity(self.spec.arity, self.len())
-            && self.keys.len() == self.spec.keys.indexes(self.len()).len();
+            && self.keys.len() == self.spec.keys.indexes(self.len(), |index| self.get(index)).count();
+        if let Some(index) = self.spec.keys.count.filter(|index| is_complete && self.keys.len() < *index) {
+            return Err(self.invalid_key_count(index));
+        }
         match self.keys.len() {
             0 if is_complete => Err(self.unknown_subcommand()),
             1.. if is_complete || *self.spec == UNKNOWN => Ok(self),
@@ -104,6 +158,16 @@ impl Call {
         &self.keys
     }
 
+    /// The keys that the command may change.
+    #[must_use]
+    pub fn written_keys(&self) -> &[Key] {
+        match self.spec.flags {
+            flags if !flags.contains(Flags::WRITE) => &[],
+            flags if flags.contains(Flags::COMBINES) => &self.keys[..1],
+            _ => &self.keys[usize::from(self.spec.name == "copy")..],
+        }
+    }
+
     /// What the command does with these arguments.
     #[must_use]
     pub fn flags(&self) -> Flags {
@@ -114,17 +178,24 @@ impl Call {
         }
     }
 
-    /// Whether the command only reads or changes a TTL.
+    /// How the command uses its keys.
     #[must_use]
-    pub fn is_about_ttl(&self) -> bool {
-        expiry::COMMANDS.contains(self.spec)
-    }
-
-    /// Whether the command adds to a counter. Adding zero is a way to read one, and does not count.
-    #[must_use]
-    pub fn is_increment(&self) -> bool {
-        ["incr", "decr"].iter().any(|verb| self.spec.name.contains(verb))
-            && string::float(self.get(self.len() - 1)) != Some(0.0)
+    pub fn usage(&self) -> Usage {
+        let step = || string::float(self.get(if self.spec.name == "zincrby" { 2 } else { self.len() - 1 }));
+        match self.spec.name {
+            _ if expiry::COMMANDS.contains(self.spec) => Usage::Ttl,
+            "hscan" | "sscan" | "zscan" => Usage::Scan,
+            "hdel" | "srem" | "zrem" | "zremrangebyscore" => Usage::Removal,
+            "hset" | "hmset" | "sadd" | "lpush" | "rpush" => Usage::Update,
+            "zadd" if !self.from(2).take(4).any(|option| option.eq_ignore_ascii_case(b"incr")) => {
+                Usage::Update
+            }
+            // Adding zero is a way to read a counter.
+            name if (name.contains("incr") || name.contains("decr")) && step() != Some(0.0) => {
+                Usage::Increment
+            }
+            _ => Usage::Inspection,
+        }
     }
 
     /// The first key.
@@ -144,7 +215,7 @@ impl Call {
     }
 
     /// The arguments from `first` on.
-    pub(crate) fn from(&self, first: usize) -> impl ExactSizeIterator<Item = &Bytes> {
+    pub(crate) fn from(&self, first: usize) -> impl ExactSizeIterator<Item = &Bytes> + DoubleEndedIterator {
         (first..self.len()).map(|index| self.get(index))
     }
 
@@ -155,6 +226,36 @@ impl Call {
 
     pub(crate) fn integer(&self, index: usize) -> Result<i64, Error> {
         integer(self.get(index)).ok_or(Error::NOT_INTEGER)
+    }
+
+    /// Parses an integer of at least `min`. Anything else fails with `message`.
+    pub(crate) fn at_least(&self, index: usize, min: i64, message: &'static str) -> Result<usize, Error> {
+        integer(self.get(index))
+            .filter(|number| *number >= min)
+            .map(|number| number as usize)
+            .ok_or(Error::new(message))
+    }
+
+    /// Returns whether the argument at `index` is the second of two keywords.
+    pub(crate) fn choice(&self, index: usize, keywords: [&str; 2]) -> Result<bool, Error> {
+        let position =
+            keywords.iter().position(|keyword| self.get(index).eq_ignore_ascii_case(keyword.as_bytes()));
+        Ok(position.ok_or(Error::SYNTAX)? == 1)
+    }
+
+    /// The copy that stands in for key number `index`, if there is one.
+    pub(crate) fn operand(&self, index: usize) -> Option<&Operand> {
+        self.operands.as_ref()?.get(&index)
+    }
+
+    fn invalid_key_count(&self, index: usize) -> Error {
+        match (self.spec.name, integer(self.get(index))) {
+            ("sintercard", Some(1..)) => Error::new("Number of keys can't be greater than number of args"),
+            (_, Some(1..)) => Error::SYNTAX,
+            ("sintercard" | "lmpop" | "zmpop", _) => Error::new("numkeys should be greater than 0"),
+            (_, None) => Error::NOT_INTEGER,
+            (name, _) => Error::new(format!("at least 1 input key is needed for '{name}' command")),
+        }
     }
 
     pub(crate) fn wrong_arity(&self) -> Error {
@@ -169,8 +270,10 @@ impl Call {
 impl TryFrom<Unchecked> for Call {
     type Error = Error;
 
-    fn try_from(Unchecked { spec, keys, arguments, is_dependent, script }: Unchecked) -> Result<Call, Error> {
-        Call { spec, keys, arguments, is_dependent, script }.checked()
+    fn try_from(
+        Unchecked { spec, keys, arguments, is_dependent, script, operands }: Unchecked,
+    ) -> Result<Call, Error> {
+        Call { spec, keys, arguments, is_dependent, script, operands }.checked()
     }
 }
 

@@ -1,10 +1,9 @@
 //! Commands for keys of any type.
 
-use bytes::Bytes;
-use shoal_types::{Database, Entry, Kind};
+use shoal_types::{Database, Entry, Kind, Value};
 
 use crate::table::commands;
-use crate::{Call, Error, Reply, Txn};
+use crate::{Call, Error, Page, Reply, Txn};
 
 commands! {
     "del"       -2 [WRITE DELETE]  ALL    del;
@@ -18,7 +17,9 @@ commands! {
     "object"    -2 [READ]          SECOND object;
     "memory"    -2 [READ]          SECOND memory;
     "metadata"   2 [READ INTERNAL] FIRST  metadata;
-    "take"       2 [READ WRITE DATA INTERNAL] FIRST take;
+    "page"       3 [READ DATA INTERNAL]       FIRST page;
+    "export"     2 [READ DATA INTERNAL]       FIRST export;
+    "take"       2 [READ WRITE DATA INTERNAL] FIRST |txn, call| export(txn, call).inspect(|_| _ = txn.delete(call.key()));
 }
 
 /// The memory that the store needs for an entry besides its key and value, before the allocator rounds it up.
@@ -48,11 +49,34 @@ fn rename(txn: &mut Txn, call: &Call, replaces: bool) -> Result<bool, Error> {
     Ok(txn.delete(source))
 }
 
-/// Deletes a key of any type, and returns its metadata and its encoded value.
-fn take(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let taken = vec![metadata(txn, call)?, txn.get(call.key()).map(|entry| entry.value.clone()).into()];
-    txn.delete(call.key());
-    Ok(Reply::Array(taken))
+/// Returns the metadata and the encoded value of a key of any type; see [`Reply::into_entry`].
+fn export(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    let value = txn.get(call.key()).map(|entry| entry.value.clone());
+    if let Some(Value::Tree(tree)) = &value {
+        txn.spend(tree.packed_bytes())?;
+    }
+    Ok(Reply::Array(vec![metadata(txn, call)?, value.map(Value::into_bytes).into()]))
+}
+
+impl Reply {
+    /// Returns the entry in the reply to `export` or `take`, or `None` if the key did not exist.
+    #[must_use]
+    pub fn into_entry(self) -> Option<Entry> {
+        let Reply::Array(parts) = self else { return None };
+        let Ok([Reply::Metadata(entry), Reply::Bulk(value)]) = <[Reply; 2]>::try_from(parts) else {
+            return None;
+        };
+        Some(Entry { value: value.into(), ..*entry })
+    }
+}
+
+/// `page key offset`: returns an encoded [`Page`] of a collection, or all of a string.
+fn page(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    let offset = call.at_least(2, 0, "offset is out of range")?;
+    let page = txn
+        .get(call.key())
+        .map(|entry| entry.string().cloned().unwrap_or_else(|| Page::encode(entry, offset)));
+    txn.spend(page.as_ref().map_or(0, |page| page.len())).map(|()| page.into())
 }
 
 /// The options of `COPY source destination [DB number] [REPLACE]`.
@@ -102,13 +126,24 @@ fn copy(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
 
 /// Commands cannot see access times or frequencies, so `IDLETIME` and `FREQ` are always 0.
 fn object(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let describe: fn(Kind) -> Reply = match (&*call.keyword(1), call.len()) {
-        ("encoding", 3) => |kind| Reply::bulk(if kind == Kind::String { "raw" } else { "listpack" }),
+    let describe: fn(&Entry) -> Reply = match (&*call.keyword(1), call.len()) {
+        ("encoding", 3) => |entry| Reply::bulk(encoding(entry)),
         ("refcount", 3) => |_| Reply::Integer(1),
         ("idletime" | "freq", 3) => |_| Reply::Integer(0),
         _ => return Err(call.unknown_subcommand()),
     };
-    Ok(txn.get(call.key()).map_or(Reply::Null, |entry| describe(entry.kind)))
+    Ok(txn.get(call.key()).map_or(Reply::Null, describe))
+}
+
+/// The name of the closest encoding in Redis.
+fn encoding(entry: &Entry) -> &'static str {
+    match (entry.kind, &entry.value) {
+        (Kind::String, _) => "raw",
+        (_, Value::Flat(_)) => "listpack",
+        (Kind::List, _) => "quicklist",
+        (Kind::SortedSet, _) => "skiplist",
+        (Kind::Hash | Kind::Set, _) => "hashtable",
+    }
 }
 
 /// `MEMORY USAGE key [SAMPLES count]`: the bytes that one replica takes.
@@ -121,14 +156,16 @@ fn memory(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
             return Err(Error::SYNTAX);
         }
     }
-    let bytes = |entry: &Entry| ENTRY_OVERHEAD_BYTES + call.key().as_bytes().len() + entry.value.len();
+    let value_bytes =
+        |value: &Value| if let Value::Tree(tree) = value { tree.memory_bytes() } else { value.len() };
+    let bytes =
+        |entry: &Entry| ENTRY_OVERHEAD_BYTES + call.key().as_bytes().len() + value_bytes(&entry.value);
     Ok(txn.get(call.key()).map_or(Reply::Null, |entry| Reply::count(bytes(entry))))
 }
 
 /// Returns a key's version, TTL and types, for `WATCH` and for HTTP responses.
 fn metadata(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let without_value = |entry: &Entry| Box::new(Entry { value: Bytes::new(), ..entry.clone() });
-    Ok(txn.get(call.key()).map(without_value).map_or(Reply::Null, Reply::Metadata))
+    Ok(txn.get(call.key()).map_or(Reply::Null, |entry| Reply::Metadata(entry.without_value().into())))
 }
 
 #[cfg(test)]

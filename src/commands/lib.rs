@@ -15,22 +15,28 @@
 #![forbid(unsafe_code)]
 
 mod call;
+mod collection;
 mod expiry;
-pub mod hash;
+mod hash;
 mod key;
+mod list;
+mod page;
 mod program;
 mod reply;
 mod script;
+mod set;
 mod string;
 mod table;
 #[cfg(test)]
 mod testing;
 mod txn;
+mod zset;
 
-pub use self::call::{Argument, Call};
+pub use self::call::{Argument, Call, Operand, Usage};
 pub use self::key::CopyOptions;
+pub use self::page::Page;
 pub use self::program::{Abort, Program, Replies, RunScript};
-pub use self::reply::{Error, Reply, ReplySize, excerpt};
+pub use self::reply::{Error, Layout, Reply, ReplySize, excerpt, format_double};
 pub use self::script::{Invocation, Rights};
 pub use self::table::{Flags, KeyPositions, Spec, accepts_arity};
 pub use self::txn::{Context, Txn, Write};

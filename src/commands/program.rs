@@ -253,7 +253,9 @@ mod tests {
     #[test]
     fn work_that_the_request_does_not_bound_needs_an_allowance() {
         let (mut keyspace, long) = (Keyspace::default(), "a".repeat(9000));
-        keyspace.expect(&format!("SET text {long} => OK\nHSET hash {long} v => 1\nHSET tiny f v => 1"));
+        keyspace.expect(&format!(
+            "SET text {long} => OK\nHSET hash {long} v => 1\nHSET tiny f v => 1\nSADD set {long} => 1"
+        ));
         keyspace.allowance = Some(2000);
         assert!(
             keyspace
@@ -266,9 +268,10 @@ mod tests {
             "GETRANGE text 0 4000",
             "COPY text new",
             "RENAME text new",
-            "HEXISTS hash f",
-            "HSET hash f v",
-            "HDEL hash f",
+            "HGETALL hash",
+            "SUNION set set",
+            "SDIFFSTORE new set",
+            "SPOP set",
             "HRANDFIELD tiny -100",
             &format!("HSCAN tiny 0 MATCH {}", "*".repeat(2000)),
         ] {

@@ -31,12 +31,46 @@ pub enum Reply {
     ArrayHeader(usize),
     /// Interleaved keys and values: a flat array in RESP2.
     Map(#[serde(deserialize_with = "nested")] Vec<Reply>),
-    /// Interleaved fields and values: a flat array in RESP2, and an array of pairs in RESP3.
-    Pairs(#[serde(deserialize_with = "nested")] Vec<Reply>),
+    /// A [`packed`](shoal_types::packed) list of bulk strings. It takes a fraction of the memory of an array, and
+    /// counts as one bulk string.
+    Packed(Layout, #[serde(with = "wire::value")] Bytes),
+    /// A floating-point number: a bulk string in RESP2.
+    Double(f64),
     /// An entry without its value. Only internal commands return it.
     Metadata(Box<Entry>),
     /// The result of a script, already encoded in its client's protocol. It counts as a bulk string.
     Encoded(#[serde(with = "wire::value")] Bytes),
+}
+
+/// How the strings of [`Reply::Packed`] are grouped in RESP3. In RESP2, all but the last are a flat array.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Layout {
+    /// An array.
+    Array,
+    /// A set.
+    Set,
+    /// A map.
+    Map,
+    /// An array of pairs.
+    Pairs,
+    /// An array of pairs whose second parts are doubles.
+    Scores,
+    /// Like `Scores`, with pairs in RESP2 too.
+    NestedScores,
+}
+
+impl Layout {
+    /// Whether every two strings form an array of their own.
+    #[must_use]
+    pub fn is_nested(self, is_resp3: bool) -> bool {
+        self == Layout::NestedScores || is_resp3 && matches!(self, Layout::Pairs | Layout::Scores)
+    }
+
+    /// Whether every second string is a double.
+    #[must_use]
+    pub fn has_doubles(self, is_resp3: bool) -> bool {
+        is_resp3 && matches!(self, Layout::Scores | Layout::NestedScores)
+    }
 }
 
 /// The space that replies take in a message between nodes, and in memory.
@@ -93,8 +127,8 @@ impl Reply {
     /// Calls `visit` on each bulk string, in order.
     pub fn for_each_value(&mut self, visit: &mut impl FnMut(&mut Bytes)) {
         match self {
-            Reply::Bulk(value) | Reply::Encoded(value) => visit(value),
-            Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) => {
+            Reply::Bulk(value) | Reply::Encoded(value) | Reply::Packed(_, value) => visit(value),
+            Reply::Array(all) | Reply::Map(all) => {
                 all.iter_mut().for_each(|element| element.for_each_value(visit));
             }
             _ => {}
@@ -132,12 +166,15 @@ impl ReplySize {
             }
             Reply::Error(error) => self.overhead_bytes += error.code.len() + error.message.len() + 8,
             Reply::Metadata(_) => self.overhead_bytes += ReplySize::METADATA_BYTES,
-            Reply::Bulk(value) | Reply::Encoded(value) => self.value_bytes += value.len(),
-            Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) => {
+            Reply::Bulk(value) | Reply::Encoded(value) | Reply::Packed(_, value) => {
+                self.value_bytes += value.len()
+            }
+            Reply::Array(all) | Reply::Map(all) => {
                 self.heap_bytes += size_of_val(&all[..]);
                 all.iter().for_each(|one| self.add(one));
             }
-            Reply::Integer(_) | Reply::ArrayHeader(_) | Reply::Null | Reply::NullArray => {}
+            Reply::Integer(_) | Reply::Double(_) | Reply::ArrayHeader(_) | Reply::Null | Reply::NullArray => {
+            }
         }
     }
 }
@@ -255,6 +292,19 @@ impl From<KeyError> for Error {
             KeyError::TooLong { .. } => Error::too_large(error.to_string()),
             KeyError::Empty | KeyError::Reserved => Error::unsupported(error.to_string()),
         }
+    }
+}
+
+/// Formats a number as Redis 7.2 does: with the fewest digits that identify it.
+#[must_use]
+pub fn format_double(number: f64) -> String {
+    match number.abs() {
+        size if size.fract() == 0.0 && size <= (i64::MAX / 2) as f64 => {
+            itoa::Buffer::new().format(number as i64).into()
+        }
+        1e-6..1e17 => number.to_string(),
+        1.0.. => format!("{number:e}").replace('e', "e+"),
+        _ => format!("{number:e}"),
     }
 }
 

@@ -37,23 +37,23 @@ commands! {
 pub(crate) const NOT_FLOAT: Error = Error::from_static("ERR", "value is not a valid float");
 
 fn get(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    Ok(txn.value(call.key(), Kind::String)?.cloned().into())
+    Ok(txn.string(call.key())?.cloned().into())
 }
 
 /// `MGET` returns nil rather than an error for a key of another type.
 fn mget(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let value = |key| txn.value(key, Kind::String).unwrap_or_default().cloned().into();
+    let value = |key| txn.string(key).unwrap_or_default().cloned().into();
     Ok(Reply::Array(call.keys().iter().map(value).collect()))
 }
 
 fn length(txn: &Txn, key: &Key) -> Result<usize, Error> {
-    Ok(txn.value(key, Kind::String)?.map_or(0, Bytes::len))
+    Ok(txn.string(key)?.map_or(0, Bytes::len))
 }
 
 /// Both offsets are inclusive, and negative offsets count from the end.
 fn getrange(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
     let (first, last) = (call.integer(2)?, call.integer(3)?);
-    let value = txn.value(call.key(), Kind::String)?.cloned().unwrap_or_default();
+    let value = txn.string(call.key())?.cloned().unwrap_or_default();
     let offset = |end: i64| if end < 0 { (value.len() as i64 + end).max(0) } else { end } as usize;
     let range = offset(first)..offset(last).saturating_add(1).min(value.len());
     let is_empty = range.is_empty() || first < 0 && last < first;
@@ -133,7 +133,7 @@ fn set(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
         None => true,
         Some(Guard::Absent) => txn.get(key).is_none(),
         Some(Guard::Present) => txn.get(key).is_some(),
-        Some(Guard::Equals(expected)) => txn.value(key, Kind::String)? == Some(expected),
+        Some(Guard::Equals(expected)) => txn.string(key)? == Some(expected),
     };
     if is_allowed {
         store(txn, key, call.get(2), expiry)?;
@@ -171,7 +171,10 @@ impl Call {
 }
 
 fn store(txn: &mut Txn, key: &Key, value: &Bytes, expiry: Option<Expiry>) -> Result<(), Error> {
-    txn.insert(key, Entry { value: value.clone(), expiry, ..Entry::empty(Kind::String, Version::new(0, 0)) })
+    txn.insert(
+        key,
+        Entry { value: value.clone().into(), expiry, ..Entry::empty(Kind::String, Version::new(0, 0)) },
+    )
 }
 
 fn setex(txn: &mut Txn, call: &Call, unit: Unit) -> Result<Reply, Error> {
@@ -191,7 +194,7 @@ fn set_pairs(txn: &mut Txn, call: &Call) -> Result<(), Error> {
         return Err(call.wrong_arity());
     }
     let values = || call.from(2).step_by(2);
-    values().try_for_each(|value| txn.check_length(value.len()))?;
+    values().try_for_each(|value| txn.check_length(Kind::String, value.len()))?;
     call.keys().iter().zip(values()).try_for_each(|(key, value)| store(txn, key, value, None))
 }
 
@@ -222,12 +225,12 @@ fn getex(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
 }
 
 fn delifeq(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    Ok((txn.value(call.key(), Kind::String)? == Some(call.get(2)) && txn.delete(call.key())).into())
+    Ok((txn.string(call.key())? == Some(call.get(2)) && txn.delete(call.key())).into())
 }
 
 fn append(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
     let end = length(txn, call.key())?;
-    txn.splice(call.key(), Kind::String, [Splice::new(end..end, call.get(2).clone())]).map(Reply::count)
+    txn.splice(call.key(), Splice::new(end..end, call.get(2).clone())).map(Reply::count)
 }
 
 fn setrange(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
@@ -237,12 +240,12 @@ fn setrange(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
         return Ok(Reply::count(old_length));
     }
     let end = offset.saturating_add(bytes.len());
-    txn.check_length(end)?;
-    txn.splice(call.key(), Kind::String, [Splice::new(offset..end, bytes.clone())]).map(Reply::count)
+    txn.check_length(Kind::String, end)?;
+    txn.splice(call.key(), Splice::new(offset..end, bytes.clone())).map(Reply::count)
 }
 
 pub(crate) fn add(txn: &mut Txn, key: &Key, step: i64) -> Result<Reply, Error> {
-    let old = txn.value(key, Kind::String)?.map_or(Some(0), |digits| integer(digits));
+    let old = txn.string(key)?.map_or(Some(0), |digits| integer(digits));
     let (sum, digits) = integer_sum(old.ok_or(Error::NOT_INTEGER)?, step)?;
     txn.update(key, digits).map(|()| Reply::Integer(sum))
 }
@@ -252,7 +255,7 @@ fn decrby(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
 }
 
 fn incrbyfloat(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let old = txn.value(call.key(), Kind::String)?.map_or(Some(0.0), |digits| float(digits));
+    let old = txn.string(call.key())?.map_or(Some(0.0), |digits| float(digits));
     let sum = float_sum(old.ok_or(NOT_FLOAT)?, float(call.get(2)).ok_or(NOT_FLOAT)?)?;
     txn.update(call.key(), sum.clone()).map(|()| Reply::Bulk(sum))
 }

@@ -1,10 +1,13 @@
 //! The command table. Its rows are in the files of the data types.
 
 use std::fmt;
+use std::iter::{Chain, StepBy};
+use std::ops::Range;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use shoal_types::integer;
 
-use crate::{Call, Error, Reply, Txn, expiry, hash, key, script, string};
+use crate::{Call, Error, Reply, Txn, expiry, hash, key, list, script, set, string, zset};
 
 /// A row of the command table.
 pub struct Spec {
@@ -36,9 +39,18 @@ pub(crate) use commands;
 impl Spec {
     /// Returns all rows, including those with [`Flags::INTERNAL`].
     pub fn all() -> impl Iterator<Item = &'static Spec> {
-        [string::COMMANDS, expiry::COMMANDS, key::COMMANDS, hash::COMMANDS, script::COMMANDS]
-            .into_iter()
-            .flatten()
+        [
+            string::COMMANDS,
+            expiry::COMMANDS,
+            key::COMMANDS,
+            hash::COMMANDS,
+            set::COMMANDS,
+            zset::COMMANDS,
+            list::COMMANDS,
+            script::COMMANDS,
+        ]
+        .into_iter()
+        .flatten()
     }
 
     /// Looks up a command by its lowercase name.
@@ -71,6 +83,8 @@ impl Flags {
     pub const DATA: Flags = Flags(8);
     /// The command is only for shoal's own use. Clients cannot call it.
     pub const INTERNAL: Flags = Flags(16);
+    /// The command only reads its keys after the first, so it can run on copies; see [`Call::with_operands`].
+    pub const COMBINES: Flags = Flags(32);
 
     /// Returns the union of two sets of flags.
     #[must_use]
@@ -85,30 +99,47 @@ impl Flags {
     }
 }
 
-/// The positions of a command's keys, as in `COMMAND INFO`: first key, last key (-1 for the last argument),
-/// and step.
+/// The positions of a command's keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KeyPositions(pub [i64; 3]);
+pub struct KeyPositions {
+    /// As in `COMMAND INFO`: first key, last key (-1 for the last argument), and step.
+    pub fixed: [i64; 3],
+    /// The argument that says how many further keys follow it.
+    pub count: Option<usize>,
+}
 
 impl KeyPositions {
     /// No keys.
-    pub const NONE: KeyPositions = KeyPositions([0, 0, 0]);
+    pub const NONE: KeyPositions = KeyPositions { fixed: [0, 0, 0], count: None };
     /// The first argument.
-    pub const FIRST: KeyPositions = KeyPositions([1, 1, 1]);
+    pub const FIRST: KeyPositions = KeyPositions { fixed: [1, 1, 1], count: None };
     /// The argument after a subcommand.
-    pub const SECOND: KeyPositions = KeyPositions([2, 2, 1]);
+    pub const SECOND: KeyPositions = KeyPositions { fixed: [2, 2, 1], count: None };
     /// A source and a destination.
-    pub const TWO: KeyPositions = KeyPositions([1, 2, 1]);
+    pub const TWO: KeyPositions = KeyPositions { fixed: [1, 2, 1], count: None };
     /// Every argument.
-    pub const ALL: KeyPositions = KeyPositions([1, -1, 1]);
+    pub const ALL: KeyPositions = KeyPositions { fixed: [1, -1, 1], count: None };
     /// The first of each pair of arguments.
-    pub const PAIRS: KeyPositions = KeyPositions([1, -1, 2]);
+    pub const PAIRS: KeyPositions = KeyPositions { fixed: [1, -1, 2], count: None };
+    /// The number of keys, and the keys.
+    pub const COUNTED: KeyPositions = KeyPositions { count: Some(1), ..KeyPositions::NONE };
+    /// A destination, the number of sources, and the sources.
+    pub const STORE: KeyPositions = KeyPositions { count: Some(2), ..KeyPositions::FIRST };
 
-    /// Returns the indexes of the keys in a command that has `length` arguments, including its name.
-    pub fn indexes(self, length: usize) -> impl ExactSizeIterator<Item = usize> {
-        let [first, last, step] = self.0;
+    /// Returns the indexes of the keys in a command that has `length` arguments, including its name. An invalid
+    /// number of keys counts as zero.
+    pub fn indexes<'a>(
+        self,
+        length: usize,
+        argument: impl FnOnce(usize) -> &'a [u8],
+    ) -> Chain<StepBy<Range<usize>>, Range<usize>> {
+        let [first, last, step] = self.fixed;
         let end = usize::try_from(last).map_or(length, |last| length.min(last + 1));
-        (first.max(1) as usize..end).step_by(step.max(1) as usize)
+        let counted = self.count.and_then(|index| {
+            let count = usize::try_from(integer(argument(index))?).ok()?;
+            (index + count < length).then_some(index + 1..index + 1 + count)
+        });
+        (first.max(1) as usize..end).step_by(step.max(1) as usize).chain(counted.unwrap_or_default())
     }
 }
 
@@ -174,8 +205,9 @@ mod tests {
 
     #[test]
     fn key_positions_stop_at_the_last_argument() {
-        let indexes = |keys: KeyPositions, length| keys.indexes(length).collect::<Vec<_>>();
+        let indexes = |keys: KeyPositions, length| keys.indexes(length, |_| b"2").collect::<Vec<_>>();
         assert_eq!(indexes(KeyPositions::PAIRS, 5), [1, 3]);
+        assert_eq!([4, 6].map(|length| indexes(KeyPositions::STORE, length)), [vec![1], vec![1, 3, 4]]);
         assert_eq!(indexes(KeyPositions::TWO, 5), [1, 2]);
         assert!(indexes(KeyPositions::SECOND, 2).is_empty() && indexes(KeyPositions::NONE, 2).is_empty());
     }

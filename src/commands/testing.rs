@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use shoal_types::{Database, Key, Record, Splice, UnixMs, UptimeMs, Version};
+use shoal_types::{Database, Key, Record, UnixMs, UptimeMs, Value, Version, packed};
 
 use crate::{Abort, Call, Context, Error, Program, Replies, Reply, Spec, Txn, Write};
 
@@ -26,7 +26,9 @@ pub(crate) fn call(line: &str) -> Result<Call, Error> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let spec = Spec::find(&words[0].to_ascii_lowercase()).unwrap();
     let argument = |index: usize| match words[index] {
-        name if spec.keys.indexes(words.len()).any(|key| key == index) => key(name).as_bytes().to_vec(),
+        name if spec.keys.indexes(words.len(), |index| words[index].as_bytes()).any(|key| key == index) => {
+            key(name).as_bytes().to_vec()
+        }
         word => word.replace("''", "").into_bytes(),
     };
     Call::parse(spec, Database::default(), (1..words.len()).map(argument).map(Bytes::from))
@@ -46,14 +48,17 @@ impl Keyspace {
     pub(crate) fn expect(&mut self, table: &str) {
         for line in table.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let (command, expected) = line.split_once(" => ").unwrap();
-            let reply = call(command).map_or_else(Reply::Error, |call| {
-                self.run(&Program::new(call, WALL).unwrap()).unwrap().remove(0)
-            });
-            let reply = format(&reply);
+            let reply = self.reply(command);
             let is_match =
                 expected.strip_suffix('…').map_or(reply == expected, |start| reply.starts_with(start));
             assert!(is_match, "{command}: expected {expected}, got {reply}");
         }
+    }
+
+    /// Runs a command and returns its reply as it is written in a table.
+    pub(crate) fn reply(&mut self, line: &str) -> String {
+        let run = |call| self.run(&Program::new(call, WALL).unwrap()).unwrap().remove(0);
+        format(&call(line).map_or_else(Reply::Error, run))
     }
 
     /// Runs a command and returns its writes.
@@ -80,13 +85,12 @@ impl Keyspace {
         self.last_writes = txn.finish().0;
         assert!(self.last_writes.is_empty() || !matches!(replies[..], [Reply::Error(_)]));
         for Write { key, record, delta, .. } in &self.last_writes {
-            let value = |record: Option<Record>| match record {
+            let before = match self.records.insert(key.clone(), record.clone()) {
                 Some(Record::Entry(entry)) => entry.value,
-                _ => Bytes::new(),
+                _ => Value::default(),
             };
-            let before = value(self.records.insert(key.clone(), record.clone()));
-            if let Some(delta) = delta {
-                assert_eq!(Splice::apply_all(&delta.splices, before), value(Some(record.clone())));
+            if let (Some(delta), Record::Entry(entry)) = (delta, record) {
+                assert_eq!(delta.apply(entry.kind, before, value_bytes_max).as_ref(), Some(&entry.value));
             }
         }
         Ok(replies)
@@ -100,7 +104,9 @@ fn format(reply: &Reply) -> String {
         Reply::Integer(number) => number.to_string(),
         Reply::Bulk(value) => format!("\"{}\"", value.escape_ascii()),
         Reply::Null => "nil".into(),
-        Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) => {
+        Reply::Double(number) => crate::format_double(*number),
+        Reply::Packed(_, strings) => format(&Reply::Array(packed::iter(strings).map(Reply::bulk).collect())),
+        Reply::Array(all) | Reply::Map(all) => {
             format!("[{}]", all.iter().map(format).collect::<Vec<_>>().join(" "))
         }
         other => format!("{other:?}"),

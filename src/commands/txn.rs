@@ -8,8 +8,8 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 use shoal_types::{
-    ContentType, Delta, Entry, Expiry, Key, Kind, NewValue, Record, Splice, Tombstone, UnixMs, UptimeMs,
-    Version, splitmix,
+    ContentType, Delta, Entry, Expiry, Key, Kind, NewValue, Record, Sequence, Splice, Tombstone, UnixMs,
+    UptimeMs, Value, Version, splitmix,
 };
 use smallvec::SmallVec;
 
@@ -18,7 +18,7 @@ use crate::{Abort, Call, Error, Flags, Reply, ReplySize};
 /// A value of at most this size is replicated whole, because a delta would save little.
 const WHOLE_BYTES_MAX: usize = 512;
 /// A value with more changes than this is replicated whole.
-const SPLICES_MAX: usize = 1024;
+const SPLICES_MAX: usize = 16_384;
 /// The limit on everything but values in a commit or a reply, each of which must fit in one frame.
 const OVERHEAD_BYTES_MAX: usize = 2 << 20;
 /// The limit on [`Txn::work_bytes`]. A `Txn` does not yield, so this bounds how long it blocks its slot.
@@ -87,6 +87,19 @@ pub struct Write {
     pub base: Option<Version>,
     /// A shorter way to send the value. If it is set, the value's buffer holds nothing else.
     pub delta: Option<Delta>,
+}
+
+impl Write {
+    /// The memory that the value takes in addition to the one that it replaces, roughly, in bytes.
+    #[must_use]
+    pub fn new_bytes(&self) -> usize {
+        match (&self.delta, &self.record) {
+            (Some(delta), Record::Entry(entry)) if delta.splices.is_empty() || entry.kind != Kind::String => {
+                delta.value_bytes()
+            }
+            _ => self.record.value_bytes(),
+        }
+    }
 }
 
 impl Txn {
@@ -212,7 +225,10 @@ impl Txn {
                 continue;
             };
             let record = entry.map_or(Record::Tombstone(Tombstone::for_delete(version)), Record::Entry);
-            let is_shorter = |delta: &Delta| delta.value_bytes() + WHOLE_BYTES_MAX < record.value_bytes();
+            let is_shorter = |delta: &Delta| {
+                delta.value_bytes() + SPLICE_BYTES * delta.splices.len() + WHOLE_BYTES_MAX
+                    < record.value_bytes()
+            };
             writes.push(Write { key, delta: delta.filter(is_shorter), record, base });
         }
         (writes, reads)
@@ -235,7 +251,7 @@ impl Txn {
     }
 
     fn check_work(&self) -> Result<(), Abort> {
-        let bytes_max = WORK_BYTES_MAX.max(self.context.total_bytes_max);
+        let bytes_max = WORK_BYTES_MAX.max(self.context.value_bytes_max.saturating_mul(8));
         if self.work_bytes > bytes_max {
             return Err(Abort::TooLarge(format!(
                 "the commands on one slot copy or search more than {bytes_max} bytes"
@@ -265,23 +281,20 @@ impl Txn {
         self.returned.value_bytes - before
     }
 
-    /// The total length of the values that `call` may return parts of.
+    /// The total length of the strings that `call` may return parts of.
     pub(crate) fn stored_bytes(&self, call: &Call) -> usize {
         let keys = if call.flags().contains(Flags::DATA) { call.keys() } else { &[] };
-        keys.iter().filter_map(|key| self.get(key)).map(|entry| entry.value.len()).sum()
+        keys.iter().filter_map(|key| self.get(key)?.string()).map(Bytes::len).sum()
     }
 
-    /// Returns a key's value, or `WRONGTYPE` if it is of another kind.
-    pub(crate) fn value(&self, key: &Key, kind: Kind) -> Result<Option<&Bytes>, Error> {
-        match self.get(key) {
-            Some(entry) if entry.kind != kind => Err(Error::WRONG_TYPE),
-            entry => Ok(entry.map(|entry| &entry.value)),
-        }
+    /// Returns a key's value, or `WRONGTYPE` if it is not a string.
+    pub(crate) fn string(&self, key: &Key) -> Result<Option<&Bytes>, Error> {
+        self.get(key).map(|entry| entry.string().ok_or(Error::WRONG_TYPE)).transpose()
     }
 
     /// Replaces a key's entry, whose version is ignored. An expired entry deletes the key.
     pub(crate) fn insert(&mut self, key: &Key, entry: Entry) -> Result<(), Error> {
-        self.check_length(entry.value.len())?;
+        self.check_length(entry.kind, entry.value.len())?;
         if entry.is_expired(self.now()) {
             self.delete(key);
         } else {
@@ -293,28 +306,50 @@ impl Txn {
     /// Replaces a string, and keeps its TTL and content type.
     pub(crate) fn update(&mut self, key: &Key, value: Bytes) -> Result<(), Error> {
         let entry = self.get(key).cloned().unwrap_or_else(|| Entry::empty(Kind::String, self.id));
-        self.insert(key, Entry { value, ..entry })
+        self.insert(key, Entry { value: value.into(), ..entry })
     }
 
-    /// Changes parts of a value, which is created if it does not exist. Returns the new length.
-    pub(crate) fn splice(
+    /// Changes a part of a string, which is created if it does not exist. Returns the new length.
+    pub(crate) fn splice(&mut self, key: &Key, splice: Splice) -> Result<usize, Error> {
+        let (before, id) = (self.string(key)?, self.id);
+        let length = splice.length_after(before.map_or(0, Bytes::len));
+        self.check_length(Kind::String, length)?;
+        self.spend(before.map_or(length, |before| splice.cost(before)))?;
+        self.change(key, |row| {
+            let entry = row.entry.get_or_insert_with(|| Entry::empty(Kind::String, id));
+            entry.value = splice.apply(std::mem::take(&mut entry.value).into_bytes()).into();
+            row.track([splice]);
+        });
+        Ok(length)
+    }
+
+    /// Stores what `splices` have made of a key's collection, and keeps its TTL. An empty one deletes the key.
+    pub(crate) fn edit(
         &mut self,
         key: &Key,
         kind: Kind,
-        splices: impl AsRef<[Splice]>,
-    ) -> Result<usize, Error> {
-        let (splices, id) = (splices.as_ref(), self.id);
-        let before = self.value(key, kind)?.map_or(0, Bytes::len);
-        let length = splices.iter().fold(before, |length, splice| splice.length_after(length));
-        self.check_length(length)?;
-        self.spend(self.get(key).map_or(length, |entry| Splice::cost(splices, &entry.value, length)))?;
+        result: Sequence,
+        splices: Vec<Splice>,
+    ) -> Result<(), Error> {
+        if result.is_empty() {
+            return self.replace(key, kind, result);
+        }
+        self.check_length(kind, result.packed_bytes())?;
+        let id = self.id;
         self.change(key, |row| {
-            let entry = row.entry.get_or_insert_with(|| Entry::empty(kind, id));
-            entry.value = Splice::apply_all(splices, std::mem::take(&mut entry.value));
-            row.delta.take_if(|delta| length <= WHOLE_BYTES_MAX || delta.splices.len() > SPLICES_MAX);
-            row.delta.iter_mut().for_each(|delta| delta.splices.extend_from_slice(splices));
+            row.entry.get_or_insert_with(|| Entry::empty(kind, id)).value = result.into();
+            row.track(splices);
         });
-        Ok(length)
+        Ok(())
+    }
+
+    /// Replaces a key with a new collection. An empty one deletes the key.
+    pub(crate) fn replace(&mut self, key: &Key, kind: Kind, elements: Sequence) -> Result<(), Error> {
+        if elements.is_empty() {
+            self.delete(key);
+            return Ok(());
+        }
+        self.insert(key, Entry { value: Value::from(elements), ..Entry::empty(kind, self.id) })
     }
 
     /// Replaces the expiry of a key that exists. An expiry in the past deletes the key.
@@ -326,12 +361,21 @@ impl Txn {
         }
     }
 
-    pub(crate) fn check_length(&self, bytes: usize) -> Result<(), Error> {
+    pub(crate) fn check_length(&self, kind: Kind, bytes: usize) -> Result<(), Error> {
         match self.context.value_bytes_max {
             bytes_max if bytes <= bytes_max => Ok(()),
             bytes_max => Err(Error::too_large(format!(
-                "string exceeds maximum allowed size of {bytes_max} bytes (--max-value-size)"
+                "{} exceeds maximum allowed size of {bytes_max} bytes (--max-value-size)",
+                kind.name()
             ))),
+        }
+    }
+
+    /// Checks the size of a reply before it is built.
+    pub(crate) fn check_reply(&self, bytes: usize) -> Result<(), Error> {
+        match self.context.total_bytes_max {
+            bytes_max if bytes <= bytes_max => Ok(()),
+            bytes_max => Err(Error::too_large(format!("reply exceeds {bytes_max} bytes; read it in parts"))),
         }
     }
 
@@ -367,6 +411,17 @@ impl Row {
         Row { key, base, version: base, entry, changed_by: None, delta }
     }
 
+    /// Adds to the delta, unless the value is better replicated whole.
+    fn track(&mut self, splices: impl IntoIterator<Item = Splice>) {
+        let length = self.entry.as_ref().map_or(0, |entry| entry.value.len());
+        if let Some(delta) = &mut self.delta {
+            delta.splices.extend(splices);
+        }
+        self.delta.take_if(|delta| {
+            length <= WHOLE_BYTES_MAX || delta.splices.len() > SPLICES_MAX.min(length / (4 * SPLICE_BYTES))
+        });
+    }
+
     /// An upper bound on the space that the row takes in a commit.
     fn size(&self) -> ReplySize {
         if self.changed_by.is_none() {
@@ -397,6 +452,7 @@ mod tests {
     fn small_change_to_a_large_value_is_a_small_delta() {
         let mut keyspace = Keyspace::default();
         keyspace.expect(&format!("HSET hash a 1 long {} z 2 => 3", "v".repeat(2000)));
+        (0..300).for_each(|number| keyspace.expect(&format!("ZADD zset 1 m{number} => 1")));
         for line in [
             "SETRANGE text 2000 x",
             "APPEND text y",
@@ -405,6 +461,8 @@ mod tests {
             "HSET hash z 22 a 11 new 3",
             "HINCRBY hash a 1",
             "HDEL hash z a",
+            "ZADD zset 5 m7",
+            "ZPOPMIN zset",
         ] {
             let bytes = keyspace.writes(line)[0].delta.as_ref().map(shoal_types::Delta::value_bytes);
             assert!(bytes.is_some_and(|bytes| bytes < 40), "{line}: {bytes:?}");

@@ -88,7 +88,7 @@ impl Edge {
         };
         let found = self.node.read_locally(&operation, started, is_final)?;
         self.record_operation(&operation, Ok((&found, Route::Local)), self.node.clock.now().since(started));
-        Some(if let Outcome::Hit(entry) = found { Some(entry.value) } else { None })
+        Some(if let Outcome::Hit(entry) = found { Some(entry.value.into_bytes()) } else { None })
     }
 
     /// Executes a batch of operations. `started` is the batch's arrival time, and `read` is the memory budget

@@ -15,7 +15,7 @@ use super::protocols::Protocols;
 /// The protocol name in the `Upgrade` header. Two nodes can connect only if they use the same name, so
 /// changing it breaks rolling upgrades. For a backward-compatible change, add a version to [`Protocols`]
 /// instead.
-pub const PROTOCOL: &str = "shoal-link/12";
+pub const PROTOCOL: &str = "shoal-link/13";
 /// The prefix shared by all versions of the protocol name.
 pub const PROTOCOL_FAMILY: &str = "shoal-link/";
 /// The path of the upgrade request.

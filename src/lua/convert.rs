@@ -4,7 +4,8 @@
 //! Invariant: a conversion never calls a metamethod, and a status or an error never contains a line break.
 
 use mlua::{Table, Value};
-use shoal_commands::{Error, Reply};
+use shoal_commands::{Error, Layout, Reply, format_double};
+use shoal_types::packed;
 
 use crate::budget::{Budget, DEPTH_MAX};
 use crate::vm::Vm;
@@ -24,20 +25,41 @@ pub(crate) fn to_lua(vm: &Vm, reply: &Reply, is_resp3: bool) -> mlua::Result<Val
         Reply::Integer(number) => Ok(Value::Number(*number as f64)),
         Reply::Bulk(value) => string(value),
         Reply::Text(text) => string(text.as_bytes()),
-        Reply::Map(all) if is_resp3 => {
-            let map = lua.create_table()?;
-            all.chunks_exact(2).try_for_each(|pair| map.raw_set(convert(&pair[0])?, convert(&pair[1])?))?;
-            tagged("map", Value::Table(map))
-        }
-        Reply::Pairs(all) if is_resp3 => {
-            to_lua(vm, &Reply::Array(all.chunks(2).map(|pair| Reply::Array(pair.into())).collect()), true)
-        }
-        Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) => {
+        Reply::Double(number) if is_resp3 => tagged("double", Value::Number(*number)),
+        Reply::Double(number) => string(format_double(*number).as_bytes()),
+        Reply::Packed(layout, strings) => unpack(vm, *layout, strings, is_resp3).map(Value::Table),
+        Reply::Array(all) | Reply::Map(all) => {
             let list = lua.create_table_with_capacity(all.len(), 0)?;
             (1..).zip(all).try_for_each(|(index, element)| list.raw_set(index, convert(element)?))?;
             Ok(Value::Table(list))
         }
         _ => Ok(if is_resp3 { Value::Nil } else { Value::Boolean(false) }),
+    }
+}
+
+fn unpack(vm: &Vm, layout: Layout, strings: &[u8], is_resp3: bool) -> mlua::Result<Table> {
+    let (lua, table, mut strings) = (&vm.lua, vm.lua.create_table()?, packed::iter(strings));
+    while let Some(first) = strings.next() {
+        vm.budget.check()?;
+        let mut second = || match strings.next().unwrap_or_default() {
+            digits if layout.has_doubles(is_resp3) => {
+                to_lua(vm, &Reply::Double(line(digits).parse().unwrap_or_default()), true)
+            }
+            string => lua.create_string(string).map(Value::String),
+        };
+        match (layout, Value::String(lua.create_string(first)?)) {
+            (Layout::Set, member) if is_resp3 => table.raw_set(member, true)?,
+            (Layout::Map, field) if is_resp3 => table.raw_set(field, second()?)?,
+            (_, first) if layout.is_nested(is_resp3) => {
+                table.raw_push(lua.create_sequence_from([first, second()?])?)?
+            }
+            (_, string) => table.raw_push(string)?,
+        }
+    }
+    match layout {
+        Layout::Set if is_resp3 => lua.create_table_from([("set", table)]),
+        Layout::Map if is_resp3 => lua.create_table_from([("map", table)]),
+        _ => Ok(table),
     }
 }
 

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use super::error::unexpected;
 use super::members::{mtu_check, udp_check};
 use super::message::{PeekResponse, Reply, Request};
+use super::replicas::read_repair::Query;
 use super::{Endpoints, Node, NodeError, Readiness};
 use crate::gossip::{Member, Status};
 use crate::link::LinkError;
@@ -103,7 +104,7 @@ impl Node {
     pub async fn locate(&self, key: &Key) -> Location {
         let (placement, deadline) = (self.ownership.placement_full(), self.deadline());
         let (ring, owners) = (placement.ring.fingerprint(), placement.owners(key.slot()).collect());
-        let responses = self.peek_all(ring, owners, (key, false), deadline).await;
+        let responses = self.peek_all(ring, owners, Query::metadata(key), deadline).await;
         let has_entry = |peeked: PeekResponse| matches!(peeked.record, Some(Record::Entry(_)));
         let owners =
             responses.into_iter().map(|(owner, peeked)| (owner, peeked.ok().map(has_entry))).collect();

@@ -8,7 +8,6 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
@@ -24,7 +23,7 @@ use crate::runtime::{Account, AccountRules, MemoryBudget, Overdraft, SMALL_VALUE
 use crate::store::{Change, Current, Evicted, Lookup, Put, Source, Store, StoreConfig, StoreError, Summary};
 use crate::telemetry::{Limit, Metrics};
 use crate::types::{
-    Cause, Clock, Entry, Key, Moment, NodeId, Record, Slot, SlotSet, Splice, Tombstone, UnixMs, UptimeMs,
+    Cause, Clock, Entry, Key, Moment, NodeId, Record, Slot, SlotSet, Tombstone, UnixMs, UptimeMs, Value,
     Version, is_injected,
 };
 
@@ -178,7 +177,11 @@ impl Local {
         let delayed_since = is_delayed.then(|| assigned_at.into());
         let (key, record, condition) = match operation {
             Operation::Get(key) => {
-                return Ok(Applied { outcome: self.lookup(key, now), record: None, was_unknown: false });
+                return Ok(Applied {
+                    outcome: self.lookup(key, now).first_page(),
+                    record: None,
+                    was_unknown: false,
+                });
             }
             Operation::Put(key, new, condition) => {
                 (key, Record::Entry(new.clone().into_entry(version, now)), condition)
@@ -299,22 +302,19 @@ impl Local {
         let held =
             if let Some(Record::Entry(held)) = self.store.peek(&item.key, now) { Some(held) } else { None };
         let base = match (delta.base, held) {
-            (None, _) => Bytes::new(),
+            // An earlier attempt has stored it.
+            (_, Some(held)) if held.version == entry.version => {
+                entry.value = held.value;
+                return true;
+            }
+            (None, _) => Value::default(),
             (Some(base), Some(Entry { version, value, .. })) if version == base => value,
             (Some(_), held) if is_injected("delta-without-base") => {
                 held.map(|held| held.value).unwrap_or_default()
             }
             (Some(_), _) => return false,
         };
-        // Check the size first, because a short splice can ask for any amount of padding.
-        let fits = |length: usize, splice: &Splice| {
-            Some(splice.length_after(length)).filter(|length| *length <= self.store.value_bytes_max())
-        };
-        let is_valid = delta.splices.iter().try_fold(base.len(), fits).is_some();
-        if is_valid {
-            entry.value = Splice::apply_all(&delta.splices, base);
-        }
-        is_valid
+        delta.apply(entry.kind, base, self.store.value_bytes_max()).map(|value| entry.value = value).is_some()
     }
 
     /// Stores a record received from another node, unless the store has a newer one.

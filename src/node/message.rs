@@ -18,7 +18,7 @@ pub use super::members::message::{Admission, JoinResult};
 pub use super::members::reachability::Unreachable;
 pub use super::repair::low_water::LowWaterMarks;
 pub use super::repair::transfer::Offered;
-pub use super::replicas::message::{Item, Knowledge, Origin, PeekResponse, ReplicaAck, ReplicaState};
+pub use super::replicas::message::{Item, Knowledge, Omit, Origin, PeekResponse, ReplicaAck, ReplicaState};
 pub use super::request::message::{FlushRound, RequestContext};
 use super::request::operation::{Operation, Outcome};
 pub use super::scripts::cache::{Script, ScriptRequest};
@@ -53,6 +53,8 @@ pub enum Request {
         ring: Fingerprint,
         /// Whether the read is on behalf of a client. If so, it counts as a use of the key for LRU eviction.
         is_use: bool,
+        /// When the receiver may leave out a large collection.
+        omit: Omit,
     },
     /// Requests a lease from the receiver. Sent on every heartbeat; see `SyncState`.
     ///

@@ -34,8 +34,8 @@ impl Service for Node {
             }
             Request::Scripts(request) => Reply::Scripts(self.script_cache.handle(request)),
             Request::Totals(slots) => scan::totals(self, &slots),
-            Request::Peek { key, ring, is_use } => {
-                Reply::Peeked(Box::new(self.peek_locally(&key, ring, is_use)))
+            Request::Peek { key, ring, is_use, omit } => {
+                Reply::Peeked(Box::new(self.peek_locally(&key, ring, is_use, &omit)))
             }
             Request::HasSpace(key, value_bytes) => match self.local.store.has_space_for(&key, value_bytes) {
                 true => Reply::Ack,

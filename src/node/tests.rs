@@ -66,7 +66,7 @@ fn key(number: usize, bytes: usize) -> Key {
 fn entry(version: Version, type_bytes: Option<usize>, value: Bytes) -> Record {
     let content_type = type_bytes.map(|bytes| ContentType::parse("t".repeat(bytes)).unwrap());
     let expiry = Some(Expiry { at: UptimeMs::NEVER, unix_time: Some(UnixMs::NEVER) });
-    Record::Entry(Entry { value, kind: Kind::String, content_type, version, expiry })
+    Record::Entry(Entry { value: value.into(), kind: Kind::String, content_type, version, expiry })
 }
 
 /// Generates small, large and maximum lengths.
@@ -199,7 +199,7 @@ fn written_in_batches(records: &[(Key, Record)], frame_limit: usize) -> Vec<Oper
     let operation = |(key, record): &(Key, Record)| match record.clone() {
         Record::Entry(Entry { value, content_type, .. }) => Operation::Put(
             key.clone(),
-            NewValue { content_type, ..NewValue::string(value, None) },
+            NewValue { content_type, ..NewValue::string(value.into_bytes(), None) },
             Condition::Versions(vec![record.version()]),
         ),
         Record::Tombstone(_) => Operation::Delete(key.clone(), Condition::Always),

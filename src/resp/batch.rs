@@ -273,7 +273,7 @@ pub(super) fn may_have_written(operation: &Operation, result: &Result<Replies, N
 fn replies(operation: &Operation, done: Result<Done, NodeError>) -> Result<Replies, NodeError> {
     Ok(smallvec![match done.map(|done| done.outcome) {
         Ok(Outcome::Ran { replies, .. }) => return Ok(replies),
-        Ok(Outcome::Hit(Entry { value, kind: Kind::String, .. })) => Reply::Bulk(value),
+        Ok(Outcome::Hit(Entry { value, kind: Kind::String, .. })) => Reply::Bulk(value.into_bytes()),
         Ok(Outcome::Hit(_)) => Reply::Error(Error::WRONG_TYPE),
         Ok(Outcome::Miss(_) | Outcome::Gone) => Reply::Null,
         Ok(Outcome::Stored { .. }) => Reply::OK,

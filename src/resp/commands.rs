@@ -5,6 +5,7 @@
 //! no I/O. Invariant: a plan is returned only if the client is authorized for every operation in it.
 
 pub(super) mod cluster;
+mod cross_slot;
 mod data;
 pub(super) mod info;
 mod keyspace;
@@ -246,19 +247,8 @@ const OTHER_COMMANDS: &[Spec] = table! {
 };
 
 /// Redis features that shoal does not support. Each entry lists the feature's most common commands.
-const UNSUPPORTED: [(&str, &str); 10] = [
-    (
-        "lists",
-        "lpush rpush lpushx rpushx lpop rpop blpop brpop llen lrange lindex lset lrem ltrim linsert lpos lmove blmove rpoplpush brpoplpush lmpop blmpop",
-    ),
-    (
-        "sets",
-        "sadd srem smembers sismember smismember scard spop srandmember smove sscan sunion sinter sdiff sunionstore sinterstore sdiffstore sintercard",
-    ),
-    (
-        "sorted sets",
-        "zadd zrem zcard zcount zscore zincrby zrank zrevrank zrange zrevrange zrangebyscore zrevrangebyscore zremrangebyscore zremrangebyrank zpopmin zpopmax bzpopmin bzpopmax zscan zmpop bzmpop zmscore zrandmember zlexcount zrangebylex zrevrangebylex zremrangebylex zrangestore zdiff zdiffstore zinter zintercard zinterstore zunion zunionstore",
-    ),
+const UNSUPPORTED: [(&str, &str); 8] = [
+    ("blocking commands", "blpop brpop blmove brpoplpush blmpop bzpopmin bzpopmax bzmpop"),
     (
         "streams",
         "xadd xread xreadgroup xrange xrevrange xlen xdel xtrim xack xgroup xinfo xpending xclaim xautoclaim xsetid xdelex xackdel",
@@ -294,7 +284,7 @@ pub(super) fn execution_bytes(session: &Session<'_>, spec: Option<&Spec>, comman
     match spec {
         Some(Spec { name: "exec", .. }) => OPERATION_OVERHEAD_BYTES + session.transaction.execution_bytes(),
         Some(spec) if spec.name.starts_with("eval") => OPERATION_OVERHEAD_BYTES * command.len(),
-        _ => OPERATION_OVERHEAD_BYTES * (1 + spec.map_or(0, |spec| spec.keys.indexes(command.len()).count())),
+        _ => OPERATION_OVERHEAD_BYTES * (1 + spec.map_or(0, |spec| spec.key_indexes(command).count())),
     }
 }
 
@@ -345,7 +335,7 @@ fn validate(
         // whole transaction. If the check ran only at `EXEC`, the other commands would still execute.
         if session.transaction.is_open() && spec.keys != KeyPositions::NONE {
             let right = if spec.class == Class::Write { Right::Write } else { Right::Read };
-            let mut names = spec.keys.indexes(command.len()).map(|index| command.get(index));
+            let mut names = spec.key_indexes(command).map(|index| command.get(index));
             names
                 .try_for_each(|name| requester.principal.check_name(right, name))
                 .map_err(|denial| requester.deny(&denial))?;
@@ -383,6 +373,11 @@ impl Spec {
     /// come first in the table and most comparisons fail on the length check.
     pub(super) fn find(name: &[u8]) -> Option<&'static Spec> {
         TABLE.iter().find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
+    }
+
+    /// The indexes of the arguments of `command` that are keys.
+    fn key_indexes(&self, command: &Command) -> impl Iterator<Item = usize> + use<> {
+        self.keys.indexes(command.len(), |index| command.get(index))
     }
 
     pub(super) fn name(&self) -> &'static str {

@@ -6,22 +6,22 @@
 //!    and sends each command to its owner.
 //!
 //! Invariant: in a stepwise run, a key that the script has read is changed only if no other client has changed it
-//! since, apart from [counters](Seen::tolerates). A lock or a limit on that key is therefore never granted twice.
+//! since, apart from [blind updates](Seen::tolerates). A lock or a limit on that key is therefore never granted twice.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout_at};
 
 use super::batch::{Batch, Executed, check_results, may_have_written};
-use super::commands::transaction::{WATCH_OVERHEAD_BYTES, unchanged_since, version};
-use super::commands::{self, Finish, Operations, Plan};
+use super::commands::transaction::{WATCH_OVERHEAD_BYTES, Watched, unchanged_since, version};
+use super::commands::{self, Finish, Job, Operations, Plan};
 use super::error::{CommandResult, ErrorExt};
 use super::parser::Command;
 use super::requester::Requester;
 use super::session::Session;
 use super::{Port, Shared};
-use crate::commands::{Call, Error, Flags, Invocation, Program, Reply};
+use crate::commands::{Call, Error, Flags, Invocation, Program, Reply, Usage};
 use crate::edge::Caller;
 use crate::lua::{Execution, Request, Step, TIME_MAX};
 use crate::node::scripts::cache::{self, Script};
@@ -189,21 +189,36 @@ struct Stepwise<'a> {
 struct Seen {
     /// The version that the key has if only the script has changed it since.
     version: Option<Version>,
+    is_updated: bool,
     is_incremented: bool,
-    /// Whether the script has used the value for anything but increments.
+    is_scanned: bool,
     is_inspected: bool,
 }
 
 impl Seen {
-    fn note(&mut self, call: &Call) {
-        self.is_incremented |= call.is_increment();
-        self.is_inspected |= !call.is_increment() && !call.is_about_ttl();
+    fn note(&mut self, usage: Usage) {
+        match usage {
+            Usage::Ttl => {}
+            Usage::Update | Usage::Removal => self.is_updated = true,
+            Usage::Increment => (self.is_updated, self.is_incremented) = (true, true),
+            Usage::Scan => self.is_scanned = true,
+            Usage::Inspection => self.is_inspected = true,
+        }
     }
 
-    /// Whether `call` may run although another client has changed the key. Increments commute, and refusing the
-    /// `EXPIRE` after one would leave a counter that never expires.
-    fn tolerates(&self, call: &Call) -> bool {
-        self.is_incremented && (call.is_about_ttl() || call.is_increment() && !self.is_inspected)
+    /// Whether a command may run although another client has changed the key: it cannot be writing back what the
+    /// script has read. Refusing the `EXPIRE` after an update would leave a key that never expires.
+    fn tolerates(&self, usage: Usage) -> bool {
+        let is_blind = self.is_updated && !self.is_scanned && !self.is_inspected;
+        match usage {
+            Usage::Ttl => self.is_updated,
+            Usage::Increment => is_blind,
+            Usage::Update => is_blind && !self.is_incremented,
+            Usage::Removal => {
+                (self.is_updated || self.is_scanned) && !self.is_inspected && !self.is_incremented
+            }
+            Usage::Scan | Usage::Inspection => false,
+        }
     }
 }
 
@@ -251,43 +266,61 @@ impl Stepwise<'_> {
                 match self.execute(&call, operations, finish).await {
                     Err(error)
                         if error == CONFLICT
-                            && self.seen.get(&call.keys()[0]).is_some_and(|seen| seen.tolerates(&call)) =>
+                            && self
+                                .seen
+                                .get(&call.keys()[0])
+                                .is_some_and(|seen| seen.tolerates(call.usage())) =>
                     {
                         self.has_written = true;
                         let program = Program::new(call, requester.edge.node.clock.wall())?;
-                        commands::first(&mut requester.execute(vec![program.into()]).await?.into_iter())
+                        requester.execute_one(program.into()).await
                     }
                     result => result,
                 }
             }
-            (Ok(Plan::Sequential(job)), call) => {
-                match (spec.map_or("", commands::Spec::name), call.as_ref().map_or(&[][..], Call::keys)) {
-                    // A job cannot check versions.
-                    ("rename" | "copy", [_, destination]) if self.seen.contains_key(destination) => {
-                        return Err(Program::CROSS_SLOT);
-                    }
-                    ("rename" | "renamenx", [source, _]) if self.seen.contains_key(source) => {
-                        return Err(Program::CROSS_SLOT);
-                    }
-                    ("flushdb" | "flushall", _) => self.seen.clear(),
-                    _ => {}
-                }
-                self.has_written |= spec.is_some_and(commands::Spec::is_write);
-                let reply = match job.await {
-                    Err(error) if error == Error::NO_SUCH_KEY => return Ok(Reply::Error(error)),
-                    result => result?,
-                };
-                // The job's own writes are not a conflict. `COPY` does not write its source.
-                if let Some(call) = call.filter(|_| reply != false.into()) {
-                    let sources = usize::from(spec.is_some_and(|spec| spec.name() == "copy"));
-                    call.keys()[sources..].iter().for_each(|key| _ = self.seen.remove(key));
-                }
-                Ok(reply)
-            }
+            (Ok(Plan::Sequential(job)), call) => self.run_job(spec, job, call.as_ref()).await,
             (Ok(Plan::Reply(reply)), _) => Ok(reply),
             (Err(error), _) => Ok(Reply::Error(error)),
             (Ok(_), _) => Err(Error::new("internal error: unexpected plan")),
         }
+    }
+
+    /// Runs a command that takes several steps, and therefore cannot check versions.
+    async fn run_job(
+        &mut self,
+        spec: Option<&commands::Spec>,
+        job: Job,
+        call: Option<&Call>,
+    ) -> CommandResult {
+        let (name, written) =
+            (spec.map_or("", commands::Spec::name), call.map_or(&[][..], Call::written_keys));
+        let replaced = match name {
+            "msetnx" => &[],
+            "renamenx" => &written[..1],
+            _ => written,
+        };
+        if replaced.iter().any(|key| self.seen.contains_key(key)) {
+            return Err(Program::CROSS_SLOT);
+        }
+        if name.starts_with("flush") {
+            self.seen.clear();
+        }
+        // Versions from before the read can only cause a needless conflict, but never hide one.
+        if let Some(call) = call.filter(|call| call.flags().contains(Flags::COMBINES)) {
+            for (key, version) in Watched::read(&self.eval.requester, call.keys().into()).await?.versions {
+                self.seen_bytes += key.as_bytes().len() + WATCH_OVERHEAD_BYTES;
+                self.seen.entry(key).or_insert(Seen { version, ..Seen::default() }).note(Usage::Inspection);
+            }
+        }
+        self.has_written |= spec.is_some_and(commands::Spec::is_write);
+        let reply = match job.await {
+            Err(error) if matches!(&*error.code, "ERR" | "WRONGTYPE") => Reply::Error(error),
+            result => result?,
+        };
+        // The job's own writes are not a conflict.
+        let own = if reply == true.into() { written } else { replaced };
+        own.iter().for_each(|key| _ = self.seen.remove(key));
+        Ok(reply)
     }
 
     /// Executes the operations of `call`. Each slot's program checks the versions that the script has seen, and
@@ -297,13 +330,16 @@ impl Stepwise<'_> {
         let (wall, flags) = (edge.node.clock.wall(), call.flags());
         let (mut batch, mut slots, mut tracked) = (Batch::default(), BTreeMap::new(), Vec::new());
         operations.into_iter().for_each(|operation| _ = batch.push_by_slot(&mut slots, operation, wall));
+        let written: HashSet<&Key> = call.written_keys().iter().collect();
         for key in call.keys() {
-            let (index, seen) = (slots[&key.slot()], self.seen.get(key));
-            if !flags.contains(if seen.is_some() { Flags::WRITE } else { Flags::READ }) {
+            let (index, seen, is_written) = (slots[&key.slot()], self.seen.get(key), written.contains(key));
+            // A command that reads all members supersedes what a scan has shown.
+            let is_reread = |seen: &Seen| flags.contains(Flags::COMBINES) && !seen.is_inspected;
+            if !seen.map_or(flags.contains(Flags::READ), |seen| is_written || is_reread(seen)) {
                 continue;
             }
             let program = batch.program_mut(index, wall);
-            if let Some(seen) = seen.filter(|_| !is_injected("script-writes-blindly")) {
+            if let Some(seen) = seen.filter(|_| is_written && !is_injected("script-writes-blindly")) {
                 program.watch(key.clone(), unchanged_since(seen.version));
             }
             tracked.push((key, index, program.calls().len()));
@@ -327,7 +363,7 @@ impl Stepwise<'_> {
             seen.version = results[index].iter().find_map(|replies| version(replies.get(at)?));
         }
         for key in call.keys() {
-            self.seen.get_mut(key).into_iter().for_each(|seen| seen.note(call));
+            self.seen.get_mut(key).into_iter().for_each(|seen| seen.note(call.usage()));
         }
         self.reply_memory = memory;
         Ok(batch.reply(edge, &mut results, 0..batch.pushed(), finish).unwrap_or_else(Reply::Error))

@@ -28,7 +28,7 @@ use super::commands::{Finish, Job, Operations, Plan, first};
 use super::error::{CANCELED, CommandResult, ErrorExt};
 use super::eval::Route;
 use super::requester::{OPERATIONS_MAX, Requester};
-use crate::commands::{Call, Error, Flags, Program, Replies, Reply, ReplySize};
+use crate::commands::{Call, Error, Program, Replies, Reply, ReplySize};
 use crate::node::{NodeError, Operation};
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 use crate::types::{Key, Slot, UnixMs};
@@ -168,8 +168,11 @@ impl Exec {
             _ if self.watched.is_empty() || !operation.is_write() => {}
             None => self.note_write(operation.key())?,
             Some(program) => {
-                let calls = program.calls().iter().filter(|call| call.flags().contains(Flags::WRITE));
-                calls.flat_map(Call::keys).try_for_each(|key| self.note_write(key))?;
+                program
+                    .calls()
+                    .iter()
+                    .flat_map(Call::written_keys)
+                    .try_for_each(|key| self.note_write(key))?;
             }
         }
         let (wall, is_write, part) = (self.wall, operation.is_write(), self.part());

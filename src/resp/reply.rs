@@ -7,9 +7,11 @@ use std::collections::VecDeque;
 use std::io::IoSlice;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use smallvec::SmallVec;
 
-use crate::commands::Reply;
+use crate::commands::{Layout, Reply, format_double};
 use crate::runtime::SMALL_VALUE_BYTES;
+use crate::types::packed;
 
 /// The protocol version of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,14 +31,44 @@ pub(super) struct Output {
     tail: BytesMut,
 }
 
+/// The parts of a reply that have yet to be encoded, innermost last.
+pub(super) type Remainder<'a> = SmallVec<[Elements<'a>; 2]>;
+
+pub(super) enum Elements<'a> {
+    Replies(&'a [Reply]),
+    /// The layout, the whole packed list, and the rest of it.
+    Packed(Layout, &'a Bytes, &'a [u8]),
+}
+
 impl Output {
-    pub(super) fn push(&mut self, reply: &Reply, resp_version: RespVersion) {
-        self.begin(reply, resp_version).iter().for_each(|element| self.push(element, resp_version));
+    /// Encodes the next element of an array or map.
+    pub(super) fn resume(&mut self, remainder: &mut Remainder<'_>, resp_version: RespVersion) {
+        let is_resp3 = resp_version == RespVersion::Resp3;
+        match remainder.last_mut() {
+            Some(Elements::Replies(rest @ [_, ..])) => {
+                let nested = rest.split_off_first().and_then(|next| self.begin(next, resp_version));
+                remainder.extend(nested);
+            }
+            Some(Elements::Packed(layout, whole, rest @ [_, ..])) => {
+                let is_pair = layout.is_nested(is_resp3);
+                if is_pair {
+                    self.number(b'*', 2);
+                }
+                for index in 0..=usize::from(is_pair) {
+                    let (string, after) = packed::split_first(rest).unwrap_or_default();
+                    *rest = after;
+                    match index {
+                        1 if layout.has_doubles(is_resp3) => self.line(b',', string),
+                        _ => self.bulk(string, whole),
+                    }
+                }
+            }
+            _ => _ = remainder.pop(),
+        }
     }
 
-    /// Encodes a reply. For an array or map, encodes only the header and returns the elements for the caller
-    /// to encode.
-    pub(super) fn begin<'a>(&mut self, reply: &'a Reply, resp_version: RespVersion) -> &'a [Reply] {
+    /// Encodes a reply. For an array or map, encodes only the header and returns the elements for `resume`.
+    pub(super) fn begin<'a>(&mut self, reply: &'a Reply, resp_version: RespVersion) -> Option<Elements<'a>> {
         match (reply, resp_version) {
             (Reply::Status(status), _) => self.line(b'+', status.as_bytes()),
             // Replace line breaks with spaces. An error may quote client input, and a line break would end
@@ -45,12 +77,11 @@ impl Output {
                 self.line(b'-', error.to_string().replace(['\r', '\n'], " ").as_bytes());
             }
             (Reply::Integer(number), _) => self.number(b':', *number),
-            (Reply::Bulk(value), _) if value.len() > SMALL_VALUE_BYTES => {
-                self.number(b'$', value.len());
-                self.parts.extend([self.tail.split().freeze(), value.clone()]);
-                self.tail.put_slice(b"\r\n");
+            (Reply::Double(number), RespVersion::Resp2) => {
+                self.string(b'$', format_double(*number).as_bytes())
             }
-            (Reply::Bulk(value), _) => self.string(b'$', value),
+            (Reply::Double(number), RespVersion::Resp3) => self.line(b',', format_double(*number).as_bytes()),
+            (Reply::Bulk(value), _) => self.bulk(value, value),
             (Reply::Encoded(bytes), _) if bytes.len() > SMALL_VALUE_BYTES => {
                 self.parts.extend([self.tail.split().freeze(), bytes.clone()]);
             }
@@ -62,15 +93,29 @@ impl Output {
             (Reply::NullArray, RespVersion::Resp2) => self.number(b'*', -1),
             (Reply::ArrayHeader(length), _) => self.number(b'*', *length),
             (Reply::Map(elements), RespVersion::Resp3) => self.number(b'%', elements.len() / 2),
-            (Reply::Pairs(elements), RespVersion::Resp3) => {
-                self.number(b'*', elements.len() / 2);
-                elements.chunks(2).for_each(|pair| self.push(&Reply::Array(pair.into()), resp_version));
-                return &[];
+            (Reply::Array(all) | Reply::Map(all), _) => self.number(b'*', all.len()),
+            (Reply::Packed(layout, strings), _) => {
+                let (count, is_resp3) = (packed::iter(strings).count(), resp_version == RespVersion::Resp3);
+                match layout {
+                    Layout::Set if is_resp3 => self.number(b'~', count),
+                    Layout::Map if is_resp3 => self.number(b'%', count / 2),
+                    _ => self.number(b'*', if layout.is_nested(is_resp3) { count / 2 } else { count }),
+                }
+                return Some(Elements::Packed(*layout, strings, strings));
             }
-            (Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all), _) => self.number(b'*', all.len()),
-            (Reply::Metadata(_), _) => self.push(&Reply::Null, resp_version),
+            (Reply::Metadata(_), _) => return self.begin(&Reply::Null, resp_version),
         }
-        if let Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) = reply { all } else { &[] }
+        if let Reply::Array(all) | Reply::Map(all) = reply { Some(Elements::Replies(all)) } else { None }
+    }
+
+    /// Encodes a bulk string that is a part of `buffer`.
+    fn bulk(&mut self, string: &[u8], buffer: &Bytes) {
+        if string.len() <= SMALL_VALUE_BYTES {
+            return self.string(b'$', string);
+        }
+        self.number(b'$', string.len());
+        self.parts.extend([self.tail.split().freeze(), buffer.slice_ref(string)]);
+        self.tail.put_slice(b"\r\n");
     }
 
     fn line(&mut self, kind: u8, line: &[u8]) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::batch::{Executed, check_results};
 use crate::commands::{Call, Error, Flags, Reply};
 use crate::edge::{Denial, Edge, Principal, Routing, Tenant};
-use crate::node::{NodeError, Operation, Outcome};
+use crate::node::{NodeError, Operation, Outcome, ReadBudget};
 use crate::security::Right;
 use crate::telemetry::Limit;
 use crate::types::Key;
@@ -63,11 +63,27 @@ impl Requester {
     /// Checks the client's permissions for `operations`, then executes them and returns their replies. Fails if
     /// any operation fails.
     pub(super) async fn execute(&self, operations: Vec<Operation>) -> Result<Vec<Reply>, Error> {
+        Ok(self.execute_reserved(operations).await?.0)
+    }
+
+    /// Like `execute`, for an operation with one reply, which carries its own memory reservation.
+    pub(super) async fn execute_one(&self, operation: Operation) -> Result<Reply, Error> {
+        Ok(self.execute(vec![operation]).await?.pop().unwrap_or(Reply::Null))
+    }
+
+    /// Like `execute`, but also returns the memory reservation that the replies share.
+    pub(super) async fn execute_reserved(
+        &self,
+        operations: Vec<Operation>,
+    ) -> Result<(Vec<Reply>, Option<Arc<ReadBudget>>), Error> {
         operations.iter().try_for_each(|operation| self.check(operation))?;
         let operations = Arc::new(operations);
-        let Executed { results, .. } = Executed::execute(&self.edge, &self.tenant, &operations).await;
+        let Executed { results, memory } = Executed::execute(&self.edge, &self.tenant, &operations).await;
         check_results(&self.edge, operations.iter().zip(&results))?;
-        results.into_iter().flatten().flatten().map(Reply::into_result).collect()
+        Ok((
+            results.into_iter().flatten().flatten().map(Reply::into_result).collect::<Result<_, _>>()?,
+            memory,
+        ))
     }
 
     /// Executes an operation that has already been authorized.

@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
 use futures_util::FutureExt;
-use smallvec::SmallVec;
+use smallvec::{SmallVec, smallvec};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::parser::{CommandLimits, Parser};
-use super::reply::{Output, RespVersion};
+use super::reply::{Output, Remainder, RespVersion};
 use super::shed::Shed;
 use crate::commands::Reply;
 use crate::edge::{
@@ -156,15 +156,28 @@ impl<'a> Wire<'a> {
 
     /// Buffers a reply, and flushes if the buffer is full.
     pub(super) async fn send(&mut self, reply: &Reply, resp_version: RespVersion) -> io::Result<()> {
-        // Flush between array elements, so that a large reply is never buffered in full. For example,
-        // `MGET k k k ...` can produce a huge reply from a single stored value.
-        for element in self.output.begin(reply, resp_version) {
-            if self.is_output_full() {
-                self.flush().await?;
-            }
-            self.output.push(element, resp_version);
+        if let Some(elements) = self.output.begin(reply, resp_version) {
+            // Boxed to keep the fast path's future small.
+            Box::pin(self.send_elements(smallvec![elements], resp_version)).await?;
         }
         if self.is_output_full() { self.flush().await } else { Ok(()) }
+    }
+
+    /// Flushes between elements, so that a large reply is never buffered in full. For example, `MGET k k k ...`
+    /// can produce a huge reply from a single stored value.
+    async fn send_elements(
+        &mut self,
+        mut remainder: Remainder<'_>,
+        resp_version: RespVersion,
+    ) -> io::Result<()> {
+        while !remainder.is_empty() && !self.is_disconnected {
+            if self.is_output_full() {
+                self.flush().await?;
+                self.turn().await;
+            }
+            self.output.resume(&mut remainder, resp_version);
+        }
+        Ok(())
     }
 
     /// Whether the output must be flushed before more replies are added. Without memory, it stays small.

@@ -17,11 +17,12 @@
 use std::borrow::Borrow;
 use std::cell::Cell;
 use std::hash::{Hash, Hasher};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use shoal_types::{
-    Cause, ContentType, Entry, Expiry, Key, Kind, Moment, Position, Record, Slot, Tombstone, UnixMs,
-    UptimeMs, Version,
+    Cause, ContentType, Entry, Expiry, Key, Kind, Moment, Position, Record, Sequence, Slot, Tombstone,
+    UnixMs, UptimeMs, Value, Version,
 };
 
 use super::cost;
@@ -71,8 +72,16 @@ const HAS_CONTENT_TYPE: u16 = 0x0800;
 const HAS_UNIX_TIME: u16 = 0x1000;
 /// The bit offset of the three-bit index into [`STATES`].
 const STATE_SHIFT: u32 = 13;
-const STATES: [State; 5] =
-    [Ok(Kind::String), Ok(Kind::Hash), Err(Cause::Deleted), Err(Cause::Expired), Err(Cause::Evicted)];
+const STATES: [State; 8] = [
+    Ok(Kind::String),
+    Ok(Kind::Hash),
+    Ok(Kind::List),
+    Ok(Kind::Set),
+    Ok(Kind::SortedSet),
+    Err(Cause::Deleted),
+    Err(Cause::Expired),
+    Err(Cause::Evicted),
+];
 
 /// An entry's data type, or the reason for a tombstone.
 type State = Result<Kind, Cause>;
@@ -98,11 +107,20 @@ impl Item {
             Record::Entry(entry) => entry,
         };
         let content_type_bytes = entry.content_type.as_ref().map_or(0, |text| text.as_str().len());
-        let data = if entry.value.len() <= SMALL_VALUE_BYTES_MAX && content_type_bytes <= u8::MAX.into() {
-            Data::Small(pack(key, entry, Ok(entry.kind)))
-        } else {
-            let entry = Entry { value: keep(&entry.value), ..entry.clone() };
-            Data::Large(Box::new(Large { key: key.into(), entry }))
+        let large = |value| {
+            Data::Large(Box::new(Large { key: key.into(), entry: Entry { value, ..entry.without_value() } }))
+        };
+        let data = match &entry.value {
+            Value::Tree(_) => large(entry.value.clone()),
+            Value::Flat(packed) if entry.kind != Kind::String && packed.len() > Sequence::LEAF_BYTES_MAX => {
+                large(Sequence::new(packed).into())
+            }
+            Value::Flat(value)
+                if value.len() <= SMALL_VALUE_BYTES_MAX && content_type_bytes <= u8::MAX.into() =>
+            {
+                Data::Small(pack(key, entry, value, Ok(entry.kind)))
+            }
+            Value::Flat(value) => large(keep(value).into()),
         };
         let expires_at = entry.expiry.map_or(UptimeMs::NEVER, |expiry| expiry.at.min(UptimeMs::NEVER - 1));
         Item::of(data, expires_at, slot, used_at)
@@ -116,7 +134,7 @@ impl Item {
 
     fn tombstone(slot: Slot, key: &[u8], Tombstone { version, cause }: Tombstone, used_at: Moment) -> Item {
         let empty = Entry::empty(Kind::String, version);
-        Item::of(Data::Small(pack(key, &empty, Err(cause))), UptimeMs::NEVER, slot, used_at)
+        Item::of(Data::Small(pack(key, &empty, &[], Err(cause))), UptimeMs::NEVER, slot, used_at)
     }
 
     fn of(data: Data, expires_at: UptimeMs, slot: Slot, used_at: Moment) -> Item {
@@ -166,6 +184,12 @@ impl Item {
             Data::Small(packed) => Packed(packed).key_and_value().1.len(),
             Data::Large(large) => large.entry.value.len(),
         }
+    }
+
+    /// Returns the value if it is a large collection.
+    pub(super) fn tree(&self) -> Option<Arc<Sequence>> {
+        let Data::Large(large) = &self.data else { return None };
+        if let Value::Tree(tree) = &large.entry.value { Some(tree.clone()) } else { None }
     }
 
     /// Returns an entry's data type, or `None` for a tombstone.
@@ -239,7 +263,10 @@ impl Large {
     fn cost(&self) -> usize {
         // Add the overhead of reference counting: three words for the value's `Bytes`, and two for the
         // Content-Type's `Arc`.
-        let value = cost::allocated(self.entry.value.len()) + cost::allocated(3 * size_of::<usize>());
+        let value = match &self.entry.value {
+            Value::Flat(bytes) => cost::allocated(bytes.len()) + cost::allocated(3 * size_of::<usize>()),
+            Value::Tree(tree) => tree.memory_bytes(),
+        };
         let content_type = self
             .entry
             .content_type
@@ -249,11 +276,11 @@ impl Large {
     }
 }
 
-fn pack(key: &[u8], entry: &Entry, state: State) -> Box<[u8]> {
+fn pack(key: &[u8], entry: &Entry, value: &[u8], state: State) -> Box<[u8]> {
     let content_type = entry.content_type.as_ref().map(ContentType::as_str);
     let state = STATES.iter().position(|listed| *listed == state).expect("every state should be listed");
     let mut tag = key.len() as u16 | (state as u16) << STATE_SHIFT;
-    let mut length = HEADER + key.len() + entry.value.len();
+    let mut length = HEADER + key.len() + value.len();
     if entry.unix_expiry().is_some() {
         tag |= HAS_UNIX_TIME;
         length += UNIX_TIME;
@@ -274,7 +301,7 @@ fn pack(key: &[u8], entry: &Entry, state: State) -> Box<[u8]> {
         packed.extend_from_slice(text.as_bytes());
     }
     packed.extend_from_slice(key);
-    packed.extend_from_slice(&entry.value);
+    packed.extend_from_slice(value);
     debug_assert_eq!(packed.len(), length);
     // The length equals the capacity, so this does not reallocate.
     packed.into_boxed_slice()
@@ -330,7 +357,7 @@ impl<'a> Packed<'a> {
 
     fn to_entry(self, expires_at: UptimeMs) -> Entry {
         Entry {
-            value: Bytes::copy_from_slice(self.key_and_value().1),
+            value: Bytes::copy_from_slice(self.key_and_value().1).into(),
             kind: self.state().unwrap_or(Kind::String),
             content_type: self.content_type_and_rest().0.map(ContentType::from_stored),
             version: self.version(),
@@ -390,7 +417,7 @@ mod tests {
             let key = Key::parse(key).unwrap();
             let expiry = expiry.map(|(at, unix_time)| Expiry { at: UptimeMs(at), unix_time: unix_time.map(UnixMs) });
             let entry = Entry {
-                value: value.into(),
+                value: shoal_types::packed::from_iter(value.chunks(100)).into(),
                 kind,
                 content_type: content_type.map(|text| ContentType::parse(text).unwrap()),
                 version: Version::new(version.0, version.1),

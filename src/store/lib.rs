@@ -30,6 +30,7 @@ mod cost;
 mod flush;
 mod hasher;
 mod item;
+mod lock;
 mod peek;
 mod reads;
 mod results;
@@ -49,6 +50,7 @@ use shoal_types::{Key, Moment, Record, Slot, SlotSet, Tombstone, UptimeMs, Versi
 pub use self::commit::Change;
 use self::flush::Flushing;
 use self::item::Item;
+use self::lock::ShardLock;
 use self::reads::Reads;
 pub use self::results::{Current, Evicted, Held, Lookup, Put, Source, StoreError, Summary};
 use self::shard::{ENTRIES, Shard, TOMBSTONES};
@@ -115,7 +117,7 @@ impl StoreConfig {
 
 /// A thread-safe, in-memory store for a node's records.
 pub struct Store {
-    shards: Box<[Mutex<Shard>]>,
+    shards: Box<[ShardLock]>,
     /// The budget of each shard. After a change, the shards follow in [`Store::resize`].
     shard_bytes_max: AtomicUsize,
     /// The lowest value of `shard_bytes_max`, at which a value that other owners accept still fits.
@@ -153,7 +155,7 @@ impl Store {
             let seed = splitmix::mix(hash_seed.wrapping_add(number as u64));
             let slots = Slots::new(first_slot(number)..first_slot(number + 1));
             let reads = Reads::new(QUEUED_READS_BYTES_MAX / shards);
-            Mutex::new(Shard::new(slots, reads, shard_bytes_max, policy, seed))
+            ShardLock::new(Shard::new(slots, reads, shard_bytes_max, policy, seed))
         };
         Store {
             shards: (0..shards).map(shard).collect(),
@@ -447,7 +449,7 @@ impl Store {
         self.shard_bytes_max.load(Ordering::Relaxed)
     }
 
-    fn shard(&self, key: &Key) -> &Mutex<Shard> {
+    fn shard(&self, key: &Key) -> &ShardLock {
         &self.shards[self.shard_of(key.slot())]
     }
 }

@@ -12,7 +12,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use shoal_types::{Cause, Flushes, Key, Moment, Position, Record, UptimeMs, Version, is_injected};
+use shoal_types::{Cause, Flushes, Key, Moment, Position, Record, Sequence, UptimeMs, Version, is_injected};
 
 use super::item::Item;
 use super::reads::Reads;
@@ -56,6 +56,8 @@ pub(super) struct Shard {
     newest: Option<Version>,
     /// The number of expired entries freed since the last `tick`, excluding those freed by `get`.
     expirations: usize,
+    /// The large collections that were removed since the shard was locked.
+    pub(super) garbage: Vec<Arc<Sequence>>,
 }
 
 impl Shard {
@@ -70,6 +72,7 @@ impl Shard {
             tombstones_budget: budget / TOMBSTONES_SHARE,
             newest: None,
             expirations: 0,
+            garbage: Vec::new(),
         }
     }
 
@@ -398,7 +401,7 @@ impl Shard {
 
     fn evict(&mut self, evicted: &mut Evicted, now: UptimeMs) -> bool {
         let Some(item) = self.tables[EVICTABLE].take_oldest() else { return false };
-        self.slots.remove(&item);
+        self.release(&item);
         if !self.is_flushed(&item) {
             self.slots.forget(item.slot(), item.used_at());
         }
@@ -440,7 +443,7 @@ impl Shard {
 
     fn forget_tombstone(&mut self, table: usize) {
         if let Some(item) = self.tables[table].take_oldest() {
-            self.slots.remove(&item);
+            self.release(&item);
             self.slots.forget(item.slot(), item.used_at());
         }
     }
@@ -455,7 +458,7 @@ impl Shard {
             && self.tables[EXPIRED].oldest().is_some_and(|oldest| oldest < before)
             && let Some(item) = self.tables[EXPIRED].take_oldest()
         {
-            self.slots.remove(&item);
+            self.release(&item);
             if item.version().time() > clock {
                 self.insert_tombstone(item.position(), item.to_tombstone(Cause::Deleted));
             } else {
@@ -468,8 +471,14 @@ impl Shard {
 
     fn take(&mut self, key: &Key) -> Option<Item> {
         let item = self.tables.iter_mut().find_map(|table| table.take(key))?;
-        self.slots.remove(&item);
+        self.release(&item);
         Some(item)
+    }
+
+    /// Accounts for an item that has left its table.
+    fn release(&mut self, item: &Item) {
+        self.slots.remove(item);
+        self.garbage.extend(item.tree());
     }
 
     pub(super) fn remove_version(&mut self, key: &Key, version: Version) -> bool {
@@ -490,7 +499,7 @@ impl Shard {
         let mut oldest_first = expired;
         oldest_first.sort_by_key(Item::used_at);
         for item in oldest_first {
-            self.slots.remove(&item);
+            self.release(&item);
             self.insert_tombstone(item.position(), item.to_tombstone(Cause::Expired));
         }
         Some(visited)
@@ -507,9 +516,10 @@ impl Shard {
     /// and the position at which to continue.
     pub(super) fn free_flushed(&mut self, position: Position) -> (usize, Option<Position>) {
         let (mut freed, next) = (0, self.list_after(ENTRIES, position));
-        for table in &mut self.tables[ENTRIES] {
-            let flushed = table.take_where(position, |item| self.flushes.hides(item.key(), item.version()));
-            flushed.iter().for_each(|item| self.slots.remove(item));
+        for table in ENTRIES {
+            let flushed = self.tables[table]
+                .take_where(position, |item| self.flushes.hides(item.key(), item.version()));
+            flushed.iter().for_each(|item| self.release(item));
             freed += flushed.len();
         }
         (freed, next)

@@ -137,7 +137,7 @@ fn expired_entry_is_removed_on_read() {
 #[test]
 fn concurrent_conditional_writes_lose_no_updates() {
     let store = store(1 << 20);
-    let count = |entry: &Entry| u64::from_le_bytes(entry.value[..].try_into().unwrap());
+    let count = |entry: &Entry| u64::from_le_bytes(entry.string().unwrap()[..].try_into().unwrap());
     let add_one = || loop {
         let seen = peek(&store, 1, NOW);
         let next = seen.as_ref().map_or(0, count) + 1;
@@ -226,7 +226,7 @@ fn a_large_value_is_shared_with_its_readers() {
     let store = store(1 << 20);
     put(&store, 1, entry(1, 16 << 10));
     let (Some(one), Some(other)) = (peek(&store, 1, NOW), peek(&store, 1, NOW)) else { panic!() };
-    assert_eq!(one.value.as_ptr(), other.value.as_ptr());
+    assert_eq!(one.string().unwrap().as_ptr(), other.string().unwrap().as_ptr());
 }
 
 #[test]

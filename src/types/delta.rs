@@ -8,7 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{Version, wire};
+use crate::{Kind, Value, Version, wire};
 
 /// The changes that turn one version of a value into the next.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -19,7 +19,8 @@ pub struct Delta {
     pub splices: Vec<Splice>,
 }
 
-/// Replaces a range of a value. A range that starts beyond the value's end first pads it with zeros.
+/// Replaces a range of a string's bytes, or of a collection's elements with a packed list. A range that starts
+/// beyond a string's end first pads it with zeros.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Splice {
     start: usize,
@@ -33,6 +34,22 @@ impl Delta {
     pub fn value_bytes(&self) -> usize {
         self.splices.iter().map(|splice| splice.bytes.len()).sum()
     }
+
+    /// Returns the value that the delta makes of `base`, or `None` if a string would exceed `bytes_max`.
+    pub fn apply(&self, kind: Kind, base: Value, bytes_max: usize) -> Option<Value> {
+        if kind != Kind::String {
+            let mut sequence = base.to_sequence();
+            for Splice { start, removed, bytes } in &self.splices {
+                sequence.splice(*start..start.saturating_add(*removed), bytes);
+            }
+            return Some(sequence.into());
+        }
+        // Check each size first, because a short splice can ask for any amount of padding.
+        let apply = |string: Bytes, splice: &Splice| {
+            (splice.length_after(string.len()) <= bytes_max).then(|| splice.apply(string))
+        };
+        self.splices.iter().try_fold(base.into_bytes(), apply).map(Value::Flat)
+    }
 }
 
 impl Splice {
@@ -41,32 +58,28 @@ impl Splice {
         Splice { start: range.start, removed: range.len(), bytes }
     }
 
-    /// Returns the length that a value of `length` bytes has after this splice.
+    /// Returns the length that a string of `length` bytes has after this splice.
     pub fn length_after(&self, length: usize) -> usize {
         self.end().saturating_add(length.saturating_sub(self.start.saturating_add(self.removed)))
     }
 
-    /// Applies `splices` in order. The result's buffer has no spare capacity, unless `splices` is empty.
-    ///
-    /// A run of splices in ascending order takes one pass. A single splice changes an unshared value in place.
-    pub fn apply_all(splices: &[Splice], value: Bytes) -> Bytes {
-        let runs = splices.chunk_by(|earlier, next| earlier.end() <= next.start);
-        runs.fold(value, |value, run| {
-            let length = run.iter().fold(value.len(), |length, splice| splice.length_after(length));
-            let changed = match run {
-                [only] if value.is_unique() => only.apply_in_place(value.into(), length),
-                _ => apply_ascending(run, &value, length),
-            };
-            changed.into_boxed_slice().into()
-        })
+    /// Applies the splice to a string, in place if that is not shared. The result's buffer has no spare capacity.
+    pub fn apply(&self, string: Bytes) -> Bytes {
+        let length = self.length_after(string.len());
+        let own = string.try_into_mut().map(Vec::from).unwrap_or_else(|shared| {
+            let mut copy = Vec::with_capacity(length.max(shared.len()));
+            copy.extend_from_slice(&shared);
+            copy
+        });
+        self.apply_in_place(own, length).into_boxed_slice().into()
     }
 
-    /// Estimates how many bytes [`Splice::apply_all`] copies to give `value` its new `length`.
-    pub fn cost(splices: &[Splice], value: &Bytes, length: usize) -> usize {
-        match splices {
-            [only] if value.is_unique() && length == value.len() => only.bytes.len(),
-            [only] if value.is_unique() => length - only.start.min(value.len()),
-            _ => length,
+    /// Estimates how many bytes [`Splice::apply`] copies.
+    pub fn cost(&self, string: &Bytes) -> usize {
+        match self.length_after(string.len()) {
+            length if !string.is_unique() => length,
+            length if length == string.len() => self.bytes.len(),
+            length => length - self.start.min(string.len()),
         }
     }
 
@@ -84,19 +97,6 @@ impl Splice {
         value.truncate(length);
         value
     }
-}
-
-fn apply_ascending(splices: &[Splice], mut rest: &[u8], length: usize) -> Vec<u8> {
-    let mut value = Vec::with_capacity(length);
-    for Splice { start, removed, bytes } in splices {
-        let (kept, after) = rest.split_at(rest.len().min(start - value.len()));
-        value.extend_from_slice(kept);
-        value.resize(*start, 0);
-        value.extend_from_slice(bytes);
-        rest = after.get(*removed..).unwrap_or_default();
-    }
-    value.extend_from_slice(rest);
-    value
 }
 
 #[cfg(test)]
@@ -118,9 +118,10 @@ mod tests {
                 expected.splice(start..expected.len().min(start + removed), bytes.clone());
                 splices.push(Splice::new(start..start + removed, bytes.into()));
             }
-            let shared = Bytes::from(value.clone());
-            prop_assert_eq!(Splice::apply_all(&splices, shared.clone()), &expected);
-            prop_assert_eq!(Splice::apply_all(&splices, value.into()), &expected);
+            let (shared, delta) = (Value::from(value.clone()), Delta { base: None, splices });
+            for base in [shared.clone(), value.into()] {
+                prop_assert_eq!(delta.apply(Kind::String, base, 200), Some(expected.clone().into()));
+            }
         }
     }
 }

@@ -12,15 +12,15 @@ use serde::{Deserialize, Serialize};
 
 use super::content_type::ContentType;
 use super::time::{UnixMs, UptimeMs};
+use super::value::Value;
 use super::version::Version;
 use super::wire;
 
 /// A value and its metadata.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The value, exactly as it was written.
-    #[serde(with = "wire::value")]
-    pub value: Bytes,
+    /// The value.
+    pub value: Value,
     /// The data type, which determines how `value` is encoded.
     pub kind: Kind,
     /// The Content-Type of a value that was uploaded as raw bytes. `None` for strings written through the
@@ -39,6 +39,12 @@ pub enum Kind {
     String,
     /// Fields with values.
     Hash,
+    /// Strings in the order of their insertion.
+    List,
+    /// Distinct strings.
+    Set,
+    /// Distinct strings, ordered by a score.
+    SortedSet,
 }
 
 /// A value to write, before it is assigned a version.
@@ -126,13 +132,16 @@ impl Record {
 
 impl Kind {
     /// All data types.
-    pub const ALL: [Kind; 2] = [Kind::String, Kind::Hash];
+    pub const ALL: [Kind; 5] = [Kind::String, Kind::Hash, Kind::List, Kind::Set, Kind::SortedSet];
 
     /// The name that the `TYPE` command reports.
     pub fn name(self) -> &'static str {
         match self {
             Kind::String => "string",
             Kind::Hash => "hash",
+            Kind::List => "list",
+            Kind::Set => "set",
+            Kind::SortedSet => "zset",
         }
     }
 }
@@ -146,14 +155,31 @@ impl NewValue {
     /// Returns the entry that results if the value is stored under `version` at `now`.
     pub fn into_entry(self, version: Version, now: UptimeMs) -> Entry {
         let NewValue { value, kind, content_type, ttl } = self;
-        Entry { value, kind, content_type, version, expiry: ttl.map(|ttl| Expiry::from_ttl(ttl, now)) }
+        Entry {
+            value: value.into(),
+            kind,
+            content_type,
+            version,
+            expiry: ttl.map(|ttl| Expiry::from_ttl(ttl, now)),
+        }
     }
 }
 
 impl Entry {
     /// Creates an empty value without a TTL.
     pub fn empty(kind: Kind, version: Version) -> Entry {
-        Entry { value: Bytes::new(), kind, content_type: None, version, expiry: None }
+        Entry { value: Value::default(), kind, content_type: None, version, expiry: None }
+    }
+
+    /// Returns the entry with an empty value.
+    #[must_use]
+    pub fn without_value(&self) -> Entry {
+        Entry { value: Value::default(), content_type: self.content_type.clone(), ..*self }
+    }
+
+    /// Returns the value if it is a string.
+    pub fn string(&self) -> Option<&Bytes> {
+        if let (Value::Flat(bytes), Kind::String) = (&self.value, self.kind) { Some(bytes) } else { None }
     }
 
     /// Whether the entry has expired.

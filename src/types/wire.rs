@@ -79,13 +79,18 @@ pub mod value {
 
     /// Serializes the value's length and queues the value to be sent.
     pub fn serialize<S: Serializer>(value: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
+        enqueue(value);
+        (value.len() as u32).serialize(serializer)
+    }
+
+    /// Queues a value, or the next part of one.
+    pub(crate) fn enqueue(value: &Bytes) {
         if !value.is_empty() {
             MESSAGE.with(|message| {
                 message.bytes.set(message.bytes.get() + value.len());
                 message.values.borrow_mut().push(value.clone());
             });
         }
-        (value.len() as u32).serialize(serializer)
     }
 
     /// Reads a value's length from the message, then takes that many bytes from the data that follows the

@@ -134,6 +134,7 @@ fn send_forged_requests(stream: &mut TcpStream) -> Vec<Reply> {
     let key = Key::parse("balance").expect("key should be valid");
     let peek = Request::Peek {
         is_use: false,
+        omit: shoal::node::message::Omit::Never,
         key: key.clone(),
         ring: "0000000000000000".parse().expect("ring fingerprint should parse"),
     };

@@ -277,7 +277,7 @@ fn unauthenticated_link_is_closed_before_any_frame_is_read() {
     let cluster = start_with_secret(2, &file);
     let upgrade = |fields: &str| {
         format!(
-            "GET /internal/link HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\nupgrade: shoal-link/12\r\n\
+            "GET /internal/link HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\nupgrade: shoal-link/13\r\n\
              shoal-cluster: {}\r\n{fields}\r\n",
             cluster_name()
         )

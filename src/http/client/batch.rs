@@ -268,7 +268,7 @@ async fn response_body(
         }
         match result {
             Ok((Operation::Get(_), Done { outcome: Outcome::Hit(entry), .. }))
-                if !json::fits(&entry.value, bytes_max.saturating_sub(out.len())) =>
+                if !json::fits(&entry.value.clone().into_bytes(), bytes_max.saturating_sub(out.len())) =>
             {
                 let reason = format!("batch response exceeds {bytes_max} bytes");
                 write_error(&mut out, &ApiError::too_large(reason));

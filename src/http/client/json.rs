@@ -15,16 +15,16 @@ use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use serde::{Serialize, Serializer as _};
 
-use crate::commands::{Reply, hash};
+use crate::commands::{Page, Reply};
 use crate::http::shared::request::key_text;
 use crate::node::{Done, Operation, Outcome};
 use crate::runtime::SMALL_VALUE_BYTES;
-use crate::types::{Key, Kind, NewValue, NodeId, UptimeMs, Version};
+use crate::types::{Entry, Key, Kind, NewValue, NodeId, UptimeMs, Version, packed};
 
-/// The value to include in the response, if any.
+/// The string to include in the response, if any.
 pub(crate) fn value<'a>(operation: &'a Operation, done: &'a Done) -> Option<&'a Bytes> {
     match (&done.outcome, operation) {
-        (Outcome::Hit(entry), _) => Some(&entry.value),
+        (Outcome::Hit(entry), _) => entry.string(),
         (Outcome::Stored { .. }, Operation::Put(_, new, _)) => Some(&new.value),
         _ => None,
     }
@@ -73,10 +73,9 @@ pub(crate) fn write_body(
     match (&done.outcome, operation) {
         (Outcome::Hit(entry), _) => {
             object.key(operation.key());
-            if entry.kind == Kind::Hash {
-                object.hash(&entry.value);
-            } else {
-                object.value(&entry.value, gap);
+            match entry.string() {
+                Some(value) => object.value(value, gap),
+                None => object.page(entry),
             }
             object.found(true);
             if let Some(remaining) = entry.ttl_left(now) {
@@ -123,26 +122,40 @@ pub(crate) fn write_body(
     object.close();
 }
 
-/// Appends a Redis hash to `out` as a JSON object. Returns `true` if the fields and values were
-/// base64-encoded.
+/// Appends a page of a collection to `out`: an object for a hash, an array of `[member, score]` for a sorted set,
+/// and otherwise an array. Returns `true` if all strings but the scores were base64-encoded.
 ///
-/// Base64 is used if any field or value is not UTF-8, or if JSON escaping would more than double the hash's
-/// size. The output is therefore at most twice as large as the hash.
-pub(crate) fn write_hash(out: &mut Vec<u8>, fields: &[u8]) -> bool {
-    let parts = || hash::pairs(fields).flat_map(<[&[u8]; 2]>::from);
-    let is_text = parts().all(|part| str::from_utf8(part).is_ok())
-        && parts().map(|part| json_bytes(part) + 4).sum::<usize>() <= 2 * fields.len();
-    let text = |part| if is_text { String::from_utf8_lossy(part) } else { BASE64.encode(part).into() };
-    let pairs = hash::pairs(fields).map(|(field, value)| (text(field), text(value)));
+/// Base64 is used if any string is not UTF-8, or if JSON escaping would more than double the page's size.
+pub(crate) fn write_page(out: &mut Vec<u8>, kind: Kind, page: Page<'_>) -> bool {
+    let strings = || packed::iter(page.strings);
+    let is_text = strings().all(|string| str::from_utf8(string).is_ok())
+        && strings().map(json_bytes).sum::<usize>() <= 2 * page.strings.len();
+    let text = |string| if is_text { String::from_utf8_lossy(string) } else { BASE64.encode(string).into() };
+    let (pairs, json) =
+        (strings().map(text).zip(strings().skip(1)).step_by(2), &mut serde_json::Serializer::new(out));
     // Serializing strings into a `Vec` cannot fail.
-    let _ = serde_json::Serializer::new(out).collect_map(pairs);
+    let _ = match kind {
+        Kind::Hash => json.collect_map(pairs.map(|(field, value)| (field, text(value)))),
+        Kind::SortedSet => {
+            json.collect_seq(pairs.map(|(member, score)| (member, String::from_utf8_lossy(score))))
+        }
+        _ => json.collect_seq(strings().map(text)),
+    };
     !is_text
+}
+
+/// An upper bound on what [`write_page`] appends for the page in `entry`. Punctuation matters only in a small one.
+pub(crate) fn page_bytes_max(entry: &Entry) -> usize {
+    2 * entry.value.len() + SMALL_VALUE_BYTES.min(2 * entry.value.len())
 }
 
 /// Estimates the size of the response body, for preallocating its buffer. The estimate may be too low if the
 /// value needs escaping.
 pub(crate) fn body_bytes(operation: &Operation, done: &Done) -> usize {
-    let value = value(operation, done).map_or(0, Bytes::len);
+    let value = match &done.outcome {
+        Outcome::Hit(entry) if entry.kind != Kind::String => page_bytes_max(entry),
+        _ => value(operation, done).map_or(0, Bytes::len),
+    };
     operation.key().as_bytes().len() + value + value / 16 + 160
 }
 
@@ -198,12 +211,16 @@ impl<'a> Object<'a> {
         }
     }
 
-    fn hash(&mut self, hash: &[u8]) {
+    fn page(&mut self, entry: &Entry) {
+        let encoded = entry.value.clone().into_bytes();
+        let page = Page::decode(&encoded);
         self.name("value");
-        if write_hash(self.out, hash) {
+        if write_page(self.out, entry.kind, page) {
             self.field("encoding", "base64");
         }
-        self.field("type", "hash");
+        self.field("type", entry.kind.name());
+        self.field("length", &page.length);
+        page.next_offset.iter().for_each(|offset| self.field("next_offset", offset));
     }
 
     fn value(&mut self, value: &[u8], gap: Option<&mut usize>) {

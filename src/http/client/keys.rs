@@ -5,11 +5,13 @@ use bytes::Bytes;
 use http_body_util::Either;
 use hyper::Method;
 use hyper::body::Body;
+use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 
 use super::condition::{ReadConditions, Verdict};
 use super::rmw::JsonRmw;
 use super::{condition, json, reply, rmw, value};
+use crate::commands::{Call, Page, Program};
 use crate::edge::{Denial, Principal, Routing, Tenant};
 use crate::http::shared::error::{ApiError, excerpt};
 use crate::http::shared::negotiation::Choice;
@@ -21,7 +23,11 @@ use crate::http::shared::{bodies, negotiation, request, response};
 use crate::node::{Done, NodeError, Operation, Outcome};
 use crate::runtime::Now;
 use crate::security::Right;
-use crate::types::{ContentType, Entry, Key, Kind, UptimeMs};
+use crate::types::{ContentType, Entry, Key, Kind, UnixMs, UptimeMs};
+
+/// The headers of a collection's page.
+const TYPE: HeaderName = HeaderName::from_static("shoal-type");
+const NEXT_OFFSET: HeaderName = HeaderName::from_static("shoal-next-offset");
 
 /// Serves a request for a single key. The path must start with [`PREFIX`] if `reach` is `Routing::Cluster`,
 /// and with [`INTERNAL_PREFIX`] otherwise.
@@ -79,8 +85,8 @@ where
         return Ok(response);
     }
     Ok(match (&done.outcome, response_format) {
-        (Outcome::Hit(entry), response_format) if entry.kind == Kind::Hash => {
-            Box::pin(hash_response(tenant, &operation, done, entry, &response_format, now)).await?
+        (Outcome::Hit(entry), response_format) if entry.kind != Kind::String => {
+            Box::pin(page_response(tenant, &operation, done, entry, &response_format, now)).await?
         }
         (Outcome::Hit(entry), ResponseFormat::Negotiated(accepted)) => {
             match negotiation::choose(&accepted, entry.content_type.as_ref().map(ContentType::as_str)) {
@@ -99,11 +105,11 @@ where
     })
 }
 
-/// Builds the response for a key that holds a Redis hash. By default, the hash is wrapped in the same JSON
-/// envelope as any other value. With `Accept: application/octet-stream`, it is sent as a bare JSON object.
+/// Builds the response for a page of a collection. By default, the page is wrapped in the same JSON
+/// envelope as any other value. With `Accept: application/octet-stream`, it is sent as bare JSON.
 ///
 /// The body is fully buffered and counts against the response memory budget.
-async fn hash_response(
+async fn page_response(
     tenant: &Tenant,
     operation: &Operation,
     done: &Done,
@@ -116,18 +122,22 @@ async fn hash_response(
     } else {
         Choice::Json
     };
-    let held = tenant.responses.reserve(2 * entry.value.len()).await.map_err(NodeError::from)?;
-    let mut body = Vec::new();
+    let held = tenant.responses.reserve(json::page_bytes_max(entry)).await.map_err(NodeError::from)?;
+    let (encoded, mut body) = (entry.value.clone().into_bytes(), Vec::new());
+    let page = Page::decode(&encoded);
     match choice {
         Choice::Json => json::write_body(&mut body, operation, done, now, None, None),
-        Choice::Raw => drop(json::write_hash(&mut body, &entry.value)),
+        Choice::Raw => drop(json::write_page(&mut body, entry.kind, page)),
         Choice::Neither => {
             return Err(ApiError::not_acceptable(
-                "no acceptable representation; a hash is only available as application/json",
+                "no acceptable representation; a collection is only available as application/json",
             ));
         }
     }
-    Ok(reply::with_headers(held.attach_to(body.into()), entry, now).map(response::buffered))
+    let mut response = reply::with_headers(held.attach_to(body.into()), entry, now);
+    response.headers_mut().insert(TYPE, HeaderValue::from_static(entry.kind.name()));
+    response.headers_mut().extend(page.next_offset.map(|offset| (NEXT_OFFSET, offset.into())));
+    Ok(response.map(response::buffered))
 }
 
 /// Evaluates a read's preconditions. Returns `None` if they pass, or a 304 response if the client already has
@@ -184,7 +194,11 @@ where
             check_query(head.uri.query())?;
             let response_format = negotiation::accept_header(&head.headers)?
                 .map_or(ResponseFormat::Json, ResponseFormat::Negotiated);
-            Ok((Operation::Get(key), response_format, ReadConditions::from_headers(&head.headers)?))
+            Ok((
+                read(key, head.uri.query().filter(|_| reach == Routing::Cluster))?,
+                response_format,
+                ReadConditions::from_headers(&head.headers)?,
+            ))
         }
         Method::DELETE => {
             check_query(head.uri.query())?;
@@ -228,6 +242,23 @@ where
             ))
         }
     }
+}
+
+/// Builds a read. The query parameter `offset` selects a page of a collection.
+fn read(key: Key, query: Option<&str>) -> Result<Operation, ApiError> {
+    let Some(text) = query.and_then(|query| query.split('&').find_map(|part| part.strip_prefix("offset=")))
+    else {
+        return Ok(Operation::Get(key));
+    };
+    let offset: u32 = text.parse().map_err(|_| {
+        ApiError::invalid(format!(
+            "invalid offset {}: expected an integer from 0 to {}",
+            excerpt(text),
+            u32::MAX
+        ))
+    })?;
+    let calls = [Call::new("metadata", key.clone(), []), Call::new("page", key, [offset.to_string().into()])];
+    Ok(Program::of(calls, UnixMs::default()).expect("calls should have one key").into())
 }
 
 /// Rejects the `ttl` query parameter. Called for methods other than PUT. Other parameters are ignored,

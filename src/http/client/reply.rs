@@ -58,10 +58,10 @@ pub(crate) fn to_response(operation: &Operation, done: &Done, now: UptimeMs) -> 
 
 /// Builds a response that contains the entry's raw bytes.
 pub(crate) fn raw(entry: &Entry, now: UptimeMs) -> Response<Bytes> {
-    let mut response = with_headers(entry.value.clone(), entry, now);
+    let mut response = with_headers(entry.value.clone().into_bytes(), entry, now);
     // A value written over the Redis protocol has no content type. Serve it as text if it is valid UTF-8, and
     // as binary otherwise.
-    let untyped = || if str::from_utf8(&entry.value).is_ok() { TEXT } else { ContentType::OCTETS };
+    let untyped = || if str::from_utf8(response.body()).is_ok() { TEXT } else { ContentType::OCTETS };
     let content_type = entry.content_type.as_ref().map_or_else(untyped, ContentType::as_str);
     // This node does not validate the content type of entries replicated from other nodes. If the content
     // type is not a valid header value, fall back to `application/octet-stream`.

@@ -109,7 +109,7 @@ pub(crate) fn convert_to_read(done: &mut Done) -> Result<(), ApiError> {
             return Err(ApiError::wrong_value(error.message.to_string()));
         }
         [.., Reply::Metadata(entry), Reply::Bulk(value)] => {
-            Outcome::Hit(Entry { value: value.clone(), ..Entry::clone(entry) })
+            Outcome::Hit(Entry { value: value.clone().into(), ..Entry::clone(entry) })
         }
         [.., Reply::Metadata(_)] => return Ok(()),
         _ => Outcome::Miss(None),

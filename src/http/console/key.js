@@ -16,16 +16,16 @@ export class Key {
     });
   }
 
-  /** Looks up and shows a key. `notice` is an optional message about the last action. */
-  async find(name, notice) {
+  /** Looks up and shows a key. `notice` is an optional message about the last action. `offset` selects a page of a collection. */
+  async find(name, notice, offset) {
     $('key').value = name;
     try {
       const located = await this.cluster.json(`/admin/locate/${encodeURIComponent(name)}`);
       // Browsers log every 404 as an error, so skip the read if all owners report the key as missing.
       const response = located.owners.some((owner) => owner.holds !== false)
-        ? await this.cluster.request(path(name), { headers: { accept: 'application/octet-stream' } }) : null;
+        ? await this.cluster.request(path(name) + (offset ? `?offset=${offset}` : ''), { headers: { accept: 'application/octet-stream' } }) : null;
       const value = response?.ok ? new Uint8Array(await response.arrayBuffer()) : null;
-      show($('found'), notice && h('p', {}, notice), this.#details(name, located, response, value), this.#form(name, value));
+      show($('found'), notice && h('p', {}, notice), this.#details(name, located, response, value), this.#form(name, response, value));
     } catch (error) {
       this.#fail(error);
     }
@@ -37,15 +37,16 @@ export class Key {
     if (value) {
       const { headers } = response;
       const age = headers.get('cache-control')?.match(/max-age=(\d+)/)?.[1];
-      details.push(['size', bytes(value.length)], ['type', headers.get('content-type')],
+      details.push(['size', bytes(value.length)], ['type', headers.get('shoal-type') ?? headers.get('content-type')],
         ['expires', age ? t('inSeconds', age) : t('never')], ['versionName', headers.get('etag') ?? '–']);
     }
     return [value ? null : h('p', {}, t('missing', name)), h('dl', {}, details.map(([label, detail]) => [h('dt', {}, t(label)), h('dd', {}, `${detail}`)]))];
   }
 
-  #form(name, value) {
-    const text = decode(value);
-    const area = h('textarea', { id: 'value', rows: 4 }, text ?? '');
+  #form(name, response, value) {
+    const [isCollection, next] = ['shoal-type', 'shoal-next-offset'].map((header) => response?.headers.get(header));
+    const text = isCollection ? new TextDecoder().decode(value) : decode(value);
+    const area = Object.assign(h('textarea', { id: 'value', rows: 4 }, text ?? ''), { readOnly: Boolean(isCollection) });
     const ttl = h('input', { id: 'ttl', type: 'number', min: 1, max: 1e9 });
     const store = async (event) => {
       event.preventDefault();
@@ -59,7 +60,8 @@ export class Key {
     };
     return h('form', { onsubmit: store },
       text == null ? h('p', {}, t('notText')) : [h('label', { for: 'value' }, t('value')), area],
-      text == null ? null : [h('label', { for: 'ttl' }, t('seconds')), ttl, h('button', {}, t('store'))],
+      text == null || isCollection ? null : [h('label', { for: 'ttl' }, t('seconds')), ttl, h('button', {}, t('store'))],
+      next && h('button', { type: 'button', id: 'next-page', onclick: () => this.find(name, null, next) }, t('nextPage')),
       value && h('button', { type: 'button', class: 'danger', onclick: remove }, t('remove')));
   }
 

@@ -119,6 +119,9 @@ pub(crate) fn preflight() -> Response<Body> {
 /// Adds the CORS headers that allow `origin` to read the response.
 pub(crate) fn add_cors_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-    headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("etag, cache-control"));
+    headers.insert(
+        ACCESS_CONTROL_EXPOSE_HEADERS,
+        HeaderValue::from_static("etag, cache-control, shoal-type, shoal-next-offset"),
+    );
     headers.append(VARY, HeaderValue::from_static("origin"));
 }

@@ -77,6 +77,7 @@ const TEXTS = {
   versionName: ['Version', '版本'],
   value: ['Value', '值'],
   notText: ['The value is not text, so it is not shown.', '该值不是文本，不予显示。'],
+  nextPage: ['Next page', '下一页'],
   seconds: ['TTL in seconds (optional)', 'TTL（秒，可选）'],
   store: ['Store', '保存'],
   stored: ['Stored.', '已保存。'],

@@ -290,7 +290,12 @@ impl Commit {
                 true => BaseVersion::evaluated_against(write.base),
                 false => BaseVersion::Unconditional,
             };
-            (record.version() >= version).then(|| PendingWrite::new(0, &write.key, (record, now), base))
+            let delta = write
+                .delta
+                .as_ref()
+                .filter(|_| matches!(&record, Record::Entry(entry) if entry.version == version));
+            (record.version() >= version)
+                .then(|| PendingWrite::new(0, &write.key, (record, now), base).with_delta(delta))
         });
         let Some(mut pending) = current.collect::<Option<Vec<_>>>() else { return self.abandon().await };
         let committed_at = Some(self.stored_at)

@@ -198,8 +198,7 @@ fn stage(mut group: Group) -> Option<Commit> {
             return None;
         };
         // A request of a few bytes can produce a value of several megabytes, so groups take turns for memory.
-        let is_computed = |write: &&Write| write.delta.as_ref().is_none_or(|delta| !delta.splices.is_empty());
-        let bytes = evaluated.writes.iter().filter(is_computed).map(|write| write.record.value_bytes()).sum();
+        let bytes = evaluated.writes.iter().map(Write::new_bytes).sum();
         if bytes > SMALL_VALUE_BYTES && !node.local.commit_memory.try_charge(&mut group.memory, bytes) {
             spawn(run_with_memory(group, bytes));
             return None;
@@ -263,7 +262,7 @@ fn evaluate(group: &mut Group, now: UptimeMs) -> Option<Evaluated> {
         let overflow = group.waiters.iter().find_map(|waiter| {
             let result = match is_outdated(waiter, &held, now) {
                 true => Err(Refusal::Outdated(group.node.local.latest_version())),
-                false => apply(&group.node, waiter, &mut txn, &mut scripts),
+                false => apply(waiter, &mut txn, &mut scripts),
             };
             if let Err(
                 refusal @ (Refusal::TooLarge(_)
@@ -312,8 +311,8 @@ fn is_outdated(waiter: &Waiter, held: &[(Key, Held)], now: UptimeMs) -> bool {
 /// Applies one operation to `txn`. After [`Refusal::TooLarge`], [`Refusal::NeedsMemory`],
 /// [`Refusal::NeedsTurn`] or [`Refusal::CrossSlot`], `txn` must be discarded. Any other refusal leaves it
 /// unchanged.
-fn apply(node: &Node, waiter: &Waiter, txn: &mut Txn, scripts: &mut Attempt<'_>) -> OwnerResult {
-    let (key, id) = (waiter.operation.key(), waiter.context.version);
+fn apply(waiter: &Waiter, txn: &mut Txn, scripts: &mut Attempt<'_>) -> OwnerResult {
+    let (node, key, id) = (scripts.node, waiter.operation.key(), waiter.context.version);
     let (new, condition) = match &waiter.operation {
         Operation::Run(program) => {
             scripts.cpu_time = None;

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use futures_util::stream::{self, StreamExt};
 use tokio::time::Instant;
 
-use super::read_repair::Replies;
+use super::read_repair::{Query, Replies};
 use super::replicate::BATCH_LIMITS;
-use crate::link::{ItemSize, SILENCE_TIMEOUT, into_batches};
+use crate::link::{ItemSize, into_batches};
 use crate::node::leases::placement::Placement;
 use crate::node::repair::low_water;
 use crate::node::{Node, NodeError};
@@ -71,7 +71,8 @@ async fn fetch_all(
         }
         fetches.extend(keys.into_iter().map(|key| (key, is_synced)));
     }
-    let deadline = Instant::now() + SILENCE_TIMEOUT;
+    // A large value takes a while. A call to a silent node fails much sooner.
+    let deadline = Instant::now() + node.config.request_timeout / 2;
     let fetches: Vec<_> =
         fetches.into_iter().map(|(key, is_synced)| fetch(node, key, is_synced, deadline)).collect();
     for (key, is_unknown, version) in stream::iter(fetches).buffered(CONCURRENT_MAX).collect::<Vec<_>>().await
@@ -110,8 +111,8 @@ async fn fetch<'a>(
     deadline: Instant,
 ) -> (&'a Key, bool, Option<Version>) {
     let found = match is_synced {
-        true => node.query_other_owners(key, (node.id(), None), deadline).await,
-        false => node.query_owners(key, deadline).await,
+        true => node.query_other_owners(Query::record(key), (node.id(), None), deadline).await,
+        false => node.query_owners(Query::record(key), deadline).await,
     };
     let is_known = if is_synced { found.has_all_owners() } else { found.is_conclusive() };
     if let Some(version) = found.ignored_at(node.id()) {
@@ -137,6 +138,6 @@ async fn fetch<'a>(
 /// Queries every node that may hold each of `keys`, and returns the responses in the same order.
 pub(crate) async fn query_all<'a>(node: &Node, keys: impl Iterator<Item = &'a Key>) -> Vec<Replies> {
     let deadline = node.deadline();
-    let queries: Vec<_> = keys.map(|key| node.query_owners(key, deadline)).collect();
+    let queries: Vec<_> = keys.map(|key| node.query_owners(Query::record(key), deadline)).collect();
     stream::iter(queries).buffered(CONCURRENT_MAX).collect().await
 }

@@ -4,7 +4,9 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::node::error::Refusal;
 use crate::node::recent::BaseVersion;
+use crate::node::{Operation, Outcome};
 use crate::types::{Delta, Key, Moment, NodeId, Record, SlotSet, UptimeMs, Version, wire};
 
 /// A record that one node sends to another.
@@ -95,12 +97,27 @@ pub enum Knowledge {
     },
 }
 
+/// When the response to a query needs only the metadata of a large collection.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Omit {
+    /// The requester needs the value.
+    Never,
+    /// The requester needs no value.
+    Always,
+    /// The requester has the value of this version.
+    Version(Version),
+    /// The requester needs the outcome of this plain read; see [`PeekResponse::answer`].
+    Answering(Box<Operation>),
+}
+
 /// A node's record for a key, and how up to date the node's replica is. A coordinator requests this from
 /// several nodes for read repair, or when the primary cannot serve a request.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct PeekResponse {
     /// The responder's record for the key, or the tombstone of a flush that covers the key.
     pub record: Option<Record>,
+    /// The outcome of the requester's read. If it is set, `record` has no value and must not be copied.
+    pub answer: Option<Result<Outcome, Refusal>>,
     /// Whether `record` is part of a commit that may yet be reverted. It must not be copied to other nodes.
     pub is_unconfirmed: bool,
     /// What the responder knows about the key. Used to decide whether a record may be stale.

@@ -23,33 +23,57 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::message::{Item, Knowledge, Origin, PeekResponse, ReplicaState};
+use super::message::{Item, Knowledge, Omit, Origin, PeekResponse, ReplicaState};
 use super::replicate::{Delivery, IN_FLIGHT_MS, ReplicateResult};
 use crate::link::LinkError;
 use crate::node::error::unexpected;
 use crate::node::leases::placement::SILENT_AFTER;
-use crate::node::message::{Reply, Request};
-use crate::node::{Node, NodeError};
+use crate::node::message::{Refusal, Reply, Request};
+use crate::node::{Node, NodeError, Operation, Outcome};
 use crate::ring::Fingerprint;
 use crate::store::Held;
-use crate::types::{Key, Moment, NodeId, Record, Tombstone, UptimeMs, Version};
+use crate::types::{Entry, Key, Moment, NodeId, Record, Tombstone, UptimeMs, Value, Version};
+
+/// What a node wants to know about a key.
+#[derive(Clone, Copy)]
+pub(crate) struct Query<'a> {
+    key: &'a Key,
+    /// Whether the query is for a client. It then needs the value, and counts as an access for LRU eviction.
+    is_use: bool,
+    /// The read that the holder of a large collection runs, instead of sending all of it.
+    read: Option<&'a Operation>,
+}
+
+impl Query<'_> {
+    pub(crate) fn metadata(key: &Key) -> Query<'_> {
+        Query { key, is_use: false, read: None }
+    }
+
+    pub(crate) fn record(key: &Key) -> Query<'_> {
+        Query { key, is_use: true, read: None }
+    }
+
+    pub(crate) fn for_operation(operation: &Operation) -> Query<'_> {
+        Query { read: operation.is_plain_read().then_some(operation), ..Query::record(operation.key()) }
+    }
+}
 
 impl Node {
     /// Queries all owners of a key. If a non-owner could have a newer record, queries the other members too,
     /// except those that are known to have handed off the key's slot.
-    pub(crate) async fn query_owners(&self, key: &Key, deadline: Instant) -> Replies {
+    pub(crate) async fn query_owners(&self, query: Query<'_>, deadline: Instant) -> Replies {
         let started = Instant::now();
-        self.collect_responses(key, deadline).await.judged(started.elapsed())
+        self.collect_responses(query, deadline).await.judged(started.elapsed())
     }
 
-    async fn collect_responses(&self, key: &Key, deadline: Instant) -> Replies {
+    async fn collect_responses(&self, query: Query<'_>, deadline: Instant) -> Replies {
         let (placement, slot, started) =
-            (self.ownership.placement_full(), key.slot(), self.clock.uptime_ms());
+            (self.ownership.placement_full(), query.key.slot(), self.clock.uptime_ms());
         // `cached` lists the members that may still hold records in the slot. Load this list before querying
         // the owners. Otherwise, a member could hand off the record after the owners report a miss, but
         // before the list is loaded. This node would then skip that member and never find the record.
         let (ring, cached) = (placement.ring.fingerprint(), placement.undrained.get(slot));
-        let responses = self.peek_all(ring, placement.owners(slot).collect(), (key, true), deadline).await;
+        let responses = self.peek_all(ring, placement.owners(slot).collect(), query, deadline).await;
         let mut found = Replies::of_owners(responses);
         if found.is_conclusive() {
             return found;
@@ -67,12 +91,10 @@ impl Node {
         // still hold records that it has not handed off.
         others.insert(self.id().clone(), self.address);
         others.retain(|member, _| !placement.ring.owns(member, slot));
-        found
-            .responses
-            .extend(self.peek_all(ring, others.into_iter().collect(), (key, true), deadline).await);
+        found.responses.extend(self.peek_all(ring, others.into_iter().collect(), query, deadline).await);
         found.queried_all = true;
         let more: BTreeMap<NodeId, SocketAddr> = found.not_queried().cloned().collect();
-        found.responses.extend(self.peek_all(ring, more.into_iter().collect(), (key, true), deadline).await);
+        found.responses.extend(self.peek_all(ring, more.into_iter().collect(), query, deadline).await);
         if let Some(undrained) = found.undrained().filter(|_| cached.is_none()) {
             placement.undrained.insert(slot, undrained, started);
         }
@@ -83,14 +105,14 @@ impl Node {
     /// writes, but it may have evicted the key. `evicted` is the version that it evicted, if known.
     pub(crate) async fn query_other_owners(
         &self,
-        key: &Key,
+        query: Query<'_>,
         (known_owner, evicted): (&NodeId, Option<Version>),
         deadline: Instant,
     ) -> Replies {
         let placement = self.ownership.placement_full();
-        let others = placement.owners(key.slot()).filter(|(owner, _)| owner != known_owner).collect();
+        let others = placement.owners(query.key.slot()).filter(|(owner, _)| owner != known_owner).collect();
         let (ring, started) = (placement.ring.fingerprint(), Instant::now());
-        let mut responses = self.peek_all(ring, others, (key, true), deadline).await;
+        let mut responses = self.peek_all(ring, others, query, deadline).await;
         let record = evicted.map(|version| Record::Tombstone(Tombstone::for_evicted(version)));
         let mut known =
             Ok(PeekResponse { record, state: ReplicaState::LeaseHolder, ..PeekResponse::default() });
@@ -100,7 +122,7 @@ impl Node {
         if peeked(&responses).any(|(_, peeked)| matches!(peeked.record, Some(Record::Entry(_))))
             && let Some(address) = placement.addresses.get(known_owner)
         {
-            known = self.peek(ring, (known_owner, *address), (key, true), deadline).await;
+            known = self.peek(ring, (known_owner, *address), query, deadline).await;
             if known.is_err() {
                 responses.retain(|(_, response)| response.as_ref().is_ok_and(PeekResponse::is_current));
             }
@@ -109,17 +131,17 @@ impl Node {
         Replies::of_owners(responses).judged(started.elapsed())
     }
 
-    /// Queries each of `members` for its local record of `key`. The members do not have to be in this node's
-    /// ring. If `is_use` is set, the query counts as an access for LRU eviction.
+    /// Queries each of `members` for its local record of a key. The members do not have to be in this node's
+    /// ring.
     pub(crate) async fn peek_all(
         &self,
         ring: Fingerprint,
         members: Vec<(NodeId, SocketAddr)>,
-        (key, is_use): (&Key, bool),
+        query: Query<'_>,
         deadline: Instant,
     ) -> Vec<MemberResponse> {
         let queries = members.into_iter().map(async |(member, address)| {
-            let peeked = self.peek(ring, (&member, address), (key, is_use), deadline).await;
+            let peeked = self.peek(ring, (&member, address), query, deadline).await;
             (member, peeked)
         });
         join_all(queries).await
@@ -127,7 +149,13 @@ impl Node {
 
     /// Builds this node's response to `Request::Peek`, a query for its local record of `key`. `theirs` is the
     /// fingerprint of the requester's ring.
-    pub(crate) fn peek_locally(&self, key: &Key, theirs: Fingerprint, is_use: bool) -> PeekResponse {
+    pub(crate) fn peek_locally(
+        &self,
+        key: &Key,
+        theirs: Fingerprint,
+        is_use: bool,
+        omit: &Omit,
+    ) -> PeekResponse {
         let placement = self.ownership.placement();
         let (slot, now) = (key.slot(), self.clock.uptime_ms());
         let is_owner =
@@ -145,7 +173,7 @@ impl Node {
         // Otherwise, this node could read a stale record, catch up, and then report no lag for that record.
         let lag_ms = self.ownership.lag_ms(slot, now);
         let (held, is_unconfirmed) = self.local.unconfirmed.read(&self.local.store, key, now);
-        let (record, knowledge) = match held {
+        let (mut record, knowledge) = match held {
             Held::Record(record, _) => (Some(record), Knowledge::Held { lag_ms }),
             Held::Nothing { flush, low_water_mark: None } => (flush, Knowledge::Nothing),
             Held::Nothing { flush, low_water_mark: Some(mark) } => {
@@ -158,23 +186,62 @@ impl Node {
         let base = record.as_ref().and_then(|record| self.local.recent.base_version(record.version()));
         let silent_members = self.silent_members(&placement);
         let members = if theirs == placement.ring.fingerprint() { Vec::new() } else { placement.members() };
-        PeekResponse { record, is_unconfirmed, knowledge, base, state, silent_members, members, at: now }
+        let answer = large_collection(&mut record).and_then(|entry| self.omit(entry, omit, now));
+        PeekResponse {
+            record,
+            answer,
+            is_unconfirmed,
+            knowledge,
+            base,
+            state,
+            silent_members,
+            members,
+            at: now,
+        }
+    }
+
+    /// Removes the value from `entry` if the requester does not need it. Returns the outcome of its read.
+    fn omit(&self, entry: &mut Entry, omit: &Omit, now: UptimeMs) -> Option<Result<Outcome, Refusal>> {
+        let answer = match omit {
+            Omit::Answering(read) if read.is_plain_read() => {
+                Some(self.answer(read, Outcome::Hit(entry.clone()), now))
+            }
+            Omit::Version(version) if *version == entry.version => None,
+            Omit::Always => None,
+            _ => return None,
+        };
+        entry.value = Value::default();
+        answer
     }
 
     async fn peek(
         &self,
         ring: Fingerprint,
         (member, address): (&NodeId, SocketAddr),
-        (key, is_use): (&Key, bool),
+        query: Query<'_>,
         deadline: Instant,
     ) -> Result<PeekResponse, LinkError> {
+        let Query { key, is_use, read } = query;
+        let is_comparing = read.is_none() && member != self.id();
+        let mut own = is_comparing.then(|| self.local.store.peek(key, self.clock.uptime_ms())).flatten();
+        let omit = match (read, large_collection(&mut own)) {
+            _ if !is_use => Omit::Always,
+            (Some(read), _) => Omit::Answering(Box::new(read.clone())),
+            (None, own) => own.map_or(Omit::Never, |own| Omit::Version(own.version)),
+        };
         if member == self.id() {
-            return Ok(self.peek_locally(key, ring, is_use));
+            return Ok(self.peek_locally(key, ring, is_use, &omit));
         }
-        let request = Request::Peek { key: key.clone(), ring, is_use };
+        let request = Request::Peek { key: key.clone(), ring, is_use, omit };
         let reply = self.links.call((member, address), &request, deadline).await;
         match reply.map_err(|error| self.refused_if_gone(member, error))? {
             Reply::Peeked(mut peeked) => {
+                if let (Some(Record::Entry(theirs)), Some(own)) =
+                    (&mut peeked.record, large_collection(&mut own))
+                    && theirs.version == own.version
+                {
+                    theirs.value = own.value.clone();
+                }
                 // If the responder's ring is at most half the size of ours, the responder was on the minority
                 // side of a partition. It may not know yet that it missed the majority's writes, so it can
                 // report too small a lag. Raise `lag_ms` to at least the time since the partition began.
@@ -295,9 +362,9 @@ impl Replies {
     }
 
     /// Builds the `Item` that sends the newest record to `target`. Returns `None` if there is no record, if a
-    /// record is unconfirmed, or if `target` did not respond.
+    /// record is unconfirmed or has come without its value, or if `target` did not respond.
     pub(crate) fn newest_for(&self, key: &Key, target: &NodeId) -> Option<Item> {
-        if self.has_unconfirmed() {
+        if self.has_unconfirmed() || self.answer().is_some() {
             return None;
         }
         let ((_, newest), (_, peeked)) =
@@ -376,6 +443,12 @@ impl Replies {
         self.records().reduce(|best, next| if rank(next.1) > rank(best.1) { next } else { best })
     }
 
+    /// The outcome of the read, if the holder of the newest record has sent it in place of the value.
+    pub(crate) fn answer(&self) -> Option<&Result<Outcome, Refusal>> {
+        let (holder, _) = self.newest()?;
+        self.peeked().find(|(member, _)| *member == holder)?.1.answer.as_ref()
+    }
+
     /// The records in the responses, each with its holder.
     pub(crate) fn records(&self) -> impl Iterator<Item = (&NodeId, &Record)> {
         self.peeked().filter_map(|(holder, peeked)| Some((holder, peeked.record.as_ref()?)))
@@ -421,6 +494,14 @@ impl Replies {
 /// Returns `true` if the member responded, or if the error shows that its process has exited.
 pub(crate) fn is_definitive(response: &Result<PeekResponse, LinkError>) -> bool {
     matches!(response, Ok(_) | Err(LinkError::Refused(_)))
+}
+
+fn large_collection(record: &mut Option<Record>) -> Option<&mut Entry> {
+    if let Some(Record::Entry(entry @ Entry { value: Value::Tree(_), .. })) = record {
+        Some(entry)
+    } else {
+        None
+    }
 }
 
 /// Returns a record's rank. The newest record has the highest rank. If an entry and a tombstone have the same

@@ -13,7 +13,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use smallvec::{SmallVec, smallvec};
 use tokio::time::{Instant, sleep_until};
@@ -28,7 +27,7 @@ use crate::node::local::Received;
 use crate::node::message::{Item, Origin, Refusal, ReplicaAck, Reply, Request};
 use crate::node::recent::BaseVersion;
 use crate::ring::Fingerprint;
-use crate::types::{Delta, Entry, Key, NodeId, Record, Slot, SlotSet, UptimeMs, Version, is_injected};
+use crate::types::{Delta, Key, NodeId, Record, Slot, SlotSet, UptimeMs, Version, is_injected};
 
 /// The assumed maximum time for a write to reach the other owners, in milliseconds. Even an up-to-date owner
 /// can be this far behind. If replication takes longer, the sender compensates by calling `Node::remember`.
@@ -312,9 +311,7 @@ impl<'a> PendingWrite<'a> {
     fn to_item(&self, is_whole: bool) -> Item {
         let delta = self.delta.filter(|_| !is_whole).cloned().map(Box::new);
         let record = match &self.record {
-            Record::Entry(entry) if delta.is_some() => {
-                Record::Entry(Entry { value: Bytes::new(), ..entry.clone() })
-            }
+            Record::Entry(entry) if delta.is_some() => Record::Entry(entry.without_value()),
             record => record.clone(),
         };
         Item {

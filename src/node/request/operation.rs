@@ -8,9 +8,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::commands::{Flags, Program, Replies, Reply, ReplySize};
+use crate::commands::{Flags, Page, Program, Replies, Reply, ReplySize};
 use crate::link::ItemSize;
-use crate::types::{Condition, Entry, Key, NewValue, NodeId, Version};
+use crate::types::{Condition, Entry, Key, Kind, NewValue, NodeId, Value, Version};
 
 /// An upper bound on the encoded size of the fixed-size fields of an operation or outcome.
 const FIELDS_BYTES: usize = 64;
@@ -32,7 +32,7 @@ pub enum Operation {
 /// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// A read found this entry.
+    /// A read found this entry. Its owner replaces the value of a collection with the first [`Page`].
     Hit(Entry),
     /// A read found no entry, possibly because this node evicted it. Another owner may still have the key.
     /// Holds the evicted entry's version, if known, so that the coordinator can ignore older copies.
@@ -76,7 +76,7 @@ impl Outcome {
     /// Calls `visit` on each piece of stored data that goes to the client, in order.
     pub fn for_each_value(&mut self, mut visit: impl FnMut(&mut Bytes)) {
         match self {
-            Outcome::Hit(entry) => visit(&mut entry.value),
+            Outcome::Hit(Entry { value: Value::Flat(value), .. }) => visit(value),
             Outcome::Ran { replies, .. } => {
                 replies.iter_mut().for_each(|reply| reply.for_each_value(&mut visit));
             }
@@ -112,6 +112,16 @@ impl Outcome {
             }
             _ => ItemSize::of(self),
         }
+    }
+
+    /// Replaces a collection with its first page, so that a `Get` never moves all of it.
+    pub(crate) fn first_page(mut self) -> Outcome {
+        if let Outcome::Hit(entry) = &mut self
+            && entry.kind != Kind::String
+        {
+            entry.value = Page::encode(entry, 0).into();
+        }
+        self
     }
 
     /// Converts `Gone` to `Miss`. Both mean "not found" to a client.

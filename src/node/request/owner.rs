@@ -173,7 +173,7 @@ impl Node {
         found: Outcome,
         now: UptimeMs,
     ) -> Result<Outcome, Refusal> {
-        let Operation::Run(program) = operation else { return Ok(found) };
+        let Operation::Run(program) = operation else { return Ok(found.first_page()) };
         let record = if let Outcome::Hit(entry) = found { Some(Record::Entry(entry)) } else { None };
         let mut txn = Txn::new([(program.key().clone(), record)], self.command_context(now));
         let no_script: RunScript<'_> = &mut |_, _| unreachable!("a script is never a plain read");

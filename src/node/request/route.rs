@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 use crate::link::SILENCE_TIMEOUT;
 use crate::node::error::{Failure, ambiguous, unexpected};
 use crate::node::message::{Reply, Request, RequestContext};
-use crate::node::replicas::read_repair::Replies;
+use crate::node::replicas::read_repair::{Query, Replies};
 use crate::node::{Done, Node, NodeError, Operation, Outcome};
 use crate::ring::Ring;
 use crate::runtime::Now;
@@ -221,7 +221,8 @@ impl Node {
         // The key may have been evicted on `holder` but still exist on another owner. Box this future, so
         // that it does not enlarge the future of every cache hit.
         Box::pin(async move {
-            let found = self.query_other_owners(operation.key(), (holder, evicted), deadline).await;
+            let found =
+                self.query_other_owners(Query::for_operation(operation), (holder, evicted), deadline).await;
             self.finish_read(operation, &found, holder, deadline).await
         })
         .await
@@ -303,7 +304,7 @@ impl Node {
         self.metrics.failovers.inc();
         let mut backoff = Backoff::until(deadline);
         loop {
-            let found = self.query_owners(operation.key(), deadline).await;
+            let found = self.query_owners(Query::for_operation(operation), deadline).await;
             let failure = match (operation.is_write(), found.first()) {
                 // Complete a read once the responses prove that no node has a newer record. A single response
                 // can be stale, for example if its sender was paused and missed some writes.
@@ -335,7 +336,7 @@ impl Node {
     }
 
     /// Completes a read with the newest record found, and sends that record to the owners that are missing
-    /// it.
+    /// it. A large collection is left to the background sync.
     async fn finish_read(
         &self,
         operation: &Operation,
@@ -343,6 +344,9 @@ impl Node {
         first: &NodeId,
         deadline: Instant,
     ) -> Result<Done, NodeError> {
+        if let Some(((holder, _), answer)) = found.newest().zip(found.answer()) {
+            return Ok(Done::at(holder, answer.clone()?));
+        }
         let (holder, found) = match found.newest() {
             Some((holder, Record::Entry(entry))) => {
                 // Limit the repair time, so that a slow owner does not hold up the read.

@@ -143,8 +143,8 @@ pub(crate) fn moved(session: &mut Session<'_>, command: &Command) -> Option<Erro
         return None;
     }
     let (shared, version) = (session.shared, session.shared.table().version);
-    let spec =
-        Spec::find(command.get(0)).filter(|spec| session.table_version != version && spec.keys.0[0] > 0)?;
+    let spec = Spec::find(command.get(0))
+        .filter(|spec| session.table_version != version && spec.keys.fixed[0] > 0)?;
     let (client, now) = (
         (session.caller.address.ip(), session.with_client_info(|client| client.library.clone())),
         shared.edge.node.clock.uptime_ms(),
@@ -157,7 +157,7 @@ pub(crate) fn moved(session: &mut Session<'_>, command: &Command) -> Option<Erro
     redirected.insert(client, now);
     session.table_version = version;
     let (slot, (host, port)) =
-        (Slot::of(command.get(spec.keys.0[0] as usize)), shared.endpoints.cluster.as_ref()?);
+        (Slot::of(command.get(spec.keys.fixed[0] as usize)), shared.endpoints.cluster.as_ref()?);
     Some(Error::with_code("MOVED", format!("{slot} {host}:{port}")))
 }
 

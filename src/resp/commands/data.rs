@@ -2,16 +2,16 @@
 //! keys. The functions here are the exceptions:
 //!
 //! - `GET`, a plain `SET` and `DEL` are plain operations, which another owner serves if the primary is down.
-//! - Some commands also work on keys in several slots, but are not atomic then.
+//! - Some commands also work on keys in several slots, but are not atomic then; see also [`cross_slot`].
 
 use std::collections::BTreeMap;
 
-use super::{Call, Operations, Plan, Planned, first};
-use crate::commands::{self, CopyOptions, Error, Program, Reply, Spec};
-use crate::node::{NodeError, Operation, Outcome};
+use super::{Call, Operations, Plan, Planned, cross_slot, first};
+use crate::commands::{self, Error, Program, Reply, Spec};
+use crate::node::Operation;
 use crate::resp::error::{CommandResult, ErrorExt};
 use crate::resp::requester::Requester;
-use crate::types::{Condition, Entry, Key, NewValue, UnixMs};
+use crate::types::{Condition, Key, NewValue, UnixMs};
 
 /// Returns the function that plans a data command.
 pub(super) fn planner(spec: &Spec) -> fn(&mut Call<'_, '_>) -> Planned {
@@ -27,7 +27,6 @@ pub(super) fn planner(spec: &Spec) -> fn(&mut Call<'_, '_>) -> Planned {
         "msetnx" => msetnx,
         "del" | "unlink" => |call| Plan::sum(call.each(|key| Operation::Delete(key, Condition::Always))?),
         "exists" | "touch" => exists,
-        "rename" | "renamenx" | "copy" => rename_or_copy,
         _ => run,
     }
 }
@@ -44,7 +43,11 @@ fn parse(call: &Call<'_, '_>) -> Result<commands::Call, Error> {
 }
 
 fn run(call: &mut Call<'_, '_>) -> Planned {
-    Plan::single(Program::new(parse(call)?, call.wall())?.into())
+    let parsed = parse(call)?;
+    if parsed.foreign_keys().next().is_some() {
+        return cross_slot::plan(call, parsed);
+    }
+    Plan::single(Program::new(parsed, call.wall())?.into())
 }
 
 fn set(call: &mut Call<'_, '_>) -> Planned {
@@ -140,100 +143,4 @@ async fn create_all(requester: &Requester, creates: Vec<Operation>) -> Result<bo
         _ => None,
     });
     requester.execute(deletes.collect()).await.map(|_| false).map_err(Error::non_retryable)
-}
-
-fn rename_or_copy(call: &mut Call<'_, '_>) -> Planned {
-    let (parsed, requester, name) = (parse(call)?, call.requester()?, call.spec.name);
-    let (source, destination) = (parsed.keys()[0].clone(), parsed.keys()[1].clone());
-    if source.slot() == destination.slot() {
-        return Plan::single(Program::new(parsed, call.wall())?.into());
-    }
-    requester.check_call(&parsed)?;
-    let replaces = if name == "copy" { CopyOptions::of(&parsed)?.replaces } else { name == "rename" };
-    let transfer = Transfer {
-        requester,
-        source,
-        destination,
-        condition: if replaces { Condition::Always } else { Condition::Absent },
-    };
-    Plan::sequential(async move {
-        match name {
-            "copy" => Ok(matches!(transfer.copy().await?, Copied::Done { .. }).into()),
-            "rename" => transfer.rename().await.map(|_| Reply::OK),
-            _ => transfer.rename().await.map(Reply::from),
-        }
-    })
-}
-
-/// A `RENAME` or `COPY` between slots.
-struct Transfer {
-    requester: Requester,
-    source: Key,
-    destination: Key,
-    /// The condition for writing the destination.
-    condition: Condition,
-}
-
-enum Copied {
-    NoSource,
-    DestinationExists,
-    /// The conditions that hold while source and destination are unchanged.
-    Done {
-        source: Condition,
-        destination: Condition,
-    },
-}
-
-impl Transfer {
-    async fn copy(&self) -> Result<Copied, Error> {
-        let read = self.requester.perform(&Operation::Get(self.source.clone())).await;
-        let Outcome::Hit(entry) = read.map_err(Error::for_read)? else { return Ok(Copied::NoSource) };
-        let source = Condition::Versions(vec![entry.version]);
-        Ok(match self.write(entry).await? {
-            None => Copied::DestinationExists,
-            Some(destination) => Copied::Done { source, destination },
-        })
-    }
-
-    /// Writes the destination. Returns the condition that holds while it is unchanged, or `None` if
-    /// `self.condition` does not hold.
-    async fn write(&self, entry: Entry) -> Result<Option<Condition>, NodeError> {
-        let ttl = entry.ttl_left(self.requester.edge.node.clock.uptime_ms());
-        let new = NewValue { value: entry.value, kind: entry.kind, content_type: entry.content_type, ttl };
-        let put = Operation::Put(self.destination.clone(), new, self.condition.clone());
-        match self.requester.perform(&put).await {
-            Err(NodeError::PreconditionFailed(_)) => Ok(None),
-            written => Ok(Some(Condition::Versions(written?.version().into_iter().collect()))),
-        }
-    }
-
-    /// Deletes the source only once the destination has its value, so that no failure leaves neither key.
-    /// Returns whether the key was renamed.
-    async fn rename(mut self) -> Result<bool, Error> {
-        self.requester.check_quorum()?;
-        let (source, destination) = match self.copy().await? {
-            Copied::NoSource => return Err(Error::NO_SUCH_KEY),
-            Copied::DestinationExists => return Ok(false),
-            Copied::Done { source, destination } => (source, destination),
-        };
-        if self.condition != Condition::Always {
-            self.condition = destination;
-        }
-        let moved = match self.requester.perform(&Operation::Delete(self.source.clone(), source)).await {
-            Err(NodeError::PreconditionFailed(_)) => self.move_changed_source().await,
-            deleted => deleted.map(|_| ()).map_err(Error::from),
-        };
-        moved.map(|()| true).map_err(Error::non_retryable)
-    }
-
-    /// Completes a rename whose source has changed since it was copied. A busy key would change during every
-    /// further copy, so this reads and deletes it in one step.
-    async fn move_changed_source(&self) -> Result<(), Error> {
-        let take = on_key("take", self.source.clone(), &[], self.requester.edge.node.clock.wall());
-        let replies = self.requester.execute(vec![take]).await?;
-        let taken = if let [Reply::Array(taken)] = &replies[..] { &taken[..] } else { &[] };
-        let [Reply::Metadata(entry), Reply::Bulk(value)] = taken else { return Err(Error::NO_SUCH_KEY) };
-        self.write(Entry { value: value.clone(), ..Entry::clone(entry) }).await?;
-        Ok(())
-    }
 }

@@ -199,8 +199,10 @@ fn describe(spec: &Spec) -> Reply {
         Class::Write => ("write", "@write"),
         Class::Server | Class::NoAuth => ("fast", "@connection"),
     };
-    let [flags, categories] = [flag, category].map(|word| Reply::Array(vec![Reply::status(word)]));
-    let [first, last, step] = spec.keys.0.map(Reply::Integer);
+    let flags = [flag].into_iter().chain(spec.keys.count.map(|_| "movablekeys"));
+    let (flags, categories) =
+        (Reply::Array(flags.map(Reply::status).collect()), Reply::Array(vec![Reply::status(category)]));
+    let [first, last, step] = spec.keys.fixed.map(Reply::Integer);
     Reply::Array(vec![
         Reply::bulk(spec.name),
         Reply::Integer(spec.arity),
@@ -220,13 +222,11 @@ fn keys(call: &Call<'_, '_>) -> Result<impl Iterator<Item = usize> + use<>, Erro
         _ if !accepts_arity(spec.arity, length) => {
             return Err(Error::new("Invalid number of arguments specified for command"));
         }
-        _ if spec.name.starts_with("eval") => {
-            KeyPositions([3, call.integer(4)?.clamp(0, length as i64) + 2, 1])
-        }
+        _ if spec.name.starts_with("eval") => KeyPositions { count: Some(2), ..KeyPositions::NONE },
         KeyPositions::NONE => return Err(Error::new("The command has no key arguments")),
         keys => keys,
     };
-    Ok(keys.indexes(length))
+    Ok(keys.indexes(length, |index| call.get(2 + index)))
 }
 
 pub(super) fn config(call: &mut Call<'_, '_>) -> Planned {

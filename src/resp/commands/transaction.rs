@@ -40,7 +40,7 @@ pub(crate) struct Transaction {
 /// The watched keys, each with its version at the time of `WATCH`.
 #[derive(Default)]
 pub(crate) struct Watched {
-    versions: HashMap<Key, Option<Version>>,
+    pub(crate) versions: HashMap<Key, Option<Version>>,
     bytes: usize,
 }
 
@@ -137,7 +137,9 @@ impl Watched {
     pub(crate) async fn adopt(&mut self, requester: &Requester, key: &Key, own: Option<&Bytes>) {
         let Some(version) = self.versions.get_mut(key) else { return };
         match (requester.perform(&Operation::Get(key.clone())).await, own) {
-            (Ok(Outcome::Hit(entry)), Some(own)) if entry.value == own => *version = Some(entry.version),
+            (Ok(Outcome::Hit(entry)), Some(own)) if entry.string() == Some(own) => {
+                *version = Some(entry.version)
+            }
             (Ok(Outcome::Miss(_) | Outcome::Gone), None) => *version = None,
             _ => {}
         }
@@ -209,7 +211,7 @@ fn plan_all(exec: &mut Call<'_, '_>, queued: Vec<(&'static Spec, Command)>, watc
         let plan = plan_now(exec.session, spec, &command);
         let is_writing_job = spec.class == Class::Write && matches!(plan, Ok(Plan::Sequential(_)));
         let key = |index| exec.session.database.key(command.get(index)).ok();
-        let mut watched = spec.keys.indexes(command.len()).filter_map(|index| {
+        let mut watched = spec.key_indexes(&command).filter_map(|index| {
             key(index).filter(|key| transaction.is_watching(key)).map(|key| (key, index))
         });
         // A job cannot check watched keys. `MSETNX` need not, because it overwrites nothing.

@@ -17,6 +17,7 @@ fn peeked(state: ReplicaState, record: Option<Record>) -> PeekResponse {
     let knowledge = record.as_ref().map_or(Knowledge::Nothing, |_| Knowledge::Held { lag_ms: 0 });
     PeekResponse {
         record,
+        answer: None,
         is_unconfirmed: false,
         knowledge,
         base: None,

@@ -1,0 +1,451 @@
+//! What hashes, lists, sets and sorted sets have in common. Each is one [`Sequence`], so the store and the
+//! replicas need not know their types.
+//!
+//! | type | elements |
+//! | --- | --- |
+//! | list | the items |
+//! | hash, set | the *index*: for each member, a hash code, its packed name, and its value |
+//! | sorted set | the index, with scores as values; then for each member, its score and its name, in order |
+//!
+//! As in Redis, a small index keeps the order of insertion. A large one is sorted, so a hash code is a scan cursor
+//! that no change invalidates. Names with the same code only make a page longer; lookups stay logarithmic.
+//!
+//! Invariant: a stored collection is not empty.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+use shoal_types::{Database, Key, Kind, Sequence, Splice, Value, glob, packed, splitmix};
+
+use crate::zset::{SCORE_BYTES, decode_score};
+use crate::{Call, Error, Layout, Reply, Txn, format_double};
+
+/// The number of members up to which an index is unsorted.
+const UNSORTED_MAX: usize = 128;
+const CODE_BYTES: usize = size_of::<u32>();
+/// The maximum number of random members with repetitions.
+const SAMPLES_MAX: u64 = 50_000;
+/// The work of finding or changing one member, of visiting the next one, and of matching one byte of a pattern
+/// with one byte of a name; see [`Txn::work_bytes`].
+pub(crate) const LOOKUP_WORK_BYTES: usize = 256;
+pub(crate) const VISIT_WORK_BYTES: usize = 64;
+const MATCH_WORK_BYTES: usize = 4;
+
+/// A member's name, and its value or encoded score. The latter is empty in a set and in a list.
+pub(crate) type Member<'a> = (&'a [u8], &'a [u8]);
+
+/// A private copy of a collection. Its changes take effect with [`Collection::save`].
+pub(crate) struct Collection {
+    pub(crate) kind: Kind,
+    pub(crate) sequence: Sequence,
+    /// The number of elements in the index.
+    indexed: usize,
+    splices: Vec<Splice>,
+}
+
+impl Collection {
+    pub(crate) fn new(kind: Kind, sequence: Sequence) -> Collection {
+        let indexed = if kind == Kind::SortedSet { sequence.len() / 2 } else { sequence.len() };
+        Collection { kind, sequence, indexed, splices: Vec::new() }
+    }
+
+    /// Opens the call's first key, and accounts for a lookup and a change for each further argument.
+    pub(crate) fn open(txn: &mut Txn, call: &Call, kind: Kind) -> Result<Collection, Error> {
+        txn.spend(2 * LOOKUP_WORK_BYTES * call.from(2).len())?;
+        Collection::open_nth(txn, call, 0, &[kind])
+    }
+
+    /// Opens the call's key number `index`, which must have one of `kinds`. A missing key is empty.
+    pub(crate) fn open_nth(
+        txn: &mut Txn,
+        call: &Call,
+        index: usize,
+        kinds: &[Kind],
+    ) -> Result<Collection, Error> {
+        let stored = || txn.get(&call.keys()[index]).map(|entry| (entry.kind, entry.value.clone()));
+        let (kind, value) =
+            call.operand(index).cloned().unwrap_or_else(stored).unwrap_or((kinds[0], Value::default()));
+        if !kinds.contains(&kind) {
+            return Err(Error::WRONG_TYPE);
+        }
+        if let Value::Flat(packed) = &value {
+            txn.spend(packed.len().saturating_sub(Sequence::LEAF_BYTES_MAX))?;
+        }
+        Ok(Collection::new(kind, value.to_sequence()))
+    }
+
+    /// Stores the changes in `key`, from which the collection was opened.
+    pub(crate) fn save(self, txn: &mut Txn, key: &Key) -> Result<(), Error> {
+        if self.splices.is_empty() { Ok(()) } else { txn.edit(key, self.kind, self.sequence, self.splices) }
+    }
+
+    /// The number of members.
+    pub(crate) fn len(&self) -> usize {
+        if self.kind == Kind::List { self.sequence.len() } else { self.indexed }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Replaces a range of elements with a packed list.
+    pub(crate) fn splice(&mut self, range: Range<usize>, inserted: Vec<u8>) {
+        self.sequence.splice(range.clone(), &inserted);
+        self.splices.push(Splice::new(range, inserted.into()));
+    }
+
+    /// Iterates over a range of members. Those of a sorted set are in the order of their scores.
+    pub(crate) fn members(&self, range: Range<usize>, is_reversed: bool) -> impl Iterator<Item = Member<'_>> {
+        let first = self.sequence.len() - self.len();
+        let range = first + range.start..first + range.end;
+        let forward = (!is_reversed).then(|| self.sequence.iter(range.clone())).into_iter().flatten();
+        let backward = is_reversed.then(|| self.sequence.iter_back(range)).into_iter().flatten();
+        forward.chain(backward).map(|element| match (self.kind, element.split_at_checked(SCORE_BYTES)) {
+            (Kind::SortedSet, Some((score, name))) => (name, score),
+            (Kind::List, _) => (element, &[][..]),
+            _ => decode(element),
+        })
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = Member<'_>> {
+        self.members(0..self.len(), false)
+    }
+
+    /// Looks up a member's value in the index.
+    pub(crate) fn get(&self, name: &[u8]) -> Option<&[u8]> {
+        self.find(&index_key(name)).ok().map(|(_, value)| value)
+    }
+
+    /// Adds a member to the index, or replaces its value. Returns whether it is new.
+    pub(crate) fn insert(&mut self, name: &[u8], value: &[u8]) -> bool {
+        let (key, mut element) = (index_key(name), Vec::new());
+        packed::push(&mut element, &[&key, value]);
+        let range = self.find(&key).map_or_else(|index| index..index, |(index, _)| index..index + 1);
+        let is_new = range.is_empty();
+        self.splice(range, element);
+        self.indexed += usize::from(is_new);
+        if is_new && self.indexed == UNSORTED_MAX + 1 {
+            self.sort_index();
+        }
+        is_new
+    }
+
+    /// Removes a member from the index. Returns whether it was there.
+    pub(crate) fn remove(&mut self, name: &[u8]) -> bool {
+        let Ok((index, _)) = self.find(&index_key(name)) else { return false };
+        self.splice(index..index + 1, Vec::new());
+        self.indexed -= 1;
+        true
+    }
+
+    /// Removes all other members from the index, in one pass.
+    pub(crate) fn retain(&mut self, is_kept: impl Fn(Member<'_>) -> bool) {
+        let kept =
+            packed::from_iter(self.sequence.iter(0..self.indexed).filter(|element| is_kept(decode(element))));
+        let before = std::mem::replace(&mut self.indexed, packed::iter(&kept).count());
+        self.splice(0..before, kept);
+    }
+
+    /// Returns the position and the value of the element that starts with `key`, or the position for a new one.
+    fn find(&self, key: &[u8]) -> Result<(usize, &[u8]), usize> {
+        let value = |(index, element)| Some((index, <[u8]>::strip_prefix(element, key)?));
+        if self.indexed <= UNSORTED_MAX {
+            let elements = self.sequence.iter(0..self.indexed).enumerate();
+            return elements
+                .filter(|(_, element)| element.first() == key.first())
+                .find_map(value)
+                .ok_or(self.indexed);
+        }
+        let index = self.sequence.partition_point(0..self.indexed, |element| is_less(element, key));
+        self.sequence
+            .get(index)
+            .filter(|_| index < self.indexed)
+            .and_then(|element| value((index, element)))
+            .ok_or(index)
+    }
+
+    /// An insertion sort, so that an index whose size hovers around the threshold moves only its new members.
+    fn sort_index(&mut self) {
+        for (index, element) in self.sequence.clone().iter(0..self.indexed).enumerate() {
+            let place = self.sequence.partition_point(0..index, |other| is_less(other, element));
+            if place < index {
+                self.splice(index..index + 1, Vec::new());
+                self.splice(place..place, packed::from_iter([element]));
+            }
+        }
+    }
+
+    /// Chooses `count` distinct members, or all of them, by a Fisher-Yates shuffle that records only its swaps.
+    pub(crate) fn choose(&self, txn: &mut Txn, count: usize) -> Result<Vec<Member<'_>>, Error> {
+        txn.spend(2 * LOOKUP_WORK_BYTES * count.min(self.len()))?;
+        if count >= self.len() {
+            return Ok(self.all().collect());
+        }
+        let mut swapped = BTreeMap::new();
+        let choose = |next: usize| {
+            let (other, own) = (next + txn.random(self.len() - next), swapped.remove(&next).unwrap_or(next));
+            let index = if other == next { own } else { swapped.insert(other, own).unwrap_or(other) };
+            self.members(index..index + 1, false).next()
+        };
+        Ok((0..count).filter_map(choose).collect())
+    }
+
+    /// Returns a member's name, followed by its value or score as text if `has_value` is set.
+    pub(crate) fn strings<'a>(
+        &self,
+        (name, value): Member<'a>,
+        has_value: bool,
+    ) -> impl Iterator<Item = Cow<'a, [u8]>> + use<'a> {
+        let text = || {
+            if self.kind == Kind::SortedSet {
+                format_double(decode_score(value)).into_bytes().into()
+            } else {
+                value.into()
+            }
+        };
+        std::iter::once(name.into()).chain(has_value.then(text))
+    }
+
+    /// Builds a reply of `members`, with their values if the layout has pairs.
+    pub(crate) fn reply<'a>(
+        &self,
+        txn: &mut Txn,
+        layout: Layout,
+        members: impl IntoIterator<Item = Member<'a>>,
+    ) -> Result<Reply, Error> {
+        let has_values = !matches!(layout, Layout::Array | Layout::Set);
+        strings(txn, layout, members.into_iter().flat_map(|member| self.strings(member, has_values)))
+    }
+}
+
+/// Returns the start of a member's element in the index. No key is a prefix of another.
+pub(crate) fn index_key(name: &[u8]) -> Vec<u8> {
+    let mut key = Vec::with_capacity(2 * CODE_BYTES + name.len());
+    key.extend(hash_code(name).to_be_bytes());
+    packed::push(&mut key, &[name]);
+    key
+}
+
+/// The hash function is a part of the wire format.
+pub(crate) fn hash_code(name: &[u8]) -> u32 {
+    splitmix::hash(0, name) as u32
+}
+
+fn code_of(element: &[u8]) -> u32 {
+    element.first_chunk().copied().map_or(0, u32::from_be_bytes)
+}
+
+/// The same as `left < right`, but mostly without a call of `memcmp`.
+fn is_less(left: &[u8], right: &[u8]) -> bool {
+    (code_of(left), left) < (code_of(right), right)
+}
+
+fn decode(element: &[u8]) -> Member<'_> {
+    element.get(CODE_BYTES..).and_then(packed::split_first).unwrap_or_default()
+}
+
+/// Copies strings into one reply.
+pub(crate) fn strings(
+    txn: &mut Txn,
+    layout: Layout,
+    strings: impl IntoIterator<Item = impl AsRef<[u8]>>,
+) -> Result<Reply, Error> {
+    let mut out = Vec::new();
+    for string in strings {
+        let string = string.as_ref();
+        txn.spend(VISIT_WORK_BYTES + string.len())?;
+        txn.check_reply(out.len() + string.len())?;
+        packed::push(&mut out, &[string]);
+    }
+    Ok(Reply::Packed(layout, out.into_boxed_slice().into()))
+}
+
+/// Copies a string into a reply.
+pub(crate) fn bulk(txn: &mut Txn, string: Option<&[u8]>) -> Result<Reply, Error> {
+    txn.spend(string.map_or(0, <[u8]>::len)).map(|()| string.map(Bytes::copy_from_slice).into())
+}
+
+/// Converts inclusive indexes, of which negative ones count from the end, to a range within `len`.
+pub(crate) fn index_range([first, last]: [i64; 2], len: usize) -> Range<usize> {
+    let [first, last] = [first, last].map(|index| if index < 0 { index + len as i64 } else { index });
+    let start = first.clamp(0, len as i64);
+    start as usize..last.saturating_add(1).clamp(start, len as i64) as usize
+}
+
+/// Parses the optional count of `LPOP`, `SPOP` and `ZPOPMIN`.
+pub(crate) fn pop_count(call: &Call) -> Result<Option<usize>, Error> {
+    match call.len() {
+        2 => Ok(None),
+        3 => call.at_least(2, 0, "value is out of range, must be positive").map(Some),
+        _ => Err(Error::SYNTAX),
+    }
+}
+
+/// `HLEN`, `LLEN`, `SCARD` and `ZCARD`.
+pub(crate) fn len(txn: &mut Txn, call: &Call, kind: Kind) -> Result<Reply, Error> {
+    Ok(Reply::count(Collection::open(txn, call, kind)?.len()))
+}
+
+/// `SADD`, `SREM`, `HDEL` and `ZREM`: applies `change` to each argument, and counts how often it had an effect.
+pub(crate) fn change_each(
+    txn: &mut Txn,
+    call: &Call,
+    kind: Kind,
+    change: fn(&mut Collection, &[u8]) -> bool,
+) -> Result<Reply, Error> {
+    let mut collection = Collection::open(txn, call, kind)?;
+    let count = call.from(2).filter(|name| change(&mut collection, name)).count();
+    collection.save(txn, call.key()).map(|()| Reply::count(count))
+}
+
+/// `LMPOP` and `ZMPOP`: `numkeys key… end [COUNT count]`. `pop` gets the count, and whether the end is `ends[1]`.
+pub(crate) fn pop_first(
+    txn: &mut Txn,
+    call: &Call,
+    (kind, ends): (Kind, [&str; 2]),
+    pop: fn(&mut Txn, &mut Collection, usize, bool) -> Result<Reply, Error>,
+) -> Result<Reply, Error> {
+    let end = 2 + call.keys().len();
+    let (is_last, has_count) =
+        (call.choice(end, ends)?, call.keyword(end + 1) == "count" && call.len() > end + 2);
+    let count = if has_count { call.at_least(end + 2, 1, "count should be greater than 0")? } else { 1 };
+    if call.len() != end + if has_count { 3 } else { 1 } {
+        return Err(Error::SYNTAX);
+    }
+    for (index, key) in call.keys().iter().enumerate() {
+        let mut collection = Collection::open_nth(txn, call, index, &[kind])?;
+        if !collection.is_empty() {
+            let reply = vec![
+                Reply::bulk(Database::strip(key.as_bytes())),
+                pop(txn, &mut collection, count, is_last)?,
+            ];
+            return collection.save(txn, key).map(|()| Reply::Array(reply));
+        }
+    }
+    Ok(Reply::NullArray)
+}
+
+/// `HSCAN`, `SSCAN` and `ZSCAN`: `key cursor [MATCH pattern] [COUNT count]`. A small collection is one page.
+pub(crate) fn scan(txn: &mut Txn, call: &Call, kind: Kind) -> Result<Reply, Error> {
+    // phpredis sends an empty cursor for a null one.
+    let cursor = str::from_utf8(call.get(2))
+        .ok()
+        .and_then(|text| if text.is_empty() { Some(0) } else { text.parse::<i128>().ok() });
+    let cursor = cursor.ok_or(Error::new("invalid cursor"))?;
+    let collection = Collection::open(txn, call, kind)?;
+    let (mut pattern, mut count, mut has_values) = (&b"*"[..], 10, kind != Kind::Set);
+    let mut indexes = (3..call.len()).filter(|_| !collection.is_empty());
+    while let Some(index) = indexes.next() {
+        let mut argument = || indexes.next().ok_or(Error::SYNTAX);
+        match &*call.keyword(index) {
+            "match" => pattern = call.get(argument()?),
+            "count" => {
+                count =
+                    Some(call.integer(argument()?)?).filter(|count| *count > 0).ok_or(Error::SYNTAX)? as usize
+            }
+            "novalues" if kind == Kind::Hash => has_values = false,
+            _ => return Err(Error::SYNTAX),
+        }
+    }
+    if pattern.len() > glob::BYTES_MAX {
+        return Err(Error::too_large(format!("pattern too long: limit is {} bytes", glob::BYTES_MAX)));
+    }
+    let (sequence, len) = (&collection.sequence, collection.len());
+    txn.spend(VISIT_WORK_BYTES * count.min(len))?;
+    let (page, next): (Vec<Member<'_>>, u32) = if len <= UNSORTED_MAX {
+        (collection.all().collect(), 0)
+    } else {
+        let start = sequence.partition_point(0..len, |element| i128::from(code_of(element)) < cursor);
+        let last = sequence.get(len.min(start + count) - 1).map(code_of);
+        let end = sequence.partition_point(start..len, |element| Some(code_of(element)) <= last);
+        (sequence.iter(start..end).map(decode).collect(), sequence.iter(end..len).next().map_or(0, code_of))
+    };
+    txn.spend(MATCH_WORK_BYTES * pattern.len() * page.iter().map(|(name, _)| name.len()).sum::<usize>())?;
+    let matching = page.into_iter().filter(|(name, _)| glob::matches(pattern, name));
+    let page =
+        strings(txn, Layout::Array, matching.flat_map(|member| collection.strings(member, has_values)))?;
+    Ok(Reply::Array(vec![Reply::bulk(next.to_string()), page]))
+}
+
+/// `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER`: `key [count [WITHVALUES]]`. A negative count allows repetitions.
+pub(crate) fn sample(txn: &mut Txn, call: &Call, kind: Kind) -> Result<Reply, Error> {
+    let count = match call.len() {
+        2 => None,
+        4.. if kind == Kind::Set => return Err(Error::SYNTAX),
+        _ => Some(call.integer(2)?),
+    };
+    let layout = match (call.len(), kind, &*call.keyword(3)) {
+        (..=3, ..) => Layout::Array,
+        (4, Kind::Hash, "withvalues") => Layout::Pairs,
+        (4, Kind::SortedSet, "withscores") => Layout::Scores,
+        _ => return Err(Error::SYNTAX),
+    };
+    let collection = Collection::open(txn, call, kind)?;
+    let chosen = match count {
+        None => {
+            let chosen = collection.choose(txn, 1)?;
+            return bulk(txn, chosen.first().map(|(name, _)| *name));
+        }
+        Some(count @ 0..) => collection.choose(txn, count as usize)?,
+        Some(count) if count.unsigned_abs() > SAMPLES_MAX => {
+            return Err(Error::too_large(format!(
+                "value is out of range: the minimum count is -{SAMPLES_MAX}"
+            )));
+        }
+        Some(_) if collection.is_empty() => Vec::new(),
+        Some(count) => (count..0).map(|_| Ok(collection.choose(txn, 1)?[0])).collect::<Result<_, Error>>()?,
+    };
+    collection.reply(txn, layout, chosen)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::testing::Keyspace;
+
+    #[test]
+    fn index_matches_a_map_on_both_sides_of_the_threshold() {
+        let (mut hash, mut model) = (Collection::new(Kind::Hash, Sequence::default()), BTreeMap::new());
+        for random in (0..20_000).map(splitmix::mix) {
+            let (name, value) = ([random as u8], random.to_be_bytes());
+            assert_eq!(hash.get(&name), model.get(&name).map(<[u8; 8]>::as_slice));
+            match random >> 63 {
+                0 => assert_eq!(hash.insert(&name, &value), model.insert(name, value).is_none()),
+                _ => assert_eq!(hash.remove(&name), model.remove(&name).is_some()),
+            }
+        }
+    }
+
+    #[test]
+    fn scan_returns_every_lasting_member_while_others_come_and_go() {
+        let (mut keyspace, mut cursor, mut found) = (Keyspace::default(), "0".to_owned(), BTreeSet::new());
+        (0..300).for_each(|number| keyspace.expect(&format!("SADD s kept{number} old{number} => 2")));
+        for page in 0.. {
+            let reply = keyspace.reply(&format!("SSCAN s {cursor} MATCH kept*"));
+            let mut strings = reply.split('"').skip(1).step_by(2).map(str::to_owned);
+            cursor = strings.next().unwrap();
+            found.extend(strings);
+            keyspace.expect(&format!("SREM s old{page} old{} => 2\nSADD s new{page} => 1", page + 100));
+            if cursor == "0" {
+                return assert!(found.len() == 300 && page > 30);
+            }
+        }
+    }
+
+    #[test]
+    fn collection_over_its_limit_is_refused_and_unchanged() {
+        let long = "v".repeat(9000);
+        Keyspace::default().expect(&format!(
+            "RPUSH l {long} {long} => 2
+            RPUSH l a {long} => TOOLARGE list exceeds maximum allowed size of 20000 bytes (--max-value-size)
+            RPUSH other {long} => 1
+            RPOPLPUSH other l => TOOLARGE…
+            LLEN other => 1
+            LLEN l => 2"
+        ));
+    }
+}

@@ -1,0 +1,248 @@
+//! Sets, and the unions, intersections and differences that sorted sets share with them.
+//! [`crate::collection`] describes how they are stored.
+
+use std::collections::BTreeMap;
+
+use shoal_types::Kind::{self, Set};
+use shoal_types::{Key, Sequence, integer, packed};
+
+use self::Operator::{Difference, Intersection, Union};
+use crate::collection::{self, Collection, LOOKUP_WORK_BYTES, bulk, hash_code, index_key};
+use crate::table::commands;
+use crate::zset::{decode_score, encode_score, sort_by_score};
+use crate::{Call, Error, Layout, Reply, Txn};
+
+commands! {
+    "sadd"        -3 [READ WRITE]          FIRST   |txn, call| collection::change_each(txn, call, Set, add);
+    "srem"        -3 [READ WRITE]          FIRST   |txn, call| collection::change_each(txn, call, Set, Collection::remove);
+    "spop"        -2 [READ WRITE DATA]     FIRST   spop;
+    "smove"        4 [READ WRITE]          TWO     smove;
+    "scard"        2 [READ]                FIRST   |txn, call| collection::len(txn, call, Set);
+    "sismember"    3 [READ]                FIRST   |txn, call| Ok(open(txn, call)?.get(call.get(2)).is_some().into());
+    "smismember"  -3 [READ DATA]           FIRST   smismember;
+    "smembers"     2 [READ DATA]           FIRST   smembers;
+    "srandmember" -2 [READ DATA]           FIRST   |txn, call| collection::sample(txn, call, Set);
+    "sscan"       -3 [READ DATA]           FIRST   |txn, call| collection::scan(txn, call, Set);
+    "sunion"      -2 [READ DATA COMBINES]  ALL     |txn, call| read(txn, call, Union);
+    "sinter"      -2 [READ DATA COMBINES]  ALL     |txn, call| read(txn, call, Intersection);
+    "sdiff"       -2 [READ DATA COMBINES]  ALL     |txn, call| read(txn, call, Difference);
+    "sunionstore" -3 [READ WRITE COMBINES] ALL     |txn, call| write(txn, call, Union);
+    "sinterstore" -3 [READ WRITE COMBINES] ALL     |txn, call| write(txn, call, Intersection);
+    "sdiffstore"  -3 [READ WRITE COMBINES] ALL     |txn, call| write(txn, call, Difference);
+    "sintercard"  -3 [READ COMBINES]       COUNTED |txn, call| limit(call).and_then(|_| intercard(txn, call, &[Set]));
+}
+
+/// The size up to which Redis returns a set of integers in ascending order.
+const SORTED_INTEGERS_MAX: usize = 512;
+
+/// A member's name and score. The members of a set have the score 1.
+pub(crate) type Scored<'a> = (&'a [u8], f64);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Operator {
+    Union,
+    Intersection,
+    Difference,
+}
+
+/// The inputs of an [`Operator`].
+pub(crate) struct Sources {
+    /// Each collection with the factor for its scores.
+    pub(crate) weighted: Vec<(Collection, f64)>,
+    /// Combines two scores of one member.
+    pub(crate) aggregate: fn(f64, f64) -> f64,
+}
+
+impl Sources {
+    /// Opens the call's keys from number `first` on.
+    pub(crate) fn open(txn: &mut Txn, call: &Call, first: usize, kinds: &[Kind]) -> Result<Sources, Error> {
+        let open = |index| Ok((Collection::open_nth(txn, call, index, kinds)?, 1.0));
+        Ok(Sources {
+            weighted: (first..call.keys().len()).map(open).collect::<Result<_, Error>>()?,
+            aggregate: |left, right| left + right,
+        })
+    }
+
+    pub(crate) fn combine(&self, txn: &mut Txn, operator: Operator) -> Result<Vec<Scored<'_>>, Error> {
+        // As in Redis, infinities that cancel out give zero.
+        let number = |score: f64| if score.is_nan() { 0.0 } else { score };
+        let weigh =
+            |value: &[u8], weight: f64| weight * if value.is_empty() { 1.0 } else { decode_score(value) };
+        let mut sources = Vec::from_iter(&self.weighted);
+        if operator != Difference {
+            sources.sort_by_key(|(source, _)| source.len());
+        }
+        if operator == Union {
+            let mut union = BTreeMap::new();
+            for (source, weight) in sources {
+                txn.spend(LOOKUP_WORK_BYTES * source.len() + source.sequence.packed_bytes())?;
+                for (name, score) in source.all().map(|(name, value)| (name, number(weigh(value, *weight)))) {
+                    union
+                        .entry(name)
+                        .and_modify(|sum| *sum = number((self.aggregate)(*sum, score)))
+                        .or_insert(score);
+                }
+            }
+            return Ok(union.into_iter().collect());
+        }
+        let (first, weight) = sources[0];
+        txn.spend(collection::VISIT_WORK_BYTES * first.len())?;
+        let mut result =
+            Vec::from_iter(first.all().map(|(name, value)| (name, number(weigh(value, *weight)))));
+        for (other, weight) in &sources[1..] {
+            txn.spend(result.iter().map(|(name, _)| LOOKUP_WORK_BYTES + name.len()).sum())?;
+            result.retain_mut(|(name, score)| {
+                let found = other
+                    .get(name)
+                    .inspect(|value| *score = number((self.aggregate)(*score, weigh(value, *weight))));
+                found.is_some() == (operator == Intersection)
+            });
+        }
+        Ok(result)
+    }
+}
+
+/// Replaces `key` with a set or sorted set of distinct `members`, and replies with their number.
+pub(crate) fn store(
+    txn: &mut Txn,
+    key: &Key,
+    kind: Kind,
+    mut members: Vec<Scored<'_>>,
+) -> Result<Reply, Error> {
+    let name_bytes: usize = members.iter().map(|(name, _)| name.len()).sum();
+    txn.check_length(kind, name_bytes + members.len())?;
+    txn.spend(LOOKUP_WORK_BYTES / 2 * members.len() + 4 * name_bytes)?;
+    members.sort_by_cached_key(|(name, _)| hash_code(name));
+    let mut elements = Vec::new();
+    for colliding in members.chunk_by_mut(|left, right| hash_code(left.0) == hash_code(right.0)) {
+        colliding.sort_by_cached_key(|(name, _)| index_key(name));
+        for (name, score) in colliding {
+            let score = encode_score(*score);
+            packed::push(&mut elements, &[&index_key(name), if kind == Set { &[] } else { &score }]);
+        }
+    }
+    if kind != Set {
+        sort_by_score(&mut members);
+        members.iter().for_each(|(name, score)| packed::push(&mut elements, &[&encode_score(*score), name]));
+    }
+    txn.replace(key, kind, Sequence::new(&elements.into())).map(|()| Reply::count(members.len()))
+}
+
+/// `SINTERCARD` and `ZINTERCARD`: `numkeys key… [LIMIT limit]`.
+pub(crate) fn intercard(txn: &mut Txn, call: &Call, kinds: &[Kind]) -> Result<Reply, Error> {
+    let (sources, limit) = (Sources::open(txn, call, 0, kinds)?, limit(call)?);
+    let count = sources.combine(txn, Intersection)?.len();
+    Ok(Reply::count(if limit == 0 { count } else { count.min(limit) }))
+}
+
+fn limit(call: &Call) -> Result<usize, Error> {
+    (2 + call.keys().len()..call.len()).step_by(2).try_fold(0, |_, index| match &*call.keyword(index) {
+        "limit" if index + 1 < call.len() => call.at_least(index + 1, 0, "LIMIT can't be negative"),
+        _ => Err(Error::SYNTAX),
+    })
+}
+
+fn read(txn: &mut Txn, call: &Call, operator: Operator) -> Result<Reply, Error> {
+    let sources = Sources::open(txn, call, 0, &[Set])?;
+    let members = sources.combine(txn, operator)?;
+    reply(txn, members.into_iter().map(|(name, _)| name))
+}
+
+fn write(txn: &mut Txn, call: &Call, operator: Operator) -> Result<Reply, Error> {
+    let sources = Sources::open(txn, call, 1, &[Set])?;
+    sources.combine(txn, operator).and_then(|members| store(txn, call.key(), Set, members))
+}
+
+fn reply<'a>(txn: &mut Txn, mut names: impl Iterator<Item = &'a [u8]>) -> Result<Reply, Error> {
+    let mut first = Vec::from_iter(names.by_ref().take(SORTED_INTEGERS_MAX));
+    if first.iter().all(|name| integer(name).is_some()) {
+        first.sort_by_cached_key(|name| integer(name));
+    }
+    collection::strings(txn, Layout::Set, first.into_iter().chain(names))
+}
+
+fn open(txn: &mut Txn, call: &Call) -> Result<Collection, Error> {
+    Collection::open(txn, call, Set)
+}
+
+fn add(set: &mut Collection, name: &[u8]) -> bool {
+    set.get(name).is_none() && set.insert(name, &[])
+}
+
+fn smembers(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    let set = open(txn, call)?;
+    reply(txn, set.all().map(|(name, _)| name))
+}
+
+fn smismember(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    let set = open(txn, call)?;
+    Ok(Reply::Array(call.from(2).map(|name| set.get(name).is_some().into()).collect()))
+}
+
+fn spop(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    let (count, before, mut set) = (collection::pop_count(call)?, open(txn, call)?, open(txn, call)?);
+    if count >= Some(set.len()) {
+        return smembers(txn, call).inspect(|_| _ = txn.delete(call.key()));
+    }
+    let chosen = before.choose(txn, count.unwrap_or(1))?;
+    let names = || chosen.iter().map(|(name, _)| *name);
+    let reply = if count.is_some() { reply(txn, names())? } else { bulk(txn, names().next())? };
+    names().for_each(|name| _ = set.remove(name));
+    set.save(txn, call.key()).map(|()| reply)
+}
+
+fn smove(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
+    let (mut source, name) = (open(txn, call)?, call.get(3));
+    if source.is_empty() {
+        return Ok(false.into());
+    }
+    let mut destination = Collection::open_nth(txn, call, 1, &[Set])?;
+    let is_moved = source.remove(name);
+    if is_moved && call.keys()[1] != *call.key() {
+        add(&mut destination, name);
+        destination.save(txn, &call.keys()[1])?;
+        source.save(txn, call.key())?;
+    }
+    Ok(is_moved.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::expect;
+
+    #[test]
+    fn members_are_distinct() {
+        expect(
+            r#"SADD s 10 9 10 => 2
+            SMEMBERS s => ["9" "10"]
+            SMISMEMBER s 9 8 => [1 0]
+            SMOVE s s 9 => 1
+            SMOVE s t 9 => 1
+            SISMEMBER s 9 => 0
+            SRANDMEMBER t -2 => ["9" "9"]
+            SPOP t => "9"
+            SREM s 10 11 => 1
+            EXISTS s t => 0"#,
+        );
+    }
+
+    #[test]
+    fn combination_replaces_its_destination() {
+        expect(
+            r#"SADD a 1 2 3 => 3
+            SADD b 2 3 4 => 3
+            SUNION a b none => ["1" "2" "3" "4"]
+            SINTER a b => ["2" "3"]
+            SDIFF a b => ["1"]
+            SINTERCARD 2 a b LIMIT 1 => 1
+            SINTERCARD 3 a b => ERR Number of keys can't be greater than number of args
+            SETEX c 9 v => OK
+            SINTER none c => WRONGTYPE…
+            SUNIONSTORE c a b => 4
+            TTL c => -1
+            SDIFFSTORE c c a => 1
+            SINTERSTORE c c a => 0
+            EXISTS c => 0"#,
+        );
+    }
+}
