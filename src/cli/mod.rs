@@ -23,6 +23,7 @@ mod node;
 mod nodes;
 mod output;
 mod proof;
+mod pubsub;
 mod put;
 mod reload;
 mod runtime;
@@ -94,6 +95,12 @@ enum Command {
     /// List keys, one per line, in no particular order
     #[command(after_help = "Examples:\n  shoal list\n  shoal list user:")]
     List(list::ListArgs),
+    /// Publish a message, and print the number of its receivers
+    #[command(after_help = "Example:\n  shoal publish news hello")]
+    Publish(pubsub::PublishArgs),
+    /// Print the channel and text of each message, one per line; fails if a message may have been lost
+    #[command(after_help = "Examples:\n  shoal subscribe news\n  shoal subscribe --pattern 'changed:*'")]
+    Subscribe(pubsub::SubscribeArgs),
     /// Benchmark a cluster's throughput and latency
     #[command(
         after_help = "Examples:\n  shoal bench\n  shoal bench --rate 5000 --duration 1m --zipf 1 --reads 0.95 --json"
@@ -224,8 +231,10 @@ fn fail(reason: &str) -> ExitCode {
 async fn run(command: Command, settings: &Settings) -> ExitCode {
     // These commands exit successfully if stdout is closed, because users often pipe them into `head`. Other
     // commands treat a closed stdout as a failure.
-    let is_interactive =
-        matches!(command, Command::Demo(_) | Command::List(_) | Command::Nodes(_) | Command::Watch(_));
+    let is_interactive = matches!(
+        command,
+        Command::Demo(_) | Command::List(_) | Command::Nodes(_) | Command::Watch(_) | Command::Subscribe(_)
+    );
     let result = match command {
         Command::Node(_) => unreachable!("`main` should have handled the `node` command"),
         Command::Config(args) => config::run(&args, settings).await,
@@ -235,6 +244,8 @@ async fn run(command: Command, settings: &Settings) -> ExitCode {
         Command::Delete(args) => delete::run(&args).await,
         Command::Flush(args) => flush::run(&args).await,
         Command::List(args) => list::run(&args).await,
+        Command::Publish(args) => pubsub::publish(args).await,
+        Command::Subscribe(args) => pubsub::subscribe(&args).await,
         Command::Bench(args) => bench::run(&args).await,
         Command::Nodes(target) => nodes::run(&target).await,
         Command::Hot(args) => hot::run(&args).await,

@@ -30,14 +30,15 @@ fn parse_seconds(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) async fn run(args: PutArgs) -> Result<(), Failure> {
-    let value = match args.value.as_str() {
-        "-" => read_stdin()?,
-        _ => args.value.into_bytes(),
-    };
+    let value = argument_or_stdin(args.value)?;
     Ok(args.target.client().await?.put(&args.key, value, &args.content_type, args.ttl).await?)
 }
 
-fn read_stdin() -> Result<Vec<u8>, Failure> {
+/// Returns the bytes of `argument`, or of stdin if it is `-`.
+pub(super) fn argument_or_stdin(argument: String) -> Result<Vec<u8>, Failure> {
+    if argument != "-" {
+        return Ok(argument.into_bytes());
+    }
     let mut value = Vec::new();
     let read = io::stdin().lock().read_to_end(&mut value);
     read.map_err(|error| Failure::Usage(format!("cannot read stdin: {error}")))?;

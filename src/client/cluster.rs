@@ -217,11 +217,16 @@ impl Client {
     /// # Errors
     /// See [`ClientError`](super::ClientError).
     pub async fn events(&self) -> Result<EventStream> {
+        self.open_stream("/admin/events").await
+    }
+
+    /// Opens an event stream at the first node that accepts it.
+    pub(super) async fn open_stream(&self, path: &str) -> Result<EventStream> {
         let mut tried = Vec::new();
         let mut last_error = None;
         while let Some(node) = self.0.router.choose(None, &tried) {
             let head_deadline = Instant::now() + self.0.router.config.attempt_timeout;
-            match EventStream::open(&node.connections, head_deadline).await {
+            match EventStream::open(&node.connections, path, head_deadline).await {
                 Err(error) if error.is_transient() || self.0.router.is_remote_rejection(&node, &error) => {
                     last_error = Some(error);
                 }

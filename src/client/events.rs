@@ -19,9 +19,8 @@ const EVENTS: &str = "text/event-stream";
 
 /// How long to wait for data before treating the stream as broken. Nodes send a keep-alive every 5 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum size of an event, and of any single line in the stream. A `snapshot` event for 1000 members is
-/// about a third of this size.
-const EVENT_BYTES_MAX: usize = 1 << 20;
+/// Maximum size of an event, and of any single line in the stream. The largest message can take 8 MiB as JSON.
+const EVENT_BYTES_MAX: usize = 9 << 20;
 /// The Unicode byte order mark, which the parser skips at the start of a stream.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
@@ -39,7 +38,7 @@ pub struct Event {
 
 /// An ordered stream of events from one node.
 pub struct EventStream {
-    address: String,
+    pub(super) address: String,
     /// Keeps the connection open.
     _sender: Sender,
     body: Incoming,
@@ -49,15 +48,18 @@ pub struct EventStream {
 
 impl EventStream {
     /// Opens a node's event stream. The response headers must arrive by `deadline`.
-    pub(super) async fn open(node: &ConnectionPool, deadline: Instant) -> Result<EventStream, ClientError> {
-        let (sender, response) =
-            node.open(&Call::new(Method::GET, "/admin/events", EVENTS), deadline).await?;
+    pub(super) async fn open(
+        node: &ConnectionPool,
+        path: &str,
+        deadline: Instant,
+    ) -> Result<EventStream, ClientError> {
+        let (sender, response) = node.open(&Call::new(Method::GET, path, EVENTS), deadline).await?;
         if !response.status().is_success() {
             return Err(connections::read(response).await?.to_error());
         }
         let content_type = response.headers().get(CONTENT_TYPE);
         if !content_type.is_some_and(|value| value.as_bytes().starts_with(EVENTS.as_bytes())) {
-            return Err(ClientError::Protocol("/admin/events did not return an event stream".into()));
+            return Err(ClientError::Protocol(format!("{path} did not return an event stream")));
         }
         Ok(EventStream {
             address: node.address().into(),
@@ -164,7 +166,7 @@ impl Parser {
 /// An error that occurred while parsing an event.
 #[derive(Debug, thiserror::Error)]
 enum EventError {
-    #[error("event exceeds the size limit of 1 MiB")]
+    #[error("event exceeds the size limit of 9 MiB")]
     TooLarge,
     #[error("event data is not valid JSON: {0}")]
     NotJson(#[from] serde_json::Error),
@@ -204,7 +206,7 @@ mod tests {
     #[test]
     fn oversized_event_is_rejected_on_one_line_or_many() {
         let line = format!("data: {}\n", "x".repeat(1000));
-        for text in [line.repeat(2000), "x".repeat(2 * EVENT_BYTES_MAX)] {
+        for text in [line.repeat(EVENT_BYTES_MAX / 900), "x".repeat(EVENT_BYTES_MAX + 1)] {
             let result = Parser::default().feed(text.as_bytes(), &mut VecDeque::new());
             assert!(matches!(result, Err(EventError::TooLarge)), "{result:?}");
         }

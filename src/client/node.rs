@@ -197,7 +197,7 @@ impl NodeClient {
     /// # Errors
     /// See [`ClientError`](super::ClientError).
     pub async fn events(&self) -> Result<EventStream> {
-        EventStream::open(&self.connections, Instant::now() + self.timeout).await
+        EventStream::open(&self.connections, "/admin/events", Instant::now() + self.timeout).await
     }
 
     async fn read(&self, path: &str) -> Result<RawResponse> {

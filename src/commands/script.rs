@@ -52,7 +52,12 @@ impl Rights {
     /// Whether `key` has one of the client's prefixes.
     #[must_use]
     pub fn covers(&self, key: &Key) -> bool {
-        let name = Database::strip(key.as_bytes());
+        self.covers_name(Database::strip(key.as_bytes()))
+    }
+
+    /// Whether a channel, or a key within its database, has one of the client's prefixes.
+    #[must_use]
+    pub fn covers_name(&self, name: &[u8]) -> bool {
         self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| name.starts_with(prefix.as_bytes()))
     }
 

@@ -10,6 +10,7 @@
 mod accept;
 mod access_log;
 mod bodies;
+mod channels;
 mod connection;
 mod connections;
 mod cpu;

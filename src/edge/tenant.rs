@@ -56,6 +56,8 @@ pub(crate) struct Tenant {
     pub(crate) bodies: BodyLimiter,
     /// Values and key listings in responses.
     pub(crate) responses: Account,
+    /// Subscriptions, and their unread messages.
+    pub(super) subscriptions: Account,
     operations: Account,
     /// The most that one batch reserves in `operations`, which is always available to the tenant.
     batch_bytes_max: usize,
@@ -139,6 +141,7 @@ impl Resources {
         Arc::new(Tenant {
             bodies: BodyLimiter::new(limits.body_timeout, buffers, requests, metrics.clone()),
             responses,
+            subscriptions: account(usize::MAX, None),
             operations: budget.account(operations),
             batch_bytes_max,
             scanning: Mutex::default(),

@@ -55,6 +55,8 @@ fn client_api() -> Router<HttpEdge> {
         .route(OPENAPI, get(async || ([(CONTENT_TYPE, response::JSON)], include_str!("openapi.json"))))
         .route("/api/v1/keys", get(client::scan::serve))
         .route("/api/v1/flush", post(client::flush::serve))
+        .route("/api/v1/publish", post(client::pubsub::publish))
+        .route("/api/v1/subscribe", get(client::pubsub::subscribe))
 }
 
 fn internal_api() -> Router<HttpEdge> {

@@ -1,6 +1,6 @@
 //! One run of a script.
 //!
-//! Invariant: a [`Request`] for a data command has been checked against the caller's rights.
+//! Invariant: a [`Request`] for a data command or a message has been checked against the caller's rights.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +15,12 @@ use crate::convert::{self, Encoder};
 use crate::vm::{Vm, sha1};
 
 /// The commands that a script may call although they need the whole node or cluster.
-const KEYSPACE: [&str; 7] = ["scan", "keys", "dbsize", "randomkey", "info", "flushdb", "flushall"];
+const KEYSPACE: [&str; 8] = ["scan", "keys", "dbsize", "randomkey", "info", "flushdb", "flushall", "pubsub"];
+const PUBLISH: [&str; 2] = ["publish", "spublish"];
 /// The commands that need a connection or block. Redis refuses them in scripts, too.
 const NOT_ALLOWED: &str = "auth blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin client cluster config \
-    discard eval eval_ro evalsha evalsha_ro exec function hello multi quit reset script unwatch watch";
+    discard eval eval_ro evalsha evalsha_ro exec function hello multi quit reset script unwatch watch \
+    psubscribe punsubscribe ssubscribe subscribe sunsubscribe unsubscribe";
 /// The maximum number of arguments of one command.
 const ARGUMENTS_MAX: usize = 16_384;
 
@@ -57,8 +59,16 @@ pub struct Request {
     pub database: Database,
     /// The command's name and arguments.
     pub arguments: Vec<Bytes>,
-    /// The parsed command, or `None` if it is for the whole keyspace.
+    /// The parsed command, or `None` if it has no keys.
     pub call: Option<Call>,
+}
+
+impl Request {
+    /// Whether the command is `PUBLISH` or `SPUBLISH`, with a channel and a payload.
+    #[must_use]
+    pub fn is_publish(&self) -> bool {
+        PUBLISH.iter().any(|name| self.arguments[0].eq_ignore_ascii_case(name.as_bytes()))
+    }
 }
 
 impl Execution {
@@ -206,6 +216,7 @@ impl Execution {
             Some(spec) if !accepts_arity(spec.arity, arguments.len()) => return Err(WRONG_ARITY),
             Some(spec) => Some(Call::parse(spec, self.database, arguments[1..].iter().cloned())?),
             None if KEYSPACE.contains(&&*name) => None,
+            None if PUBLISH.contains(&&*name) => self.check_publish(&arguments).map(|()| None)?,
             None => return self.answer(&name, &arguments[1..]).map(Step::Done),
         };
         let is_write =
@@ -215,6 +226,19 @@ impl Execution {
         }
         call.iter().try_for_each(|call| self.invocation.rights.check(call))?;
         Ok(Step::Request(Request { database: self.database, arguments, call }))
+    }
+
+    fn check_publish(&self, arguments: &[Bytes]) -> Result<(), Error> {
+        let rights = &self.invocation.rights;
+        match arguments {
+            [_, _, _] if self.is_read_only => Err(READ_ONLY),
+            [_, channel, _] if rights.may_write && rights.covers_name(channel) => Ok(()),
+            [_, _, _] => Err(Error::with_code(
+                "NOPERM",
+                format!("API key {:?} may not publish to this channel", rights.tenant),
+            )),
+            _ => Err(WRONG_ARITY),
+        }
     }
 
     fn answer(&mut self, name: &str, arguments: &[Bytes]) -> Result<Reply, Error> {

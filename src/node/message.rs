@@ -16,6 +16,7 @@ pub use super::error::Refusal;
 pub use super::leases::message::{LeaseRequest, LeaseResponse, SenderState};
 pub use super::members::message::{Admission, JoinResult};
 pub use super::members::reachability::Unreachable;
+pub use super::pubsub::{Batch, Census};
 pub use super::repair::low_water::LowWaterMarks;
 pub use super::repair::transfer::Offered;
 pub use super::replicas::message::{Item, Knowledge, Omit, Origin, PeekResponse, ReplicaAck, ReplicaState};
@@ -185,6 +186,10 @@ pub enum Request {
     Totals(SlotSet),
     /// Reads or changes the receiver's cache of Lua scripts.
     Scripts(ScriptRequest),
+    /// Delivers messages to the receiver's subscribers.
+    Publish(Batch),
+    /// Counts the receiver's subscribers.
+    Subscriptions(Census),
 }
 
 /// The reply to a request. Large, rarely used variants are boxed to keep the enum cheap to move.
@@ -284,6 +289,10 @@ pub enum Reply {
     Totals(Option<Vec<[u64; 2]>>),
     /// Reply to `Request::Scripts`.
     Scripts(Vec<Script>),
+    /// Reply to `Request::Publish`: how often each message was delivered.
+    Delivered(Vec<u32>),
+    /// Reply to `Request::Subscriptions`: a packed list of names, and the number of subscribers of each.
+    Subscriptions(#[serde(with = "wire::value")] Bytes, Vec<u32>),
 }
 
 impl From<LinkReply> for Reply {

@@ -10,6 +10,7 @@
 //! | `request` | routing and retries at the coordinator, execution at the owner; batches, scans, flushes |
 //! | `commit` | group commit of conditional writes and programs at the primary |
 //! | `scripts` | the threads for Lua scripts, their atomic run at the primary, and the cache of their texts |
+//! | `pubsub` | numbered messages to all members, and their delivery to subscribers |
 //! | `replicas` | replicating and acknowledging writes; read repair |
 //! | `leases` | which slots this node owns, and when it may serve them locally |
 //! | `repair` | background tasks: replica sync, handoff, scrubbing, sharing LRU access times, expiry |
@@ -24,6 +25,7 @@ mod error;
 pub(crate) mod fuzz;
 mod local;
 pub mod message;
+pub(crate) mod pubsub;
 mod recent;
 mod service;
 mod state;

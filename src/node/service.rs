@@ -33,6 +33,8 @@ impl Service for Node {
                 }
             }
             Request::Scripts(request) => Reply::Scripts(self.script_cache.handle(request)),
+            Request::Publish(batch) => self.broker.receive(&batch),
+            Request::Subscriptions(census) => self.broker.census(&census),
             Request::Totals(slots) => scan::totals(self, &slots),
             Request::Peek { key, ring, is_use, omit } => {
                 Reply::Peeked(Box::new(self.peek_locally(&key, ring, is_use, &omit)))

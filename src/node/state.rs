@@ -25,6 +25,7 @@ use super::members::message::Endpoints;
 use super::members::reachability::Reachability;
 use super::members::{join, ring_change};
 use super::message::{Links, Reply, Request};
+use super::pubsub::{Broker, Outboxes};
 use super::repair::{expiry, handoff, recency, scrub, sync};
 use super::request::throttle::Throttle;
 use super::scripts::cache::{self, Cache};
@@ -88,6 +89,8 @@ pub struct Components {
     pub(crate) throttle: Throttle,
     pub(crate) scripts: Engine,
     pub(crate) script_cache: Cache,
+    pub(crate) broker: Broker,
+    pub(crate) outboxes: Outboxes,
     pub(crate) ownership: Ownership,
     /// The connections to other nodes, keyed by address. Includes nodes that are not members.
     pub links: Arc<Links>,
@@ -138,6 +141,8 @@ impl Node {
             local,
             scripts: Engine::new(links.threads().clone(), config.store.memory_bytes_max),
             script_cache: Cache::default(),
+            broker: Broker::new(metrics.clone()),
+            outboxes: Outboxes::default(),
             commit_queues: Queues::default(),
             ownership: Ownership::new(&identity.node_id, placement),
             links,

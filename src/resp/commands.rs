@@ -9,8 +9,9 @@ mod cross_slot;
 mod data;
 pub(super) mod info;
 mod keyspace;
+mod pubsub;
 mod scripts;
-mod sentinel;
+pub(super) mod sentinel;
 mod server;
 pub(super) mod transaction;
 
@@ -27,7 +28,9 @@ use super::exec::Exec;
 use super::parser::Command;
 use super::requester::Requester;
 use super::session::Session;
+use super::subscriptions::Change;
 use crate::commands::{self, Error, Flags, KeyPositions, Reply, accepts_arity, excerpt};
+use crate::node::pubsub::Message;
 use crate::node::{Operation, Readiness};
 use crate::security::Right;
 use crate::types::{Key, UnixMs, integer};
@@ -49,6 +52,10 @@ pub(super) enum Plan {
     Exec(Box<Exec>),
     /// Run this script after all earlier commands have completed.
     Eval(Box<Eval>),
+    /// Publish this message after all earlier commands have completed.
+    Publish(Box<Message>),
+    /// Change the connection's subscriptions.
+    Subscribe(Box<Change>),
 }
 
 pub(super) type Operations = SmallVec<[Operation; 1]>;
@@ -226,6 +233,16 @@ const OTHER_COMMANDS: &[Spec] = table! {
     "script"      -2 Write  NONE  scripts::script;
     "function"    -2 Write  NONE  scripts::function;
 
+    "publish"       3 Write  NONE  pubsub::publish;
+    "spublish"      3 Write  FIRST pubsub::publish;
+    "pubsub"       -2 Read   NONE  pubsub::pubsub;
+    "subscribe"    -2 Server NONE  pubsub::change;
+    "psubscribe"   -2 Server NONE  pubsub::change;
+    "ssubscribe"   -2 Read   ALL   pubsub::change;
+    "unsubscribe"  -1 Server NONE  pubsub::change;
+    "punsubscribe" -1 Server NONE  pubsub::change;
+    "sunsubscribe" -1 Read   ALL   pubsub::change;
+
     "hello"       -1 NoAuth   NONE  server::hello;
     "auth"        -2 NoAuth   NONE  server::auth;
     "quit"        -1 NoAuth   NONE  server::quit;
@@ -247,15 +264,11 @@ const OTHER_COMMANDS: &[Spec] = table! {
 };
 
 /// Redis features that shoal does not support. Each entry lists the feature's most common commands.
-const UNSUPPORTED: [(&str, &str); 8] = [
+const UNSUPPORTED: [(&str, &str); 7] = [
     ("blocking commands", "blpop brpop blmove brpoplpush blmpop bzpopmin bzpopmax bzmpop"),
     (
         "streams",
         "xadd xread xreadgroup xrange xrevrange xlen xdel xtrim xack xgroup xinfo xpending xclaim xautoclaim xsetid xdelex xackdel",
-    ),
-    (
-        "pub/sub",
-        "subscribe unsubscribe psubscribe punsubscribe ssubscribe sunsubscribe publish spublish pubsub",
     ),
     (
         "bitmaps and HyperLogLogs",
@@ -283,7 +296,9 @@ const UNSUPPORTED: [(&str, &str); 8] = [
 pub(super) fn execution_bytes(session: &Session<'_>, spec: Option<&Spec>, command: &Command) -> usize {
     match spec {
         Some(Spec { name: "exec", .. }) => OPERATION_OVERHEAD_BYTES + session.transaction.execution_bytes(),
-        Some(spec) if spec.name.starts_with("eval") => OPERATION_OVERHEAD_BYTES * command.len(),
+        Some(spec) if spec.name.starts_with("eval") || spec.is_pubsub() => {
+            OPERATION_OVERHEAD_BYTES * command.len()
+        }
         _ => OPERATION_OVERHEAD_BYTES * (1 + spec.map_or(0, |spec| spec.key_indexes(command).count())),
     }
 }
@@ -328,6 +343,18 @@ fn validate(
     };
     if !accepts_arity(spec.arity, command.len()) {
         return Err(Error::wrong_arity(spec.name));
+    }
+    if session.is_listening()
+        && !spec.name.ends_with("subscribe")
+        && !["ping", "quit", "reset"].contains(&spec.name)
+    {
+        return Err(Error::new(format!(
+            "Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
+            spec.name
+        )));
+    }
+    if session.transaction.is_open() && spec.name.ends_with("subscribe") {
+        return Err(Error::unsupported(format!("'{}' is not allowed in a transaction", spec.name)));
     }
     if spec.class != Class::NoAuth {
         let requester = session.requester()?;
@@ -387,6 +414,10 @@ impl Spec {
     /// Whether the command only reads, so that it may be abandoned.
     pub(super) fn is_read(&self) -> bool {
         self.class == Class::Read
+    }
+
+    fn is_pubsub(&self) -> bool {
+        self.name.ends_with("subscribe") || matches!(self.name, "publish" | "spublish" | "pubsub")
     }
 
     pub(super) fn is_write(&self) -> bool {

@@ -21,6 +21,7 @@ use super::parser::{ARGUMENT_OVERHEAD_BYTES, Command, ParseError};
 use super::pipeline::{Pipeline, ReplyMode};
 use super::session::Session;
 use super::shed::Shed;
+use super::subscriptions::Change;
 use super::wire::Wire;
 use crate::commands::{Error, Reply};
 use crate::edge::{Caller, ConnectionState, Rejection, TimeoutStream};
@@ -59,7 +60,12 @@ impl<'a> Connection<'a> {
     }
 
     pub(super) async fn serve(mut self) -> io::Result<()> {
-        while self.wire.read().await? {
+        // Boxed to keep the future of an ordinary connection small.
+        while if self.session.subscriptions.is_some() {
+            Box::pin(self.listen()).await?
+        } else {
+            self.wire.read().await?
+        } {
             let _serving = self.state.begin();
             let processed = self.processed;
             self.serve_input().await?;
@@ -73,6 +79,23 @@ impl<'a> Connection<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Sends published messages until input arrives. Returns `false` at EOF.
+    async fn listen(&mut self) -> io::Result<bool> {
+        while let Some(subscriptions) =
+            self.session.subscriptions.as_ref().filter(|_| !self.wire.has_new_input)
+        {
+            tokio::select! {
+                biased;
+                read = self.wire.read() => return read,
+                () = subscriptions.ready() => {}
+            }
+            let _serving = self.state.begin();
+            self.wire.turn().await;
+            subscriptions.send_messages(self.session.resp_version, &mut self.wire).await?;
+        }
+        Ok(true)
     }
 
     fn count_unauthenticated(&mut self) {
@@ -97,6 +120,9 @@ impl<'a> Connection<'a> {
                 self.adopt_identity();
             }
             self.wire.limits = self.session.command_limits();
+            if let Some(subscriptions) = &self.session.subscriptions {
+                Box::pin(subscriptions.send_messages(self.session.resp_version, &mut self.wire)).await?;
+            }
             self.wire.read_rest()?;
             let before = self.processed;
             self.process_all().await?;
@@ -277,6 +303,7 @@ impl<'a> Connection<'a> {
                 }
                 Ok(())
             }
+            Ok(Plan::Subscribe(change)) => Box::pin(self.subscribe(*change, mode)).await,
             Ok(Plan::Sequential(job)) if spec.is_some_and(Spec::is_read) => {
                 Box::pin(self.read_unless_gone(job, mode)).await
             }
@@ -284,6 +311,14 @@ impl<'a> Connection<'a> {
                 Box::pin(self.send_listing(reply, mode)).await
             }
             plan => self.dispatch(plan, mode).await,
+        }
+    }
+
+    async fn subscribe(&mut self, change: Change, mode: ReplyMode) -> io::Result<()> {
+        self.flush_pipeline().await?;
+        match change.apply(&mut self.session, &mut self.wire).await? {
+            Ok(()) => Ok(()),
+            Err(error) => self.reply(Err(error), mode).await,
         }
     }
 
@@ -332,6 +367,13 @@ impl<'a> Connection<'a> {
                     self.flush_pipeline().await?;
                 }
                 self.pipeline.push(&self.session.shared.edge, operations, finish, mode);
+                Ok(())
+            }
+            Ok(Plan::Publish(message)) => {
+                if !self.pipeline.can_batch(&[], false) {
+                    self.flush_pipeline().await?;
+                }
+                self.pipeline.push_message(*message, mode);
                 Ok(())
             }
             Ok(Plan::Reply(reply)) => self.reply(Ok(reply), mode).await,
@@ -386,7 +428,7 @@ impl<'a> Connection<'a> {
                 self.session.transaction.watch(watched);
                 Ok(Reply::OK)
             }
-            Plan::Reply(_) | Plan::Keys(..) | Plan::Exec(_) => {
+            Plan::Reply(_) | Plan::Keys(..) | Plan::Exec(_) | Plan::Publish(_) | Plan::Subscribe(_) => {
                 Err(Error::new("internal error: unexpected plan"))
             }
         }

@@ -68,6 +68,12 @@ impl From<ParseError> for Error {
     }
 }
 
+impl From<Denial> for Error {
+    fn from(denial: Denial) -> Error {
+        (&denial).into()
+    }
+}
+
 impl From<&Denial> for Error {
     fn from(denial: &Denial) -> Error {
         match denial {

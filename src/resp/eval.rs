@@ -24,11 +24,13 @@ use super::{Port, Shared};
 use crate::commands::{Call, Error, Flags, Invocation, Program, Reply, Usage};
 use crate::edge::Caller;
 use crate::lua::{Execution, Request, Step, TIME_MAX};
+use crate::node::pubsub::Message;
+use crate::node::scripts::atomic::PRESUMED_RECEIVERS;
 use crate::node::scripts::cache::{self, Script};
 use crate::node::scripts::engine::{Engine, Priority};
 use crate::node::{NodeError, Operation, ReadBudget};
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
-use crate::types::{Condition, Key, Version, is_injected};
+use crate::types::{Condition, Key, Version, is_injected, packed};
 
 /// The memory that a stepwise run waits for before it starts. Few scripts need more.
 const STEPWISE_BYTES: usize = 1 << 20;
@@ -70,7 +72,11 @@ impl Eval {
                 let Executed { results, .. } = Executed::execute(&edge, &tenant, &operations).await;
                 if !matches!(results[0], Err(NodeError::CrossSlot)) {
                     check_results(&edge, operations.iter().zip(&results))?;
-                    return commands::first(&mut results.into_iter().flatten().flatten());
+                    return finish_atomic(
+                        &self.requester,
+                        commands::first(&mut results.into_iter().flatten().flatten()),
+                    )
+                    .await;
                 }
             }
             Route::Stepwise => {}
@@ -98,9 +104,16 @@ impl Eval {
                 });
             }
             let mut execution = Execution::new(vm, invocation.clone());
-            let step = resume(&requester, &mut execution, Reply::Null);
+            let mut step = resume(&requester, &mut execution, Reply::Null);
+            // A message does not decide the slot. If no key follows, the script can get the true replies.
+            let publishes = matches!(&step, Ok(Step::Request(request)) if request.is_publish());
+            while matches!(&step, Ok(Step::Request(request)) if request.is_publish()) {
+                step =
+                    execution.resume(PRESUMED_RECEIVERS).map_err(|limit| Error::too_large(limit.to_string()));
+            }
             engine.release(tenant, execution.into_vm());
             let first = match step? {
+                Step::Done(_) if publishes => return Ok(Route::Stepwise),
                 Step::Done(reply) => return Ok(Route::Done(reply)),
                 Step::Request(Request { call: Some(call), .. }) => call.keys()[0].clone(),
                 Step::Request(_) => return Ok(Route::Stepwise),
@@ -141,6 +154,21 @@ impl Eval {
             }
         }
     }
+}
+
+/// Publishes the messages of an atomic run that has committed, and returns the script's own reply.
+pub(super) async fn finish_atomic(requester: &Requester, result: CommandResult) -> CommandResult {
+    let Ok(Reply::Array(parts)) = &result else { return result };
+    let [reply, Reply::Bulk(commands)] = &parts[..] else { return result };
+    let mut arguments = packed::iter(commands).map(|argument| commands.slice_ref(argument));
+    while let (Some(name), Some(channel), Some(payload)) =
+        (arguments.next(), arguments.next(), arguments.next())
+    {
+        let message = Message { is_sharded: name.eq_ignore_ascii_case(b"spublish"), channel, payload };
+        let message = requester.edge.check_message::<Error>(&requester.principal, message)?;
+        requester.publish(message).await.map_err(Error::non_retryable)?;
+    }
+    reply.clone().into_result()
 }
 
 /// Runs `work` on a script thread, with the name of the client's tenant.
@@ -279,6 +307,9 @@ impl Stepwise<'_> {
                 }
             }
             (Ok(Plan::Sequential(job)), call) => self.run_job(spec, job, call.as_ref()).await,
+            (Ok(Plan::Publish(message)), _) => {
+                requester.publish(*message).await.inspect(|_| self.has_written = true)
+            }
             (Ok(Plan::Reply(reply)), _) => Ok(reply),
             (Err(error), _) => Ok(Reply::Error(error)),
             (Ok(_), _) => Err(Error::new("internal error: unexpected plan")),

@@ -9,7 +9,7 @@
 //!
 //! A command that takes several steps, such as `FLUSHDB`, divides a transaction into *parts*, which run in
 //! turn. Each part that writes watched keys checks them again. A script is such a command, unless the whole
-//! transaction stays in one slot.
+//! transaction stays in one slot. Messages are published after the writes of their part.
 //!
 //! Invariant: a transaction runs to its end before its first reply is sent, even if the client has gone.
 
@@ -26,9 +26,10 @@ use super::batch::{
 use super::commands::transaction::Watched;
 use super::commands::{Finish, Job, Operations, Plan, first};
 use super::error::{CANCELED, CommandResult, ErrorExt};
-use super::eval::Route;
-use super::requester::{OPERATIONS_MAX, Requester};
+use super::eval::{Route, finish_atomic};
+use super::requester::{OPERATIONS_MAX, Requester, receivers};
 use crate::commands::{Call, Error, Program, Replies, Reply, ReplySize};
+use crate::node::pubsub::{Message, publish};
 use crate::node::{NodeError, Operation};
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 use crate::types::{Key, Slot, UnixMs};
@@ -64,6 +65,7 @@ struct Part {
     slots: BTreeMap<Slot, usize>,
     last_write: Option<usize>,
     commands: Vec<Command>,
+    messages: Vec<Message>,
     job: Option<(Job, Effects)>,
 }
 
@@ -80,6 +82,8 @@ pub(super) enum Effects {
 enum Command {
     Ready(CommandResult),
     Keys(Range<usize>, Finish),
+    /// The next of the part's messages.
+    Message,
 }
 
 /// The result of a transaction that was not aborted.
@@ -146,7 +150,11 @@ impl Exec {
                 return Ok(());
             }
             Ok(Plan::Reply(reply)) => Command::Ready(Ok(reply)),
-            Ok(Plan::Watch(_) | Plan::Exec(_)) => {
+            Ok(Plan::Publish(message)) => {
+                self.part().messages.push(*message);
+                Command::Message
+            }
+            Ok(Plan::Watch(_) | Plan::Exec(_) | Plan::Subscribe(_)) => {
                 Command::Ready(Err(Error::new("command not allowed in a transaction")))
             }
             Err(error) => Command::Ready(Err(error)),
@@ -195,6 +203,7 @@ impl Exec {
     pub(super) fn into_plan(mut self) -> Result<Plan, Error> {
         if let ([part], true) = (&self.parts[..], self.watched.is_empty())
             && part.slots.len() == 1
+            && part.messages.is_empty()
             && self.room.bytes == 0
         {
             return Ok(self.parts.remove(0).into_plan());
@@ -261,12 +270,19 @@ impl Exec {
             Err(NodeError::PreconditionFailed(_)) => return Ok(false),
             _ => check_results(&edge, batch.operations.iter().zip(&results))?,
         }
-        for ((plan, _), places) in plans.iter_mut().zip(places).filter(|(_, places)| !places.is_empty()) {
-            let finish = match std::mem::replace(plan, Err(CANCELED)) {
-                Ok(Plan::Keys(_, finish)) => finish,
-                _ => Box::new(first),
+        for ((plan, _), places) in plans.iter_mut().zip(places) {
+            *plan = match std::mem::replace(plan, Err(CANCELED)) {
+                Ok(Plan::Keys(_, finish)) => {
+                    batch.reply(&edge, &mut results, places, finish).map(Plan::Reply)
+                }
+                Ok(Plan::Eval(_)) => {
+                    finish_atomic(&self.requester, batch.reply(&edge, &mut results, places, Box::new(first)))
+                        .await
+                        .map(Plan::Reply)
+                }
+                Ok(Plan::Publish(message)) => self.requester.publish(*message).await.map(Plan::Reply),
+                other => other,
             };
-            *plan = batch.reply(&edge, &mut results, places, finish).map(Plan::Reply);
         }
         self.watched = Watched::default();
         Ok(true)
@@ -356,6 +372,7 @@ impl Part {
         let finish = move |replies: &mut dyn Iterator<Item = Reply>| {
             let reply = |(command, count)| match command {
                 Command::Ready(result) => result,
+                Command::Message => unreachable!("a part with messages is never one operation"),
                 Command::Keys(_, finish) => {
                     let mut own = Iterator::take(&mut *replies, count);
                     let result = finish(&mut own);
@@ -452,9 +469,15 @@ impl Run {
         let too_large = || Err(NodeError::TooLarge("the transaction's replies do not fit in memory".into()));
         let mut results: Vec<_> =
             results.into_iter().map(|result| result.unwrap_or_else(too_large)).collect();
+        let mut published = match &self.failure {
+            Some(failure) => vec![Err(skipped(failure)); part.messages.len()].into_iter(),
+            None => publish(&self.requester.edge.node, &part.messages).await.into_iter(),
+        };
+        self.has_written |= !part.messages.is_empty();
         for command in part.commands {
             self.replies.push(match command {
                 Command::Ready(result) => result.map(Plan::Reply),
+                Command::Message => receivers(&mut published).map(Plan::Reply),
                 Command::Keys(places, finish) => {
                     let was_dropped = part.job.is_none()
                         && part.batch.indexes(places.clone()).any(|index| is_dropped[index]);

@@ -8,6 +8,7 @@
 //! - `commands` turns each command into a *plan* that describes what to execute. This step does no I/O.
 //! - `pipeline` and `exec` collect the operations of pipelined commands and of a transaction in a `batch`.
 //! - `eval` routes a Lua script, and runs one that uses several slots.
+//! - `subscriptions` sends published messages.
 //! - `requester` checks permissions.
 //!
 //! Invariant: replies are sent in the order in which the commands arrived. Commands on the same key also
@@ -27,6 +28,7 @@ mod reply;
 mod requester;
 mod session;
 mod shed;
+mod subscriptions;
 mod wire;
 
 use std::io;

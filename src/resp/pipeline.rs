@@ -3,6 +3,7 @@
 //! Commands on one key are merged where possible. Commands on different keys are not ordered, except that a
 //! delete waits for the earlier writes, so that a lock is not released before the data that it protects is
 //! written. Only the last command of a pipeline also waits for earlier deletes, so that bulk deletes stay fast.
+//! Messages are published after the writes of their batch, so that a subscriber finds what it is told about.
 //!
 //! If the values that a batch reads do not fit in the memory budget, they are discarded. The reads are then
 //! retried one command at a time, as the client consumes the replies.
@@ -17,11 +18,12 @@ use super::batch::{Batch, Executed, Write, is_data_read, writes};
 use super::commands::{Finish, Operations};
 use super::error::{CommandResult, ErrorExt};
 use super::reply::RespVersion;
-use super::requester::OPERATIONS_MAX;
+use super::requester::{OPERATIONS_MAX, receivers};
 use super::wire::Wire;
 use crate::commands::{Error, Replies, Reply};
 use crate::edge::{Edge, Tenant};
 use crate::node::Operation;
+use crate::node::pubsub::{Message, publish};
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 use crate::types::Condition;
 
@@ -64,6 +66,7 @@ impl ReplyMode {
 pub(super) struct Pipeline {
     pending: Vec<(Pending, ReplyMode)>,
     batch: Batch,
+    messages: Vec<Message>,
     /// Whether the batch has a write that is not a delete.
     has_updates: bool,
     /// The memory that the commands take until their replies are sent, apart from their values.
@@ -77,6 +80,8 @@ enum Pending {
     /// The reply will be built from the results of the command's operations, which have this range of places
     /// in the batch.
     Keys(Range<usize>, Finish),
+    /// The reply to the next of the messages.
+    Message,
 }
 
 impl Pipeline {
@@ -119,6 +124,12 @@ impl Pipeline {
         self.pending.push((Pending::Ready(result), mode));
     }
 
+    pub(super) fn push_message(&mut self, message: Message, mode: ReplyMode) {
+        self.has_updates = true;
+        self.messages.push(message);
+        self.pending.push((Pending::Message, mode));
+    }
+
     pub(super) fn push(&mut self, edge: &Edge, operations: Operations, finish: Finish, mode: ReplyMode) {
         let (first, earlier) = (self.batch.pushed(), self.batch.operations.len());
         let is_plain_put = |operation: &Operation| {
@@ -157,11 +168,16 @@ impl Pipeline {
                 executed.results.iter_mut().zip(&*batch.operations).filter(|(_, read)| is_data_read(read));
             reads.for_each(|(result, _)| *result = Ok(Replies::new()));
         }
+        let mut published = match std::mem::take(&mut self.messages) {
+            messages if messages.is_empty() => Vec::new().into_iter(),
+            messages => Box::pin(publish(&edge.node, &messages)).await.into_iter(),
+        };
         for (pending, mode) in self.pending.drain(..) {
             // Holds the memory of a repeated read until its reply is sent.
             let mut retried = None;
             let result = match pending {
                 Pending::Ready(result) => result,
+                Pending::Message => receivers(&mut published),
                 Pending::Keys(places, finish) => {
                     match (retries_reads && !wire.is_disconnected)
                         .then(|| batch.repeatable(places.clone()))

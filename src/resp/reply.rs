@@ -108,6 +108,11 @@ impl Output {
         if let Reply::Array(all) | Reply::Map(all) = reply { Some(Elements::Replies(all)) } else { None }
     }
 
+    /// Encodes the header of a message that is not the reply to a command.
+    pub(super) fn begin_push(&mut self, elements: usize, resp_version: RespVersion) {
+        self.number(if resp_version == RespVersion::Resp3 { b'>' } else { b'*' }, elements);
+    }
+
     /// Encodes a bulk string that is a part of `buffer`.
     fn bulk(&mut self, string: &[u8], buffer: &Bytes) {
         if string.len() <= SMALL_VALUE_BYTES {

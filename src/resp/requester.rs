@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::batch::{Executed, check_results};
 use crate::commands::{Call, Error, Flags, Reply};
 use crate::edge::{Denial, Edge, Principal, Routing, Tenant};
+use crate::node::pubsub::{Message, publish};
 use crate::node::{NodeError, Operation, Outcome, ReadBudget};
 use crate::security::Right;
 use crate::telemetry::Limit;
@@ -86,6 +87,11 @@ impl Requester {
         ))
     }
 
+    /// Publishes a message that has already been authorized.
+    pub(super) async fn publish(&self, message: Message) -> Result<Reply, Error> {
+        receivers(&mut publish(&self.edge.node, &[message]).await.into_iter())
+    }
+
     /// Executes an operation that has already been authorized.
     pub(super) async fn perform(&self, operation: &Operation) -> Result<Outcome, NodeError> {
         let performed = self
@@ -94,4 +100,11 @@ impl Requester {
             .await;
         performed.map(|performed| performed.done.outcome).inspect_err(|error| self.edge.count_failure(error))
     }
+}
+
+/// Converts the next result of [`publish`] to a reply.
+pub(super) fn receivers(
+    results: &mut impl Iterator<Item = Result<usize, NodeError>>,
+) -> Result<Reply, Error> {
+    Ok(Reply::count(results.next().expect("each message should have a result")?))
 }

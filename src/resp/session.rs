@@ -15,6 +15,7 @@ use super::parser::CommandLimits;
 use super::pipeline::ReplyMode;
 use super::reply::RespVersion;
 use super::requester::Requester;
+use super::subscriptions::Subscriptions;
 use super::{Port, Resp, Shared};
 use crate::commands::Error;
 use crate::edge::{Caller, Denial, Principal, Tenant};
@@ -34,6 +35,10 @@ pub(super) struct Session<'a> {
     pub(super) resp_version: RespVersion,
     pub(super) replies: Replies,
     pub(super) transaction: Transaction,
+    /// `None` while there is no subscription.
+    pub(super) subscriptions: Option<Box<Subscriptions>>,
+    /// The name of the master that the client has asked this sentinel for.
+    pub(super) master_name: Option<String>,
     /// The version of the Redis Cluster slot table when the client connected or last received `MOVED`. If the
     /// table has changed since then, `cluster::moved` sends `MOVED` to make the client fetch the new table.
     pub(super) table_version: u64,
@@ -100,6 +105,8 @@ impl<'a> Session<'a> {
             resp_version: RespVersion::default(),
             replies: Replies::All,
             transaction: Transaction::default(),
+            subscriptions: None,
+            master_name: None,
             table_version: 0,
             is_closing: false,
         }
@@ -122,6 +129,9 @@ impl<'a> Session<'a> {
             name == b"default" || requester.principal.key_name().map(str::as_bytes) == Some(name)
         };
         match identify(self.shared, self.caller, Some(&api_key)) {
+            Ok(requester) if self.subscriptions.as_ref().is_some_and(|own| !own.belongs_to(&requester)) => {
+                Err(Error::new("cannot change the API key of a connection that has subscriptions"))
+            }
             Ok(requester) if name_matches(&requester) => {
                 // If no API keys are configured, `AUTH` accepts any string. Do not store such a string,
                 // because a client could waste memory by sending a very large one.
@@ -161,7 +171,7 @@ impl<'a> Session<'a> {
     /// Resets the session to the state of a new connection.
     pub(super) fn reset(&mut self) {
         (self.requester, self.api_key) = (identify(self.shared, self.caller, None), None);
-        (self.database, self.resp_version, self.transaction) = Default::default();
+        (self.database, self.resp_version, self.transaction, self.subscriptions) = Default::default();
         self.replies = Replies::All;
         self.with_client_info(|client| client.name.clear());
     }
@@ -194,7 +204,15 @@ impl<'a> Session<'a> {
     /// Returns whether the next command can take the fast path: the client is on the standalone port, no
     /// transaction is open, and replies are enabled.
     pub(super) fn is_plain(&self) -> bool {
-        self.port == Port::Plain && !self.transaction.is_open() && self.replies == Replies::All
+        self.port == Port::Plain
+            && !self.transaction.is_open()
+            && self.replies == Replies::All
+            && !self.is_listening()
+    }
+
+    /// Whether the client could not tell a reply from a message, and may therefore send only a few commands.
+    pub(super) fn is_listening(&self) -> bool {
+        self.subscriptions.is_some() && self.resp_version == RespVersion::Resp2
     }
 
     /// Returns the reply mode for the current command, and advances the `CLIENT REPLY SKIP` counter.

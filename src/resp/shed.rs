@@ -57,7 +57,7 @@ impl Shed {
             "select" | "auth" | "hello" | "reset" | "client" | "watch" | "unwatch" | "quit" => {
                 self.must_close = true;
             }
-            _ => {}
+            name => self.must_close |= name.ends_with("subscribe"),
         }
     }
 

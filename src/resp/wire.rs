@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::parser::{CommandLimits, Parser};
-use super::reply::{Output, Remainder, RespVersion};
+use super::reply::{Elements, Output, Remainder, RespVersion};
 use super::shed::Shed;
 use crate::commands::Reply;
 use crate::edge::{
@@ -161,6 +161,12 @@ impl<'a> Wire<'a> {
             Box::pin(self.send_elements(smallvec![elements], resp_version)).await?;
         }
         if self.is_output_full() { self.flush().await } else { Ok(()) }
+    }
+
+    /// Like `send`, for a message to a subscriber.
+    pub(super) async fn push(&mut self, elements: &[Reply], resp_version: RespVersion) -> io::Result<()> {
+        self.output.begin_push(elements.len(), resp_version);
+        self.send_elements(smallvec![Elements::Replies(elements)], resp_version).await
     }
 
     /// Flushes between elements, so that a large reply is never buffered in full. For example, `MGET k k k ...`

@@ -47,5 +47,7 @@ counters! {
     sync_failures: "shoal_sync_failures_total", "Sync attempts that the target member did not acknowledge.";
     sync_skipped: "shoal_sync_skipped_total", "Entries skipped during sync because the target member rejected them.";
     cross_slot_scripts: "shoal_redis_cross_slot_scripts_total", "Lua scripts that ran without isolation, because they used several slots.";
+    subscriber_gaps: "shoal_subscriber_gaps_total", "Subscribers disconnected because this node missed a message from another node.";
+    slow_subscribers: "shoal_slow_subscribers_total", "Subscribers disconnected because their unread messages or their patterns exceeded a limit.";
     link_relayed: "shoal_link_relayed_total", "Requests relayed through another member.";
 }

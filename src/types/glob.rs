@@ -12,22 +12,33 @@ pub fn prefix(pattern: &[u8]) -> &[u8] {
 }
 
 /// Whether the pattern matches the entire key.
-pub fn matches(mut pattern: &[u8], mut key: &[u8]) -> bool {
+pub fn matches(pattern: &[u8], key: &[u8]) -> bool {
+    matches_within(pattern, key, &mut { usize::MAX }) == Some(true)
+}
+
+/// Like [`matches()`], but subtracts about one of `steps` for each byte of the pattern that it reads. Returns `None`
+/// if they run out.
+pub fn matches_within(mut pattern: &[u8], mut key: &[u8], steps: &mut usize) -> Option<bool> {
     // The backtracking point: the rest of the pattern after the last `*`, and the rest of the key. After a
     // mismatch, the `*` consumes one more byte of the key and matching resumes from here.
     let mut star = None;
     loop {
+        // A class can reach to the end of the pattern.
+        *steps = steps.checked_sub(if pattern.starts_with(b"[") { pattern.len() } else { 1 })?;
+        if pattern == b"*" {
+            return Some(true);
+        }
         if let [b'*', rest @ ..] = pattern {
             (pattern, star) = (rest, Some((rest, key)));
             continue;
         }
-        let Some((byte, key_rest)) = key.split_first() else { return pattern.is_empty() };
+        let Some((byte, key_rest)) = key.split_first() else { return Some(pattern.is_empty()) };
         match (step(pattern, *byte), star) {
             (Some(rest), _) => (pattern, key) = (rest, key_rest),
             (None, Some((after, [_, shorter @ ..]))) => {
                 (pattern, key, star) = (after, shorter, Some((after, shorter)));
             }
-            (None, _) => return false,
+            (None, _) => return Some(false),
         }
     }
 }

@@ -5,6 +5,7 @@ pub(super) mod condition;
 pub(super) mod flush;
 mod json;
 pub(super) mod keys;
+pub(super) mod pubsub;
 mod reply;
 pub(super) mod ring;
 mod rmw;

@@ -66,7 +66,7 @@ impl Node {
         let flushes = self.local.store.flushes().digest();
         let lease_request = LeaseRequest { ring: placement.ring.fingerprint(), requested_us, flushes };
         let request =
-            Request::Lease { sender: self.sender_state(), lease_request, lease_response, respond_now };
+            Request::Lease { sender: self.sender_state(member), lease_request, lease_response, respond_now };
         if !self.links.has_relay(address) && self.links.send_one_way((member, address), &request).is_ok() {
             return;
         }
@@ -121,9 +121,10 @@ impl Node {
         self.reachability.lock().receive(&sender.node_id, &sender.unreachable, self.clock.uptime_ms());
         self.local.full_replicas.set(&sender.node_id, &sender.full, &self.ownership.placement().ring);
         self.health.is_death_reported.fetch_or(sender.has_dead_member, Ordering::Relaxed);
+        self.broker.observe(&sender.node_id, sender.boot_id, sender.next_message);
     }
 
-    fn sender_state(&self) -> SenderState {
+    fn sender_state(&self, receiver: &NodeId) -> SenderState {
         SenderState {
             node_id: self.id.clone(),
             boot_id: self.boot_id,
@@ -135,6 +136,7 @@ impl Node {
             endpoints: self.config.endpoints.clone(),
             full: self.local.store.full_slots(),
             has_dead_member: self.members().has_dead(),
+            next_message: self.outboxes.next_for(receiver),
         }
     }
 

@@ -32,6 +32,8 @@ pub struct SenderState {
     pub full: SlotSet,
     /// Whether the sender lists a dead member. A node that started after that member's death does not know it.
     pub has_dead_member: bool,
+    /// The lowest number of a published message that the sender may still send to the receiver.
+    pub next_message: u64,
 }
 
 /// A request for a lease.

@@ -12,7 +12,10 @@ use std::time::Duration;
 use crate::commands::{Abort, Invocation, Reply, Txn};
 use crate::lua::{Execution, Limit, Request, Step};
 use crate::node::Node;
-use crate::types::{Key, Slot, UptimeMs};
+use crate::types::{Key, Slot, UptimeMs, packed};
+
+/// The reply to a `PUBLISH` that has yet to happen. Zero would make some scripts skip their further messages.
+pub(crate) const PRESUMED_RECEIVERS: Reply = Reply::Integer(1);
 
 /// One run of the scripts of a group.
 pub(crate) struct Attempt<'a> {
@@ -29,6 +32,9 @@ pub(crate) struct Attempt<'a> {
 
 impl Attempt<'_> {
     /// Runs one script. Call this on a script thread. `has_turn` is that of its program.
+    ///
+    /// Messages must wait for the commit. If the script publishes any, the result is an array of its own reply and
+    /// the packed arguments of those commands, which the coordinator then executes.
     pub(crate) fn run(
         &mut self,
         txn: &mut Txn,
@@ -39,9 +45,16 @@ impl Attempt<'_> {
         let mut execution = Execution::new(engine.vm(tenant), invocation.clone());
         execution.grant(self.cpu_time.unwrap_or(engine.commit_time(has_turn)), self.time_us);
         self.time_us += 1;
-        let mut reply = Ok(Reply::Null);
+        let (mut reply, mut published) = (Ok(Reply::Null), Vec::new());
         let result = loop {
             match reply.map(|reply| execution.resume(reply)) {
+                Ok(Ok(Step::Request(request))) if request.is_publish() => {
+                    published.extend(packed::from_iter(&request.arguments));
+                    reply = Ok(PRESUMED_RECEIVERS);
+                }
+                Ok(Ok(Step::Done(reply))) if !published.is_empty() => {
+                    break Ok(Reply::Array(vec![reply, Reply::Bulk(published.into())]));
+                }
                 Ok(Ok(Step::Request(request))) => reply = self.serve(txn, request),
                 Ok(Ok(Step::Done(reply))) => break Ok(reply),
                 Ok(Err(Limit::Time)) if !has_turn => break Err(Abort::OverAllowance),

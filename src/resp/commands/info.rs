@@ -9,9 +9,10 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use parking_lot::Mutex;
 
 use super::server::REDIS_VERSION;
-use super::{Call, Plan, Planned, cluster, keyspace, reply};
+use super::{Call, Plan, Planned, cluster, keyspace, reply, sentinel};
 use crate::commands::Reply;
 use crate::node::Readiness;
+use crate::node::pubsub::Namespace;
 use crate::resp::{Port, Shared};
 use crate::security::Right;
 use crate::telemetry::{Limit, ProcessUsage};
@@ -43,6 +44,7 @@ pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
     let has_statistics =
         [Right::Read, Right::Metrics].iter().any(|right| principal.check_any(*right).is_ok());
     let mut sections = setup_sections(call);
+    sections.extend((call.session.port == Port::Sentinel).then(|| ("Sentinel", sentinel::info(call))));
     if has_statistics {
         sections.extend(statistics(call.session.shared));
     }
@@ -117,7 +119,7 @@ fn statistics(shared: &Shared) -> [Section; 4] {
     let stats = format!(
         "total_connections_received:{} total_commands_processed:{commands} instantaneous_ops_per_sec:{} \
          rejected_connections:{} expired_keys:{} evicted_keys:{} keyspace_hits:{} keyspace_misses:{} \
-         pubsub_channels:0 pubsub_patterns:0",
+         pubsub_channels:{} pubsub_patterns:{} pubsubshard_channels:{}",
         shared.clients.last_id.load(Ordering::Relaxed),
         shared.stats.rate(commands, node.clock.uptime_ms()),
         metrics.refused(Limit::Connections) + metrics.refused(Limit::ConnectionsPerAddress),
@@ -125,6 +127,9 @@ fn statistics(shared: &Shared) -> [Section; 4] {
         metrics.evictions.get(),
         metrics.hits.get(),
         metrics.misses.get(),
+        node.broker.len(Namespace::Channel),
+        node.broker.len(Namespace::Pattern),
+        node.broker.len(Namespace::Sharded),
     );
     let cpu = format!(
         "used_cpu_sys:{:.6} used_cpu_user:{:.6}",

@@ -1,15 +1,26 @@
 //! Redis Sentinel emulation: every node reports itself as the master.
 //!
 //! Any node can serve any key, so the node that a client queries as a sentinel can also be that client's
-//! master. Sentinel failover is therefore unnecessary. Invariant: a node that is joining or stopping reports
+//! master. Some clients do not ask again after an error, but wait for `+switch-master`.
+//!
+//! Invariant: a node that is joining or stopping reports
 //! no master, so the client tries the next sentinel.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
 
 use super::cluster::id;
 use super::{Call, Planned, reply};
 use crate::commands::{Error, Reply, excerpt};
 use crate::node::Readiness;
+use crate::node::pubsub::{Broker, Message};
 use crate::resp::Port;
-use crate::types::NodeId;
+use crate::resp::session::Session;
+use crate::types::{NodeId, splitmix};
+
+/// How often a subscribed connection checks which nodes are serving.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) fn role(call: &mut Call<'_, '_>) -> Planned {
     reply(Reply::Array(match call.session.port {
@@ -29,6 +40,9 @@ pub(super) fn role(call: &mut Call<'_, '_>) -> Planned {
 pub(super) fn sentinel(call: &mut Call<'_, '_>) -> Planned {
     let (shared, node) = (call.session.shared, &call.session.shared.edge.node);
     let is_serving = call.readiness() == Readiness::Serving;
+    if call.len() == 3 {
+        call.session.master_name = Some(excerpt(call.get(2)).into());
+    }
     let mut others = node.endpoints();
     others.retain(|(member, endpoints)| member != node.id() && endpoints.sentinel.is_some());
     let master = |name: &str| instance(name, node.id(), &shared.endpoints.plain, "master", others.len());
@@ -55,6 +69,43 @@ pub(super) fn sentinel(call: &mut Call<'_, '_>) -> Planned {
         ("myid", 2) => Reply::bulk(id(node.id())),
         _ => return Err(call.unknown_subcommand()),
     })
+}
+
+/// Publishes `+switch-master` whenever a node stops serving, because the client may have been given any of them.
+/// All sentinels name the same successor to one client host, by rendezvous hashing.
+pub(crate) fn announce_failovers(session: &Session<'_>, broker: Broker) -> impl Future<Output = ()> + use<> {
+    let (node, client) =
+        (session.shared.edge.node.clone(), session.caller.address.ip().to_canonical().to_string());
+    let name = session.master_name.clone().unwrap_or_else(|| session.shared.sentinel_name.clone());
+    let mut before = node.endpoints();
+    async move {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let serving = node.endpoints();
+            let weight = |member: &NodeId| splitmix::hash(member.hash64(), client.as_bytes());
+            let Some((_, successor)) = serving.iter().max_by_key(|(member, _)| weight(member)) else {
+                continue;
+            };
+            for (_, gone) in before.iter().filter(|known| !serving.contains(known)) {
+                let ((old_host, old_port), (host, port)) = (&gone.plain, &successor.plain);
+                let payload = format!("{name} {old_host} {old_port} {host} {port}").into();
+                broker.deliver(&Message { is_sharded: false, channel: "+switch-master".into(), payload });
+            }
+            before = serving;
+        }
+    }
+}
+
+/// The `Sentinel` section of `INFO`.
+pub(super) fn info(call: &Call<'_, '_>) -> String {
+    let (shared, status) =
+        (call.session.shared, if call.readiness() == Readiness::Serving { "ok" } else { "odown" });
+    let (name, (host, port), nodes) =
+        (&shared.sentinel_name, &shared.endpoints.plain, shared.edge.node.endpoints());
+    let sentinels = nodes.iter().filter(|(_, endpoints)| endpoints.sentinel.is_some()).count();
+    format!(
+        "sentinel_masters:1 sentinel_tilt:0 master0:name={name},status={status},address={host}:{port},slaves=0,sentinels={sentinels}"
+    )
 }
 
 /// Builds the `SENTINEL` reply that describes one master or sentinel. Includes only the fields that clients

@@ -85,6 +85,9 @@ pub(super) fn reset(call: &mut Call<'_, '_>) -> Planned {
 pub(super) fn ping(call: &mut Call<'_, '_>) -> Planned {
     match (call.len(), call.readiness()) {
         (3.., _) => Err(call.wrong_arity()),
+        _ if call.session.is_listening() => {
+            reply(Reply::Array(vec![Reply::bulk("pong"), Reply::bulk(call.get(1))]))
+        }
         (_, Readiness::Joining) => Err(Error::from_static("LOADING", "shoal is joining the cluster")),
         (_, Readiness::Stopping) => Err(Error::from_static("LOADING", "shoal is shutting down")),
         (2, Readiness::Serving) => reply(Reply::Bulk(call.value(1))),
@@ -195,6 +198,7 @@ pub(super) fn command(call: &mut Call<'_, '_>) -> Planned {
 fn describe(spec: &Spec) -> Reply {
     let (flag, category) = match spec.class {
         _ if spec.name.starts_with("eval") => ("movablekeys", "@scripting"),
+        _ if spec.is_pubsub() => ("pubsub", "@pubsub"),
         Class::Read => ("readonly", "@read"),
         Class::Write => ("write", "@write"),
         Class::Server | Class::NoAuth => ("fast", "@connection"),

@@ -1,0 +1,72 @@
+//! The rights and limits of publishing and subscribing, which are the same in every protocol.
+//!
+//! Invariant: a client receives messages only from channels whose names it could read as keys.
+
+use bytes::Bytes;
+
+use super::{Denial, Edge, Principal};
+use crate::node::NodeError;
+use crate::node::pubsub::{Broker, Message, NAME_BYTES_MAX, Namespace, PAYLOAD_BYTES_MAX, Subscriber};
+use crate::security::Right;
+use crate::types::glob;
+
+impl Edge {
+    /// The maximum length of a payload. Several such messages fit in the memory of a tenant's subscribers.
+    pub(crate) fn payload_bytes_max(&self) -> usize {
+        PAYLOAD_BYTES_MAX.min(self.tenants.connection_bytes_max() / 4)
+    }
+
+    /// Checks that `principal` may publish `message`.
+    ///
+    /// # Errors
+    /// A [`Denial`], or [`NodeError::TooLarge`].
+    pub(crate) fn check_message<E: From<Denial> + From<NodeError>>(
+        &self,
+        principal: &Principal,
+        message: Message,
+    ) -> Result<Message, E> {
+        principal.check_name(Right::Write, &message.channel)?;
+        check_length(&message.channel)?;
+        match self.payload_bytes_max() {
+            bytes_max if message.payload.len() <= bytes_max => Ok(message),
+            bytes_max => Err(NodeError::TooLarge(format!(
+                "message exceeds {bytes_max} bytes (a twelfth of --max-body-memory, and at most 4 MiB)"
+            ))
+            .into()),
+        }
+    }
+
+    /// Checks that `principal` may subscribe to `names` now. A pattern must start with one of its prefixes.
+    ///
+    /// # Errors
+    /// A [`Denial`], [`NodeError::TooLarge`] or [`NodeError::Joining`].
+    pub(crate) fn check_subscriptions<E: From<Denial> + From<NodeError>>(
+        &self,
+        principal: &Principal,
+        namespace: Namespace,
+        names: &[Bytes],
+    ) -> Result<(), E> {
+        for name in names {
+            principal.check_name(
+                Right::Read,
+                if namespace == Namespace::Pattern { glob::prefix(name) } else { name },
+            )?;
+            check_length(name)?;
+        }
+        Ok(self.node.lifecycle.check_admitted_now()?)
+    }
+
+    /// Adds a subscriber to `broker`, at the expense of `principal`.
+    pub(crate) fn subscriber(&self, broker: &Broker, principal: &Principal) -> Subscriber {
+        broker.connect(principal.key_name().unwrap_or_default(), &self.tenants.of(principal).subscriptions)
+    }
+}
+
+fn check_length(name: &[u8]) -> Result<(), NodeError> {
+    match name.len() {
+        ..=NAME_BYTES_MAX => Ok(()),
+        bytes => {
+            Err(NodeError::TooLarge(format!("channel name too long: {bytes} bytes (limit {NAME_BYTES_MAX})")))
+        }
+    }
+}

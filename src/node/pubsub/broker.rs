@@ -1,0 +1,435 @@
+//! Delivers messages to the subscribers on this node.
+//!
+//! The subscribers of one tenant share its memory, in which a message counts once. When that runs out, the one
+//! with the longest backlog is closed.
+//!
+//! Invariant: a subscriber gets every matching message in order, until it is closed. A delivery never waits.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+use lru::LruCache;
+use parking_lot::Mutex;
+
+use super::{Batch, Census, Message, Namespace};
+use crate::node::NodeError;
+use crate::node::message::{Refusal, Reply};
+use crate::runtime::{Account, MemoryPermit};
+use crate::telemetry::Metrics;
+use crate::types::{NodeId, glob, is_injected, packed};
+
+/// The maximum number of distinct patterns of one tenant. Each message is matched against all of them.
+const PATTERNS_MAX: usize = 4096;
+/// The steps that matching may take for one message and one tenant, and for one census.
+const MESSAGE_STEPS_MAX: usize = 64 * PATTERNS_MAX;
+const CENSUS_STEPS_MAX: usize = 4 << 20;
+/// What listing a name costs besides its length, in steps.
+const LISTING_STEPS: usize = 16;
+/// The memory of one subscription besides its name. Most of it is the smallest node of a B-tree.
+const SUBSCRIPTION_BYTES: usize = 448;
+/// The number of processes whose message numbers are tracked. A forgotten one counts as a gap.
+const PUBLISHERS_MAX: usize = 4096;
+
+/// The subscriptions of one node. Clones share the state.
+#[derive(Clone)]
+pub(crate) struct Broker(Arc<Mutex<State>>);
+
+struct State {
+    /// By the name of the tenant.
+    audiences: BTreeMap<String, Audience>,
+    /// The next number that is expected of each node ID and boot ID.
+    expected: LruCache<(NodeId, u64), u64>,
+    last_id: u64,
+    metrics: Arc<Metrics>,
+}
+
+/// The subscribers of one tenant.
+struct Audience {
+    ledger: Ledger,
+    all: Inboxes,
+    /// The subscribers of each name, indexed by [`Namespace`].
+    topics: [BTreeMap<Bytes, Inboxes>; 3],
+}
+
+type Inboxes = BTreeMap<u64, Arc<Mutex<Inbox>>>;
+
+#[derive(Default)]
+struct Inbox {
+    queue: VecDeque<Delivery>,
+    bytes: usize,
+    closed: Option<Closed>,
+    waker: Option<Waker>,
+}
+
+/// Why a subscriber gets no more messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Closed {
+    #[error("messages from another node were lost")]
+    Gap,
+    #[error("the subscriber reads too slowly (--max-body-memory)")]
+    Slow,
+    #[error("the patterns of this API key take too long to match")]
+    Expensive,
+}
+
+/// A message for one subscription.
+pub(crate) struct Delivery {
+    /// The pattern that matched, unless the subscription names the channel.
+    pub(crate) pattern: Option<Bytes>,
+    shared: Arc<(Message, Charge)>,
+}
+
+/// One client's subscriptions, which end when it is dropped.
+pub(crate) struct Subscriber {
+    broker: Broker,
+    tenant: String,
+    id: u64,
+    inbox: Arc<Mutex<Inbox>>,
+    /// Indexed by [`Namespace`].
+    names: [BTreeMap<Bytes, Charge>; 3],
+}
+
+impl Broker {
+    pub(crate) fn new(metrics: Arc<Metrics>) -> Broker {
+        Broker(Arc::new(Mutex::new(State {
+            audiences: BTreeMap::new(),
+            expected: LruCache::unbounded(),
+            last_id: 0,
+            metrics,
+        })))
+    }
+
+    /// Adds a subscriber without subscriptions. `account` is that of its `tenant`.
+    pub(crate) fn connect(&self, tenant: &str, account: &Account) -> Subscriber {
+        let (mut state, inbox) = (self.0.lock(), Arc::<Mutex<Inbox>>::default());
+        state.last_id += 1;
+        let (id, ledger) = (state.last_id, Ledger(Arc::new((account.clone(), Mutex::default()))));
+        let empty = Audience { ledger, all: Inboxes::new(), topics: Default::default() };
+        state.audiences.entry(tenant.into()).or_insert(empty).all.insert(id, inbox.clone());
+        Subscriber { broker: self.clone(), tenant: tenant.into(), id, inbox, names: Default::default() }
+    }
+
+    /// Queues a message for each matching subscription, and returns their number.
+    pub(crate) fn deliver(&self, message: &Message) -> usize {
+        self.0.lock().deliver(message)
+    }
+
+    /// Delivers the messages of another node, apart from those that it has sent before.
+    pub(crate) fn receive(&self, Batch { node_id, boot_id, messages }: &Batch) -> Reply {
+        let deliver = |(number, message): &(u64, Message)| {
+            let mut state = self.0.lock();
+            let expected = state.advance((node_id.clone(), *boot_id), *number);
+            let is_new = *expected == *number;
+            *expected += u64::from(is_new);
+            if is_new || is_injected("message-twice") { state.deliver(message) as u32 } else { 0 }
+        };
+        Reply::Delivered(messages.iter().map(deliver).collect())
+    }
+
+    /// Learns from a lease frame that another node sends no more messages below `number`. The control thread must
+    /// not wait for a delivery, so this leaves a busy broker to the next heartbeat.
+    pub(crate) fn observe(&self, node_id: &NodeId, boot_id: u64, number: u64) {
+        if number > 0
+            && let Some(mut state) = self.0.try_lock()
+        {
+            state.advance((node_id.clone(), boot_id), number);
+        }
+    }
+
+    /// Counts the subscribers of the names in `census`.
+    pub(crate) fn census(&self, census: &Census) -> Reply {
+        let refusal = || {
+            Reply::Refused(Refusal::TooLarge(
+                "too many channels to list; use a pattern with a longer prefix".into(),
+            ))
+        };
+        self.0.lock().census(census).unwrap_or_else(refusal)
+    }
+
+    /// The number of names that have subscribers, counted once for each tenant.
+    pub(crate) fn len(&self, namespace: Namespace) -> usize {
+        self.0.lock().audiences.values().map(|audience| audience.topics[namespace as usize].len()).sum()
+    }
+}
+
+impl State {
+    fn deliver(&self, message: &Message) -> usize {
+        self.audiences.values().map(|audience| audience.deliver(message, &self.metrics)).sum()
+    }
+
+    /// Closes all subscribers if a message below `number` is missing. Returns the number that is expected now.
+    fn advance(&mut self, publisher: (NodeId, u64), number: u64) -> &mut u64 {
+        if self.expected.len() > PUBLISHERS_MAX {
+            self.expected.pop_lru();
+        }
+        let expected = self.expected.get_or_insert_mut(publisher, || 0);
+        if number > *expected && !is_injected("gap-is-ignored") {
+            let all = self.audiences.values().flat_map(|audience| audience.all.values());
+            all.for_each(|inbox| inbox.lock().close(Closed::Gap, &self.metrics));
+        }
+        *expected = number.max(*expected);
+        expected
+    }
+
+    /// Returns `None` if the census takes too many steps.
+    fn census(&self, Census { namespace, names, is_glob }: &Census) -> Option<Reply> {
+        let (mut found, mut counts, mut steps) = (Vec::new(), Vec::new(), CENSUS_STEPS_MAX);
+        for wanted in BTreeSet::from_iter(packed::iter(names)) {
+            let start = if *is_glob { glob::prefix(wanted) } else { wanted };
+            for audience in self.audiences.values() {
+                let candidates = audience.topics[*namespace as usize].range(Bytes::copy_from_slice(start)..);
+                for (name, inboxes) in candidates
+                    .take_while(|(name, _)| if *is_glob { name.starts_with(start) } else { *name == wanted })
+                {
+                    if !is_glob || glob::matches_within(wanted, name, &mut steps)? {
+                        steps = steps.checked_sub(LISTING_STEPS + name.len())?;
+                        packed::push(&mut found, &[name]);
+                        counts.push(inboxes.len() as u32);
+                    }
+                }
+            }
+        }
+        Some(Reply::Subscriptions(found.into(), counts))
+    }
+}
+
+impl Audience {
+    fn deliver(&self, message: &Message, metrics: &Metrics) -> usize {
+        let close = |inboxes: &Inboxes, reason| {
+            inboxes.values().for_each(|inbox| inbox.lock().close(reason, metrics))
+        };
+        let ([channels, patterns, sharded], mut steps) = (&self.topics, MESSAGE_STEPS_MAX);
+        let named = if message.is_sharded { sharded } else { channels }.get(&message.channel);
+        let mut matches = Vec::from_iter(named.map(|inboxes| (None, inboxes)));
+        for (pattern, inboxes) in patterns.iter().take_while(|_| !message.is_sharded) {
+            match glob::matches_within(pattern, &message.channel, &mut steps) {
+                Some(is_match) => matches.extend(is_match.then_some((Some(pattern), inboxes))),
+                None => close(inboxes, Closed::Expensive),
+            }
+        }
+        let count: usize = matches.iter().map(|(_, inboxes)| inboxes.len()).sum();
+        if count == 0 {
+            return 0;
+        }
+        let Some(charge) =
+            self.make_room(message.memory_bytes() + 2 * count * size_of::<Delivery>(), metrics)
+        else {
+            matches.iter().for_each(|(_, inboxes)| close(inboxes, Closed::Slow));
+            return 0;
+        };
+        let shared = Arc::new((message.detached(), charge));
+        let all =
+            matches.iter().flat_map(|(pattern, inboxes)| inboxes.values().map(move |inbox| (pattern, inbox)));
+        all.filter(|(pattern, inbox)| {
+            inbox.lock().push(Delivery { pattern: pattern.cloned(), shared: shared.clone() })
+        })
+        .count()
+    }
+
+    /// Reserves `bytes`, at the expense of the slowest subscribers.
+    fn make_room(&self, bytes: usize, metrics: &Metrics) -> Option<Charge> {
+        self.ledger.charge(bytes).or_else(|| {
+            let mut behind = Vec::from_iter(self.all.values().filter(|inbox| inbox.lock().bytes > 0));
+            behind.sort_by_cached_key(|inbox| inbox.lock().bytes);
+            behind.into_iter().rev().find_map(|slowest| {
+                slowest.lock().close(Closed::Slow, metrics);
+                self.ledger.charge(bytes)
+            })
+        })
+    }
+}
+
+impl Inbox {
+    /// Returns whether the inbox is open.
+    fn push(&mut self, delivery: Delivery) -> bool {
+        if self.closed.is_none() {
+            self.bytes += delivery.message().memory_bytes();
+            self.queue.push_back(delivery);
+            self.waker.take().into_iter().for_each(Waker::wake);
+        }
+        self.closed.is_none()
+    }
+
+    fn close(&mut self, reason: Closed, metrics: &Metrics) {
+        if self.closed.is_none() {
+            if reason == Closed::Gap { &metrics.subscriber_gaps } else { &metrics.slow_subscribers }.inc();
+            let before = std::mem::replace(self, Inbox { closed: Some(reason), ..Inbox::default() });
+            before.waker.into_iter().for_each(Waker::wake);
+        }
+    }
+}
+
+impl Delivery {
+    pub(crate) fn message(&self) -> &Message {
+        &self.shared.0
+    }
+}
+
+impl Subscriber {
+    /// Subscribes to all of `names` or to none.
+    ///
+    /// # Errors
+    /// [`NodeError::TooLarge`] if the tenant has too many subscriptions.
+    pub(crate) fn subscribe(&mut self, namespace: Namespace, names: &[Bytes]) -> Result<(), NodeError> {
+        let (mut state, own) = (self.broker.0.lock(), &mut self.names[namespace as usize]);
+        let Audience { ledger, topics, .. } =
+            state.audiences.get_mut(&self.tenant).expect("a subscriber should have an audience");
+        let (topics, new) =
+            (&mut topics[namespace as usize], names.iter().filter(|name| !own.contains_key(*name)));
+        if namespace == Namespace::Pattern
+            && topics.len() + new.clone().filter(|name| !topics.contains_key(*name)).count() > PATTERNS_MAX
+        {
+            return Err(NodeError::TooLarge(format!(
+                "too many patterns: an API key may have {PATTERNS_MAX} on one node"
+            )));
+        }
+        let charged: Option<Vec<_>> = new
+            .map(|name| Some((Bytes::copy_from_slice(name), ledger.charge(SUBSCRIPTION_BYTES + name.len())?)))
+            .collect();
+        for (name, charge) in charged.ok_or_else(|| {
+            NodeError::TooLarge("no memory for more subscriptions (--max-body-memory)".into())
+        })? {
+            topics.entry(name.clone()).or_default().insert(self.id, self.inbox.clone());
+            own.insert(name, charge);
+        }
+        Ok(())
+    }
+
+    /// Ends a subscription. Its messages so far stay in the queue.
+    pub(crate) fn unsubscribe(&mut self, namespace: Namespace, name: &Bytes) {
+        if self.names[namespace as usize].remove(name).is_some()
+            && let Some(audience) = self.broker.0.lock().audiences.get_mut(&self.tenant)
+            && let Some(inboxes) = audience.topics[namespace as usize].get_mut(name)
+        {
+            inboxes.remove(&self.id);
+            if inboxes.is_empty() {
+                audience.topics[namespace as usize].remove(name);
+            }
+        }
+    }
+
+    pub(crate) fn names(&self, namespace: Namespace) -> impl ExactSizeIterator<Item = &Bytes> {
+        self.names[namespace as usize].keys()
+    }
+
+    pub(crate) fn has(&self, namespace: Namespace, name: &[u8]) -> bool {
+        self.names[namespace as usize].contains_key(name)
+    }
+
+    /// Whether there is no subscription.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.names.iter().all(BTreeMap::is_empty)
+    }
+
+    /// The number of queued messages.
+    pub(crate) fn backlog(&self) -> usize {
+        self.inbox.lock().queue.len()
+    }
+
+    /// Takes the next message.
+    pub(crate) fn pop(&self) -> Option<Delivery> {
+        let mut inbox = self.inbox.lock();
+        let delivery = inbox.queue.pop_front()?;
+        inbox.bytes -= delivery.message().memory_bytes();
+        if inbox.queue.is_empty() {
+            inbox.queue.shrink_to(16);
+        }
+        Some(delivery)
+    }
+
+    /// Waits until the subscriber is closed. The task is also woken by the next message.
+    pub(crate) fn poll_closed(&self, context: &Context<'_>) -> Poll<Closed> {
+        let mut inbox = self.inbox.lock();
+        inbox.waker = Some(context.waker().clone());
+        inbox.closed.map_or(Poll::Pending, Poll::Ready)
+    }
+}
+
+impl Drop for Subscriber {
+    fn drop(&mut self) {
+        for namespace in [Namespace::Channel, Namespace::Pattern, Namespace::Sharded] {
+            Vec::from_iter(self.names(namespace).cloned())
+                .iter()
+                .for_each(|name| self.unsubscribe(namespace, name));
+        }
+        if let Some(audience) = self.broker.0.lock().audiences.get_mut(&self.tenant) {
+            audience.all.remove(&self.id);
+        }
+    }
+}
+
+/// Adds up many small charges in one reservation, because each of its own would be rounded up.
+#[derive(Clone)]
+struct Ledger(Arc<(Account, Mutex<(usize, MemoryPermit)>)>);
+
+/// Bytes that count in a [`Ledger`] until they are dropped.
+struct Charge(Ledger, usize);
+
+impl Ledger {
+    fn charge(&self, bytes: usize) -> Option<Charge> {
+        let (account, reserved) = &*self.0;
+        let (total, permit) = &mut *reserved.lock();
+        account.try_charge(permit, *total + bytes).then(|| {
+            *total += bytes;
+            Charge(self.clone(), bytes)
+        })
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        let Charge(Ledger(ledger), bytes) = self;
+        let (total, permit) = &mut *ledger.1.lock();
+        *total -= *bytes;
+        *permit = std::mem::take(permit).shrink_to(*total);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::{AccountRules, MemoryBudget};
+    use crate::telemetry::Limit;
+
+    fn broker() -> (Broker, Account) {
+        let metrics = Metrics::new(&NodeId::parse("test").unwrap());
+        let rules =
+            AccountRules { bytes_min: 0, bytes_max: usize::MAX, overdraft: None, limit: Limit::BodyMemory };
+        (Broker::new(metrics.clone()), MemoryBudget::new(3 << 20, metrics).account(rules))
+    }
+
+    fn subscribe((broker, account): &(Broker, Account), tenant: &str, pattern: String) -> Subscriber {
+        let mut subscriber = broker.connect(tenant, account);
+        subscriber.subscribe(Namespace::Pattern, &[pattern.into()]).unwrap();
+        subscriber
+    }
+
+    fn message(channel: String, bytes: usize) -> Message {
+        Message { is_sharded: false, channel: channel.into(), payload: vec![0; bytes].into() }
+    }
+
+    #[test]
+    fn slowest_subscriber_makes_room_for_the_others() {
+        let node = broker();
+        let (slow, fast) =
+            (subscribe(&node, "", "*".into()), [(); 100].map(|()| subscribe(&node, "", "*".into())));
+        for _ in 0..20 {
+            node.0.deliver(&message("news".into(), 100_000));
+            assert!(fast.iter().all(|subscriber| subscriber.pop().is_some()));
+        }
+        assert_eq!(slow.inbox.lock().closed, Some(Closed::Slow));
+        drop((slow, fast));
+        assert_eq!((node.1.reserved_bytes(), node.0.len(Namespace::Pattern)), (0, 0));
+    }
+
+    #[test]
+    fn backtracking_pattern_closes_only_its_own_tenant() {
+        let node = broker();
+        let (greedy, modest) =
+            (subscribe(&node, "a", format!("*{}x", "[ab]".repeat(250))), subscribe(&node, "b", "*a".into()));
+        assert_eq!(node.0.deliver(&message("a".repeat(1000), 0)), 1);
+        assert!(greedy.inbox.lock().closed == Some(Closed::Expensive) && modest.pop().is_some());
+    }
+}

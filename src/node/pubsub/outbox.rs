@@ -1,0 +1,184 @@
+//! Sends this node's messages to the other members. Each member has at most one batch in flight, so messages
+//! stay in order on any lane or relay, and those that arrive meanwhile share the next frame.
+//!
+//! Invariant: a publisher waits until each member has its messages, or has failed to respond.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::{sleep, timeout_at};
+
+use super::{Message, PAYLOAD_BYTES_MAX};
+use crate::link::BULK_BYTES;
+use crate::node::message::{Reply, Request};
+use crate::node::{Node, NodeError};
+use crate::runtime::spawn;
+use crate::types::NodeId;
+
+/// The memory for messages whose publishers are waiting. Further publishers wait for it.
+const IN_FLIGHT_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + BULK_BYTES;
+/// The backlog beyond which a member misses messages. The members share the payloads.
+const BACKLOG_BYTES_MAX: usize = 2 * IN_FLIGHT_BYTES_MAX;
+/// The maximum number of messages that are delivered without a pause.
+const BATCH_MESSAGES_MAX: usize = 64;
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Numbered messages from one process. The reply is the number of deliveries of each.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Batch {
+    pub(super) node_id: NodeId,
+    pub(super) boot_id: u64,
+    pub(super) messages: Vec<(u64, Message)>,
+}
+
+/// The messages that members have yet to acknowledge.
+pub(crate) struct Outboxes {
+    state: Mutex<State>,
+    in_flight: Semaphore,
+}
+
+#[derive(Default)]
+struct State {
+    next_number: u64,
+    /// Each of these has a task that empties it.
+    outboxes: BTreeMap<NodeId, Outbox>,
+}
+
+#[derive(Default)]
+struct Outbox {
+    queue: VecDeque<Queued>,
+    bytes: usize,
+    /// Whether the last call failed. Publishers do not wait for such a member.
+    is_failing: bool,
+}
+
+struct Queued {
+    number: u64,
+    message: Message,
+    /// Tells the publisher the number of a message, and how often it was delivered.
+    receipt: Option<mpsc::UnboundedSender<(u64, u32)>>,
+}
+
+impl Default for Outboxes {
+    fn default() -> Outboxes {
+        Outboxes { state: Mutex::default(), in_flight: Semaphore::new(IN_FLIGHT_BYTES_MAX) }
+    }
+}
+
+impl Outboxes {
+    /// The lowest number that `member` may still receive.
+    pub(crate) fn next_for(&self, member: &NodeId) -> u64 {
+        let state = self.state.lock();
+        state
+            .outboxes
+            .get(member)
+            .and_then(|outbox| outbox.queue.front())
+            .map_or(state.next_number, |first| first.number)
+    }
+}
+
+impl Outbox {
+    fn pop_if(&mut self, condition: impl Fn(&Outbox, &Queued) -> bool) -> Option<Queued> {
+        self.queue.front().filter(|first| condition(self, first))?;
+        self.queue.pop_front().inspect(|first| self.bytes -= first.message.memory_bytes())
+    }
+}
+
+/// Publishes messages in order. Returns for each how often it was delivered on the members that responded, or
+/// why it was not published. After a failure, the later messages fail too.
+pub(crate) async fn publish(node: &Node, mut messages: &[Message]) -> Vec<Result<usize, NodeError>> {
+    let (mut results, total) = (Vec::with_capacity(messages.len()), messages.len());
+    while results.len() < total {
+        let batch = messages.split_off(..batch_len(messages.iter())).unwrap_or_default();
+        match publish_batch(node, batch).await {
+            Ok(counts) => results.extend(counts.into_iter().map(Ok)),
+            Err(error) => results.resize(total, Err(error)),
+        }
+    }
+    results
+}
+
+/// How many of the first messages fit in a frame of the request lane, but at least one.
+fn batch_len<'a>(messages: impl Iterator<Item = &'a Message>) -> usize {
+    let mut bytes = 0;
+    let fits = |message: &&Message| {
+        bytes += message.memory_bytes();
+        bytes <= BULK_BYTES
+    };
+    messages.take(BATCH_MESSAGES_MAX).take_while(fits).count().max(1)
+}
+
+async fn publish_batch(node: &Node, messages: &[Message]) -> Result<Vec<usize>, NodeError> {
+    let (deadline, bytes) = (node.deadline(), messages.iter().map(Message::memory_bytes).sum::<usize>());
+    node.check_admitted(deadline).await?;
+    let admitted = timeout_at(deadline, node.outboxes.in_flight.acquire_many(bytes as u32)).await;
+    let _admitted = admitted.map_err(|_| NodeError::behind("messages"))?;
+    let (receipt, mut receipts) = mpsc::unbounded_channel();
+    let first = enqueue(node, &Vec::from_iter(messages.iter().map(Message::detached)), &{ receipt });
+    let mut counts: Vec<usize> = messages.iter().map(|message| node.broker.deliver(message)).collect();
+    while let Ok(Some((number, count))) = timeout_at(deadline, receipts.recv()).await {
+        counts[(number - first) as usize] += count as usize;
+    }
+    Ok(counts)
+}
+
+/// Numbers the messages and queues them for each member. Returns the first number.
+fn enqueue(node: &Node, messages: &[Message], receipt: &mpsc::UnboundedSender<(u64, u32)>) -> u64 {
+    let (placement, mut state) = (node.ownership.placement(), node.outboxes.state.lock());
+    let first = state.next_number;
+    state.next_number += messages.len() as u64;
+    for (member, _) in placement.others() {
+        let outbox = state.outboxes.entry(member.clone()).or_insert_with(|| {
+            spawn(send_all(node.clone(), member.clone()));
+            Outbox::default()
+        });
+        for (number, message) in (first..).zip(messages) {
+            outbox.bytes += message.memory_bytes();
+            let receipt = (!outbox.is_failing).then(|| receipt.clone());
+            outbox.queue.push_back(Queued { number, message: message.clone(), receipt });
+        }
+        while outbox.pop_if(|outbox, _| outbox.bytes > BACKLOG_BYTES_MAX).is_some() {}
+    }
+    first
+}
+
+async fn send_all(node: Node, member: NodeId) {
+    while let Some(messages) = next_batch(&node, &member) {
+        let numbers = Vec::from_iter(messages.iter().map(|(number, _)| *number));
+        let request = Request::Publish(Batch { node_id: node.id().clone(), boot_id: node.boot_id, messages });
+        let reply = node.call(&member, &request, node.deadline()).await;
+        let counts = if let Ok(Reply::Delivered(counts)) = reply { counts } else { Vec::new() };
+        if let Some(outbox) = node.outboxes.state.lock().outboxes.get_mut(&member) {
+            outbox.is_failing = counts.is_empty();
+            if outbox.is_failing {
+                outbox.queue.iter_mut().for_each(|queued| queued.receipt = None);
+            }
+            for (number, count) in numbers.into_iter().zip(&counts) {
+                if let Some(Queued { receipt: Some(receipt), .. }) =
+                    outbox.pop_if(|_, first| first.number == number)
+                {
+                    // Sending fails only if the publisher has stopped waiting.
+                    let _ = receipt.send((number, *count));
+                }
+            }
+        }
+        if counts.is_empty() {
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns the first messages for `member`. Removes its outbox instead if that is empty, or if the member is gone.
+fn next_batch(node: &Node, member: &NodeId) -> Option<Vec<(u64, Message)>> {
+    let mut state = node.outboxes.state.lock();
+    let queue = &state.outboxes.get(member)?.queue;
+    if queue.is_empty() || !node.ownership.placement().addresses.contains_key(member) {
+        state.outboxes.remove(member);
+        return None;
+    }
+    let batch = queue.iter().take(batch_len(queue.iter().map(|queued| &queued.message)));
+    Some(batch.map(|queued| (queued.number, queued.message.clone())).collect())
+}

@@ -1,0 +1,80 @@
+//! `PUBLISH`, `SUBSCRIBE`, `PUBSUB` and their relatives. [`Subscriptions`](crate::resp::subscriptions) has the
+//! state of a connection.
+
+use super::{Call, Plan, Planned};
+use crate::commands::{Error, Layout, Reply};
+use crate::node::NodeError;
+use crate::node::pubsub::{Census, Message, Namespace, count_subscribers};
+use crate::resp::Port;
+use crate::resp::subscriptions::Change;
+use crate::security::Right;
+use crate::types::packed;
+
+/// The maximum number of channels in `PUBSUB NUMSUB`.
+const NAMES_MAX: usize = 4096;
+
+pub(super) fn publish(call: &mut Call<'_, '_>) -> Planned {
+    let requester = call.session.requester()?;
+    let message =
+        Message { is_sharded: call.spec.name == "spublish", channel: call.value(1), payload: call.value(2) };
+    requester
+        .edge
+        .check_message(&requester.principal, message)
+        .map(|message| Plan::Publish(Box::new(message)))
+}
+
+/// `SUBSCRIBE` and `UNSUBSCRIBE` in each namespace.
+pub(super) fn change(call: &mut Call<'_, '_>) -> Planned {
+    let (requester, command) = (call.session.requester()?, call.spec.name);
+    let namespace = match command {
+        "subscribe" | "unsubscribe" => Namespace::Channel,
+        "psubscribe" | "punsubscribe" => Namespace::Pattern,
+        _ => Namespace::Sharded,
+    };
+    let (names, is_removal) =
+        (Vec::from_iter((1..call.len()).map(|index| call.value(index))), command.ends_with("unsubscribe"));
+    // The Sentinel port has no data, and only its own channel.
+    if !is_removal && call.session.port != Port::Sentinel {
+        requester.edge.check_subscriptions::<Error>(&requester.principal, namespace, &names)?;
+    }
+    Ok(Plan::Subscribe(Box::new(Change { command, namespace, names, is_removal })))
+}
+
+/// `PUBSUB`. It covers the cluster, because that is one server to most clients. Cluster clients add up the nodes.
+pub(super) fn pubsub(call: &mut Call<'_, '_>) -> Planned {
+    let (requester, subcommand, is_local) =
+        (call.requester()?, call.keyword(1), call.session.port == Port::Cluster);
+    requester.principal.check_any(Right::Read).map_err(|denial| requester.deny(&denial))?;
+    let (namespace, is_glob) = match (&*subcommand, call.len()) {
+        (_, length) if length > 2 + NAMES_MAX => {
+            return Err(Error::too_large(format!("too many channels: limit is {NAMES_MAX}")));
+        }
+        ("channels", ..=3) => (Namespace::Channel, true),
+        ("shardchannels", ..=3) => (Namespace::Sharded, true),
+        ("numpat", 2) => (Namespace::Pattern, true),
+        ("numsub", _) => (Namespace::Channel, false),
+        ("shardnumsub", _) => (Namespace::Sharded, false),
+        _ => return Err(call.unknown_subcommand()),
+    };
+    let names =
+        packed::from_iter(call.command.from(2).chain((is_glob && call.len() == 2).then_some(&b"*"[..])));
+    let census = Census { namespace, names: names.into(), is_glob };
+    Plan::sequential(async move {
+        let (_scanning, names) = (requester.tenant.begin_scan().await?, census.names.clone());
+        let mut counts = count_subscribers(&requester.edge.node, census, is_local).await?;
+        counts.retain(|name, _| requester.principal.check_name(Right::Read, name).is_ok());
+        let with_count = |name| {
+            [Reply::Bulk(names.slice_ref(name)), Reply::count(counts.get(name).copied().unwrap_or_default())]
+        };
+        Ok(match (namespace, is_glob) {
+            (Namespace::Pattern, _) => Reply::count(counts.len()),
+            (_, false) => Reply::Array(packed::iter(&names).flat_map(with_count).collect()),
+            (_, true) => {
+                let listed = packed::from_iter(counts.into_keys());
+                let memory =
+                    requester.tenant.responses.reserve(listed.capacity()).await.map_err(NodeError::from)?;
+                Reply::Packed(Layout::Array, memory.attach_to(listed.into()))
+            }
+        })
+    })
+}
