@@ -1,7 +1,7 @@
 //! Converts the errors of other layers to Redis error replies.
 //!
-//! Invariant: a write that may have been applied fails with `ERR`, never `TRYAGAIN`. Clients retry
-//! automatically after `TRYAGAIN`, which could apply an increment twice.
+//! Invariant: a write that may have been applied fails with `AMBIGUOUS`. Clients retry automatically after
+//! `TRYAGAIN`, which could apply an increment twice, and phpredis hides `ERR` from the application.
 
 use super::parser::ParseError;
 use crate::commands::{Error, Program, Reply};
@@ -14,6 +14,7 @@ pub(super) type CommandResult = Result<Reply, Error>;
 pub(super) const CANCELED: Error =
     Error::from_static("ERR", "command canceled: the client has closed the connection");
 
+const AMBIGUOUS: &str = "AMBIGUOUS";
 const TRY_AGAIN: &str = "TRYAGAIN";
 
 /// Controls whether clients retry after an error.
@@ -33,7 +34,7 @@ impl ErrorExt for Error {
     }
 
     fn non_retryable(self) -> Error {
-        if self.code == TRY_AGAIN { Error::new(self.message) } else { self }
+        if self.code == TRY_AGAIN { Error::with_code(AMBIGUOUS, self.message) } else { self }
     }
 }
 
@@ -54,7 +55,9 @@ impl From<NodeError> for Error {
                 "CROSSSLOT",
                 "a watched key was modified between the parts of the transaction",
             ),
-            NodeError::ForwardFailed(_) | NodeError::DecodeFailed(_) => Error::new(error.to_string()),
+            NodeError::ForwardFailed(_) | NodeError::DecodeFailed(_) => {
+                Error::with_code(AMBIGUOUS, error.to_string())
+            }
         }
     }
 }

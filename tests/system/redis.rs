@@ -289,7 +289,7 @@ fn owner_crash_neither_loses_nor_repeats_increments() {
                     assert!((last + 1..=last + 1 + ambiguous).contains(&sum), "{sum} after {last}");
                     (last, ambiguous) = (sum, 0);
                 }
-                None if reply.starts_with("-ERR the write may have been applied") => ambiguous += 1,
+                None if reply.starts_with("-AMBIGUOUS the write may have been applied") => ambiguous += 1,
                 None => assert!(reply.starts_with("-TRYAGAIN"), "{reply}"),
             }
         }
