@@ -344,6 +344,9 @@ fn validate(
     if !accepts_arity(spec.arity, command.len()) {
         return Err(Error::wrong_arity(spec.name));
     }
+    if command.is_truncated && session.transaction.is_open() {
+        return Err(data::value_too_large(session));
+    }
     if session.is_listening()
         && !spec.name.ends_with("subscribe")
         && !["ping", "quit", "reset"].contains(&spec.name)

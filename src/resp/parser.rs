@@ -93,6 +93,8 @@ impl ParseError {
 pub(super) struct Command {
     bytes: Bytes,
     arguments: Ranges,
+    /// Whether the value of a `SET` exceeded the limit, and was left out.
+    pub(super) is_truncated: bool,
 }
 
 type Ranges = SmallVec<[Range<u32>; 6]>;
@@ -103,7 +105,11 @@ impl Command {
         let range = |end: &mut u32, argument: &Bytes| {
             Some(std::mem::replace(end, *end + argument.len() as u32)..*end)
         };
-        Command { bytes: arguments.concat().into(), arguments: arguments.iter().scan(0, range).collect() }
+        Command {
+            bytes: arguments.concat().into(),
+            arguments: arguments.iter().scan(0, range).collect(),
+            is_truncated: false,
+        }
     }
 
     /// The number of arguments, including the command name.
@@ -147,6 +153,9 @@ pub(super) struct Parser {
     remaining: usize,
     arguments: Ranges,
     is_skipping: bool,
+    /// While an oversized value is being left out, how many of its bytes have yet to arrive.
+    excess: Option<usize>,
+    is_truncated: bool,
 }
 
 impl Parser {
@@ -186,7 +195,11 @@ impl Parser {
             }
         }
         while self.remaining > 0 {
-            let Some(range) = bulk(input, self.read, limits)? else { return Ok(None) };
+            let range = match bulk(input, self.read, limits) {
+                Err(ParseError::ArgumentLength(_)) if self.is_at_value(input) => self.truncate(input)?,
+                range => range?,
+            };
+            let Some(range) = range else { return Ok(None) };
             (self.read, self.remaining) = (range.end + 2, self.remaining - 1);
             self.arguments.push(range.start as u32..range.end as u32);
             // Checked after the first argument, so that the error can be attributed to the command's name.
@@ -194,15 +207,35 @@ impl Parser {
                 return Err(ParseError::CommandLength(limits.command_bytes));
             }
         }
-        let Parser { read, arguments, .. } = std::mem::take(self);
-        Ok(Some(Command { bytes: input.split_to(read).freeze(), arguments }))
+        let Parser { read, arguments, is_truncated, .. } = std::mem::take(self);
+        Ok(Some(Command { bytes: input.split_to(read).freeze(), arguments, is_truncated }))
+    }
+
+    /// Whether the next argument is the value of a `SET`. Its options still matter if the value is refused.
+    fn is_at_value(&self, input: &[u8]) -> bool {
+        let is_next = |(name, index): (&str, _)| {
+            index == self.arguments.len() && self.name(input).eq_ignore_ascii_case(name.as_bytes())
+        };
+        [("set", 2), ("setex", 3), ("psetex", 3)].into_iter().any(is_next)
+    }
+
+    /// Discards the payload of the next argument as it arrives. Returns an empty range once it is complete.
+    fn truncate(&mut self, input: &mut BytesMut) -> Result<Option<Range<usize>>, ParseError> {
+        let Some(Range { start, end }) = payload(input, self.read)? else { return Ok(None) };
+        let excess = self.excess.get_or_insert(end - start);
+        let arrived = (input.len() - start).min(*excess);
+        input.copy_within(start + arrived.., start);
+        input.truncate(input.len() - arrived);
+        *excess -= arrived;
+        self.is_truncated = self.excess.take_if(|_| input.len() >= start + 2).is_some();
+        Ok(self.is_truncated.then_some(start..start))
     }
 
     /// Abandons the command that is being received. [`Parser::next`] then discards its bytes as they arrive.
     /// Returns `false`, and changes nothing, if it is an inline command or its length has not arrived.
     pub(super) fn skip(&mut self) -> bool {
         if self.remaining > 0 {
-            (self.arguments, self.is_skipping) = (Ranges::new(), true);
+            (self.arguments, self.is_skipping, self.is_truncated) = (Ranges::new(), true, false);
         }
         self.is_skipping
     }
@@ -218,7 +251,8 @@ impl Parser {
                 return Ok(!self.is_skipping);
             }
             let Some(range) = payload(input, 0)? else { return Ok(false) };
-            (self.read, self.remaining) = (range.end + 2, self.remaining - 1);
+            let end = self.excess.take().map_or(range.end, |excess| range.start + excess);
+            (self.read, self.remaining) = (end + 2, self.remaining - 1);
         }
     }
 
@@ -299,7 +333,7 @@ fn words(mut line: &[u8]) -> Result<Command, ParseError> {
     loop {
         line = line.trim_ascii_start();
         if line.is_empty() {
-            return Ok(Command { bytes: bytes.into(), arguments });
+            return Ok(Command { bytes: bytes.into(), arguments, is_truncated: false });
         }
         let start = bytes.len() as u32;
         while let [first, rest @ ..] = line

@@ -66,7 +66,8 @@ fn command_over_a_limit_fails_alone() {
     let node = start(&["--max-body-memory", "3MiB", "--max-value-size", "64KiB"]);
     let mut client = Client::connect(node.address);
     for (command, flag) in [
-        (format!("SET k {}", "v".repeat(70_000)), "--max-value-size"),
+        (format!("SET k {} IFEQ other", "v".repeat(70_000)), "--max-value-size"),
+        (format!("APPEND k {}", "v".repeat(70_000)), "--max-value-size"),
         (format!("MSET{}", format!(" k {}", "v".repeat(60_000)).repeat(20)), "--max-body-memory"),
         (format!("DEL{}", " k".repeat(10_000)), "--max-body-memory"),
         (format!("DEL{}", " k".repeat(100_000)), "--max-body-memory"),
@@ -80,6 +81,18 @@ fn command_over_a_limit_fails_alone() {
     let errors: Vec<_> = replies.iter().filter(|reply| matches!(reply, Reply::Error(_))).collect();
     assert_error(errors[0], "TOOLARGE", "--max-body-memory");
     assert_eq!((errors.len(), replies[5002].text()), (2, "kept"));
+}
+
+#[test]
+fn refused_overwrite_leaves_a_miss_and_not_the_stale_value() {
+    let node = start(&["--max-value-size", "4KiB"]);
+    for value in [5000, 3 * MIB].map(|bytes| "v".repeat(bytes)) {
+        for command in [format!("SET k {value} PX 9000"), format!("SETEX k 9 {value}")] {
+            let replies = Client::connect(node.address).pipeline(&["SET k stale", &command, "GET k"]);
+            assert_error(&replies[1], "TOOLARGE", "--max-value-size");
+            assert_eq!(replies[2], Reply::Nil);
+        }
+    }
 }
 
 #[test]

@@ -10,7 +10,10 @@ use super::{Call, Operations, Plan, Planned, cross_slot, first};
 use crate::commands::{self, Error, Program, Reply, Spec};
 use crate::node::Operation;
 use crate::resp::error::{CommandResult, ErrorExt};
+use crate::resp::parser::ParseError;
 use crate::resp::requester::Requester;
+use crate::resp::session::Session;
+use crate::telemetry::Limit;
 use crate::types::{Condition, Key, NewValue, UnixMs};
 
 /// Returns the function that plans a data command.
@@ -51,6 +54,11 @@ fn run(call: &mut Call<'_, '_>) -> Planned {
 }
 
 fn set(call: &mut Call<'_, '_>) -> Planned {
+    if call.command.is_truncated
+        || call.get(if call.spec.name == "set" { 2 } else { 3 }).len() > call.session.shared.value_bytes_max
+    {
+        return refuse_set(call);
+    }
     if call.len() == 3 {
         return Plan::single(put(call, 1, Condition::Always)?);
     }
@@ -59,6 +67,21 @@ fn set(call: &mut Call<'_, '_>) -> Planned {
         Some((new, condition)) => Operation::Put(parsed.keys()[0].clone(), new, condition),
         None => Program::new(parsed, wall)?.into(),
     })
+}
+
+/// Refuses a value over the limit. As in memcached, a plain `SET` still removes the value that it was meant to
+/// replace, because Rails and other frameworks ignore the errors of a cache and would serve that one.
+fn refuse_set(call: &Call<'_, '_>) -> Planned {
+    let error = value_too_large(call.session);
+    if !matches!(parse(call)?.as_put(call.wall()), Some((_, Condition::Always))) {
+        return Err(error);
+    }
+    Ok(Plan::Keys([Operation::Delete(call.key(1)?, Condition::Always)].into(), Box::new(|_| Err(error))))
+}
+
+pub(super) fn value_too_large(session: &Session<'_>) -> Error {
+    session.shared.edge.node.metrics.refuse(Limit::BodySize);
+    ParseError::ArgumentLength(session.shared.value_bytes_max).into()
 }
 
 /// Builds the write of the key at `index` and the value after it.
