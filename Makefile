@@ -2,7 +2,7 @@
 
 CARGO ?= cargo
 
-.PHONY: help build dist demo check test reset-skipped test-release fmt lint deny advisories build-tests unit unit-release simulate simulate-large soak fetch-suites test-net test-console test-api test-redis image deb debian-images prepare-deploy test-deploy test-containers model prove fuzz doc bench bench-detect bench-failure bench-full bench-idle bench-memory bench-client bench-redis clean
+.PHONY: help build dist demo check test reset-skipped test-release fmt lint deny advisories build-tests unit unit-release simulate simulate-large soak fetch-suites test-net test-console test-api test-redis test-apps image deb debian-images prepare-deploy test-deploy test-containers model prove fuzz doc bench bench-detect bench-failure bench-full bench-idle bench-memory bench-client bench-redis clean
 
 help: ## Show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  %-14s %s\n", $$1, $$2 }'
@@ -124,9 +124,14 @@ test-redis: ## Compare random commands with a real Redis, and run the upstream t
 	python3 -B tests/compat/redis/differential.py $(SEED)
 	python3 -B tests/compat/redis/suites.py $(ONLY)
 
-# Downloads the dependencies of the three targets above. CI runs this while it compiles.
+test-apps: ## Run real applications against Redis and against three nodes, with kills; needs the PHP packages in .ci/run, pip and micromamba. ONLY=all adds Rails, which needs ruby-actioncable and ruby-redis
+	$(if $(filter file,$(origin TEST_BINARY)),$(CARGO) build --locked --no-default-features)
+	python3 -B tests/compat/apps/run.py $(ONLY)
+
+# Downloads the dependencies of the four targets above. CI runs this while it compiles.
 fetch-suites: target/axe target/openapi/bin/schemathesis
 	python3 -B tests/compat/redis/suites.py --fetch
+	python3 -B tests/compat/apps/run.py --fetch
 
 image: $(if $(PREBUILT),dist) ## Build the container image, shoal:latest. BUILDER=IMAGE overrides the Rust builder image; PREBUILT=1 uses the binary from `make dist`
 	docker build --file deploy/Containerfile --tag shoal $(if $(BUILDER),--build-arg BUILDER=$(BUILDER)) --build-arg PREBUILT=$(PREBUILT) \
@@ -168,14 +173,15 @@ soak-kubernetes: ## Install ten times and delete all pods ten times, checking th
 BUGS := 0:4:no-tombstones 0:4:early-drop 0:4:no-versions 0:4:restart-is-renewal 0:4:hasty-bootstrap \
   2:4:no-wait 2:4:no-wake 2:4:refused-is-gone 5:16:silent-is-dead 6:12:rmw-twice 6:12:leases-without-flushes \
   13:16:no-quorum 13:16:retry-with-old-version 3:16:no-low-water-mark 7:16:unshared-reads 15:16:transfer-is-use \
-  0:12:delta-without-base
+  0:36:delta-without-base 12:36:delta-without-base 1:3:gap-is-ignored 1:3:message-twice
 SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold past_a_flush:flush-without-all \
   when_a_partition_heals:forget-at-heal clock_far_ahead_expires:forget-ahead before_it_reconnects:stall-is-silence \
   delayed_write_arrives:late-write-is-fresh than_a_forgotten_write:late-write-is-fresh \
   node_that_restarts_in_a_partition:forget-after-restart at_any_moment_of_a_transfer:commit-in-two-frames \
   reverted_as_a_whole:repair-spreads-commit reverted_as_a_whole:commit-is-never-reverted \
   grants_each_lock_once:script-writes-blindly has_a_forgotten_value:ignored-is-unseen \
-  survives_a_forgotten_delete:evicted-overwrite-is-unseen last_member_survives:own-overwrite-is-conflict
+  survives_a_forgotten_delete:evicted-overwrite-is-unseen last_member_survives:own-overwrite-is-conflict \
+  read_during_a_failover:omitted-value-is-read
 
 model: ## Model-check leases and conditional writes, and find a counterexample for each disabled rule; takes over ten minutes
 	$(CARGO) test --locked --package shoal-model-checker -- --include-ignored
@@ -206,6 +212,7 @@ soak: ## Run the simulations and measurements that are too slow for CI; takes ho
 	$(MAKE) prove
 	$(MAKE) test-net
 	$(MAKE) test-api
+	$(MAKE) test-apps ONLY=all
 	$(MAKE) bench-memory
 	tests/deploy/containers/builder.sh
 	$(MAKE) image BUILDER=shoal-builder

@@ -25,7 +25,7 @@ const SHORT_ROUND: Duration = Duration::from_millis(80);
 const FLAGS: &[&str] = &["--max-memory=512MiB", "--redis-cluster-listen=127.0.0.1:0"];
 
 /// One row of the table. In its commands, `#` stands for a key number, `HOT` for a key whose primary is
-/// another node, and `*N` for a value of `N` bytes.
+/// another node, `SCRIPT` for a rate limiter, and `*N` for a value of `N` bytes.
 #[derive(Clone, Copy)]
 struct Row {
     name: &'static str,
@@ -47,8 +47,10 @@ const fn row(name: &'static str, setup: &'static str, commands: &'static str) ->
 
 const STORE: &str = "SET key:# *100";
 const LIMITER: &str = "MULTI,INCR rate:#,EXPIRE rate:# 600,EXEC";
+const SCRIPT: &str =
+    "local\tn=redis.call('incr',KEYS[1])if(n==1)then\tredis.call('expire',KEYS[1],600)end\treturn(n)";
 
-const ROWS: [Row; 26] = [
+const ROWS: [Row; 28] = [
     row("GET", STORE, "GET key:#"),
     row("GET miss", "", "GET none:#"),
     row("SET", "", STORE),
@@ -58,6 +60,8 @@ const ROWS: [Row; 26] = [
     row("INCR, one key", "", "INCR HOT"),
     row("INCR, many keys", "", "INCR count:#"),
     Row { limit: 5.0, ..row("MULTI INCR EXPIRE EXEC", "", LIMITER) },
+    row("EVAL of a rate limit", "", "EVAL SCRIPT 1 rate:#"),
+    Row { keys: 1000, ..row("ZADD, 1000 members", "", "ZADD {HOT}zset INCR 1 member:#") },
     Row { keys: 1000, ..row("HSET, 1000 fields", "", "HSET {HOT}hash field:# *20") },
     Row { keys: 1000, ..row("HGET, 1000 fields", "HSET {HOT}hash field:# *20", "HGET {HOT}hash field:#") },
     Row {
@@ -148,7 +152,8 @@ pub(super) fn run() -> bool {
             Some(at_redis()),
             (!row.commands.contains("GET")).then(|| Target { waits: true, ..at_redis() }),
             Some(Target::plain_port(&cluster)),
-            (!row.commands.contains("MGET")).then(|| Target::cluster_port(&cluster)),
+            (!row.commands.contains("MGET") && !row.commands.contains("EVAL"))
+                .then(|| Target::cluster_port(&cluster)),
         ];
         let mut results: [Results; 4] = Default::default();
         for _ in 0..flag("--rounds", 5) {
@@ -207,7 +212,7 @@ fn selected_rows() -> impl Iterator<Item = &'static Row> {
 
 /// The CPU time of the running threads of these processes. The kernel reports that of a whole process only in
 /// steps of 10 ms.
-fn cpu_seconds(pids: &[u32]) -> f64 {
+pub(super) fn cpu_seconds(pids: &[u32]) -> f64 {
     let threads =
         pids.iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task")).expect("process should exist"));
     let nanoseconds = |thread: fs::DirEntry| {
@@ -290,7 +295,7 @@ fn first_key(commands: &str, hot: &str, number: usize) -> String {
 fn expand(command: &str, hot: &str, number: usize) -> String {
     let word = |word: &str| match word.strip_prefix('*') {
         Some(bytes) => "v".repeat(bytes.parse().expect("size should be a number")),
-        None => word.replace("HOT", hot).replace('#', &format!("{number:012}")),
+        None => word.replace("SCRIPT", SCRIPT).replace("HOT", hot).replace('#', &format!("{number:012}")),
     };
     command.split(' ').map(word).collect::<Vec<_>>().join(" ")
 }

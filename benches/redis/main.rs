@@ -1,12 +1,14 @@
 //! Benchmarks the Redis API: CPU usage compared with Redis, a large flush, and the impact of abusive clients.
 //!
-//! To select benchmarks, pass one or more of `cpu`, `commands`, `flush` and `abuse`. The run fails if a benchmark misses
+//! To select benchmarks, pass one or more of `cpu`, `commands`, `collections`, `publish`, `flush` and `abuse`. The run fails if a benchmark misses
 //! its performance target.
 
 mod abuse;
+mod collections;
 mod commands;
 mod cpu;
 mod flush;
+mod publish;
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -17,8 +19,14 @@ use shoal_kit::resp::{connect, encode};
 /// Runs one benchmark, and returns whether it met its performance targets.
 type Benchmark = fn() -> bool;
 
-const BENCHMARKS: [(&str, Benchmark); 4] =
-    [("cpu", cpu::run), ("commands", commands::run), ("flush", flush::run), ("abuse", abuse::run)];
+const BENCHMARKS: [(&str, Benchmark); 6] = [
+    ("cpu", cpu::run),
+    ("commands", commands::run),
+    ("collections", collections::run),
+    ("publish", publish::run),
+    ("flush", flush::run),
+    ("abuse", abuse::run),
+];
 
 fn main() {
     let is_named = |name: &str| std::env::args().any(|argument| argument == name);

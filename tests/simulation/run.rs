@@ -4,6 +4,7 @@
 mod convergence;
 mod full_cache;
 mod locks;
+mod messages;
 mod rmw;
 pub(crate) mod transfers;
 
@@ -85,6 +86,7 @@ pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> RunResult {
     let workload = Rc::new(Workload {
         nodes: RefCell::new(world.addresses()),
         access,
+        log: rmw::Log::of(seed),
         schedule: schedule.clone(),
         history: RefCell::default(),
         failures: RefCell::default(),
@@ -188,6 +190,7 @@ struct Workload {
     /// The current addresses of the nodes.
     nodes: RefCell<Vec<SocketAddr>>,
     access: Access,
+    log: rmw::Log,
     schedule: Schedule,
     history: RefCell<History>,
     failures: RefCell<Vec<String>>,
@@ -223,6 +226,9 @@ impl Workload {
             transferrers
                 .extend((4..6).map(|number| tokio::task::spawn_local(self.clone().transfer(random(number)))));
         }
+        let messages = (seed % 3 == 1).then(|| {
+            tokio::task::spawn_local(self.clone().exchange_messages(StdRng::seed_from_u64(seed ^ (1 << 59))))
+        });
         let locks = match self.schedule.is_protected_by_quorum() {
             true => self.contend_for_locks(StdRng::seed_from_u64(!seed)).await,
             false => Vec::new(),
@@ -237,6 +243,9 @@ impl Workload {
         sleep(Duration::from_millis((WORKLOAD_MS + QUIET_MS).saturating_sub(now_ms()))).await;
         if let Err(reason) = self.check_agreement(self.schedule.total_nodes()).await {
             self.fail(format!("membership did not converge: {reason}"));
+        }
+        if let Some(messages) = messages {
+            messages.await?;
         }
         let mut appends = Vec::new();
         for client in appenders {

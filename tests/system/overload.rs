@@ -323,7 +323,12 @@ fn memory_stays_within_the_estimate_for_every_command() {
         client.query("COMMAND LIST").array().iter().map(|name| name.text().into()).collect();
     for name in names.iter().filter(|name| !["flushall", "flushdb"].contains(&name.as_str())) {
         client.retrying([format!("SET {tag}string {large}"), format!("HSET {tag}hash 1 {large}")]);
-        client.retrying([format!("HSET {tag}tiny 1 1")]);
+        client.retrying([format!("HSET {tag}tiny 1 1"), format!("DEL {tag}list")]);
+        client.retrying([
+            format!("RPUSH {tag}list {large}"),
+            format!("SADD {tag}set {large}"),
+            format!("ZADD {tag}zset 1 {}", &large[MIB / 2..]),
+        ]);
         let [restore, command] = accepted_commands(cluster[1].address, &tag, name);
         let mut pipeline = [&restore[..], &command].concat().repeat(20);
         // The same command with large arguments, whether or not they are valid.
@@ -350,8 +355,9 @@ fn memory_stays_within_the_estimate_for_every_command() {
 /// Returns commands that restore a large value, and then run the command `name` on it. Searches for the type
 /// and the arguments that give the longest reply.
 fn accepted_commands(address: SocketAddr, tag: &str, name: &str) -> [Vec<u8>; 2] {
-    let arguments = ["", " 1", " 0 -1", " 1 1", " PERSIST", " 1 GET", " 1 WITHVALUES", " -50000"];
-    let candidates = ["string", "hash", "tiny"].into_iter().flat_map(|kind| {
+    let arguments =
+        ["", " 1", " 0 -1", " 1 1", " PERSIST", " 1 GET", " 1 WITHVALUES", " -50000", " 0", " - +"];
+    let candidates = ["string", "hash", "tiny", "list", "set", "zset"].into_iter().flat_map(|kind| {
         arguments.map(|arguments| {
             [format!("COPY {tag}{kind} {tag}key REPLACE"), format!("{name} {tag}key{arguments}")]
         })

@@ -55,7 +55,10 @@ fn delta_is_applied_only_to_its_base_version_and_within_the_size_limit() {
     let (local, [older, base, next]) = (local(), [1, 2, 3].map(remote_version));
     conflict_of(&local, record(base), None, Ms(5));
     let expanded = |base, start: usize| {
-        let delta = Some(Box::new(Delta { base, splices: vec![Splice::new(start..start, "s".into())] }));
+        let delta = Some(Box::new(Delta {
+            base,
+            splices: vec![crate::types::Splice::new(start..start, "s".into())],
+        }));
         let mut item =
             Item { key: key(), record: record(next), base: None, origin: Origin::Write(Ms(5)), delta };
         local.expand(&mut item, Ms(5)).then(|| item.record.value_bytes())

@@ -344,7 +344,9 @@ impl Node {
         first: &NodeId,
         deadline: Instant,
     ) -> Result<Done, NodeError> {
-        if let Some(((holder, _), answer)) = found.newest().zip(found.answer()) {
+        if let Some(((holder, _), answer)) =
+            found.newest().zip(found.answer()).filter(|_| !is_injected("omitted-value-is-read"))
+        {
             return Ok(Done::at(holder, answer.clone()?));
         }
         let (holder, found) = match found.newest() {

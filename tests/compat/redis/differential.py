@@ -22,6 +22,11 @@ KEYS = ["{t}a", "{t}b", "{t}c", "x", "y", "z"]
 INTEGERS = [0, 1, 1, 2, 3, 7, -1, -2, -7, 700, 2**31, 2**63 - 1, -(2**63), 2**63, "007", "+1", "1.5", " 1", ""]
 STRINGS = ["", "a", "b", "f", "10", "-3", "2.5", str(2**63 - 1), "\0\r\n", "long" * 200]
 FLOATS = [0, 1, -1, 0.5, -2.25, "1e3", "inf", "nan", "", "a"]
+SCORE_BOUNDS = [0, 0, 1, 2, 50, -1, -1, -3, "(0", "(1", 0.5, "-inf", "+inf", "(inf", "nan"]
+NAME_BOUNDS = ["-", "+", "[b", "-", "+", "(b", "[", "[m2", "(m150", "a"]
+LEX_KEY = "{t}lex"
+# The command that adds members, for each group of COMMAND DOCS.
+FILLS = {"hash": "hset", "list": "rpush", "set": "sadd", "sorted-set": "zadd"}
 # Commands without keys that are worth comparing.
 OTHERS = [["dbsize"], ["dbsize"], ["keys", "*"], ["keys", "{t}?"], ["select", 0], ["select", 0], ["select", 1], ["flushdb"], ["ping"]]
 # Runs its arguments as a command. The variants first read another key, or leave the slot.
@@ -68,14 +73,15 @@ class Generator:
 
     def __init__(self, seed, shoal, redis):
         self.random = random.Random(seed)
-        names = [name for name, _, _, first_key, *_ in plain(shoal.send([["command"]])[0]) if first_key and name != "watch"]
+        rows = [row for row in plain(shoal.send([["command"]])[0]) if row[0] != "watch" and row[6][0] in ("@read", "@write")]
+        names = [name for name, _, flags, first_key, *_ in rows if first_key or "movablekeys" in flags]
         docs = plain(redis.send([["command", "docs", *names]])[0])
         print("not in this Redis:", *sorted(set(names) - set(docs)))
-        self.grammars = []
+        self.grammars, self.group = [], "string"
         for name, doc in sorted(docs.items()):
             for full_name, variant in sorted(doc.get("subcommands", {name: doc}).items()):
                 if any(argument["type"] in ("key", "block") for argument in variant.get("arguments", [])):
-                    self.grammars.append((full_name.split("|"), variant["arguments"]))
+                    self.grammars.append((full_name.split("|"), variant["arguments"], doc["group"]))
         self.tokens = sorted(set(re.findall(r"'token': '(\w+)'", repr(self.grammars))))
 
     def command(self):
@@ -85,11 +91,36 @@ class Generator:
     def direct(self):
         if self.random.random() < 0.03:
             return self.random.choice(OTHERS)
-        words, arguments = self.random.choice(self.grammars)
-        command = words + [word for argument in arguments for word in self.argument(argument)]
-        if len(words) == 1 and self.random.random() < 0.1:
+        if self.random.random() < 0.005:
+            self.group = self.random.choice([*FILLS, "string"])
+            return ["flushall"]
+        if self.group in FILLS and self.random.random() < 0.1:
+            return self.fill()
+        # Keys of random types would make nearly every reply WRONGTYPE.
+        related = [grammar for grammar in self.grammars if grammar[2] in (self.group, "generic")]
+        words, arguments, _ = self.random.choice(related if self.random.random() < 0.9 else self.grammars)
+        self.name, parts = words[0], {}
+        for argument in arguments:
+            parts.setdefault(argument["name"], []).extend(self.argument(argument))
+        if "numkeys" in parts and self.random.random() < 0.9:
+            parts["numkeys"] = [len(parts["key"])]
+        command = words + [word for part in parts.values() for word in part]
+        if "BYLEX" in command or "lex" in self.name:
+            # Redis defines the order of names only among equal scores.
+            command[1 + (self.name == "zrangestore")] = LEX_KEY
+        # Redis 7.2 has given ZRANK an option.
+        if len(words) == 1 and self.name not in ("zrank", "zrevrank") and self.random.random() < 0.1:
             # Only words, because a small number could become a TTL that races with the test.
             return self.random.choice([command[:-1], command + [self.random.choice(self.tokens)], command + ["junk"]])
+        return command
+
+    def fill(self):
+        """Adds members, at times enough to make the collection a tree."""
+        choice, key = self.random.choice, self.random.choice(KEYS + [LEX_KEY] * (self.group == "sorted-set"))
+        command = [FILLS[self.group], key]
+        for _ in range(choice([2, 5, 5, 400])):
+            member, score = choice([choice(STRINGS), f"m{self.random.randrange(300)}"]), 0 if key == LEX_KEY else choice(FLOATS[:7])
+            command += {"hash": [member, 1], "sorted-set": [score, member]}.get(self.group, [member])
         return command
 
     def argument(self, doc):
@@ -110,6 +141,12 @@ class Generator:
         if kind == "unix-time" or "seconds" in name:
             seconds = 100 * self.random.randrange(10, 10**6) + (2 * 10**9 if kind == "unix-time" else 0)
             return choice([seconds * (1000 if "milli" in name else 1)] * 8 + [0, -1, "soon", 2**63])
+        if name in ("min", "max", "start", "stop") and self.name[0] == "z":
+            return choice(NAME_BOUNDS if "lex" in self.name else SCORE_BOUNDS + NAME_BOUNDS[:3])
+        if name in ("weight", "increment") and self.name[0] == "z":
+            return choice(FLOATS)
+        if name in ("rank", "numkeys"):
+            return choice([0, 1, 2, -1, -2, "many"])
         if name in ("count", "cursor", "offset", "destination-db"):
             return choice([0, 0, 0, 1, 1, 2, 15, -1, "many"] + {"count": [-3], "offset": [900, 2**40]}.get(name, []))
         if name == "field":
@@ -127,12 +164,20 @@ def shape(reply):
     return kind, [shape(element) for element in value] if isinstance(value, list) else value if kind == "-" or value == -1 else None
 
 
+def as_numbers(reply):
+    kind, value = reply
+    if isinstance(value, list):
+        return kind, [as_numbers(element) for element in value]
+    return kind, repr(float(value) + 0) if re.fullmatch(r"-?\d[\d.]*(e[-+]?\d+)?", str(value)) else value
+
+
 def differ_in_order(name, ours, theirs):
-    if name == "hscan" and ours[0] == theirs[0] == "*":
-        # Redis pages a hash with long fields, so its page need only be a part of ours.
+    if name.endswith("scan") and ours[0] == theirs[0] == "*":
+        # Each server has its own cursors, so pages are comparable only if both have everything.
         [(ours_cursor, ours), (theirs_cursor, theirs)] = ours[1], theirs[1]
-        return set(unordered(theirs, 2)[1]) <= set(unordered(ours, 2)[1]) and ours_cursor == ("$", "0")
-    width = {"hgetall": 2, "hkeys": 1, "hvals": 1, "keys": 1}.get(name)
+        members = [set(unordered(as_numbers(page), 1 + (name != "sscan"))[1]) for page in (ours, theirs)]
+        return not ours_cursor == theirs_cursor == ("$", "0") or members[0] >= members[1]
+    width = 2 if name == "hgetall" else name in ("hkeys", "hvals", "keys", "smembers", "sunion", "sinter", "sdiff", "spop")
     return width and unordered(ours, width) == unordered(theirs, width)
 
 
@@ -147,7 +192,7 @@ def is_refused(reply, code):
 # For each row of the table in docs/redis.md: whether it explains a difference, and whether the data differs afterwards.
 DIFFERENCES = {
     "Order": (differ_in_order, False),
-    "Random choices": (lambda name, ours, theirs: name == "hrandfield" and shape(ours) == shape(theirs), False),
+    "Random choices": (lambda name, ours, theirs: ("rand" in name or name == "spop") and shape(ours) == shape(theirs), True),
     "Remaining time": (
         lambda name, ours, theirs: name in ("ttl", "pttl", "expiretime", "pexpiretime")
         and is_close(ours, theirs, abs_tol=2000 if name[0] == "p" else 2)
@@ -159,9 +204,10 @@ DIFFERENCES = {
         False,
     ),
     "Floats": (lambda name, ours, theirs: name.endswith("incrbyfloat") and is_close(ours, theirs, rel_tol=1e-15), True),
+    "Scores": (lambda name, ours, theirs: name[0] == "z" and as_numbers(ours) == as_numbers(theirs), False),
     "Limits": (lambda name, ours, theirs: is_refused(ours, "TOOLARGE") and "maximum allowed size" in str(theirs), False),
     "Watched keys in several slots": (lambda name, ours, theirs: name == "exec" and is_refused(ours, "CROSSSLOT"), True),
-    "Scripts in several slots": (lambda name, ours, theirs: name in ("rename", "renamenx", "copy") and is_refused(ours, "CROSSSLOT"), True),
+    "Scripts in several slots": (lambda name, ours, theirs: re.search("rename|copy|move|pop|store", name) and is_refused(ours, "CROSSSLOT"), True),
 }
 
 
@@ -177,7 +223,7 @@ def compare(commands, ours, theirs, counts):
             reason = next((reason for reason, (explains, _) in DIFFERENCES.items() if explains(name, own, their)), None)
             assert reason, f"{command!r:.300}\n  shoal: {own!r:.300}\n  Redis: {their!r:.300}"
             counts[reason] += 1
-            if DIFFERENCES[reason][1]:
+            if DIFFERENCES[reason][1] and "rand" not in name:
                 return True
         elif own == ("+", "QUEUED"):
             queued.append(command)
@@ -206,7 +252,7 @@ def run(seed, steps):
         try:
             is_diverged = compare(commands, *(server.send(commands) for server in client), counts)
         except AssertionError as error:
-            history = "".join(f"  client {number}: {commands}\n".replace("long" * 200, "LONG") for number, commands in recent[-8:])
+            history = "".join(f"  client {number}: {[command[:14] for command in commands]}\n".replace("long" * 200, "LONG") for number, commands in recent[-8:])
             sys.exit(f"the replies differ with seed {seed}, after:\n{history}{error}")
         if is_diverged:
             for server in client:

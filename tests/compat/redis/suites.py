@@ -34,7 +34,10 @@ COMMANDS = """get set setex psetex setnx getset getdel getex mget mset msetnx de
     client|getname client|no-evict client|reply command info time role readonly readwrite asking config|get object function|flush
     multi exec discard watch unwatch hset hmset hget hmget hgetall hdel hexists hlen hkeys hvals hincrby
     hincrbyfloat hsetnx hstrlen hrandfield hscan rename renamenx copy memory|usage
-    eval evalsha eval_ro evalsha_ro script|load script|exists script|flush""".split()
+    eval evalsha eval_ro evalsha_ro script|load script|exists script|flush
+    @set @sortedset @list @pubsub""".split()
+# What the categories above include, but shoal does not have.
+EXCLUDED = ["@blocking", "sort", "sort_ro"]
 
 
 def tcl(*units):
@@ -55,13 +58,14 @@ def redis_py(protocol, *files):
     return pytest("redis-8", *urls, f"--protocol={protocol}", "-m", marks, *(f"tests/test_{file}.py" for file in files))
 
 
-CLIENT = ["commands", "pipeline", "encoding", "connection", "connection_pool", "scripting"]
+CLIENT = ["commands", "pipeline", "encoding", "connection", "connection_pool", "scripting", "pubsub"]
 DJANGO = "django-5", [PYTHON, "tests/runtests.py", "cache.tests.RedisCacheTests", "cache.tests_async"]
 DJANGO[1].extend(["--settings=django_settings", "--parallel=1", "--verbosity=2"])
 CACHELIB = pytest("cachelib", "-p", "no:asyncio", "tests/test_redis_cache.py")
 # Slowest first. A suite named "base+variant" uses the test list of "base".
 SUITES = {
     "tcl": tcl("type/string", "expire", "type/incr", "protocol", "quit", "keyspace", "scan"),
+    **{f"tcl-{kind}": tcl(f"type/{kind}") for kind in ("zset", "set", "list", "hash")},
     "django-redis": pytest("django_redis", "tests", "-k", "[sqlite] or not sqlite"),
     "django+kills": DJANGO,
     "django": DJANGO,
@@ -72,12 +76,14 @@ SUITES = {
     "redis-py-lock": redis_py(3, "lock"),
     "tcl-scripting": tcl("scripting"),
     "tcl-multi": tcl("multi"),
+    "tcl-pubsub": tcl("pubsub", "pubsubshard"),
 }
 
 
 def fetch():
     """Downloads the suites. The Redis tests come from Debian 12's source package, 7.0.15, which is BSD-licensed."""
-    done, wanted = WORK / "fetched", " ".join(SOURCES + TOOLS)
+    encodings = (HERE / "encodings.tcl").read_text()
+    done, wanted = WORK / "fetched", " ".join(SOURCES + TOOLS) + encodings
     if done.exists() and done.read_text() == wanted:
         return
     (WORK / "apt/partial").mkdir(parents=True, exist_ok=True)
@@ -94,12 +100,14 @@ def fetch():
     run(*pip, "download", "--no-deps", "--no-binary=" + ",".join(source.split("=")[0] for source in SOURCES), *SOURCES)
     for archive in WORK.glob("*.tar.gz"):
         run("tar", "xf", archive)
+    with open(next(WORK.glob("redis-7*/tests/support/redis.tcl")), "a") as client:
+        client.write(encodings)
     done.write_text(wanted)
 
 
 @contextlib.contextmanager
 def oracle(log):
-    rules = [f"+{command}" for command in COMMANDS]
+    rules = [f"+{command}" for command in COMMANDS] + [f"-{command}" for command in EXCLUDED]
     user = ["--user", "default", "on", "nopass", "~*", "&*", "-@all", *rules]
     servers = [subprocess.Popen(["redis-server", "--port", str(port), "--save", "", *user], stdout=log, cwd=WORK) for port in PORTS[:2]]
     for port in PORTS[:2]:

@@ -1,5 +1,5 @@
 //! The flush and read-modify-write workloads. One client flushes a prefix, and others append to a single
-//! value over the Redis protocol.
+//! string, list or hash over the Redis protocol.
 //!
 //! A flush is recorded in the history as a delete of each key that it covers, and is checked like any other
 //! delete.
@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::iter::once;
+use std::net::SocketAddr;
 use std::rc::Rc;
 
 use rand::RngExt;
@@ -17,7 +18,7 @@ use rand::rngs::StdRng;
 use tokio::time::{Duration, sleep};
 
 use super::{CLIENTS, WORKLOAD_MS, Workload, now_ms};
-use crate::client::{Client, Failure, redis, redis_pipeline};
+use crate::client::{Client, Failure, redis_pipeline};
 use crate::history::check_availability;
 use crate::operation::{Action, Operation, Outcome};
 use crate::schedule::Schedule;
@@ -34,6 +35,41 @@ const APPEND_KEY: usize = 3_000;
 /// full: a paused node can block all appending clients, and the idle `APPEND_KEY` could then be evicted.
 pub(super) fn is_enabled(seed: u64, schedule: &Schedule) -> bool {
     seed.is_multiple_of(3) && !schedule.is_full_cache() || schedule.quorum > 0
+}
+
+/// The type of the value that the clients append to.
+#[derive(Clone, Copy)]
+pub(super) enum Log {
+    String,
+    List,
+    Hash,
+}
+
+impl Log {
+    /// The kind of schedule depends on the seed modulo 12, so each type meets each kind.
+    pub(super) fn of(seed: u64) -> Log {
+        [Log::String, Log::List, Log::Hash][(seed / 12 % 3) as usize]
+    }
+
+    fn append(self, token: &str) -> String {
+        match self {
+            Log::String => format!("APPEND k{APPEND_KEY} {token},"),
+            Log::List => format!("RPUSH k{APPEND_KEY} {token}"),
+            Log::Hash => format!("HINCRBY k{APPEND_KEY} {token} 1"),
+        }
+    }
+
+    /// Returns the tokens, separated by commas, each as often as it was appended.
+    async fn read(self, node: SocketAddr) -> String {
+        let command = match self {
+            Log::String => format!("GET k{APPEND_KEY}"),
+            Log::List => format!("LRANGE k{APPEND_KEY} 0 -1"),
+            Log::Hash => format!("HGETALL k{APPEND_KEY}"),
+        };
+        let reply = redis_pipeline(node, &[command]).await.unwrap_or_default().concat();
+        let repeated = |pair: &[String]| format!("{},", pair[0]).repeat(pair[1].parse().unwrap_or_default());
+        if let Log::Hash = self { reply.chunks_exact(2).map(repeated).collect() } else { reply.join(",") }
+    }
 }
 
 /// An append, and whether it was applied (`None` if unknown). It is recorded as an `Action::Create` of the
@@ -76,9 +112,7 @@ impl Workload {
                     .map(|count| format!("{number}-{count}"));
                 let begin = |token| self.begin_unrecorded(APPEND_KEY, node, Action::Create(token));
                 let begun: Vec<Operation> = tokens.map(begin).collect();
-                let command = |append: &Operation| {
-                    format!("APPEND k{APPEND_KEY} {},", append.action.value().unwrap_or_default())
-                };
+                let command = |append: &Operation| self.log.append(append.action.value().unwrap_or_default());
                 let replies =
                     redis_pipeline(self.address(node), &Vec::from_iter(begun.iter().map(command))).await;
                 for (index, mut append) in begun.into_iter().enumerate() {
@@ -98,14 +132,14 @@ impl Workload {
     /// - No append is applied twice.
     /// - An append that failed with a retryable error is not applied.
     /// - An acknowledged append is in the final value, unless an allowed anomaly explains the loss.
-    /// - All nodes return the same final value.
+    /// - All nodes return the same final value. Each owner reads its own replica.
     /// - An append fails only under the faults that allow a conditional write to fail.
     pub(super) async fn check_appends(&self, appends: &[Append]) {
         let mut read = self.begin_unrecorded(APPEND_KEY, 0, Action::Get);
-        let value = redis(self.address(0), &format!("GET k{APPEND_KEY}")).await.unwrap_or_default();
+        let value = self.log.read(self.address(0)).await;
         read.end = Some((self.history.borrow_mut().next_time(now_ms()), Outcome::Missing));
         for node in 1..self.schedule.total_nodes() {
-            if redis(self.address(node), &format!("GET k{APPEND_KEY}")).await.unwrap_or_default() != value {
+            if self.log.read(self.address(node)).await != value {
                 self.fail(format!("replicas of the appended value differ: node1 and node{}", node + 1));
             }
         }

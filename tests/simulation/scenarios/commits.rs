@@ -280,3 +280,26 @@ fn read_behind_an_undecided_transfer_fails_for_lack_of_a_quorum() {
         assert!(reply.contains("no quorum"), "seed {seed}: {reply}");
     }
 }
+
+#[test]
+fn large_collection_is_changed_and_read_during_a_failover() {
+    for (seed, role) in seeds().flat_map(|seed| [(seed, 0), (seed, 1)]) {
+        let (mut cluster, roles) = (Cluster::new(seed, 3), nodes_by_role());
+        cluster.start(0..3);
+        let survivors = [1 - role, 2].map(|role| cluster.world.addresses()[roles[role]]);
+        let fill = format!("SADD k0{}", String::from_iter((0..1000).map(|number| format!(" {number}"))));
+        cluster.run(async move |_| redis(survivors[0], &fill).await).expect("node should respond");
+        cluster.world.kill(roles[role]);
+        for count in 1000..1010 {
+            let replies = cluster
+                .run(async move |_| join_all(survivors.map(|address| redis(address, "SCARD k0"))).await);
+            assert!(
+                replies.iter().all(|reply| reply.as_deref().ok() == Some(&format!(":{count}"))),
+                "seed {seed}: wrong sizes: {replies:?}"
+            );
+            cluster
+                .run(async move |_| redis(survivors[1], &format!("SADD k0 {count}")).await)
+                .expect("node should respond");
+        }
+    }
+}

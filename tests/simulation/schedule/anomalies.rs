@@ -74,6 +74,9 @@ anomalies! {
     /// A read returns a value after its TTL has elapsed. This is allowed only if a fault could also have
     /// hidden the write from this read.
     LateExpiration = "Late expiration",
+    /// A subscriber misses an acknowledged message and stays connected. This is allowed only if one fault keeps the
+    /// message from being delivered, and a second one ends the publisher's process while the first is active.
+    LostMessage = "Messages of a node that dies",
 
     /// A read or an unconditional write misses an earlier write. This is allowed during a partition,
     /// depending on when the earlier write ran:
@@ -367,6 +370,23 @@ impl fmt::Display for AnomalyCounts {
 }
 
 impl Schedule {
+    /// Returns the anomaly, if any, that allows a message that `publisher` acknowledged to be lost unnoticed.
+    pub(crate) fn lost_message(&self, publisher: usize, start_ms: u64, end_ms: u64) -> Option<Anomaly> {
+        let ends_publisher = |event: &&Event| {
+            matches!(event.fault, Fault::Crash { node } | Fault::Move { node } | Fault::PowerLoss { node } | Fault::Leave { node } if node == publisher)
+                && start_ms <= event.data_at_risk_until_ms()
+        };
+        let delays_until = |death: &Event, other: &Event| {
+            other != death
+                && !matches!(other.fault, Fault::Skew { .. })
+                && other.affects_interval(death.start_ms.max(start_ms), end_ms)
+        };
+        let mut deaths = self.events.iter().filter(ends_publisher);
+        deaths
+            .any(|death| self.events.iter().any(|other| delays_until(death, other)))
+            .then_some(Anomaly::LostMessage)
+    }
+
     pub(crate) fn allowed_anomalies(&self, key: usize) -> AllowedAnomalies<'_> {
         let exceeds_tolerance =
             self.events.iter().filter(|event| self.exceeds_tolerance(event, key)).collect();

@@ -1,0 +1,88 @@
+"""The Python libraries and the Go service of run.py. Each function yields the checks of one application."""
+
+import asyncio
+import contextlib
+import http.client
+import json
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+URL = "redis://127.0.0.1:6379"
+THREADS = ThreadPoolExecutor(4)
+
+
+def limits():
+    from limits import parse, storage, strategies
+
+    def admitted(limiter, name):
+        return sum(THREADS.map(lambda _: limiter.hit(parse("5/day"), name), range(12)))
+
+    redis = storage.storage_from_string(URL)
+    yield {f"{title} admits 5 of 12": partial(admitted, strategy(redis)) for title, strategy in strategies.STRATEGIES.items()}
+
+
+def channels():
+    from channels_redis.pubsub import RedisPubSubChannelLayer
+
+    sender, *servers = (RedisPubSubChannelLayer(hosts=[URL]) for _ in range(3))
+
+    async def join(server):
+        channel = await server.new_channel()
+        await server.group_add("room", channel)
+        return server, channel
+
+    async def chat(name):
+        for number in range(5):
+            await sender.group_send("room", {"type": "chat", "text": f"{name}{number}"})
+        heard = []
+        # A lost message is no error, but a wrong result.
+        with contextlib.suppress(asyncio.TimeoutError):
+            for server, channel in members * 5:
+                heard.append((await asyncio.wait_for(server.receive(channel), 5))["text"].removeprefix(name))
+        return "".join(heard)
+
+    with asyncio.Runner() as runner:
+        members = [runner.run(join(server)) for server in servers]
+        # The layer does not wait for the confirmation of SUBSCRIBE.
+        while subprocess.check_output(["redis-cli", "pubsub", "numsub", "asgi__group__room"]).split()[1] != b"2":
+            runner.run(asyncio.sleep(0.05))
+        yield {"both members hear each message in order": lambda name: runner.run(chat(name))}
+
+
+def traefik(binary):
+    limit = {"average": 1, "period": "1h", "burst": 5, "sourceCriterion": {"requestHeaderName": "User"}}
+    limit["redis"] = {"endpoints": ["127.0.0.1:6379"]}
+    router = {"rule": "PathPrefix(`/`)", "service": "ping@internal", "middlewares": ["limit"]}
+    Path("routes.yml").write_text(json.dumps({"http": {"routers": {"all": router}, "middlewares": {"limit": {"rateLimit": limit}}}}))
+
+    def status(user):
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", 8000)) as connection:
+            connection.request("GET", "/", headers={"User": user})
+            code = connection.getresponse().status
+        if code not in (200, 429):
+            raise OSError(f"status {code}")
+        return code
+
+    flags = ["--entrypoints.web.address=127.0.0.1:8000", "--ping.manualrouting", "--providers.file.filename=routes.yml"]
+    with subprocess.Popen([binary, *flags, "--global.checknewversion=false"], stdout=sys.stderr) as process:
+        while process.poll() is None and attempt(status, "probe") != 200:
+            time.sleep(0.05)
+        yield {"rate limit admits 5 of 12": lambda name: list(THREADS.map(status, [name] * 12)).count(200)}
+        process.kill()
+
+
+def attempt(check, name):
+    try:
+        return check(name)
+    except Exception as error:
+        return {"error": repr(error)}
+
+
+for checks in globals()[sys.argv[1]](*sys.argv[2:]):
+    for line in sys.stdin:
+        results = {title: attempt(check, f"{line.strip()}c{number}") for number, (title, check) in enumerate(checks.items())}
+        print(json.dumps(results), flush=True)

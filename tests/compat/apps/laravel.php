@@ -1,0 +1,36 @@
+<?php
+// Laravel's cache and rate limiters, from Debian. shapes.php has what later releases have added.
+
+require __DIR__ . '/rounds.php';
+require_once 'Illuminate/Cache/autoload.php';
+require_once 'Illuminate/Redis/autoload.php';
+
+$server = ['host' => '127.0.0.1', 'port' => 6379, 'database' => 1, 'read_timeout' => 30];
+$redis = new Illuminate\Redis\RedisManager(null, 'phpredis', ['default' => $server]);
+$cache = new Illuminate\Cache\Repository(new Illuminate\Cache\RedisStore($redis, 'cache'));
+
+serve([
+    'tagged entries before a flush, after it, and of another tag' => function ($name) use ($cache) {
+        $count = fn ($tags) => count(array_filter(range(1, 20), fn ($id) => $cache->tags($tags)->get("post$id")));
+        foreach (range(1, 20) as $id) {
+            $cache->tags([$name, 'posts'])->put("post$id", 'text', 600);
+            $cache->tags(["other$name"])->put("post$id", 'text', 600);
+        }
+        return [$count([$name, 'posts']), $cache->tags([$name])->flush(), $count([$name, 'posts']), $count(["other$name"])];
+    },
+    'lock is exclusive until its owner releases it' => function ($name) use ($cache) {
+        [$own, $other] = [$cache->lock($name, 60), $cache->lock($name, 60)];
+        return [$own->get(), $other->get(), $other->release(), $own->release(), $other->get()];
+    },
+    'throttle admits 3 of 5' => function ($name) use ($redis) {
+        $attempt = fn () => $redis->connection()->throttle($name)->allow(3)->every(60)->block(0)->then(fn () => 1, fn () => 0);
+        return array_map($attempt, range(1, 5));
+    },
+    'funnel admits 3 at a time, twice' => function ($name) use ($redis) {
+        $enter = function ($depth) use ($redis, $name, &$enter) {
+            $funnel = $redis->connection()->funnel($name)->limit(3)->releaseAfter(60)->block(0);
+            return $depth > 5 ? $depth : $funnel->then(fn () => $enter($depth + 1), fn () => $depth);
+        };
+        return [$enter(0), $enter(0)];
+    },
+]);

@@ -1,0 +1,124 @@
+#!/usr/bin/env python3
+"""Runs real applications against Redis, against three nodes, and against three nodes of which the other two are killed in turn.
+
+    run.py [APPLICATION...]     the default is the quick ones; "all" adds the others
+    run.py --fetch              only downloads those that are not Debian packages
+
+An application reads the name of a round from stdin, runs its checks on keys with that name, and prints one line of JSON. It maps each
+check to what a user would see, or to {"error": text} if the application has raised or logged an error. Every round must show what it
+shows with Redis. An error is accepted only in a round that a kill overlaps.
+"""
+
+import contextlib
+import json
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+sys.path.insert(0, str(HERE.parent / "redis"))
+
+from nodes import PORTS, ROOT, Nodes, in_namespace
+
+WORK = ROOT / "target/apps"
+PYTHON, TRAEFIK = WORK / "venv/bin/python", WORK / "traefik/bin/traefik"
+PACKAGES = ["limits==5.8.0", "channels-redis==4.3.0", "redis==7.4.1"]
+QUICK = {
+    "laravel": ["php", HERE / "laravel.php"],
+    "symfony": ["php", HERE / "symfony.php"],
+    "shapes": ["php", HERE / "shapes.php"],
+    "limits": [PYTHON, HERE / "checks.py", "limits"],
+    "channels": [PYTHON, HERE / "checks.py", "channels"],
+    "traefik": [PYTHON, HERE / "checks.py", "traefik", TRAEFIK],
+}
+ALL = {**QUICK, "rails": ["ruby", HERE / "rails.rb"]}
+# Symfony's tag-aware cache refuses a server that may evict its tags.
+POLICY = "volatile-lru"
+# How long after a kill a command that was in flight may still fail: the request timeout.
+IN_FLIGHT_S = 2
+
+
+def fetch():
+    done, run = WORK / "fetched", lambda *command: subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+    if not done.exists() or done.read_text() != str(PACKAGES):
+        run(sys.executable, "-m", "venv", WORK / "venv")
+        run(PYTHON, "-m", "pip", "--quiet", "--disable-pip-version-check", "install", *PACKAGES)
+        run("micromamba", "create", "--quiet", "--yes", "--prefix", WORK / "traefik", "--channel", "conda-forge", "traefik=3.7")
+        done.write_text(str(PACKAGES))
+
+
+@contextlib.contextmanager
+def application(name, log):
+    """Yields a function that runs one round, and returns its start, its end and its results."""
+    with subprocess.Popen(ALL[name], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True, cwd=WORK) as process:
+
+        def run_round():
+            started = time.monotonic()
+            print(f"r{time.monotonic_ns()}", file=process.stdin, flush=True)
+            line = process.stdout.readline()
+            assert line.startswith("{"), f"{name} has crashed: {line}{Path(log.name).read_text()[-2000:]}"
+            return started, time.monotonic(), json.loads(line)
+
+        yield run_round
+
+
+def is_error(result):
+    return isinstance(result, dict) and "error" in result
+
+
+def with_redis(name, log):
+    command = ["redis-server", "--port", str(PORTS[0]), "--save", "", "--maxmemory-policy", POLICY]
+    with subprocess.Popen(command, stdout=log, cwd=WORK) as redis, contextlib.ExitStack() as stack:
+        stack.callback(redis.kill)
+        while subprocess.run(["redis-cli", "-p", str(PORTS[0]), "ping"], capture_output=True).returncode:
+            time.sleep(0.05)
+        return stack.enter_context(application(name, log))()[2]
+
+
+def kill_in_turn(nodes):
+    """Returns the time of each kill."""
+    times = []
+    for port in PORTS[1:3]:
+        time.sleep(2)
+        times.append(time.monotonic())
+        nodes.kill(port)
+        time.sleep(IN_FLIGHT_S + 1)
+        nodes.start(port)
+        nodes.wait(3)
+    return times
+
+
+def check(name):
+    with open(WORK / f"{name}.log", "w") as log:
+        expected = with_redis(name, log)
+        assert expected and not any(map(is_error, expected.values())), f"{name} fails with Redis: {expected}"
+        with Nodes(log, f"--eviction-policy={POLICY}") as nodes, application(name, log) as run_round, ThreadPoolExecutor() as threads:
+            rounds, kills = [run_round()], threads.submit(kill_in_turn, nodes)
+            while not kills.done():
+                rounds.append(run_round())
+            rounds.append(run_round())
+    errors = 0
+    for started, ended, results in rounds:
+        may_fail = any(kill <= ended and started <= kill + IN_FLIGHT_S for kill in kills.result())
+        errors += sum(map(is_error, results.values()))
+        for title, wanted in expected.items():
+            seen = results[title]
+            assert seen == wanted or may_fail and is_error(seen), f"{name}: {title}\n  shoal: {seen}\n  Redis: {wanted}"
+    lines = "".join(f"  {title}: {json.dumps(result)}\n" for title, result in expected.items())
+    print(f"{name}: {len(rounds)} rounds as with Redis, and {errors} errors during 2 kills\n{lines}", end="")
+
+
+def main():
+    names = [word for word in sys.argv[1:] if not word.startswith("--")]
+    if "--inside" in sys.argv:
+        return check(names[0])
+    fetch()
+    if "--fetch" not in sys.argv:
+        run = lambda name: subprocess.run(in_namespace("--inside", name), timeout=300).returncode
+        sys.exit(any([run(name) for name in (ALL if names == ["all"] else names or QUICK)]))
+
+
+if __name__ == "__main__":
+    main()
