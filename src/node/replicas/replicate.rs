@@ -224,11 +224,20 @@ impl Node {
         if !ring_mismatch && conflict.is_none() {
             return false;
         }
+        let now = self.clock.uptime_ms();
+        // A conditional write was stored before the barrier, so the flush simply deletes it. Check the barrier
+        // before the store, because the flush reaches the store before it removes its barrier.
+        let is_later_flush = |conflict| {
+            write.is_conditional()
+                && self.local.flush_barriers.expects(write.key, conflict, now)
+                && !is_injected("later-flush-is-conflict")
+        };
         let ack = Confirmation {
             ring_mismatch,
             conflict,
             is_conflict_known: conflict.is_some_and(|conflict| {
-                self.local.has_version_or_newer(write.key, conflict, self.clock.uptime_ms())
+                is_later_flush(conflict)
+                    || self.local.has_version_or_newer(write.key, conflict, now)
                     || write.committed_at.is_some_and(|at| self.local.recent.is_overwrite_since(conflict, at))
             }),
             has_leases: match write.is_conditional() {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use parking_lot::Mutex;
 
 use super::message::FlushRound;
-use crate::types::{Key, Scope, UptimeMs};
+use crate::types::{Key, Scope, UptimeMs, Version};
 
 /// The maximum time for which a barrier blocks conditional writes. A flush adds the barrier in its first
 /// round and removes it in its second. If the barrier expires in between, the flush must start over.
@@ -39,8 +39,17 @@ impl FlushBarriers {
 
     /// Whether a barrier currently blocks conditional writes to the key.
     pub(crate) fn blocks(&self, key: &Key, now: UptimeMs) -> bool {
+        self.any_covers(key, now, |_| true)
+    }
+
+    /// Whether `version` may be that of a flush of the key whose second round has yet to reach this node.
+    pub(crate) fn expects(&self, key: &Key, version: Version, now: UptimeMs) -> bool {
+        self.any_covers(key, now, |id| id.node() == version.node() && id < version)
+    }
+
+    fn any_covers(&self, key: &Key, now: UptimeMs, has_id: impl Fn(Version) -> bool) -> bool {
         let barriers = self.0.lock();
-        let active = barriers.iter().filter(|(_, until)| now < *until);
+        let active = barriers.iter().filter(|(round, until)| now < *until && has_id(round.id));
         active.flat_map(|(round, _)| &round.scopes).any(|scope| scope.covers(key.as_bytes()))
     }
 }
