@@ -181,7 +181,8 @@ SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold pa
   reverted_as_a_whole:repair-spreads-commit reverted_as_a_whole:commit-is-never-reverted \
   grants_each_lock_once:script-writes-blindly has_a_forgotten_value:ignored-is-unseen \
   survives_a_forgotten_delete:evicted-overwrite-is-unseen last_member_survives:own-overwrite-is-conflict \
-  read_during_a_failover:omitted-value-is-read flush_that_overtakes:later-flush-is-conflict
+  read_during_a_failover:omitted-value-is-read flush_that_overtakes:later-flush-is-conflict \
+  keeps_its_tag:entry-before-tag
 
 model: ## Model-check leases and conditional writes, and find a counterexample for each disabled rule; takes over ten minutes
 	$(CARGO) test --locked --package shoal-model-checker -- --include-ignored

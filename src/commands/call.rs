@@ -36,13 +36,13 @@ pub type Operand = Option<(Kind, Value)>;
 /// What a script learns about a key by a command, and so may base a later write on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Usage {
-    /// The command only reads or changes the TTL.
+    /// The command only changes the TTL.
     Ttl,
     /// It adds to a counter, and returns the sum.
     Increment,
     /// It sets the members that it names, and returns no value.
     Update,
-    /// It removes the members that it names.
+    /// It removes the members that it names, or a range of them.
     Removal,
     /// It returns a page of members, which is no snapshot in Redis either.
     Scan,
@@ -183,9 +183,9 @@ impl Call {
     pub fn usage(&self) -> Usage {
         let step = || string::float(self.get(if self.spec.name == "zincrby" { 2 } else { self.len() - 1 }));
         match self.spec.name {
-            _ if expiry::COMMANDS.contains(self.spec) => Usage::Ttl,
+            _ if expiry::COMMANDS.contains(self.spec) && self.flags().contains(Flags::WRITE) => Usage::Ttl,
             "hscan" | "sscan" | "zscan" => Usage::Scan,
-            "hdel" | "srem" | "zrem" | "zremrangebyscore" => Usage::Removal,
+            "hdel" | "srem" | "zrem" | "zremrangebyscore" | "ltrim" => Usage::Removal,
             "hset" | "hmset" | "sadd" | "lpush" | "rpush" => Usage::Update,
             "zadd" if !self.from(2).take(4).any(|option| option.eq_ignore_ascii_case(b"incr")) => {
                 Usage::Update
@@ -196,6 +196,36 @@ impl Call {
             }
             _ => Usage::Inspection,
         }
+    }
+
+    /// Whether the command is `DEL` or `UNLINK`.
+    #[must_use]
+    pub fn is_delete(&self) -> bool {
+        matches!(self.spec.name, "del" | "unlink")
+    }
+
+    /// Whether the command lists the members of its keys.
+    #[must_use]
+    pub fn is_listing(&self) -> bool {
+        matches!(
+            self.spec.name,
+            "smembers"
+                | "sunion"
+                | "sinter"
+                | "sscan"
+                | "zrange"
+                | "zrangebyscore"
+                | "zscan"
+                | "hkeys"
+                | "lrange"
+        )
+    }
+
+    /// A hash of the member, if the call adds just one to a set or a sorted set, or removes just one.
+    #[must_use]
+    pub fn sole_member(&self) -> Option<u64> {
+        matches!((self.spec.name, self.len()), ("sadd" | "srem" | "zrem", 3) | ("zadd", 4))
+            .then(|| shoal_types::splitmix::hash(0, self.get(self.len() - 1)))
     }
 
     /// The first key.

@@ -8,6 +8,7 @@
 
 #![forbid(unsafe_code)]
 
+mod analysis;
 mod budget;
 mod cjson;
 mod cmsgpack;
@@ -18,6 +19,7 @@ mod structs;
 mod tests;
 mod vm;
 
+pub use self::analysis::ignores_delete_replies;
 pub use self::budget::{Limit, TIME_MAX};
 pub use self::execution::{Execution, Request, Step};
 pub use self::vm::{SOURCE_BYTES_MAX, Vm, sha1};

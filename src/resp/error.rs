@@ -14,7 +14,7 @@ pub(super) type CommandResult = Result<Reply, Error>;
 pub(super) const CANCELED: Error =
     Error::from_static("ERR", "command canceled: the client has closed the connection");
 
-const AMBIGUOUS: &str = "AMBIGUOUS";
+pub(super) const AMBIGUOUS: &str = "AMBIGUOUS";
 const TRY_AGAIN: &str = "TRYAGAIN";
 
 /// Controls whether clients retry after an error.

@@ -5,11 +5,15 @@
 //! 3. If it leaves the slot, that attempt is abandoned with nothing written. This node then runs it *stepwise*,
 //!    and sends each command to its owner.
 //!
+//! A stepwise run defers the deletes whose replies the script ignores. They then share round trips, and a cache entry
+//! [leaves its tag](Stepwise::removes_tag) before it is deleted.
+//!
 //! Invariant: in a stepwise run, a key that the script has read is changed only if no other client has changed it
 //! since, apart from [blind updates](Seen::tolerates). A lock or a limit on that key is therefore never granted twice.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 
@@ -18,12 +22,12 @@ use super::commands::transaction::{WATCH_OVERHEAD_BYTES, Watched, unchanged_sinc
 use super::commands::{self, Finish, Job, Operations, Plan};
 use super::error::{CommandResult, ErrorExt};
 use super::parser::Command;
-use super::requester::Requester;
+use super::requester::{OPERATIONS_MAX, Requester};
 use super::session::Session;
 use super::{Port, Shared};
 use crate::commands::{Call, Error, Flags, Invocation, Program, Reply, Usage};
 use crate::edge::Caller;
-use crate::lua::{Execution, Request, Step, TIME_MAX};
+use crate::lua::{Execution, Request, Step, TIME_MAX, ignores_delete_replies};
 use crate::node::pubsub::Message;
 use crate::node::scripts::atomic::PRESUMED_RECEIVERS;
 use crate::node::scripts::cache::{self, Script};
@@ -34,6 +38,8 @@ use crate::types::{Condition, Key, Version, is_injected, packed};
 
 /// The memory that a stepwise run waits for before it starts. Few scripts need more.
 const STEPWISE_BYTES: usize = 1 << 20;
+/// The CPU time for which a script may run ahead of its deletes.
+const RUN_AHEAD: Duration = Duration::from_millis(1);
 
 const NO_SCRIPT: Error = Error::from_static("NOSCRIPT", "No matching script. Please use EVAL.");
 const CONFLICT: Error = Error::from_static(
@@ -139,6 +145,7 @@ impl Eval {
             (MemoryPermit::default(), STEPWISE_BYTES.min(edge.limits.body_memory_bytes / 8));
         tenant.bodies.buffers.charge(&mut memory, bytes).await.map_err(NodeError::from)?;
         let deadline = Instant::now() + edge.limits.body_timeout;
+        let defers = ignores_delete_replies(&self.invocation.source) && !is_injected("entry-before-tag");
         loop {
             let mut run = Stepwise {
                 eval: self,
@@ -146,11 +153,13 @@ impl Eval {
                 seen_bytes: 0,
                 reply_memory: None,
                 has_written: false,
+                defers,
+                deferred: Deferred::default(),
             };
-            match run.run(bytes, deadline).await {
-                Err(error) if run.has_written => return Err(error.non_retryable()),
-                Err(error) if error == CONFLICT => {}
-                result => return result,
+            let result = run.run(bytes, deadline).await;
+            if run.has_written || result != Err(CONFLICT) {
+                let result = run.delete_deferred().await.and(result);
+                return result.map_err(|error| if run.has_written { error.non_retryable() } else { error });
             }
         }
     }
@@ -201,6 +210,27 @@ fn resume(requester: &Requester, execution: &mut Execution, reply: Reply) -> Res
     }
 }
 
+/// Like `resume`, but goes on after deletes if their replies are ignored. Returns those with the next step.
+fn run_ahead(
+    requester: &Requester,
+    execution: &mut Execution,
+    mut reply: Reply,
+    ignores_deletes: bool,
+) -> Result<(Vec<Request>, Step), Error> {
+    let (mut deletes, mut spent) = (Vec::new(), Duration::ZERO);
+    loop {
+        let step = resume(requester, execution, std::mem::replace(&mut reply, Reply::Null))?;
+        spent += TIME_MAX.saturating_sub(execution.time_left());
+        let may_go_on = ignores_deletes && spent < RUN_AHEAD && deletes.len() < OPERATIONS_MAX;
+        match step {
+            Step::Request(request) if may_go_on && request.call.as_ref().is_some_and(Call::is_delete) => {
+                deletes.push(request)
+            }
+            step => return Ok((deletes, step)),
+        }
+    }
+}
+
 /// One stepwise run. An error ends it without the script seeing the error.
 struct Stepwise<'a> {
     eval: &'a Eval,
@@ -210,6 +240,17 @@ struct Stepwise<'a> {
     reply_memory: Option<Arc<ReadBudget>>,
     /// Whether any write may have been applied.
     has_written: bool,
+    /// Whether the script ignores the replies of its deletes.
+    defers: bool,
+    deferred: Deferred,
+}
+
+/// The keys that a script has deleted without reading them, but that still exist.
+#[derive(Default)]
+struct Deferred {
+    keys: Vec<Key>,
+    set: HashSet<Key>,
+    bytes: usize,
 }
 
 /// What a script knows about a key that it has read.
@@ -221,13 +262,18 @@ struct Seen {
     is_incremented: bool,
     is_scanned: bool,
     is_inspected: bool,
+    is_listed: bool,
+    /// The [member](Call::sole_member) that the script has added last.
+    added: Option<u64>,
 }
 
 impl Seen {
-    fn note(&mut self, usage: Usage) {
-        match usage {
+    fn note(&mut self, call: &Call) {
+        self.is_listed |= call.is_listing();
+        match call.usage() {
             Usage::Ttl => {}
-            Usage::Update | Usage::Removal => self.is_updated = true,
+            Usage::Update => (self.is_updated, self.added) = (true, call.sole_member()),
+            Usage::Removal => self.is_updated = true,
             Usage::Increment => (self.is_updated, self.is_incremented) = (true, true),
             Usage::Scan => self.is_scanned = true,
             Usage::Inspection => self.is_inspected = true,
@@ -236,9 +282,11 @@ impl Seen {
 
     /// Whether a command may run although another client has changed the key: it cannot be writing back what the
     /// script has read. Refusing the `EXPIRE` after an update would leave a key that never expires.
-    fn tolerates(&self, usage: Usage) -> bool {
+    fn tolerates(&self, call: &Call) -> bool {
         let is_blind = self.is_updated && !self.is_scanned && !self.is_inspected;
-        match usage {
+        match call.usage() {
+            // Refusing to undo an addition would leak the permit of a semaphore.
+            Usage::Removal if self.added.is_some() && self.added == call.sole_member() => true,
             Usage::Ttl => self.is_updated,
             Usage::Increment => is_blind,
             Usage::Update => is_blind && !self.is_incremented,
@@ -255,15 +303,19 @@ impl Stepwise<'_> {
     async fn run(&mut self, reserved_bytes: usize, deadline: Instant) -> CommandResult {
         let (mut suspended, mut reply) = (None, Reply::Null);
         while Instant::now() < deadline {
-            let (requester, invocation, seen_bytes) =
-                (self.eval.requester.clone(), self.eval.invocation.clone(), self.seen_bytes);
+            let (requester, invocation, seen_bytes, defers) = (
+                self.eval.requester.clone(),
+                self.eval.invocation.clone(),
+                self.seen_bytes + self.deferred.bytes,
+                self.defers,
+            );
             let stepped = on_script_thread(&self.eval.requester, move |engine, tenant| {
                 let start = || (Execution::new(engine.vm(tenant), invocation), MemoryPermit::default());
                 let (mut execution, mut memory) = suspended.unwrap_or_else(start);
-                let step = resume(&requester, &mut execution, reply)?;
+                let (deletes, step) = run_ahead(&requester, &mut execution, reply, defers)?;
                 if let Step::Done(_) = step {
                     engine.release(tenant, execution.into_vm());
-                    return Ok((step, None));
+                    return Ok((deletes, step, None));
                 }
                 // Never wait for this memory, because it is already allocated.
                 let bytes = (execution.memory_bytes() + seen_bytes).saturating_sub(reserved_bytes);
@@ -272,39 +324,85 @@ impl Stepwise<'_> {
                         "no memory for a script that uses several slots (--max-body-memory)",
                     ));
                 }
-                Ok((step, Some((execution, memory))))
+                Ok((deletes, step, Some((execution, memory))))
             });
-            (reply, suspended) = match stepped.await? {
-                (Step::Done(reply), _) => return Ok(reply),
-                (Step::Request(request), execution) => (self.serve(request).await?, execution),
+            let (deletes, step, execution) = stepped.await?;
+            for delete in deletes {
+                self.serve(delete).await?.into_result()?;
+            }
+            (reply, suspended) = match step {
+                Step::Done(reply) => return Ok(reply),
+                Step::Request(request) => (self.serve(request).await?, execution),
             };
         }
         Err(Error::too_large("script on several slots timed out (--body-timeout); its earlier writes remain"))
     }
 
-    /// Executes one command as if the client had sent it.
-    async fn serve(&mut self, Request { database, arguments, call }: Request) -> CommandResult {
+    /// Executes or defers the script's next command.
+    async fn serve(&mut self, request: Request) -> CommandResult {
         self.reply_memory = None;
+        let is_blind = |call: &&Call| {
+            self.defers && call.is_delete() && !call.keys().iter().any(|key| self.seen.contains_key(key))
+        };
+        let Some(delete) = request.call.as_ref().filter(is_blind) else {
+            if !self.removes_tag(&request) {
+                self.delete_deferred().await?;
+            }
+            return self.send(request).await;
+        };
+        if self.deferred.bytes > self.eval.requester.edge.limits.body_memory_bytes / 8 {
+            self.delete_deferred().await?;
+        }
+        for key in delete.keys().iter().filter(|key| self.deferred.set.insert(Key::clone(key))) {
+            self.deferred.bytes += key.as_bytes().len() + 3 * size_of::<Key>();
+            self.deferred.keys.push(key.clone());
+        }
+        Ok(Reply::Null)
+    }
+
+    /// Whether a command takes the keys that the script has just deleted out of a collection, by name or by deleting
+    /// the collection. It must overtake those deletes. Otherwise, a client could fill such a key again in between, and
+    /// the new entry would lose its tag.
+    fn removes_tag(&self, Request { call, arguments, .. }: &Request) -> bool {
+        let (Some(call), Some(deleted), Some(member)) = (call, self.deferred.keys.last(), arguments.last())
+        else {
+            return false;
+        };
+        let is_listed = |key| self.seen.get(key).is_some_and(|seen| seen.is_listed);
+        !call.keys().iter().any(|key| self.deferred.set.contains(key))
+            && (call.usage() == Usage::Removal && deleted.as_bytes().ends_with(member)
+                || call.is_delete() && call.keys().iter().all(is_listed))
+    }
+
+    /// Executes the deferred deletes. As in a pipeline, the last one waits for the others, because it may release a lock.
+    async fn delete_deferred(&mut self) -> Result<(), Error> {
+        let keys = std::mem::take(&mut self.deferred).keys;
+        let (others, last) = keys.split_at(keys.len().saturating_sub(1));
+        for chunk in others.chunks(OPERATIONS_MAX).chain(last.chunks(1)) {
+            self.has_written = true;
+            let deletes = chunk.iter().map(|key| Operation::Delete(key.clone(), Condition::Always));
+            self.eval.requester.execute(deletes.collect()).await?;
+        }
+        Ok(())
+    }
+
+    /// Executes one command as if the client had sent it.
+    async fn send(&mut self, Request { database, arguments, call }: Request) -> CommandResult {
         let (Eval { shared, port, caller, requester, .. }, command) = (self.eval, Command::of(&arguments));
         let spec = commands::Spec::find(command.get(0));
         let mut session = Session::unlisted(shared, *port, caller, Ok(requester.clone()));
         session.database = database;
         match (commands::plan(&mut session, spec, command), call) {
             (Ok(Plan::Keys(operations, finish)), Some(call)) => {
-                match self.execute(&call, operations, finish).await {
-                    Err(error)
-                        if error == CONFLICT
-                            && self
-                                .seen
-                                .get(&call.keys()[0])
-                                .is_some_and(|seen| seen.tolerates(call.usage())) =>
-                    {
-                        self.has_written = true;
-                        let program = Program::new(call, requester.edge.node.clock.wall())?;
-                        requester.execute_one(program.into()).await
-                    }
-                    result => result,
+                let had_written = self.has_written;
+                let reply = match self.execute(&call, operations, finish).await {
+                    Err(error) if error == CONFLICT => self.execute_despite_conflict(&call).await?,
+                    result => result?,
+                };
+                if reply == Reply::Integer(0) && matches!(call.usage(), Usage::Removal | Usage::Ttl) {
+                    self.has_written = had_written;
                 }
+                Ok(reply)
             }
             (Ok(Plan::Sequential(job)), call) => self.run_job(spec, job, call.as_ref()).await,
             (Ok(Plan::Publish(message)), _) => {
@@ -314,6 +412,22 @@ impl Stepwise<'_> {
             (Err(error), _) => Ok(Reply::Error(error)),
             (Ok(_), _) => Err(Error::new("internal error: unexpected plan")),
         }
+    }
+
+    /// Runs a command whose key another client has changed, if that is [harmless](Seen::tolerates).
+    async fn execute_despite_conflict(&mut self, call: &Call) -> CommandResult {
+        let seen = self.seen.get_mut(&call.keys()[0]).filter(|seen| seen.tolerates(call)).ok_or(CONFLICT)?;
+        let (requester, had_written) = (&self.eval.requester, std::mem::replace(&mut self.has_written, true));
+        let reply = requester
+            .execute_one(Program::new(call.clone(), requester.edge.node.clock.wall())?.into())
+            .await?;
+        // The first removal after a scan may claim a member, which another client has then taken.
+        if !seen.is_updated && reply == Reply::Integer(0) {
+            self.has_written = had_written;
+            return Err(CONFLICT);
+        }
+        seen.note(call);
+        Ok(reply)
     }
 
     /// Runs a command that takes several steps, and therefore cannot check versions.
@@ -340,7 +454,7 @@ impl Stepwise<'_> {
         if let Some(call) = call.filter(|call| call.flags().contains(Flags::COMBINES)) {
             for (key, version) in Watched::read(&self.eval.requester, call.keys().into()).await?.versions {
                 self.seen_bytes += key.as_bytes().len() + WATCH_OVERHEAD_BYTES;
-                self.seen.entry(key).or_insert(Seen { version, ..Seen::default() }).note(Usage::Inspection);
+                self.seen.entry(key).or_insert(Seen { version, ..Seen::default() }).note(call);
             }
         }
         self.has_written |= spec.is_some_and(commands::Spec::is_write);
@@ -394,7 +508,7 @@ impl Stepwise<'_> {
             seen.version = results[index].iter().find_map(|replies| version(replies.get(at)?));
         }
         for key in call.keys() {
-            self.seen.get_mut(key).into_iter().for_each(|seen| seen.note(call.usage()));
+            self.seen.get_mut(key).into_iter().for_each(|seen| seen.note(call));
         }
         self.reply_memory = memory;
         Ok(batch.reply(edge, &mut results, 0..batch.pushed(), finish).unwrap_or_else(Reply::Error))

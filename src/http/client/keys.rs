@@ -27,6 +27,7 @@ use crate::types::{ContentType, Entry, Key, Kind, UnixMs, UptimeMs};
 
 /// The headers of a collection's page.
 const TYPE: HeaderName = HeaderName::from_static("shoal-type");
+const ENCODING: HeaderName = HeaderName::from_static("shoal-encoding");
 const NEXT_OFFSET: HeaderName = HeaderName::from_static("shoal-next-offset");
 
 /// Serves a request for a single key. The path must start with [`PREFIX`] if `reach` is `Routing::Cluster`,
@@ -124,10 +125,10 @@ async fn page_response(
     };
     let held = tenant.responses.reserve(json::page_bytes_max(entry)).await.map_err(NodeError::from)?;
     let (encoded, mut body) = (entry.value.clone().into_bytes(), Vec::new());
-    let page = Page::decode(&encoded);
+    let (page, mut is_base64) = (Page::decode(&encoded), false);
     match choice {
         Choice::Json => json::write_body(&mut body, operation, done, now, None, None),
-        Choice::Raw => drop(json::write_page(&mut body, entry.kind, page)),
+        Choice::Raw => is_base64 = json::write_page(&mut body, entry.kind, page),
         Choice::Neither => {
             return Err(ApiError::not_acceptable(
                 "no acceptable representation; a collection is only available as application/json",
@@ -136,6 +137,7 @@ async fn page_response(
     }
     let mut response = reply::with_headers(held.attach_to(body.into()), entry, now);
     response.headers_mut().insert(TYPE, HeaderValue::from_static(entry.kind.name()));
+    response.headers_mut().extend(is_base64.then_some((ENCODING, HeaderValue::from_static("base64"))));
     response.headers_mut().extend(page.next_offset.map(|offset| (NEXT_OFFSET, offset.into())));
     Ok(response.map(response::buffered))
 }

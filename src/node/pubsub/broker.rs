@@ -288,7 +288,9 @@ impl Subscriber {
         let charged: Option<Vec<_>> = new
             .map(|name| Some((Bytes::copy_from_slice(name), ledger.charge(SUBSCRIPTION_BYTES + name.len())?)))
             .collect();
-        for (name, charge) in charged.ok_or_else(|| {
+        // Subscriptions must leave room for messages, or any message would close its subscribers.
+        let spare_bytes = SUBSCRIPTION_BYTES * (topics.len() + names.len()) / 2;
+        for (name, charge) in charged.filter(|_| ledger.charge(spare_bytes).is_some()).ok_or_else(|| {
             NodeError::TooLarge("no memory for more subscriptions (--max-body-memory)".into())
         })? {
             topics.entry(name.clone()).or_default().insert(self.id, self.inbox.clone());
@@ -422,6 +424,16 @@ mod tests {
         assert_eq!(slow.inbox.lock().closed, Some(Closed::Slow));
         drop((slow, fast));
         assert_eq!((node.1.reserved_bytes(), node.0.len(Namespace::Pattern)), (0, 0));
+    }
+
+    #[test]
+    fn subscriptions_leave_room_for_messages() {
+        let node = broker();
+        let mut greedy = subscribe(&node, "", "*".into());
+        (0..1_000_000)
+            .find(|number| greedy.subscribe(Namespace::Channel, &[number.to_string().into()]).is_err())
+            .unwrap();
+        assert_eq!(node.0.deliver(&message("news".into(), 100_000)), 1);
     }
 
     #[test]

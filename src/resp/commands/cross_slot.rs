@@ -9,7 +9,7 @@ use super::data::on_key;
 use super::{Call, Plan, Planned};
 use crate::commands::{self, CopyOptions, Error, Flags, Program, Reply};
 use crate::node::{NodeError, Operation};
-use crate::resp::error::{CommandResult, ErrorExt};
+use crate::resp::error::{AMBIGUOUS, CommandResult, ErrorExt};
 use crate::resp::requester::Requester;
 use crate::types::{Condition, Entry, Key, NewValue};
 
@@ -105,7 +105,13 @@ async fn move_member(
     let Err(error) = run(&requester, add, &destination, std::slice::from_ref(&moved)).await else {
         return Ok(reply);
     };
-    run(&requester, restore, &source, &[moved]).await.and(Err(error)).map_err(Error::non_retryable)
+    Err(match run(&requester, restore, &source, &[moved]).await {
+        Ok(_) => error.non_retryable(),
+        Err(_) => Error::with_code(
+            AMBIGUOUS,
+            format!("the member has left its source, and may be lost: {}", error.message),
+        ),
+    })
 }
 
 /// A `RENAME` or `COPY` between slots.

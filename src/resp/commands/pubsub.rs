@@ -33,6 +33,18 @@ pub(super) fn change(call: &mut Call<'_, '_>) -> Planned {
     };
     let (names, is_removal) =
         (Vec::from_iter((1..call.len()).map(|index| call.value(index))), command.ends_with("unsubscribe"));
+    // Such a subscriber would wait forever, and keep what it has cached.
+    let is_reserved = |name: &[u8]| {
+        ["__keyspace", "__keyevent", "__key*", "__redis__:"]
+            .iter()
+            .any(|prefix| name.starts_with(prefix.as_bytes()))
+    };
+    if !is_removal && names.iter().any(|name| is_reserved(name)) {
+        return Err(Error::with_code(
+            Error::UNSUPPORTED,
+            "shoal has no keyspace notifications and no client tracking",
+        ));
+    }
     // The Sentinel port has no data, and only its own channel.
     if !is_removal && call.session.port != Port::Sentinel {
         requester.edge.check_subscriptions::<Error>(&requester.principal, namespace, &names)?;

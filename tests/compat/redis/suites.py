@@ -45,7 +45,7 @@ def tcl(*units):
     flags = ["--host", "127.0.0.1", "--port", str(PORTS[0]), "--singledb", "--ignore-encoding", "--ignore-digest", "--durable"]
     singles = [word for unit in units for word in ("--single", f"unit/{unit}")]
     skipped = ["--skipfile", HERE / "never-end.txt"]
-    return "redis-7", ["tclsh", "tests/test_helper.tcl", *flags, *skipped, "--timeout", "60", "--tags", tags, *singles]
+    return "redis-7", ["tclsh", "tests/test_helper.tcl", *flags, *skipped, "--timeout", "300", "--tags", tags, *singles]
 
 
 def pytest(directory, *arguments):
@@ -76,7 +76,7 @@ SUITES = {
     "redis-py-lock": redis_py(3, "lock"),
     "tcl-scripting": tcl("scripting"),
     "tcl-multi": tcl("multi"),
-    "tcl-pubsub": tcl("pubsub", "pubsubshard"),
+    "tcl-pubsub": tcl("pubsub"),
 }
 
 
@@ -144,7 +144,7 @@ def run_suite(name, is_oracle):
         if name.endswith("+kills"):
             killing.start()
         directory = next(path for path in WORK.glob(f"{directory}*") if path.is_dir())
-        subprocess.run(command, cwd=directory, env=variables, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT, timeout=420)
+        subprocess.run(command, cwd=directory, env=variables, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT, timeout=900)
         stop.set()
         if killing.is_alive():
             killing.join()

@@ -64,6 +64,28 @@ fn commit_that_waits_for_a_restarted_replica_survives_a_flush() {
     }
 }
 
+/// The flush reaches the replica before the commit does, and the primary after the replica's response.
+#[test]
+fn commit_survives_a_flush_that_overtakes_it() {
+    for seed in seeds() {
+        let (mut cluster, [primary, replica, other]) = (Cluster::new(seed, 3), nodes_by_role());
+        cluster.start(0..3);
+        let [near, far] = [primary, other].map(|node| cluster.world.addresses()[node]);
+        cluster.run(async move |_| redis(far, "FLUSHDB").await).expect("node should respond");
+        cluster.run(async move |_| redis(near, "INCR k0").await).expect("node should respond");
+        cluster.world.set_latency(primary, 80);
+        cluster.world.set_latency(other, 20);
+        let both = join_all([redis(near, "INCR k0"), redis(far, "FLUSHDB")]);
+        let both = cluster.run(async move |_| Box::new(spawn_local(both)));
+        for (node, latency_ms) in [(primary, 80), (replica, 1)] {
+            cluster.wait(30);
+            cluster.world.set_latency(node, latency_ms);
+        }
+        let replies = cluster.run(async move |_| both.await.expect("client should not panic"));
+        assert!(replies.iter().flatten().eq([":2", "+OK"]), "seed {seed}: wrong replies: {replies:?}");
+    }
+}
+
 #[test]
 fn distant_set_and_del_are_not_starved_on_a_hot_counter() {
     for seed in seeds() {
@@ -116,6 +138,68 @@ fn script_across_slots_grants_each_lock_once() {
             cluster.run(async move |_| join_all(clients).await).into_iter().flatten().collect();
         replies.sort();
         assert!(replies.concat() == ":0:0:0:0:0:0:1:2:3", "seed {seed}: wrong grants: {replies:?}");
+    }
+}
+
+#[test]
+fn scripts_across_slots_hand_out_one_permit() {
+    let bodies = [
+        "c('zremrangebyscore','k1',0,0) if c('pttl','k1')==-2 then return c('zadd','k1',1,me) end",
+        "c('zremrangebyscore','k1',0,0) if c('zcard','k1')==0 then return c('zadd','k1',1,me) end",
+        "local free=c('sscan','k2',0)[2][1] if free then c('srem','k2',free) c('zadd','k1',1,me) return 1 end",
+        // These can all back off, because each sees the others' attempts.
+        "c('zadd','k1',1,me) if c('zcard','k1')==1 then return 1 end c('zrem','k1',me)",
+    ];
+    for (seed, body) in seeds().flat_map(|seed| bodies.map(|body| (seed, body))) {
+        let mut cluster = Cluster::new(seed, 3);
+        cluster.start(0..3);
+        let script =
+            format!("local c,me=redis.call,ARGV[1] c('get','k0') {body} return 0").replace(' ', "\t");
+        let addresses = cluster.world.addresses();
+        let (replies, held) = cluster.run(async move |_| {
+            redis(addresses[0], "SADD k2 permit").await.expect("node should respond");
+            let take = async |id: usize| redis(addresses[id % 3], &format!("EVAL {script} 0 {id}")).await;
+            (
+                join_all((0..6).map(take)).await,
+                redis(addresses[0], "ZCARD k1").await.expect("node should respond"),
+            )
+        });
+        let [refused, granted] =
+            [":0", ":1"].map(|text| replies.iter().flatten().filter(|reply| *reply == text).count());
+        assert!(
+            granted <= 1 && refused + granted == 6 && held == format!(":{granted}"),
+            "seed {seed}, {body}: {replies:?} {held}"
+        );
+    }
+}
+
+/// A client fills an entry again as soon as it is missing. Without its tag, no later invalidation would find it.
+#[test]
+fn entry_that_is_filled_during_an_invalidation_keeps_its_tag() {
+    let scripts = [
+        "redis.call('del','k0') redis.call('srem','other','k0') redis.call('srem','tag','k0')",
+        "for _,key in ipairs(redis.call('sunion','tag')) do redis.call('unlink',key) end redis.call('unlink','tag')",
+    ];
+    for (seed, script) in seeds().flat_map(|seed| scripts.map(|script| (seed, script))) {
+        let (mut cluster, [primary, _, distant]) = (Cluster::new(seed, 3), nodes_by_role());
+        cluster.start(0..3);
+        cluster.world.set_latency(distant, 20);
+        let [near, far] = [primary, distant].map(|node| cluster.world.addresses()[node]);
+        let script =
+            format!("EVAL redis.call('get','k1'){} 0", script.replace(' ', "\t").replace("tag", "{k0}tag"));
+        let is_tagged = cluster.run(async move |_| {
+            let call =
+                async |address, command: &str| redis(address, command).await.expect("node should respond");
+            let fill = async || {
+                while call(near, "EXISTS k0").await == ":1" {}
+                call(near, "SADD {k0}tag k0").await;
+                call(near, "SET k0 value").await
+            };
+            fill().await;
+            tokio::join!(call(far, &script), fill());
+            call(near, "SISMEMBER {k0}tag k0").await
+        });
+        assert!(is_tagged == ":1", "seed {seed}: wrong tag");
     }
 }
 
