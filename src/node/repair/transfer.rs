@@ -24,8 +24,9 @@ use crate::node::{Node, NodeError};
 use crate::store::{Held, Summary};
 use crate::types::{Key, Moment, NodeId, Record, Slot, SlotSet, Tombstone, UptimeMs, Version};
 
-/// The size limits of one batch.
-pub(crate) const BATCH_LIMITS: BatchLimits = BatchLimits { items: 1024, value_bytes: 1 << 20 };
+/// The size limits of one batch. A batch does not yield, so it should take no longer than the clients' CPU quantum.
+/// Otherwise, sync gets most of a busy worker.
+pub(crate) const BATCH_LIMITS: BatchLimits = BatchLimits { items: 256, value_bytes: 1 << 20 };
 /// The maximum transfer rate to one member, in bytes per second. Only the values are counted.
 const BYTES_PER_SECOND: f64 = (64 << 20) as f64;
 /// The base timeout for sending a batch. It is extended by the time needed to transfer the batch's values at
