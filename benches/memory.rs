@@ -277,7 +277,7 @@ fn key(number: usize) -> Result<Key, Box<dyn Error>> {
 
 fn entry(number: usize, bytes: usize) -> Entry {
     Entry {
-        value: Bytes::from(vec![b'v'; bytes]),
+        value: Bytes::from(vec![b'v'; bytes]).into(),
         kind: shoal_types::Kind::String,
         content_type: None,
         version: Version::new(number as u64, 1),

@@ -342,8 +342,8 @@ pub(crate) fn scan(txn: &mut Txn, call: &Call, kind: Kind) -> Result<Reply, Erro
         match &*call.keyword(index) {
             "match" => pattern = call.get(argument()?),
             "count" => {
-                count =
-                    Some(call.integer(argument()?)?).filter(|count| *count > 0).ok_or(Error::SYNTAX)? as usize
+                count = Some(call.integer(argument()?)?).filter(|count| *count > 0).ok_or(Error::SYNTAX)?
+                    as usize;
             }
             "novalues" if kind == Kind::Hash => has_values = false,
             _ => return Err(Error::SYNTAX),

@@ -76,7 +76,7 @@ fn page(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
     let page = txn
         .get(call.key())
         .map(|entry| entry.string().cloned().unwrap_or_else(|| Page::encode(entry, offset)));
-    txn.spend(page.as_ref().map_or(0, |page| page.len())).map(|()| page.into())
+    txn.spend(page.as_ref().map_or(0, bytes::Bytes::len)).map(|()| page.into())
 }
 
 /// The options of `COPY source destination [DB number] [REPLACE]`.

@@ -167,7 +167,7 @@ impl ReplySize {
             Reply::Error(error) => self.overhead_bytes += error.code.len() + error.message.len() + 8,
             Reply::Metadata(_) => self.overhead_bytes += ReplySize::METADATA_BYTES,
             Reply::Bulk(value) | Reply::Encoded(value) | Reply::Packed(_, value) => {
-                self.value_bytes += value.len()
+                self.value_bytes += value.len();
             }
             Reply::Array(all) | Reply::Map(all) => {
                 self.heap_bytes += size_of_val(&all[..]);

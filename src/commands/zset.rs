@@ -264,7 +264,7 @@ impl Selection<'_> {
             match &*call.keyword(index) {
                 "withscores" if first == 2 => layout = Layout::Scores,
                 "limit" if indexes.nth(1).is_some() => {
-                    limit = [call.integer(index + 1)?, call.integer(index + 2)?]
+                    limit = [call.integer(index + 1)?, call.integer(index + 2)?];
                 }
                 "rev" if is_reversed.is_none() => is_reversed = Some(true),
                 "byscore" if by.is_none() => by = Some(By::Score),

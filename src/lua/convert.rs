@@ -51,7 +51,7 @@ fn unpack(vm: &Vm, layout: Layout, strings: &[u8], is_resp3: bool) -> mlua::Resu
             (Layout::Set, member) if is_resp3 => table.raw_set(member, true)?,
             (Layout::Map, field) if is_resp3 => table.raw_set(field, second()?)?,
             (_, first) if layout.is_nested(is_resp3) => {
-                table.raw_push(lua.create_sequence_from([first, second()?])?)?
+                table.raw_push(lua.create_sequence_from([first, second()?])?)?;
             }
             (_, string) => table.raw_push(string)?,
         }

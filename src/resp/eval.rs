@@ -224,7 +224,7 @@ fn run_ahead(
         let may_go_on = ignores_deletes && spent < RUN_AHEAD && deletes.len() < OPERATIONS_MAX;
         match step {
             Step::Request(request) if may_go_on && request.call.as_ref().is_some_and(Call::is_delete) => {
-                deletes.push(request)
+                deletes.push(request);
             }
             step => return Ok((deletes, step)),
         }

@@ -78,7 +78,7 @@ impl Output {
             }
             (Reply::Integer(number), _) => self.number(b':', *number),
             (Reply::Double(number), RespVersion::Resp2) => {
-                self.string(b'$', format_double(*number).as_bytes())
+                self.string(b'$', format_double(*number).as_bytes());
             }
             (Reply::Double(number), RespVersion::Resp3) => self.line(b',', format_double(*number).as_bytes()),
             (Reply::Bulk(value), _) => self.bulk(value, value),

@@ -99,7 +99,7 @@ impl Subscriptions {
                             &[kind("pmessage"), Reply::Bulk(pattern.clone()), channel, payload],
                             resp_version,
                         )
-                        .await?
+                        .await?;
                     }
                     None => {
                         wire.push(
@@ -110,7 +110,7 @@ impl Subscriptions {
                             ],
                             resp_version,
                         )
-                        .await?
+                        .await?;
                     }
                 }
             }

@@ -198,7 +198,7 @@ impl State {
 impl Audience {
     fn deliver(&self, message: &Message, metrics: &Metrics) -> usize {
         let close = |inboxes: &Inboxes, reason| {
-            inboxes.values().for_each(|inbox| inbox.lock().close(reason, metrics))
+            inboxes.values().for_each(|inbox| inbox.lock().close(reason, metrics));
         };
         let ([channels, patterns, sharded], mut steps) = (&self.topics, MESSAGE_STEPS_MAX);
         let named = if message.is_sharded { sharded } else { channels }.get(&message.channel);

@@ -138,7 +138,7 @@ impl Watched {
         let Some(version) = self.versions.get_mut(key) else { return };
         match (requester.perform(&Operation::Get(key.clone())).await, own) {
             (Ok(Outcome::Hit(entry)), Some(own)) if entry.string() == Some(own) => {
-                *version = Some(entry.version)
+                *version = Some(entry.version);
             }
             (Ok(Outcome::Miss(_) | Outcome::Gone), None) => *version = None,
             _ => {}
