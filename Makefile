@@ -12,6 +12,8 @@ build: ## Build an optimized binary, target/release/shoal
 
 # Tests and benchmarks run this binary. Override it to test another build, such as the previous commit's.
 TEST_BINARY ?= $(CURDIR)/target/dist/shoal
+# Luau needs little of the C++ library, so linking it statically makes the image smaller.
+dist: export CXXSTDLIB := $(if $(filter Linux,$(shell uname)),static:-bundle=stdc++,c++)
 dist: ## Build target/dist/shoal with LTO, as shipped in the package and the image; takes a few minutes longer
 	$(CARGO) build --profile dist --locked
 

@@ -111,7 +111,7 @@ fn refusals_have_their_own_codes_and_are_counted_by_command() {
     let mut redis = Redis::connect(node.address);
     assert!(poll(WAIT_TIMEOUT, || redis.query("SET k v") == "OK"));
     redis.expect(&[
-        ("SADD s a", "-UNSUPPORTED…"),
+        ("BLPOP s 0", "-UNSUPPORTED…"),
         ("JSON.GET k", "-UNSUPPORTED…"),
         ("EVAL redis.call('xlen','s') 0", "-UNSUPPORTED…"),
     ]);
@@ -130,7 +130,7 @@ fn refusals_have_their_own_codes_and_are_counted_by_command() {
         counted.iter().any(|line| line.contains(&format!("command=\"{name}\"")) && line.ends_with(" 1"))
     };
     assert!(
-        counted.len() == 5 && ["sadd", "other", "eval", "set", "setrange"].into_iter().all(is_counted),
+        counted.len() == 5 && ["blpop", "other", "eval", "set", "setrange"].into_iter().all(is_counted),
         "{counted:#?}"
     );
 }

@@ -25,6 +25,18 @@ fn start(flags: &[&str]) -> Node {
     node
 }
 
+/// Whether no socket buffer holds data that is on its way to `server`.
+fn has_read_everything(server: SocketAddr) -> bool {
+    let SocketAddr::V4(server) = server else { panic!("the address should be IPv4") };
+    let server = format!("{:08X}:{:04X}", u32::from_ne_bytes(server.ip().octets()), server.port());
+    let sockets = std::fs::read_to_string("/proc/net/tcp").expect("the kernel should list its sockets");
+    sockets.lines().all(|line| match Vec::from_iter(line.split_whitespace())[..] {
+        [_, local, _, _, queues, ..] if local == server => queues.ends_with(":00000000"),
+        [_, _, remote, _, queues, ..] if remote == server => queues.starts_with("00000000:"),
+        _ => true,
+    })
+}
+
 /// Sends `bytes` on a new connection, and returns all that arrives before the node closes it.
 fn exchange(address: SocketAddr, bytes: &[u8]) -> String {
     let (mut stream, mut replies) = (connect(address), Vec::new());
@@ -103,6 +115,8 @@ fn pipeline_that_does_not_fit_is_refused_instead_of_hanging() {
     let transaction = [&["MULTI"][..], &["ECHO", &padding], &["INCR", "n"], &["EXEC"]].map(encode).concat();
     // The pipeline ends in the middle of a transaction.
     client.send(&[transaction.repeat(TRANSACTIONS), encode(&["MULTI"])].concat());
+    // The kernel can buffer most of it, and what the node reads after the client has caught up is not refused.
+    assert!(poll(WAIT_TIMEOUT, || has_read_everything(node.address)));
     let replies: Vec<Reply> = (0..=4 * TRANSACTIONS).map(|_| client.reply()).collect();
     assert_error(&replies[4 * TRANSACTIONS], "TOOLARGE", "--max-body-memory");
     let later = client.pipeline(&["INCR n", "EXEC", "GET n"]);

@@ -47,7 +47,8 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring() {
         });
         slowest.max().expect("key list should not be empty")
     };
-    assert!(read_all(1, "before") < Duration::from_secs(1));
+    let slowest = read_all(1, "before");
+    assert!(slowest < Duration::from_secs(1), "{slowest:?}");
     drop(exclusive);
     let newcomer = Node::start("n5", &["--join", &seed]);
     for number in 1..=3 {

@@ -142,7 +142,7 @@ fn redis_and_http_share_one_keyspace() {
         ("HELLO 3", "{server=redis…"),
         ("HGETALL user", "{name=Alice age=7}"),
     ]);
-    redis.expect(&[("GET none", "null"), ("LPUSH a b", "-UNSUPPORTED unknown command 'LPUSH', with args beginning with: 'a' 'b' (shoal is a cache and does not support lists)")]);
+    redis.expect(&[("GET none", "null"), ("BLPOP a b", "-UNSUPPORTED unknown command 'BLPOP', with args beginning with: 'a' 'b' (shoal is a cache and does not support blocking commands)")]);
 }
 
 #[test]

@@ -136,18 +136,18 @@ impl Workload {
         }
         let acknowledged =
             Vec::from_iter(own.filter_map(|number| published.iter().find(|sent| sent.number == number)));
-        let overtaken =
+        let reordered =
             acknowledged.windows(2).filter(|pair| pair[0].number > pair[1].number).map(|pair| pair[1]);
         let is_due = |sent: &&Published| {
             Some(sent.number) > subscription.confirmed_ms
                 && (subscription.is_open || Some(&sent.number) < distinct.last())
         };
         for Published { number, end_ms } in
-            published.iter().filter(is_due).filter(|sent| !distinct.contains(&sent.number)).chain(overtaken)
+            published.iter().filter(is_due).filter(|sent| !distinct.contains(&sent.number)).chain(reordered)
         {
             allowed = self.schedule.lost_message(publisher, *number, *end_ms);
             if allowed.is_none() {
-                return Err(format!("message of {number} ms lost or overtaken without a disconnect"));
+                return Err(format!("message of {number} ms lost or reordered without a disconnect"));
             }
         }
         Ok(allowed)
