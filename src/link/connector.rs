@@ -11,6 +11,7 @@ use futures_util::FutureExt;
 use shoal_runtime::spawn;
 use shoal_telemetry::Metrics;
 use shoal_types::{NodeId, splitmix};
+use tokio::sync::Notify;
 use tokio::task::unconstrained;
 use tokio::time::{Duration, Instant, timeout};
 
@@ -30,6 +31,8 @@ const BACKOFF: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2
 pub(super) struct Connector<M: Message> {
     current: ArcSwapOption<Connection<M>>,
     backoff: tokio::sync::Mutex<Option<Backoff>>,
+    /// Signals that `current` has a new connection.
+    started: Notify,
 }
 
 struct Backoff {
@@ -40,7 +43,11 @@ struct Backoff {
 
 impl<M: Message> Default for Connector<M> {
     fn default() -> Connector<M> {
-        Connector { current: ArcSwapOption::default(), backoff: tokio::sync::Mutex::default() }
+        Connector {
+            current: ArcSwapOption::default(),
+            backoff: tokio::sync::Mutex::default(),
+            started: Notify::new(),
+        }
     }
 }
 
@@ -90,6 +97,7 @@ impl<M: Message> Connector<M> {
             // no longer has this address.
             previous.close();
         }
+        self.started.notify_waiters();
         connection
     }
 
@@ -106,6 +114,7 @@ impl<M: Message> Connector<M> {
     ) -> Result<Arc<Connection<M>>, LinkError> {
         let target = Target { address, node_id: node_id.as_ref() };
         let mut backoff = self.backoff.lock().await;
+        let reversed = self.started.notified();
         if let Some(connection) = self.open().filter(|connection| connection.is_connected_to(target)) {
             return Ok(connection);
         }
@@ -114,7 +123,15 @@ impl<M: Message> Connector<M> {
             return Err(failed.error.clone());
         }
         let change = config.security_change();
-        let upgraded = match timeout(CONNECT_TIMEOUT, upgrade(target, lane.into(), &config)).await {
+        let attempt = tokio::select! {
+            biased;
+            attempt = timeout(CONNECT_TIMEOUT, upgrade(target, lane.into(), &config)) => attempt,
+            // Once the peer has opened this lane, it is not silent, so nothing else would end the wait early.
+            Some(connection) = reversed.map(|()| self.open().filter(|open| open.is_connected_to(target))) => {
+                return Ok(connection);
+            }
+        };
+        let upgraded = match attempt {
             Ok(upgraded) => upgraded,
             Err(_) => Err(LinkError::unreachable(
                 address,
