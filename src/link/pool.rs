@@ -310,6 +310,11 @@ impl<M: Message> Pool<M> {
         self.peers.write().entry(address).or_insert_with(|| Arc::new(Peer::new(address))).clone()
     }
 
+    /// Whether the node has shut down, so that nothing should be retried.
+    pub fn is_stopped(&self) -> bool {
+        self.stopped.is_cancelled()
+    }
+
     async fn call_on_lane(
         &self,
         peer: &Peer<M>,

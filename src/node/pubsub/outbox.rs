@@ -171,11 +171,14 @@ async fn send_all(node: Node, member: NodeId) {
     }
 }
 
-/// Returns the first messages for `member`. Removes its outbox instead if that is empty, or if the member is gone.
+/// Returns the first messages for `member`. Removes its outbox instead if that is empty, or if either node is gone.
 fn next_batch(node: &Node, member: &NodeId) -> Option<Vec<(u64, Message)>> {
     let mut state = node.outboxes.state.lock();
     let queue = &state.outboxes.get(member)?.queue;
-    if queue.is_empty() || !node.ownership.placement().addresses.contains_key(member) {
+    if queue.is_empty()
+        || node.links.is_stopped()
+        || !node.ownership.placement().addresses.contains_key(member)
+    {
         state.outboxes.remove(member);
         return None;
     }
