@@ -184,7 +184,7 @@ SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold pa
   grants_each_lock_once:script-writes-blindly has_a_forgotten_value:ignored-is-unseen \
   survives_a_forgotten_delete:evicted-overwrite-is-unseen last_member_survives:own-overwrite-is-conflict \
   read_during_a_failover:omitted-value-is-read flush_that_overtakes:later-flush-is-conflict \
-  keeps_its_tag:entry-before-tag
+  keeps_its_tag:entry-before-tag overwritten_commit_still:overwrite-hides-conflict
 
 model: ## Model-check leases and conditional writes, and find a counterexample for each disabled rule; takes over ten minutes
 	$(CARGO) test --locked --package shoal-model-checker -- --include-ignored

@@ -304,8 +304,25 @@ impl Commit {
         if !std::ptr::eq(placement, &**node.ownership.placement()) {
             return false;
         }
-        let progress = send(node, &mut pending, self.delivery(), 1).await;
-        self.advance(progress[0])
+        let mut progress = send(node, &mut pending, self.delivery(), 1).await[0];
+        // An overwrite has no base version, so owners have not reported the writes that the commit missed. Ask
+        // for them with a tombstone that is older than the overwrite, and therefore changes nothing.
+        let overwritten = self
+            .evaluated
+            .writes
+            .iter()
+            .zip(&pending)
+            .filter(|(write, sent)| sent.record.version() != write.record.version());
+        let mut checks = Vec::from_iter(overwritten.map(|(write, _)| {
+            let tombstone = Record::Tombstone(Tombstone::for_evicted(write.record.version()));
+            PendingWrite::new(0, &write.key, (tombstone, now), BaseVersion::evaluated_against(write.base))
+        }));
+        if progress.may_grant && !progress.has_failed && !is_injected("overwrite-hides-conflict") {
+            checks.iter_mut().for_each(|check| check.committed_at = committed_at);
+            let checked = send(node, &mut checks, Delivery::Independent, 1).await[0];
+            progress = Progress { is_on_all_owners: progress.is_on_all_owners, ..checked };
+        }
+        self.advance(progress)
     }
 
     /// Stops replicating the commit. Returns `false` if it has to be reverted, but cannot be yet.

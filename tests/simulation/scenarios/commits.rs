@@ -64,6 +64,27 @@ fn commit_that_waits_for_a_restarted_replica_survives_a_flush() {
     }
 }
 
+/// The replica accepts a write that the primary misses. An overwrite of the waiting commit must not hide that.
+#[test]
+fn overwritten_commit_still_conflicts_with_a_failover() {
+    for seed in seeds() {
+        let (mut cluster, [primary, replica, _]) = (Cluster::new(seed, 3), nodes_by_role());
+        cluster.start(0..3);
+        let [near, far] = [primary, replica].map(|node| cluster.world.addresses()[node]);
+        cluster.run(async move |_| redis(near, "INCR k0").await).expect("node should respond");
+        cluster.block_link(primary, replica);
+        let [_, increment, _] = [(far, "SET k0 10", 200), (near, "INCR k0", 20), (near, "DEL k0", 0)].map(
+            |(node, command, ms)| {
+                let reply = cluster.run(async move |_| Box::new(spawn_local(redis(node, command))));
+                cluster.wait(ms);
+                reply
+            },
+        );
+        let reply = cluster.run(async move |_| increment.await.expect("client should not panic"));
+        assert!(reply.is_ok_and(|reply| reply != ":2"), "seed {seed}: wrong sum");
+    }
+}
+
 /// The flush reaches the replica before the commit does, and the primary after the replica's response.
 #[test]
 fn commit_survives_a_flush_that_overtakes_it() {
