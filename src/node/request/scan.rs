@@ -26,6 +26,9 @@ use crate::types::{Database, Filter, Listing, NodeId, Position, Scope, Slot, Slo
 /// The maximum time that a node spends scanning its store for one page. When the time runs out, the node
 /// returns a partial page.
 const PAGE_TIME_MAX: Duration = Duration::from_millis(50);
+/// A store with at most this many entries is scanned without a time limit. Redis lists a small database in one
+/// page, and tests of applications rely on that, even when the process is preempted.
+const UNTIMED_ENTRIES_MAX: usize = 64;
 /// How long a scan runs before it yields to other tasks. The scan holds no store lock while it yields.
 const TIME_SLICE: Duration = Duration::from_millis(1);
 /// The maximum number of keys in a reply that can be merged directly on the async task. A larger reply is
@@ -303,7 +306,9 @@ impl Scan<'_> {
         };
         let is_range_done = self.candidates.is_empty() && self.until.is_some_and(|until| next >= until);
         let has_enough = is_range_done && 2 * self.page.len() >= self.wanted;
-        if next > self.page.first() && (has_enough || started.elapsed() > PAGE_TIME_MAX) {
+        let is_late =
+            || started.elapsed() > PAGE_TIME_MAX && self.node.local.store.len() > UNTIMED_ENTRIES_MAX;
+        if next > self.page.first() && (has_enough || is_late()) {
             self.page.end_at(next);
         }
         Ok(self.page.end().is_none_or(|end| next < end))
