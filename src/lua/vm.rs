@@ -115,7 +115,9 @@ impl Vm {
 /// Returns the SHA-1 of `bytes` in hex, by which `EVALSHA` names a script.
 #[must_use]
 pub fn sha1(bytes: &[u8]) -> String {
-    digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes);
+    let digits = hash.as_ref().iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
 }
 
 /// Compiles `source` on a thread whose stack is large enough for it, and charges the time to `budget`.

@@ -1,6 +1,7 @@
 //! Executes a Lua script for a client, in up to three stages:
 //!
-//! 1. This node runs it until its first command on a key, to find its slot.
+//! 1. This node runs it until its first command on a key, to find its slot. If its declared keys share a slot,
+//!    stage 2 is tried there first.
 //! 2. The slot's primary runs it atomically, from the start.
 //! 3. If it leaves the slot, that attempt is abandoned with nothing written. This node then runs it *stepwise*,
 //!    and sends each command to its owner.
@@ -27,12 +28,12 @@ use super::session::Session;
 use super::{Port, Shared};
 use crate::commands::{Call, Error, Flags, Invocation, Program, Reply, Usage};
 use crate::edge::Caller;
-use crate::lua::{Execution, Request, Step, TIME_MAX, ignores_delete_replies};
+use crate::lua::{Execution, Request, Step, TIME_MAX, ignores_delete_replies, sha1};
 use crate::node::pubsub::Message;
 use crate::node::scripts::atomic::PRESUMED_RECEIVERS;
 use crate::node::scripts::cache::{self, Script};
 use crate::node::scripts::engine::{Engine, Priority};
-use crate::node::{NodeError, Operation, ReadBudget};
+use crate::node::{Node, NodeError, Operation, ReadBudget};
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 use crate::types::{Condition, Key, Version, is_injected, packed};
 
@@ -71,18 +72,16 @@ impl Eval {
     pub(super) async fn run(mut self: Box<Eval>) -> CommandResult {
         let Requester { edge, tenant, .. } = self.requester.clone();
         let admitted = tenant.begin_script(&edge.node).await?;
+        if let Some(operation) = self.guess_route()
+            && let Some(result) = self.run_atomic(operation).await
+        {
+            return result;
+        }
         match self.route().await? {
             Route::Done(reply) => return Ok(reply),
             Route::Slot(operation) => {
-                let operations = Arc::new(vec![operation]);
-                let Executed { results, .. } = Executed::execute(&edge, &tenant, &operations).await;
-                if !matches!(results[0], Err(NodeError::CrossSlot)) {
-                    check_results(&edge, operations.iter().zip(&results))?;
-                    return finish_atomic(
-                        &self.requester,
-                        commands::first(&mut results.into_iter().flatten().flatten()),
-                    )
-                    .await;
+                if let Some(result) = self.run_atomic(operation).await {
+                    return result;
                 }
             }
             Route::Stepwise => {}
@@ -90,6 +89,35 @@ impl Eval {
         // A stepwise run can take long, but holds no slot. Its memory limits how many there are.
         drop(admitted);
         Box::pin(self.run_stepwise()).await
+    }
+
+    /// Returns `None` if the script leaves the operation's slot. It has then written nothing.
+    async fn run_atomic(&self, operation: Operation) -> Option<CommandResult> {
+        let (Requester { edge, tenant, .. }, operations) = (&self.requester, Arc::new(vec![operation]));
+        let Executed { results, .. } = Executed::execute(edge, tenant, &operations).await;
+        if matches!(results[0], Err(NodeError::CrossSlot)) {
+            return None;
+        }
+        let result = check_results(edge, operations.iter().zip(&results))
+            .and_then(|_| commands::first(&mut results.into_iter().flatten().flatten()));
+        Some(finish_atomic(&self.requester, result).await)
+    }
+
+    /// Returns an operation for the slot of the declared keys, if they have one and the script is cached.
+    fn guess_route(&mut self) -> Option<Operation> {
+        let (node, invocation) = (&self.requester.edge.node, &self.invocation);
+        let mut keys = invocation.keys.iter().map(|name| invocation.database.key(&name.0));
+        let first = keys.next()?.ok().filter(|key| invocation.rights.covers(key))?;
+        // Hashing a long script would hold up the worker.
+        if invocation.source.len() > SMALL_VALUE_BYTES
+            || !keys.all(|key| key.is_ok_and(|key| key.slot() == first.slot()))
+        {
+            return None;
+        }
+        let sha = self.sha.clone().unwrap_or_else(|| sha1(&invocation.source));
+        Arc::make_mut(&mut self.invocation).source =
+            node.script_cache.get(self.requester.tenant_name(), &sha)?.source;
+        atomic_operation(node, &first, &self.invocation).ok()
     }
 
     /// Finds the script's text and its slot. Changes no key.
@@ -124,16 +152,7 @@ impl Eval {
                 Step::Request(Request { call: Some(call), .. }) => call.keys()[0].clone(),
                 Step::Request(_) => return Ok(Route::Stepwise),
             };
-            let mut program =
-                Program::new(Call::script(first.clone(), invocation.clone()), node.clock.wall())?;
-            // Declaring the likely keys saves the primary a second run.
-            let likely = invocation.keys.iter().filter_map(|name| invocation.database.key(&name.0).ok());
-            for key in likely
-                .filter(|key| key.slot() == first.slot() && *key != first && invocation.rights.covers(key))
-            {
-                program.watch(key, Condition::Always);
-            }
-            Ok(Route::Slot(program.into()))
+            atomic_operation(node, &first, &invocation).map(Route::Slot)
         })
         .await
     }
@@ -163,6 +182,19 @@ impl Eval {
             }
         }
     }
+}
+
+/// Returns the operation that runs a script in the slot of `first`.
+fn atomic_operation(node: &Node, first: &Key, invocation: &Arc<Invocation>) -> Result<Operation, Error> {
+    let mut program = Program::new(Call::script(first.clone(), invocation.clone()), node.clock.wall())?;
+    // Declaring the likely keys saves the primary a second run.
+    let likely = invocation.keys.iter().filter_map(|name| invocation.database.key(&name.0).ok());
+    for key in
+        likely.filter(|key| key.slot() == first.slot() && key != first && invocation.rights.covers(key))
+    {
+        program.watch(key, Condition::Always);
+    }
+    Ok(program.into())
 }
 
 /// Publishes the messages of an atomic run that has committed, and returns the script's own reply.

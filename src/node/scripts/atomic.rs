@@ -45,17 +45,21 @@ impl Attempt<'_> {
         let mut execution = Execution::new(engine.vm(tenant), invocation.clone());
         execution.grant(self.cpu_time.unwrap_or(engine.commit_time(has_turn)), self.time_us);
         self.time_us += 1;
-        let (mut reply, mut published) = (Ok(Reply::Null), Vec::new());
+        let (mut reply, mut published, mut has_used_key) = (Ok(Reply::Null), Vec::new(), false);
         let result = loop {
             match reply.map(|reply| execution.resume(reply)) {
                 Ok(Ok(Step::Request(request))) if request.is_publish() => {
                     published.extend(packed::from_iter(&request.arguments));
                     reply = Ok(PRESUMED_RECEIVERS);
                 }
+                // A script that only publishes can get the true replies at its coordinator.
+                Ok(Ok(Step::Done(_))) if !published.is_empty() && !has_used_key => {
+                    break Err(Abort::CrossSlot);
+                }
                 Ok(Ok(Step::Done(reply))) if !published.is_empty() => {
                     break Ok(Reply::Array(vec![reply, Reply::Bulk(published.into())]));
                 }
-                Ok(Ok(Step::Request(request))) => reply = self.serve(txn, request),
+                Ok(Ok(Step::Request(request))) => (reply, has_used_key) = (self.serve(txn, request), true),
                 Ok(Ok(Step::Done(reply))) => break Ok(reply),
                 Ok(Err(Limit::Time)) if !has_turn => break Err(Abort::OverAllowance),
                 Ok(Err(limit)) => break Err(Abort::TooLarge(limit.to_string())),

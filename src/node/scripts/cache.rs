@@ -102,7 +102,7 @@ impl Cache {
         }
     }
 
-    fn get(&self, tenant: &str, sha: &str) -> Option<Script> {
+    pub(crate) fn get(&self, tenant: &str, sha: &str) -> Option<Script> {
         self.0
             .lock()
             .get_mut(tenant)?
