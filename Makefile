@@ -95,7 +95,7 @@ test-release: dist unit-release ## Test the release-only features (traces, `shoa
 	TEST_BINARY=$(TEST_BINARY) $(TEST) --test system -- --ignored
 
 unit-release:
-	$(CARGO) test --locked --package shoal --package shoal-telemetry $(FEATURES) --lib -- top:: traces::
+	$(CARGO) test --locked --package shoal-cache --package shoal-telemetry $(FEATURES) --lib -- top:: traces::
 
 # Not part of `make test`, which requires no privileges; CI runs both. The memory limit holds only for release builds, because other
 # builds use a different allocator. The clock and schedule tests mostly sleep; the others need exclusive use of the host.
@@ -135,8 +135,8 @@ fetch-suites: target/axe target/openapi/bin/schemathesis
 	python3 -B tests/compat/redis/suites.py --fetch
 	python3 -B tests/compat/apps/run.py --fetch
 
-image: $(if $(PREBUILT),dist) ## Build the container image, shoal:latest. BUILDER=IMAGE overrides the Rust builder image; PREBUILT=1 uses the binary from `make dist`
-	docker build --file deploy/Containerfile --tag shoal $(if $(BUILDER),--build-arg BUILDER=$(BUILDER)) --build-arg PREBUILT=$(PREBUILT) \
+image: $(if $(PREBUILT),dist) ## Build the container image, shoal-cache:latest. BUILDER=IMAGE overrides the Rust builder image; PREBUILT=1 uses the binary from `make dist`
+	docker build --file deploy/Containerfile --tag shoal-cache $(if $(BUILDER),--build-arg BUILDER=$(BUILDER)) --build-arg PREBUILT=$(PREBUILT) \
 	  --build-arg VERSION=$$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml) --build-arg REVISION=$$(git rev-parse HEAD) .
 
 deb: dist ## Build the Debian package, with systemd units, man pages and completions; needs dpkg-dev
@@ -145,7 +145,7 @@ deb: dist ## Build the Debian package, with systemd units, man pages and complet
 # Not part of `make test`, because it requires Docker, debootstrap, dpkg-dev, Prometheus and root. The suites run one after the
 # other: pods get the CPU first, so starting them can stall the Compose nodes for seconds.
 test-deploy: prepare-deploy ## Test deploy/ end to end, including failures: the image, Compose file, Debian package and Kubernetes objects
-	DOCKER_IMAGE=shoal $(MAKE) --jobs=1 test-containers test-kubernetes
+	DOCKER_IMAGE=shoal-cache $(MAKE) --jobs=1 test-containers test-kubernetes
 
 test-containers:
 	$(TEST) --test containers -- --nocapture --test-threads=1
@@ -156,6 +156,29 @@ debian-images:
 # Builds the package and the image from the same binary. `make soak` compiles the image from source.
 prepare-deploy: deb debian-images
 	$(MAKE) image PREBUILT=1 BUILDER=shoal-debian:bookworm
+
+.PHONY: version release test-artifacts test-upgrade check-macos lint-release
+RELEASE_TOOLS := deploy/release/tools.sh
+
+version: ## Copy the version in Cargo.toml to the chart, the manifests and the OpenAPI document
+	deploy/release/version.sh
+
+release: ## Build archives, Debian packages, wheels, the image, the chart and the crates in target/artifacts; see docs/release.md. ARCHS=x86_64 omits arm64
+	$(RELEASE_TOOLS) deploy/release/build.sh
+
+test-artifacts: ## Install each file of `make release` on a clean Debian system and run the README's examples; needs root, Docker, debootstrap, skopeo and qemu-user-static
+	tests/deploy/artifacts/run.sh
+
+test-upgrade: ## Upgrade a cluster under load from OLD_BINARY, such as the previous release, to this build
+	$(TEST) --test system -- upgrade::
+
+check-macos: ## Check that the binary compiles for macOS; needs rustup and micromamba
+	rustup target add aarch64-apple-darwin
+	$(RELEASE_TOOLS) cargo-zigbuild check --locked --target aarch64-apple-darwin
+
+lint-release: ## Check the release workflow and its scripts; needs micromamba
+	$(RELEASE_TOOLS) actionlint
+	$(RELEASE_TOOLS) shellcheck deploy/release/*.sh deploy/debian/build.sh tests/deploy/artifacts/run.sh
 
 .PHONY: manifests test-kubernetes soak-kubernetes
 KUBERNETES := tests/deploy/kubernetes/cluster.sh
@@ -175,7 +198,8 @@ soak-kubernetes: ## Install ten times and delete all pods ten times, checking th
 BUGS := 0:4:no-tombstones 0:4:early-drop 0:4:no-versions 0:4:restart-is-renewal 0:4:hasty-bootstrap \
   2:4:no-wait 2:4:no-wake 2:4:refused-is-gone 5:16:silent-is-dead 6:12:rmw-twice 6:12:leases-without-flushes \
   13:16:no-quorum 13:16:retry-with-old-version 3:16:no-low-water-mark 7:16:unshared-reads 15:16:transfer-is-use \
-  0:36:delta-without-base 12:36:delta-without-base 1:3:gap-is-ignored 1:3:message-twice
+  0:36:delta-without-base 12:36:delta-without-base 1:3:gap-is-ignored 1:3:message-twice \
+  14:32:zones-are-ignored
 SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold past_a_flush:flush-without-all \
   when_a_partition_heals:forget-at-heal clock_far_ahead_expires:forget-ahead before_it_reconnects:stall-is-silence \
   delayed_write_arrives:late-write-is-fresh than_a_forgotten_write:late-write-is-fresh \
@@ -221,6 +245,7 @@ soak: ## Run the simulations and measurements that are too slow for CI; takes ho
 	$(MAKE) image BUILDER=shoal-builder
 	$(TEST) --test containers -- image_is_small
 	$(MAKE) soak-kubernetes
+	$(MAKE) --jobs=1 check-macos release test-artifacts
 
 FUZZ := gossip link batch request resp config
 

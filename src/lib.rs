@@ -63,7 +63,7 @@
 //! 1. The foca crate implements SWIM. It probes members and times out suspects (`gossip/machine.rs`).
 //! 2. `gossip/machine/view.rs` classifies the member as dead, and `gossip/members.rs` records the change.
 //!    foca calls this state `Down`, and the APIs call it `unhealthy`.
-//! 3. Every node switches to the same new ring (`node/members/ring_change.rs`). [`ring::Ring::build`]
+//! 3. Every node switches to the same new ring (`node/members/ring_change.rs`). [`ring::Ring::with_zones`]
 //!    computes the new owners.
 //! 4. The remaining owners sync the affected slots to the new owners (`node/repair/sync.rs`).
 //!

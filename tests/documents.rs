@@ -34,6 +34,20 @@ fn systemd_template_unit_matches_the_single_node_unit() {
 }
 
 #[test]
+fn chart_and_openapi_document_have_the_workspace_version() {
+    let version = env!("CARGO_PKG_VERSION");
+    for (text, expected) in [
+        (
+            include_str!("../deploy/helm/shoal/Chart.yaml"),
+            format!("version: {version}\nappVersion: {version}\n"),
+        ),
+        (include_str!("../src/http/openapi.json"), format!(r#""version": "{version}""#)),
+    ] {
+        assert!(text.contains(&expected), "{expected:?} is missing; run `make version`");
+    }
+}
+
+#[test]
 fn every_test_cited_in_the_docs_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut text = String::new();

@@ -12,7 +12,7 @@ use shoal_kit::baseline::Pair;
 use shoal_kit::cluster::Cluster;
 use shoal_kit::full::{keys, total, wait_until_replicated};
 use shoal_kit::measurements::flag;
-use shoal_kit::resp::{Client, PIPELINE_DEPTH, Reply};
+use shoal_kit::resp::{Client, PIPELINE_DEPTH, Reply, redis_port, slot_table};
 use shoal_types::Slot;
 
 use super::Report;
@@ -149,9 +149,8 @@ fn start(node_mib: usize) -> Cluster {
 
 struct Application {
     clients: Vec<Client>,
-    /// `last_slots[i]` is the last slot that `clients[i]` serves. If `last_slots` is empty, the clients are
-    /// used round-robin.
-    last_slots: Vec<usize>,
+    /// For each slot, the index of its client. If this is empty, the clients are used round-robin.
+    routes: Vec<usize>,
     /// The arguments after the key in each `SET` command: `<value> EX 3600`.
     value: String,
     writes: usize,
@@ -161,27 +160,16 @@ impl Application {
     fn new(addresses: &[SocketAddr], value_bytes: usize) -> Application {
         let clients = addresses.iter().copied().map(Client::connect).collect();
         let value = format!("{} EX 3600", "v".repeat(value_bytes));
-        Application { clients, last_slots: Vec::new(), value, writes: 0 }
+        Application { clients, routes: Vec::new(), value, writes: 0 }
     }
 
     /// Creates an application that routes each key according to `CLUSTER SLOTS`, as a Redis Cluster client
     /// does.
     fn at_cluster_port(cluster: &Cluster) -> Application {
-        let listener = cluster[1].log().only("listening for Redis clients");
-        let port = listener["address"].as_str().and_then(|address| address.parse().ok());
-        let mut client = Client::connect(port.expect("node should log the listener address"));
-        let mut table = Reply::Nil;
-        cluster.wait_until("the slot table lists all nodes", Duration::from_secs(20), || {
-            table = client.query("CLUSTER SLOTS");
-            table.array().len() == 3
-        });
-        let range = |range: &Reply| {
-            let port = range.array()[2].array()[1].integer() as u16;
-            (range.array()[1].integer() as usize, SocketAddr::from(([127, 0, 0, 1], port)))
-        };
-        let ranges: BTreeSet<_> = table.array().iter().map(range).collect();
-        let (last_slots, addresses): (Vec<_>, Vec<_>) = ranges.into_iter().unzip();
-        Application { last_slots, ..Application::new(&addresses, VALUE_BYTES) }
+        let table = slot_table(redis_port(&cluster[1], "cluster"), 3);
+        let addresses = Vec::from_iter(BTreeSet::from_iter(table.iter().copied()));
+        let routes = table.iter().filter_map(|address| addresses.binary_search(address).ok()).collect();
+        Application { routes, ..Application::new(&addresses, VALUE_BYTES) }
     }
 
     /// Reads `keys` in pipelines, and stores a value after each miss. Returns the hit ratio as a percentage.
@@ -191,7 +179,7 @@ impl Application {
             let mut shares = vec![Vec::new(); self.clients.len()];
             for key in keys {
                 let slot = Slot::of(key.as_bytes()).index();
-                let by_slot = self.last_slots.iter().position(|last| slot <= *last);
+                let by_slot = self.routes.get(slot).copied();
                 shares[by_slot.unwrap_or(turn % self.clients.len())].push(key);
             }
             for (client, keys) in self.clients.iter_mut().zip(shares) {

@@ -3,20 +3,21 @@
 //! except on the cluster port.
 //!
 //! - `--base BINARY`: compares with another build of shoal instead of with Redis.
+//! - `--cluster SERVER`: compares the cluster port with a cluster of six `redis-server` or `valkey-server`
+//!   processes. Select rows other than `MGET` and `EVAL`.
 //! - `--rows TEXT`: measures only the rows whose name contains `TEXT`, or is in the list `NAME;NAME`.
 //! - `--rounds N`: the number of rounds per row.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::SocketAddr;
-use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-use shoal_kit::baseline::Pair;
+use shoal_kit::baseline::{Pair, Server};
 use shoal_kit::cluster::Cluster;
 use shoal_kit::measurements::{Measurements, flag};
 use shoal_kit::node::Node;
-use shoal_kit::resp::{Client, Reply, encode, redis_port};
+use shoal_kit::resp::{Client, Reply, encode, redis_port, slot_table};
 use shoal_types::Slot;
 
 const ROUND: Duration = Duration::from_millis(700);
@@ -91,8 +92,8 @@ const ROWS: [Row; 28] = [
 
 /// A set of servers, and how clients use them.
 struct Target {
-    /// The address for each range of slots.
-    ranges: Vec<(RangeInclusive<usize>, SocketAddr)>,
+    /// The address for each slot.
+    routes: Vec<SocketAddr>,
     pids: Vec<u32>,
     /// Whether each pipeline ends with `WAIT 1`, so that Redis waits for its replica as shoal does.
     waits: bool,
@@ -100,7 +101,7 @@ struct Target {
 
 impl Target {
     fn at(address: SocketAddr, pids: Vec<u32>) -> Target {
-        Target { ranges: vec![(0..=usize::MAX, address)], pids, waits: false }
+        Target { routes: vec![address; Slot::COUNT.into()], pids, waits: false }
     }
 
     fn plain_port(cluster: &Cluster) -> Target {
@@ -108,18 +109,11 @@ impl Target {
     }
 
     fn cluster_port(cluster: &Cluster) -> Target {
-        let range = |range: &Reply| {
-            let [first, last, primary, ..] = range.array() else { panic!("invalid slot range {range:?}") };
-            let address = SocketAddr::new(cluster[1].address.ip(), primary.array()[1].integer() as u16);
-            (first.integer() as usize..=last.integer() as usize, address)
-        };
-        let slots = Client::connect(redis_port(&cluster[1], "cluster")).query("CLUSTER SLOTS");
-        Target { ranges: slots.array().iter().map(range).collect(), ..Target::plain_port(cluster) }
+        Target { routes: slot_table(redis_port(&cluster[1], "cluster"), 3), ..Target::plain_port(cluster) }
     }
 
     fn address_for(&self, key: &str) -> SocketAddr {
-        let slot = Slot::of(key.as_bytes()).index();
-        self.ranges.iter().find(|(slots, _)| slots.contains(&slot)).expect("ranges should cover all slots").1
+        self.routes[Slot::of(key.as_bytes()).index()]
     }
 }
 
@@ -134,9 +128,17 @@ struct Results {
 
 /// Prints a Markdown table. Returns whether all rows are within their limits.
 pub(super) fn run() -> bool {
-    let base = flag("--base", String::new());
+    let [base, server] = ["--base", "--cluster"].map(|name| flag(name, String::new()));
     if !base.is_empty() {
-        compare_builds(&base);
+        let clusters = [Cluster::start_with(3, FLAGS), Cluster::start_with_binary(&base, 3, FLAGS)];
+        compare(&clusters.each_ref().map(|cluster| (Target::plain_port(cluster), cluster.key_owned_by(2))));
+        return true;
+    }
+    if !server.is_empty() {
+        let (cluster, servers) = (Cluster::start_with(3, FLAGS), Server::start_cluster(&server));
+        let (routes, pids) = (slot_table(servers[0].address, 3), servers.iter().map(Server::pid).collect());
+        let targets = [Target::cluster_port(&cluster), Target { routes, pids, waits: false }];
+        compare(&targets.map(|target| (target, "hot".into())));
         return true;
     }
     let (redis, cluster) = (Pair::start(), Cluster::start_with(3, FLAGS));
@@ -185,17 +187,16 @@ pub(super) fn run() -> bool {
     passed
 }
 
-/// Prints the median ratio of each row's CPU time to that of the build `base`, with its 95% confidence interval
-/// from the sign test.
-fn compare_builds(base: &str) {
-    let clusters = [Cluster::start_with(3, FLAGS), Cluster::start_with_binary(base, 3, FLAGS)];
-    let (hot, targets, rounds) =
-        (clusters[0].key_owned_by(2), clusters.each_ref().map(Target::plain_port), flag("--rounds", 60));
+/// Prints the median ratio of each row's CPU time on two targets, with its 95% confidence interval from the sign
+/// test. Each target comes with its key for `HOT`.
+fn compare(targets: &[(Target, String); 2]) {
+    let rounds = flag("--rounds", 60);
     println!("| Command | shoal ÷ base | 95% interval |\n| --- | --- | --- |");
     for row in selected_rows() {
         let mut results: [Results; 2] = Default::default();
         for index in [0, 1, 1, 0].into_iter().cycle().take(2 * rounds) {
-            round(row, &hot, &targets[index], SHORT_ROUND, &mut results[index]);
+            let (target, hot) = &targets[index];
+            round(row, hot, target, SHORT_ROUND, &mut results[index]);
         }
         let (ratios, margin) =
             (results[0].cpu_us.divided_by(&results[1].cpu_us), 0.98 / (rounds as f64).sqrt());

@@ -30,6 +30,9 @@ pub(super) struct DemoArgs {
     /// Number of nodes: 1 to 50
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=50))]
     nodes: u16,
+    /// Number of zones to spread the nodes over: 1 to 50 [default: none, so all nodes share a zone]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=50))]
+    zones: Option<u16>,
     /// Port of the first node: 1 to 65000. Additional nodes use consecutive ports (PORT+1, PORT+2, ...)
     #[arg(long, value_name = "PORT", default_value_t = 8001)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=65000))]
@@ -44,6 +47,10 @@ impl DemoArgs {
         format!("127.0.0.1:{}", self.port + index)
     }
 
+    fn zone(&self, index: u16) -> Option<String> {
+        self.zones.map(|zones| format!("zone{}", index % zones + 1))
+    }
+
     /// Returns the command-line arguments for one node. `--join` lists all the other nodes, so that a
     /// restarted node can rejoin through any of them.
     fn arguments(&self, index: u16) -> Vec<String> {
@@ -52,6 +59,7 @@ impl DemoArgs {
             ["node", "--listen", &self.address(index), "--id", &format!("node{}", index + 1)]
                 .map(String::from)
                 .into();
+        arguments.extend(self.zone(index).into_iter().flat_map(|zone| ["--zone".into(), zone]));
         let join = others.collect::<Vec<_>>().join(",");
         if !join.is_empty() {
             arguments.extend(["--join".to_string(), join]);
@@ -223,7 +231,13 @@ fn introduction(args: &DemoArgs, nodes: &[Node], logs: &Logs) -> String {
     };
     let mut text = format!("Web console: http://{}/\n\n{greeting}\n\n", args.address(0));
     for (index, node) in (0..).zip(nodes) {
-        text.push_str(&format!("  {:7} http://{}   pid {}\n", node.name, args.address(index), pid(node)));
+        let zone = args.zone(index).map(|zone| format!("   {zone}")).unwrap_or_default();
+        text.push_str(&format!(
+            "  {:7} http://{}{zone}   pid {}\n",
+            node.name,
+            args.address(index),
+            pid(node)
+        ));
     }
     if let Logs::Files(dir) = logs {
         text.push_str(&format!("\nLogs are in {} until the demo exits.\n", dir.display()));
@@ -318,10 +332,11 @@ mod tests {
 
     #[test]
     fn every_node_uses_all_others_as_seeds() {
-        let args = DemoArgs { nodes: 3, port: 8001, logs: false };
+        let args = DemoArgs { nodes: 3, zones: Some(2), port: 8001, logs: false };
         assert_eq!(
             args.arguments(1).join(" "),
-            "node --listen 127.0.0.1:8002 --id node2 --join 127.0.0.1:8001,127.0.0.1:8003 --max-memory 32MiB"
+            "node --listen 127.0.0.1:8002 --id node2 --zone zone2 --join 127.0.0.1:8001,127.0.0.1:8003 \
+             --max-memory 32MiB"
         );
     }
 
@@ -329,7 +344,8 @@ mod tests {
     fn error_names_the_port_in_use() {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();
-        let Err(Failure::Usage(reason)) = check_ports(&DemoArgs { nodes: 1, port, logs: false }) else {
+        let Err(Failure::Usage(reason)) = check_ports(&DemoArgs { nodes: 1, zones: None, port, logs: false })
+        else {
             panic!("port {port} should be reported as in use");
         };
         assert_eq!(reason, format!("port {port} is in use; choose another range with --port"));

@@ -40,7 +40,14 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
     findings.extend(find_problems(&nodes, jiff::Timestamp::now().as_millisecond() as u64));
     let names: Vec<_> = nodes.iter().map(|node| &*node.node_id).collect();
     if findings.is_empty() {
-        return output::line(&format!("no problems found on {}", names.join(", "))).await;
+        // One zone is normal in development, so it does not count as a problem.
+        let is_single_zone = nodes.len() > 1 && nodes[0].zones == 1;
+        let note = if is_single_zone {
+            "\nnote: all nodes are in one zone, so its loss would lose every key"
+        } else {
+            ""
+        };
+        return output::line(&format!("no problems found on {}{note}", names.join(", "))).await;
     }
     let mut text = String::new();
     for Finding { problem, remedy } in &findings {
@@ -131,6 +138,17 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
             &format!("set --quorum to a majority ({})", members / 2 + 1),
         );
     }
+    if let Some(node) =
+        nodes.iter().find(|node| node.zones > 1 && node.copies > 1 && node.single_zone_slots > 0)
+    {
+        report(
+            format!(
+                "{} slots have all replicas in one zone, because the zones are uneven",
+                node.single_zone_slots
+            ),
+            "run about the same number of nodes in each zone; `shoal nodes` lists the zones",
+        );
+    }
     for (problem, setting, remedy) in MUST_MATCH {
         let mut nodes_by_value: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         nodes.iter().for_each(|node| nodes_by_value.entry(setting(node)).or_default().push(&node.node_id));
@@ -207,7 +225,7 @@ mod tests {
         json!({
             "node_id": name, "version": "1.0.0", "joining": null, "alone": null, "quorum": 0, "ring_members": 2, "ring": "00ff", "copies": 2, "max_value_size": 1,
             "secrets": ["a"], "open_to": "everyone", "certificate_expiry_ms": null, "clock_offsets_ms": {}, "faults": [], "open_files": {"wanted": 10, "max": 10},
-            "memory": {"wanted": 10, "max": 10},
+            "memory": {"wanted": 10, "max": 10}, "zones": 2, "single_zone_slots": 0,
         })
     }
 

@@ -48,10 +48,11 @@ use crate::config::NodeArgs;
 
 /// Exit code for usage errors, including problems with the environment that the user must fix.
 const EXIT_USAGE: u8 = 2;
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("BUILD_COMMIT"), ")");
 
 /// A gossip-based peer-to-peer cache. Every node serves HTTP and Redis on a single address.
 #[derive(Debug, Parser)]
-#[command(version, arg_required_else_help = true)]
+#[command(name = "shoal", version = VERSION, arg_required_else_help = true)]
 #[command(
     after_help = "Exit codes: 0 success, 1 not found or rejected, 2 usage error, 3 node unreachable.\n\n\
     Examples:\n  shoal demo\n  shoal node --listen 127.0.0.1:8001 --id node1\n  \

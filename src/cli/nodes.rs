@@ -8,10 +8,10 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
 }
 
 fn render(cluster: &Cluster) -> String {
-    let header = ["NODE", "ADDRESS", "STATUS", "SLOTS", "RTT", "LAST SEEN"].map(str::to_string);
+    let header = ["NODE", "ADDRESS", "ZONE", "STATUS", "SLOTS", "RTT", "LAST SEEN"].map(str::to_string);
     let rows: Vec<_> = std::iter::once(header).chain(cluster.cluster_status.nodes.iter().map(row)).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default();
-    let widths: Vec<_> = (0..6).map(width).collect();
+    let widths: Vec<_> = (0..rows[0].len()).map(width).collect();
     let mut text = String::new();
     for row in &rows {
         let cells: Vec<_> = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}")).collect();
@@ -22,13 +22,14 @@ fn render(cluster: &Cluster) -> String {
     text
 }
 
-fn row(member: &Member) -> [String; 6] {
+fn row(member: &Member) -> [String; 7] {
     let rtt =
         if member.rtt_us == 0 { "-".into() } else { format!("{:.2} ms", member.rtt_us as f64 / 1000.0) };
     let seen = member.last_seen.clone().unwrap_or_else(|| "-".into());
     [
         member.node_id.clone(),
         member.address.clone(),
+        member.zone.clone(),
         member.status.clone(),
         member.slots.to_string(),
         rtt,
@@ -45,15 +46,16 @@ mod tests {
         let cluster = serde_json::json!({"current_node": "a", "ring": "00ff", "cluster_status": {
         "total_nodes": 2, "healthy_nodes": 1, "nodes": [
             {"node_id": "a", "address": "127.0.0.1:1", "status": "healthy", "last_seen": "now",
-             "slots": 16384},
-            {"node_id": "node-b", "address": "127.0.0.1:22", "status": "unhealthy", "rtt_us": 1234},
+             "slots": 16384, "zone": "east"},
+            {"node_id": "node-b", "address": "127.0.0.1:22", "status": "unhealthy", "rtt_us": 1234,
+             "zone": "west"},
         ]}});
         let table = render(&serde_json::from_value(cluster).unwrap());
         assert_eq!(
             table,
-            "NODE    ADDRESS       STATUS     SLOTS  RTT      LAST SEEN\n\
-             a       127.0.0.1:1   healthy    16384  -        now\n\
-             node-b  127.0.0.1:22  unhealthy  0      1.23 ms  -\n\
+            "NODE    ADDRESS       ZONE  STATUS     SLOTS  RTT      LAST SEEN\n\
+             a       127.0.0.1:1   east  healthy    16384  -        now\n\
+             node-b  127.0.0.1:22  west  unhealthy  0      1.23 ms  -\n\
              ring 00ff, as seen by a\n"
         );
     }

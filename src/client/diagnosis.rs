@@ -26,6 +26,10 @@ pub struct Diagnosis {
     pub ring_members: usize,
     /// The fingerprint (hash) of the node's ring. Nodes with the same ring report the same fingerprint.
     pub ring: String,
+    /// The number of zones in the node's ring.
+    pub zones: usize,
+    /// The number of slots whose replicas are all in one zone.
+    pub single_zone_slots: usize,
     /// The replication factor (`--copies`).
     pub copies: u8,
     /// A human-readable description of the node's access policy.

@@ -68,6 +68,9 @@ pub struct Member {
     pub node_id: String,
     /// The member's address.
     pub address: String,
+    /// The member's failure domain (`--zone`).
+    #[serde(default)]
+    pub zone: String,
     /// `healthy`, `suspect` or `unhealthy`.
     pub status: String,
     /// When the member was last seen, if ever.

@@ -448,4 +448,22 @@ mod tests {
             LLEN l => 2"
         ));
     }
+
+    /// Replicas receive a collection in its stored form, so that form is a part of the protocol.
+    #[test]
+    fn collections_keep_their_encoding() {
+        for (line, expected) in [
+            ("HSET k f 1 g 2", &b"\x07\xd2\xd1\xc5Q\x01f1\x07\xfcb\xc1a\x01g2"[..]),
+            ("SADD k a b", b"\x06\xf3\xdb\xe4Q\x01a\x06I\xbaC\xa2\x01b"),
+            ("RPUSH k a b", b"\x01a\x01b"),
+            (
+                "ZADD k -1.5 a",
+                b"\x0e\xf3\xdb\xe4Q\x01a@\x07\xff\xff\xff\xff\xff\xff\t@\x07\xff\xff\xff\xff\xff\xffa",
+            ),
+        ] {
+            let record = Keyspace::default().writes(line).remove(0).record;
+            let shoal_types::Record::Entry(entry) = record else { panic!("{line} should store an entry") };
+            assert_eq!(entry.value, Bytes::from(expected).into(), "{line}");
+        }
+    }
 }

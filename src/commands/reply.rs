@@ -38,7 +38,7 @@ pub enum Reply {
     Double(f64),
     /// An entry without its value. Only internal commands return it.
     Metadata(Box<Entry>),
-    /// The result of a script, already encoded in its client's protocol. It counts as a bulk string.
+    /// A reply that is already encoded in its client's protocol, such as a script's. It counts as a bulk string.
     Encoded(#[serde(with = "wire::value")] Bytes),
 }
 

@@ -39,7 +39,7 @@ use crate::runtime::AvailableMemory;
 use crate::security::SecurityConfig;
 use crate::store::{EvictionPolicy, StoreConfig};
 use crate::telemetry::{LogFilter, LogFormat};
-use crate::types::{NodeId, splitmix};
+use crate::types::{NodeId, Zone, splitmix};
 
 /// The value of `--request-timeout`. The minimum is 1 s, because an unresponsive replica can delay a write by
 /// 0.6 s (until the replica's read lease expires). The maximum is 60 s, because clients time out well before
@@ -79,6 +79,11 @@ pub struct NodeArgs {
     /// host name and port]
     #[arg(long, value_name = "NAME", env = "SHOAL_ID")]
     pub id: Option<NodeId>,
+    /// Failure domain, such as a rack or an availability zone. The replicas of a key are placed in different
+    /// zones. Of several comma-separated names, the first nonempty one is used [default: the advertised IP
+    /// address]
+    #[arg(long, value_name = "NAME", env = "SHOAL_ZONE", value_parser = units::zone)]
+    pub zone: Option<Zone>,
     /// Seed node to join, as host:port; repeatable or comma-separated. If a host name resolves to several
     /// addresses, all of them are tried [default: none, which starts a new cluster]
     #[arg(long, value_name = "ADDR", env = "SHOAL_JOIN")]
@@ -172,6 +177,8 @@ pub struct Config {
     pub advertise: Option<SocketAddr>,
     /// The node ID, or `None` to derive it from the host name and the bound port.
     pub id: Option<NodeId>,
+    /// The node's zone, or `None` to use its advertised IP address.
+    pub zone: Option<Zone>,
     /// How long the node keeps serving after a stop signal.
     pub stop_delay: Duration,
     /// Maximum time for a leaving node to hand off its entries.
@@ -249,6 +256,7 @@ impl TryFrom<&NodeArgs> for Config {
             listen,
             advertise,
             id: args.id.clone(),
+            zone: args.zone.clone(),
             stop_delay: args.stop_delay.duration(),
             drain_timeout: args.drain_timeout.duration(),
             entry_memory,
@@ -300,11 +308,15 @@ impl Config {
 
     /// Returns the name and effective value of each flag whose default depends on this machine.
     #[must_use]
-    pub fn derived(&self) -> [(&'static str, String); 4] {
+    pub fn derived(&self) -> [(&'static str, String); 5] {
         let bytes = |bytes| Size::<0, { usize::MAX }>::from_bytes(bytes).to_string();
         [
             ("id", self.node_id(self.listen).to_string()),
             ("advertise", self.advertised(self.listen).to_string()),
+            (
+                "zone",
+                self.zone.clone().unwrap_or_else(|| self.advertised(self.listen).ip().into()).to_string(),
+            ),
             ("max-memory", bytes(self.entry_memory.bytes)),
             ("max-body-memory", bytes(self.limits.body_memory_bytes)),
         ]

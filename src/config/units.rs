@@ -16,6 +16,8 @@ use tokio_rustls::rustls;
 use super::{ConfigError, invalid_flag};
 use crate::types::host_port;
 
+use crate::types::{Zone, ZoneError};
+
 /// An invalid value. The message describes the accepted values.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
@@ -256,6 +258,11 @@ impl FromStr for ClusterName {
         }
         Err(ValueError("must be 1-64 printable ASCII characters without spaces".into()))
     }
+}
+
+/// Parses `--zone`. Kubernetes can only concatenate variables, so a fallback is written as a list.
+pub(super) fn zone(text: &str) -> Result<Zone, ZoneError> {
+    text.split(',').find(|name| !name.is_empty()).unwrap_or(text).parse()
 }
 
 impl<T: FromStr<Err = ValueError>> FromStr for List<T> {

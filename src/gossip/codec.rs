@@ -173,12 +173,13 @@ mod tests {
 
     #[test]
     fn three_largest_identities_fit_in_one_datagram() {
-        let longest = identity(&"n".repeat(64), u64::MAX - 1);
+        let longest =
+            Identity { zone: "z".repeat(64).parse().ok(), ..identity(&"n".repeat(64), u64::MAX - 1) };
         let message = Message::PingReq { target: longest.clone(), probe_number: u8::MAX };
         let header = Header { src: longest.clone(), src_incarnation: u16::MAX, dst: longest, message };
         let mut bytes = Vec::new();
         BincodeCodec::default().encode_header(&header, &mut bytes).unwrap();
-        assert!(bytes.len() < 400, "{}", bytes.len());
+        assert!(bytes.len() < 600, "{}", bytes.len());
     }
 
     #[test]

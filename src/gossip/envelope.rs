@@ -17,16 +17,14 @@ use chacha20poly1305::{XChaCha20Poly1305, XNonce};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use shoal_security::{KeyId, Keyring, ReplayError, ReplayGuard, SharedKeyring};
-use shoal_types::{UnixMs, splitmix};
+use shoal_types::{ProtocolError, Protocols, UnixMs, splitmix};
 
-/// The first byte of every shoal datagram. No common UDP protocol starts with it.
-const MAGIC: u8 = 0xB5;
-/// Format versions of plaintext and encrypted datagrams. Bump them on any incompatible change to the format.
-const VERSION: u8 = 4;
-const ENCRYPTED_VERSION: u8 = 5;
-/// Size of the header: the magic byte, the version byte and a four-byte ID. The ID is the secret's key ID if
-/// the datagram is encrypted, and the CRC of the cluster name otherwise.
-const HEADER_BYTES: usize = 6;
+/// The first byte of a plaintext datagram and of an encrypted one. No common UDP protocol starts with either.
+const PLAIN: u8 = 0xB5;
+const ENCRYPTED: u8 = 0xB6;
+/// Size of the header: the first byte, the sender's oldest and newest protocol versions, and a four-byte ID. The
+/// ID is the secret's key ID if the datagram is encrypted, and the CRC of the cluster name otherwise.
+const HEADER_BYTES: usize = 7;
 const CHECKSUM_BYTES: usize = 8;
 const NONCE_BYTES: usize = 24;
 const TIME_BYTES: usize = 8;
@@ -40,9 +38,9 @@ pub enum Rejected {
     /// The datagram does not belong to the shoal protocol.
     #[error("not a shoal datagram")]
     Foreign,
-    /// The sender uses a different protocol version.
-    #[error("unsupported gossip protocol version {0} (supported: {VERSION} and {ENCRYPTED_VERSION})")]
-    Version(u8),
+    /// The sender supports none of this node's protocol versions.
+    #[error("{0}")]
+    Version(#[from] ProtocolError),
     /// The sender has a different cluster name.
     #[error("cluster mismatch: datagram is from a cluster with a different name")]
     Cluster,
@@ -111,7 +109,7 @@ impl Rejected {
 #[derive(Debug)]
 pub(super) struct Envelope {
     cluster: String,
-    header: [u8; HEADER_BYTES],
+    cluster_id: [u8; 4],
     keyring: SharedKeyring,
     nonces: StdRng,
     replay_guard: ReplayGuard,
@@ -126,7 +124,7 @@ impl Envelope {
         let crc = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI).checksum(cluster.as_bytes());
         Envelope {
             cluster: cluster.into(),
-            header: header(VERSION, crc.to_le_bytes()),
+            cluster_id: crc.to_le_bytes(),
             keyring,
             nonces: StdRng::from_seed(seed),
             replay_guard: ReplayGuard::default(),
@@ -137,14 +135,14 @@ impl Envelope {
     pub(super) fn encode(&mut self, payload: &[u8], now: UnixMs, out: &mut Vec<u8>) {
         out.clear();
         let Some(keyring) = self.keyring() else {
-            out.extend_from_slice(&self.header);
+            out.extend_from_slice(&header(PLAIN, self.cluster_id));
             out.extend_from_slice(&checksum(payload));
             out.extend_from_slice(payload);
             return;
         };
         let (keys, mut nonce) = (keyring.first(), [0; NONCE_BYTES]);
         self.nonces.fill_bytes(&mut nonce);
-        let header = header(ENCRYPTED_VERSION, keys.id.0);
+        let header = header(ENCRYPTED, keys.id.0);
         out.extend_from_slice(&header);
         out.extend_from_slice(&nonce);
         let ciphertext_start = out.len();
@@ -167,25 +165,22 @@ impl Envelope {
     pub(super) fn decode(&mut self, datagram: &[u8], now: UnixMs, out: &mut Vec<u8>) -> Result<(), Rejected> {
         out.clear();
         let (header, rest) = datagram.split_first_chunk::<HEADER_BYTES>().ok_or(Rejected::Foreign)?;
-        let keyring = self.keyring();
-        match (header, keyring) {
-            ([MAGIC, VERSION, ..], Some(_)) => Err(Rejected::Unencrypted),
-            ([MAGIC, ENCRYPTED_VERSION, ..], None) => Err(Rejected::Encrypted),
-            ([MAGIC, ENCRYPTED_VERSION, id @ ..], Some(keyring)) => {
-                self.decrypt(&keyring, KeyId(*id), *header, rest, now, out)
-            }
-            ([MAGIC, VERSION, ..], None) if *header == self.header => {
-                match rest.split_first_chunk::<CHECKSUM_BYTES>() {
-                    Some((sum, payload)) if *sum == checksum(payload) => {
-                        out.extend_from_slice(payload);
-                        Ok(())
-                    }
-                    _ => Err(Rejected::Corrupted),
+        let [kind @ (PLAIN | ENCRYPTED), oldest, newest, id @ ..] = *header else {
+            return Err(Rejected::Foreign);
+        };
+        Protocols::supported().negotiate(Protocols { oldest, newest })?;
+        match (kind == ENCRYPTED, self.keyring()) {
+            (false, Some(_)) => Err(Rejected::Unencrypted),
+            (true, None) => Err(Rejected::Encrypted),
+            (true, Some(keyring)) => self.decrypt(&keyring, KeyId(id), *header, rest, now, out),
+            (false, None) if id != self.cluster_id => Err(Rejected::Cluster),
+            (false, None) => match rest.split_first_chunk::<CHECKSUM_BYTES>() {
+                Some((sum, payload)) if *sum == checksum(payload) => {
+                    out.extend_from_slice(payload);
+                    Ok(())
                 }
-            }
-            ([MAGIC, VERSION, ..], None) => Err(Rejected::Cluster),
-            ([MAGIC, other, ..], _) => Err(Rejected::Version(*other)),
-            _ => Err(Rejected::Foreign),
+                _ => Err(Rejected::Corrupted),
+            },
         }
     }
 
@@ -227,8 +222,9 @@ impl Envelope {
     }
 }
 
-fn header(version: u8, [a, b, c, d]: [u8; 4]) -> [u8; HEADER_BYTES] {
-    [MAGIC, version, a, b, c, d]
+fn header(kind: u8, [a, b, c, d]: [u8; 4]) -> [u8; HEADER_BYTES] {
+    let Protocols { oldest, newest } = Protocols::supported();
+    [kind, oldest, newest, a, b, c, d]
 }
 
 fn checksum(payload: &[u8]) -> [u8; CHECKSUM_BYTES] {

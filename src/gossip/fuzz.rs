@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::envelope::Envelope;
 use super::machine::{ClockReading, Machine};
-use super::{Detection, GossipConfig, Identity, LivenessCheck, live_identities};
+use super::{Detection, GossipConfig, Identity, LivenessCheck, codec, live_identities, path};
 
 const NOW: UnixMs = UnixMs(1_000_000_000);
 
@@ -26,7 +26,10 @@ fn envelope(encrypted: bool) -> Envelope {
 fn identity(number: u16) -> Identity {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 9000 + number));
     let node_id = NodeId::parse(&format!("n{number}")).expect("node ID should be valid");
-    Identity::new(node_id, address, NOW, number)
+    Identity {
+        zone: "east".parse().ok().filter(|_| number > 1),
+        ..Identity::new(node_id, address, NOW, number)
+    }
 }
 
 fn machine(number: u16, now: ClockReading) -> Machine {
@@ -67,6 +70,21 @@ pub fn gossip(bytes: &[u8]) {
     live_identities(&machine.list()).expect("an encoded member list should decode");
     for (_, datagram) in &machine.outbox {
         plain.decode(datagram, NOW, &mut out).expect("an encoded datagram should decode");
+    }
+}
+
+/// Decodes a datagram of the fuzzer's cluster, or else a member list, for the test of the wire format.
+pub fn describe(bytes: &[u8]) -> String {
+    let mut payload = Vec::new();
+    if ![false, true]
+        .into_iter()
+        .any(|encrypted| envelope(encrypted).decode(bytes, NOW, &mut payload).is_ok())
+    {
+        return format!("{:?}", codec::decode_list(bytes));
+    }
+    match path::Message::decode(&payload) {
+        Some(message) => format!("{message:?}"),
+        None => format!("{:?}", codec::decode_item::<foca::Header<Identity>>(&payload)),
     }
 }
 

@@ -9,13 +9,13 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use shoal_ring::RingSettings;
-use shoal_types::{NodeId, UnixMs};
+use shoal_types::{NodeId, UnixMs, Zone};
 
 /// Identifies a running node process in gossip.
 ///
 /// A node that was wrongly declared dead rejoins with a higher `epoch` and the same `boot_id`. A restart
 /// changes the `boot_id`, so peers can tell that the node's data is gone. Slot ownership depends on
-/// `node_id`, not on `epoch` or `boot_id`.
+/// `node_id` and `zone`, not on `epoch` or `boot_id`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The advertised address, for UDP and TCP.
@@ -33,6 +33,8 @@ pub struct Identity {
     pub is_leaving: bool,
     /// The settings used to build the ring. They must match on all members.
     pub ring: RingSettings,
+    /// The value of `--zone`, if it is set. See [`Identity::effective_zone`].
+    pub zone: Option<Zone>,
 }
 
 impl Identity {
@@ -46,7 +48,14 @@ impl Identity {
             boot_id: (now.0 << 16) | u64::from(random),
             is_leaving: false,
             ring: RingSettings::default(),
+            zone: None,
         }
+    }
+
+    /// Returns the node's zone, which defaults to its advertised IP address.
+    #[must_use]
+    pub fn effective_zone(&self) -> Zone {
+        self.zone.clone().unwrap_or_else(|| self.address.ip().into())
     }
 
     /// Returns a copy of this identity with an epoch greater than both `self.epoch` and `other`.

@@ -131,8 +131,7 @@ pub enum GossipEvent {
     Stalled(Duration),
     /// A live member at the given address has the same node ID as this node.
     IdConflict(SocketAddr),
-    /// A datagram from the given address was dropped, because the sender uses a different replication factor
-    /// or hash ring algorithm.
+    /// A datagram from the given address was dropped, because the sender uses a different replication factor.
     Incompatible(SocketAddr),
     /// No member responds over UDP, although some members are still reachable over TCP.
     UdpLost,

@@ -112,7 +112,7 @@ impl Machine {
     ) -> Machine {
         let leave_notices = LeaveNotices::new();
         Machine {
-            members: Members::new(identity.node_id.clone(), identity.address, identity.boot_id, now.uptime),
+            members: Members::new(&identity, now.uptime),
             foca: Foca::with_custom_broadcast(
                 identity,
                 config.detection.foca_config(),

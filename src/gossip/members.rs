@@ -8,7 +8,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use shoal_types::{NodeId, UptimeMs};
+use shoal_types::{NodeId, UptimeMs, Zone};
+
+use crate::Identity;
 
 /// A member's status, as reported by the API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +42,8 @@ pub struct Member {
     pub node_id: NodeId,
     /// The member's TCP and UDP address.
     pub address: SocketAddr,
+    /// The member's zone. It can change only with the boot ID.
+    pub zone: Zone,
     /// The boot ID, which distinguishes successive processes at the same address. Boot IDs are ordered by
     /// start time.
     pub boot_id: u64,
@@ -56,6 +60,8 @@ pub struct ActiveMember {
     pub node_id: NodeId,
     /// The member's address.
     pub address: SocketAddr,
+    /// The member's zone.
+    pub zone: Zone,
     /// The boot ID of the member's process.
     pub boot_id: u64,
     /// Whether the member is suspected of having failed.
@@ -107,8 +113,10 @@ impl Members {
 
     /// Creates a view that contains only the local node.
     #[must_use]
-    pub fn new(me: NodeId, address: SocketAddr, boot_id: u64, now: UptimeMs) -> Members {
-        let own = Member { node_id: me.clone(), address, boot_id, status: Status::Healthy, since: now };
+    pub fn new(identity: &Identity, now: UptimeMs) -> Members {
+        let (zone, Identity { node_id: me, address, boot_id, .. }) =
+            (identity.effective_zone(), identity.clone());
+        let own = Member { node_id: me.clone(), address, zone, boot_id, status: Status::Healthy, since: now };
         Members { members: BTreeMap::from([(me.clone(), own)]), leaving: BTreeMap::new(), me }
     }
 
@@ -227,6 +235,7 @@ impl Members {
         let fresh = Member {
             node_id: seen.node_id.clone(),
             address: seen.address,
+            zone: seen.zone,
             boot_id: seen.boot_id,
             status,
             since: now,

@@ -1,70 +1,42 @@
-//! The read and write buffers of a connection. Frames are sent as plaintext or, on an encrypted link, in
-//! encrypted records.
+//! The read and write buffers of a connection.
 //!
-//! In this module, a *record* is a unit of encryption, as in TLS. It consists of the ciphertext length (u32,
-//! little-endian), the ciphertext and an authentication tag. To amortize the cost of encryption, frames that
-//! are written together share a record until it reaches [`RECORD_BYTES`]. Frames are encrypted, decrypted and
-//! parsed in place.
-//!
-//! Invariant: a frame never spans records, and no frame is decoded before its whole record has been
-//! authenticated.
-
-#[cfg(test)]
-mod tests;
+//! An encrypted link carries the same stream of frames as any other, cut into Noise messages without regard to
+//! frame boundaries. Invariant: no byte is decoded before it has been authenticated.
 
 use std::io;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use shoal_security::{Decryptor, Encryptor, TAG_BYTES};
+use shoal_security::{Decryptor, Encryptor};
 use shoal_types::UptimeMs;
 use shoal_types::wire::Values;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
-use super::frame::{self, Frame, FrameError, HEADER_BYTES, Tag};
+use super::config::BULK_BYTES;
+use super::frame::{self, Frame, FrameError, Tag};
 use super::transit::Transit;
 
-/// Size of the length prefix of an encrypted record.
-const LENGTH_BYTES: usize = 4;
-/// Once an encrypted record reaches this size, no more frames are added to it. The limit exists because the
-/// receiver must buffer a whole record before decrypting it.
-const RECORD_BYTES: usize = 64 << 10;
-
 /// A queue of frames waiting to be written. Large values are queued by reference instead of being copied.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Outbox {
-    /// The queued large frames, in order. A frame is large if its values add up to more than `RECORD_BYTES`.
+    /// The queued large frames, in order. A frame is large if its values add up to more than `BULK_BYTES`.
     large: Vec<LargeFrame>,
     large_bytes: usize,
     /// The small frames that were queued after the last frame in `large`.
-    rest: Records,
-    is_encrypted: bool,
+    rest: BytesMut,
 }
 
 #[derive(Debug)]
 struct LargeFrame {
     /// Holds the preceding small frames, followed by this frame. This frame's values are kept in `values`.
-    records: Records,
+    bytes: BytesMut,
     values: Values,
 }
 
-/// A buffer of encoded frames. On an encrypted link, the frames are grouped into TLS-style records.
-#[derive(Debug, Default)]
-struct Records {
-    bytes: BytesMut,
-    /// The offset in `bytes` of the unfinished record, if there is one. New frames are appended to this
-    /// record.
-    open_record: Option<usize>,
-}
-
 impl Outbox {
-    pub(super) fn new(is_encrypted: bool) -> Outbox {
-        Outbox { large: Vec::new(), large_bytes: 0, rest: Records::default(), is_encrypted }
-    }
-
     pub(super) fn len(&self) -> usize {
-        self.large_bytes + self.rest.bytes.len()
+        self.large_bytes + self.rest.len()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -80,28 +52,13 @@ impl Outbox {
         now: UptimeMs,
         bytes_max: usize,
     ) -> bool {
-        let Records { bytes, open_record } = &mut self.rest;
-        let start = bytes.len();
-        if self.is_encrypted && open_record.is_none() {
-            *open_record = Some(start);
-            bytes.put_bytes(0, LENGTH_BYTES);
-        }
-        let values = frame::encode(bytes, tag, message, now, bytes_max);
-        let value_bytes: usize = values.iter().flatten().map(Bytes::len).sum();
-        let record_bytes = bytes.len() - open_record.unwrap_or(start) + value_bytes;
-        let Some(values) = values.filter(|_| u32::try_from(record_bytes).is_ok()) else {
-            bytes.truncate(start);
-            *open_record = open_record.filter(|record| *record < start);
-            return false;
-        };
-        if value_bytes > RECORD_BYTES {
-            self.large_bytes += bytes.len() + value_bytes;
-            self.large.push(LargeFrame { records: std::mem::take(&mut self.rest), values });
-            return true;
-        }
-        values.iter().for_each(|value| bytes.put_slice(value));
-        if record_bytes >= RECORD_BYTES {
-            self.rest.finish();
+        let Some(values) = frame::encode(&mut self.rest, tag, message, now, bytes_max) else { return false };
+        let value_bytes: usize = values.iter().map(Bytes::len).sum();
+        if value_bytes > BULK_BYTES {
+            self.large_bytes += self.rest.len() + value_bytes;
+            self.large.push(LargeFrame { bytes: std::mem::take(&mut self.rest), values });
+        } else {
+            values.iter().for_each(|value| self.rest.put_slice(value));
         }
         true
     }
@@ -115,33 +72,22 @@ impl Outbox {
         stream: &mut (impl AsyncWrite + Unpin),
         mut encryptor: Option<&mut Encryptor>,
     ) -> io::Result<()> {
-        for LargeFrame { mut records, values } in self.large.drain(..) {
-            if let Some(encryptor) = encryptor.as_deref_mut() {
-                records.bytes.reserve(values.iter().map(Bytes::len).sum::<usize>() + TAG_BYTES);
-                values.iter().for_each(|value| records.bytes.put_slice(value));
-                drop(values);
-                stream.write_all(records.encrypt(encryptor)?).await?;
-                continue;
-            }
+        for LargeFrame { mut bytes, values } in self.large.drain(..) {
             // Coalesce small values into one write.
-            let mut bytes = records.bytes;
             for value in values {
-                if bytes.len() + value.len() > RECORD_BYTES {
-                    stream.write_all(&bytes).await?;
+                if bytes.len() + value.len() > BULK_BYTES {
+                    write(stream, encryptor.as_deref_mut(), &bytes).await?;
                     bytes.clear();
                 }
-                if value.len() > RECORD_BYTES {
-                    stream.write_all(&value).await?;
+                if value.len() > BULK_BYTES {
+                    write(stream, encryptor.as_deref_mut(), &value).await?;
                 } else {
                     bytes.put_slice(&value);
                 }
             }
-            stream.write_all(&bytes).await?;
+            write(stream, encryptor.as_deref_mut(), &bytes).await?;
         }
-        if let Some(encryptor) = encryptor {
-            self.rest.encrypt(encryptor)?;
-        }
-        stream.write_all(&self.rest.bytes).await?;
+        write(stream, encryptor, &self.rest).await?;
         // Flush explicitly, because a TLS stream buffers writes.
         stream.flush().await
     }
@@ -150,43 +96,30 @@ impl Outbox {
     pub(super) fn clear(&mut self) {
         self.large.clear();
         self.large_bytes = 0;
-        self.rest.open_record = None;
-        self.rest.bytes.clear();
-        if self.rest.bytes.capacity() > 1 << 20 {
-            self.rest.bytes = BytesMut::with_capacity(16 << 10);
+        self.rest.clear();
+        if self.rest.capacity() > 1 << 20 {
+            self.rest = BytesMut::with_capacity(16 << 10);
         }
     }
 }
 
-impl Records {
-    /// Finishes the open record: fills in its length prefix and reserves space for its authentication tag.
-    fn finish(&mut self) {
-        if let Some(start) = self.open_record.take() {
-            let length = (self.bytes.len() - start - LENGTH_BYTES) as u32;
-            self.bytes[start..][..LENGTH_BYTES].copy_from_slice(&length.to_le_bytes());
-            self.bytes.put_bytes(0, TAG_BYTES);
-        }
+async fn write(
+    stream: &mut (impl AsyncWrite + Unpin),
+    encryptor: Option<&mut Encryptor>,
+    bytes: &[u8],
+) -> io::Result<()> {
+    let Some(encryptor) = encryptor else { return stream.write_all(bytes).await };
+    for plaintext in bytes.chunks(Encryptor::PLAINTEXT_BYTES_MAX) {
+        stream.write_all(encryptor.encrypt(plaintext).map_err(io::Error::other)?).await?;
     }
-
-    /// Encrypts all records in place.
-    fn encrypt(&mut self, encryptor: &mut Encryptor) -> io::Result<&[u8]> {
-        self.finish();
-        let mut rest = &mut self.bytes[..];
-        while let Some((length, tail)) = rest.split_first_chunk_mut::<LENGTH_BYTES>() {
-            let (record, tail) = tail.split_at_mut(u32::from_le_bytes(*length) as usize);
-            let (tag, tail) = tail.split_at_mut(TAG_BYTES);
-            tag.copy_from_slice(&encryptor.encrypt(*length, record).map_err(io::Error::other)?);
-            rest = tail;
-        }
-        Ok(&self.bytes)
-    }
+    Ok(())
 }
 
 /// Decodes frames from received bytes.
 pub(super) struct Inbox {
     decryptor: Option<Decryptor>,
-    /// The number of bytes at the front of the read buffer that are decrypted but not yet decoded.
-    decrypted_bytes: usize,
+    /// Bytes that are decrypted but not yet decoded.
+    plaintext: BytesMut,
     bytes_max: usize,
     transit: Transit,
 }
@@ -194,7 +127,12 @@ pub(super) struct Inbox {
 impl Inbox {
     /// Creates an inbox that accepts frames of up to `bytes_max` bytes.
     pub(super) fn new(decryptor: Option<Decryptor>, bytes_max: usize) -> Inbox {
-        Inbox { decryptor, decrypted_bytes: 0, bytes_max, transit: Transit::default() }
+        Inbox { decryptor, plaintext: BytesMut::new(), bytes_max, transit: Transit::default() }
+    }
+
+    /// Returns whether a part of a frame has been received, here or in `buffer`.
+    pub(super) fn is_mid_frame(&self, buffer: &[u8]) -> bool {
+        !buffer.is_empty() || !self.plaintext.is_empty()
     }
 
     /// Removes and decodes the first frame in `buffer`. If the frame is incomplete, reserves space for the
@@ -205,40 +143,54 @@ impl Inbox {
         now: UptimeMs,
     ) -> Result<Option<Frame<T>>, FrameError> {
         self.transit.now = now;
-        if self.decryptor.is_none() {
+        let Some(decryptor) = &mut self.decryptor else {
             return frame::decode(buffer, self.bytes_max, &mut self.transit);
-        }
-        if self.decrypted_bytes == 0 && !self.decrypt(buffer)? {
-            return Ok(None);
-        }
-        let frame = frame::take(buffer, self.decrypted_bytes, self.bytes_max, &mut self.transit);
-        let Ok(Some(Frame { bytes, .. })) = &frame else { return frame.and(Err(FrameError::Truncated)) };
-        self.decrypted_bytes -= bytes;
-        if self.decrypted_bytes == 0 {
-            buffer.advance(TAG_BYTES);
-        }
-        frame
-    }
-
-    /// Decrypts the first record in place and strips its length prefix. Returns false if the record is
-    /// incomplete.
-    fn decrypt(&mut self, buffer: &mut BytesMut) -> Result<bool, FrameError> {
-        let (Some(decryptor), Some(length)) = (&mut self.decryptor, buffer.first_chunk().copied()) else {
-            return Ok(false);
         };
-        let (bytes, max) =
-            (u32::from_le_bytes(length) as usize, RECORD_BYTES + HEADER_BYTES + self.bytes_max);
-        if bytes > max {
-            return Err(FrameError::TooLarge { bytes, max });
+        loop {
+            let frame = frame::decode(&mut self.plaintext, self.bytes_max, &mut self.transit)?;
+            if frame.is_some() || !decryptor.decrypt(buffer, &mut self.plaintext)? {
+                return Ok(frame);
+            }
         }
-        let record = LENGTH_BYTES..LENGTH_BYTES + bytes + TAG_BYTES;
-        if buffer.len() < record.end {
-            frame::reserve(buffer, record.end);
-            return Ok(false);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use serde::Deserialize;
+
+    use super::*;
+    use crate::fuzz::ciphers;
+
+    #[derive(Serialize, Deserialize)]
+    struct Message(#[serde(with = "shoal_types::wire::value")] Bytes);
+
+    const NOW: UptimeMs = UptimeMs(1);
+    const BYTES_MAX: usize = 1 << 20;
+
+    #[test]
+    fn encrypted_frames_round_trip_with_any_fragmentation() {
+        let values =
+            [1, 0, 3 * BULK_BYTES, 2, BULK_BYTES, BULK_BYTES, 3].map(|bytes| Bytes::from(vec![7; bytes]));
+        let oversized = Message(vec![7; BYTES_MAX].into());
+        for step in [1, 1000, BYTES_MAX] {
+            let ((mut encryptor, decryptor), mut outbox, mut sent) =
+                (ciphers(), Outbox::default(), Vec::new());
+            for value in &values {
+                assert!(outbox.push(Tag::for_reply(1), &Message(value.clone()), NOW, BYTES_MAX));
+                assert!(!outbox.push(Tag::for_reply(2), &oversized, NOW, BYTES_MAX));
+            }
+            outbox.write_to(&mut sent, Some(&mut encryptor)).now_or_never().unwrap().unwrap();
+            let (mut inbox, mut buffer) = (Inbox::new(Some(decryptor), BYTES_MAX), BytesMut::new());
+            let mut received = Vec::new();
+            for bytes in sent.chunks(step) {
+                buffer.extend_from_slice(bytes);
+                while let Some(frame) = inbox.next::<Message>(&mut buffer, NOW).unwrap() {
+                    received.push(frame.message.0);
+                }
+            }
+            assert!(received == values && !inbox.is_mid_frame(&buffer), "{step} bytes at a time");
         }
-        decryptor.decrypt(length, &mut buffer[record])?;
-        buffer.advance(LENGTH_BYTES);
-        self.decrypted_bytes = bytes;
-        Ok(true)
     }
 }

@@ -6,24 +6,19 @@ use std::time::Duration;
 use shoal_ring::RingSettings;
 use shoal_runtime::{NodeClock, Threads};
 use shoal_security::{SharedKeyring, Tls};
+use shoal_types::Protocols;
 use tokio::sync::watch;
 
 use super::identity::{Nonces, PeerIdentity};
 use super::message::Lane;
-use super::protocols::Protocols;
 
-/// The protocol name in the `Upgrade` header. Two nodes can connect only if they use the same name, so
-/// changing it breaks rolling upgrades. For a backward-compatible change, add a version to [`Protocols`]
-/// instead.
-pub const PROTOCOL: &str = "shoal-link/13";
-/// The prefix shared by all versions of the protocol name.
-pub const PROTOCOL_FAMILY: &str = "shoal-link/";
+/// The protocol name in the `Upgrade` header.
+pub const PROTOCOL: &str = "shoal-link";
 /// The path of the upgrade request.
 pub const PATH: &str = "/internal/link";
 /// The header that carries the cluster name. It prevents links between nodes of different clusters.
 pub const CLUSTER_HEADER: &str = "shoal-cluster";
-/// The header that carries the connecting node's `RingSettings` (replication factor and ring algorithm
-/// version).
+/// The header that carries the connecting node's `RingSettings` (the replication factor).
 ///
 /// If the receiving node has different settings, it rejects the link. Its response reuses this header to
 /// report its own state: [`RING_MEMBER`] or `joining`.
@@ -73,7 +68,7 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct LinkConfig {
     /// The cluster name. Both ends of a link must use the same name.
     pub cluster: String,
-    /// This node's replication factor and ring algorithm version. They must match on both ends of a link.
+    /// This node's replication factor. It must match on both ends of a link.
     pub ring: RingSettings,
     /// The identity that this process presents to peers in the handshake.
     pub me: PeerIdentity,

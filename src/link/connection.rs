@@ -49,8 +49,8 @@ pub(super) struct Connection<M: Message> {
     liveness: Arc<Liveness>,
     sent_bytes_max: usize,
     clock: NodeClock,
-    /// The negotiated protocol version; see [`Protocols`](super::protocols::Protocols).
-    protocol: u16,
+    /// The negotiated protocol version; see [`Protocols`](shoal_types::Protocols).
+    protocol: u8,
     /// The channel that receives the reply to the most recent liveness probe.
     probe: Mutex<Option<oneshot::Receiver<M::Reply>>>,
 }
@@ -73,7 +73,7 @@ impl<M: Message> Connection<M> {
         let sent_bytes_max = if lane == Lane::Requests { BULK_BYTES } else { upgraded.peer_frame_bytes_max };
         let Upgraded { stream, buffered, session, authenticated, ciphers, protocol, .. } = upgraded;
         let (encryptor, decryptor) = ciphers.unzip();
-        let out = Outbox::new(encryptor.is_some());
+        let out = Outbox::default();
         let connection = Arc::new(Connection {
             address,
             lane,

@@ -15,7 +15,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use shoal_security::CipherError;
+use shoal_security::NoiseError;
 use shoal_telemetry::TraceContext;
 use shoal_types::UptimeMs;
 use shoal_types::wire::{self, Values};
@@ -50,10 +50,8 @@ pub enum FrameError {
     Head(#[from] bincode::error::DecodeError),
     #[error("frame has {0} trailing bytes")]
     Trailing(usize),
-    #[error("frame extends past the end of the encrypted record that contains it")]
-    Truncated,
     #[error("{0}")]
-    Decryption(#[from] CipherError),
+    Decryption(#[from] NoiseError),
 }
 
 /// The flag bit that marks a frame as carrying a trace context. It is stored in the same header field as the
@@ -82,8 +80,6 @@ pub(super) struct Frame<T> {
     pub(super) message: T,
     /// How much longer the frame took to arrive than the fastest frame on the connection; see [`Transit`].
     pub(super) delay_ms: u32,
-    /// The size of the whole frame.
-    pub(super) bytes: usize,
 }
 
 /// Returns two sizes: that of the encoded `message` without its byte strings (such as cached values), and
@@ -145,33 +141,7 @@ pub(super) fn decode<T: DeserializeOwned>(
     bytes_max: usize,
     transit: &mut Transit,
 ) -> Result<Option<Frame<T>>, FrameError> {
-    let frame = take(buffer, buffer.len(), bytes_max, transit);
-    if let Ok(None) = frame
-        && let Some(mut header) = buffer.get(..HEADER_BYTES)
-    {
-        let bytes = header.get_u32_le() as usize;
-        reserve(buffer, HEADER_BYTES + bytes);
-    }
-    frame
-}
-
-/// Grows `buffer` to hold a frame of `bytes` bytes. A peer could forge the frame length to trigger a large
-/// allocation, so the full size is reserved only after [`TRUST_LENGTH_AFTER_BYTES`] bytes have arrived.
-pub(super) fn reserve(buffer: &mut BytesMut, bytes: usize) {
-    let missing = bytes - buffer.len();
-    let is_length_trusted = buffer.len() >= TRUST_LENGTH_AFTER_BYTES;
-    buffer.reserve(if is_length_trusted { missing } else { missing.min(2 * TRUST_LENGTH_AFTER_BYTES) });
-}
-
-/// Removes the first frame from `buffer` and decodes it. Looks only at the first `length` bytes, and returns
-/// `None` if the frame is incomplete.
-pub(super) fn take<T: DeserializeOwned>(
-    buffer: &mut BytesMut,
-    length: usize,
-    bytes_max: usize,
-    transit: &mut Transit,
-) -> Result<Option<Frame<T>>, FrameError> {
-    let Some((mut header, payload)) = buffer[..length].split_at_checked(HEADER_BYTES) else {
+    let Some((mut header, payload)) = buffer.split_at_checked(HEADER_BYTES) else {
         return Ok(None);
     };
     let bytes = header.get_u32_le() as usize;
@@ -187,7 +157,10 @@ pub(super) fn take<T: DeserializeOwned>(
     if head_end > bytes {
         return Err(FrameError::HeadLongerThanFrame { head: head_end, bytes });
     }
-    let Some(frame) = payload.get(..bytes) else { return Ok(None) };
+    let Some(frame) = payload.get(..bytes) else {
+        reserve(buffer, HEADER_BYTES + bytes);
+        return Ok(None);
+    };
     let trace = frame[..trace_bytes].first_chunk().copied().map(TraceContext);
     let delay_ms = transit.delay_ms(sent_ms);
     let sent_at = transit.now - u64::from(delay_ms);
@@ -204,7 +177,15 @@ pub(super) fn take<T: DeserializeOwned>(
         *buffer = BytesMut::from(&buffer[..]);
         decode_head(&frame[trace_bytes..head_end], Some(frame.slice(head_end..)), sent_at)?
     };
-    Ok(Some(Frame { tag: Tag { id, deadline_ms, trace }, message, delay_ms, bytes: frame_bytes }))
+    Ok(Some(Frame { tag: Tag { id, deadline_ms, trace }, message, delay_ms }))
+}
+
+/// Grows `buffer` to hold a frame of `bytes` bytes. A peer could forge the frame length to trigger a large
+/// allocation, so the full size is reserved only after [`TRUST_LENGTH_AFTER_BYTES`] bytes have arrived.
+fn reserve(buffer: &mut BytesMut, bytes: usize) {
+    let missing = bytes - buffer.len();
+    let is_length_trusted = buffer.len() >= TRUST_LENGTH_AFTER_BYTES;
+    buffer.reserve(if is_length_trusted { missing } else { missing.min(2 * TRUST_LENGTH_AFTER_BYTES) });
 }
 
 /// Encodes a message without a frame header. Returns the bincode data (the head) and the byte strings that

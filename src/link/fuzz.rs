@@ -9,25 +9,23 @@ use rand::rngs::StdRng;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shoal_runtime::NodeClock;
-use shoal_security::{Handshake, HandshakeParams, Keyring, LinkRole, Secret};
-use shoal_types::{NodeId, UptimeMs};
+use shoal_security::{Decryptor, Encryptor, Handshake, Keyring, Secret};
+use shoal_types::{NodeId, Protocols, UptimeMs};
 
 use super::buffers::Inbox;
 use super::config::LinkConfig;
 use super::frame::{self, Tag, round_trip};
 use super::handshake::respond;
 use super::identity::{self, PeerIdentity};
-use super::message::Lane;
-use super::protocols::Protocols;
 use super::transit::Transit;
 use super::upgrade::header;
 
 const BYTES_MAX: usize = 1 << 16;
 
-/// Parses `bytes` as plaintext frames, as encrypted records and as the headers of an upgrade request.
+/// Parses `bytes` as plaintext frames, as Noise messages and as the headers of an upgrade request.
 pub fn link(bytes: &[u8]) {
     frames::<String>(bytes).for_each(drop);
-    encrypted_record(bytes);
+    noise_message(bytes);
     handshake(&String::from_utf8_lossy(bytes));
 }
 
@@ -58,20 +56,20 @@ pub fn frame(message: &(impl Serialize + DeserializeOwned)) -> Vec<u8> {
     frame.to_vec()
 }
 
-/// Checks that arbitrary bytes are never accepted as an encrypted record.
-fn encrypted_record(bytes: &[u8]) {
+/// Returns the two ends of one direction of a new link.
+pub(super) fn ciphers() -> (Encryptor, Decryptor) {
     let keyring = Keyring::parse(&Secret::generate(&mut StdRng::seed_from_u64(4)).to_text())
         .expect("generated secret should parse");
-    let terms = HandshakeParams {
-        cluster: "fuzz",
-        purpose: "",
-        initiator: "",
-        target: "",
-        responder: "",
-        nonces: [&[1; 32], &[2; 32]],
-        channel: None,
-    };
-    let (_, decryptor) = Handshake::new(keyring.first(), terms).ciphers(LinkRole::Initiator);
+    let (handshake, first) = Handshake::initiate(keyring.first(), b"");
+    let (second, (_, decryptor)) =
+        Handshake::respond(keyring.first(), b"", &first, b"").expect("request should be valid");
+    let (_, (encryptor, _)) = handshake.finish(&second).expect("response should be valid");
+    (encryptor, decryptor)
+}
+
+/// Checks that arbitrary bytes are never accepted as a Noise message.
+fn noise_message(bytes: &[u8]) {
+    let (_, decryptor) = ciphers();
     let mut inbox = Inbox::new(Some(decryptor), BYTES_MAX);
     assert!(!matches!(inbox.next::<String>(&mut BytesMut::from(bytes), UptimeMs::default()), Ok(Some(_))));
 }
@@ -95,17 +93,17 @@ fn handshake(head: &str) {
         keyring: None,
         nonces: Arc::default(),
         tls: None,
-        protocols: Protocols::SUPPORTED,
+        protocols: Protocols::supported(),
         value_bytes_max: 1 << 20,
         clock: NodeClock::system(),
         seed: 1,
         threads: shoal_runtime::Threads::default(),
     };
-    let _ = respond(&config, Lane::Requests, None, |name| header(head, name));
+    let _ = respond(&config, None, |name| header(head, name));
 }
 
 /// Returns seed inputs for the fuzzer to mutate.
 pub fn corpus() -> Vec<Vec<u8>> {
-    let upgrade = b"GET /internal/link HTTP/1.1\r\nshoal-cluster: fuzz\r\nshoal-key: 00ff00ff\r\n\r\n";
+    let upgrade = b"GET /internal/link HTTP/1.1\r\nshoal-cluster: fuzz\r\nshoal-protocols: 1\r\nshoal-key: 00ff00ff\r\n\r\n";
     vec![frame(&"message".to_string()), upgrade.to_vec()]
 }

@@ -1,10 +1,10 @@
-//! The link handshake, in which both ends authenticate with the cluster secret.
+//! The link handshake. It travels in the HTTP upgrade, so it adds no round trip.
 //!
-//! 1. The connecting node (the initiator) sends an HTTP upgrade request. The request carries the secret's ID,
-//!    the initiator's identity, a nonce, and which node the initiator expects to reach.
-//! 2. The other node (the responder) replies with its identity, nonce and signature.
-//! 3. The initiator sends its signature as the first bytes on the upgraded connection, so the handshake adds
-//!    no round trip.
+//! 1. The connecting node (the initiator) sends its identity, its protocol versions, and which node it expects to
+//!    reach. With a cluster secret, it adds the secret's ID and the first Noise message; see [`Handshake`].
+//! 2. The other node (the responder) replies with the chosen version and the second Noise message, which carries
+//!    its identity.
+//! 3. The initiator sends an empty transport message, which proves that its request was not a replay.
 //!
 //! Frames are then encrypted, unless the link already uses TLS. Invariant: no frame from a peer is decoded
 //! before the peer has authenticated.
@@ -12,32 +12,43 @@
 use std::io;
 use std::time::Duration;
 
-use bytes::{Buf, BytesMut};
-use shoal_runtime::random_bytes;
-use shoal_security::{
-    Decryptor, Encryptor, Handshake, HandshakeParams, Hash, KeyId, LinkRole, decode_hash, encode_hash,
-};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use bytes::BytesMut;
+use shoal_security::{Decryptor, Encryptor, Handshake, Hash, KeyId, NoiseError, decode_hash, encode_hash};
+use shoal_types::ProtocolError;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::timeout;
 
-use super::config::{CLUSTER_HEADER, LinkConfig, PROTOCOL, RING_HEADER};
+use super::config::{CLUSTER_HEADER, FRAME_HEADER, LinkConfig, PATH, PROTOCOL, RING_HEADER};
 use super::identity::{self, OwnNonce, PeerIdentity, Target};
 use super::message::ConnectionKind;
-use super::protocols::{NoCommonProtocol, Protocols};
 
+/// The header with the initiator's protocol versions in the request, and the chosen version in the response.
+const PROTOCOLS_HEADER: &str = "shoal-protocols";
 /// The request header that carries the secret's ID.
 const KEY_HEADER: &str = "shoal-key";
-/// The header that carries the sender's identity, in both the request and the response.
-pub(super) const FROM_HEADER: &str = "shoal-from";
+/// The request header that carries the initiator's identity.
+const FROM_HEADER: &str = "shoal-from";
 /// The request header that identifies the target node.
 const TO_HEADER: &str = "shoal-to";
-/// The header that carries the sender's nonce, in both the request and the response.
+/// The request header by which a node recognizes its own request.
 const NONCE_HEADER: &str = "shoal-nonce";
-/// The response header that carries the signature.
-const SIGNATURE_HEADER: &str = "shoal-proof";
-const SIGNATURE_BYTES: usize = size_of::<Hash>();
-/// How long the responder waits for the initiator's signature.
-const SIGNATURE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The header that carries a Noise handshake message, in both the request and the response.
+const NOISE_HEADER: &str = "shoal-noise";
+/// The request headers that the handshake authenticates.
+const PROLOGUE_HEADERS: [&str; 8] = [
+    CLUSTER_HEADER,
+    RING_HEADER,
+    FRAME_HEADER,
+    PROTOCOLS_HEADER,
+    ConnectionKind::HEADER,
+    FROM_HEADER,
+    TO_HEADER,
+    NONCE_HEADER,
+];
+/// How long the responder waits for the initiator's first transport message.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The encryptor and decryptor for a link's frames. `None` if the link uses TLS or the cluster has no secret.
 pub type Ciphers = Option<(Encryptor, Decryptor)>;
@@ -62,13 +73,18 @@ pub enum LinkRejection {
     },
     /// The two nodes have no protocol version in common.
     #[error("{0}")]
-    Protocols(#[from] NoCommonProtocol),
+    Protocols(#[from] ProtocolError),
     /// The initiator has no secret.
     #[error("cluster secret required, but the connecting node has none")]
     NoSecret,
     /// The initiator uses a secret that this node does not have.
     #[error("the connecting node uses an unknown cluster secret (key ID {0})")]
     UnknownSecret(KeyId),
+    /// The Noise message is invalid.
+    #[error(
+        "link handshake failed: the request was not made with the cluster secret, or was modified or relayed"
+    )]
+    Unauthenticated,
     /// The initiator has a secret, but this node has none.
     #[error("the connecting node has a cluster secret, but this node has none")]
     UnexpectedSecret,
@@ -90,58 +106,57 @@ pub enum LinkRejection {
 
 /// The initiator's handshake state, kept from the request until the response.
 pub(super) struct Initiator<'a> {
-    key: KeyId,
-    nonce: OwnNonce,
+    config: &'a LinkConfig,
     target: Target<'a>,
+    nonce: OwnNonce,
+    /// `None` if the cluster has no secret.
+    handshake: Option<(KeyId, Handshake)>,
+    has_tls: bool,
 }
 
-/// The initiator's handshake state in a cluster without a secret. It holds only a nonce, which lets the node
-/// recognize its own request if it connects to itself.
-pub(super) struct PlainInitiator(OwnNonce);
-
-impl PlainInitiator {
-    pub(super) fn new(config: &LinkConfig) -> PlainInitiator {
-        PlainInitiator(OwnNonce::new(&config.nonces))
-    }
-
-    /// Returns the headers for the upgrade request.
-    pub(super) fn headers(&self, config: &LinkConfig) -> String {
-        format!("{FROM_HEADER}: {}\r\n{NONCE_HEADER}: {}\r\n", config.me, encode_hash(self.0.as_hash()))
-    }
-
-    /// Returns `true` if this node received its own upgrade request.
-    pub(super) fn looped_back(&self) -> bool {
-        self.0.looped_back()
-    }
-}
-
-/// The result of successfully authenticating the responder.
-pub(super) struct Authenticated {
-    /// The ID of the secret used for authentication.
-    pub(super) key: KeyId,
-    /// The responder's identity.
-    pub(super) peer: PeerIdentity,
-    /// See [`Ciphers`].
+/// The initiator's result of a handshake.
+#[derive(Default)]
+pub(super) struct Established {
+    pub(super) protocol: u8,
+    /// The ID of the secret and the responder's identity, if the cluster has a secret.
+    pub(super) authenticated: Option<(KeyId, PeerIdentity)>,
     pub(super) ciphers: Ciphers,
-    /// The signature that the initiator must send next.
-    pub(super) signature: Hash,
+    /// The bytes that the initiator must send before its first frame.
+    pub(super) confirmation: Vec<u8>,
 }
 
 impl<'a> Initiator<'a> {
-    /// Starts a handshake. Returns `None` if the cluster has no secret.
-    pub(super) fn new(config: &LinkConfig, target: Target<'a>) -> Option<Initiator<'a>> {
-        let key = config.keyring.as_ref()?.borrow().first().id;
-        Some(Initiator { key, nonce: OwnNonce::new(&config.nonces), target })
-    }
-
-    /// Returns the headers for the upgrade request.
-    pub(super) fn headers(&self, config: &LinkConfig) -> String {
-        let Initiator { key, nonce, target } = self;
-        format!(
-            "{KEY_HEADER}: {key}\r\n{FROM_HEADER}: {}\r\n{TO_HEADER}: {target}\r\n{NONCE_HEADER}: {}\r\n",
-            config.me,
-            encode_hash(nonce.as_hash())
-        )
+    /// Starts a handshake, and returns its HTTP request. `channel` is the TLS channel binding, if any.
+    pub(super) fn new(
+        config: &'a LinkConfig,
+        target: Target<'a>,
+        kind: ConnectionKind,
+        channel: Option<&Hash>,
+    ) -> (Initiator<'a>, String) {
+        let nonce = OwnNonce::new(&config.nonces);
+        let mut headers = vec![
+            ("host", target.address.to_string()),
+            ("connection", "upgrade".into()),
+            ("upgrade", PROTOCOL.into()),
+            (CLUSTER_HEADER, config.cluster.clone()),
+            (RING_HEADER, config.ring.to_string()),
+            (FRAME_HEADER, config.frame_bytes_max().to_string()),
+            (PROTOCOLS_HEADER, config.protocols.to_string()),
+            (ConnectionKind::HEADER, kind.as_str().into()),
+            (FROM_HEADER, config.me.to_string()),
+            (TO_HEADER, target.to_string()),
+            (NONCE_HEADER, encode_hash(nonce.as_hash())),
+        ];
+        let keyring = config.keyring.as_ref().map(|keyring| keyring.borrow().clone());
+        let handshake = keyring.as_ref().map(|keyring| keyring.first()).map(|keys| {
+            let header = |name: &str| headers.iter().find(|header| header.0 == name).map(|header| &*header.1);
+            let (handshake, first) = Handshake::initiate(keys, &prologue(header, channel));
+            headers.extend([(KEY_HEADER, keys.id.to_string()), (NOISE_HEADER, BASE64.encode(first))]);
+            (keys.id, handshake)
+        });
+        let headers: String = headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+        let initiator = Initiator { config, target, nonce, handshake, has_tls: channel.is_some() };
+        (initiator, format!("GET {PATH} HTTP/1.1\r\n{headers}\r\n"))
     }
 
     /// Returns `true` if this node received its own upgrade request.
@@ -149,86 +164,64 @@ impl<'a> Initiator<'a> {
         self.nonce.looped_back()
     }
 
-    /// Verifies the response's signature and checks that the responder is the target node. `channel` is the
-    /// TLS channel binding, if the link uses TLS.
+    /// Reads the headers of the response. With a cluster secret, checks that the responder is the target node.
     ///
     /// # Errors
-    /// See [`ResponderAuthError`].
-    pub(super) fn verify<'h>(
-        &self,
-        config: &LinkConfig,
-        kind: impl Into<ConnectionKind>,
-        channel: Option<&Hash>,
+    /// See [`ResponderError`].
+    pub(super) fn finish<'h>(
+        self,
         header: impl Fn(&str) -> Option<&'h str>,
-    ) -> Result<Authenticated, ResponderAuthError> {
-        let field = |name| header(name).and_then(decode_hash);
-        let (responder_nonce, signature) =
-            field(NONCE_HEADER).zip(field(SIGNATURE_HEADER)).ok_or(ResponderAuthError::MissingSignature)?;
-        let responder = header(FROM_HEADER).unwrap_or_default();
-        let keyring = config.keyring.as_ref().map(|keyring| keyring.borrow().clone());
-        let keys = keyring.as_deref().and_then(|keyring| keyring.get(self.key));
-        let keys = keys.ok_or(ResponderAuthError::SecretRemoved)?;
-        let terms = HandshakeParams {
-            cluster: &config.cluster,
-            purpose: &purpose(kind.into(), &config.protocols.to_string(), header(Protocols::HEADER)),
-            initiator: &config.me.to_string(),
-            target: &self.target.to_string(),
-            responder,
-            nonces: [self.nonce.as_hash(), &responder_nonce],
-            channel,
+    ) -> Result<Established, ResponderError> {
+        let Initiator { config, target, handshake, has_tls, .. } = self;
+        let protocol = config.protocols.negotiate(header(PROTOCOLS_HEADER).unwrap_or_default().parse()?)?;
+        let Some((key, handshake)) = handshake else {
+            return Ok(Established { protocol, ..Established::default() });
         };
-        let handshake = Handshake::new(keys, terms);
-        if !handshake.verify(LinkRole::Responder, &signature) {
-            return Err(ResponderAuthError::InvalidSignature);
+        if config.keyring.as_ref().is_none_or(|keyring| keyring.borrow().get(key).is_none()) {
+            return Err(ResponderError::SecretRemoved);
         }
-        let peer = PeerIdentity::parse(responder).ok_or(ResponderAuthError::MissingIdentity)?;
-        if peer == config.me || responder_nonce == *self.nonce.as_hash() {
-            return Err(ResponderAuthError::SelfConnection);
+        let (payload, (mut encryptor, decryptor)) = handshake.finish(&noise_message(header))?;
+        let identity = payload.strip_prefix(&[protocol]).and_then(|text| str::from_utf8(text).ok());
+        let peer = identity.and_then(PeerIdentity::parse).ok_or(NoiseError)?;
+        if peer == config.me || !peer.matches_target(target) {
+            return Err(ResponderError::WrongPeer { peer, target: target.to_string() });
         }
-        if !peer.matches_target(self.target) {
-            return Err(ResponderAuthError::WrongPeer { peer, target: self.target.to_string() });
-        }
-        let ciphers = channel.is_none().then(|| handshake.ciphers(LinkRole::Initiator));
-        Ok(Authenticated {
-            key: self.key,
-            peer,
-            ciphers,
-            signature: handshake.signature(LinkRole::Initiator),
-        })
+        let confirmation = encryptor.encrypt(&[])?.to_vec();
+        let ciphers = (!has_tls).then_some((encryptor, decryptor));
+        Ok(Established { protocol, authenticated: Some((key, peer)), ciphers, confirmation })
     }
 }
 
-/// The reason the responder could not be authenticated as the target node.
+/// The reason the initiator rejects a response.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ResponderAuthError {
-    #[error("peer did not authenticate with the cluster secret: handshake signature is missing")]
-    MissingSignature,
+pub(super) enum ResponderError {
+    #[error("{0}")]
+    Protocols(#[from] ProtocolError),
     #[error("cluster secret was removed during the handshake")]
     SecretRemoved,
-    #[error("invalid handshake signature: cluster secret mismatch")]
-    InvalidSignature,
-    #[error("peer did not identify itself")]
-    MissingIdentity,
-    #[error("this node connected to itself")]
-    SelfConnection,
+    #[error("link handshake failed: the response was not made with the cluster secret, or was modified")]
+    Unauthenticated(#[from] NoiseError),
     #[error("connected to the wrong node: expected {target}, but reached {peer}")]
     WrongPeer { peer: PeerIdentity, target: String },
 }
 
-/// The responder's handshake state: the response headers, and the data needed to verify the initiator's
-/// signature.
+/// The responder's handshake state, kept from the request until [`Responder::authenticate`].
 pub struct Responder {
     /// The response headers.
     pub headers: Vec<(&'static str, String)>,
+    unconfirmed: Accepted,
+    has_tls: bool,
+}
+
+/// The responder's result of a handshake.
+pub struct Accepted {
     /// The ID of the secret used for authentication, if any.
     pub key: Option<KeyId>,
-    /// The initiator's claimed identity. It is unverified until [`Responder::authenticate`] succeeds, and is
-    /// never verified if the cluster has no secret.
+    /// See [`Ciphers`].
+    pub ciphers: Ciphers,
+    /// The initiator's identity. It is unverified if the cluster has no secret.
     pub(super) initiator: Option<PeerIdentity>,
-    /// The negotiated protocol version; see [`Protocols`].
-    pub(super) protocol: u16,
-    handshake: Option<Handshake>,
-    is_encrypted: bool,
+    pub(super) protocol: u8,
 }
 
 /// Validates the headers of an upgrade request and prepares the response. `channel` is the TLS channel
@@ -238,124 +231,102 @@ pub struct Responder {
 /// See [`LinkRejection`].
 pub fn respond<'a>(
     config: &LinkConfig,
-    kind: impl Into<ConnectionKind>,
     channel: Option<&Hash>,
     header: impl Fn(&str) -> Option<&'a str>,
 ) -> Result<Responder, LinkRejection> {
+    let protocol = check_settings(config, &header)?;
+    let initiator = header(FROM_HEADER).and_then(PeerIdentity::parse);
+    let nonce = header(NONCE_HEADER).and_then(decode_hash);
+    if nonce.is_some_and(|nonce| config.nonces.mark_if_own(&nonce)) {
+        return Err(LinkRejection::SelfConnection);
+    }
+    let mut headers = vec![(PROTOCOLS_HEADER, protocol.to_string())];
+    let key = header(KEY_HEADER).and_then(KeyId::parse);
+    let ciphers = match (config.keyring.as_ref().map(|keyring| keyring.borrow().clone()), key) {
+        (None, None) => None,
+        (None, Some(_)) => return Err(LinkRejection::UnexpectedSecret),
+        (Some(_), None) => return Err(LinkRejection::NoSecret),
+        (Some(keyring), Some(key)) => {
+            let keys = keyring.get(key).ok_or(LinkRejection::UnknownSecret(key))?;
+            check_ends(&config.me, initiator.as_ref(), header(TO_HEADER).unwrap_or_default())?;
+            // The payload repeats the version, so that a change to its header is detected.
+            let payload = [&[protocol], config.me.to_string().as_bytes()].concat();
+            let responded =
+                Handshake::respond(keys, &prologue(&header, channel), &noise_message(&header), &payload);
+            let (second, ciphers) = responded.map_err(|NoiseError| LinkRejection::Unauthenticated)?;
+            headers.push((NOISE_HEADER, BASE64.encode(second)));
+            Some(ciphers)
+        }
+    };
+    Ok(Responder {
+        headers,
+        unconfirmed: Accepted { key, ciphers, initiator, protocol },
+        has_tls: channel.is_some(),
+    })
+}
+
+/// Checks that the two nodes can be in one cluster, and returns their protocol version.
+fn check_settings<'a>(
+    config: &LinkConfig,
+    header: impl Fn(&str) -> Option<&'a str>,
+) -> Result<u8, LinkRejection> {
     let theirs = header(CLUSTER_HEADER).unwrap_or_default();
     if theirs != config.cluster {
         return Err(LinkRejection::ClusterMismatch(theirs.into()));
     }
-    // Skip the ring settings check if the header is missing. The check only detects misconfiguration, so
-    // bypassing it is not a security risk.
+    let protocol = config.protocols.negotiate(header(PROTOCOLS_HEADER).unwrap_or_default().parse()?)?;
     if let Some(theirs) = header(RING_HEADER).filter(|theirs| *theirs != config.ring.to_string()) {
         let theirs = theirs.chars().take(100).collect();
         return Err(LinkRejection::RingMismatch { here: config.me.address, ours: config.ring, theirs });
     }
-    let offered = header(Protocols::HEADER);
-    let protocol = config.protocols.negotiate(offered)?;
-    // If the initiator sent no version header, leave the protocol versions out of the signature. The
-    // initiator does the same, and both ends must sign the same data.
-    let negotiated = offered.map(|_| protocol.to_string());
-    let mut headers: Vec<_> =
-        negotiated.iter().map(|negotiated| (Protocols::HEADER, negotiated.clone())).collect();
-    let nonce = header(NONCE_HEADER).and_then(decode_hash);
-    let credentials = header(KEY_HEADER).and_then(KeyId::parse).zip(nonce);
-    let keyring = config.keyring.as_ref().map(|keyring| keyring.borrow().clone());
-    let (keyring, key, initiator_nonce) = match (keyring, credentials) {
-        (None, None) if nonce.is_some_and(|nonce| config.nonces.mark_if_own(&nonce)) => {
-            return Err(LinkRejection::SelfConnection);
-        }
-        (None, None) => {
-            let initiator = header(FROM_HEADER).and_then(PeerIdentity::parse);
-            return Ok(Responder {
-                headers,
-                key: None,
-                initiator,
-                protocol,
-                handshake: None,
-                is_encrypted: false,
-            });
-        }
-        (None, Some(_)) => return Err(LinkRejection::UnexpectedSecret),
-        (Some(_), None) => return Err(LinkRejection::NoSecret),
-        (Some(keyring), Some((key, nonce))) => (keyring, key, nonce),
-    };
-    let keys = keyring.get(key).ok_or(LinkRejection::UnknownSecret(key))?;
-    let (from, to) = header(FROM_HEADER).zip(header(TO_HEADER)).ok_or(LinkRejection::MissingIdentity)?;
-    let initiator = PeerIdentity::parse(from).ok_or(LinkRejection::MissingIdentity)?;
-    let is_for_me = identity::is_target(to, &config.me).ok_or(LinkRejection::MissingIdentity)?;
-    if config.nonces.mark_if_own(&initiator_nonce) || initiator == config.me {
-        return Err(LinkRejection::SelfConnection);
-    }
-    if !is_for_me {
-        return Err(LinkRejection::WrongTarget { me: config.me.to_string(), target: to.into() });
-    }
-    let nonces = [&initiator_nonce, &random_bytes()];
-    let terms = HandshakeParams {
-        cluster: &config.cluster,
-        purpose: &purpose(kind.into(), offered.unwrap_or_default(), negotiated.as_deref()),
-        initiator: from,
-        target: to,
-        responder: &config.me.to_string(),
-        nonces,
-        channel,
-    };
-    let handshake = Handshake::new(keys, terms);
-    headers.extend([
-        (FROM_HEADER, terms.responder.to_string()),
-        (NONCE_HEADER, encode_hash(terms.nonces[1])),
-        (SIGNATURE_HEADER, encode_hash(&handshake.signature(LinkRole::Responder))),
-    ]);
-    let (key, is_encrypted) = (Some(keys.id), terms.channel.is_none());
-    Ok(Responder {
-        headers,
-        key,
-        initiator: Some(initiator),
-        protocol,
-        handshake: Some(handshake),
-        is_encrypted,
-    })
+    Ok(protocol)
 }
 
-/// Returns the string that both ends sign to authenticate the protocol versions and the connection kind.
-///
-/// `negotiated` is `None` if one end does not support negotiation, or if an intermediary removed the version
-/// header. Both ends then use version 1, and the string omits the versions.
-fn purpose(kind: ConnectionKind, offered: &str, negotiated: Option<&str>) -> String {
-    match negotiated {
-        Some(negotiated) => format!("{PROTOCOL} {offered} {negotiated} {}", kind.as_str()),
-        None => format!("{PROTOCOL} {}", kind.as_str()),
+/// Checks that the request is from another node, and for this one.
+fn check_ends(me: &PeerIdentity, from: Option<&PeerIdentity>, to: &str) -> Result<(), LinkRejection> {
+    match from.zip(identity::is_target(to, me)) {
+        None => Err(LinkRejection::MissingIdentity),
+        Some((from, _)) if from == me => Err(LinkRejection::SelfConnection),
+        Some((_, false)) => Err(LinkRejection::WrongTarget { me: me.to_string(), target: to.into() }),
+        Some((_, true)) => Ok(()),
     }
+}
+
+/// Returns the data that both ends must agree on. It binds the handshake to its target and its TLS connection
+/// (RFC 9266), so that it cannot be relayed. The encoding is unambiguous, because a header has no line break.
+fn prologue<'a>(header: impl Fn(&str) -> Option<&'a str>, channel: Option<&Hash>) -> Vec<u8> {
+    let values = PROLOGUE_HEADERS.map(|name| header(name).unwrap_or_default()).join("\n");
+    format!("{PROTOCOL}\n{values}\n{}", channel.map(encode_hash).unwrap_or_default()).into()
+}
+
+/// Returns no bytes for a missing or malformed header, which then fails like any other invalid message.
+fn noise_message<'a>(header: impl Fn(&str) -> Option<&'a str>) -> Vec<u8> {
+    header(NOISE_HEADER).and_then(|text| BASE64.decode(text).ok()).unwrap_or_default()
 }
 
 impl Responder {
-    /// Reads and verifies the initiator's signature, which is the first data on the upgraded connection.
-    /// `buffered` holds the bytes already received. Any bytes that follow the signature are left in
-    /// `buffered`.
+    /// Reads the initiator's first transport message, if the cluster has a secret. `buffered` holds the bytes
+    /// already received, and keeps any that follow the message.
     ///
     /// # Errors
-    /// See [`InitiatorAuthError`]. The link must not be served after an error.
+    /// See [`InitiatorAuthError`].
     pub async fn authenticate(
-        &self,
+        self,
         stream: &mut (impl AsyncRead + Unpin),
         buffered: &mut BytesMut,
-    ) -> Result<Ciphers, InitiatorAuthError> {
-        let Some(handshake) = &self.handshake else { return Ok(None) };
-        let read_signature = async {
-            while buffered.len() < SIGNATURE_BYTES {
+    ) -> Result<Accepted, InitiatorAuthError> {
+        let mut accepted = self.unconfirmed;
+        let Some((_, decryptor)) = &mut accepted.ciphers else { return Ok(accepted) };
+        let confirm = async {
+            while !decryptor.decrypt(buffered, &mut BytesMut::new())? {
                 if stream.read_buf(buffered).await.map_err(InitiatorAuthError::Broken)? == 0 {
                     return Err(InitiatorAuthError::Closed);
                 }
             }
             Ok(())
         };
-        timeout(SIGNATURE_TIMEOUT, read_signature).await.unwrap_or(Err(InitiatorAuthError::Timeout))?;
-        if !handshake.verify(LinkRole::Initiator, &buffered[..SIGNATURE_BYTES]) {
-            return Err(InitiatorAuthError::InvalidSignature);
-        }
-        buffered.advance(SIGNATURE_BYTES);
-        Ok(self.is_encrypted.then(|| handshake.ciphers(LinkRole::Responder)))
+        timeout(CONFIRMATION_TIMEOUT, confirm).await.unwrap_or(Err(InitiatorAuthError::Timeout))?;
+        Ok(Accepted { ciphers: accepted.ciphers.filter(|_| !self.has_tls), ..accepted })
     }
 }
 
@@ -368,12 +339,12 @@ pub enum InitiatorAuthError {
     /// The connection failed.
     #[error("connection failed during authentication: {0}")]
     Broken(io::Error),
-    /// The signature did not arrive in time.
+    /// The first transport message did not arrive in time.
     #[error("timed out waiting for the peer to authenticate with the cluster secret")]
     Timeout,
-    /// The signature is invalid.
-    #[error("invalid handshake signature: cluster secret mismatch")]
-    InvalidSignature,
+    /// The first transport message is invalid.
+    #[error("link handshake failed: the request was replayed, or the data after it was modified")]
+    Unconfirmed(#[from] NoiseError),
 }
 
 /// Waits until the secret with the ID `key` is removed from the keyring. Never completes if `key` is `None`.

@@ -1,6 +1,6 @@
 //! Node identities in the handshake, and detection of connections from a node to itself.
 //!
-//! Node IDs and addresses are sent in headers and covered by the handshake signatures.
+//! Node IDs and addresses are authenticated by the handshake.
 
 use std::collections::BTreeMap;
 use std::fmt;

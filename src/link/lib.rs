@@ -18,7 +18,7 @@ mod connection;
 mod connector;
 mod error;
 mod frame;
-#[cfg(feature = "testing")]
+#[cfg(any(test, feature = "testing"))]
 pub mod fuzz;
 mod handshake;
 mod identity;
@@ -26,7 +26,6 @@ mod liveness;
 mod message;
 mod peer;
 mod pool;
-mod protocols;
 mod relay;
 mod reversed;
 mod server;
@@ -38,15 +37,16 @@ mod upgrade;
 pub use self::batch::{Batch, BatchLimits, FrameBudget, ItemSize, into_batches};
 pub use self::config::{
     BATCH_BYTES_MAX, BULK_BYTES, CLUSTER_HEADER, FRAME_BYTES_MIN, FRAME_HEADER, LOSS_TIMEOUT, LinkConfig,
-    PATH, PROTOCOL, PROTOCOL_FAMILY, RING_HEADER, RING_MEMBER, SILENCE_TIMEOUT,
+    PATH, PROTOCOL, RING_HEADER, RING_MEMBER, SILENCE_TIMEOUT,
 };
 pub use self::error::LinkError;
 
 #[cfg(feature = "testing")]
 pub use self::frame::round_trip;
-pub use self::handshake::{Ciphers, InitiatorAuthError, LinkRejection, Responder, respond, until_revoked};
+pub use self::handshake::{
+    Accepted, Ciphers, InitiatorAuthError, LinkRejection, Responder, respond, until_revoked,
+};
 pub use self::identity::{Nonces, PeerIdentity, Target};
 pub use self::message::{ConnectionKind, Lane, LinkReply, Message};
 pub use self::pool::Pool;
-pub use self::protocols::{NoCommonProtocol, Protocols};
 pub use self::server::{Service, ServiceReply, serve};

@@ -74,9 +74,9 @@ pub trait Message: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// call fails once the peer has sent nothing for `SILENCE_TIMEOUT`.
     fn waits_for_deadline(&self) -> bool;
 
-    /// Returns the oldest protocol version that supports this request; see [`Protocols`](super::Protocols).
+    /// Returns the oldest protocol version that supports this request; see [`Protocols`](shoal_types::Protocols).
     /// The default, 0, means that every version supports it.
-    fn protocol(&self) -> u16 {
+    fn protocol(&self) -> u8 {
         0
     }
 

@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::config::{CONNECT_TIMEOUT, SILENCE_TIMEOUT};
 use super::error::LinkError;
-use super::handshake::{Ciphers, Responder};
+use super::handshake::Accepted;
 use super::identity::Target;
 use super::message::{ConnectionKind, Lane, Message};
 use super::pool::Pool;
@@ -110,10 +110,9 @@ impl<M: Message> Pool<M> {
         stream: Stream,
         buffered: BytesMut,
         (lane, peer_frame_bytes_max): (Lane, usize),
-        responder: &Responder,
-        ciphers: Ciphers,
+        accepted: Accepted,
     ) {
-        let Responder { key, initiator: Some(initiator), protocol, .. } = responder else { return };
+        let Accepted { key, initiator: Some(initiator), protocol, ciphers } = accepted else { return };
         let Some(peer) = self.peers.read().get(&initiator.address).cloned() else { return };
         match lane {
             Lane::Control
@@ -135,7 +134,7 @@ impl<M: Message> Pool<M> {
             authenticated,
             ciphers,
             peer_frame_bytes_max,
-            protocol: *protocol,
+            protocol,
         };
         let connector = &peer.lanes[lane as usize];
         let connection =

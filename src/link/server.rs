@@ -105,7 +105,7 @@ pub async fn serve<S: Service>(
     let (deferred, mut finished) = mpsc::channel(DEFERRED_MAX);
     let (encryptor, decryptor) = ciphers.unzip();
     let mut inbox = Inbox::new(decryptor, config.frame_bytes_max());
-    let out = Outbox::new(encryptor.is_some());
+    let out = Outbox::default();
     let clock = config.clock.clone();
     let now = clock.now().ms();
     let mut connection = ServerConnection {
@@ -137,12 +137,14 @@ pub async fn serve<S: Service>(
         tokio::select! {
             biased;
             read = stream.read_buf(&mut buffer) => match read {
-                Ok(0) if buffer.is_empty() => return Ok(()),
+                Ok(0) if !inbox.is_mid_frame(&buffer) => return Ok(()),
                 Ok(0) => return Err(ServeError::Truncated),
                 Ok(bytes) => metrics.link_received_bytes.inc_by(bytes as u64),
                 // The peer disconnected without a TLS `close_notify`. The buffer is empty, so no frame was
                 // cut short. Treat this as a normal close.
-                Err(error) if buffer.is_empty() && error.kind() == ErrorKind::UnexpectedEof => return Ok(()),
+                Err(error) if !inbox.is_mid_frame(&buffer) && error.kind() == ErrorKind::UnexpectedEof => {
+                    return Ok(());
+                }
                 Err(error) => return Err(error.into()),
             },
             Some(completed) = finished.recv() => {
@@ -182,7 +184,7 @@ impl<S: Service> ServerConnection<S> {
         Ok(false)
     }
 
-    fn serve_one(&mut self, Frame { tag, message, delay_ms, .. }: Frame<S::Request>) {
+    fn serve_one(&mut self, Frame { tag, message, delay_ms }: Frame<S::Request>) {
         // Drop the request if its deadline passed in transit, because the peer has stopped waiting for the
         // reply.
         if tag.deadline_ms > 0 && delay_ms >= tag.deadline_ms {

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use shoal_runtime::{NodeClock, TcpListener, TcpStream};
 use shoal_telemetry::Metrics;
-use shoal_types::NodeId;
+use shoal_types::{NodeId, Protocols};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -58,7 +58,7 @@ fn config() -> LinkConfig {
         keyring: None,
         nonces: Arc::default(),
         tls: None,
-        protocols: Protocols::SUPPORTED,
+        protocols: Protocols::supported(),
         value_bytes_max: 1 << 20,
         clock: NodeClock::system(),
         seed: 1,
@@ -105,7 +105,7 @@ async fn accept(stream: &mut TcpStream) -> bool {
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await.unwrap());
     }
-    stream.write_all(b"HTTP/1.1 101 Switching Protocols\r\n\r\n").await.unwrap();
+    stream.write_all(b"HTTP/1.1 101 Switching Protocols\r\nshoal-protocols: 1\r\n\r\n").await.unwrap();
     String::from_utf8(head).unwrap().contains("shoal-lane: bulk")
 }
 

@@ -12,14 +12,11 @@ use shoal_runtime::{TcpStream, set_dead_peer_timeout};
 use shoal_security::{KeyId, Session, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::config::{
-    CLUSTER_HEADER, FRAME_HEADER, LOSS_TIMEOUT, LinkConfig, PATH, PROTOCOL, RING_HEADER, RING_MEMBER,
-};
+use super::config::{CLUSTER_HEADER, FRAME_HEADER, LOSS_TIMEOUT, LinkConfig, RING_HEADER, RING_MEMBER};
 use super::error::LinkError;
-use super::handshake::{Ciphers, Initiator, PlainInitiator};
+use super::handshake::{Ciphers, Established, Initiator};
 use super::identity::{PeerIdentity, Target};
 use super::message::ConnectionKind;
-use super::protocols::Protocols;
 
 /// Maximum size of the response to an upgrade request.
 const RESPONSE_BYTES_MAX: usize = 8 << 10;
@@ -37,8 +34,8 @@ pub(super) struct Upgraded {
     pub(super) ciphers: Ciphers,
     /// The largest frame that the peer accepts.
     pub(super) peer_frame_bytes_max: usize,
-    /// The negotiated protocol version; see [`Protocols`].
-    pub(super) protocol: u16,
+    /// The negotiated protocol version.
+    pub(super) protocol: u8,
 }
 
 /// Connects to a peer and upgrades the connection to a link.
@@ -50,24 +47,13 @@ pub(super) async fn upgrade(
     let address = target.address;
     let io_error = |error: io::Error| LinkError::unreachable(address, error.to_string());
     let (mut stream, session) = connect(address, config).await?;
-    let initiator = Initiator::new(config, target).ok_or_else(|| PlainInitiator::new(config));
-    let request = format!(
-        "GET {PATH} HTTP/1.1\r\nhost: {address}\r\nconnection: upgrade\r\nupgrade: {PROTOCOL}\r\n\
-         {CLUSTER_HEADER}: {}\r\n{RING_HEADER}: {}\r\n{FRAME_HEADER}: {}\r\n{}: {}\r\n{}: {}\r\n{}\r\n",
-        config.cluster,
-        config.ring,
-        config.frame_bytes_max(),
-        Protocols::HEADER,
-        config.protocols,
-        ConnectionKind::HEADER,
-        kind.as_str(),
-        initiator.as_ref().map_or_else(|plain| plain.headers(config), |initiator| initiator.headers(config)),
-    );
+    let channel = session.as_ref().map(Session::channel_binding);
+    let (initiator, request) = Initiator::new(config, target, kind, channel);
     stream.write_all(request.as_bytes()).await.map_err(io_error)?;
     stream.flush().await.map_err(io_error)?;
     let (head, buffered) = read_head(&mut stream, address).await?;
     if !head.starts_with("HTTP/1.1 101 ") {
-        if initiator.as_ref().map_or_else(PlainInitiator::looped_back, Initiator::looped_back) {
+        if initiator.looped_back() {
             return Err(LinkError::SelfConnection(address));
         }
         let status = head.lines().next().unwrap_or_default();
@@ -83,30 +69,13 @@ pub(super) async fn upgrade(
             _ => LinkError::Foreign { address, reason },
         });
     }
-    let protocol = config.protocols.negotiate(header(&head, Protocols::HEADER));
-    let protocol = protocol.map_err(|error| LinkError::rejected(address, error.to_string()))?;
-    let channel = session.as_ref().map(Session::channel_binding);
-    let authenticated =
-        initiator.ok().map(|initiator| initiator.verify(config, kind, channel, |name| header(&head, name)));
-    let authenticated =
-        authenticated.transpose().map_err(|error| LinkError::rejected(address, error.to_string()))?;
-    if let Some(authenticated) = &authenticated {
-        stream.write_all(&authenticated.signature).await.map_err(io_error)?;
-        stream.flush().await.map_err(io_error)?;
-    }
+    let Established { protocol, authenticated, ciphers, confirmation } = initiator
+        .finish(|name| header(&head, name))
+        .map_err(|error| LinkError::rejected(address, error.to_string()))?;
+    stream.write_all(&confirmation).await.map_err(io_error)?;
+    stream.flush().await.map_err(io_error)?;
     let peer_frame_bytes_max = config.peer_frame_bytes_max(header(&head, FRAME_HEADER));
-    let (authenticated, ciphers) = authenticated
-        .map(|authenticated| ((authenticated.key, authenticated.peer), authenticated.ciphers))
-        .unzip();
-    Ok(Upgraded {
-        stream,
-        buffered,
-        session,
-        authenticated,
-        ciphers: ciphers.flatten(),
-        peer_frame_bytes_max,
-        protocol,
-    })
+    Ok(Upgraded { stream, buffered, session, authenticated, ciphers, peer_frame_bytes_max, protocol })
 }
 
 /// Connects to `address`, with TLS if it is configured.

@@ -240,6 +240,8 @@ impl Node {
             copies: self.copies().into(),
             quorum: self.lifecycle.quorum.size(),
             below_quorum: self.lifecycle.quorum.check(&placement.ring).is_err().into(),
+            zones: placement.ring.zone_count(),
+            single_zone_slots: placement.ring.single_zone_slot_count(),
             under_replicated_slots: self.under_replicated_slots(),
             out_of_sync_slots: placement.out_of_sync_slots(),
             ring: Some(placement.ring.fingerprint()),

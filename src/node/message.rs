@@ -5,7 +5,7 @@
 //!
 //! Each feature's module defines its own payload types and handlers. Values and slot sets are sent as raw
 //! bytes after the message; see [`wire`]. Invariant: the order of variants and fields defines the wire
-//! format, so any change to the order requires a new protocol version in `link/protocols.rs`.
+//! format, so any change to the order requires a new protocol version in `types/protocols.rs`.
 
 use std::net::SocketAddr;
 
@@ -406,12 +406,9 @@ pub struct RelayRoute {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::link::fuzz::frame;
     use crate::types::Condition;
 
     /// The size of the frame header that precedes the message.
-    const HEADER_BYTES: usize = 20;
-
     fn request(first: &Operation, more: &[Operation]) -> Request {
         let context =
             RequestContext::new("0000000000000000".parse().unwrap(), Version::new(0, 0), UptimeMs(0));
@@ -421,20 +418,6 @@ mod tests {
     fn get_and_delete() -> [Operation; 2] {
         let key = Key::parse("key").unwrap();
         [Operation::Get(key.clone()), Operation::Delete(key, Condition::Always)]
-    }
-
-    /// If the expected bytes in this test change, add a protocol version in `link/protocols.rs`.
-    #[test]
-    fn message_encoding_matches_the_protocol() {
-        let n1 = NodeId::parse("n1").unwrap();
-        let relayed = Request::Members.relay(&n1, vec![9], Bytes::new());
-        for (frame, message) in [
-            (frame(&Request::Ping), &[6][..]),
-            (frame(&relayed), &[10, 2, b'n', b'1', 0, 1, 1, 1, 9, 0, 0]),
-            (frame(&Reply::from(LinkReply::Overloaded)), &[12, 6]),
-        ] {
-            assert_eq!(&frame[HEADER_BYTES..], message);
-        }
     }
 
     #[test]

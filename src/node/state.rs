@@ -3,7 +3,6 @@
 //! Each component owns its state. Operations that span several components are methods of [`Node`], grouped
 //! into one file per feature.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU8;
 use std::ops::Deref;
@@ -132,8 +131,7 @@ impl Node {
     ) -> Node {
         let identity = gossip.identity().clone();
         let alone = [(identity.node_id.clone(), identity.address)].into();
-        let placement =
-            Placement::new(&identity.node_id, &alone, &BTreeMap::new(), config.copies, UptimeMs(0));
+        let placement = Placement::without_zones(&identity.node_id, &alone, config.copies, UptimeMs(0));
         placement.refresh(true, |_| false);
         let local = Local::new(&identity.node_id, config.store, metrics.clone());
         let node = Node(Arc::new(Components {

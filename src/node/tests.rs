@@ -16,14 +16,14 @@ use super::request::batch::frames;
 use super::request::owner::batch_reply;
 use super::{BATCH_OPERATIONS_MAX, Operation, Outcome};
 use crate::link::{
-    BATCH_BYTES_MAX, FRAME_BYTES_MIN, ItemSize, LinkConfig, PeerIdentity, Protocols, into_batches, round_trip,
+    BATCH_BYTES_MAX, FRAME_BYTES_MIN, ItemSize, LinkConfig, PeerIdentity, into_batches, round_trip,
 };
 use crate::node::recent::BaseVersion;
 use crate::ring::Fingerprint;
 use crate::store::Summary;
 use crate::types::{
-    Condition, ContentType, Entry, Expiry, Key, Kind, Moment, NewValue, NodeId, Record, Slot, Tombstone,
-    UnixMs, UptimeMs, Version,
+    Condition, ContentType, Entry, Expiry, Key, Kind, Moment, NewValue, NodeId, Protocols, Record, Slot,
+    Tombstone, UnixMs, UptimeMs, Version,
 };
 
 fn frame_bytes_max(value_bytes_max: usize) -> usize {
@@ -39,7 +39,7 @@ fn frame_bytes_max(value_bytes_max: usize) -> usize {
         keyring: None,
         nonces: Arc::default(),
         tls: None,
-        protocols: Protocols::SUPPORTED,
+        protocols: Protocols::supported(),
         value_bytes_max,
         clock: crate::runtime::NodeClock::system(),
         seed: 1,

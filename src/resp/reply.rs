@@ -41,6 +41,17 @@ pub(super) enum Elements<'a> {
 }
 
 impl Output {
+    /// Encodes a whole reply into one buffer.
+    pub(super) fn encode(reply: &Reply, resp_version: RespVersion) -> Bytes {
+        let mut output = Output::default();
+        let mut remainder = Remainder::from_iter(output.begin(reply, resp_version));
+        while !remainder.is_empty() {
+            output.resume(&mut remainder, resp_version);
+        }
+        output.parts.push_back(output.tail.freeze());
+        output.parts.make_contiguous().concat().into()
+    }
+
     /// Encodes the next element of an array or map.
     pub(super) fn resume(&mut self, remainder: &mut Remainder<'_>, resp_version: RespVersion) {
         let is_resp3 = resp_version == RespVersion::Resp3;

@@ -12,22 +12,22 @@ fn ring(members: &[NodeId], copies: u8) -> Ring {
     Ring::build(members.iter().cloned(), NonZeroU8::new(copies).unwrap())
 }
 
-/// Returns the largest number of slots that any node owns at position `rank` in the owner list (0 is the
-/// primary).
-fn max_slots(ring: &Ring, rank: usize) -> usize {
-    let mut slots = BTreeMap::<&NodeId, usize>::new();
-    for slot in Slot::all() {
-        *slots.entry(ring.owners(slot).nth(rank).unwrap()).or_default() += 1;
-    }
-    slots.into_values().max().unwrap()
+/// Builds a ring with the given number of nodes in each zone. `salt` varies their names.
+fn zoned(sizes: &[usize], copies: u8, salt: u32) -> Ring {
+    let zones = sizes.iter().enumerate().flat_map(|(zone, size)| vec![zone; *size]).enumerate();
+    let members = zones.map(|(node, zone)| (NodeId::parse(&format!("{salt}-{node}")).unwrap(), zone));
+    Ring::with_zones(&members.collect(), NonZeroU8::new(copies).unwrap())
 }
 
-fn cap(count: usize) -> usize {
-    SLOTS.div_ceil(count).max(SLOTS * 105 / (count * 100))
+/// Returns the number of slots of the fullest node, divided by the mean.
+fn imbalance(ring: &Ring) -> f64 {
+    let most = ring.slots_by_member().values().map(SlotSet::len).max().unwrap();
+    (most * ring.members().len()) as f64 / ring.owners.len() as f64
 }
 
+/// Counts the replicas of slots that have to be copied to a new owner.
 fn moved(before: &Ring, after: &Ring) -> usize {
-    Slot::all().filter(|slot| before.primary(*slot) != after.primary(*slot)).count()
+    Slot::all().map(|slot| after.owners(slot).filter(|owner| !before.owns(owner, slot)).count()).sum()
 }
 
 #[test]
@@ -62,24 +62,28 @@ fn every_slot_has_distinct_owners() {
 }
 
 #[test]
-fn primary_slots_are_capped_at_105_percent_of_mean() {
-    for count in 1..=100 {
-        let ring = ring(&nodes(count), 1);
-        assert!(max_slots(&ring, 0) <= cap(count), "{count} nodes: {}", max_slots(&ring, 0));
+fn no_node_has_more_than_105_percent_of_the_mean() {
+    for (count, copies) in (1..=100).flat_map(|count| [1, 2, 3].map(|copies| (count, copies))) {
+        let imbalance = imbalance(&ring(&nodes(count), copies));
+        assert!(imbalance <= 1.05, "{count} nodes, {copies} replicas: {imbalance}");
     }
 }
 
 #[test]
-fn second_and_third_replicas_are_balanced() {
-    for count in [6, 10, 25, 50, 100] {
-        let ring = ring(&nodes(count), 3);
-        for rank in 0..3 {
-            assert!(
-                max_slots(&ring, rank) <= cap(count),
-                "{count} nodes, rank {rank}: {}",
-                max_slots(&ring, rank)
-            );
-        }
+fn slots_are_separated_until_a_node_would_exceed_the_bound() {
+    let single_zone_slots = |sizes: &[usize]| zoned(sizes, 2, 0).single_zone_slot_count();
+    assert_eq!([&[1, 2][..], &[2, 3], &[1, 2, 2]].map(single_zone_slots), [0; 3]);
+    assert_eq!([&[1, 5][..], &[3]].map(single_zone_slots), [SLOTS / 2, SLOTS]);
+}
+
+#[test]
+fn only_the_grouping_of_zones_matters() {
+    let members = |zones: [&'static str; 3]| BTreeMap::from_iter(nodes(3).into_iter().zip(zones));
+    let build = |zones| Ring::with_zones(&members(zones), NonZeroU8::new(2).unwrap());
+    let ring = build(["a", "a", "b"]);
+    for (zones, is_same) in [(["z", "z", "a"], true), (["a", "b", "b"], false)] {
+        assert_eq!(build(zones).fingerprint() == ring.fingerprint(), is_same);
+        assert_eq!(ring.is_built_from(&members(zones)), is_same);
     }
 }
 
@@ -90,7 +94,7 @@ fn membership_change_moves_near_minimum_of_slots() {
     for (count, bound) in [(2, 1.10), (3, 1.10), (5, 1.10), (10, 1.10), (20, 1.10), (50, 1.10), (100, 1.25)] {
         let all = nodes(count + 1);
         let (fewer, more) = (ring(&all[..count], 2), ring(&all, 2));
-        let unavoidable = more.primary_slot_count(&all[count]);
+        let unavoidable = more.slots_owned(&all[count]).len();
         let ratio = moved(&fewer, &more) as f64 / unavoidable as f64;
         println!("adding a node to {count}: moved {ratio:.3} times the minimum");
         assert!(ratio <= bound, "{count} nodes: {ratio}");
@@ -113,16 +117,16 @@ fn replica_usually_succeeds_dead_primary() {
     }
 }
 
-/// If this test fails, the ring algorithm now produces different results. Increment
-/// `RingSettings::ALGORITHM`.
+/// If this test fails, the ring algorithm now produces different results. Such a build cannot share
+/// a cluster with any release; see `Protocols`.
 #[test]
 fn the_ring_never_changes_between_releases() {
-    let ring = ring(&nodes(5), 2);
-    assert_eq!(ring.fingerprint().to_string(), "8acf95a5cb6c6e49");
+    let ring = zoned(&[1, 1, 6], 3, 0);
+    assert_eq!(ring.fingerprint().to_string(), "e0c875d47cf03bfd");
     let all: Vec<u8> = Slot::all()
         .flat_map(|slot| ring.owners(slot).flat_map(|id| id.as_str().bytes()).collect::<Vec<_>>())
         .collect();
-    assert_eq!(splitmix::hash(0, &all), 0xe774_ebfe_b323_c1e8);
+    assert_eq!(splitmix::hash(0, &all), 0x705b_a80b_c53a_727c);
 }
 
 #[test]
@@ -152,8 +156,8 @@ fn print_rebuild_time_for_100_nodes_and_3_replicas() {
 }
 
 /// The maximum number of slots whose owners may all be replaced when one member joins or fails. This is an
-/// empirical bound for clusters of up to 21 members.
-const LOST_MAX: usize = 4;
+/// empirical bound for clusters of up to 21 members. Such slots come in runs, and most changes have none.
+const LOST_MAX: usize = 64;
 
 /// Counts the slots that keep none of their owners when the ring changes from `before` to `after`.
 fn without_an_old_owner(before: &Ring, after: &Ring) -> usize {
@@ -201,6 +205,32 @@ fn print_how_many_slots_a_change_leaves_without_an_old_owner() {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
+
+    #[test]
+    fn even_zones_separate_every_slot_and_stay_balanced(
+        zones in 2..=5_usize, size in 1..=20_usize, copies in 2..=3_u8, salt: u32,
+    ) {
+        let ring = zoned(&vec![size; zones], copies, salt);
+        prop_assert!(imbalance(&ring) <= 1.05, "{}", imbalance(&ring));
+        for slot in Slot::all() {
+            let used = ring.owner_indices(slot).iter().map(|owner| ring.zones[usize::from(*owner)]);
+            prop_assert_eq!(BTreeSet::from_iter(used).len(), zones.min(copies.into()));
+        }
+    }
+
+    #[test]
+    fn uneven_zones_give_no_node_more_than_150_percent_of_the_mean(
+        sizes in prop::collection::vec(1..=9_usize, 2..=3), salt: u32,
+    ) {
+        // The bound is rounded up to a whole slot.
+        prop_assert!(imbalance(&zoned(&sizes, 2, salt)) < 1.501);
+    }
+
+    #[test]
+    fn primaries_of_ten_nodes_form_at_most_2000_ranges(salt: u32) {
+        let ring = zoned(&[10], 1, salt);
+        prop_assert!(ring.owners.chunk_by(PartialEq::eq).count() <= 2000);
+    }
 
     #[test]
     fn ring_is_independent_of_member_order(

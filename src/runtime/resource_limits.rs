@@ -39,8 +39,7 @@ impl AvailableMemory {
     }
 
     fn with_limit(limit: Option<usize>) -> AvailableMemory {
-        let system = rustix::system::sysinfo();
-        let machine = (system.totalram as usize).saturating_mul(system.mem_unit as usize);
+        let machine = machine_bytes();
         match limit.filter(|limit| *limit < machine) {
             Some(bytes) => AvailableMemory { bytes, is_limited: true },
             None => AvailableMemory { bytes: machine, is_limited: false },
@@ -53,6 +52,18 @@ impl fmt::Display for AvailableMemory {
         let source = if self.is_limited { "the container allows" } else { "the machine has" };
         write!(out, "{source} {}MiB", self.bytes >> 20)
     }
+}
+
+#[cfg(target_os = "linux")]
+fn machine_bytes() -> usize {
+    let system = rustix::system::sysinfo();
+    (system.totalram as usize).saturating_mul(system.mem_unit as usize)
+}
+
+/// Without a cgroup, the result only serves to reject a `--max-memory` that cannot fit. Assume 1 TiB.
+#[cfg(not(target_os = "linux"))]
+fn machine_bytes() -> usize {
+    1 << 40
 }
 
 /// Returns the lowest memory limit among a process's cgroups. `groups` is the content of `/proc/PID/cgroup`,

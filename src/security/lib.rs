@@ -7,10 +7,9 @@
 #![forbid(unsafe_code)]
 
 mod api_key;
-mod cipher;
 mod expiry;
 mod files;
-mod handshake;
+mod noise;
 mod replay;
 mod secret;
 mod session;
@@ -27,10 +26,9 @@ use tokio::sync::watch;
 use tracing::info;
 
 pub use self::api_key::{ApiKeyError, ApiKeys, Grant, Right, looks_like_api_key};
-pub use self::cipher::{CipherError, Decryptor, Encryptor, TAG_BYTES};
 use self::files::Access;
 pub use self::files::FileError;
-pub use self::handshake::{Handshake, HandshakeParams, LinkRole};
+pub use self::noise::{Decryptor, Encryptor, Handshake, NoiseError};
 pub use self::replay::{ReplayError, ReplayGuard, WINDOW_MS};
 pub use self::secret::{KeyId, Keyring, Keys, Secret, SecretError};
 pub use self::session::Session;

@@ -95,7 +95,7 @@ pub struct Keys {
     pub gossip: XChaCha20Poly1305,
     /// The key that signs `/internal` requests.
     pub(super) requests: [u8; 32],
-    /// The key that authenticates link handshakes.
+    /// The pre-shared key of link handshakes.
     pub(super) links: [u8; 32],
 }
 

@@ -155,12 +155,12 @@ pub fn decode_hash(text: &str) -> Option<Hash> {
 }
 
 /// Computes the HMAC-SHA256 of `message`.
-pub(super) fn mac(key: &[u8], message: &[u8]) -> Hash {
+fn mac(key: &[u8], message: &[u8]) -> Hash {
     to_hash(hmac::sign(&hmac::Key::new(HMAC_SHA256, key), message).as_ref())
 }
 
 /// Returns whether `tag` is the HMAC-SHA256 of `message`, comparing in constant time.
-pub(super) fn verify_mac(tag: &[u8], key: &[u8], message: &[u8]) -> bool {
+fn verify_mac(tag: &[u8], key: &[u8], message: &[u8]) -> bool {
     hmac::verify(&hmac::Key::new(HMAC_SHA256, key), message, tag).is_ok()
 }
 

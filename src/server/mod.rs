@@ -24,7 +24,7 @@ use crate::config::Config;
 use crate::edge::{Edge, ReloadResult};
 use crate::gossip::{self, GossipEncryption, Identity};
 use crate::http::Http;
-use crate::link::{LinkConfig, PeerIdentity, Pool, Protocols};
+use crate::link::{LinkConfig, PeerIdentity, Pool};
 use crate::node::{Node, Stop};
 use crate::resp::{Port, Resp};
 use crate::ring::RingSettings;
@@ -34,6 +34,7 @@ use crate::runtime::{
 use crate::security::{FileError, RENEWAL_DAYS, Security};
 use crate::store::StoreConfig;
 use crate::telemetry::Metrics;
+use crate::types::Protocols;
 
 #[doc(hidden)]
 pub use self::example::example;
@@ -167,8 +168,12 @@ pub fn start(
     let (node_id, advertised) = (config.node_id(bound.address), config.advertised(bound.address));
     let metrics = Metrics::new(&node_id);
     let ring = RingSettings::new(config.node.copies);
-    let identity = Identity { ring, ..Identity::new(node_id, advertised, clock.wall(), random.random()) };
-    info!(id = %identity.node_id, address = %advertised, "starting node");
+    let identity = Identity {
+        ring,
+        zone: config.zone.take(),
+        ..Identity::new(node_id, advertised, clock.wall(), random.random())
+    };
+    info!(id = %identity.node_id, address = %advertised, zone = %identity.effective_zone(), "starting node");
     let local =
         PeerIdentity { address: advertised, node_id: identity.node_id.clone(), boot_id: identity.boot_id };
     let mut tasks = JoinSet::new();
@@ -179,7 +184,7 @@ pub fn start(
         keyring: security.keyring(),
         nonces: Arc::default(),
         tls: security.tls(),
-        protocols: Protocols::SUPPORTED,
+        protocols: Protocols::supported(),
         value_bytes_max: config.http.value_bytes_max,
         clock: clock.clone(),
         seed: config.gossip.seed,

@@ -67,6 +67,8 @@ gauges! {
     copies: "shoal_copies", "Replication factor (--copies). Must be the same on all nodes.";
     quorum: "shoal_quorum", "Minimum number of ring members required for conditional writes (--quorum), or 0 if disabled.";
     below_quorum: "shoal_below_quorum", "1 if the ring has fewer members than the quorum, 0 otherwise.";
+    zones: "shoal_zones", "Number of zones (--zone) that have a member of the ring.";
+    single_zone_slots: "shoal_single_zone_slots", "Slots whose replicas are all in one zone, and would be lost with it.";
     under_replicated_slots: "shoal_under_replicated_slots", "Slots in which another owner may be missing writes that this node has.";
     out_of_sync_slots: "shoal_out_of_sync_slots", "Slots in which this node may be missing writes that another node has.";
     request_bytes: "shoal_request_memory_bytes", "Bytes reserved for request bodies, pipelines, transactions and operations in flight.";

@@ -1,9 +1,9 @@
 //! Injects deliberate bugs to verify that the simulation tests catch them (`make prove`). Each bug disables
 //! one protocol rule.
 //!
-//! The `INJECTED_BUG` environment variable selects the bug. One value, `few-co-owners`, selects a test
-//! scenario instead: some pairs of nodes share no slots, as in a large cluster. The tests must still pass in
-//! that scenario.
+//! The `INJECTED_BUG` environment variable selects the bug. Two values select a test scenario instead, in which
+//! the tests must still pass. With `few-co-owners`, some pairs of nodes share no slots, as in a large cluster.
+//! With `next-protocol`, the node supports one more protocol version, as a later release would.
 
 /// Returns `true` if the `INJECTED_BUG` environment variable is set to `bug`. The variable is read only in
 /// builds with the `testing` feature.

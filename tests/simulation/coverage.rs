@@ -23,7 +23,7 @@ pub(crate) enum ScheduleKind {
     NodesDown,
     /// The link between two nodes is broken, and no node is down.
     BrokenLink,
-    /// At most one node is ever down, and no link is broken.
+    /// At most one node or zone is ever down, and no link is broken.
     Basic,
 }
 
@@ -40,7 +40,7 @@ impl ScheduleKind {
             schedule if schedule.has_partition() || schedule.nodes == 2 && schedule.has_broken_link() => {
                 ScheduleKind::Partition
             }
-            schedule if schedule.down_node_count() > usize::from(!schedule.has_broken_link()) => {
+            schedule if schedule.down_zone_count() > usize::from(!schedule.has_broken_link()) => {
                 ScheduleKind::NodesDown
             }
             schedule if schedule.has_broken_link() => ScheduleKind::BrokenLink,

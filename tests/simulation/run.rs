@@ -73,6 +73,9 @@ pub(crate) fn run(seed: u64) -> RunResult {
 pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> RunResult {
     let mut world = World::new(seed, schedule.total_nodes(), schedule.copies);
     world.set_quorum(schedule.quorum);
+    if schedule.zones > 0 {
+        world.set_zones((0..schedule.total_nodes()).map(|node| schedule.zone_of(node)));
+    }
     if schedule.has_short_drain {
         world.shorten_drain();
     }

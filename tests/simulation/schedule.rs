@@ -10,6 +10,7 @@ mod full_cache;
 mod nemesis;
 mod owners;
 mod random;
+mod zones;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -117,6 +118,8 @@ pub(crate) enum Memory {
 pub(crate) struct Schedule {
     /// The initial number of nodes.
     pub(crate) nodes: usize,
+    /// The number of zones, to which the nodes belong in turn. If it is 0, each node is a zone of its own.
+    pub(crate) zones: usize,
     /// The replication factor (`--copies`).
     pub(crate) copies: u8,
     /// The `--quorum` setting of every node: either a majority of the nodes, or 0 for no quorum.
@@ -190,8 +193,11 @@ impl Schedule {
     /// | 4 | 3 | all full-cache schedules |
     /// | 16 | 1, 5, 9, 13 | a short drain timeout, a TCP or UDP partition, a flapping primary, a quorum |
     /// | 16 | 3, 7, 11, 15 | a full cache with pauses, a crash, a join or a leave, a rolling restart |
+    /// | 32 | 14, 23 | instead of the above, the outage of a zone, without and with a full cache |
     pub(crate) fn generate(seed: u64, end_ms: u64) -> Schedule {
-        let generator = match seed % 16 {
+        let generator: fn(&mut StdRng, u64) -> Schedule = match seed % 16 {
+            _ if seed % 32 == 14 => |random, _| zones::outage(random, Memory::Ample),
+            _ if seed % 32 == 23 => |random, _| zones::outage(random, Memory::TurningOver),
             0 | 4 | 8 | 12 => random::generate,
             1 => nemesis::leave_with_short_drain,
             5 => nemesis::protocol_partition,
@@ -272,7 +278,8 @@ impl fmt::Display for Schedule {
         let hot_reader =
             hot_reader.map(|node| format!(", hot set read at node{}", node + 1)).unwrap_or_default();
         let short_drain = if *has_short_drain { ", short drain" } else { "" };
-        write!(out, "{nodes} nodes, {copies} copies, quorum {quorum}, memory {memory:?}")?;
+        let zones = if self.zones == 0 { *nodes } else { self.zones };
+        write!(out, "{nodes} nodes in {zones} zones, {copies} copies, quorum {quorum}, memory {memory:?}")?;
         writeln!(out, "{hot_reader}{short_drain}{target_key}")?;
         for Event { fault, start_ms, end_ms } in &self.events {
             let [start, end] = [start_ms, end_ms].map(|ms| *ms as f64 / 1000.0);

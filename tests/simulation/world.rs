@@ -22,7 +22,7 @@ use shoal::node::Stop;
 use shoal::runtime::{DatagramFaults, NodeClock, Process, Threads, WallClock};
 use shoal::security::{OpenTo, SecretSource, Security, SecurityConfig};
 use shoal::server;
-use shoal::types::UnixMs;
+use shoal::types::{UnixMs, Zone};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Duration;
@@ -52,6 +52,7 @@ pub(crate) struct World {
     seed: u64,
     copies: u8,
     quorum: usize,
+    zones: Vec<Zone>,
     security: SecurityConfig,
     hosts: Vec<Host>,
     /// Hosts that are no longer used because their node moved to a new address.
@@ -118,6 +119,7 @@ impl World {
             seed,
             copies,
             quorum: 0,
+            zones: Vec::new(),
             // Allow remote clients, because the simulated clients run on a separate host.
             security: SecurityConfig { open_to: OpenTo::Everyone, ..SecurityConfig::default() },
             hosts,
@@ -150,6 +152,11 @@ impl World {
     /// Sets `--quorum` for nodes started after this call.
     pub(crate) fn set_quorum(&mut self, quorum: usize) {
         self.quorum = quorum;
+    }
+
+    /// Sets the `--zone` of each node that is started after this call.
+    pub(crate) fn set_zones(&mut self, zones: impl Iterator<Item = usize>) {
+        self.zones = zones.map(|zone| zone.to_string().parse().expect("zone should be valid")).collect();
     }
 
     /// Adds the clients' host and runs `clients` on it.
@@ -186,6 +193,7 @@ impl World {
         let mut config =
             config(node, host.address, &join, (self.copies, self.memory, self.drain), &mut random);
         config.node.quorum = self.quorum;
+        config.zone = self.zones.get(node).cloned();
         let launch = Launch {
             process,
             config,

@@ -41,6 +41,7 @@ fn assert_node_fields(value: &Value) {
             ("response_time", "count"),
             ("rtt_us", "count"),
             ("unreachable_from", "list"),
+            ("zone", "text"),
         ],
     );
 }

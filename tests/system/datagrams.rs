@@ -106,7 +106,8 @@ fn junk_datagrams_do_not_suppress_other_log_reasons() {
     let log = cluster[1].log();
     cluster.wait_until("both reasons are logged", WAIT_TIMEOUT, || {
         let text = log.text();
-        text.matches("not a shoal datagram").count() == 1 && text.matches("protocol version 181").count() == 1
+        text.matches("not a shoal datagram").count() == 1
+            && text.matches("the peer supports 181").count() == 1
     });
 }
 

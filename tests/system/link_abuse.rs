@@ -14,7 +14,7 @@ fn open_link(node: &Node) -> TcpStream {
     let mut stream = http::connect(node.address).expect("connect should succeed");
     let request = format!(
         "GET /internal/link HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\n\
-         upgrade: shoal-link/13\r\nshoal-cluster: {}\r\n\r\n",
+         upgrade: shoal-link\r\nshoal-protocols: 1\r\nshoal-cluster: {}\r\n\r\n",
         cluster_name()
     );
     stream.write_all(request.as_bytes()).expect("write should succeed");
@@ -144,7 +144,7 @@ fn write_supersedes_a_future_version_on_another_owner() {
 #[test]
 fn link_rejects_other_clusters_and_invalid_upgrades() {
     let cluster = Cluster::start(1);
-    let upgrade = [("connection", "upgrade"), ("upgrade", "shoal-link/13"), ("shoal-cluster", "other")];
+    let upgrade = [("connection", "upgrade"), ("upgrade", "shoal-link"), ("shoal-cluster", "other")];
     let refused = |headers| cluster[1].request("GET", "/internal/link", headers, b"");
     let message = refused(&upgrade).expect_error(403, "forbidden");
     assert!(message.contains("other") && !message.contains(&cluster_name()), "{message}");
@@ -152,12 +152,13 @@ fn link_rejects_other_clusters_and_invalid_upgrades() {
     refused(&[]).expect_error(400, "invalid_request");
     refused(&[("connection", "upgrade"), ("upgrade", "websocket")]).expect_error(400, "invalid_request");
     // The error for a protocol version mismatch includes both versions.
-    let old_version = refused(&[
+    let other_version = refused(&[
         ("connection", "upgrade"),
-        ("upgrade", "shoal-link/1"),
+        ("upgrade", "shoal-link"),
+        ("shoal-protocols", "200-201"),
         ("shoal-cluster", &cluster_name()),
     ]);
-    let message = old_version.expect_error(400, "invalid_request");
-    assert!(message.contains("shoal-link/13") && message.contains("shoal-link/1"), "{message}");
-    assert!(cluster[1].log().wait_for("shoal-link/1"), "{}", cluster[1].log().tail(3));
+    let message = other_version.expect_error(400, "invalid_request");
+    assert!(message.contains("this node supports 1, the peer supports 200-201"), "{message}");
+    assert!(cluster[1].log().wait_for("200-201"), "{}", cluster[1].log().tail(3));
 }

@@ -48,6 +48,8 @@ mod shutdown;
 mod tls;
 mod traces;
 mod transactions;
+mod upgrade;
+mod zones;
 
 use parking_lot::{Mutex, MutexGuard};
 // Imported here so that test modules can use `crate::` paths.

@@ -70,9 +70,10 @@ fn relay(
     if !response.starts_with("HTTP/1.1 101 ") {
         return Err(io::Error::other(response));
     }
-    let mut signature = [0; 32];
-    initiator.read_exact(&mut signature)?;
-    responder.write_all(&signature)
+    // An empty Noise message: its length and its tag.
+    let mut confirmation = [0; 2 + 16];
+    initiator.read_exact(&mut confirmation)?;
+    responder.write_all(&confirmation)
 }
 
 /// Connects to a node and sets a short read timeout.
@@ -272,6 +273,7 @@ fn certificate_without_the_secret_cannot_relay_a_link() {
         let relayed = relay(&mut initiator, &mut responder, str::to_string);
         assert!(relayed.is_err(), "{:?}", call(&mut responder, &Request::Members));
     }
-    let logs_error = || joining.log().text().contains("invalid handshake signature");
-    assert!(poll(WAIT_TIMEOUT, logs_error), "{}", joining.log().tail(5));
+    let logs_error = || first.log().text().contains("link handshake failed");
+    assert!(poll(WAIT_TIMEOUT, logs_error), "{}", first.log().tail(5));
+    drop(joining);
 }

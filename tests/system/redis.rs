@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::{Bytes, BytesMut};
 use resp_rs::resp3::{self, Frame};
 use serde_json::json;
@@ -466,21 +467,23 @@ fn sentinel_reports_its_own_node_and_other_sentinels() {
 }
 
 #[test]
-fn cluster_mode_divides_slots_evenly_and_redirects_once_after_a_change() {
+fn cluster_mode_lists_the_primaries_and_redirects_once_after_a_change() {
     let mut cluster = Cluster::start_with(3, &["--redis-cluster-listen", "127.0.0.1:0"]);
     let ports = [1, 2, 3].map(|number| redis_port(&cluster[number], "cluster"));
     let masters = |port| Redis::connect(port).query("CLUSTER NODES").lines().count();
     cluster.wait_until("every node lists three masters", WAIT_TIMEOUT, || ports.map(masters) == [3; 3]);
     let mut nodes = ports.map(Redis::connect);
     let tables = nodes.each_mut().map(|node| node.query("CLUSTER SLOTS"));
-    assert!(
-        tables[0].starts_with(&format!("[[:0 :5460 [127.0.0.1 :{} ", ports[0].port()))
-            && tables[1..] == tables[..2]
-    );
+    assert!(tables[1..] == tables[..2]);
+    let ring = cluster[1].get("/api/v1/ring").expect(200);
+    let primaries = BASE64_STANDARD.decode(ring["primaries"].as_str().unwrap()).unwrap();
+    let listed = shoal_kit::resp::slot_table(ports[0], 3);
+    assert!(primaries.iter().map(|node| ports[usize::from(*node)]).eq(listed));
     (0..90).for_each(|key| nodes[0].expect(&[(&format!("SET k{key} v"), "OK")]));
     let sizes = nodes.each_mut().map(|node| node.query("DBSIZE")[1..].parse::<usize>().unwrap());
     assert!(sizes.iter().sum::<usize>() == 90 && !sizes.contains(&0), "{sizes:?}");
     cluster.kill(3);
+    shoal_kit::full::wait_until_replicated(&cluster);
     cluster.wait_until("n1 lists two masters", WAIT_TIMEOUT, || masters(ports[0]) == 2);
     let moved = format!("-MOVED 12182 {}", ports[0]);
     nodes[0].expect(&[

@@ -1,6 +1,5 @@
 //! Tests that a process without the cluster secret cannot gain access by guessing or eavesdropping.
 
-use std::io::Write;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -277,8 +276,8 @@ fn unauthenticated_link_is_closed_before_any_frame_is_read() {
     let cluster = start_with_secret(2, &file);
     let upgrade = |fields: &str| {
         format!(
-            "GET /internal/link HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\nupgrade: shoal-link/13\r\n\
-             shoal-cluster: {}\r\n{fields}\r\n",
+            "GET /internal/link HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\nupgrade: shoal-link\r\n\
+             shoal-protocols: 1\r\nshoal-cluster: {}\r\n{fields}\r\n",
             cluster_name()
         )
     };
@@ -296,23 +295,10 @@ fn unauthenticated_link_is_closed_before_any_frame_is_read() {
     // is not secret.
     let (_, header) = signature_header(&["GET", "/", "--cluster-secret-file", &file]);
     let key = header.split(' ').nth(1).expect("header should contain a key ID");
-    let known = upgrade(&format!(
-        "shoal-key: {key}\r\nshoal-nonce: AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA\r\n{names}"
-    ));
-    // Send a guessed signature followed by a well-formed frame. The node must close the connection without
-    // responding to the frame.
-    let frame = [&[0; 32][..], &[1, 0, 0, 0, 1, 0, 0, 0, 0, 4, 0, 0, 1, 0, 0, 0, 7]].concat();
-    for payload in [&frame[..], &[][..]] {
-        let mut stream = http::connect(cluster[1].address).expect("connect should succeed");
-        stream.write_all(&[known.as_bytes(), payload].concat()).expect("write should succeed");
-        let mut response = Vec::new();
-        let _ = std::io::Read::read_to_end(&mut stream, &mut response);
-        let response = String::from_utf8_lossy(&response).into_owned();
-        // The node must send nothing after the 101 response. A guessed signature can make the node close the
-        // connection before the client reads the 101, so also accept an empty response in that case.
-        let is_bare = response.starts_with("HTTP/1.1 101 ") && response.ends_with("\r\n\r\n");
-        assert!(is_bare || response.is_empty() && !payload.is_empty(), "{response:?}");
-    }
+    let guess = "A".repeat(64);
+    let known = upgrade(&format!("connection: close\r\nshoal-key: {key}\r\nshoal-noise: {guess}\r\n{names}"));
+    let refused = http::exchange(cluster[1].address, known.as_bytes()).expect("node should respond");
+    assert!(refused.expect_error(401, "unauthorized").contains("handshake failed"));
     cluster[1].put("key", "value");
     assert_eq!(cluster[2].value("key").as_deref(), Some("value"));
 }

@@ -48,8 +48,10 @@ fn datagram_requires_matching_cluster_and_version() {
         assert_eq!(decode(&mut ours, &corrupted), Err(Rejected::Corrupted), "byte {byte}");
     }
     assert_eq!(decode(&mut ours, &datagram[..datagram.len() - 1]), Err(Rejected::Corrupted));
-    datagram[1] = 9;
-    assert_eq!(decode(&mut ours, &datagram), Err(Rejected::Version(9)));
+    datagram[2] = 200;
+    assert!(decode(&mut ours, &datagram).is_ok(), "the ranges overlap");
+    datagram[1] = 200;
+    assert!(matches!(decode(&mut ours, &datagram), Err(Rejected::Version(_))));
     assert_eq!(decode(&mut ours, b"GET / HTTP/1.1"), Err(Rejected::Foreign));
     assert_eq!(decode(&mut ours, b""), Err(Rejected::Foreign));
 }

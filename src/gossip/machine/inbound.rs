@@ -5,7 +5,7 @@
 //! send but not receive would flap: it would join, be declared dead for missing pings, and join again.
 //!
 //! Invariant: a datagram from another node reaches foca only if both of these hold:
-//! - The sender has the same replication factor and hash ring algorithm as this node.
+//! - The sender has the same replication factor as this node.
 //! - The sender is a live member, or has recently echoed a nonce.
 
 use std::net::SocketAddr;

@@ -25,6 +25,7 @@ impl Machine {
         let seen = self.foca.iter_members().map(|member| ActiveMember {
             node_id: member.id().node_id.clone(),
             address: member.id().address,
+            zone: member.id().effective_zone(),
             boot_id: member.id().boot_id,
             suspect: member.state() == State::Suspect,
             is_leaving: member.id().is_leaving,

@@ -8,6 +8,7 @@ fn id(name: &str) -> NodeId {
 
 fn seen(name: &str, port: u16, boot_id: u64, suspect: bool) -> ActiveMember {
     ActiveMember {
+        zone: name.parse().unwrap(),
         node_id: id(name),
         address: SocketAddr::from(([127, 0, 0, 1], port)),
         boot_id,
@@ -17,7 +18,10 @@ fn seen(name: &str, port: u16, boot_id: u64, suspect: bool) -> ActiveMember {
 }
 
 fn view() -> Members {
-    Members::new(id("me"), SocketAddr::from(([127, 0, 0, 1], 1)), 1, Ms(0))
+    Members::new(
+        &Identity::new(id("me"), SocketAddr::from(([127, 0, 0, 1], 1)), shoal_types::UnixMs(0), 1),
+        Ms(0),
+    )
 }
 
 fn kinds(changes: Vec<(Change, Member)>) -> Vec<(Change, String)> {

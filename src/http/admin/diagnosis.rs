@@ -28,6 +28,8 @@ pub(crate) async fn serve(State(edge): State<HttpEdge>) -> Json<Value> {
         "quorum": node.lifecycle.quorum.size(),
         "ring_members": node.ring().members().len(),
         "ring": node.ring().fingerprint(),
+        "zones": node.ring().zone_count(),
+        "single_zone_slots": node.ring().single_zone_slot_count(),
         "copies": node.copies(),
         "open_to": edge.open_to(),
         "max_value_size": edge.value_bytes_max,

@@ -1,11 +1,11 @@
-// The health summary, the member table, and warnings about mismatched settings.
+// The health summary, the member table, and warnings about the configuration.
 
 import { bytes, h, round } from './dom.js';
 import { sum } from './metrics.js';
 import { fingerprint } from './ring.js';
 import { t } from './texts.js';
 
-const COLUMNS = ['node', 'status', 'share', 'entries', 'memory', 'requests', 'ring'];
+const COLUMNS = ['node', 'zone', 'status', 'share', 'entries', 'memory', 'requests', 'ring'];
 const NUMBERS = ['share', 'entries', 'memory', 'requests'];
 
 /** Returns a summary of the cluster's health, and the status that determines its color. */
@@ -37,12 +37,13 @@ export function table(members, { chosen, choose, leave, balance }) {
   ];
 }
 
-function cells({ node_id: name, address, status, slots, ring, metrics, rates }) {
+function cells({ node_id: name, address, zone, status, slots, ring, metrics, rates }) {
   const isAlive = status !== 'unhealthy';
   const metric = (family) => (metrics?.size && isAlive ? sum(metrics, family) : NaN);
   const number = (text) => h('td', { class: 'number' }, text);
   return [
     h('td', {}, h('b', {}, name), ` ${address}`),
+    h('td', {}, zone),
     h('td', { 'data-status': status }, `● ${t(status)}`),
     number(`${round(slots / 163.84)} %`),
     number(round(metric('shoal_store_entries'))),
@@ -52,8 +53,20 @@ function cells({ node_id: name, address, status, slots, ring, metrics, rates }) 
   ];
 }
 
-/** Lists the settings that should match on all nodes but differ. */
+/** Returns the warnings as list items. */
 export function warnings(members) {
+  return [...unevenZones(members), ...differingSettings(members)];
+}
+
+function unevenZones(members) {
+  const metrics = members.find((member) => member.status === 'healthy' && member.metrics?.size)?.metrics;
+  const canSeparate = metrics && sum(metrics, 'shoal_zones') > 1 && sum(metrics, 'shoal_copies') > 1;
+  const slots = canSeparate ? sum(metrics, 'shoal_single_zone_slots') : 0;
+  return slots ? [h('li', {}, t('singleZone', slots))] : [];
+}
+
+/** Lists the settings that should match on all nodes but differ. */
+function differingSettings(members) {
   const settings = [
     [t('versionName'), (member) => member.version],
     ['--copies', (member) => member.copies],

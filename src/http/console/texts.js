@@ -29,6 +29,7 @@ const TEXTS = {
   roundTrip: ['RTT to {0}: {1}', '到 {0} 的 RTT：{1}'],
 
   node: ['Node', '节点'],
+  zone: ['Zone', '区域'],
   status: ['Status', '状态'],
   share: ['Share', '份额'],
   entries: ['Entries', '条目'],
@@ -41,6 +42,7 @@ const TEXTS = {
   agreedAfter: ['All nodes agree on key ownership, {0} s after the change started.', '变更开始 {0} 秒后，所有节点对键的归属一致。'],
   changing: ['A membership change is in progress.', '成员正在变更。'],
   differ: ['The nodes do not yet agree on key ownership.', '各节点对键的归属尚未一致。'],
+  singleZone: ['{0} slots have all replicas in one zone, because the zones are uneven.', '各区域的节点数不均，{0} 个槽的全部副本位于同一区域。'],
   differing: ['{0} differs between nodes: {1}', '各节点的 {0} 不同：{1}'],
 
   snapshot: ['Connected to {0}', '已连接到 {0}'],

@@ -15,7 +15,7 @@ use crate::edge::Caller;
 use crate::http::shared::error::ApiError;
 use crate::http::shared::state::{HttpEdge, LogKind};
 use crate::http::shared::stream::HttpStream;
-use crate::link::{self, Ciphers, ConnectionKind, Lane, LinkRejection, Responder};
+use crate::link::{self, Accepted, ConnectionKind, Lane, LinkRejection, Responder};
 use crate::runtime::{set_dead_peer_timeout, spawn_critical};
 use crate::security::Stream;
 
@@ -45,20 +45,13 @@ fn try_upgrade(
     let headers = request.headers();
     let protocol = header(headers, UPGRADE.as_str());
     if protocol != Some(link::PROTOCOL) || request.version() != Version::HTTP_11 {
-        let mut reason = format!("this path requires a protocol upgrade (Upgrade: {})", link::PROTOCOL);
-        if let Some(other) = protocol.filter(|protocol| protocol.starts_with(link::PROTOCOL_FAMILY)) {
-            reason = format!(
-                "link protocol mismatch: this node uses {}, but the connecting node uses {other}; all nodes in a cluster must run compatible versions",
-                link::PROTOCOL
-            );
-            log_rejected_link(&edge, &caller, LogKind::Protocol, &reason);
-        }
+        let reason = format!("this path requires a protocol upgrade (Upgrade: {})", link::PROTOCOL);
         return Err(ApiError::invalid(reason));
     }
     let line = ConnectionKind::parse(header(headers, ConnectionKind::HEADER));
     let frame_bytes = edge.link.peer_frame_bytes_max(header(headers, link::FRAME_HEADER));
     let channel = caller.session.as_ref().map(|session| session.channel_binding());
-    let handshake = link::respond(&edge.link, line, channel, |name| header(headers, name));
+    let handshake = link::respond(&edge.link, channel, |name| header(headers, name));
     let handshake = match handshake {
         Ok(handshake) => handshake,
         Err(refused) => return Ok(rejection_response(&edge, &caller, &refused)),
@@ -86,7 +79,9 @@ fn rejection_response(edge: &HttpEdge, caller: &Caller, refused: &LinkRejection)
         log_rejected_link(edge, caller, LogKind::Refused(discriminant(refused)), refused);
     }
     let error = match refused {
-        LinkRejection::NoSecret | LinkRejection::UnknownSecret(_) => ApiError::unauthorized,
+        LinkRejection::NoSecret | LinkRejection::UnknownSecret(_) | LinkRejection::Unauthenticated => {
+            ApiError::unauthorized
+        }
         LinkRejection::MissingIdentity | LinkRejection::Protocols(_) => ApiError::invalid,
         LinkRejection::ClusterMismatch(_)
         | LinkRejection::RingMismatch { .. }
@@ -128,8 +123,8 @@ async fn run_link(
     // Ignore the error: it means that the connection is already closed, so the first read will fail too.
     let _ = set_dead_peer_timeout(stream.tcp(), link::LOSS_TIMEOUT);
     let mut buffered = BytesMut::from(&parts.read_buf[..]);
-    let ciphers = match handshake.authenticate(&mut stream, &mut buffered).await {
-        Ok(ciphers) => ciphers,
+    let accepted = match handshake.authenticate(&mut stream, &mut buffered).await {
+        Ok(accepted) => accepted,
         Err(reason) => {
             return log_rejected_link(&edge, &caller, LogKind::AuthFailed(discriminant(&reason)), &reason);
         }
@@ -139,34 +134,42 @@ async fn run_link(
     {
         return log_rejected_link(&edge, &caller, LogKind::Upgrade, &error);
     }
-    let serving =
-        serve_link(edge.clone(), caller, (stream, buffered, ciphers), (line, frame_bytes), handshake);
+    let serving = serve_link(edge.clone(), caller, (stream, buffered), (line, frame_bytes), accepted);
     edge.link.on_lane(line.lane, || spawn_critical("link", serving));
 }
 
 async fn serve_link(
     edge: HttpEdge,
     caller: Caller,
-    (stream, buffered, ciphers): (Stream, BytesMut, Ciphers),
+    (stream, buffered): (Stream, BytesMut),
     (line, frame_bytes): (ConnectionKind, usize),
-    handshake: Responder,
+    accepted: Accepted,
 ) {
     let close = |reason: String| {
         edge.node.metrics.link_rejected.inc();
         warn!(peer = %caller.address, reason, "link closed");
     };
-    let (node, lane) = (&edge.node, (line.lane, frame_bytes));
+    let (node, lane, key) = (&edge.node, (line.lane, frame_bytes), accepted.key);
     let serving = async {
         if line.is_reversed {
-            node.links.use_reversed(stream, buffered, lane, &handshake, ciphers).await;
+            node.links.use_reversed(stream, buffered, lane, accepted).await;
             return Ok(());
         }
-        link::serve(stream, &buffered, lane, Arc::new(node.clone()), ciphers, &edge.link, &node.metrics).await
+        link::serve(
+            stream,
+            &buffered,
+            lane,
+            Arc::new(node.clone()),
+            accepted.ciphers,
+            &edge.link,
+            &node.metrics,
+        )
+        .await
     };
     tokio::select! {
         biased;
         () = edge.stopping.cancelled() => {}
-        () = link::until_revoked(&edge.link, handshake.key) => close("the cluster secret used by the link was removed".into()),
+        () = link::until_revoked(&edge.link, key) => close("the cluster secret used by the link was removed".into()),
         () = edge.until_untrusted(&caller) => close("the certificate authority that signed the peer's certificate was removed".into()),
         served = serving => if let Err(reason) = served {
             close(reason.to_string());

@@ -42,8 +42,6 @@ pub(crate) struct HttpEdge {
 pub(crate) enum LogKind {
     /// A link handshake was rejected. Each rejection reason is rate-limited separately.
     Refused(Discriminant<LinkRejection>),
-    /// A peer requested an unsupported version of the node-to-node protocol.
-    Protocol,
     /// A peer failed to authenticate while opening a link. Each failure reason is rate-limited separately.
     AuthFailed(Discriminant<InitiatorAuthError>),
     /// The upgrade from HTTP to a node-to-node link failed because the connection was closed.

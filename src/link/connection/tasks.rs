@@ -30,7 +30,7 @@ impl<M: Message> Connection<M> {
         mut encryptor: Option<Encryptor>,
         metrics: Arc<Metrics>,
     ) {
-        let mut batch = Outbox::new(encryptor.is_some());
+        let mut batch = Outbox::default();
         while !self.closed.is_cancelled() {
             self.writer_wakeup.notified().await;
             self.coalesce().await;

@@ -3,10 +3,10 @@
 use bytes::BytesMut;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use shoal_security::{Hash, Keyring, Secret, decode_hash, encode_hash};
+use shoal_security::{Hash, Keyring, Secret};
 
 use super::*;
-use crate::handshake::Initiator;
+use crate::handshake::{Established, Initiator};
 
 pub(super) fn keyring(seed: u64) -> (tokio::sync::watch::Sender<Arc<Keyring>>, LinkConfig) {
     let secret = Secret::generate(&mut StdRng::seed_from_u64(seed)).to_text();
@@ -31,77 +31,42 @@ fn pair() -> [LinkConfig; 2] {
     })
 }
 
-/// An in-memory handshake, without any I/O.
-struct TestHandshake<'a> {
-    initiator: Initiator<'a>,
-    request: String,
+fn initiate<'a>(config: &'a LinkConfig, target: impl Into<Target<'a>>) -> (Initiator<'a>, String) {
+    Initiator::new(config, target.into(), Lane::Requests.into(), None)
 }
 
-impl<'a> TestHandshake<'a> {
-    fn new(initiator_config: &LinkConfig, target: Target<'a>) -> TestHandshake<'a> {
-        let initiator = Initiator::new(initiator_config, target).unwrap();
-        let protocols = format!("{}: {}\r\n", Protocols::HEADER, initiator_config.protocols);
-        let request =
-            format!("GET\r\nshoal-cluster: test\r\n{protocols}{}", initiator.headers(initiator_config));
-        TestHandshake { initiator, request }
-    }
+/// Returns the responder's state and its response.
+fn reply(config: &LinkConfig, request: &str) -> Result<(Responder, String), LinkRejection> {
+    let responder = respond(config, None, |name| upgrade::header(request, name))?;
+    let fields: String =
+        responder.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+    Ok((responder, format!("HTTP/1.1 101 Switching Protocols\r\n{fields}\r\n")))
+}
 
-    fn respond(
-        &self,
-        config: &LinkConfig,
-        channel: Option<&Hash>,
-    ) -> Result<(Responder, String), LinkRejection> {
-        let responder =
-            respond(config, Lane::Requests, channel, |name| upgrade::header(&self.request, name))?;
-        let fields = responder.headers.iter().map(|(name, value)| format!("\r\n{name}: {value}"));
-        let head = format!("101{}", fields.collect::<String>());
-        Ok((responder, head))
-    }
+fn finish(initiator: Initiator<'_>, response: &str) -> Result<Established, String> {
+    initiator.finish(|name| upgrade::header(response, name)).map_err(|error| error.to_string())
+}
 
-    /// Verifies the response as the initiator.
-    fn verify(
-        &self,
-        initiator_config: &LinkConfig,
-        channel: Option<&Hash>,
-        head: &str,
-    ) -> Result<PeerIdentity, String> {
-        let authenticated = self
-            .initiator
-            .verify(initiator_config, Lane::Requests, channel, |name| upgrade::header(head, name));
-        authenticated.map(|authenticated| authenticated.peer).map_err(|error| error.to_string())
-    }
+fn with_header(head: &str, name: &str, value: &str) -> String {
+    head.replace(&format!("{name}: {}", upgrade::header(head, name).unwrap()), &format!("{name}: {value}"))
 }
 
 #[tokio::test]
 async fn impostor_never_receives_a_request() {
-    let (_own, ours) = keyring(1);
-    let (_other, theirs) = keyring(2);
-    // Try three impostors: one sends no signature, one signs with the wrong secret, and one echoes the
-    // initiator's nonce as its signature.
-    for impostor in 0..3 {
+    let [ours, theirs] = pair();
+    for impostor in ["omits", "replays", "reflects"] {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer = listener.local_addr().unwrap();
-        let ours_first = ours.keyring.as_ref().unwrap().borrow().first().id.to_string();
-        let theirs = LinkConfig { me: identity("n2", 2), ..theirs.clone() };
+        let (_, recorded) = reply(&theirs, &initiate(&ours, peer).1).unwrap();
         let impostor = tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
-            let head = read_upgrade_request(&mut stream).await;
-            let nonce = upgrade::header(&head, "shoal-nonce").unwrap();
-            let signature_headers = match impostor {
-                0 => String::new(),
-                1 => {
-                    let own = theirs.keyring.as_ref().unwrap().borrow().first().id.to_string();
-                    let head = head.replace(&ours_first, &own);
-                    let field = |name: &str| upgrade::header(&head, name);
-                    let responder = respond(&theirs, Lane::Requests, None, field).unwrap();
-                    responder.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect()
-                }
-                _ => format!("shoal-nonce: {nonce}\r\nshoal-proof: {nonce}\r\n"),
+            let request = read_upgrade_request(&mut stream).await;
+            let response = match impostor {
+                "omits" => recorded.replace("shoal-noise", "other"),
+                "replays" => recorded,
+                _ => with_header(&recorded, "shoal-noise", upgrade::header(&request, "shoal-noise").unwrap()),
             };
-            stream
-                .write_all(format!("HTTP/1.1 101 Switching Protocols\r\n{signature_headers}\r\n").as_bytes())
-                .await
-                .unwrap();
+            stream.write_all(response.as_bytes()).await.unwrap();
             let mut more = Vec::new();
             // The initiator must close the connection without sending anything else.
             let _ = stream.read_to_end(&mut more).await;
@@ -109,32 +74,24 @@ async fn impostor_never_receives_a_request() {
         });
         let error =
             Pool::new(ours.clone(), metrics()).call(peer, &get("a"), test_deadline()).await.unwrap_err();
-        assert!(error.to_string().contains("handshake signature"), "{error}");
+        assert!(error.to_string().contains("handshake failed"), "{error}");
         assert!(impostor.await.unwrap().is_empty());
     }
 }
 
 #[tokio::test]
-async fn both_ends_authenticate_and_invalid_signatures_are_rejected() {
+async fn replayed_request_opens_no_link() {
     let [ours, theirs] = pair();
-    let handshake = TestHandshake::new(&ours, theirs.me.address.into());
-    let (responder, head) = handshake.respond(&theirs, None).unwrap();
-    let right = handshake
-        .initiator
-        .verify(&ours, Lane::Requests, None, |name| upgrade::header(&head, name))
-        .unwrap()
-        .signature;
-    let reflected = decode_hash(upgrade::header(&head, "shoal-proof").unwrap()).unwrap();
-    for (signature, is_accepted) in [(right, true), (reflected, false), (Hash::default(), false)] {
-        let (mut client, mut server) = tokio::io::duplex(1 << 10);
-        client.write_all(&[&signature[..], b"frame"].concat()).await.unwrap();
-        let mut buffered = BytesMut::new();
-        let result = responder.authenticate(&mut server, &mut buffered).await;
-        assert_eq!(result.is_ok(), is_accepted);
-        assert!(!is_accepted || &buffered[..] == b"frame");
-    }
-    let (_silent, mut server) = tokio::io::duplex(1 << 10);
-    let late = responder.authenticate(&mut server, &mut BytesMut::new()).await;
+    let (initiator, request) = initiate(&ours, theirs.me.address);
+    let [(first, response), (second, _), (third, _)] = [(); 3].map(|()| reply(&theirs, &request).unwrap());
+    let sent = [&finish(initiator, &response).unwrap().confirmation[..], b"frame"].concat();
+    let mut buffered = BytesMut::new();
+    assert!(first.authenticate(&mut &sent[..], &mut buffered).await.is_ok());
+    assert_eq!(&buffered[..], b"frame");
+    let replayed = second.authenticate(&mut &sent[..], &mut BytesMut::new()).await;
+    assert!(matches!(replayed, Err(InitiatorAuthError::Unconfirmed(_))));
+    let (_silent, mut stream) = tokio::io::duplex(1);
+    let late = third.authenticate(&mut stream, &mut BytesMut::new()).await;
     assert!(matches!(late, Err(InitiatorAuthError::Timeout)));
 }
 
@@ -145,127 +102,96 @@ fn target_node_responds_with_its_verified_identity() {
     for target in
         [Target::from((&theirs.me.node_id, theirs.me.address)), theirs.me.address.into(), elsewhere.into()]
     {
-        let handshake = TestHandshake::new(&ours, target);
-        let (_, head) = handshake.respond(&theirs, None).unwrap();
-        assert_eq!(handshake.verify(&ours, None, &head), Ok(theirs.me.clone()));
+        let (initiator, request) = initiate(&ours, target);
+        let established = finish(initiator, &reply(&theirs, &request).unwrap().1).unwrap();
+        assert_eq!(established.authenticated.unwrap().1, theirs.me);
     }
 }
 
 #[test]
-fn wrong_target_rejects_the_link_and_fails_verification() {
-    let [ours, theirs] = pair();
-    let dead = identity("n3", 3);
-    for (node_id, address) in [
-        (&dead.node_id, dead.address),
-        (&theirs.me.node_id, dead.address),
-        (&dead.node_id, theirs.me.address),
-    ] {
-        let target = Target::from((node_id, address));
-        let mut handshake = TestHandshake::new(&ours, target);
-        let rejection = handshake.respond(&theirs, None).err();
+fn wrong_target_rejects_the_link() {
+    let ([ours, theirs], dead) = (pair(), identity("n3", 3));
+    for target in [(&theirs.me.node_id, dead.address), (&dead.node_id, theirs.me.address)] {
+        let rejection = reply(&theirs, &initiate(&ours, target).1).err();
         assert!(matches!(rejection, Some(LinkRejection::WrongTarget { .. })), "{rejection:?}");
-        // Simulate a man in the middle who rewrites the target in the request and the identity in the
-        // response. The responder now accepts the request, but the initiator must reject the signature.
-        let changed = Target::from((&theirs.me.node_id, theirs.me.address)).to_string();
-        handshake.request = handshake.request.replace(&target.to_string(), &changed);
-        let (_, head) = handshake.respond(&theirs, None).unwrap();
-        let wanted = PeerIdentity { address, node_id: node_id.clone(), boot_id: 9 }.to_string();
-        for head in [head.clone(), head.replace(&theirs.me.to_string(), &wanted)] {
-            let error = handshake.verify(&ours, None, &head).unwrap_err();
-            assert!(error.contains("invalid handshake signature"), "{error}");
-        }
     }
-    // Known limitation: the signature proves only that the responder has the secret. A node that has the
-    // secret can therefore impersonate any other node.
-    let target = Target::from((&dead.node_id, dead.address));
-    let handshake = TestHandshake::new(&ours, target);
-    let responder_config = LinkConfig { me: PeerIdentity { boot_id: 1, ..dead.clone() }, ..theirs.clone() };
-    let (_, head) = handshake.respond(&responder_config, None).unwrap();
-    assert!(handshake.verify(&ours, None, &head).is_ok());
+}
+
+#[test]
+fn modified_request_is_rejected() {
+    let [ours, theirs] = pair();
+    let (_initiator, request) = initiate(&ours, theirs.me.address);
+    for (name, value, rejection) in [
+        ("shoal-to", "127.0.0.9:9", LinkRejection::Unauthenticated),
+        ("shoal-from", "127.0.0.9:9 n9 9", LinkRejection::Unauthenticated),
+        ("shoal-protocols", "1-9", LinkRejection::Unauthenticated),
+        ("shoal-lane", "bulk", LinkRejection::Unauthenticated),
+        ("shoal-frame", "1", LinkRejection::Unauthenticated),
+        ("shoal-noise", "", LinkRejection::Unauthenticated),
+        ("shoal-noise", &"A".repeat(400), LinkRejection::Unauthenticated),
+        ("shoal-to", "n2", LinkRejection::MissingIdentity),
+        ("shoal-from", "", LinkRejection::MissingIdentity),
+    ] {
+        assert_eq!(reply(&theirs, &with_header(&request, name, value)).err(), Some(rejection), "{name}");
+    }
 }
 
 #[test]
 fn node_rejects_a_link_to_itself() {
     let [ours, theirs] = pair();
-    let mut handshake = TestHandshake::new(&ours, theirs.me.address.into());
-    assert_eq!(handshake.respond(&ours, None).err(), Some(LinkRejection::SelfConnection));
-    assert!(handshake.initiator.looped_back());
-    // A node recognizes a request from itself by either the nonce or the identity. Test the nonce alone by
-    // replacing the identity. Then test the identity alone by replacing the nonce.
-    handshake.request = handshake.request.replace(&ours.me.to_string(), &theirs.me.to_string());
-    assert_eq!(handshake.respond(&ours, None).err(), Some(LinkRejection::SelfConnection));
-    let mut handshake = TestHandshake::new(&ours, theirs.me.address.into());
-    let nonce = upgrade::header(&handshake.request, "shoal-nonce").unwrap().to_string();
-    handshake.request = handshake.request.replace(&nonce, &encode_hash(&Hash::default()));
-    assert_eq!(handshake.respond(&ours, None).err(), Some(LinkRejection::SelfConnection));
+    let (initiator, request) = initiate(&ours, theirs.me.address);
+    // Either the nonce or the identity is enough.
+    for (name, value) in [("shoal-from", &*theirs.me.to_string()), ("shoal-nonce", "")] {
+        assert_eq!(
+            reply(&ours, &with_header(&request, name, value)).err(),
+            Some(LinkRejection::SelfConnection)
+        );
+    }
+    assert!(initiator.looped_back());
     // A process with the same node ID but a different boot ID is a different peer.
     let same_id = LinkConfig { me: PeerIdentity { boot_id: 99, ..ours.me.clone() }, ..theirs };
-    let handshake = TestHandshake::new(&ours, responder_address().into());
-    let (_, head) = handshake.respond(&same_id, None).unwrap();
-    assert_eq!(handshake.verify(&ours, None, &head), Ok(same_id.me));
-}
-
-fn responder_address() -> SocketAddr {
-    identity("n2", 2).address
+    assert!(finish(initiator, &reply(&same_id, &request).unwrap().1).is_ok());
 }
 
 #[test]
 fn handshake_is_bound_to_its_tls_channel() {
     let [ours, theirs] = pair();
-    let handshake = TestHandshake::new(&ours, theirs.me.address.into());
-    let (first, second) = (Some([1; 32]), Some([2; 32]));
-    for (responder_channel, initiator_channel) in
-        [(first, first), (first, second), (first, None), (None, first)]
-    {
-        let (_, head) = handshake.respond(&theirs, responder_channel.as_ref()).unwrap();
-        let checked = handshake.verify(&ours, initiator_channel.as_ref(), &head);
-        assert_eq!(checked.is_ok(), responder_channel == initiator_channel, "{checked:?}");
+    let [first, second]: [Option<&Hash>; 2] = [Some(&[1; 32]), Some(&[2; 32])];
+    for (responder, initiator) in [(first, first), (first, second), (first, None), (None, first)] {
+        let (_, request) = Initiator::new(&ours, theirs.me.address.into(), Lane::Bulk.into(), initiator);
+        let responded = respond(&theirs, responder, |name| upgrade::header(&request, name));
+        assert_eq!(responded.is_ok(), responder == initiator);
     }
 }
 
 #[test]
-fn both_ends_negotiate_a_version_and_detect_a_tampered_offer() {
-    let [ours, theirs] = pair();
-    let with_protocols = |config: &LinkConfig, protocols: &str| {
-        let protocols = protocols.parse().unwrap();
-        LinkConfig { protocols, nonces: Arc::default(), ..config.clone() }
+fn both_ends_negotiate_a_version_and_detect_a_downgrade() {
+    let negotiate = |offered: &str, supported: &str, forged: Option<&str>| {
+        let [mut ours, mut theirs] = pair();
+        (ours.protocols, theirs.protocols) = (offered.parse().unwrap(), supported.parse().unwrap());
+        let (initiator, request) = initiate(&ours, theirs.me.address);
+        let (_, response) = reply(&theirs, &request).map_err(|error| error.to_string())?;
+        let forged = forged.map(|version| with_header(&response, "shoal-protocols", version));
+        finish(initiator, &forged.unwrap_or(response)).map(|established| established.protocol)
     };
-    for (offered, supported, agreed) in
-        [("6-8", "6-7", Some("7")), ("7", "6-9", Some("7")), ("6-8", "9", None)]
-    {
-        let (ours, theirs) = (with_protocols(&ours, offered), with_protocols(&theirs, supported));
-        let handshake = TestHandshake::new(&ours, theirs.me.address.into());
-        match handshake.respond(&theirs, None) {
-            Ok((_, head)) => {
-                assert_eq!(upgrade::header(&head, Protocols::HEADER), agreed);
-                assert_eq!(handshake.verify(&ours, None, &head), Ok(theirs.me));
-            }
-            Err(rejection) => {
-                assert!(agreed.is_none() && matches!(rejection, LinkRejection::Protocols(_)), "{rejection}");
-            }
-        }
-    }
-    let (ours, theirs) = (with_protocols(&ours, "6-8"), with_protocols(&theirs, "6-8"));
-    let mut handshake = TestHandshake::new(&ours, theirs.me.address.into());
-    handshake.request = handshake.request.replace("6-8", "6-7");
-    let (_, head) = handshake.respond(&theirs, None).unwrap();
-    assert_eq!(upgrade::header(&head, Protocols::HEADER), Some("7"));
-    assert!(handshake.verify(&ours, None, &head).unwrap_err().contains("signature"));
+    assert_eq!([negotiate("6-8", "6-7", None), negotiate("7", "6-9", None)], [Ok(7), Ok(7)]);
+    assert!(negotiate("6-8", "9", None).unwrap_err().contains("no common protocol version"));
+    assert!(negotiate("6-8", "6-8", Some("6")).unwrap_err().contains("handshake failed"));
 }
 
+/// Fails if the headers, the prologue or the Noise protocol change.
 #[test]
-fn request_without_identities_is_rejected() {
-    let [ours, theirs] = pair();
-    let target = Target::from((&theirs.me.node_id, theirs.me.address));
-    let complete = TestHandshake::new(&ours, target).request;
-    for (named, unnamed) in [
-        ("shoal-from:", "shoal-other:"),
-        ("shoal-to:", "shoal-other:"),
-        (&*ours.me.to_string(), "n1"),
-        (&*target.to_string(), "n2"),
-    ] {
-        let mut handshake = TestHandshake::new(&ours, target);
-        handshake.request = complete.replace(named, unnamed);
-        assert_eq!(handshake.respond(&theirs, None).err(), Some(LinkRejection::MissingIdentity), "{named}");
-    }
+fn request_of_protocol_1_is_accepted() {
+    let recorded = "GET /internal/link HTTP/1.1
+shoal-cluster: test
+shoal-ring: --copies 2
+shoal-frame: 35651584
+shoal-protocols: 1
+shoal-lane: requests
+shoal-from: 127.0.0.1:49 n1 0000000000000031
+shoal-to: 127.0.0.1:50
+shoal-nonce: QjoHiIFFB_duEddstx82Q2VL9-23QI-SeCLgIVqHAmA
+shoal-key: 5dfbe0eb
+shoal-noise: Oo7Kx_NKW9YgQuezeBFK9zLcVmBytYSgkov-5w7a_H3xi90lPcSAr2daEE3dOQ9y";
+    assert_eq!(reply(&pair()[1], recorded).err(), None);
 }

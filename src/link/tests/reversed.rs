@@ -30,15 +30,15 @@ async fn node_that_cannot_connect_calls_over_reversed_connections() {
                 let head = read_upgrade_request(&mut stream).await;
                 let kind = ConnectionKind::parse(upgrade::header(&head, ConnectionKind::HEADER));
                 assert!(kind.is_reversed);
-                let responder = respond(&config, kind, None, |name| upgrade::header(&head, name)).unwrap();
+                let responder = respond(&config, None, |name| upgrade::header(&head, name)).unwrap();
                 let fields = responder.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n"));
                 let fields: String = fields.collect();
                 let head = format!("HTTP/1.1 101 Switching Protocols\r\n{fields}\r\n");
                 stream.write_all(head.as_bytes()).await.unwrap();
                 let mut buffered = BytesMut::new();
-                let ciphers = responder.authenticate(&mut stream, &mut buffered).await.unwrap();
+                let accepted = responder.authenticate(&mut stream, &mut buffered).await.unwrap();
                 let lane = (kind.lane, config.frame_bytes_max());
-                pool.use_reversed(Stream::Plain(stream), buffered, lane, &responder, ciphers).await;
+                pool.use_reversed(Stream::Plain(stream), buffered, lane, accepted).await;
             });
         }
     });

@@ -48,8 +48,7 @@ async fn serve_encrypted(
     opened: &UnboundedSender<KeyId>,
 ) {
     let bulk = head.contains("shoal-lane: bulk");
-    let requested_lane = if bulk { Lane::Bulk } else { Lane::Requests };
-    let responder = match respond(config, requested_lane, None, |name| upgrade::header(head, name)) {
+    let responder = match respond(config, None, |name| upgrade::header(head, name)) {
         Ok(responder) => responder,
         Err(error) => {
             let body = serde_json::json!({"message": error.to_string()}).to_string();
@@ -61,11 +60,11 @@ async fn serve_encrypted(
         responder.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
     let head = format!("HTTP/1.1 101 Switching Protocols\r\n{fields}\r\n");
     stream.write_all(head.as_bytes()).await.unwrap();
-    let _ = opened.send(responder.key.unwrap());
-    let config = config.clone();
+    let (config, opened) = (config.clone(), opened.clone());
     tokio::spawn(async move {
         let mut buffered = BytesMut::new();
-        let ciphers = responder.authenticate(&mut stream, &mut buffered).await.unwrap();
+        let Accepted { key, ciphers, .. } = responder.authenticate(&mut stream, &mut buffered).await.unwrap();
+        let _ = opened.send(key.unwrap());
         assert!(ciphers.is_some());
         serve(stream, &buffered, lane(bulk), Arc::new(Echo), ciphers, &config, &metrics()).await
     });

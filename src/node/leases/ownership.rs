@@ -291,7 +291,6 @@ impl Ownership {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::net::SocketAddr;
     use std::num::NonZeroU8;
 
@@ -305,7 +304,7 @@ mod tests {
 
     fn placement(members: &[&str], now: UptimeMs) -> Placement {
         let members = members.iter().map(|name| (id(name), SocketAddr::from(([127, 0, 0, 1], 1)))).collect();
-        Placement::new(&id("a"), &members, &BTreeMap::new(), NonZeroU8::new(2).unwrap(), now)
+        Placement::without_zones(&id("a"), &members, NonZeroU8::new(2).unwrap(), now)
     }
 
     /// Builds the state of a single-node cluster whose node is "a".

@@ -87,20 +87,21 @@ struct Report {
 }
 
 impl Placement {
-    /// Builds a ring from `members`, with no leases yet. `departed` lists the nodes that have left the ring
-    /// but may still hold records.
-    pub(crate) fn new(
+    /// Creates a placement with no leases yet. `addresses` has the members of `ring`, and the nodes that have left
+    /// the ring but may still hold records.
+    pub(crate) fn new(me: &NodeId, ring: Ring, addresses: Addresses, now: UptimeMs) -> Placement {
+        let expected = addresses.keys().filter(|member| *member != me).cloned().collect();
+        Placement::with_ring(me, Arc::new(ring), addresses, expected, now)
+    }
+
+    /// Like [`Placement::new`], for a ring of all `members`, no two of which share a zone.
+    pub(crate) fn without_zones(
         me: &NodeId,
         members: &Addresses,
-        departed: &Addresses,
         copies: NonZeroU8,
         now: UptimeMs,
     ) -> Placement {
-        let ring = Arc::new(Ring::build(members.keys().cloned(), copies));
-        let mut addresses = departed.clone();
-        addresses.extend(members.iter().map(|(member, address)| (member.clone(), *address)));
-        let expected = addresses.keys().filter(|member| *member != me).cloned().collect();
-        Placement::with_ring(me, ring, addresses, expected, now)
+        Placement::new(me, Ring::build(members.keys().cloned(), copies), members.clone(), now)
     }
 
     /// Returns a new `Placement` with the same ring and no leases.
@@ -131,13 +132,6 @@ impl Placement {
             me: me.clone(),
             since: now,
         }
-    }
-
-    /// Returns `true` if the ring consists of exactly `members`, and `self.addresses` already contains every
-    /// entry of `members` and `departed`.
-    pub(crate) fn has_members(&self, members: &Addresses, departed: &Addresses) -> bool {
-        let is_listed = |(member, address)| self.addresses.get(member) == Some(address);
-        self.ring.members().iter().eq(members.keys()) && members.iter().chain(departed).all(is_listed)
     }
 
     /// Returns all other nodes that may hold records: the ring's members and the departed nodes.

@@ -108,7 +108,6 @@ async fn wait_for_handoff(ownership: &Ownership, me: &NodeId) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::net::SocketAddr;
     use std::num::NonZeroU8;
     use std::pin::pin;
@@ -124,7 +123,7 @@ mod tests {
         let [me, other] = ["a", "b"].map(|name| NodeId::parse(name).unwrap());
         let placement = |member: &NodeId| {
             let members = [(member.clone(), SocketAddr::from(([127, 0, 0, 1], 1)))].into();
-            Placement::new(&me, &members, &BTreeMap::new(), NonZeroU8::MIN, UptimeMs(0))
+            Placement::without_zones(&me, &members, NonZeroU8::MIN, UptimeMs(0))
         };
         let store = Store::new(StoreConfig::for_resident(1 << 20, 1 << 10, 1));
         let ownership = Ownership::new(&me, placement(&me));

@@ -3,7 +3,7 @@
 //! Gossip maintains the view, and this module only reads it. Invariant: a member that `reachability` has
 //! excluded from the ring is never assigned a slot.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::node::leases::placement::{Addresses, Placement};
 use crate::node::leases::synced_at::LastContact;
 use crate::node::{Node, Readiness, rfc3339};
 use crate::ring::{Fingerprint, Ring};
-use crate::types::{NodeId, Slot};
+use crate::types::{NodeId, Slot, Zone};
 
 /// The minimum delay between a membership change and the ring rebuild. The delay lets one rebuild cover a
 /// burst of changes, for example when a network partition heals.
@@ -63,6 +63,7 @@ fn apply_view(node: &Node, members: &Members) {
     let staying = members.live().filter(|member| !node.lifecycle.is_leaving() || member.node_id != node.id);
     let (excluded_members, owners): (Vec<_>, Vec<_>) =
         staying.partition(|member| excluded.contains(&member.node_id));
+    let zones = owners.iter().map(|member| (member.node_id.clone(), member.zone.clone())).collect();
     let owners: Addresses = owners.into_iter().map(address).collect();
     // Leaving and excluded nodes own no slots, but may still have records to hand off.
     let mut departed = members.leaving().clone();
@@ -72,7 +73,7 @@ fn apply_view(node: &Node, members: &Members) {
             && !owners.contains_key(member)
             && !owners.values().any(|owner_address| owner_address == address)
     });
-    install(node, members, &owners, &departed);
+    install(node, members, &zones, owners.into_iter().chain(departed).collect());
     node.local.full_replicas.update(&node.ring());
     close_unused_links(node, &previous);
 }
@@ -86,15 +87,17 @@ fn close_unused_links(node: &Node, previous: &Placement) {
     node.links.retain(is_used);
 }
 
-fn install(node: &Node, members: &Members, owners: &Addresses, departed: &Addresses) {
+/// Switches to the ring of the members in `zones`, unless it is current and all `addresses` are known.
+fn install(node: &Node, members: &Members, zones: &BTreeMap<NodeId, Zone>, addresses: Addresses) {
     let old = node.ownership.placement_full();
-    if old.has_members(owners, departed) {
+    let is_known = |(member, address)| old.addresses.get(member) == Some(address);
+    if old.ring.is_built_from(zones) && addresses.iter().all(is_known) {
         return;
     }
     // This code runs in a background task, so it does not block requests. Building a ring of 100 members
     // takes at most a few milliseconds.
-    let new = Placement::new(&node.id, owners, departed, node.config.copies, node.clock.uptime_ms());
-    let new = Arc::new(new);
+    let ring = Ring::with_zones(zones, node.config.copies);
+    let new = Arc::new(Placement::new(&node.id, ring, addresses, node.clock.uptime_ms()));
     // Reset the last-contact time of each new member. Otherwise, a member that rejoins after an outage would
     // still look unresponsive. This node would then serve requests under the new ring without waiting to
     // learn which of that member's writes it has missed.
@@ -200,6 +203,7 @@ fn publish_member_change(node: &Node, change: Change, member: &Member) {
 pub struct MemberView {
     node_id: NodeId,
     address: SocketAddr,
+    zone: Zone,
     status: &'static str,
     last_seen: String,
     /// The most recent RTT, in milliseconds.
@@ -254,6 +258,7 @@ impl Node {
         MemberView {
             node_id: member.node_id.clone(),
             address: member.address,
+            zone: member.zone.clone(),
             status: member.status.as_str(),
             last_seen: rfc3339(self.clock.wall_at(seen_at)),
             response_time: round_trip.as_millis() as u64,

@@ -587,7 +587,6 @@ impl Node {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::net::SocketAddr;
     use std::num::NonZeroU8;
     use std::sync::LazyLock;
@@ -647,7 +646,7 @@ mod tests {
         let [a, b, c] = ["a", "b", "c"].map(|name| NodeId::parse(name).unwrap());
         let members = [&a, &b, &c].map(|member| (member.clone(), SocketAddr::from(([127, 0, 0, 1], 1))));
         let copies = NonZeroU8::new(2).unwrap();
-        let placement = Placement::new(&a, &members.into(), &BTreeMap::new(), copies, UptimeMs(0));
+        let placement = Placement::without_zones(&a, &members.into(), copies, UptimeMs(0));
         let keys = (0..).map(|number| Key::parse(format!("key{number}")).unwrap());
         let is_owned_by_a_and_b =
             |key: &Key| placement.ring.owns(&a, key.slot()) && placement.ring.owns(&b, key.slot());

@@ -1,17 +1,15 @@
-//! Redis Cluster emulation. Clients receive a slot table that divides the slots evenly among the serving
-//! nodes, with one contiguous range per node.
-//!
-//! The table does not reflect the real ring, which has about ten thousand ranges and would take about a
-//! megabyte to send. The mismatch is harmless, because any node can serve any key.
+//! The Redis Cluster port. Clients receive the ring's primaries as a slot table, so that their requests need no
+//! forwarding. While a primary is unresponsive or stopping, another node stands in for it. An outdated table is
+//! harmless, because any node can serve any key.
 //!
 //! A node sends `MOVED` only to make a client fetch a new table. Invariant: the address in a `MOVED` reply is
 //! always the node's own. Two nodes with different tables therefore cannot bounce a client between them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::{Call, Planned, Spec, keyspace, reply};
@@ -19,42 +17,60 @@ use crate::commands::{Error, Reply};
 use crate::lua::sha1;
 use crate::node::Readiness;
 use crate::resp::parser::Command;
+use crate::resp::reply::{Output, RespVersion};
 use crate::resp::session::Session;
 use crate::resp::{Port, Shared};
-use crate::types::{NodeId, Slot, UptimeMs, splitmix};
+use crate::ring::Ring;
+use crate::types::{NodeId, Slot, SlotSet, UptimeMs, splitmix};
 
-/// How long a slot table is cached before it is rebuilt.
+/// How long a slot table is used before its inputs are checked again.
 const TABLE_TTL_MS: u64 = 50;
 /// Minimum interval between `MOVED` replies to the same client. After a table change, each connection gets
 /// one `MOVED`. Without this interval, a client could retry one command on several pooled connections, get a
 /// `MOVED` on each, and give up (go-redis allows three redirects).
 const MOVED_INTERVAL_MS: u64 = 300;
-/// How long a `SCAN` still covers a slot range that this node has given up, and how many of those it keeps.
-const FORMER_RANGE_MS: u64 = 600_000;
-const FORMER_RANGES_MAX: usize = 64;
+/// How long a new `SCAN` still covers a slot that this node has given up.
+const FORMER_SLOT_MS: u64 = 600_000;
+/// Slots without a listed owner are spread over the masters in runs of this length, to keep the table short.
+const ORPHAN_RUN_SLOTS: usize = 128;
 
 /// The cached slot table, and the time of the last `MOVED` reply to each client. A client is identified by
 /// its IP address and the name of its Redis library.
 #[derive(Default)]
 pub(crate) struct Tables {
     last: Mutex<Option<(UptimeMs, Arc<Table>)>>,
-    /// The slot ranges that this node had before, each with the time when it ended.
-    former: Mutex<VecDeque<(UptimeMs, Range<u16>)>>,
+    /// The slots that earlier tables assigned to this node, each with the time when the last of them was replaced.
+    former: Mutex<BTreeMap<Slot, UptimeMs>>,
     redirected: Mutex<BTreeMap<(IpAddr, String), UptimeMs>>,
 }
 
 /// The slot table advertised to clients, with nodes sorted by ID.
 pub(crate) struct Table {
     masters: Vec<Master>,
-    /// A hash of the table's contents, so that nodes with the same table report the same version.
+    /// The slots that this node advertises as its own.
+    pub(super) own_slots: SlotSet,
+    /// A hash of the table's inputs, so that nodes with the same table report the same version.
     pub(crate) version: u64,
+    /// The encoded replies of each [`Format`] in RESP2 and RESP3. They are large, and many clients request them at
+    /// the same moment.
+    replies: [[OnceLock<Bytes>; 2]; 3],
 }
+
+#[derive(Clone, Copy)]
+enum Format {
+    Slots,
+    Shards,
+    Nodes,
+}
+
+/// A host and a port.
+type Address = (String, u16);
 
 struct Master {
     id: String,
-    host: String,
-    port: u16,
-    slots: Range<u16>,
+    address: Address,
+    /// The first and last slot of each range, in ascending order.
+    ranges: Vec<[u16; 2]>,
     is_myself: bool,
 }
 
@@ -66,72 +82,104 @@ pub(super) fn id(member: &NodeId) -> String {
 impl Shared {
     pub(in crate::resp) fn table(&self) -> Arc<Table> {
         let (now, mut last) = (self.edge.node.clock.uptime_ms(), self.tables.last.lock());
-        match &*last {
-            Some((built_at, table)) if now < *built_at + TABLE_TTL_MS => table.clone(),
-            _ => {
-                let table = Arc::new(Table::new(self));
-                if let Some((_, old)) =
-                    last.replace((now, table.clone())).filter(|(_, old)| old.version != table.version)
-                {
-                    let mut former = self.tables.former.lock();
-                    former.truncate(FORMER_RANGES_MAX - 1);
-                    former.push_front((now, old.own_slots()));
-                }
-                table
-            }
+        if let Some((_, table)) = last.as_ref().filter(|(checked_at, _)| now < *checked_at + TABLE_TTL_MS) {
+            return table.clone();
         }
+        let (ring, serving) = (self.edge.node.ring(), self.serving());
+        let table = match last.take().map(|(_, table)| table) {
+            Some(table) if table.version == version(&ring, &serving) => table,
+            old => {
+                let given_up = old.iter().flat_map(|old| old.own_slots.iter());
+                self.tables.former.lock().extend(given_up.map(|slot| (slot, now)));
+                Arc::new(Table::new(&ring, &serving, self.endpoints.cluster.as_ref()))
+            }
+        };
+        last.insert((now, table)).1.clone()
     }
 
-    /// Returns the slots that a new `SCAN` covers: this node's range, extended over those that it had recently.
-    /// A client that scans the nodes in turn may have scanned the others under an earlier table.
-    pub(super) fn scanned_slots(&self) -> Range<u16> {
-        let (own, now) = (self.table().own_slots(), self.edge.node.clock.uptime_ms());
+    /// Returns the nodes that serve cluster clients.
+    fn serving(&self) -> BTreeMap<NodeId, Address> {
+        let (node, mut serving) = (&self.edge.node, BTreeMap::new());
+        for (member, endpoints) in node.endpoints() {
+            serving.extend(endpoints.cluster.clone().map(|address| (member, address)));
+        }
+        // This node can forward requests even if it owns no slots.
+        if serving.is_empty() && node.lifecycle.readiness() == Readiness::Serving {
+            serving.extend(self.endpoints.cluster.clone().map(|address| (node.id().clone(), address)));
+        }
+        serving
+    }
+
+    /// Returns the slots that a `SCAN` covers if it began `age_ms` ago: those that this node has had since then, or
+    /// shortly before. A client that scans the nodes in turn may have scanned the others under another table.
+    pub(super) fn scanned_slots(&self, age_ms: u64) -> SlotSet {
+        let (mut slots, now) = (self.table().own_slots.clone(), self.edge.node.clock.uptime_ms());
         let former = self.tables.former.lock();
-        let recent =
-            former.iter().filter(|(ended, _)| now < *ended + FORMER_RANGE_MS).map(|(_, slots)| slots.clone());
-        let ranges = recent.chain([own]).filter(|slots| !slots.is_empty());
-        ranges.reduce(|all, slots| all.start.min(slots.start)..all.end.max(slots.end)).unwrap_or_default()
+        let recent = former.iter().filter(|(_, until)| now.since(**until) < age_ms + FORMER_SLOT_MS);
+        recent.for_each(|(slot, _)| slots.insert(*slot));
+        slots
     }
 }
 
+fn version(ring: &Ring, serving: &BTreeMap<NodeId, Address>) -> u64 {
+    let hash = serving.iter().fold(ring.fingerprint().to_bits(), |state, (member, (host, port))| {
+        splitmix::hash(state ^ member.hash64() ^ u64::from(*port), host.as_bytes())
+    });
+    // Keep only 30 bits: the version is reported as the cluster epoch, which some clients parse as a signed
+    // 32-bit integer.
+    hash >> 34
+}
+
 impl Table {
-    fn new(shared: &Shared) -> Table {
-        let (node, own) = (&shared.edge.node, &shared.endpoints.cluster);
-        let mut listed: Vec<(NodeId, (String, u16))> = Vec::new();
-        for (member, endpoints) in node.endpoints() {
-            // Skip duplicate addresses, so that nodes behind the same load balancer appear as one master.
-            let address =
-                endpoints.cluster.clone().filter(|new| listed.iter().all(|(_, address)| address != new));
-            listed.extend(address.map(|address| (member, address)));
+    /// Assigns each slot to its first owner that is in `serving`. `own` is this node's address.
+    fn new(ring: &Ring, serving: &BTreeMap<NodeId, Address>, own: Option<&Address>) -> Table {
+        let (mut masters, mut indices) = (Vec::new(), BTreeMap::new());
+        for (member, address) in serving {
+            // Nodes behind the same load balancer appear as one master.
+            indices.entry(address).or_insert_with(|| {
+                let is_myself = own == Some(address);
+                masters.push(Master {
+                    id: id(member),
+                    address: address.clone(),
+                    ranges: Vec::new(),
+                    is_myself,
+                });
+                masters.len() - 1
+            });
         }
-        // If there are no other nodes to list, list this node. It can forward requests even if it owns no
-        // slots.
-        if listed.is_empty() && node.lifecycle.readiness() == Readiness::Serving {
-            listed.extend(own.clone().map(|address| (node.id().clone(), address)));
+        let index_of = |member| serving.get(member).map(|address| indices[address]);
+        let (by_member, mut own_slots) =
+            (Vec::from_iter(ring.members().iter().map(index_of)), SlotSet::empty());
+        for slot in Slot::all() {
+            let owner = ring.owner_indices(slot).iter().find_map(|owner| by_member[usize::from(*owner)]);
+            let Some(index) = owner.or((slot.index() / ORPHAN_RUN_SLOTS).checked_rem(masters.len())) else {
+                break;
+            };
+            masters[index].push(slot.into());
+            if masters[index].is_myself {
+                own_slots.insert(slot);
+            }
         }
-        let first = |index: usize| (index * usize::from(Slot::COUNT) / listed.len()) as u16;
-        let masters = listed.iter().enumerate().map(|(index, (member, address))| Master {
-            id: id(member),
-            host: address.0.clone(),
-            port: address.1,
-            slots: first(index)..first(index + 1),
-            is_myself: own.as_ref() == Some(address),
-        });
-        let masters: Vec<Master> = masters.collect();
-        let hash =
-            |state, master: &Master| splitmix::hash(state ^ u64::from(master.port), master.host.as_bytes());
-        // Keep only 30 bits: the version is reported as the cluster epoch, which some clients parse as a
-        // signed 32-bit integer.
-        Table { version: masters.iter().fold(0, hash) >> 34, masters }
+        Table { masters, own_slots, version: version(ring, serving), replies: Default::default() }
     }
 
-    /// Returns the slots that this node advertises to clients as its own.
-    pub(super) fn own_slots(&self) -> Range<u16> {
-        self.masters
-            .iter()
-            .find(|master| master.is_myself)
-            .map(|master| master.slots.clone())
-            .unwrap_or_default()
+    fn reply(&self, format: Format, resp_version: RespVersion) -> Reply {
+        let cached = &self.replies[format as usize][usize::from(resp_version == RespVersion::Resp3)];
+        Reply::Encoded(cached.get_or_init(|| Output::encode(&self.describe(format), resp_version)).clone())
+    }
+
+    fn describe(&self, format: Format) -> Reply {
+        let masters = self.masters.iter();
+        match format {
+            Format::Slots => {
+                let sorted: BTreeMap<_, _> = masters
+                    .flat_map(|master| master.ranges.iter().map(|range| (range, master.as_range(range))))
+                    .collect();
+                Reply::Array(sorted.into_values().collect())
+            }
+            Format::Shards => Reply::Array(masters.map(Master::as_shard).collect()),
+            Format::Nodes => Reply::Text(masters.map(|master| master.as_line(self.version)).collect()),
+        }
     }
 }
 
@@ -167,14 +215,15 @@ pub(super) fn cluster(call: &mut Call<'_, '_>) -> Planned {
         return Err(Error::new("This instance has cluster support disabled"));
     }
     let table = call.session.shared.table();
-    let (masters, version) = (table.masters.iter(), table.version);
+    let (version, resp_version) = (table.version, call.session.resp_version);
     let result = match (&*call.keyword(1), call.len()) {
-        ("slots", 2) => Reply::Array(masters.map(Master::as_range).collect()),
-        ("shards", 2) => Reply::Array(masters.map(Master::as_shard).collect()),
-        ("nodes", 2) => Reply::Text(masters.map(|master| master.as_line(version)).collect()),
+        ("slots", 2) => table.reply(Format::Slots, resp_version),
+        ("shards", 2) => table.reply(Format::Shards, resp_version),
+        ("nodes", 2) => table.reply(Format::Nodes, resp_version),
         ("info", 2) => {
             let state = if call.readiness() == Readiness::Serving { "ok" } else { "fail" };
-            let (nodes, slots) = (masters.len(), masters.map(|master| master.slots.len()).sum::<usize>());
+            let nodes = table.masters.len();
+            let slots = if nodes == 0 { 0 } else { Slot::COUNT };
             Reply::Text(format!(
                 "cluster_enabled:1\r\ncluster_state:{state}\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{slots}\r\n\
                  cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:{nodes}\r\ncluster_size:{nodes}\r\n\
@@ -188,7 +237,7 @@ pub(super) fn cluster(call: &mut Call<'_, '_>) -> Planned {
                 u16::try_from(call.integer(2)?).ok().and_then(Slot::new).ok_or(Error::new("Invalid slot"))?;
             return keyspace::count(
                 call,
-                table.own_slots().contains(&slot.into()).then_some(slot).into_iter().collect(),
+                table.own_slots.contains(slot).then_some(slot).into_iter().collect(),
             );
         }
         ("links", 2) => Reply::Array(Vec::new()),
@@ -198,40 +247,71 @@ pub(super) fn cluster(call: &mut Call<'_, '_>) -> Planned {
 }
 
 impl Master {
-    fn slot_bounds(&self) -> [Reply; 2] {
-        [self.slots.start, self.slots.end - 1].map(|slot| Reply::Integer(slot.into()))
+    /// Adds a slot that is higher than all previous ones.
+    fn push(&mut self, slot: u16) {
+        match self.ranges.last_mut() {
+            Some([_, last]) if *last + 1 == slot => *last = slot,
+            _ => self.ranges.push([slot; 2]),
+        }
     }
 
-    fn as_range(&self) -> Reply {
+    fn as_range(&self, range: &[u16; 2]) -> Reply {
         let node = vec![
-            Reply::bulk(&self.host),
-            Reply::Integer(self.port.into()),
+            Reply::bulk(&self.address.0),
+            Reply::Integer(self.address.1.into()),
             Reply::bulk(&self.id),
             Reply::Map(Vec::new()),
         ];
-        Reply::Array(self.slot_bounds().into_iter().chain([Reply::Array(node)]).collect())
+        Reply::Array(integers(range).chain([Reply::Array(node)]).collect())
     }
 
     fn as_shard(&self) -> Reply {
         let node = Reply::map([
             ("id", Reply::bulk(&self.id)),
-            ("port", Reply::Integer(self.port.into())),
-            ("ip", Reply::bulk(&self.host)),
-            ("endpoint", Reply::bulk(&self.host)),
+            ("port", Reply::Integer(self.address.1.into())),
+            ("ip", Reply::bulk(&self.address.0)),
+            ("endpoint", Reply::bulk(&self.address.0)),
             ("role", Reply::bulk("master")),
             ("replication-offset", Reply::Integer(0)),
             ("health", Reply::bulk("online")),
         ]);
-        Reply::map([("slots", Reply::Array(self.slot_bounds().into())), ("nodes", Reply::Array(vec![node]))])
+        let slots = integers(self.ranges.as_flattened()).collect();
+        Reply::map([("slots", Reply::Array(slots)), ("nodes", Reply::Array(vec![node]))])
     }
 
     fn as_line(&self, epoch: u64) -> String {
-        let Master { id, host, port, slots, is_myself } = self;
+        let Master { id, address: (host, port), ranges, is_myself } = self;
         let myself = if *is_myself { "myself," } else { "" };
-        format!(
-            "{id} {host}:{port}@0 {myself}master - 0 0 {epoch} connected {}-{}\n",
-            slots.start,
-            slots.end - 1
-        )
+        let range = |[first, last]: &[u16; 2]| {
+            if first == last { format!(" {first}") } else { format!(" {first}-{last}") }
+        };
+        let ranges: String = ranges.iter().map(range).collect();
+        format!("{id} {host}:{port}@0 {myself}master - 0 0 {epoch} connected{ranges}\n")
+    }
+}
+
+fn integers(slots: &[u16]) -> impl Iterator<Item = Reply> {
+    slots.iter().map(|slot| Reply::Integer((*slot).into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_slot_goes_to_one_master_and_preferably_to_an_owner() {
+        let members = ["a", "b", "c", "d", "e"].map(|name| NodeId::parse(name).unwrap());
+        let ring = Ring::build(members.clone(), 2.try_into().unwrap());
+        // Two members share an address, and two are not serving.
+        let addresses = [1, 2, 2].map(|port| (String::new(), port));
+        let serving = members.into_iter().zip(addresses.clone()).collect();
+        let tables = [0, 1].map(|index| Table::new(&ring, &serving, Some(&addresses[index])));
+        assert_eq!(tables[0].masters.len(), 2);
+        for slot in Slot::all() {
+            let [first, second] = tables.each_ref().map(|table| table.own_slots.contains(slot));
+            let owner = ring.owners(slot).find_map(|owner| serving.get(owner));
+            assert!(first != second && owner.is_none_or(|(_, port)| first == (*port == 1)), "{slot}");
+        }
+        assert!(Table::new(&ring, &BTreeMap::new(), None).masters.is_empty());
     }
 }

@@ -14,9 +14,7 @@ use crate::resp::error::ErrorExt;
 use crate::resp::requester::Requester;
 use crate::runtime::MemoryPermit;
 use crate::security::Right;
-use crate::types::{
-    Database, Filter, Key, Kind, Listing, Position, Scope, Slot, SlotSet, glob, integer, splitmix,
-};
+use crate::types::{Database, Filter, Key, Kind, Listing, Position, Scope, SlotSet, glob, integer, splitmix};
 
 /// Minimum and maximum number of keys per `SCAN` page. Small pages are inefficient, because each page
 /// requires a request to every member. Redis defines `COUNT` as a hint, so the requested count can be clamped
@@ -68,8 +66,8 @@ pub(super) fn scan(call: &mut Call<'_, '_>) -> Planned {
         };
         search.filter.kind = Some(kind);
     }
-    if let Some(end) = cursor.end_slot {
-        search.filter.slots = (cursor.position.slot() as u16..end).filter_map(Slot::new).collect();
+    if let Some(age_ms) = cursor.age_ms(call) {
+        search.filter.slots = call.session.shared.scanned_slots(age_ms);
     }
     Plan::sequential(async move {
         let (mut at, start) = (cursor.position, cursor.encode(cursor.position));
@@ -77,7 +75,7 @@ pub(super) fn scan(call: &mut Call<'_, '_>) -> Planned {
             // A cursor is rounded down, so keep going until it has moved.
             match search.page(at, keys_max.clamp(PAGE_KEYS[0], PAGE_KEYS[1])).await? {
                 Some(next) if cursor.encode(next) == start => at = next,
-                next => break next.filter(|next| cursor.end_slot.is_none_or(|end| next.slot() < end.into())),
+                next => break next,
             }
         };
         Ok(page(next.map_or(0, |next| cursor.encode(next)), search.into_replies()))
@@ -87,42 +85,44 @@ pub(super) fn scan(call: &mut Call<'_, '_>) -> Planned {
 /// The state of a `SCAN` between pages. It has at most 53 bits, so that JavaScript clients can keep it in a
 /// number.
 ///
-/// On the Redis Cluster port, it includes the end of the slot range that the node had when the scan began. The
-/// ranges of all nodes change with the membership, and slots would otherwise be skipped.
+/// On the Redis Cluster port, it includes the time when the scan began. The slots of a node change with the
+/// membership, and a long scan would otherwise skip those that the node has given up since.
 #[derive(Clone, Copy)]
 struct Cursor {
     position: Position,
-    end_slot: Option<u16>,
+    /// The node's uptime in minutes, modulo `MINUTES`.
+    began: Option<u64>,
 }
 
 impl Cursor {
-    const SLOT_BITS: u32 = Slot::COUNT.ilog2();
-    /// The low bits of the position that give way to the slot. Rounding down can only repeat keys.
-    const DROPPED_BITS: u32 = Cursor::SLOT_BITS - 1;
+    const MINUTE_MS: u64 = 60_000;
+    /// About eleven days.
+    const MINUTES: u64 = 1 << 14;
+    /// The low bits of the position that give way to the time. Rounding down can only repeat keys.
+    const DROPPED_BITS: u32 = Cursor::MINUTES.ilog2() - 1;
 
     fn parse(call: &Call<'_, '_>) -> Option<Cursor> {
         let number = u64::try_from(integer(call.get(1))?).ok()?;
-        let (position, end_slot) = match (call.session.port, number) {
-            (Port::Cluster, 0) => {
-                let slots = call.session.shared.scanned_slots();
-                (Position::first_of(slots.start.into())?, Some(slots.end))
-            }
-            (Port::Cluster, _) => {
-                let position = Position::new(number >> Cursor::SLOT_BITS << Cursor::DROPPED_BITS)?;
-                (position, Some(number as u16 % Slot::COUNT + 1))
-            }
-            _ => (Position::new(number)?, None),
-        };
-        Some(Cursor { position, end_slot })
+        if call.session.port != Port::Cluster {
+            return Some(Cursor { position: Position::new(number)?, began: None });
+        }
+        let position = Position::new((number / Cursor::MINUTES) << Cursor::DROPPED_BITS)?;
+        let began = if number == 0 { Cursor::minute(call) } else { number };
+        Some(Cursor { position, began: Some(began % Cursor::MINUTES) })
     }
 
     /// Returns the cursor that continues this scan at `position`.
     fn encode(self, position: Position) -> u64 {
-        let with_end = |end: u16| {
-            u64::from(position) >> Cursor::DROPPED_BITS << Cursor::SLOT_BITS
-                | u64::from(end.saturating_sub(1))
-        };
-        self.end_slot.map_or(position.into(), with_end)
+        let position = u64::from(position);
+        self.began.map_or(position, |began| (position >> Cursor::DROPPED_BITS) * Cursor::MINUTES + began)
+    }
+
+    fn age_ms(self, call: &Call<'_, '_>) -> Option<u64> {
+        Some(Cursor::minute(call).wrapping_sub(self.began?) % Cursor::MINUTES * Cursor::MINUTE_MS)
+    }
+
+    fn minute(call: &Call<'_, '_>) -> u64 {
+        call.session.shared.edge.node.clock.uptime_ms().0 / Cursor::MINUTE_MS
     }
 }
 
@@ -185,8 +185,7 @@ pub(super) fn slots(call: &Call<'_, '_>) -> SlotSet {
     if call.session.port != Port::Cluster {
         return SlotSet::full();
     }
-    let own = call.session.shared.table().own_slots();
-    own.filter_map(Slot::new).collect()
+    call.session.shared.table().own_slots.clone()
 }
 
 /// An in-progress search for the keys that match a pattern.

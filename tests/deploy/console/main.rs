@@ -59,6 +59,15 @@ fn console_shows_node_failure_and_fails_over() {
     assert_eq!(external, [""; 0], "the page should only contact cluster members");
 }
 
+#[test]
+fn console_shows_zones_and_warns_if_they_are_uneven() {
+    let mut cluster = Cluster::start_with(3, &["--zone=east"]);
+    let page = open(&cluster, 1);
+    cluster.add(&["--zone=west"]);
+    page.wait_for("#members", "west");
+    page.wait_for("#warnings", "4096 slots have all replicas in one zone");
+}
+
 fn cluster_addresses(cluster: &Cluster) -> Vec<String> {
     (1..=3).map(|number| format!("http://{}/", cluster[number].address)).collect()
 }

@@ -1,4 +1,4 @@
-//! The baseline: a Redis primary with one replica, without persistence.
+//! The baseline: a Redis primary with one replica, or a Redis Cluster, without persistence.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -60,12 +60,38 @@ pub struct Server {
 
 impl Server {
     pub fn start() -> Server {
+        Server::start_with("redis-server", &[])
+    }
+
+    /// Starts a cluster of three primaries with one replica each. `program` is Redis' or Valkey's server.
+    pub fn start_cluster(program: &str) -> [Server; 6] {
+        let servers = [(); 6].map(|()| {
+            let bus = unused_address().port().to_string();
+            Server::start_with(program, &["--cluster-enabled", "yes", "--cluster-port", &bus])
+        });
+        let mut create = Command::new("redis-cli");
+        create.args(["--cluster", "create"]).args(servers.iter().map(|server| server.address.to_string()));
+        let output = create.args(["--cluster-replicas", "1", "--cluster-yes"]).output();
+        let is_up = |server: &Server| {
+            let mut client = server.client();
+            client.query("CLUSTER INFO").text().contains("cluster_state:ok")
+                && (client.info("role") == "master" || client.info("master_link_status") == "up")
+        };
+        assert!(poll(WAIT_TIMEOUT, || servers.iter().all(is_up)), "cluster did not form: {output:?}");
+        servers
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.process.id()
+    }
+
+    fn start_with(program: &str, flags: &[&str]) -> Server {
         // Redis cannot pick a free port itself (`--port 0` disables TCP), so pick one here.
         let (address, directory) = (unused_address(), TempDir::new());
-        let mut command = Command::new("redis-server");
+        let mut command = Command::new(program);
         command.args(["--bind", "127.0.0.1", "--port", &address.port().to_string(), "--save", ""]);
         command.args(["--logfile", "/dev/null", "--repl-diskless-sync-delay", "0"]);
-        let process = Process::of(command.arg("--dir").arg(directory.path("")));
+        let process = Process::of(command.args(flags).arg("--dir").arg(directory.path("")));
         assert!(poll(WAIT_TIMEOUT, || connect(address).is_ok()), "redis is not listening on {address}");
         Server { address, process, _directory: directory }
     }

@@ -2,6 +2,7 @@
 //!
 //! It trusts the server's framing. The protocol tests check replies with a third-party parser instead.
 
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
@@ -229,4 +230,21 @@ pub fn redis_port(node: &Node, mode: &str) -> SocketAddr {
     };
     assert!(poll(WAIT_TIMEOUT, || find().is_some()), "{}", node.log().tail(20));
     find().expect("node should log the listener address")
+}
+
+/// Waits until `CLUSTER SLOTS` lists this many `masters` on the host of `address`. Returns the master of each slot.
+pub fn slot_table(address: SocketAddr, masters: usize) -> Vec<SocketAddr> {
+    let mut table = Vec::new();
+    let is_complete = poll(WAIT_TIMEOUT, || {
+        table.clear();
+        for range in Client::connect(address).query("CLUSTER SLOTS").array() {
+            let [first, last, master, ..] = range.array() else { panic!("invalid slot range {range:?}") };
+            assert_eq!(first.integer() as usize, table.len(), "ranges should be consecutive");
+            let master = SocketAddr::new(address.ip(), master.array()[1].integer() as u16);
+            table.resize(last.integer() as usize + 1, master);
+        }
+        BTreeSet::from_iter(&table).len() == masters
+    });
+    assert!(is_complete, "{address} does not list {masters} masters");
+    table
 }

@@ -297,7 +297,10 @@ impl AllowedAnomalies<'_> {
         };
         faults().filter(|first| changes_ring(&first.fault)).any(|first| {
             faults().any(|other| {
-                other.fault != first.fault && blocks_write(&other.fault) && overlap(first, other)
+                other.fault != first.fault
+                    && !self.schedule.is_zone_outage(first, other)
+                    && blocks_write(&other.fault)
+                    && overlap(first, other)
             })
         })
     }
@@ -378,6 +381,7 @@ impl Schedule {
         };
         let delays_until = |death: &Event, other: &Event| {
             other != death
+                && !self.is_zone_outage(death, other)
                 && !matches!(other.fault, Fault::Skew { .. })
                 && other.affects_interval(death.start_ms.max(start_ms), end_ms)
         };
@@ -610,9 +614,10 @@ impl Schedule {
         self.has(Fault::is_partition)
     }
 
-    /// Returns the number of distinct nodes that are down at some point.
-    pub(crate) fn down_node_count(&self) -> usize {
-        self.events.iter().filter_map(|event| event.fault.down_node()).collect::<BTreeSet<_>>().len()
+    /// Returns the number of zones in which a node is down at some point.
+    pub(crate) fn down_zone_count(&self) -> usize {
+        let down = self.events.iter().filter_map(|event| event.fault.down_node());
+        down.map(|node| self.zone_of(node)).collect::<BTreeSet<_>>().len()
     }
 
     fn active_faults(&self, start_ms: u64, end_ms: u64) -> impl Iterator<Item = &Event> {
@@ -628,8 +633,8 @@ impl Schedule {
         })
     }
 
-    /// Whether at least `--copies` nodes are unavailable. This counts the `unreachable` nodes, and the nodes
-    /// that are down at any time from `start_ms - outage_ms` to `end_ms`.
+    /// Whether nodes of at least `--copies` zones are unavailable. This counts the `unreachable` nodes, and the
+    /// nodes that are down at any time from `start_ms - outage_ms` to `end_ms`.
     ///
     /// If the only faults are graceful leaves and broken links, returns whether all nodes are unavailable,
     /// because a leaving node can hand off its records to any node. Even a node that has just rejoined can
@@ -648,7 +653,7 @@ impl Schedule {
             if all_leave { (ADMISSION_MS, self.nodes) } else { (outage_ms, self.copies.into()) };
         let down =
             self.unrepaired_faults(start_ms, end_ms, outage_ms).filter_map(|event| event.fault.down_node());
-        unreachable.chain(down).collect::<BTreeSet<_>>().len() >= limit
+        unreachable.chain(down).map(|node| self.zone_of(node)).collect::<BTreeSet<_>>().len() >= limit
     }
 }
 

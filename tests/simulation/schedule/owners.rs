@@ -1,4 +1,4 @@
-//! Computes which nodes own a key, from the node IDs alone.
+//! Computes which nodes own a key, from the node IDs and zones alone.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,10 +9,12 @@ use shoal::types::{Key, NodeId};
 
 use super::{Event, Schedule};
 
+/// The index and zone of each member, and the replication factor.
+type RingInput = (Vec<(usize, usize)>, u8);
+
 thread_local! {
-    /// A cache of rings, keyed by member list and replication factor. Rings are expensive to build, and the
-    /// runs use only a few distinct rings.
-    static RINGS: RefCell<BTreeMap<(Vec<usize>, u8), Ring>> = const { RefCell::new(BTreeMap::new()) };
+    /// Rings are expensive to build, and the runs use only a few distinct rings.
+    static RINGS: RefCell<BTreeMap<RingInput, Ring>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 impl Schedule {
@@ -47,10 +49,11 @@ impl Schedule {
         let id = |node: usize| NodeId::parse(&format!("node{}", node + 1)).expect("ID should be valid");
         let copies = NonZeroU8::new(self.copies).unwrap_or(NonZeroU8::MIN);
         let slot = Key::parse(format!("k{key}")).expect("key should be valid").slot();
+        let zones = || members.iter().map(|node| (*node, self.zone_of(*node)));
         RINGS.with_borrow_mut(|rings| {
-            let ring = rings
-                .entry((members.to_vec(), self.copies))
-                .or_insert_with(|| Ring::build(members.iter().copied().map(id), copies));
+            let ring = rings.entry((zones().collect(), self.copies)).or_insert_with(|| {
+                Ring::with_zones(&zones().map(|(node, zone)| (id(node), zone)).collect(), copies)
+            });
             let index_of = |owner: &NodeId| members.iter().copied().find(|node| id(*node) == *owner);
             ring.owners(slot).filter_map(index_of).collect()
         })

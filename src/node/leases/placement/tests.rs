@@ -8,7 +8,7 @@ const REQUESTED_US: u64 = 50_000;
 fn with_out_of_sync_slot(slot: Slot) -> (Placement, NodeId) {
     let [me, b] = ["a", "b"].map(|name| NodeId::parse(name).unwrap());
     let members = [&me, &b].map(|member| (member.clone(), SocketAddr::from(([127, 0, 0, 1], 1)))).into();
-    let placement = Placement::new(&me, &members, &BTreeMap::new(), NonZeroU8::new(2).unwrap(), Ms(0));
+    let placement = Placement::without_zones(&me, &members, NonZeroU8::new(2).unwrap(), Ms(0));
     assert!(placement.renew(&b, [slot].into_iter().collect(), SlotSet::empty(), REQUESTED_US));
     placement.refresh(true, |_| false);
     assert!(placement.is_complete() && !placement.is_synced(slot));

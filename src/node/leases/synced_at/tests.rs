@@ -64,7 +64,7 @@ impl Node {
 
 fn placement(members: &[&str], now: Ms) -> Placement {
     let members = members.iter().map(|name| (id(name), SocketAddr::from(([127, 0, 0, 1], 1)))).collect();
-    Placement::new(&id("a"), &members, &BTreeMap::new(), NonZeroU8::new(2).unwrap(), now)
+    Placement::without_zones(&id("a"), &members, NonZeroU8::new(2).unwrap(), now)
 }
 
 #[test]

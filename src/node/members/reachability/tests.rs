@@ -89,13 +89,15 @@ impl Scenario {
 
     fn tick(&self, state: &mut Reachability, links: &FakeLinks, now: Ms) -> Output {
         let active = (2..=5).map(|n| ActiveMember {
+            zone: address(n).ip().into(),
             node_id: id(n),
             address: address(n),
             boot_id: 1 + u64::from(self.restarted.contains(&n)),
             suspect: self.suspects.contains(&n),
             is_leaving: false,
         });
-        let mut members = Members::new(id(1), address(1), 1, Ms(0));
+        let mut members =
+            Members::new(&crate::gossip::Identity::new(id(1), address(1), crate::types::UnixMs(0), 1), Ms(0));
         members.observe(active, |_| Absence::Dead, now);
         for n in (2..=5).filter(|n| !self.quiet.contains(n)) {
             let own = self.reports.iter().filter(|(reporter, _)| *reporter == n);
@@ -103,8 +105,7 @@ impl Scenario {
         }
         let ago = |ms: Option<u64>| Ms(ms.map_or(0, |ms| now.0 - ms));
         let addresses = (1..=5).map(|n| (id(n), address(n))).collect();
-        let placement =
-            &Placement::new(&id(1), &addresses, &BTreeMap::new(), NonZeroU8::MIN, ago(self.ring_age));
+        let placement = &Placement::without_zones(&id(1), &addresses, NonZeroU8::MIN, ago(self.ring_age));
         let resumed_at = ago(self.resumed_ago);
         state.tick(
             &Tick {

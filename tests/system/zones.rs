@@ -1,0 +1,72 @@
+//! Zones: what clients see when nodes fail together, and what operators see when the zones are uneven.
+
+use std::net::SocketAddr;
+
+use shoal_kit::full::{fill, wait_until_replicated};
+use shoal_kit::load::{Keys, Kind, Load, Sample};
+
+use crate::cluster::Cluster;
+use crate::node::Node;
+use crate::ports::unused_address;
+use crate::process::run;
+
+const MEMORY: &str = "--max-memory=4MiB";
+
+/// Fills six nodes, and kills the last two under load.
+fn assert_survives_loss_of_last_zone(mut cluster: Cluster) {
+    wait_until_replicated(&cluster);
+    assert_eq!(["shoal_zones", "shoal_single_zone_slots"].map(|name| cluster[1].metric(name)), [3, 0]);
+    fill(&cluster);
+    // These keys are the most recently used, and take a fifth of the survivors' memory, so none may be evicted.
+    let keys = Keys::store(6000, cluster[1].address);
+    wait_until_replicated(&cluster);
+    let survivors = &cluster.addresses()[..4];
+    let load = Load::start(&keys, survivors, 200.0, &[Kind::Get, Kind::Get, Kind::Put]);
+    (5..=6).for_each(|number| cluster.kill(number));
+    wait_until_replicated(&cluster);
+    let samples = load.stop();
+    assert_eq!(Vec::from_iter(samples.iter().filter_map(Sample::fault)), [""; 0]);
+    assert!(samples.len() > 20, "{} requests", samples.len());
+    assert_eq!(survivors.iter().flat_map(|node| keys.stale_at(*node)).count(), 0);
+}
+
+#[test]
+fn loss_of_a_zone_fails_no_request_and_loses_no_value() {
+    let (_exclusive, mut cluster) = (crate::run_exclusively(), Cluster::default());
+    // The lists are what the chart passes with and without a Kubernetes zone.
+    for zone in ["a", "a", "b", "b", "c,host", ",c"] {
+        cluster.add(&[MEMORY, "--zone", zone]);
+    }
+    assert_survives_loss_of_last_zone(cluster);
+}
+
+#[test]
+fn nodes_at_one_address_are_a_zone_by_default() {
+    let (_exclusive, mut cluster) = (crate::run_exclusively(), Cluster::default());
+    cluster.add(&[MEMORY]);
+    let seed = cluster[1].address.to_string();
+    for number in 2..=6_u8 {
+        let listen = SocketAddr::from(([127, 0, 0, number.div_ceil(2)], unused_address().port()));
+        cluster.adopt(Node::start_at(&format!("n{number}"), listen, &[MEMORY, "--join", &seed]));
+    }
+    assert_survives_loss_of_last_zone(cluster);
+}
+
+#[test]
+fn uneven_zones_are_reported_until_a_node_restarts_in_the_smaller_one() {
+    let mut cluster = Cluster::start_with(3, &["--zone=east"]);
+    cluster.add(&["--zone=west"]);
+    wait_until_replicated(&cluster);
+    let (keys, first) = (Keys::store(1000, cluster[1].address), cluster[1].address.to_string());
+    assert_eq!(cluster[1].get("/admin/nodes").expect(200)["nodes"]["n4"]["zone"], "west");
+    let doctor = run(&["doctor", "--node", &first]).stdout;
+    assert!(doctor.contains("4096 slots have all replicas in one zone"), "{doctor}");
+
+    // The restart is faster than failure detection, so the ring changes although its members do not.
+    wait_until_replicated(&cluster);
+    cluster.kill(3);
+    cluster.replace(3, Node::start_at("n3", cluster[3].address, &["--zone=west", "--join", &first]));
+    wait_until_replicated(&cluster);
+    assert_eq!(cluster[1].metric("shoal_single_zone_slots"), 0);
+    assert_eq!(keys.stale_at(cluster[3].address), [0; 0]);
+}
