@@ -4,7 +4,7 @@
 services:
   # Creates the cluster secret and the initial API keys if they do not exist.
   init:
-    image: &image ${IMAGE:-shoal}
+    image: &image ${IMAGE:-shoal-cache}
     command: ["init", "/run/shoal"]
     volumes: ["access:/run/shoal"]
     network_mode: none
@@ -30,6 +30,8 @@ services:
       SHOAL_KEY_FILE: /run/shoal/admin-key
     volumes: ["access:/run/shoal:ro"]
     ports: ["127.0.0.1:8001-8016:8001"]
+    # An image in the OCI format cannot carry a health check.
+    healthcheck: {test: [CMD, /shoal, health], interval: 5s, timeout: 3s, start_period: 10s}
     restart: unless-stopped
     # The stop delay, plus 7 s for --drain-timeout, plus 3 s.
     stop_grace_period: 25s

@@ -5,8 +5,12 @@ fullnameOverride: ""
 # Scale with this value, not with `kubectl scale`: with three or more replicas, the chart sets the quorum to a majority.
 replicaCount: 3
 
+# The failure domain of a pod: the first of these that is not empty. If all machines are in one Kubernetes zone, use
+# "$(MACHINE)", so that the replicas of a key are still on different machines.
+zone: "$(KUBERNETES_ZONE),$(MACHINE)"
+
 image:
-  repository: shoal
+  repository: shoal-cache
   # Default: the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent

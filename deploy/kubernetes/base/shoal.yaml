@@ -164,7 +164,7 @@ spec:
               app.kubernetes.io/component: node
       containers:
         - name: shoal
-          image: "shoal:0.1.0"
+          image: "shoal-cache:0.1.0"
           imagePullPolicy: IfNotPresent
           args:
             - node
@@ -174,6 +174,10 @@ spec:
             - --api-keys-file=/run/secrets/shoal/api-keys
           env:
             - {name: SHOAL_KEY_FILE, value: /run/secrets/shoal/admin-key}
+            # Kubernetes 1.35 copies the zone label from the machine to the pod. Without it, the machine is the zone.
+            - {name: KUBERNETES_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
+            - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: SHOAL_ZONE, value: "$(KUBERNETES_ZONE),$(MACHINE)"}
           ports:
             - {name: shoal, containerPort: 8001, protocol: TCP}
             - {name: gossip, containerPort: 8001, protocol: UDP}

@@ -17,7 +17,7 @@ use shoal_kit::load::{ALL_KINDS, Keys, Load, Outcome, latencies};
 use shoal_kit::node::key_path;
 
 /// The image built from this source tree.
-const IMAGE: &str = "shoal";
+const IMAGE: &str = "shoal-cache";
 /// A Debian 12 image, which provides the tools that the shoal image does not include.
 const DEBIAN: &str = "shoal-debian:bookworm";
 const NODES: usize = 3;

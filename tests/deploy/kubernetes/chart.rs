@@ -105,7 +105,7 @@ fn unknown_and_mistyped_values_are_rejected() {
 #[test]
 fn the_schema_has_every_setting_that_the_chart_does_not_own() {
     let owned =
-        "listen advertise id join cluster-secret-file api-keys-file redis-sentinel-listen redis-cluster-listen".split(' ');
+        "listen advertise id zone join cluster-secret-file api-keys-file redis-sentinel-listen redis-cluster-listen".split(' ');
     let schema = std::fs::read_to_string(format!("{ROOT}/deploy/helm/shoal/values.schema.json"))
         .expect("schema should be readable");
     let schema: Value = serde_json::from_str(&schema).expect("schema should be valid JSON");
@@ -213,4 +213,20 @@ fn the_service_has_the_sentinel_and_cluster_ports() {
         [Some(pod.clone()), Some("8001".into())]
     );
     assert_eq!(call(6380, "CLUSTER SLOTS")[2..4], [Some(pod), Some("6380".into())]);
+}
+
+#[test]
+fn zone_is_the_label_of_the_pod_or_else_its_machine() {
+    let namespace = Namespace::new("zones");
+    // Kubernetes 1.34 does not set the label yet.
+    for (name, values) in [("shoal", ""), ("shoal-east", r",'podLabels.topology\.kubernetes\.io/zone=east'")]
+    {
+        namespace.run(&format!(
+            "helm install {name} deploy/helm/shoal {SMALL} --set replicaCount=1{values} --wait"
+        ));
+    }
+    let zone =
+        |pod| namespace.run(&format!("kubectl exec {pod} -- /shoal nodes | awk 'NR == 2 {{ printf $3 }}'"));
+    assert_eq!(zone("shoal-0"), namespace.run("kubectl get pod shoal-0 --output jsonpath={.spec.nodeName}"));
+    assert_eq!(zone("shoal-east-0"), "east");
 }

@@ -107,7 +107,7 @@ images() {
         load "$root" $source '{"User":"65532:65532","Env":["SHOAL_LISTEN=:8001"],"Entrypoint":["/shoal"],"Cmd":["node"]}'
     fi
     version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$repository/Cargo.toml")
-    run ctr images tag --force docker.io/library/$source {docker.io/library,registry.example}/shoal:"$version" >/dev/null
+    run ctr images tag --force docker.io/library/$source {docker.io/library,registry.example}/shoal-cache:"$version" >/dev/null
 
     root=$(root_for "$(command -v redis-cli)")
     install --mode 755 -D "$(command -v redis-cli)" "$root/usr/bin/redis-cli"

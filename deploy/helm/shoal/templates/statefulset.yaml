@@ -66,6 +66,10 @@ spec:
             {{- end }}
           env:
             {{- include "shoal.clientEnv" . | nindent 12 }}
+            # Kubernetes 1.35 copies the zone label from the machine to the pod. Without it, the machine is the zone.
+            - {name: KUBERNETES_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
+            - {name: MACHINE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            - {name: SHOAL_ZONE, value: {{ quote .Values.zone }}}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
