@@ -4,6 +4,8 @@ name: release
 on:
   push:
     tags: ["v*"]
+  # A rehearsal, which publishes nothing.
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -24,8 +26,10 @@ jobs:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
       - name: Check the tag, and extract its release notes
+        if: github.event_name == 'push'
         run: |
           grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+          grep -E "^## ${GITHUB_REF_NAME#v} - [0-9]{4}-" CHANGELOG.md
           mkdir target
           awk -v version="${GITHUB_REF_NAME#v}" '/^## / { wanted = $2 == version; next } wanted' CHANGELOG.md |
             sed "s|](docs/|]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/docs/|g" >target/notes.md
@@ -52,10 +56,11 @@ jobs:
 
   publish:
     needs: build
+    if: github.event_name == 'push'
     runs-on: ubuntu-24.04
     environment: release
     permissions: {contents: write, packages: write, id-token: write}
-    # One job for each destination, so that a failed one can be run again by itself.
+    # One job for each destination, so that one failure does not stop the others.
     strategy:
       fail-fast: false
       matrix:

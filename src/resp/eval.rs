@@ -106,6 +106,8 @@ impl Eval {
     /// Returns an operation for the slot of the declared keys, if they have one and the script is cached.
     fn guess_route(&mut self) -> Option<Operation> {
         let (node, invocation) = (&self.requester.edge.node, &self.invocation);
+        // A script that touches none of its keys needs no quorum.
+        node.lifecycle.quorum.check(&node.ring()).ok()?;
         let mut keys = invocation.keys.iter().map(|name| invocation.database.key(&name.0));
         let first = keys.next()?.ok().filter(|key| invocation.rights.covers(key))?;
         // Hashing a long script would hold up the worker.

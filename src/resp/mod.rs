@@ -89,6 +89,11 @@ impl Resp {
     pub(crate) fn for_port(&self, port: Port) -> Resp {
         Resp { shared: self.shared.clone(), port }
     }
+
+    /// Returns the background task that the Redis Cluster port needs. It never completes.
+    pub(crate) fn track_slot_table(&self) -> impl Future<Output = ()> + use<> {
+        self.shared.clone().track_table()
+    }
 }
 
 impl Protocol for Resp {

@@ -218,6 +218,9 @@ pub fn start(
     tasks.spawn(critical_forever("admin requests", http.serve_admin_requests(admin_receiver)));
     let extra_ports = bound.redis.into_iter().map(|(port, listener, address)| {
         info!(%address, mode = port.mode(), "listening for Redis clients");
+        if port == Port::Cluster {
+            tasks.spawn(critical_forever("slot table", resp.track_slot_table()));
+        }
         edge.clone().serve(listener, resp.for_port(port))
     });
     let extra_ports = join_all(extra_ports);

@@ -185,3 +185,18 @@ fn scan_on_the_cluster_port_survives_a_join_and_a_leave() {
     clients[1..].iter_mut().for_each(|client| found.extend(client.scan("COUNT 1000")));
     assert_eq!(found.len(), stored.len());
 }
+
+#[test]
+fn scan_covers_the_former_slots_of_a_node_that_had_no_cluster_client() {
+    let flags = ["--redis-cluster-listen", "127.0.0.1:0"];
+    let (mut cluster, stored) = (Cluster::start_with(2, &flags), keys("key", 0..3000));
+    let ports = [1, 2].map(|number| redis_port(&cluster[number], "cluster"));
+    shoal_kit::resp::slot_table(ports[0], 2);
+    Client::connect(cluster[1].address).set_all(&stored, "v");
+    let mut found = BTreeSet::from_iter(Client::connect(ports[0]).scan("COUNT 1000"));
+    assert!(found.len() < stored.len(), "n1 should not cover the slots that it had while it was empty");
+    cluster.add(&flags);
+    shoal_kit::full::wait_until_replicated(&cluster);
+    found.extend(Client::connect(ports[1]).scan("COUNT 1000"));
+    assert_eq!(found.len(), stored.len());
+}

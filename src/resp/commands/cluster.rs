@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -89,12 +90,23 @@ impl Shared {
         let table = match last.take().map(|(_, table)| table) {
             Some(table) if table.version == version(&ring, &serving) => table,
             old => {
+                // Otherwise, the scans of a new cluster would repeat its keys because of the joins that formed it.
+                let old = old.filter(|_| !self.edge.node.local.store.is_empty());
                 let given_up = old.iter().flat_map(|old| old.own_slots.iter());
                 self.tables.former.lock().extend(given_up.map(|slot| (slot, now)));
                 Arc::new(Table::new(&ring, &serving, self.endpoints.cluster.as_ref()))
             }
         };
         last.insert((now, table)).1.clone()
+    }
+
+    /// Keeps the table current while no client uses it. A client may have fetched the same table from another node,
+    /// and a later `SCAN` must then cover the slots that it listed.
+    pub(in crate::resp) async fn track_table(self: Arc<Shared>) {
+        loop {
+            self.table();
+            tokio::time::sleep(Duration::from_millis(2 * TABLE_TTL_MS)).await;
+        }
     }
 
     /// Returns the nodes that serve cluster clients.
