@@ -221,14 +221,18 @@ impl Local {
     /// Stores the writes of a group atomically, if they and the keys in `reads` still have the versions that
     /// the group saw. If `is_hidden` is set, the records are [`Unconfirmed`] from then on.
     ///
+    /// `is_same_ring` is called under the store's lock. The sync that follows a later ring change therefore finds
+    /// the records.
+    ///
     /// # Errors
-    /// [`Refusal::Superseded`] if a key has changed, [`Refusal::NotSynced`] if one is being flushed,
-    /// [`Refusal::TooLarge`] or [`Refusal::OutOfMemory`]. The store is unchanged in all cases.
+    /// [`Refusal::Superseded`] if a key has changed, [`Refusal::NotSynced`] if one is being flushed or the ring
+    /// has changed, [`Refusal::TooLarge`] or [`Refusal::OutOfMemory`]. The store is unchanged in all cases.
     pub(crate) fn commit(
         &self,
         writes: &[Write],
         reads: &[(Key, Option<Version>)],
         is_hidden: bool,
+        is_same_ring: impl Fn() -> bool,
         now: UptimeMs,
     ) -> Result<(), Refusal> {
         let Some(slot) = writes.first().map(|write| write.key.slot()) else { return Ok(()) };
@@ -241,6 +245,9 @@ impl Local {
             is_unshared: delta.is_some(),
         });
         let validate = |current: &dyn Fn(&Key) -> Option<Current>| {
+            if !is_same_ring() {
+                return Err(Refusal::NotSynced);
+            }
             let reads = reads.iter().map(|(key, version)| (key, *version));
             for (key, seen) in writes.iter().map(|write| (&write.key, write.base)).chain(reads) {
                 if current(key).map(|current| current.version) != seen {

@@ -1,5 +1,6 @@
 //! Lua scripts on real nodes. `tests/compat/redis` compares their replies with Redis, and `src/lua` tests the sandbox.
 
+use std::sync::mpsc::{self, TryRecvError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -126,6 +127,7 @@ fn script_has_only_the_rights_and_the_cache_of_its_api_key() {
 }
 
 #[test]
+#[ignore = "timing requires a release build; run make test-release"]
 fn hostile_script_ends_quickly_and_writes_nothing() {
     let cluster = Cluster::start(3);
     let _exclusive = crate::run_exclusively();
@@ -153,8 +155,29 @@ fn cached_script_behaves_like_a_new_one_if_it_ignores_its_declared_key() {
     let mut redis = Redis::connect(cluster[1].address);
     redis.expect(&[("EVAL return(redis.call('publish',KEYS[1],1)) 1 a", ":0"); 2]);
     redis.expect(&[("EVAL return(redis.call('set','b',1)) 1 a", "OK"); 2]);
-    assert_eq!(cluster[1].metric("shoal_redis_cross_slot_scripts_total"), 2, "only publishing is stepwise");
+    assert_eq!(cluster[1].metric(CROSS_SLOT_METRIC), 2, "only publishing is stepwise");
     cluster.terminate(2);
     cluster.wait_until("n1 is alone", WAIT_TIMEOUT, || cluster[1].metric("shoal_below_quorum") == 1);
     redis.expect(&[("EVAL return(7) 1 a", ":7"); 2]);
+}
+
+#[test]
+fn ring_change_while_a_script_runs_fails_no_script() {
+    let (_exclusive, mut cluster) = (crate::run_exclusively(), Cluster::start(3));
+    let (mut client, key) = (Client::connect(cluster[1].address), cluster.key_owned_by(3));
+    // The primary spends most of its time between the check of its leases and the commit.
+    let script = format!("local count = redis.call('incr', '{key}') for i = 1, 5000 do end return count");
+    let (running, stopped) = mpsc::channel::<()>();
+    let load = thread::spawn(move || {
+        for count in (1..).take_while(|_| stopped.try_recv() == Err(TryRecvError::Empty)) {
+            assert_eq!(eval(&mut client, &script), Reply::Integer(count));
+        }
+    });
+    for _ in 0..3 {
+        cluster.terminate(3);
+        cluster.restart(3);
+        full::wait_until_replicated(&cluster);
+    }
+    drop(running);
+    load.join().unwrap();
 }

@@ -29,7 +29,6 @@ use crate::node::recent::{BaseVersion, Decision};
 use crate::node::replicas::fetch;
 use crate::node::replicas::read_repair::Replies;
 use crate::node::replicas::replicate::{Delivery, PendingWrite};
-use crate::ring::Ring;
 use crate::runtime::spawn;
 use crate::store::{Held, Store};
 use crate::types::{Cause, Key, Record, Slot, Tombstone, UptimeMs, Version, is_injected};
@@ -70,16 +69,16 @@ pub(super) struct Commit {
     group: Group,
     evaluated: Evaluated,
     stored_at: UptimeMs,
-    /// The ring under which the writes were stored.
-    ring: Arc<Ring>,
+    /// The ring and the leases under which the writes were stored.
+    placement: Arc<Placement>,
     /// Whether another node may have acted as the primary since then.
     may_be_replaced: bool,
 }
 
-/// Replicates commits of different slots in one frame, and finishes those that every owner has applied. An
-/// atomic commit must be the only one.
+/// Replicates commits of different slots in one frame, and finishes those that every owner has applied. See
+/// [`Commit::can_join`].
 pub(super) async fn replicate(node: &Node, commits: Vec<Commit>) {
-    let Some(delivery) = commits.first().map(Commit::delivery) else { return };
+    let Some(first) = commits.first() else { return };
     let mut pending = SmallVec::<[PendingWrite<'_>; 1]>::new();
     for (index, commit) in commits.iter().enumerate() {
         pending.extend(commit.evaluated.writes.iter().map(|write| {
@@ -89,7 +88,7 @@ pub(super) async fn replicate(node: &Node, commits: Vec<Commit>) {
                 .with_delta(write.delta.as_ref())
         }));
     }
-    let progress = send(node, &mut pending, delivery, commits.len()).await;
+    let progress = send(node, &first.placement, &mut pending, first.delivery(), commits.len()).await;
     drop(pending);
     for (mut commit, progress) in commits.into_iter().zip(progress) {
         if commit.advance(progress) {
@@ -112,33 +111,43 @@ struct Progress {
 /// Sends writes to the other owners, and returns the progress of each of the `commits` that they belong to.
 async fn send(
     node: &Node,
+    placement: &Placement,
     pending: &mut [PendingWrite<'_>],
     delivery: Delivery,
     commits: usize,
 ) -> SmallVec<[Progress; 1]> {
-    let placement = node.ownership.placement_full();
     let done = Progress { is_on_all_owners: true, may_grant: true, has_failed: false };
     let mut progress: SmallVec<[Progress; 1]> = SmallVec::from_elem(done, commits);
-    for (index, _) in node.replicate(&placement, pending, delivery, node.deadline()).await {
+    for (index, _) in node.replicate(placement, pending, delivery, node.deadline()).await {
         progress[index].has_failed = true;
     }
     for write in pending {
         progress[write.index].is_on_all_owners &= !write.degraded;
-        progress[write.index].may_grant &= node.may_commit(&placement, write);
+        progress[write.index].may_grant &= node.may_commit(placement, write);
     }
     progress
 }
 
 impl Commit {
-    pub(super) fn new(group: Group, evaluated: Evaluated, stored_at: UptimeMs) -> Commit {
-        Commit { ring: group.node.ring(), group, evaluated, stored_at, may_be_replaced: false }
+    pub(super) fn new(
+        group: Group,
+        evaluated: Evaluated,
+        placement: Arc<Placement>,
+        stored_at: UptimeMs,
+    ) -> Commit {
+        Commit { placement, group, evaluated, stored_at, may_be_replaced: false }
     }
 
     pub(super) fn has_writes(&self) -> bool {
         !self.evaluated.writes.is_empty()
     }
 
-    pub(super) fn is_atomic(&self) -> bool {
+    /// Returns whether this commit can share a frame with `others`.
+    pub(super) fn can_join(&self, others: &[Commit]) -> bool {
+        !self.is_atomic() && others.first().is_none_or(|other| Arc::ptr_eq(&other.placement, &self.placement))
+    }
+
+    fn is_atomic(&self) -> bool {
         self.evaluated.before.is_some()
     }
 
@@ -224,12 +233,12 @@ impl Commit {
         let (node, slot) = (self.group.node.clone(), self.group.slot);
         let placement = node.ownership.placement_full();
         let ring = &placement.ring;
-        let has_quorum =
-            ring.fingerprint() == self.ring.fingerprint() || node.lifecycle.quorum.check(ring).is_ok();
+        let has_quorum = ring.fingerprint() == self.placement.ring.fingerprint()
+            || node.lifecycle.quorum.check(ring).is_ok();
         self.may_be_replaced |= node.resumed_at() > self.stored_at
             || !ring.has_member(node.id())
             || !has_quorum
-            || 2 * ring.members().len() <= self.ring.members().len();
+            || 2 * ring.members().len() <= self.placement.ring.members().len();
         if ring.primary(slot) != Some(node.id()) {
             return self.abandon().await;
         }
@@ -304,7 +313,7 @@ impl Commit {
         if !std::ptr::eq(placement, &**node.ownership.placement()) {
             return false;
         }
-        let mut progress = send(node, &mut pending, self.delivery(), 1).await[0];
+        let mut progress = send(node, placement, &mut pending, self.delivery(), 1).await[0];
         // An overwrite has no base version, so owners have not reported the writes that the commit missed. Ask
         // for them with a tombstone that is older than the overwrite, and therefore changes nothing.
         let overwritten = self
@@ -319,7 +328,8 @@ impl Commit {
         }));
         if progress.may_grant && !progress.has_failed && !is_injected("overwrite-hides-conflict") {
             checks.iter_mut().for_each(|check| check.committed_at = committed_at);
-            let checked = send(node, &mut checks, Delivery::Independent, 1).await[0];
+            let latest = node.ownership.placement_full();
+            let checked = send(node, &latest, &mut checks, Delivery::Independent, 1).await[0];
             progress = Progress { is_on_all_owners: progress.is_on_all_owners, ..checked };
         }
         self.advance(progress)

@@ -8,6 +8,8 @@
 //!
 //! Invariant: an operation runs at most once, however often its coordinator sends it.
 
+use std::sync::Arc;
+
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use smallvec::SmallVec;
@@ -122,7 +124,7 @@ fn may_commit(node: &Node, slot: Slot, context: RequestContext, now: UptimeMs) -
 async fn run(groups: Vec<Group>) {
     let Some(node) = groups.first().map(|group| group.node.clone()) else { return };
     let mut fetched = fetch::missing(&node, groups.iter().flat_map(Group::keys)).await;
-    let (mut atomic, mut independent) = (Vec::new(), Vec::new());
+    let (mut alone, mut together) = (Vec::new(), Vec::new());
     for mut group in groups {
         group.ignored = fetched.ignored.remove(&group.slot);
         if fetched.unknown.contains(&group.slot) {
@@ -131,13 +133,13 @@ async fn run(groups: Vec<Group>) {
         if group.scripts().next().is_some() {
             spawn(run_scripted(group));
         } else if let Some(commit) = stage(group) {
-            if commit.is_atomic() { &mut atomic } else { &mut independent }.push(commit);
+            if commit.can_join(&together) { &mut together } else { &mut alone }.push(commit);
         }
     }
-    if atomic.is_empty() {
-        return confirm::replicate(&node, independent).await;
+    if alone.is_empty() {
+        return confirm::replicate(&node, together).await;
     }
-    let frames = atomic.into_iter().map(|commit| vec![commit]).chain([independent]);
+    let frames = alone.into_iter().map(|commit| vec![commit]).chain([together]);
     Box::pin(join_all(frames.map(|commits| confirm::replicate(&node, commits)))).await;
 }
 
@@ -188,7 +190,7 @@ pub(super) struct Evaluated {
 fn stage(mut group: Group) -> Option<Commit> {
     let node = group.node.clone();
     for _ in 0..ATTEMPTS_MAX {
-        let (now, slot) = (node.clock.now(), group.slot);
+        let (now, slot, placement) = (node.clock.now(), group.slot, node.ownership.placement_full());
         let is_refused = |waiter: &mut Waiter| {
             waiter.deadline <= Instant::now() || !may_commit(&node, slot, waiter.context, now.ms())
         };
@@ -203,8 +205,10 @@ fn stage(mut group: Group) -> Option<Commit> {
             spawn(run_with_memory(group, bytes));
             return None;
         }
-        let is_hidden = evaluated.before.is_some() && node.ring().owners(slot).len() > 1;
-        match node.local.commit(&evaluated.writes, &evaluated.reads, is_hidden, now.ms()) {
+        let is_hidden = evaluated.before.is_some() && placement.ring.owners(slot).len() > 1;
+        // The control thread can change the ring while the operations run, and the new ring has no leases yet.
+        let is_same_ring = || Arc::ptr_eq(&placement, &node.ownership.placement());
+        match node.local.commit(&evaluated.writes, &evaluated.reads, is_hidden, is_same_ring, now.ms()) {
             Ok(()) => {
                 record_uses(&group, &evaluated, now.ms());
                 // A replica must not report a record as a conflict that this node has seen and counted as deleted.
@@ -213,7 +217,7 @@ fn stage(mut group: Group) -> Option<Commit> {
                         write.base = write.base.max(ignored.get(&write.key).copied());
                     }
                 }
-                let mut commit = Commit::new(group, evaluated, now.ms());
+                let mut commit = Commit::new(group, evaluated, placement, now.ms());
                 if commit.has_writes() {
                     return Some(commit);
                 }
