@@ -92,7 +92,7 @@ simulate-large: ## Simulate gossip and lease scheduling with 300 and 1000 member
 	$(OPTIMIZED) $(CARGO) test --locked --package shoal-gossip --lib large -- --ignored --nocapture
 
 test-release: dist unit-release ## Test the release-only features (traces, `shoal top`) and the timing and memory guarantees
-	TEST_BINARY=$(TEST_BINARY) $(TEST) --test system -- --ignored
+	TEST_BINARY=$(TEST_BINARY) $(TEST) --test system -- --ignored --test-threads=1
 
 unit-release:
 	$(CARGO) test --locked --package shoal-cache --package shoal-telemetry $(FEATURES) --lib -- top:: traces::

@@ -31,7 +31,12 @@ fn doctor_finds_nothing_in_a_healthy_cluster() {
     }
     let cluster = Cluster::start(3);
     let result = run(&["doctor", "--node", &cluster[2].address.to_string()]);
-    assert_eq!((result.code, &*result.stdout), (0, "no problems found on n2, n1, n3"), "{}", result.stderr);
+    assert_eq!(result.code, 0, "{}", result.stderr);
+    assert!(
+        result.stdout.starts_with("no problems found on n2, n1, n3\nnote: all nodes are in one zone"),
+        "{}",
+        result.stdout
+    );
 }
 
 #[test]
