@@ -9,11 +9,11 @@ use shoal_kit::load::{ALL_KINDS, Keys, Load};
 use shoal_kit::process::poll;
 
 use crate::compose::{Compose, address};
-use crate::{KEYS, PER_SECOND, docker, http, output};
+use crate::{IMAGE, KEYS, NODES, PER_SECOND, docker, http, output};
 
 /// The name of a test image that contains Debian's Prometheus binary. It starts Prometheus with the same
 /// arguments as the official image does.
-const IMAGE: &str = "shoal-test-prometheus";
+const PROMETHEUS_IMAGE: &str = "shoal-test-prometheus";
 const MAKE_IMAGE: &str = r#"
 root=$(mktemp -d) && trap 'rm -rf "$root"' EXIT && binary=$(command -v prometheus) &&
 mkdir -m 777 "$root/prometheus" && cp --parents --dereference "$binary" $(ldd "$binary" | grep -o '/[^ ]*') "$root" &&
@@ -67,12 +67,12 @@ fn queries(node: &str) -> Vec<String> {
 
 #[test]
 fn node_failure_alerts_until_recovery_and_every_panel_has_data() {
-    output("sh", &["-c", MAKE_IMAGE, IMAGE]);
-    let compose = Compose::start("shoal", 3);
+    output("sh", &["-c", MAKE_IMAGE, PROMETHEUS_IMAGE]);
+    let compose = Compose::start(IMAGE, NODES);
     let containers = compose.containers();
     let loaded: Vec<_> = containers.values().take(2).map(|id| address(id)).collect();
     let load = Load::start(&Keys::store(KEYS, loaded[0]), &loaded, PER_SECOND * 2.0, ALL_KINDS);
-    let prometheus = Prometheus(compose.start_prometheus(IMAGE));
+    let prometheus = Prometheus(compose.start_prometheus(PROMETHEUS_IMAGE));
     let is_ready = || {
         http::exchange(prometheus.0, b"GET /-/ready HTTP/1.0\r\n\r\n")
             .is_ok_and(|response| response.status == 200)
