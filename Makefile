@@ -206,9 +206,10 @@ SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold pa
   node_that_restarts_in_a_partition:forget-after-restart at_any_moment_of_a_transfer:commit-in-two-frames \
   reverted_as_a_whole:repair-spreads-commit reverted_as_a_whole:commit-is-never-reverted \
   grants_each_lock_once:script-writes-blindly has_a_forgotten_value:ignored-is-unseen \
-  survives_a_forgotten_delete:evicted-overwrite-is-unseen last_member_survives:own-overwrite-is-conflict \
+  survives_a_forgotten_delete:evicted-overwrite-is-unseen last_of_two_zones:own-overwrite-is-conflict \
   read_during_a_failover:omitted-value-is-read flush_that_overtakes:later-flush-is-conflict \
-  keeps_its_tag:entry-before-tag overwritten_commit_still:overwrite-hides-conflict
+  keeps_its_tag:entry-before-tag overwritten_commit_still:overwrite-hides-conflict \
+  replica_responds_again:commit-waits-for-lease
 
 model: ## Model-check leases and conditional writes, and find a counterexample for each disabled rule; takes over ten minutes
 	$(CARGO) test --locked --package shoal-model-checker -- --include-ignored

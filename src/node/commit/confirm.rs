@@ -71,8 +71,10 @@ pub(super) struct Commit {
     stored_at: UptimeMs,
     /// The ring and the leases under which the writes were stored.
     placement: Arc<Placement>,
-    /// Whether another node may have acted as the primary since then.
-    may_be_replaced: bool,
+    /// Whether this node has since stalled, or has been excluded from the ring or below the quorum.
+    was_absent: bool,
+    /// Whether the ring has since been [halved](Commit::is_halved).
+    was_halved: bool,
 }
 
 /// Replicates commits of different slots in one frame, and finishes those that every owner has applied. See
@@ -118,6 +120,7 @@ async fn send(
 ) -> SmallVec<[Progress; 1]> {
     let done = Progress { is_on_all_owners: true, may_grant: true, has_failed: false };
     let mut progress: SmallVec<[Progress; 1]> = SmallVec::from_elem(done, commits);
+    pending.iter_mut().for_each(|write| write.is_commit = true);
     for (index, _) in node.replicate(placement, pending, delivery, node.deadline()).await {
         progress[index].has_failed = true;
     }
@@ -135,7 +138,7 @@ impl Commit {
         placement: Arc<Placement>,
         stored_at: UptimeMs,
     ) -> Commit {
-        Commit { placement, group, evaluated, stored_at, may_be_replaced: false }
+        Commit { placement, group, evaluated, stored_at, was_absent: false, was_halved: false }
     }
 
     pub(super) fn has_writes(&self) -> bool {
@@ -198,6 +201,23 @@ impl Commit {
         self.is_atomic() && self.group.node.local.unconfirmed.contains(self.group.slot)
     }
 
+    /// Returns whether the ring has lost half of its members. They may be dead, or the other side of a partition.
+    fn is_halved(&self, placement: &Placement) -> bool {
+        2 * placement.ring.members().len() <= self.placement.ring.members().len()
+    }
+
+    /// Returns whether another node may have acted as the primary since the commit was stored.
+    fn may_be_replaced(&self) -> bool {
+        self.was_absent || self.was_halved
+    }
+
+    /// Returns whether the members of the ring may hold the writes of another primary. If not, any later version
+    /// is a plain write that has overwritten the commit. The other side of a partition does not count until it returns.
+    fn may_see_other_primary(&self, placement: &Placement) -> bool {
+        let is_apart = self.is_halved(placement) && !is_injected("own-overwrite-is-conflict");
+        self.was_absent || self.was_halved && !is_apart
+    }
+
     /// Acts on an attempt to replicate the commit. Returns whether nothing is left to do.
     fn advance(&mut self, Progress { is_on_all_owners, may_grant, has_failed }: Progress) -> bool {
         if is_on_all_owners && self.is_atomic() {
@@ -235,10 +255,8 @@ impl Commit {
         let ring = &placement.ring;
         let has_quorum = ring.fingerprint() == self.placement.ring.fingerprint()
             || node.lifecycle.quorum.check(ring).is_ok();
-        self.may_be_replaced |= node.resumed_at() > self.stored_at
-            || !ring.has_member(node.id())
-            || !has_quorum
-            || 2 * ring.members().len() <= self.placement.ring.members().len();
+        self.was_absent |= node.resumed_at() > self.stored_at || !ring.has_member(node.id()) || !has_quorum;
+        self.was_halved |= self.is_halved(&placement);
         if ring.primary(slot) != Some(node.id()) {
             return self.abandon().await;
         }
@@ -255,19 +273,14 @@ impl Commit {
     /// Returns whether a key has a write that this commit did not see, or `None` if that is not known yet.
     /// Owners report such writes when they receive the commit, but a former owner or primary does not.
     async fn has_conflict(&self, placement: &Placement) -> Option<bool> {
-        if !self.may_be_replaced && placement.is_synced(self.group.slot) {
+        if !self.may_be_replaced() && placement.is_synced(self.group.slot) {
             return Some(false);
         }
         let (node, writes) = (&self.group.node, &self.evaluated.writes);
         let found = fetch::query_all(node, writes.iter().map(|write| &write.key)).await;
-        // The last member of a ring receives nothing from another primary, so all later writes are its own.
-        let is_alone = placement.ring.members().len() == 1
-            && node.resumed_at() <= self.stored_at
-            && !is_injected("own-overwrite-is-conflict");
         let conflicts = |write: &Write, other: &Record| match other.version() {
-            // Under the same primary, a later version is a plain write, which simply overwrites the commit.
             version if version >= write.record.version() => {
-                version != write.record.version() && self.may_be_replaced && !is_alone
+                version != write.record.version() && self.may_see_other_primary(placement)
             }
             version => {
                 Some(version) > write.base && (write.base.is_some() || matches!(other, Record::Entry(_)))
@@ -307,8 +320,9 @@ impl Commit {
                 .then(|| PendingWrite::new(0, &write.key, (record, now), base).with_delta(delta))
         });
         let Some(mut pending) = current.collect::<Option<Vec<_>>>() else { return self.abandon().await };
-        let committed_at = Some(self.stored_at)
-            .filter(|_| !self.may_be_replaced && !is_injected("evicted-overwrite-is-unseen"));
+        let committed_at = Some(self.stored_at).filter(|_| {
+            !self.may_see_other_primary(placement) && !is_injected("evicted-overwrite-is-unseen")
+        });
         pending.iter_mut().for_each(|write| write.committed_at = committed_at);
         if !std::ptr::eq(placement, &**node.ownership.placement()) {
             return false;
@@ -343,7 +357,7 @@ impl Commit {
         let Some(before) = self.evaluated.before.as_ref().filter(|_| self.is_unconfirmed()) else {
             return true;
         };
-        if !self.may_be_replaced || is_injected("commit-is-never-reverted") {
+        if !self.may_be_replaced() || is_injected("commit-is-never-reverted") {
             return true;
         }
         let (node, writes) = (&self.group.node, &self.evaluated.writes);

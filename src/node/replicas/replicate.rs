@@ -46,6 +46,8 @@ pub(crate) struct PendingWrite<'a> {
     /// For a commit that is sent again, when it was stored. A plain write since then is not a conflict, even if
     /// this node has evicted its record.
     pub(crate) committed_at: Option<UptimeMs>,
+    /// Whether the write belongs to a commit. If an owner misses it, it is sent again instead of being acknowledged.
+    pub(crate) is_commit: bool,
     /// Whether any owner is missing the write.
     pub(crate) degraded: bool,
     /// Whether at least one member may have missed the write. Unlike `degraded`, this also counts former
@@ -150,16 +152,18 @@ impl Node {
                 }
             }
         }
-        // Count the writes that are acknowledged without reaching every owner. Exclude conditional writes,
-        // because they fail instead.
-        let degraded = written.iter().filter(|written| written.degraded && !written.is_conditional()).count();
+        let degraded = written.iter().filter(|write| write.degraded && !write.is_commit).count();
         if degraded > 0 {
             self.metrics.degraded_writes.inc_by(degraded as u64);
         }
         // A member that missed a write can serve the old value until its lease from this node expires, so
         // wait until then. This includes non-owners, which may still be serving the slot under the previous
-        // ring.
-        if lease_expiry > UptimeMs::default() && !is_injected("no-wait") {
+        // ring. A commit that will be sent again must not wait, or it could miss each moment at which a flapping
+        // owner responds.
+        let is_resent = |write: &PendingWrite<'_>| {
+            write.is_commit && write.degraded && !is_injected("commit-waits-for-lease")
+        };
+        if written.iter().any(|write| write.missed && !is_resent(write)) && !is_injected("no-wait") {
             let lease_expiry = self.clock.instant_at(lease_expiry);
             sleep_until(lease_expiry.min(deadline)).await;
             let late = written.iter().filter(|write| lease_expiry > deadline && write.missed);
@@ -299,6 +303,7 @@ impl<'a> PendingWrite<'a> {
             record,
             applied_at,
             committed_at: None,
+            is_commit: false,
             degraded: false,
             missed: false,
             was_unknown: false,

@@ -47,6 +47,26 @@ fn hot_counter_has_no_errors_while_its_replica_pauses_or_dies() {
     }
 }
 
+/// Waiting for the replica's lease to expire would leave three attempts, all of which a flapping replica can miss.
+#[test]
+fn commit_completes_as_soon_as_its_replica_responds_again() {
+    for (seed, next) in seeds().flat_map(|seed| [(seed, "GET k0"), (seed, "SET k0 5")]) {
+        let (mut cluster, [primary, replica, _]) = (Cluster::new(seed, 3), nodes_by_role());
+        cluster.start(0..3);
+        let primary = cluster.world.addresses()[primary];
+        cluster.world.pause(replica, true);
+        let increment = cluster.run(async move |_| Box::new(spawn_local(redis(primary, "INCR k0"))));
+        cluster.wait(20);
+        cluster.run(async move |_| drop(spawn_local(redis(primary, next))));
+        cluster.wait(200);
+        cluster.world.pause(replica, false);
+        cluster.wait(100);
+        assert!(increment.is_finished(), "seed {seed}: wrong delay after {next}");
+        let reply = cluster.run(async move |_| increment.await.expect("client should not panic"));
+        assert_eq!(reply.ok().as_deref(), Some(":1"), "seed {seed}");
+    }
+}
+
 #[test]
 fn commit_that_waits_for_a_restarted_replica_survives_a_flush() {
     for seed in seeds() {
@@ -322,13 +342,16 @@ fn commit_that_waits_for_a_replica_survives_an_overwrite_and_an_eviction() {
 }
 
 #[test]
-fn commit_of_the_last_member_survives_an_overwrite() {
-    for (seed, overwrite) in seeds().flat_map(|seed| [(seed, "SET k0 5"), (seed, "DEL k0")]) {
-        let owners = Schedule { nodes: 2, copies: 2, ..Schedule::default() }.owners(0);
-        let mut cluster = Cluster::new(seed, 2);
-        cluster.start(0..2);
+fn commit_in_the_last_of_two_zones_survives_an_overwrite() {
+    let cases = [(2, "SET k0 5"), (2, "DEL k0"), (4, "SET k0 5"), (4, "DEL k0")];
+    for (seed, (nodes, overwrite)) in seeds().flat_map(|seed| cases.map(|case| (seed, case))) {
+        let schedule = Schedule { nodes, zones: 2, copies: 2, ..Schedule::default() };
+        let (mut cluster, owners) = (Cluster::new(seed, nodes), schedule.owners(0));
+        cluster.world.set_zones((0..nodes).map(|node| schedule.zone_of(node)));
+        cluster.start(0..nodes);
         let primary = cluster.world.addresses()[owners[0]];
-        cluster.world.kill(owners[1]);
+        let lost = (0..nodes).filter(|node| schedule.zone_of(*node) == schedule.zone_of(owners[1]));
+        lost.for_each(|node| cluster.world.kill(node));
         let increment = cluster.run(async move |_| Box::new(spawn_local(redis(primary, "INCR k0"))));
         cluster.wait(20);
         cluster.run(async move |_| drop(spawn_local(redis(primary, overwrite))));
