@@ -121,8 +121,10 @@ pub struct NodeArgs {
     /// networks
     #[arg(long, value_name = "PROFILE", default_value = "lan", env = "SHOAL_DETECTION")]
     pub detection: DetectionArg,
-    /// Timeout for a request, including any calls to other nodes: 1s to 60s
+    /// Timeout for a request, including any calls to other nodes: 1s to 60s. With --detection relaxed, the
+    /// default is 4s, so that a request outlasts a failover
     #[arg(long, value_name = "DURATION", default_value = "2s", env = "SHOAL_REQUEST_TIMEOUT")]
+    #[arg(default_value_if("detection", "relaxed", "4s"))]
     pub request_timeout: RequestTimeout,
     /// Time to keep serving requests after a stop signal: 0s to 1h. Health checks return 503 during this
     /// time, so that load balancers can remove the node

@@ -27,6 +27,14 @@ fn defaults_match_the_documented_api() {
 }
 
 #[test]
+fn default_request_timeout_outlasts_failure_detection() {
+    for profile in ["fast", "lan", "relaxed"] {
+        let node = parse(&["--detection", profile]).unwrap().node;
+        assert!(node.request_timeout >= 2 * node.detection_timeout, "{profile}");
+    }
+}
+
+#[test]
 fn durations_have_a_unit() {
     let config = parse(&["--request-timeout", "1500ms", "--drain-timeout", "1m"]).unwrap();
     assert_eq!(config.node.request_timeout, Duration::from_millis(1500));
