@@ -209,7 +209,7 @@ SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold pa
   survives_a_forgotten_delete:evicted-overwrite-is-unseen last_of_two_zones:own-overwrite-is-conflict \
   read_during_a_failover:omitted-value-is-read flush_that_overtakes:later-flush-is-conflict \
   keeps_its_tag:entry-before-tag overwritten_commit_still:overwrite-hides-conflict \
-  replica_responds_again:commit-waits-for-lease
+  replica_responds_again:commit-waits-for-lease replica_can_restart:doubt-is-conflict
 
 model: ## Model-check leases and conditional writes, and find a counterexample for each disabled rule; takes over ten minutes
 	$(CARGO) test --locked --package shoal-model-checker -- --include-ignored

@@ -48,7 +48,7 @@ pub(crate) struct PendingWrite<'a> {
     pub(crate) committed_at: Option<UptimeMs>,
     /// Whether the write belongs to a commit. If an owner misses it, it is sent again instead of being acknowledged.
     pub(crate) is_commit: bool,
-    /// Whether any owner is missing the write.
+    /// Whether any owner is missing the write, or has yet to confirm a commit.
     pub(crate) degraded: bool,
     /// Whether at least one member may have missed the write. Unlike `degraded`, this also counts former
     /// owners, which may still be serving the key.
@@ -130,8 +130,16 @@ impl Node {
                         let ring_mismatch = ring_mismatch && placement.ring.owns(member, write.key.slot());
                         let other =
                             conflicts.iter().find(|(at, _)| *at == position as u32).map(|(_, other)| *other);
-                        if self.must_not_ack(placement, write, ring_mismatch, other) {
-                            failed.push((write.index, write.unconfirmed()));
+                        match self.objection(placement, write, ring_mismatch, other) {
+                            // As if the response had been lost: the commit is checked and sent again once this
+                            // node has its leases.
+                            Some(Objection::NoLeases)
+                                if write.is_commit && !is_injected("doubt-is-conflict") =>
+                            {
+                                write.degraded = true;
+                            }
+                            Some(_) => failed.push((write.index, write.unconfirmed())),
+                            None => {}
                         }
                     }
                 }
@@ -216,17 +224,17 @@ impl Node {
             && self.resumed_at() <= write.applied_at
     }
 
-    /// Returns `true` if `write` must not be acknowledged to the client, given the `conflict` and
-    /// `ring_mismatch` that another owner reported. See `Confirmation` for the rules.
-    fn must_not_ack(
+    /// Returns why `write` must not be acknowledged to the client, given the `conflict` and `ring_mismatch`
+    /// that another owner reported. See `Confirmation` for the rules.
+    fn objection(
         &self,
         placement: &Placement,
         write: &PendingWrite<'_>,
         ring_mismatch: bool,
         conflict: Option<Version>,
-    ) -> bool {
+    ) -> Option<Objection> {
         if !ring_mismatch && conflict.is_none() {
-            return false;
+            return None;
         }
         let now = self.clock.uptime_ms();
         // A conditional write was stored before the barrier, so the flush simply deletes it. Check the barrier
@@ -249,7 +257,7 @@ impl Node {
                 false => self.can_serve_locally(placement, write.key.slot()),
             },
         };
-        ack.invalidates(write)
+        ack.objection(write)
     }
 }
 
@@ -269,8 +277,17 @@ struct Confirmation {
     has_leases: bool,
 }
 
+/// Why a write that another owner has received must not be acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Objection {
+    /// That owner has a write that this node has not seen.
+    Conflict,
+    /// Another node may have taken over the slot.
+    NoLeases,
+}
+
 impl Confirmation {
-    /// Returns `true` if the write must not be acknowledged to the client. There are three such cases:
+    /// Returns why the write must not be acknowledged to the client. There are three such cases:
     ///
     /// - A conditional write caused a lost update. For example, its condition was checked against version 1,
     ///   but the write replaced version 2 on the other owner.
@@ -280,13 +297,16 @@ impl Confirmation {
     ///
     /// In all other cases, a newer version is harmless. This node has seen that version, so the write was
     /// simply overwritten.
-    fn invalidates(self, write: &PendingWrite<'_>) -> bool {
+    fn objection(self, write: &PendingWrite<'_>) -> Option<Objection> {
         let is_newer = self.conflict.is_some_and(|conflict| conflict > write.record.version());
         let is_unseen = write.is_conditional() && !is_newer && self.conflict > write.base.version();
         // Reads on the other owner would return its newer version instead of this write. That version may
         // belong to an earlier write, from a node whose clock is far ahead. This write would then be lost.
         let is_hidden = is_newer && !self.is_conflict_known;
-        is_unseen || is_hidden || (self.ring_mismatch || is_newer) && !self.has_leases
+        if is_unseen || is_hidden {
+            return Some(Objection::Conflict);
+        }
+        ((self.ring_mismatch || is_newer) && !self.has_leases).then_some(Objection::NoLeases)
     }
 }
 
@@ -616,7 +636,7 @@ mod tests {
     #[test]
     fn newer_version_fails_a_write_only_if_node_may_have_stalled() {
         let newer = Confirmation { conflict: Some(version("b", 200)), ..CLEAN };
-        let must_not_ack = |ack: Confirmation| ack.invalidates(&written(BaseVersion::Unconditional));
+        let must_not_ack = |ack: Confirmation| ack.objection(&written(BaseVersion::Unconditional)).is_some();
         assert!(!must_not_ack(CLEAN) && !must_not_ack(newer), "the writes were concurrent");
         assert!(must_not_ack(Confirmation { has_leases: false, ..newer }));
         assert!(
@@ -630,20 +650,24 @@ mod tests {
     #[test]
     fn conditional_write_fails_if_an_owner_had_an_unseen_version() {
         let base = BaseVersion::Version(version("b", 50));
-        let must_not_ack =
-            |at| Confirmation { conflict: Some(version("b", at)), ..CLEAN }.invalidates(&written(base));
-        assert!(!CLEAN.invalidates(&written(base)));
+        let must_not_ack = |at| {
+            Confirmation { conflict: Some(version("b", at)), ..CLEAN }.objection(&written(base)).is_some()
+        };
+        assert_eq!(CLEAN.objection(&written(base)), None);
         assert!(!must_not_ack(50), "the condition was evaluated against this version");
         assert!(must_not_ack(60), "this would be a lost update");
         // A later write from this node can reach the other owner first. That conflict is harmless.
         assert!(!must_not_ack(200), "the newer write was committed here, after this one");
         let newer = Confirmation { conflict: Some(version("b", 200)), ..CLEAN };
-        let must_not_ack = |ack: Confirmation| ack.invalidates(&written(base));
+        let must_not_ack = |ack: Confirmation| ack.objection(&written(base)) == Some(Objection::Conflict);
         assert!(
             must_not_ack(Confirmation { is_conflict_known: false, ..newer }),
             "the newer write was committed on another node"
         );
-        assert!(must_not_ack(Confirmation { has_leases: false, ..newer }));
+        assert_eq!(
+            Confirmation { has_leases: false, ..newer }.objection(&written(base)),
+            Some(Objection::NoLeases)
+        );
     }
 
     #[test]
