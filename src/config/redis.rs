@@ -22,7 +22,7 @@ pub struct RedisArgs {
     #[arg(long, value_name = "NAME", default_value = "mymaster", env = "SHOAL_REDIS_SENTINEL_NAME")]
     pub redis_sentinel_name: ClusterName,
     /// Address to listen on for Redis Cluster clients: host:port or :port. Each node that sets this flag
-    /// appears to clients as a master with one slot range [default: none]
+    /// appears to clients as the master of its slots [default: none]
     #[arg(long, value_name = "ADDR", env = "SHOAL_REDIS_CLUSTER_LISTEN")]
     pub redis_cluster_listen: Option<Listen>,
     /// Host to advertise to Redis Sentinel and Redis Cluster clients. Use host:port to also set the port that

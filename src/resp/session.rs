@@ -39,9 +39,10 @@ pub(super) struct Session<'a> {
     pub(super) subscriptions: Option<Box<Subscriptions>>,
     /// The name of the master that the client has asked this sentinel for.
     pub(super) master_name: Option<String>,
-    /// The version of the Redis Cluster slot table when the client connected or last received `MOVED`. If the
-    /// table has changed since then, `cluster::moved` sends `MOVED` to make the client fetch the new table.
+    /// The version of the Redis Cluster slot table at the client's last command.
     pub(super) table_version: u64,
+    /// How many more `MOVED` replies `cluster::moved` sends to make the client fetch that table.
+    pub(super) pending_redirects: u8,
     /// Whether to close the connection after this command.
     pub(super) is_closing: bool,
 }
@@ -108,6 +109,7 @@ impl<'a> Session<'a> {
             subscriptions: None,
             master_name: None,
             table_version: 0,
+            pending_redirects: 0,
             is_closing: false,
         }
     }

@@ -467,7 +467,7 @@ fn sentinel_reports_its_own_node_and_other_sentinels() {
 }
 
 #[test]
-fn cluster_mode_lists_the_primaries_and_redirects_once_after_a_change() {
+fn cluster_mode_lists_the_primaries_and_redirects_until_a_change_is_fetched() {
     let mut cluster = Cluster::start_with(3, &["--redis-cluster-listen", "127.0.0.1:0"]);
     let ports = [1, 2, 3].map(|number| redis_port(&cluster[number], "cluster"));
     let masters = |port| Redis::connect(port).query("CLUSTER NODES").lines().count();
@@ -486,9 +486,13 @@ fn cluster_mode_lists_the_primaries_and_redirects_once_after_a_change() {
     shoal_kit::full::wait_until_replicated(&cluster);
     cluster.wait_until("n1 lists two masters", WAIT_TIMEOUT, || masters(ports[0]) == 2);
     let moved = format!("-MOVED 12182 {}", ports[0]);
-    nodes[0].expect(&[
-        ("GET foo", &moved),
-        ("GET foo", "nil"),
-        ("SELECT 1", "-ERR SELECT is not allowed in cluster mode"),
-    ]);
+    let (mut started, interval) = (Instant::now(), Duration::from_millis(300));
+    nodes[0].expect(&[("GET foo", &moved), ("SELECT 1", "-ERR SELECT is not allowed in cluster mode")]);
+    assert!(poll(WAIT_TIMEOUT, || nodes[0].query("GET foo") == moved), "redis-py ignores a single redirect");
+    assert!(started.elapsed() >= interval - Duration::from_millis(1), "a retry must be served");
+    nodes[0].query("CLUSTER SLOTS");
+    started = Instant::now();
+    while started.elapsed() < 2 * interval {
+        nodes[0].expect(&[("GET foo", "nil")]);
+    }
 }

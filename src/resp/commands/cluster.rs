@@ -26,10 +26,12 @@ use crate::types::{NodeId, Slot, SlotSet, UptimeMs, splitmix};
 
 /// How long a slot table is used before its inputs are checked again.
 const TABLE_TTL_MS: u64 = 50;
-/// Minimum interval between `MOVED` replies to the same client. After a table change, each connection gets
-/// one `MOVED`. Without this interval, a client could retry one command on several pooled connections, get a
-/// `MOVED` on each, and give up (go-redis allows three redirects).
+/// Minimum interval between `MOVED` replies to the same client. Without it, a client could get a `MOVED` on
+/// each retry of one command, and give up (go-redis allows three redirects).
 const MOVED_INTERVAL_MS: u64 = 300;
+/// How many `MOVED` replies a connection gets after a table change. redis-py fetches the table only on every fifth.
+/// Until then, its scans omit a new node.
+const MOVED_REPEATS: u8 = 5;
 /// How long a new `SCAN` still covers a slot that this node has given up.
 const FORMER_SLOT_MS: u64 = 600_000;
 /// Slots without a listed owner are spread over the masters in runs of this length, to keep the table short.
@@ -196,15 +198,18 @@ impl Table {
 }
 
 /// Returns a `MOVED` error if the slot table has changed, to make the client fetch the new table. Without
-/// this redirect, most clients would never discover a new node, and some would not detect a failed node. Each
-/// connection is redirected at most once per change.
+/// this redirect, most clients would never discover a new node, and some would not detect a failed node. The
+/// redirects end early if the connection fetches the table.
 pub(crate) fn moved(session: &mut Session<'_>, command: &Command) -> Option<Error> {
     if session.port != Port::Cluster || session.requester.is_err() || session.transaction.is_open() {
         return None;
     }
     let (shared, version) = (session.shared, session.shared.table().version);
-    let spec = Spec::find(command.get(0))
-        .filter(|spec| session.table_version != version && spec.keys.fixed[0] > 0)?;
+    if std::mem::replace(&mut session.table_version, version) != version {
+        session.pending_redirects = MOVED_REPEATS;
+    }
+    let spec =
+        Spec::find(command.get(0)).filter(|spec| session.pending_redirects > 0 && spec.keys.fixed[0] > 0)?;
     let (client, now) = (
         (session.caller.address.ip(), session.with_client_info(|client| client.library.clone())),
         shared.edge.node.clock.uptime_ms(),
@@ -215,7 +220,7 @@ pub(crate) fn moved(session: &mut Session<'_>, command: &Command) -> Option<Erro
     }
     redirected.retain(|_, at| now < *at + MOVED_INTERVAL_MS);
     redirected.insert(client, now);
-    session.table_version = version;
+    session.pending_redirects -= 1;
     let (slot, (host, port)) =
         (Slot::of(command.get(spec.keys.fixed[0] as usize)), shared.endpoints.cluster.as_ref()?);
     Some(Error::with_code("MOVED", format!("{slot} {host}:{port}")))
@@ -227,11 +232,15 @@ pub(super) fn cluster(call: &mut Call<'_, '_>) -> Planned {
         return Err(Error::new("This instance has cluster support disabled"));
     }
     let table = call.session.shared.table();
-    let (version, resp_version) = (table.version, call.session.resp_version);
+    let version = table.version;
+    let fetch = |session: &mut Session<'_>, format| {
+        (session.table_version, session.pending_redirects) = (version, 0);
+        table.reply(format, session.resp_version)
+    };
     let result = match (&*call.keyword(1), call.len()) {
-        ("slots", 2) => table.reply(Format::Slots, resp_version),
-        ("shards", 2) => table.reply(Format::Shards, resp_version),
-        ("nodes", 2) => table.reply(Format::Nodes, resp_version),
+        ("slots", 2) => fetch(call.session, Format::Slots),
+        ("shards", 2) => fetch(call.session, Format::Shards),
+        ("nodes", 2) => fetch(call.session, Format::Nodes),
         ("info", 2) => {
             let state = if call.readiness() == Readiness::Serving { "ok" } else { "fail" };
             let nodes = table.masters.len();
