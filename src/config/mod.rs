@@ -80,8 +80,8 @@ pub struct NodeArgs {
     #[arg(long, value_name = "NAME", env = "SHOAL_ID")]
     pub id: Option<NodeId>,
     /// Failure domain, such as a rack or an availability zone. The replicas of a key are placed in different
-    /// zones. Of several comma-separated names, the first nonempty one is used [default: the advertised IP
-    /// address]
+    /// zones. Of several comma-separated names, the first nonempty one is used. A name has letters, digits and
+    /// ._-: and is shortened to 64 bytes [default: the advertised IP address]
     #[arg(long, value_name = "NAME", env = "SHOAL_ZONE", value_parser = units::zone)]
     pub zone: Option<Zone>,
     /// Seed node to join, as host:port; repeatable or comma-separated. If a host name resolves to several

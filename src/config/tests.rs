@@ -35,6 +35,12 @@ fn default_request_timeout_outlasts_failure_detection() {
 }
 
 #[test]
+fn long_machine_names_are_distinct_zones() {
+    let zone = |end| parse(&["--zone", &format!(",{}{end}", "host.".repeat(50))]).unwrap().zone.unwrap();
+    assert!(zone('a') == zone('a') && zone('a') != zone('b'), "{}", zone('a'));
+}
+
+#[test]
 fn durations_have_a_unit() {
     let config = parse(&["--request-timeout", "1500ms", "--drain-timeout", "1m"]).unwrap();
     assert_eq!(config.node.request_timeout, Duration::from_millis(1500));

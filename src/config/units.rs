@@ -16,7 +16,7 @@ use tokio_rustls::rustls;
 use super::{ConfigError, invalid_flag};
 use crate::types::host_port;
 
-use crate::types::{Zone, ZoneError};
+use crate::types::{Zone, ZoneError, splitmix};
 
 /// An invalid value. The message describes the accepted values.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -261,8 +261,14 @@ impl FromStr for ClusterName {
 }
 
 /// Parses `--zone`. Kubernetes can only concatenate variables, so a fallback is written as a list.
+/// Its machine names have up to 253 bytes, so a hash replaces the end of a long name.
 pub(super) fn zone(text: &str) -> Result<Zone, ZoneError> {
-    text.split(',').find(|name| !name.is_empty()).unwrap_or(text).parse()
+    let name = text.split(',').find(|name| !name.is_empty()).unwrap_or(text);
+    if name.len() <= Zone::BYTES_MAX {
+        return name.parse();
+    }
+    let hash = format!("-{:016x}", splitmix::hash(0, name.as_bytes()));
+    format!("{name:.width$}{hash}", width = Zone::BYTES_MAX - hash.len()).parse()
 }
 
 impl<T: FromStr<Err = ValueError>> FromStr for List<T> {
