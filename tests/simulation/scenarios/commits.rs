@@ -67,16 +67,17 @@ fn commit_completes_as_soon_as_its_replica_responds_again() {
     }
 }
 
-/// The new process can receive the commit after it has revoked its leases, but before it has the cluster's ring.
+/// The new process can respond to the commit before it has the cluster's ring, and after the old lease has ended.
 #[test]
 fn replica_can_restart_at_any_moment_of_a_commit() {
-    for (seed, after_ms) in seeds().flat_map(|seed| (100..120).step_by(2).map(move |ms| (seed, ms))) {
+    for (seed, after_ms) in seeds().flat_map(|seed| (100..200).step_by(10).map(move |ms| (seed, ms))) {
         let (mut cluster, [primary, replica, _]) = (Cluster::new(seed, 3), nodes_by_role());
         cluster.start(0..3);
         let primary = cluster.world.addresses()[primary];
         cluster.world.kill(replica);
         let increment = cluster.run(async move |_| Box::new(spawn_local(redis(primary, "INCR k0"))));
         cluster.wait(after_ms);
+        cluster.world.set_latency(replica, 10);
         cluster.world.start(replica, 3);
         let reply = cluster.run(async move |_| increment.await.expect("client should not panic"));
         assert!(reply.as_deref().is_ok_and(|reply| reply == ":1"), "seed {seed}: wrong reply: {reply:?}");
