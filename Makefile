@@ -209,7 +209,8 @@ SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold pa
   survives_a_forgotten_delete:evicted-overwrite-is-unseen last_of_two_zones:own-overwrite-is-conflict \
   read_during_a_failover:omitted-value-is-read flush_that_overtakes:later-flush-is-conflict \
   keeps_its_tag:entry-before-tag overwritten_commit_still:overwrite-hides-conflict \
-  replica_responds_again:commit-waits-for-lease replica_can_restart:doubt-is-conflict
+  replica_responds_again:commit-waits-for-lease replica_can_restart:doubt-is-conflict \
+  only_peer_of_a_paused:idle-after-renewal
 
 model: ## Model-check leases and conditional writes, and find a counterexample for each disabled rule; takes over ten minutes
 	$(CARGO) test --locked --package shoal-model-checker -- --include-ignored
@@ -229,7 +230,7 @@ prove: model ## Inject a bug for each rule, in the model or the node, and check 
 	done
 	@for entry in $(SCHEDULES); do \
 	  echo "$${entry#*:} (scripted scenario):"; \
-	  INJECTED_BUG=$${entry#*:} $(OPTIMIZED) $(TEST) --test simulation $${entry%%:*} 2>&1 | grep -aE '^seed .*(old|wrong)' || exit 1; \
+	  INJECTED_BUG=$${entry#*:} $(OPTIMIZED) $(TEST) --test simulation $${entry%%:*} 2>&1 | grep -aE '^seed .*(old|wrong|unexpected error)' || exit 1; \
 	done
 
 # Runs sequentially, even with `make -j`, because some steps are timing-sensitive.

@@ -94,6 +94,8 @@ pub(super) struct Machine {
     lost_at: Instant,
     /// Whether foca is running its periodic probes and gossip. If `false`, foca is idle.
     is_active: bool,
+    /// Whether foca was idle at the watchdog's last run, which therefore sent join requests.
+    has_announced: bool,
     id_conflict: Option<SocketAddr>,
     has_left: bool,
     /// Datagrams to send.
@@ -134,6 +136,7 @@ impl Machine {
             lost: VecDeque::new(),
             lost_at: now.instant + LOST_PERIOD,
             is_active: false,
+            has_announced: false,
             id_conflict: None,
             has_left: false,
             outbox: Vec::new(),
@@ -277,9 +280,8 @@ impl Machine {
         let me = self.foca.identity();
         let leaving = Identity { is_leaving: true, ..me.superseding(me.epoch) };
         let result = self.foca.change_identity(leaving, &mut self.runtime);
-        // Foca goes idle after an identity change. Apply an empty member list to reactivate it.
-        let result = result.and_then(|()| self.foca.apply_many(std::iter::empty(), true, &mut self.runtime));
         self.collect_output("withdraw", result, now);
+        self.resume_probing(now);
     }
 
     /// Tells a few randomly chosen members that this node has left. Call it repeatedly to reach more members.

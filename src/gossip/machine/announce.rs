@@ -26,7 +26,11 @@ impl Machine {
     /// - Two nodes lose contact and have no other peers. Neither sends anything, so they never reconnect.
     /// - All members are declared dead at once and take new identities. No member knows the others' new
     ///   identities, and foca drops datagrams that are addressed to an old one.
+    ///
+    /// Foca also stays idle if all members die just as this node takes a new identity. They would then be listed as
+    /// alive forever, and their IDs could not be reused. So probing resumes if a request has gone unanswered.
     pub(super) fn announce_if_idle(&mut self, now: ClockReading) {
+        let has_announced = std::mem::replace(&mut self.has_announced, !self.is_active);
         if self.has_left || self.is_active {
             return;
         }
@@ -38,6 +42,16 @@ impl Machine {
         for address in addresses {
             self.announce_to(address, now);
         }
+        let is_alone = !self.foca.iter_members().any(|member| self.health.is_alive(member.id().address));
+        if has_announced && is_alone && !shoal_types::is_injected("idle-after-renewal") {
+            self.resume_probing(now);
+        }
+    }
+
+    /// Reactivates foca, which goes idle after an identity change. Does nothing if there is no other member.
+    pub(super) fn resume_probing(&mut self, now: ClockReading) {
+        let result = self.foca.apply_many(std::iter::empty(), true, &mut self.runtime);
+        self.collect_output("resume probing", result, now);
     }
 
     /// If foca is idle and a peer still addresses this node by an old identity, sends that peer a join

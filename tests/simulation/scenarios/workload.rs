@@ -103,6 +103,13 @@ fn node_that_restarts_in_a_partition_waits_for_returning_members() {
     check(Schedule { target_key: None, ..schedule }, faults);
 }
 
+/// The resumed node learns of its own death from a peer that no longer exists.
+#[test]
+fn only_peer_of_a_paused_node_can_move_to_another_address() {
+    let (schedule, _) = cluster(2, 2);
+    check(schedule, [(Fault::Pause { node: 1 }, 1_000..4_000), (Fault::Move { node: 0 }, 3_000..3_050)]);
+}
+
 #[test]
 fn owners_that_pause_together_serve_no_stale_value_after_they_resume() {
     let (schedule, owners) = cluster(4, 2);
