@@ -1,5 +1,6 @@
 //! Fetches the records that a primary needs for a commit but may not have, because it has evicted them or
-//! because a former owner has not handed them off yet.
+//! because a former owner has not handed them off yet. Also finds the stale records that the primary counts as
+//! deleted, but that an owner would report as conflicts until it is synced.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -12,6 +13,7 @@ use crate::link::{ItemSize, into_batches};
 use crate::node::leases::placement::Placement;
 use crate::node::repair::low_water;
 use crate::node::{Node, NodeError};
+use crate::store::Held;
 use crate::types::{Key, Record, Slot, Version, is_injected};
 
 /// The maximum number of keys that are queried concurrently.
@@ -35,6 +37,12 @@ pub(crate) type Ignored = HashMap<Key, Version>;
 pub(crate) async fn missing<'a>(node: &Node, keys: impl Iterator<Item = &'a Key>) -> Fetched {
     let (placement, now) = (node.ownership.placement_full(), node.clock.uptime_ms());
     let (mut fetched, mut wanted) = (Fetched::default(), BTreeMap::<Slot, BTreeMap<&[u8], &Key>>::new());
+    let is_syncing = !node.ownership.inspect(|state| state.out_of_sync.is_empty());
+    let may_be_stale_elsewhere = |key| {
+        is_syncing
+            && matches!(node.local.store.held(key, now), Held::Nothing { low_water_mark: Some(_), .. })
+            && !is_injected("forgotten-is-absent")
+    };
     let mut previous = None;
     for key in keys.filter(|key| previous.replace(*key) != Some(key)) {
         let slot = key.slot();
@@ -43,7 +51,10 @@ pub(crate) async fn missing<'a>(node: &Node, keys: impl Iterator<Item = &'a Key>
         {
             // Otherwise, a lease could arrive just before the commit, which would then skip the fetch.
             fetched.unknown.insert(slot);
-        } else if !placement.is_synced(slot) || node.local.store.may_have_evicted(key, now) {
+        } else if !placement.is_synced(slot)
+            || node.local.store.may_have_evicted(key, now)
+            || may_be_stale_elsewhere(key)
+        {
             wanted.entry(slot).or_default().insert(key.as_bytes(), key);
         }
     }

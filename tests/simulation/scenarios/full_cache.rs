@@ -64,11 +64,15 @@ fn resumed_node_of_a_pair_reads_the_writes_that_it_missed() {
 /// The resumed replica still has the old values, which the primary has forgotten and counts as deleted.
 #[test]
 fn create_succeeds_while_a_resumed_replica_has_a_forgotten_value() {
-    for (seed, after_ms) in seeds().flat_map(|seed| [(seed, 70), (seed, 100)]) {
+    let cases = [(70, true), (100, true), (70, false), (100, false)];
+    for (seed, (after_ms, is_evicted)) in seeds().flat_map(|seed| cases.map(|case| (seed, case))) {
         let mut cluster = FullCluster::start(seed, 2);
         cluster.set(KEYS, "old");
         cluster.pause(1);
-        cluster.fill(TURNOVER_BYTES);
+        match is_evicted {
+            true => cluster.fill(TURNOVER_BYTES),
+            false => cluster.delete(KEYS),
+        }
         cluster.delete_absent_keys(4 * OVERFLOW);
         cluster.inner.wait(1_000);
         cluster.inner.world.pause(1, false);
