@@ -199,7 +199,7 @@ BUGS := 0:4:no-tombstones 0:4:early-drop 0:4:no-versions 0:4:restart-is-renewal 
   2:4:no-wait 2:4:no-wake 2:4:refused-is-gone 5:16:silent-is-dead 6:12:rmw-twice 6:12:leases-without-flushes \
   13:16:no-quorum 13:16:retry-with-old-version 3:16:no-low-water-mark 7:16:unshared-reads 15:16:transfer-is-use \
   0:36:delta-without-base 12:36:delta-without-base 1:3:gap-is-ignored 1:3:message-twice \
-  14:32:zones-are-ignored
+  14:32:zones-are-ignored 29975844963:16:forgotten-is-absent
 SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold past_a_flush:flush-without-all \
   when_a_partition_heals:forget-at-heal clock_far_ahead_expires:forget-ahead before_it_reconnects:stall-is-silence \
   delayed_write_arrives:late-write-is-fresh than_a_forgotten_write:late-write-is-fresh \
@@ -210,7 +210,7 @@ SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold pa
   read_during_a_failover:omitted-value-is-read flush_that_overtakes:later-flush-is-conflict \
   keeps_its_tag:entry-before-tag overwritten_commit_still:overwrite-hides-conflict \
   replica_responds_again:commit-waits-for-lease replica_can_restart:doubt-is-conflict \
-  only_peer_of_a_paused:idle-after-renewal has_a_forgotten_value:forgotten-is-absent
+  only_peer_of_a_paused:idle-after-renewal other_half_resumes:stall-is-partition
 
 model: ## Model-check leases and conditional writes, and find a counterexample for each disabled rule; takes over ten minutes
 	$(CARGO) test --locked --package shoal-model-checker -- --include-ignored

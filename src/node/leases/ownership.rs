@@ -12,13 +12,18 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
-use super::placement::{HEARTBEAT_PERIOD, Placement};
+use super::granted::Leases;
+use super::placement::{HEARTBEAT_PERIOD, Placement, REPORT_TIMEOUT};
 use crate::node::leases::sync_state::SyncState;
 use crate::node::leases::synced_at::{LastContact, RingChange};
 use crate::ring::{Fingerprint, Ring};
 use crate::runtime::StallDetector;
 use crate::store::Store;
 use crate::types::{Moment, NodeId, Slot, SlotSet, UptimeMs, is_injected};
+
+/// How long the members may need to agree on a ring with a returning node: until another absent member has timed out,
+/// and the old leases have expired.
+const REJOIN_MS: u64 = REPORT_TIMEOUT.as_millis() as u64 + 2 * Leases::LEASE_MS;
 
 /// A process pause of at least this many milliseconds counts as a stall, which invalidates this node's
 /// leases. The first request or heartbeat after the pause detects the stall.
@@ -255,8 +260,17 @@ impl Ownership {
 
     /// Invalidates the leases that this node holds, as if the process had resumed from a stall at `now`.
     /// Called when this node rejoins after its peers declared it dead.
-    pub(crate) fn record_resume(&self, now: UptimeMs) {
+    pub(crate) fn record_resume(&self, now: UptimeMs, was_stalled: bool) {
         self.stalls.mark_resumed(now);
+        self.sync_state.lock().resumed_at = was_stalled.then_some(now);
+    }
+
+    /// Returns whether this node has just rejoined after a stall, and `mark` is from before then. The node applied no
+    /// write while it was away, so such a mark is no reason to doubt the records of the members that kept running.
+    pub(crate) fn is_from_before_resume(&self, mark: Moment, now: UptimeMs) -> bool {
+        let is_recent = |at: UptimeMs| now.since(at) <= REJOIN_MS;
+        is_recent(self.resumed_at(now))
+            && self.inspect(|state| state.resumed_at).is_some_and(|at| is_recent(at) && mark < at.into())
     }
 
     /// Returns the time at which this process last resumed from a stall, or zero if it has never stalled.

@@ -22,6 +22,8 @@ pub(crate) struct SyncState {
     pub leases: Leases,
     /// When this node's copy of each slot was last known to be up to date.
     pub synced_at: SyncedAt,
+    /// When this node last learned that it was declared dead, if that was because of a stall.
+    pub resumed_at: Option<UptimeMs>,
 }
 
 impl SyncState {

@@ -16,6 +16,7 @@ use tracing::{info, warn};
 use super::events::EventPayload;
 use super::health::Contact;
 use crate::gossip::{Change, GossipEvent, Member, Members, Status};
+use crate::node::leases::granted::Leases;
 use crate::node::leases::placement::{Addresses, Placement};
 use crate::node::leases::synced_at::LastContact;
 use crate::node::{Node, Readiness, rfc3339};
@@ -137,16 +138,23 @@ fn update_member_metrics(node: &Node, members: &Members) {
 
 /// Turns gossip events into cluster events and log lines.
 pub(crate) async fn watch_events(node: Node, mut events: broadcast::Receiver<GossipEvent>) {
+    // The end of the last stall that was long enough for the others to declare this node dead.
+    let mut stalled_until = None;
     loop {
         match events.recv().await {
             Ok(GossipEvent::Member(change, member)) => publish_member_change(&node, change, &member),
             Ok(GossipEvent::Renewed) => {
                 warn!("this node was declared dead by its peers and has rejoined");
-                node.ownership.record_resume(node.clock.uptime_ms());
+                let now = node.clock.uptime_ms();
+                node.ownership
+                    .record_resume(now, stalled_until.is_some_and(|at| now.since(at) <= Leases::LEASE_MS));
                 node.mark_all_out_of_sync();
             }
             Ok(GossipEvent::Stalled(stalled_for)) => {
                 warn!(stalled_ms = stalled_for.as_millis() as u64, "process stalled");
+                if stalled_for >= node.config.detection_timeout / 2 {
+                    stalled_until = Some(node.clock.uptime_ms());
+                }
             }
             Ok(GossipEvent::IdConflict(other)) => {
                 let node = node.clone();

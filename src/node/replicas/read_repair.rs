@@ -32,7 +32,7 @@ use crate::node::message::{Refusal, Reply, Request};
 use crate::node::{Node, NodeError, Operation, Outcome};
 use crate::ring::Fingerprint;
 use crate::store::Held;
-use crate::types::{Entry, Key, Moment, NodeId, Record, Tombstone, UptimeMs, Value, Version};
+use crate::types::{Entry, Key, Moment, NodeId, Record, Tombstone, UptimeMs, Value, Version, is_injected};
 
 /// What a node wants to know about a key.
 #[derive(Clone, Copy)]
@@ -176,6 +176,12 @@ impl Node {
         let (mut record, knowledge) = match held {
             Held::Record(record, _) => (Some(record), Knowledge::Held { lag_ms }),
             Held::Nothing { flush, low_water_mark: None } => (flush, Knowledge::Nothing),
+            // Without a majority, the others assume a partition, and would distrust their records because of the mark.
+            Held::Nothing { flush, low_water_mark: Some(mark) }
+                if self.ownership.is_from_before_resume(mark, now) && !is_injected("stall-is-partition") =>
+            {
+                (flush, Knowledge::Nothing)
+            }
             Held::Nothing { flush, low_water_mark: Some(mark) } => {
                 (flush, Knowledge::Forgotten { age_ms: mark.age_ms(now) })
             }

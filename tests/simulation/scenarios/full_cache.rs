@@ -85,6 +85,24 @@ fn create_succeeds_while_a_resumed_replica_has_a_forgotten_value() {
     }
 }
 
+/// The survivor is no majority, so it cannot tell the pause from a partition in which it has missed writes.
+#[test]
+fn keys_stay_readable_while_the_other_half_resumes() {
+    for (seed, after_ms) in seeds().flat_map(|seed| [160, 180, 200, 220].map(|ms| (seed, ms))) {
+        let mut cluster = FullCluster::start(seed, 2);
+        // These drop tombstones between the last heartbeat and the pause.
+        cluster.inner.wait(10);
+        cluster.delete(KEYS);
+        cluster.delete_absent_keys(OVERFLOW);
+        cluster.pause(1);
+        cluster.set(KEYS, "new");
+        cluster.inner.world.set_latency(1, 20);
+        cluster.inner.world.pause(1, false);
+        cluster.inner.wait(after_ms);
+        cluster.assert_values(0..1, KEYS, &["new"]);
+    }
+}
+
 #[test]
 fn pause_with_many_deletes_leaves_two_replicas_of_every_live_key() {
     for seed in seeds() {
