@@ -266,7 +266,22 @@ impl Node {
     pub(crate) fn refresh_placement(&self, placement: &Placement) {
         let (ring, now) = (placement.ring.fingerprint(), self.clock.uptime_ms());
         let bound = self.ownership.is_bound_to_other_ring(ring, now);
-        placement.refresh(!bound, |address| self.is_silent_for(address, REPORT_TIMEOUT));
+        placement.refresh(!bound, |address| {
+            self.is_silent_for(address, REPORT_TIMEOUT)
+                || self.is_unresponsive_former_member(placement, address)
+        });
+    }
+
+    /// Returns `true` if `address` is that of a former member that has answered no lease request for
+    /// [`REPORT_TIMEOUT`]. A node that can send but not receive still replies to older requests when they time out.
+    /// That ends its silence, but brings no report.
+    fn is_unresponsive_former_member(&self, placement: &Placement, address: SocketAddr) -> bool {
+        let former = placement.others().find(|(member, at)| *at == address && !placement.is_member(member));
+        let seen_at = former.and_then(|(member, _)| self.health.contact(member).seen_at);
+        seen_at.filter(|_| !is_injected("late-reply-is-contact")).is_some_and(|at| {
+            let silence = Duration::from_millis(self.clock.uptime_ms().since(at.max(self.resumed_at())));
+            self.links.scale_silence(silence) >= REPORT_TIMEOUT
+        })
     }
 
     /// Chooses which members get no lease request on this heartbeat. Refreshes their last-contact times, so

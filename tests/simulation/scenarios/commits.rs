@@ -84,6 +84,24 @@ fn replica_can_restart_at_any_moment_of_a_commit() {
     }
 }
 
+/// The former primary can still send, and gives up on its last commit after the others have excluded it.
+#[test]
+fn late_reply_of_an_excluded_primary_does_not_delay_its_successor() {
+    for seed in seeds() {
+        let (mut cluster, [primary, successor, _]) = (Cluster::new(seed, 3), nodes_by_role());
+        cluster.start(0..3);
+        let address = cluster.world.addresses()[successor];
+        cluster.run(async move |_| redis(address, "INCR k0").await).expect("node should respond");
+        cluster.world.set_latency(primary, 10);
+        cluster.run(async move |_| drop(spawn_local(redis(address, "INCR k0"))));
+        cluster.wait(20);
+        cluster.block_tcp(primary, Direction::In);
+        cluster.wait(300);
+        let reply = cluster.run(async move |_| redis(address, "SET {k0}lock 1 NX").await);
+        assert!(reply.as_deref().is_ok_and(|reply| reply == "+OK"), "seed {seed}: wrong reply: {reply:?}");
+    }
+}
+
 #[test]
 fn commit_that_waits_for_a_restarted_replica_survives_a_flush() {
     for seed in seeds() {
