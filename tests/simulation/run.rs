@@ -90,15 +90,16 @@ pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> RunResult {
         nodes: RefCell::new(world.addresses()),
         access,
         log: rmw::Log::of(seed),
-        schedule: schedule.clone(),
+        injected: RefCell::new(schedule.clone()),
+        schedule,
         history: RefCell::default(),
         failures: RefCell::default(),
         anomalies: RefCell::default(),
     });
     world.run_clients(workload.clone().run(seed));
-    let mut schedule = schedule;
-    let result = drive(&mut world, &workload, &mut schedule);
+    let result = drive(&mut world, &workload);
     drop(world);
+    let schedule = workload.injected.take();
     let (history, mut anomalies) = (workload.history.take(), workload.anomalies.take());
     let mut failures: Vec<String> = result.err().into_iter().collect();
     for Violation { key, message } in history.check(&schedule, &mut anomalies) {
@@ -109,17 +110,18 @@ pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> RunResult {
 }
 
 /// Steps the simulation, injecting and healing faults on schedule, until the clients finish.
-fn drive(world: &mut World, workload: &Workload, schedule: &mut Schedule) -> Result<(), String> {
-    for node in 0..schedule.nodes {
-        world.start(node, schedule.nodes);
+fn drive(world: &mut World, workload: &Workload) -> Result<(), String> {
+    let Schedule { nodes, events, .. } = &workload.schedule;
+    for node in 0..*nodes {
+        world.start(node, *nodes);
     }
     let cpu_seconds = || clock_gettime(ClockId::ThreadCPUTime).tv_sec;
-    let (mut applied, started) = (vec![false; schedule.events.len()], cpu_seconds());
+    let (mut applied, started) = (vec![false; events.len()], cpu_seconds());
     loop {
         if world.now_ms().is_multiple_of(100) && cpu_seconds() - started > CPU_SECONDS_MAX {
             return Err(format!("CPU time limit exceeded: simulated {} s so far", world.now_ms() / 1000));
         }
-        let now_ms = world.now_ms().checked_sub(FORM_MS);
+        let (now_ms, mut schedule) = (world.now_ms().checked_sub(FORM_MS), workload.injected.borrow_mut());
         if let (Some(now_ms), Some(key)) = (now_ms, schedule.target_key) {
             schedule.delay_pauses_until_write(now_ms, |nodes| {
                 workload.history.borrow().is_forwarded(key, nodes, now_ms)
@@ -129,12 +131,13 @@ fn drive(world: &mut World, workload: &Workload, schedule: &mut Schedule) -> Res
             let is_active = now_ms.is_some_and(|now| (event.start_ms..event.end_ms).contains(&now));
             if is_active != applied[number] {
                 applied[number] = is_active;
-                apply_fault(world, schedule, event, is_active);
+                apply_fault(world, &schedule, event, is_active);
                 workload.nodes.replace(world.addresses());
                 let active = schedule.events.iter().zip(&applied).filter(|(_, applied)| **applied);
-                set_network(world, schedule, active.map(|(event, _)| &event.fault));
+                set_network(world, &schedule, active.map(|(event, _)| &event.fault));
             }
         }
+        drop(schedule);
         if world.step()? {
             return Ok(());
         }
@@ -195,6 +198,8 @@ struct Workload {
     access: Access,
     log: rmw::Log,
     schedule: Schedule,
+    /// The schedule with the actual times of its faults. A pause can start later than planned, so checks use this one.
+    injected: RefCell<Schedule>,
     history: RefCell<History>,
     failures: RefCell<Vec<String>>,
     anomalies: RefCell<AnomalyCounts>,

@@ -58,7 +58,8 @@ impl Workload {
                 }
             }
         }
-        let anomalies = self.schedule.allowed_anomalies(key);
+        let schedule = self.injected.borrow().clone();
+        let anomalies = schedule.allowed_anomalies(key);
         let mut used = None;
         if eviction.is_some() && reads.len() > 1 && reads.remove(&None) {
             used = eviction;

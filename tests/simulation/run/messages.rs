@@ -145,7 +145,7 @@ impl Workload {
         for Published { number, end_ms } in
             published.iter().filter(is_due).filter(|sent| !distinct.contains(&sent.number)).chain(reordered)
         {
-            allowed = self.schedule.lost_message(publisher, *number, *end_ms);
+            allowed = self.injected.borrow().lost_message(publisher, *number, *end_ms);
             if allowed.is_none() {
                 return Err(format!("message of {number} ms lost or reordered without a disconnect"));
             }

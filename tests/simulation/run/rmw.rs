@@ -150,7 +150,8 @@ impl Workload {
         // appends that are in the final value.
         let survivors = appends.iter().map(|(append, _)| append).filter(|append| count(append) > 0);
         let survivors: Vec<_> = once(&read).chain(survivors).collect();
-        let anomalies = self.schedule.allowed_anomalies(APPEND_KEY);
+        let schedule = self.injected.borrow();
+        let anomalies = schedule.allowed_anomalies(APPEND_KEY);
         for (append, is_applied) in appends {
             let lost = || survivors.iter().find_map(|other| anomalies.lost_append(append, other));
             let durability = match (count(append), is_applied) {

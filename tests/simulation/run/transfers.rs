@@ -98,7 +98,8 @@ impl Workload {
         }
         steps.extend(self.send_transfers(0, Vec::new()).await);
         steps.sort_by_key(|(step, _)| step.start);
-        let anomalies = self.schedule.allowed_anomalies(ACCOUNTS_KEY);
+        let schedule = self.injected.borrow().clone();
+        let anomalies = schedule.allowed_anomalies(ACCOUNTS_KEY);
         let mut verdicts: Vec<_> =
             steps.iter().map(|(step, _)| check_availability(step, &anomalies)).collect();
         if let Some((read, sum)) = steps.iter().find(|(_, sum)| sum.is_some_and(|sum| sum != 0)) {
