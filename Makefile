@@ -231,7 +231,7 @@ prove: model ## Inject a bug for each rule, in the model or the node, and check 
 	done
 	@for entry in $(SCHEDULES); do \
 	  echo "$${entry#*:} (scripted scenario):"; \
-	  INJECTED_BUG=$${entry#*:} $(OPTIMIZED) $(TEST) --test simulation $${entry%%:*} 2>&1 | grep -aE '^seed .*(old|wrong|unexpected error)' || exit 1; \
+	  INJECTED_BUG=$${entry#*:} $(OPTIMIZED) $(TEST) --test simulation $${entry%%:*} 2>&1 | grep -aE '^seed .*(old|wrong)' || exit 1; \
 	done
 
 # Runs sequentially, even with `make -j`, because some steps are timing-sensitive.

@@ -106,8 +106,15 @@ fn node_that_restarts_in_a_partition_waits_for_returning_members() {
 /// The resumed node learns of its own death from a peer that no longer exists.
 #[test]
 fn only_peer_of_a_paused_node_can_move_to_another_address() {
-    let (schedule, _) = cluster(2, 2);
-    check(schedule, [(Fault::Pause { node: 1 }, 1_000..4_000), (Fault::Move { node: 0 }, 3_000..3_050)]);
+    let (mut schedule, _) = cluster(2, 2);
+    schedule.events = vec![
+        Event { fault: Fault::Pause { node: 1 }, start_ms: 1_000, end_ms: 4_000 },
+        Event { fault: Fault::Move { node: 0 }, start_ms: 3_000, end_ms: 3_050 },
+    ];
+    for seed in seeds() {
+        let failures = run_schedule(seed, schedule.clone()).failures;
+        assert!(failures.is_empty(), "seed {seed}: wrong outcome of the move: {}", failures[0]);
+    }
 }
 
 #[test]
