@@ -181,6 +181,7 @@ impl<'a> Connection<'a> {
 
     async fn process_all(&mut self) -> io::Result<()> {
         self.turn_left = 0;
+        let first = self.processed;
         while !self.session.is_closing {
             if self.wire.shed.is_some() {
                 Box::pin(self.refuse_shed()).await?;
@@ -196,10 +197,18 @@ impl<'a> Connection<'a> {
                     let error = Error::new("Protocol error: the first line is not a Redis command");
                     return Box::pin(self.close_with_error(error)).await;
                 }
-                Ok(Some(command)) => match self.try_fast_get(&command) {
-                    Some(reply) => self.wire.send(&reply, self.session.resp_version).await?,
-                    None => self.process(command).await?,
-                },
+                Ok(Some(command)) => {
+                    // Do not reply `MOVED` to a pipelined command, because that would reorder the pipeline: the
+                    // client resends the redirected command after the later commands have run.
+                    let is_unpipelined = self.processed == first && self.wire.input.is_empty();
+                    if is_unpipelined && let Some(moved) = cluster::moved(&mut self.session, &command) {
+                        Box::pin(self.refuse("", moved)).await?;
+                    } else if let Some(reply) = self.try_fast_get(&command) {
+                        self.wire.send(&reply, self.session.resp_version).await?;
+                    } else {
+                        self.process(command).await?;
+                    }
+                }
                 Ok(None) => break,
                 Err(error) if error.is_limit() => {
                     self.session.shared.edge.node.metrics.refuse(Limit::BodySize);
@@ -281,12 +290,8 @@ impl<'a> Connection<'a> {
         {
             return Box::pin(self.refuse(name, error)).await;
         }
-        // Do not reply `MOVED` to a pipelined command, because that would reorder the pipeline: the client
-        // resends the redirected command after the later commands have run.
-        let is_unpipelined = self.pipeline.is_empty() && self.wire.input.is_empty();
-        let moved = is_unpipelined.then(|| cluster::moved(&mut self.session, &command)).flatten();
         let database = self.session.database;
-        let plan = moved.map_or_else(|| commands::plan(&mut self.session, spec, command), Err);
+        let plan = commands::plan(&mut self.session, spec, command);
         let mode = ReplyMode { command: name, ..self.session.next_reply_mode() };
         if matches!(name, "auth" | "hello" | "reset" | "exec") {
             // The earlier commands run at the expense of the client that sent them.

@@ -203,10 +203,10 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Returns whether the next command can take the fast path: the client is on the standalone port, no
-    /// transaction is open, and replies are enabled.
+    /// Returns whether the next command can take the fast path: the port serves keys, no transaction is
+    /// open, and replies are enabled.
     pub(super) fn is_plain(&self) -> bool {
-        self.port == Port::Plain
+        self.port != Port::Sentinel
             && !self.transaction.is_open()
             && self.replies == Replies::All
             && !self.is_listening()

@@ -485,6 +485,8 @@ fn cluster_mode_lists_the_primaries_and_redirects_until_a_change_is_fetched() {
     cluster.kill(3);
     shoal_kit::full::wait_until_replicated(&cluster);
     cluster.wait_until("n1 lists two masters", WAIT_TIMEOUT, || masters(ports[0]) == 2);
+    nodes[0].send(b"GET k0\r\nGET k1\r\n");
+    assert_eq!([nodes[0].reply(), nodes[0].reply()], ["v", "v"], "a pipeline must not be redirected");
     let moved = format!("-MOVED 12182 {}", ports[0]);
     let (mut started, interval) = (Instant::now(), Duration::from_millis(300));
     nodes[0].expect(&[("GET foo", &moved), ("SELECT 1", "-ERR SELECT is not allowed in cluster mode")]);

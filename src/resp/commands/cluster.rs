@@ -208,8 +208,10 @@ pub(crate) fn moved(session: &mut Session<'_>, command: &Command) -> Option<Erro
     if std::mem::replace(&mut session.table_version, version) != version {
         session.pending_redirects = MOVED_REPEATS;
     }
-    let spec =
-        Spec::find(command.get(0)).filter(|spec| session.pending_redirects > 0 && spec.keys.fixed[0] > 0)?;
+    if session.pending_redirects == 0 {
+        return None;
+    }
+    let spec = Spec::find(command.get(0)).filter(|spec| spec.keys.fixed[0] > 0)?;
     let (client, now) = (
         (session.caller.address.ip(), session.with_client_info(|client| client.library.clone())),
         shared.edge.node.clock.uptime_ms(),
