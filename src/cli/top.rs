@@ -174,10 +174,12 @@ fn draw(view: &View, frame: &mut Frame<'_>) {
         ]),
     };
     frame.render_widget(text, head);
-    let widths = [15, 22, 10, 6, 9, 10, 7].map(Constraint::Length);
+    let id_width = status.nodes.iter().map(|member| member.node_id.len()).fold("NODE".len(), usize::max);
+    let others = [21, 9, 5, 8, 10, 6].map(Constraint::Length);
+    let widths = [Constraint::Max(id_width as u16)].into_iter().chain(others);
     let names = ["NODE", "ADDRESS", "STATUS", "SHARE", "ENTRIES", "MEMORY", "REQ/S"];
     let rows = status.nodes.iter().map(|member| row(member, view.stats.get(&member.node_id)));
-    frame.render_widget(Table::new(rows, widths).column_spacing(0).header(Row::new(names).bold()), table);
+    frame.render_widget(Table::new(rows, widths).header(Row::new(names).bold()), table);
     let [events, keys] = Layout::horizontal([Constraint::Fill(3), Constraint::Fill(2)]).areas(below);
     let titled = |title: &'static str| Block::new().borders(Borders::TOP).title(title);
     let lines: Vec<Line<'_>> = view.events.iter().map(|event| event.as_str().into()).collect();
@@ -221,7 +223,7 @@ mod tests {
         let cluster = json!({"current_node": "n1", "ring": "00e707d17ae1bba5", "cluster_status": {
         "total_nodes": 2, "healthy_nodes": 1, "nodes": [
             {"node_id": "n1", "address": "127.0.0.1:8001", "status": "healthy", "slots": 16384},
-            {"node_id": "n2", "address": "127.0.0.1:8002", "status": "unhealthy"},
+            {"node_id": "3b8e66bb0f8e-8002", "address": "127.0.0.1:8002", "status": "unhealthy"},
         ]}});
         let metrics = "# HELP x y\nshoal_store_entries{node=\"n1\"} 1234\nshoal_store_bytes{node=\"n1\"} 2097152\n\
              shoal_request_duration_seconds_count{operation=\"get\",node=\"n1\"} 5\n";
@@ -240,6 +242,7 @@ mod tests {
         for text in [
             "1 of 2 nodes are healthy",
             "n1",
+            "3b8e66bb0f8e-80 127.0.0.1:8002        unhealthy",
             "1234",
             "2.0 MiB",
             "n2 (127.0.0.1:8002) is dead",
