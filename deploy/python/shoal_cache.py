@@ -1,4 +1,4 @@
-"""Starts local shoal clusters for tests. Invariant: no node outlives its `with` block."""
+"""Starts local shoal clusters for tests. Invariant: no node outlives its `with` block, even if Python is killed."""
 
 import contextlib
 import json
@@ -12,6 +12,9 @@ from importlib import metadata
 from pathlib import Path
 
 __all__ = ["Node", "binary", "cluster"]
+
+# Runs a command, and kills its process group at EOF on stdin. The kernel closes that pipe however Python exits.
+_UNTIL_EOF = ["/bin/sh", "-c", 'exec 3<&0; (read -r _ <&3; kill -s KILL 0) & exec "$@"', "sh"]
 
 
 @dataclass(frozen=True)
@@ -32,6 +35,10 @@ class Node:
 
 def binary():
     """Returns the path of the `shoal` binary in this package, which need not be in PATH."""
+    # `pip install --target` moves the binary here, without correcting the package's list of files.
+    moved = Path(__file__).resolve().parent / "bin/shoal"
+    if moved.exists():
+        return str(moved)
     return next(str(file.locate().resolve()) for file in metadata.files("shoal-cache") if file.name == "shoal")
 
 
@@ -44,6 +51,8 @@ def cluster(nodes=3, flags=(), timeout=30):
     """
     if nodes < 1:
         raise ValueError(f"nodes must be at least 1, not {nodes}")
+    if isinstance(flags, str):
+        raise TypeError(f"flags must be a list of arguments, such as {flags.split()}, not a string")
     # Inherited settings could make the nodes join a real cluster.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("SHOAL_")}
     environment.update(SHOAL_CLUSTER=uuid.uuid4().hex, SHOAL_MAX_MEMORY="64MiB")
@@ -54,8 +63,8 @@ def cluster(nodes=3, flags=(), timeout=30):
             command += [f"--join=127.0.0.1:{node.port}" for node in started]
             log = Path(directory, f"node{number}.log")
             with log.open("w") as file:
-                process = cleanup.enter_context(subprocess.Popen(command, env=environment, stderr=file))
-            cleanup.callback(process.kill)
+                process = subprocess.Popen(_UNTIL_EOF + command, env=environment, stdin=subprocess.PIPE, stderr=file, start_new_session=True)
+            cleanup.callback(cleanup.enter_context(process).kill)
             started.append(Node(_wait_for_port(process, log, timeout), process))
         for node in started:
             command = [binary(), "wait", f"--healthy={nodes}", f"--timeout={timeout * 1000:.0f}ms", f"--node=127.0.0.1:{node.port}"]
