@@ -7,6 +7,9 @@ cd "$(dirname "$0")/../.."
 umask 022
 
 glibc=2.28
+# The Debian release whose glibc is in the image.
+debian=12 suite=bookworm
+keyring=/usr/share/keyrings/debian-archive-keyring.gpg
 # Rust's name of each architecture, and that of Debian and OCI.
 declare -A aliases=([x86_64]=amd64 [aarch64]=arm64)
 read -ra architectures <<<"${ARCHS:-x86_64 aarch64}"
@@ -24,11 +27,22 @@ images() { buildah --root "$work/images" --runroot "$work/run" --storage-driver 
 check_prerequisites() {
   [ -z "$(git status --porcelain)" ] || fail "the working tree has uncommitted changes"
   hash rustup buildah dpkg-deb readelf || fail "install rustup and the Debian packages buildah and binutils"
+  [ -e $keyring ] || fail "install the Debian package debian-archive-keyring"
   [[ " ${architectures[*]} " == *" $(uname -m) "* ]] || fail "ARCHS must include $(uname -m), whose binary generates the man pages"
   for arch in "${architectures[@]}"; do
     [ -n "${aliases[$arch]:-}" ] || fail "unknown architecture $arch in ARCHS; use x86_64, aarch64 or both"
-    [ -e "/usr/$arch-linux-gnu/lib/libc.so.6" ] || fail "install the Debian package libc6-${aliases[$arch]}-cross"
   done
+}
+
+# Unpacks Debian's current glibc. The packages for cross compilers would be simpler, but get no security updates.
+fetch_glibc() {
+  local state=$work/apt-$1
+  local apt=(apt-get --quiet=2 -o "APT::Architecture=${aliases[$1]}" -o "APT::Architectures=${aliases[$1]}" -o "APT::Sandbox::User=$(id -un)"
+    -o "Dir::State=$state" -o Dir::State::Status=/dev/null -o "Dir::Cache=$state" -o "Dir::Etc::SourceList=$state/sources.list" -o Dir::Etc::SourceParts=-)
+  mkdir -p "$state/lists/partial"
+  printf "deb [signed-by=$keyring] http://deb.debian.org/%s main\n" "debian $suite" "debian-security $suite-security" >"$state/sources.list"
+  (cd "$state" && "${apt[@]}" --error-on=any update && "${apt[@]}" download libc6)
+  dpkg-deb --raw-extract "$state"/libc6_*.deb "$work/glibc-$1"
 }
 
 compile() {
@@ -72,7 +86,7 @@ python_wheel() {
 
 # Replaces the Containerfile's build stage by a directory, so that nothing has to run on the other architecture.
 image() {
-  local stage=$work/stage-$1 libraries=/usr/$1-linux-gnu/lib loader library
+  local stage=$work/stage-$1 libraries=$work/glibc-$1/lib/$1-linux-gnu loader library
   install -D "$(binary "$1")" "$stage/image/shoal"
   loader=$(readelf --program-headers "$(binary "$1")" | sed -n 's/.*interpreter: \(.*\)]/\1/p')
   install -D "$libraries/${loader##*/}" "$stage/image$loader"
@@ -80,7 +94,11 @@ image() {
     install -D "$libraries/$library" "$stage/image/lib/$library"
   done
   install -D --mode=644 --target-directory="$stage/image/licenses" "$work"/shared/*LICENSE*
-  install --mode=644 "/usr/share/doc/libc6-${aliases[$1]}-cross/copyright" "$stage/image/licenses/glibc"
+  install --mode=644 "$work/glibc-$1/usr/share/doc/libc6/copyright" "$stage/image/licenses/glibc"
+  # Vulnerability scanners find the version and the distribution in these files, as in distroless images.
+  install -D --mode=644 "$work/glibc-$1/DEBIAN/control" "$stage/image/var/lib/dpkg/status.d/libc6"
+  install -D --mode=644 <(printf '%s\n' ID=debian "VERSION_ID=$debian") "$stage/image/etc/os-release"
+  echo "$debian" >"$stage/image/etc/debian_version"
   mkdir -p "$stage/volume/run/shoal"
   sed -n '/^FROM scratch/,$ { s/--from=build //; p }' deploy/Containerfile >"$stage/Containerfile"
   images build --quiet --isolation chroot --platform "linux/${aliases[$1]}" --manifest shoal-cache --timestamp "$SOURCE_DATE_EPOCH" \
@@ -97,7 +115,9 @@ crates() {
 
 check_prerequisites
 mkdir "$out"
-for arch in "${architectures[@]}"; do compile "$arch"; done
+for step in fetch_glibc compile; do
+  for arch in "${architectures[@]}"; do "$step" "$arch"; done
+done
 crates
 SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
 export SOURCE_DATE_EPOCH

@@ -30,11 +30,13 @@ newest=$(readelf --version-info "$work"/shoal-*/shoal | grep -o 'GLIBC_[0-9.]*' 
 [ "$newest" = GLIBC_2.28 ] || { echo "a binary needs $newest" >&2; exit 1; }
 checksum=$(cat "$work"/shoal-*-x86_64-linux/shoal | sha256sum)
 demo="[ \"\$(sha256sum <\"\$(command -v shoal)\")\" = '$checksum' ]; shoal --version; shoal demo >/dev/null & python3 /tests/readme.py"
-unpack='tar -xf /artifacts/*-x86_64-linux.tar.gz; install shoal-*/shoal /usr/local/bin'
+unpack='tar -xf /artifacts/*-x86_64-linux.tar.gz; install shoal-*-x86_64-linux/shoal /usr/local/bin'
 
 clean archive "$unpack; ls shoal-*/{man/shoal-node.1,completions/shoal.bash}; $demo"
 clean "Debian package" "apt-get install --yes --quiet=2 /artifacts/*_amd64.deb >/dev/null; $demo"
 clean wheel "python3 -m venv /venv; PATH=/venv/bin:\$PATH; time { pip install --quiet --no-index /artifacts/*_x86_64.whl; $demo; }; python /tests/fixture.py"
+clean "wheel in a directory" "python3 -m venv /venv; /venv/bin/pip install --quiet --no-index --target /opt/lib /artifacts/*_x86_64.whl
+  PYTHONPATH=/opt/lib python3 /tests/fixture.py"
 
 skopeo copy --quiet "oci-archive:$(echo "$artifacts"/*.oci.tar)" "docker-archive:$work/image.tar:$image"
 docker load --quiet --input "$work/image.tar"
@@ -45,6 +47,7 @@ network=container:shoal-artifact-$$ clean "image of $(docker inspect --format '{
 # node2 runs the arm64 image's binary with that image's libraries.
 skopeo --override-arch arm64 copy --quiet "oci-archive:$(echo "$artifacts"/*.oci.tar)" "dir:$work/arm64"
 find "$work/arm64" -size +1M -exec tar --extract --directory "$work/arm64" --file {} \; -quit
+grep -q "GLIBC $(sed -n 's/^Version: //p' "$work/arm64/var/lib/dpkg/status.d/libc6"))" "$work/arm64/lib/libc.so.6"
 cmp "$work/arm64/shoal" "$work"/shoal-*-aarch64-linux/shoal
 clean "arm64 between two x86-64 nodes" "$unpack; export SHOAL_CLUSTER_SECRET=\$(shoal secret) SHOAL_LOG=error SHOAL_DETECTION=relaxed
   shoal node --id node1 &
