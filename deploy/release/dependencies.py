@@ -7,6 +7,7 @@ import json
 import subprocess
 import sys
 from pathlib import Path
+from urllib.parse import quote
 
 TARGETS = ["--target=x86_64-unknown-linux-gnu", "--target=aarch64-unknown-linux-gnu"]
 NOTICE_NAMES = ("LICENSE", "LICENCE", "COPYING", "NOTICE")
@@ -28,7 +29,11 @@ def packages():
 def component(package, kind="library"):
     name, version = package["name"], package["version"]
     licenses = [{"expression": " OR ".join(map(str.strip, package["license"].split("/")))}]
-    return {"type": kind, "name": name, "version": version, "purl": f"pkg:cargo/{name}@{version}", "licenses": licenses}
+    return {"type": kind, "name": name, "version": version, "purl": f"pkg:cargo/{name}@{quote(version)}", "licenses": licenses}
+
+
+def is_notice(file):
+    return file.is_file() and (file.name.upper().startswith(NOTICE_NAMES) or file.parent.name == "LICENSES")
 
 
 def notices(crates):
@@ -36,7 +41,7 @@ def notices(crates):
     users = {}
     for crate in crates:
         files = sorted(Path(crate["manifest_path"]).parent.rglob("*"))
-        texts = [file.read_text(errors="replace") for file in files if file.is_file() and file.name.upper().startswith(NOTICE_NAMES)]
+        texts = [file.read_text(errors="replace") for file in files if is_notice(file)]
         for text in texts or [crate["license"]]:
             users.setdefault(text.strip(), set()).add(f"https://crates.io/crates/{crate['name']}/{crate['version']}")
     return "".join("\n".join(["=" * 80, *sorted(sources), "", text, "", ""]) for text, sources in users.items())
