@@ -125,10 +125,14 @@ fn package_installs_upgrades_without_data_loss_and_purges() {
         println!("{}", machine.shell("systemd-analyze security --no-pager shoal.service | tail -1"));
         machine.shell("systemd-analyze security --no-pager --threshold=12 shoal.service > /dev/null");
     }
+    machines[0].shell(
+        "cd /etc/shoal && echo 'listen = \"127.0.0.1:8002\"' > b.toml && systemctl start shoal@b && rm b.toml",
+    );
     for machine in &machines {
         machine.shell(
             "systemctl enable shoal; dpkg --purge shoal; \
-             ! systemctl is-active shoal && ! test -L /etc/systemd/system/multi-user.target.wants/shoal.service \
+             ! systemctl is-active shoal shoal@b \
+             && ! test -L /etc/systemd/system/multi-user.target.wants/shoal.service \
              && ! test -e /etc/shoal && ! test -e /usr/bin/shoal",
         );
     }
