@@ -59,3 +59,8 @@ type Result<T> = std::result::Result<T, ClientError>;
 
 #[cfg(test)]
 mod tests;
+
+/// Compiles the example in the README as a doc test.
+#[cfg(doctest)]
+#[doc = include_str!("README.md")]
+pub struct Readme;
