@@ -1,6 +1,6 @@
 //! The `shoal` command.
 
-#[cfg(feature = "jemalloc")]
+#[cfg(all(feature = "jemalloc", target_os = "linux"))]
 mod allocator;
 // The tests are built without jemalloc.
 #[cfg(all(test, not(feature = "jemalloc")))]

@@ -6,7 +6,6 @@ use std::time::Duration;
 use prometheus::{IntGauge, Registry};
 use rustix::param::{clock_ticks_per_second, page_size};
 use rustix::process::{Resource, getrlimit};
-use rustix::time::{ClockId, clock_gettime};
 
 use super::{Counter, register};
 
@@ -75,11 +74,20 @@ impl ProcessUsage {
 }
 
 /// Returns the process start time in Unix seconds.
+#[cfg(target_os = "linux")]
 fn start_time() -> i64 {
+    use rustix::time::{ClockId, clock_gettime};
+
     // Compute the boot time from the system clocks instead of reading `/proc/stat`, which systemd hides when
     // the service runs with `ProcSubset=pid`.
     let [now, since_boot] = [ClockId::Realtime, ClockId::Boottime].map(|clock| clock_gettime(clock).tv_sec);
     now - since_boot + (field(&stat(), 22) / clock_ticks_per_second()) as i64
+}
+
+/// Returns the current time in Unix seconds, which is close to the start time when the metrics are registered.
+#[cfg(not(target_os = "linux"))]
+fn start_time() -> i64 {
+    std::time::UNIX_EPOCH.elapsed().map_or(0, |now| now.as_secs() as i64)
 }
 
 fn open_files() -> u64 {
