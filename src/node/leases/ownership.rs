@@ -262,7 +262,7 @@ impl Ownership {
     /// Called when this node rejoins after its peers declared it dead.
     pub(crate) fn record_resume(&self, now: UptimeMs, was_stalled: bool) {
         self.stalls.mark_resumed(now);
-        self.sync_state.lock().resumed_at = was_stalled.then_some(now);
+        self.sync_state.lock().rejoined_at = was_stalled.then_some(now);
     }
 
     /// Returns whether this node has just rejoined after a stall, and `mark` is from before then. The node applied no
@@ -270,7 +270,7 @@ impl Ownership {
     pub(crate) fn is_from_before_resume(&self, mark: Moment, now: UptimeMs) -> bool {
         let is_recent = |at: UptimeMs| now.since(at) <= REJOIN_MS;
         is_recent(self.resumed_at(now))
-            && self.inspect(|state| state.resumed_at).is_some_and(|at| is_recent(at) && mark < at.into())
+            && self.inspect(|state| state.rejoined_at).is_some_and(|at| is_recent(at) && mark < at.into())
     }
 
     /// Returns the time at which this process last resumed from a stall, or zero if it has never stalled.

@@ -23,7 +23,7 @@ pub(crate) struct SyncState {
     /// When this node's copy of each slot was last known to be up to date.
     pub synced_at: SyncedAt,
     /// When this node last learned that it was declared dead, if that was because of a stall.
-    pub resumed_at: Option<UptimeMs>,
+    pub rejoined_at: Option<UptimeMs>,
 }
 
 impl SyncState {
