@@ -203,8 +203,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Returns whether the next command can take the fast path: the port serves keys, no transaction is
-    /// open, and replies are enabled.
+    /// Returns whether the next command can take the fast path or be redirected: the port serves keys, no
+    /// transaction is open, and replies are enabled.
     pub(super) fn is_plain(&self) -> bool {
         self.port != Port::Sentinel
             && !self.transaction.is_open()

@@ -482,11 +482,20 @@ fn cluster_mode_lists_the_primaries_and_redirects_until_a_change_is_fetched() {
     (0..90).for_each(|key| nodes[0].expect(&[(&format!("SET k{key} v"), "OK")]));
     let sizes = nodes.each_mut().map(|node| node.query("DBSIZE")[1..].parse::<usize>().unwrap());
     assert!(sizes.iter().sum::<usize>() == 90 && !sizes.contains(&0), "{sizes:?}");
+    let [mut silent, mut subscriber] = [ports[0]; 2].map(Redis::connect);
+    silent.send(b"CLIENT REPLY OFF\r\n");
     cluster.kill(3);
     shoal_kit::full::wait_until_replicated(&cluster);
     cluster.wait_until("n1 lists two masters", WAIT_TIMEOUT, || masters(ports[0]) == 2);
     nodes[0].send(b"GET k0\r\nGET k1\r\n");
     assert_eq!([nodes[0].reply(), nodes[0].reply()], ["v", "v"], "a pipeline must not be redirected");
+    assert!(subscriber.query("SSUBSCRIBE channel").contains("ssubscribe"), "subscribers follow no redirect");
+    silent.send(b"SET unanswered v\r\n");
+    let mut reader = Redis::connect(cluster[1].address);
+    assert!(
+        poll(WAIT_TIMEOUT, || reader.query("GET unanswered") == "v"),
+        "an unseen redirect drops the write"
+    );
     let moved = format!("-MOVED 12182 {}", ports[0]);
     let (mut started, interval) = (Instant::now(), Duration::from_millis(300));
     nodes[0].expect(&[("GET foo", &moved), ("SELECT 1", "-ERR SELECT is not allowed in cluster mode")]);

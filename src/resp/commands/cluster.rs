@@ -201,7 +201,8 @@ impl Table {
 /// this redirect, most clients would never discover a new node, and some would not detect a failed node. The
 /// redirects end early if the connection fetches the table.
 pub(crate) fn moved(session: &mut Session<'_>, command: &Command) -> Option<Error> {
-    if session.port != Port::Cluster || session.requester.is_err() || session.transaction.is_open() {
+    // A redirected command does not run, so the client must see the reply and be able to send the command again.
+    if session.port != Port::Cluster || session.requester.is_err() || !session.is_plain() {
         return None;
     }
     let (shared, version) = (session.shared, session.shared.table().version);
@@ -211,7 +212,8 @@ pub(crate) fn moved(session: &mut Session<'_>, command: &Command) -> Option<Erro
     if session.pending_redirects == 0 {
         return None;
     }
-    let spec = Spec::find(command.get(0)).filter(|spec| spec.keys.fixed[0] > 0)?;
+    // Subscribers read their replies asynchronously, and do not follow redirects.
+    let spec = Spec::find(command.get(0)).filter(|spec| spec.keys.fixed[0] > 0 && !spec.is_pubsub())?;
     let (client, now) = (
         (session.caller.address.ip(), session.with_client_info(|client| client.library.clone())),
         shared.edge.node.clock.uptime_ms(),
