@@ -29,12 +29,17 @@ const AMBIGUOUS: &str = "the write may have been applied, but it was not confirm
 /// The number of keys that the load generator uses.
 const KEYS: usize = 300;
 const PER_SECOND: f64 = 40.0;
+/// Makes a command that never exits fail its test, instead of blocking the whole run.
+const COMMAND_TIMEOUT: &str = "5m";
 
-/// Runs a command, asserts that it succeeds, and returns its stdout.
+/// Runs a command, asserts that it succeeds in time, and returns its stdout.
 #[track_caller]
 fn output(program: &str, arguments: &[&str]) -> String {
-    let Output { status, stdout, stderr } =
-        Command::new(program).args(arguments).output().unwrap_or_else(|error| panic!("{program}: {error}"));
+    let Output { status, stdout, stderr } = Command::new("timeout")
+        .args(["--verbose", "--kill-after=10s", COMMAND_TIMEOUT, program])
+        .args(arguments)
+        .output()
+        .expect("`timeout` should be installed");
     let text = String::from_utf8_lossy(&stdout).into_owned();
     assert!(status.success(), "{program} {arguments:?}: {text}{}", String::from_utf8_lossy(&stderr));
     text
@@ -51,7 +56,7 @@ fn try_docker(arguments: &[&str]) {
     let _ = Command::new("docker").args(arguments).output();
 }
 
-/// The shell commands in a section of `docs/deploy.md`.
+/// The first block of shell commands in a section of `docs/deploy.md`.
 fn commands(section: &str) -> String {
     let page = include_str!("../../../docs/deploy.md");
     let (_, after) = page.split_once(&format!("\n## {section}\n")).expect("section should exist");
