@@ -8,6 +8,8 @@ if ($mode == "cluster") {
     Predis\Autoloader::register();
     $urls = array_map(fn($address) => "tcp://$address?read_write_timeout=3", $addresses);
     $client = $mode == "plain" ? new Predis\Client($urls[0]) : new Predis\Client($urls, ["replication" => "sentinel", "service" => "mymaster"]);
+    // By default, Predis resends a command whose reply was lost, which can apply it twice.
+    if ($mode == "sentinel") $client->getConnection()->setRetryLimit(0);
 }
 while ($line = fgets(STDIN)) {
     try {
