@@ -14,7 +14,7 @@ use super::reload;
 use super::runtime::{self, NodeRuntime};
 use super::settings::Settings;
 use super::systemd;
-use crate::config::{Config, MemoryFlags, NodeArgs};
+use crate::config::{Config, MemoryFlags, MemoryLimits, NodeArgs};
 use crate::node::Stop;
 use crate::runtime::{AvailableMemory, NodeClock, Threads, critical, open_files_max};
 use crate::security::{OpenTo, Security};
@@ -89,10 +89,7 @@ async fn start(
     let traces = traces.map_err(|error| format!("--otlp-endpoint: {error}"))?;
     let open_to = Some(config.security.open_to).filter(|_| !config.listen.ip().is_loopback());
     let (files, entry_memory) = (config.limits.open_files(), config.entry_memory);
-    let memory = MemoryWatch {
-        flags: config.memory_flags,
-        limits: [entry_memory.bytes, config.limits.body_memory_bytes],
-    };
+    let memory = MemoryWatch { flags: config.memory_flags, limits: config.memory_limits };
     let started = server::start(config, Arc::new(security), bound, NodeClock::system(), &mut rand::rng());
     info!(limits = %entry_memory, "memory limits configured");
     raise_file_limit(files);
@@ -118,7 +115,7 @@ async fn start(
 /// Keeps the default memory limits in step with the container's, which an orchestrator can change in place.
 struct MemoryWatch {
     flags: MemoryFlags,
-    limits: [usize; 2],
+    limits: MemoryLimits,
 }
 
 impl MemoryWatch {
@@ -128,8 +125,9 @@ impl MemoryWatch {
         loop {
             sleep(MemoryWatch::POLL_INTERVAL).await;
             let Some(available) = AvailableMemory::try_read() else { continue };
-            let limits @ [max_memory, max_body_memory] = self.flags.resolve(available);
+            let limits = self.flags.resolve(available);
             if std::mem::replace(&mut self.limits, limits) != limits {
+                let (max_memory, max_body_memory) = (limits.entry_bytes, limits.body_bytes);
                 info!(%available, max_memory, max_body_memory, "memory limits changed");
                 server.set_memory(limits);
             }

@@ -28,11 +28,8 @@ const BODY_MEMORY_RANGE: [usize; 2] = [8 * MIB, 384 * MIB];
 /// connections therefore use at most about 15% of the available memory.
 const BYTES_PER_CONNECTION: usize = 256 << 10;
 const CONNECTIONS_RANGE: [usize; 2] = [64, 8192];
-/// The number of values that can be in flight outside `--max-body-memory`: one request, one response, one
-/// transfer from another node, and the result of one read-modify-write.
-const UNBUDGETED_VALUES: usize = 4;
-/// Transfers from other nodes are assumed to take half of `--max-body-memory`, but at most this much, which is
-/// what a link can queue.
+/// Frames from other nodes get half as much memory as `--max-body-memory`, but at most this much, which is what
+/// a link can queue.
 const TRANSFER_BYTES_MAX: usize = 64 * MIB;
 /// Fixed memory overhead of the process. It covers the 7 MiB that the process uses at startup, the
 /// allocator's caches, and an allowance for connections.
@@ -54,14 +51,45 @@ pub struct EntryMemory {
 pub struct MemoryFlags {
     pub(super) entries: Option<MaxMemory>,
     pub(super) body_bytes: Option<usize>,
+    pub(super) value_bytes_max: usize,
+}
+
+/// How a node divides its memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryLimits {
+    /// The value of `--max-memory`.
+    pub entry_bytes: usize,
+    /// The value of `--max-body-memory`.
+    pub body_bytes: usize,
+    /// The allowance for frames from other nodes and for copies of values. More than that displaces entries.
+    pub buffer_bytes: usize,
 }
 
 impl MemoryFlags {
-    /// Returns the values of `--max-memory` and `--max-body-memory`, in bytes.
+    /// Returns the limits for the `available` memory.
     #[must_use]
-    pub fn resolve(self, available: AvailableMemory) -> [usize; 2] {
-        [entries(available, self.entries), self.body_bytes.unwrap_or_else(|| bodies(available, self.entries))]
+    pub fn resolve(self, available: AvailableMemory) -> MemoryLimits {
+        let entry_bytes = entries(available, self.entries);
+        let body_bytes = self.body_bytes.unwrap_or_else(|| bodies(available, self.entries));
+        let others = without_buffers(entry_bytes, body_bytes, self.value_bytes_max);
+        let spare = if available.is_limited { available.bytes.saturating_sub(others) } else { usize::MAX };
+        let buffer_bytes = spare.clamp(self.value_bytes_max, buffers(body_bytes, self.value_bytes_max));
+        MemoryLimits { entry_bytes, body_bytes, buffer_bytes }
     }
+}
+
+/// Returns [`MemoryLimits::buffer_bytes`] if memory is not scarce. It always covers one value and its copy.
+fn buffers(bodies: usize, value_bytes_max: usize) -> usize {
+    value_bytes_max.saturating_mul(2).saturating_add((bodies / 2).min(TRANSFER_BYTES_MAX))
+}
+
+/// Returns the maximum memory use of the process, apart from [`buffers`].
+fn without_buffers(entries: usize, bodies: usize, value_bytes_max: usize) -> usize {
+    // One request and one response can be in flight outside `--max-body-memory`.
+    let overdrafts = value_bytes_max.saturating_mul(2);
+    [entries, bodies, overdrafts, script_memory_bytes(entries)]
+        .into_iter()
+        .fold(PROCESS_OVERHEAD_BYTES, usize::saturating_add)
 }
 
 /// Returns the memory limit for entries: `--max-memory` if it is set, otherwise a default derived from the
@@ -86,12 +114,8 @@ pub(super) fn process(
     bodies: usize,
     max_value_bytes: usize,
 ) -> Result<EntryMemory, ConfigError> {
-    let transfers = (bodies / 2).min(TRANSFER_BYTES_MAX);
-    let buffered =
-        UNBUDGETED_VALUES.saturating_mul(max_value_bytes).saturating_add(bodies).saturating_add(transfers);
-    let process_bytes = entries
-        .saturating_add(buffered)
-        .saturating_add(PROCESS_OVERHEAD_BYTES + script_memory_bytes(entries));
+    let process_bytes =
+        without_buffers(entries, bodies, max_value_bytes).saturating_add(buffers(bodies, max_value_bytes));
     if available.is_limited && process_bytes > available.bytes && bodies > self::bodies(available, given) {
         let reason = format!(
             "too large for the available memory ({available}): the process could use up to {}MiB; the \
@@ -180,6 +204,12 @@ mod tests {
         assert_eq!(memory(machine(256), None), Ok([171, 300]));
         assert_eq!([8, 128, 4096].map(|mib| bodies(container(mib), None) / MIB), [8, 14, 384]);
         assert_eq!([8, 128, 512, 4096].map(|mib| connections(container(mib))), [64, 512, 2048, 8192]);
+    }
+
+    #[test]
+    fn buffers_get_less_memory_in_a_small_container() {
+        let flags = MemoryFlags { entries: None, body_bytes: None, value_bytes_max: 8 * MIB };
+        assert_eq!([128, 512, 4096].map(|mib| flags.resolve(container(mib)).buffer_bytes / MIB), [8, 41, 80]);
     }
 
     #[test]

@@ -25,7 +25,7 @@ use rand::RngExt;
 pub use self::addresses::{Advertise, Listen};
 pub use self::limits::LimitArgs;
 use self::memory::MaxMemory;
-pub use self::memory::{EntryMemory, MemoryFlags};
+pub use self::memory::{EntryMemory, MemoryFlags, MemoryLimits};
 pub use self::redis::{RedisAdvertise, RedisArgs, RedisConfig};
 pub use self::security::SecurityArgs;
 pub(crate) use self::security::{SECRET_VARIABLE, check_is_path};
@@ -190,6 +190,8 @@ pub struct Config {
     pub entry_memory: EntryMemory,
     /// How the memory limits follow from the available memory.
     pub memory_flags: MemoryFlags,
+    /// The memory limits at startup.
+    pub memory_limits: MemoryLimits,
     /// Storage, replication and request handling configuration.
     pub node: NodeConfig,
     /// Membership configuration.
@@ -236,9 +238,9 @@ impl TryFrom<&NodeArgs> for Config {
         let advertise = addresses::advertised(args.advertise.as_ref(), listen, &seeds)?;
         let available = AvailableMemory::read();
         let body_bytes = args.limits.max_body_memory.map(Size::bytes);
-        let memory_flags = MemoryFlags { entries: args.max_memory, body_bytes };
-        let ([entry_bytes, body_bytes], value_bytes_max) =
-            (memory_flags.resolve(available), args.max_value_size.bytes());
+        let value_bytes_max = args.max_value_size.bytes();
+        let memory_flags = MemoryFlags { entries: args.max_memory, body_bytes, value_bytes_max };
+        let memory_limits @ MemoryLimits { entry_bytes, body_bytes, .. } = memory_flags.resolve(available);
         let limits = args.limits.resolve(body_bytes, memory::connections(available));
         let entry_memory = memory::process(
             available,
@@ -263,6 +265,7 @@ impl TryFrom<&NodeArgs> for Config {
             drain_timeout: args.drain_timeout.duration(),
             entry_memory,
             memory_flags,
+            memory_limits,
             node: NodeConfig {
                 copies: NonZeroU8::new(args.copies.get() as u8).expect("--copies should be from 1 to 8"),
                 store: StoreConfig {

@@ -15,6 +15,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use super::config::BULK_BYTES;
 use super::frame::{self, Frame, FrameError, Tag};
+use super::memory::{FrameMemory, Reservation};
 use super::transit::Transit;
 
 /// A queue of frames waiting to be written. Large values are queued by reference instead of being copied.
@@ -122,12 +123,20 @@ pub(super) struct Inbox {
     plaintext: BytesMut,
     bytes_max: usize,
     transit: Transit,
+    /// The memory of the frame that is arriving, or that was decoded last.
+    reservation: Reservation,
 }
 
 impl Inbox {
     /// Creates an inbox that accepts frames of up to `bytes_max` bytes.
-    pub(super) fn new(decryptor: Option<Decryptor>, bytes_max: usize) -> Inbox {
-        Inbox { decryptor, plaintext: BytesMut::new(), bytes_max, transit: Transit::default() }
+    pub(super) fn new(decryptor: Option<Decryptor>, bytes_max: usize, memory: FrameMemory) -> Inbox {
+        let reservation = Reservation::new(memory);
+        Inbox { decryptor, plaintext: BytesMut::new(), bytes_max, transit: Transit::default(), reservation }
+    }
+
+    /// Takes the memory of the frame that [`Inbox::next`] has just returned. Its next call releases it otherwise.
+    pub(super) fn take_reservation(&mut self) -> Option<Reservation> {
+        self.reservation.take()
     }
 
     /// Returns whether a part of a frame has been received, here or in `buffer`.
@@ -143,11 +152,15 @@ impl Inbox {
         now: UptimeMs,
     ) -> Result<Option<Frame<T>>, FrameError> {
         self.transit.now = now;
-        let Some(decryptor) = &mut self.decryptor else {
-            return frame::decode(buffer, self.bytes_max, &mut self.transit);
+        let mut decode = |buffer: &mut BytesMut| {
+            let bytes = frame::declared_bytes(buffer);
+            let frame = frame::decode(buffer, self.bytes_max, &mut self.transit)?;
+            self.reservation.resize(if frame.is_some() { bytes } else { bytes.min(buffer.capacity()) });
+            Ok(frame)
         };
+        let Some(decryptor) = &mut self.decryptor else { return decode(buffer) };
         loop {
-            let frame = frame::decode(&mut self.plaintext, self.bytes_max, &mut self.transit)?;
+            let frame = decode(&mut self.plaintext)?;
             if frame.is_some() || !decryptor.decrypt(buffer, &mut self.plaintext)? {
                 return Ok(frame);
             }
@@ -182,7 +195,8 @@ mod tests {
                 assert!(!outbox.push(Tag::for_reply(2), &oversized, NOW, BYTES_MAX));
             }
             outbox.write_to(&mut sent, Some(&mut encryptor)).now_or_never().unwrap().unwrap();
-            let (mut inbox, mut buffer) = (Inbox::new(Some(decryptor), BYTES_MAX), BytesMut::new());
+            let (mut inbox, mut buffer) =
+                (Inbox::new(Some(decryptor), BYTES_MAX, FrameMemory::default()), BytesMut::new());
             let mut received = Vec::new();
             for bytes in sent.chunks(step) {
                 buffer.extend_from_slice(bytes);

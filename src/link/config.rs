@@ -10,6 +10,7 @@ use shoal_types::Protocols;
 use tokio::sync::watch;
 
 use super::identity::{Nonces, PeerIdentity};
+use super::memory::FrameMemory;
 use super::message::Lane;
 
 /// The protocol name in the `Upgrade` header.
@@ -90,12 +91,19 @@ pub struct LinkConfig {
     pub seed: u64,
     /// The runtimes that the connections run on.
     pub threads: Threads,
+    /// Where the memory of large incoming frames is reported.
+    pub frame_memory: FrameMemory,
 }
 
 impl LinkConfig {
     /// Calls `start`. The tasks that it spawns run where the connections of `lane` do.
     pub fn on_lane<T>(&self, lane: Lane, start: impl FnOnce() -> T) -> T {
         if lane == Lane::Control { self.threads.on_control(start) } else { self.threads.on_workers(start) }
+    }
+
+    /// Returns where the frames of `lane` are reported. The control thread must not wait for evictions.
+    pub(super) fn frame_memory_of(&self, lane: Lane) -> FrameMemory {
+        if lane == Lane::Control { FrameMemory::default() } else { self.frame_memory.clone() }
     }
 
     /// Returns the maximum frame size that this node accepts: enough for the largest value plus a full batch.

@@ -25,6 +25,7 @@ use super::error::LinkError;
 use super::frame::Tag;
 use super::identity::{PeerIdentity, Target};
 use super::liveness::Liveness;
+use super::memory::Reservation;
 use super::message::{Lane, Message};
 use super::upgrade::Upgraded;
 
@@ -52,13 +53,16 @@ pub(super) struct Connection<M: Message> {
     /// The negotiated protocol version; see [`Protocols`](shoal_types::Protocols).
     protocol: u8,
     /// The channel that receives the reply to the most recent liveness probe.
-    probe: Mutex<Option<oneshot::Receiver<M::Reply>>>,
+    probe: Mutex<Option<oneshot::Receiver<Delivery<M>>>>,
 }
+
+/// A reply, and its memory until the caller runs.
+type Delivery<M> = (<M as Message>::Reply, Option<Reservation>);
 
 struct Queue<M: Message> {
     out: Outbox,
     last_id: u32,
-    outstanding: BTreeMap<u32, oneshot::Sender<M::Reply>>,
+    outstanding: BTreeMap<u32, oneshot::Sender<Delivery<M>>>,
 }
 
 impl<M: Message> Connection<M> {
@@ -88,7 +92,7 @@ impl<M: Message> Connection<M> {
             protocol,
             probe: Mutex::default(),
         });
-        let inbox = Inbox::new(decryptor, config.frame_bytes_max());
+        let inbox = Inbox::new(decryptor, config.frame_bytes_max(), config.frame_memory_of(lane));
         match stream {
             Stream::Plain(stream) => {
                 let (reader, writer) = stream.into_split();
@@ -171,7 +175,7 @@ impl<M: Message> Connection<M> {
         &self,
         request: &M,
         deadline: Option<Instant>,
-        reply_sender: Option<oneshot::Sender<M::Reply>>,
+        reply_sender: Option<oneshot::Sender<Delivery<M>>>,
     ) -> Result<u32, LinkError> {
         if request.protocol() > self.protocol {
             return Err(LinkError::Unsupported(self.address));
@@ -229,12 +233,13 @@ impl<M: Message> Connection<M> {
 pub(super) struct Outstanding<'a, M: Message> {
     connection: &'a Connection<M>,
     id: u32,
-    reply: oneshot::Receiver<M::Reply>,
+    reply: oneshot::Receiver<Delivery<M>>,
 }
 
 impl<M: Message> Outstanding<'_, M> {
     pub(super) async fn reply(mut self) -> Result<M::Reply, LinkError> {
-        (&mut self.reply).await.map_err(|_| LinkError::Broken(self.connection.address))
+        let (reply, _) = (&mut self.reply).await.map_err(|_| LinkError::Broken(self.connection.address))?;
+        Ok(reply)
     }
 }
 

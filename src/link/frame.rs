@@ -180,6 +180,11 @@ pub(super) fn decode<T: DeserializeOwned>(
     Ok(Some(Frame { tag: Tag { id, deadline_ms, trace }, message, delay_ms }))
 }
 
+/// Returns the declared size of the first frame in `buffer`, or 0 if its length has not arrived.
+pub(super) fn declared_bytes(buffer: &[u8]) -> usize {
+    buffer.first_chunk().map_or(0, |length| HEADER_BYTES + u32::from_le_bytes(*length) as usize)
+}
+
 /// Grows `buffer` to hold a frame of `bytes` bytes. A peer could forge the frame length to trigger a large
 /// allocation, so the full size is reserved only after [`TRUST_LENGTH_AFTER_BYTES`] bytes have arrived.
 fn reserve(buffer: &mut BytesMut, bytes: usize) {

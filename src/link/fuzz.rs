@@ -70,7 +70,7 @@ pub(super) fn ciphers() -> (Encryptor, Decryptor) {
 /// Checks that arbitrary bytes are never accepted as a Noise message.
 fn noise_message(bytes: &[u8]) {
     let (_, decryptor) = ciphers();
-    let mut inbox = Inbox::new(Some(decryptor), BYTES_MAX);
+    let mut inbox = Inbox::new(Some(decryptor), BYTES_MAX, crate::FrameMemory::default());
     assert!(!matches!(inbox.next::<String>(&mut BytesMut::from(bytes), UptimeMs::default()), Ok(Some(_))));
 }
 
@@ -98,6 +98,7 @@ fn handshake(head: &str) {
         clock: NodeClock::system(),
         seed: 1,
         threads: shoal_runtime::Threads::default(),
+        frame_memory: crate::FrameMemory::default(),
     };
     let _ = respond(&config, None, |name| header(head, name));
 }

@@ -23,6 +23,7 @@ pub mod fuzz;
 mod handshake;
 mod identity;
 mod liveness;
+mod memory;
 mod message;
 mod peer;
 mod pool;
@@ -47,6 +48,7 @@ pub use self::handshake::{
     Accepted, Ciphers, InitiatorAuthError, LinkRejection, Responder, respond, until_revoked,
 };
 pub use self::identity::{Nonces, PeerIdentity, Target};
+pub use self::memory::FrameMemory;
 pub use self::message::{ConnectionKind, Lane, LinkReply, Message};
 pub use self::pool::Pool;
 pub use self::server::{Service, ServiceReply, serve};

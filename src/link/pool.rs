@@ -20,6 +20,7 @@ use super::config::LinkConfig;
 use super::connection::Connection;
 use super::error::LinkError;
 use super::identity::Target;
+use super::memory::FrameMemory;
 use super::message::{Lane, LinkReply, Message};
 use super::peer::Peer;
 use super::relay::Relays;
@@ -308,6 +309,11 @@ impl<M: Message> Pool<M> {
             return peer.clone();
         }
         self.peers.write().entry(address).or_insert_with(|| Arc::new(Peer::new(address))).clone()
+    }
+
+    /// Returns where the memory of large incoming frames is reported.
+    pub fn frame_memory(&self) -> &FrameMemory {
+        &self.config.frame_memory
     }
 
     /// Whether the node has shut down, so that nothing should be retried.

@@ -24,6 +24,7 @@ use super::buffers::{Inbox, Outbox};
 use super::config::{BULK_BYTES, LinkConfig, ONE_WAY_ID, OUTSTANDING_MAX};
 use super::frame::{Frame, FrameError, Tag};
 use super::handshake::Ciphers;
+use super::memory::Reservation;
 use super::message::{Lane, LinkReply, Message};
 
 /// Maximum number of pending asynchronous replies per connection. Equals the peer's limit on in-flight
@@ -104,7 +105,7 @@ pub async fn serve<S: Service>(
 ) -> Result<(), ServeError> {
     let (deferred, mut finished) = mpsc::channel(DEFERRED_MAX);
     let (encryptor, decryptor) = ciphers.unzip();
-    let mut inbox = Inbox::new(decryptor, config.frame_bytes_max());
+    let mut inbox = Inbox::new(decryptor, config.frame_bytes_max(), config.frame_memory_of(lane));
     let out = Outbox::default();
     let clock = config.clock.clone();
     let now = clock.now().ms();
@@ -176,7 +177,7 @@ impl<S: Service> ServerConnection<S> {
     /// must be flushed.
     fn serve_some(&mut self, buffer: &mut BytesMut, inbox: &mut Inbox) -> Result<bool, FrameError> {
         while let Some(request) = inbox.next::<S::Request>(buffer, self.now)? {
-            self.serve_one(request);
+            self.serve_one(request, inbox.take_reservation());
             if self.out.len() >= OUT_BYTES_MAX {
                 return Ok(true);
             }
@@ -184,7 +185,11 @@ impl<S: Service> ServerConnection<S> {
         Ok(false)
     }
 
-    fn serve_one(&mut self, Frame { tag, message, delay_ms }: Frame<S::Request>) {
+    fn serve_one(
+        &mut self,
+        Frame { tag, message, delay_ms }: Frame<S::Request>,
+        memory: Option<Reservation>,
+    ) {
         // Drop the request if its deadline passed in transit, because the peer has stopped waiting for the
         // reply.
         if tag.deadline_ms > 0 && delay_ms >= tag.deadline_ms {
@@ -217,6 +222,7 @@ impl<S: Service> ServerConnection<S> {
                 let deferred = self.deferred.clone();
                 spawn_critical("link", async move {
                     let response = timeout_at(deadline, reply).await.ok();
+                    drop(memory);
                     // Sending fails only if the connection has closed, in which case the reply is not needed.
                     let _ = deferred.send((info, response)).await;
                 });

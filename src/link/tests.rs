@@ -63,6 +63,7 @@ fn config() -> LinkConfig {
         clock: NodeClock::system(),
         seed: 1,
         threads: shoal_runtime::Threads::default(),
+        frame_memory: FrameMemory::default(),
     }
 }
 

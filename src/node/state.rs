@@ -179,6 +179,18 @@ impl Node {
         node
     }
 
+    /// Makes the store evict entries while incoming frames and its own copies exceed `allowance_bytes`.
+    pub(crate) fn limit_buffers(&self, allowance_bytes: usize) {
+        self.local.store.set_buffer_allowance(allowance_bytes);
+        // Weak, because the node owns the links, which own the observer.
+        let node = Arc::downgrade(&self.0);
+        self.links.frame_memory().observe(move |old_bytes, new_bytes| {
+            if let Some(node) = node.upgrade() {
+                node.local.store.resize_buffer(old_bytes, new_bytes, node.clock.uptime_ms());
+            }
+        });
+    }
+
     /// The node's ID.
     #[must_use]
     pub fn id(&self) -> &NodeId {

@@ -44,6 +44,7 @@ fn frame_bytes_max(value_bytes_max: usize) -> usize {
         clock: crate::runtime::NodeClock::system(),
         seed: 1,
         threads: crate::runtime::Threads::default(),
+        frame_memory: crate::link::FrameMemory::default(),
     };
     config.frame_bytes_max()
 }

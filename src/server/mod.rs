@@ -20,11 +20,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use self::port::SharedPort;
-use crate::config::Config;
+use crate::config::{Config, MemoryLimits};
 use crate::edge::{Edge, ReloadResult};
 use crate::gossip::{self, GossipEncryption, Identity};
 use crate::http::Http;
-use crate::link::{LinkConfig, PeerIdentity, Pool};
+use crate::link::{FrameMemory, LinkConfig, PeerIdentity, Pool};
 use crate::node::{Node, Stop};
 use crate::resp::{Port, Resp};
 use crate::ring::RingSettings;
@@ -189,6 +189,7 @@ pub fn start(
         clock: clock.clone(),
         seed: config.gossip.seed,
         threads: bound.threads.clone(),
+        frame_memory: FrameMemory::default(),
     };
     let links = Arc::new(Pool::new(link.clone(), Arc::clone(&metrics)));
     let encryption = GossipEncryption { keyring: security.keyring(), nonce_seed: random.random() };
@@ -212,6 +213,7 @@ pub fn start(
     config.node.endpoints = (!bound.redis.is_empty()).then(|| Arc::new(endpoints.clone()));
     let (admin_sender, admin_receiver) = mpsc::channel(1);
     let node = Node::start(config.node, gossip, links, clock, metrics, admin_sender, &mut tasks);
+    node.limit_buffers(config.memory_limits.buffer_bytes);
     let edge = Edge::new(node, config.limits, config.access_log, &security, CancellationToken::new());
     let resp = Resp::new(edge.clone(), endpoints, config.redis.sentinel_name, config.http.value_bytes_max);
     let http = Http::new(edge.clone(), config.http, link, &security);
@@ -278,13 +280,11 @@ impl Server {
         self.edge.reload_requested().await
     }
 
-    /// Applies new values of `--max-memory` and `--max-body-memory`, in bytes.
-    pub fn set_memory(&self, [entry_bytes, body_bytes]: [usize; 2]) {
-        self.edge
-            .node
-            .local
-            .store
-            .set_bytes_max(StoreConfig::for_resident(entry_bytes, 0, 0).memory_bytes_max);
+    /// Applies new memory limits.
+    pub fn set_memory(&self, MemoryLimits { entry_bytes, body_bytes, buffer_bytes }: MemoryLimits) {
+        let store = &self.edge.node.local.store;
+        store.set_bytes_max(StoreConfig::for_resident(entry_bytes, 0, 0).memory_bytes_max);
+        store.set_buffer_allowance(buffer_bytes);
         self.edge.tenants.resize(body_bytes);
     }
 

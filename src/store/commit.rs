@@ -45,8 +45,11 @@ impl Store {
         precondition: impl FnOnce(&dyn Fn(&Key) -> Option<Current>) -> Result<(), E>,
     ) -> Result<Result<Vec<Put>, E>, StoreError> {
         let Some(first) = changes.first() else { return Ok(Ok(Vec::new())) };
+        let copied = changes.iter().filter(|change| !change.is_unshared);
+        let copy = self.reserve_copy(copied.map(|change| change.record.value_bytes()).sum(), now);
         let items = changes.iter().map(|change| self.prepare(change, now)).collect::<Result<Vec<_>, _>>()?;
         let (mut shard, mut reserved) = (self.shard(first.key).lock(), 0);
+        drop(copy);
         for (Change { key, source, .. }, item) in changes.iter().zip(&items) {
             match *source {
                 Source::Client { is_replica_full, .. } => {

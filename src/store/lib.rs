@@ -25,6 +25,7 @@
 
 #![forbid(unsafe_code)]
 
+mod buffers;
 mod commit;
 mod cost;
 mod flush;
@@ -42,11 +43,13 @@ mod table;
 use std::convert::Infallible;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use shoal_types::{Key, Moment, Record, Slot, SlotSet, Tombstone, UptimeMs, Version, is_injected, splitmix};
 
+use self::buffers::Buffers;
 pub use self::commit::Change;
 use self::flush::Flushing;
 use self::item::Item;
@@ -122,6 +125,7 @@ pub struct Store {
     shard_bytes_max: AtomicUsize,
     /// The lowest value of `shard_bytes_max`, at which a value that other owners accept still fits.
     shard_bytes_min: usize,
+    buffers: Arc<Buffers>,
     value_bytes_max: usize,
     policy: EvictionPolicy,
     /// The index of the shard at which the next sweep starts.
@@ -150,17 +154,19 @@ impl Store {
         let shards = (memory_bytes_max / wanted).clamp(1, SHARDS_MAX);
         let shard_bytes_max = memory_bytes_max / shards;
         let first_slot = |number: usize| (number * usize::from(Slot::COUNT)).div_ceil(shards);
+        let buffers = Arc::new(Buffers::new(shards));
         // Each shard gets its own hash seed, which it uses for all of its hash tables.
         let shard = |number| {
             let seed = splitmix::mix(hash_seed.wrapping_add(number as u64));
             let slots = Slots::new(first_slot(number)..first_slot(number + 1));
             let reads = Reads::new(QUEUED_READS_BYTES_MAX / shards);
-            ShardLock::new(Shard::new(slots, reads, shard_bytes_max, policy, seed))
+            ShardLock::new(Shard::new(slots, reads, buffers.clone(), shard_bytes_max, policy, seed))
         };
         Store {
             shards: (0..shards).map(shard).collect(),
             shard_bytes_max: shard_bytes_max.into(),
             shard_bytes_min: shard_bytes_max.min(wanted / ENTRIES_PER_SHARD_MIN * 5 / 4),
+            buffers,
             value_bytes_max,
             policy,
             sweep_cursor: AtomicUsize::new(0),
@@ -232,8 +238,10 @@ impl Store {
         now: UptimeMs,
         precondition: impl FnOnce(Option<Current>) -> Result<(), E>,
     ) -> Result<Result<Put, E>, StoreError> {
+        let copy = self.reserve_copy(record.value_bytes(), now);
         let item = self.prepare(&Change { key, record, source, is_unshared: false }, now)?;
         let mut shard = self.shard(key).lock();
+        drop(copy);
         if let Source::Client { is_replica_full, delayed_since } = source {
             if !shard.has_space_for(key, &item, is_replica_full, 0) {
                 return Err(StoreError::OutOfMemory);

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use shoal_types::{Cause, Flushes, Key, Moment, Position, Record, Sequence, UptimeMs, Version, is_injected};
 
+use super::buffers::Buffers;
 use super::item::Item;
 use super::reads::Reads;
 use super::slots::Slots;
@@ -49,6 +50,7 @@ pub(super) struct Shard {
     pub(super) slots: Slots,
     pub(super) reads: Reads,
     pub(super) flushes: Arc<Flushes>,
+    buffers: Arc<Buffers>,
     policy: EvictionPolicy,
     entries_budget: usize,
     tombstones_budget: usize,
@@ -61,12 +63,20 @@ pub(super) struct Shard {
 }
 
 impl Shard {
-    pub(super) fn new(slots: Slots, reads: Reads, budget: usize, policy: EvictionPolicy, seed: u64) -> Shard {
+    pub(super) fn new(
+        slots: Slots,
+        reads: Reads,
+        buffers: Arc<Buffers>,
+        budget: usize,
+        policy: EvictionPolicy,
+        seed: u64,
+    ) -> Shard {
         Shard {
             tables: std::array::from_fn(|_| Table::new(seed)),
             slots,
             reads,
             flushes: Arc::default(),
+            buffers,
             policy,
             entries_budget: budget - budget / TOMBSTONES_SHARE,
             tombstones_budget: budget / TOMBSTONES_SHARE,
@@ -90,9 +100,15 @@ impl Shard {
         let budget = budget.max(before.saturating_sub(SHRINK_STEP_BYTES));
         (self.entries_budget, self.tombstones_budget) =
             (budget - budget / TOMBSTONES_SHARE, budget / TOMBSTONES_SHARE);
-        while self.bytes(ENTRIES) > self.entries_budget && self.make_space(evicted, now) {}
+        self.trim_entries(evicted, now);
         self.trim_tombstones();
         true
+    }
+
+    /// Evicts the entries that do not fit in the budget beside the [`Buffers`].
+    pub(super) fn trim_entries(&mut self, evicted: &mut Evicted, now: UptimeMs) {
+        let budget = self.buffers.remainder_of(self.entries_budget);
+        while self.bytes(ENTRIES) > budget && self.make_space(evicted, now) {}
     }
 
     pub(super) fn len(&self, tables: Range<usize>) -> usize {
@@ -364,7 +380,8 @@ impl Shard {
         if capacity < if is_protected { needed(self) } else { cost } {
             return Put::Dropped;
         }
-        while self.bytes(ENTRIES) + needed(self) > self.entries_budget {
+        let budget = self.buffers.remainder_of(self.entries_budget);
+        while self.bytes(ENTRIES) + needed(self) > budget {
             if !is_protected && used_at < now.into() && self.tables[EVICTABLE].oldest() > Some(used_at) {
                 if evicted.entries == 0 {
                     return Put::TooOld;

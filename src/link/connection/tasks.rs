@@ -88,7 +88,7 @@ impl<M: Message> Connection<M> {
         let mut unyielded_bytes = 0;
         let reason = loop {
             match self.deliver(&mut buffer, &mut inbox, self.clock.now().ms()) {
-                // A reply counts against no budget until its caller runs, so do not get far ahead of the callers.
+                // A reply takes memory until its caller runs, so do not get far ahead of the callers.
                 Ok(()) if unyielded_bytes >= READ_AHEAD_BYTES => {
                     unyielded_bytes = 0;
                     tokio::task::yield_now().await;
@@ -125,7 +125,7 @@ impl<M: Message> Connection<M> {
             // `caller` is `None` if the caller has already stopped waiting. In that case, drop the late
             // reply.
             if let Some(caller) = caller {
-                let _ = caller.send(message);
+                let _ = caller.send((message, inbox.take_reservation()));
             }
         }
         Ok(())

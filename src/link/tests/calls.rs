@@ -171,3 +171,47 @@ async fn busy_peer_is_not_considered_silent() {
     let value = pool.call(peer, &get("350 ms of work"), test_deadline()).await.unwrap().value();
     assert_eq!(value, "350 ms of work");
 }
+
+#[tokio::test]
+async fn large_frames_are_reported_until_they_are_served() {
+    /// Replies later, with a value as large as the memory that is reported at that time.
+    struct Gauge(Arc<AtomicUsize>);
+
+    impl Service for Gauge {
+        type Request = TestRequest;
+
+        fn call(&self, _: TestRequest, _deadline: Instant) -> ServiceReply<TestReply> {
+            let reported = self.0.clone();
+            ServiceReply::Deferred(Box::pin(async move {
+                tokio::task::yield_now().await;
+                TestReply::Done(vec![7; reported.load(Ordering::SeqCst)].into())
+            }))
+        }
+    }
+
+    const BYTES: usize = 3 << 20;
+    let [(server, served, _), (caller, received, peak)] = [config(), config()].map(|config| {
+        let [current, peak] = <[Arc<AtomicUsize>; 2]>::default();
+        let observed = (config.clone(), current.clone(), peak.clone());
+        config.frame_memory.observe(move |old, new| {
+            assert_eq!(current.swap(new, Ordering::SeqCst), old);
+            peak.fetch_max(new, Ordering::SeqCst);
+        });
+        observed
+    });
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (peer, service) = (listener.local_addr().unwrap(), Arc::new(Gauge(served.clone())));
+    tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        accept(&mut stream).await;
+        serve(stream, b"", lane(true), service, None, &server, &metrics()).await
+    });
+    let (pool, request) = (Pool::new(caller, metrics()), TestRequest::Replicate(vec![7; BYTES].into()));
+    let while_served = pool.call(peer, &request, test_deadline()).await.unwrap().value().len();
+    assert!((BYTES..BYTES + 100).contains(&while_served), "{while_served}");
+    assert!(peak.load(Ordering::SeqCst) > BYTES, "the reply should be reported too");
+    let part = pool.frame_memory().track(vec![7; BYTES].into()).slice(..1);
+    assert_eq!(received.load(Ordering::SeqCst), BYTES);
+    drop(part);
+    assert_eq!([served, received].map(|bytes| bytes.load(Ordering::SeqCst)), [0, 0]);
+}

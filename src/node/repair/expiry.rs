@@ -38,6 +38,7 @@ pub(crate) async fn run(node: Node) {
     loop {
         ticks.tick().await;
         node.metrics.expirations.inc_by(store.tick(node.clock.uptime_ms()) as u64);
+        node.local.count_evicted(store.take_buffer_evictions());
         if store.has_reads() {
             node.local.reads_queued.notify_one();
         }

@@ -242,6 +242,10 @@ impl Node {
         let reply = self.links.call((member, address), &request, deadline).await;
         match reply.map_err(|error| self.refused_if_gone(member, error))? {
             Reply::Peeked(mut peeked) => {
+                // The value is held while the other owners respond and are repaired, before any client budget applies.
+                if let Some(Record::Entry(Entry { value: Value::Flat(value), .. })) = &mut peeked.record {
+                    *value = self.links.frame_memory().track(std::mem::take(value));
+                }
                 if let (Some(Record::Entry(theirs)), Some(own)) =
                     (&mut peeked.record, large_collection(&mut own))
                     && theirs.version == own.version

@@ -38,6 +38,38 @@ fn store_follows_its_budget_down_and_up() {
 }
 
 #[test]
+fn buffers_beyond_their_allowance_displace_the_oldest_entries() {
+    const MIB: usize = 1 << 20;
+    let (store, now) = (Store::new(config(4 * MIB, 100_000)), NOW + 30_000);
+    let fill = |numbers: std::ops::Range<usize>| {
+        numbers.for_each(|number| _ = put_at(&store, number, entry(1, 100), NOW + number as u64));
+    };
+    fill(0..30_000);
+    let before = store.len();
+    store.set_buffer_allowance(MIB);
+    store.resize_buffer(0, MIB, now);
+    assert_eq!(store.len(), before);
+    store.resize_buffer(MIB, 3 * MIB, now);
+    assert!(store.bytes() <= 2 * MIB && holds(&store, 25_000..30_000));
+    assert_eq!(store.take_buffer_evictions().entries, before - store.len());
+    fill(30_000..60_000);
+    assert!(store.bytes() <= 2 * MIB, "writes should not take the memory back");
+    store.resize_buffer(3 * MIB, 100 * MIB, now + 30_000);
+    assert!(holds(&store, 59_000..60_000), "a burst should not empty the store");
+    store.resize_buffer(100 * MIB, 0, now + 30_000);
+    fill(60_000..90_000);
+    assert!(store.bytes() > 3 * MIB, "{}", store.bytes());
+}
+
+#[test]
+fn full_store_evicts_before_it_copies_a_large_value() {
+    let (store, keys) = full();
+    store.set_buffer_allowance(0);
+    put_at(&store, keys, entry(1, 1 << 20), NOW + keys as u64);
+    assert!(store.take_buffer_evictions().bytes > 1 << 19 && store.bytes() > 7 << 19);
+}
+
+#[test]
 fn recently_used_entries_survive_eviction() {
     let store = store(16 << 20);
     let mut writes = 0;
