@@ -30,6 +30,8 @@ pub(super) const HEADER_BYTES: usize = 20;
 const HEAD_BYTES_MAX: usize = 4 << 20;
 /// How many bytes of a frame must arrive before memory is allocated for its full declared length.
 const TRUST_LENGTH_AFTER_BYTES: usize = 512 << 10;
+/// The spare capacity that a buffer has before each socket read.
+pub(super) const READ_BYTES_MIN: usize = 4 << 10;
 /// A head of up to this many encoded bytes always decodes to at most `HEAD_BYTES_MAX` bytes. In the worst
 /// case, a 1-byte varint decodes to an 8-byte integer.
 pub(super) const HEAD_BYTES_GUARANTEED: usize = HEAD_BYTES_MAX / 8;
@@ -188,7 +190,8 @@ pub(super) fn declared_bytes(buffer: &[u8]) -> usize {
 /// Grows `buffer` to hold a frame of `bytes` bytes. A peer could forge the frame length to trigger a large
 /// allocation, so the full size is reserved only after [`TRUST_LENGTH_AFTER_BYTES`] bytes have arrived.
 fn reserve(buffer: &mut BytesMut, bytes: usize) {
-    let missing = bytes - buffer.len();
+    // Without room for the last read, the buffer would be doubled and copied when the frame is almost complete.
+    let missing = bytes - buffer.len() + READ_BYTES_MIN;
     let is_length_trusted = buffer.len() >= TRUST_LENGTH_AFTER_BYTES;
     buffer.reserve(if is_length_trusted { missing } else { missing.min(2 * TRUST_LENGTH_AFTER_BYTES) });
 }
@@ -313,6 +316,19 @@ mod tests {
         buffer.put_bytes(0, HEADER_BYTES - 4);
         assert!(decode::<String>(&mut buffer, usize::MAX).unwrap().is_none());
         assert!(buffer.capacity() < 4 << 20);
+    }
+
+    #[test]
+    fn buffer_of_a_large_frame_does_not_grow_for_the_last_read() {
+        const BYTES: usize = 7 << 20;
+        let mut buffer = BytesMut::new();
+        buffer.put_u32_le(BYTES as u32);
+        for received in [TRUST_LENGTH_AFTER_BYTES, BYTES] {
+            buffer.resize(received, 0);
+            assert!(decode::<String>(&mut buffer, BYTES).unwrap().is_none());
+            buffer.reserve(READ_BYTES_MIN);
+        }
+        assert!(buffer.capacity() < 8 << 20, "{}", buffer.capacity());
     }
 
     proptest! {

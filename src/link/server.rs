@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::buffers::{Inbox, Outbox};
 use super::config::{BULK_BYTES, LinkConfig, ONE_WAY_ID, OUTSTANDING_MAX};
-use super::frame::{Frame, FrameError, Tag};
+use super::frame::{Frame, FrameError, READ_BYTES_MIN, Tag};
 use super::handshake::Ciphers;
 use super::memory::Reservation;
 use super::message::{Lane, LinkReply, Message};
@@ -134,7 +134,7 @@ pub async fn serve<S: Service>(
         }
         connection.flush(&mut stream, metrics).await?;
         // Decoding a large value replaces `buffer` with a new one, which may have no spare capacity.
-        buffer.reserve(4 << 10);
+        buffer.reserve(READ_BYTES_MIN);
         tokio::select! {
             biased;
             read = stream.read_buf(&mut buffer) => match read {

@@ -14,7 +14,7 @@ use tracing::debug;
 use super::Connection;
 use crate::buffers::{Inbox, Outbox};
 use crate::config::BULK_BYTES;
-use crate::frame::{Frame, FrameError};
+use crate::frame::{Frame, FrameError, READ_BYTES_MIN};
 use crate::message::Message;
 
 /// Maximum number of times the writer yields to the scheduler to collect more requests. A yield does not wait
@@ -99,7 +99,7 @@ impl<M: Message> Connection<M> {
                     break error.to_string();
                 }
             }
-            buffer.reserve(4 << 10);
+            buffer.reserve(READ_BYTES_MIN);
             tokio::select! {
                 biased;
                 read = stream.read_buf(&mut buffer) => match read {
