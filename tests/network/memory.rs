@@ -88,8 +88,6 @@ struct Workload<'a> {
     writers: usize,
     /// The total amount of data written to the cluster.
     sent_mib: usize,
-    /// If set, the requests from this number on all use the same keys.
-    hot_from: Option<usize>,
 }
 
 /// The measurements from one workload run.
@@ -160,16 +158,15 @@ impl Workload<'_> {
         let write_until = |end: usize| {
             let numbers = iter::from_fn(|| Some(next.fetch_add(1, Ordering::Relaxed)));
             for number in numbers.take_while(|number| *number < end) {
-                let key = self.hot_from.map_or(number, |first| number.min(first));
                 if batch_size == 1 {
-                    let path = key_path(&key.to_string());
+                    let path = key_path(&number.to_string());
                     send(number, "PUT", &path, value.as_bytes());
                     send(number + 1, "GET", &path, b"");
                     continue;
                 }
                 let batch = |operation: &dyn Fn(String) -> serde_json::Value| {
                     let operations: Vec<_> =
-                        (0..batch_size).map(|index| operation(format!("{key}-{index}"))).collect();
+                        (0..batch_size).map(|index| operation(format!("{number}-{index}"))).collect();
                     json!({"operations": operations}).to_string()
                 };
                 let puts = batch(&|key| json!({"op": "put", "key": key, "value": value}));
@@ -223,16 +220,8 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
             // because each value is stored twice.
             let sent_mib = if nodes == 1 { 160 } else { 280 };
             let limit_mib = Some(LIMIT_MIB);
-            let workload = Workload {
-                nodes,
-                limit_mib,
-                flags: &[],
-                value_bytes,
-                request_bytes,
-                writers: 40,
-                sent_mib,
-                hot_from: None,
-            };
+            let workload =
+                Workload { nodes, limit_mib, flags: &[], value_bytes, request_bytes, writers: 40, sent_mib };
             let Outcome { held_bytes, counted_mib, killed, refused, .. } = run(&workload);
             // Check that the store makes good use of the memory limit. Tiny entries are mostly overhead, so
             // use the store size that the node reports. For larger entries, sum the value sizes, and add one
@@ -250,7 +239,7 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
     );
 }
 
-/// Each peer sends a large value at the same time, and the primary holds them all until they are replicated.
+/// Each peer has its own budget for requests, so what a node receives at once grows with the cluster.
 #[test]
 fn full_node_survives_large_writes_from_all_peers_in_a_container() {
     print_header();
@@ -262,7 +251,6 @@ fn full_node_survives_large_writes_from_all_peers_in_a_container() {
         request_bytes: MIB,
         writers: 40,
         sent_mib: 1050,
-        hot_from: Some(75),
     });
     assert_eq!(killed, 0);
 }
@@ -285,7 +273,6 @@ fn full_node_survives_connection_flood_in_a_container() {
         request_bytes: MIB,
         writers: 4,
         sent_mib: LIMIT_MIB,
-        hot_from: None,
     };
     full.fill(&[node.address]);
     // Send a large header to maximize memory usage. The HTTP parser keeps its buffer until the connection
@@ -311,16 +298,8 @@ fn peak_memory_stays_within_the_startup_estimate() {
     for (nodes, writers) in [(1, 16), (3, 16), (3, 40)] {
         let flags = &["--max-memory", "64MiB"];
         let (value_bytes, request_bytes) = (7 * MIB, MIB);
-        let workload = Workload {
-            nodes,
-            limit_mib: None,
-            flags,
-            value_bytes,
-            request_bytes,
-            writers,
-            sent_mib: 600,
-            hot_from: None,
-        };
+        let workload =
+            Workload { nodes, limit_mib: None, flags, value_bytes, request_bytes, writers, sent_mib: 600 };
         let Outcome { peak_mib, estimate_mib, .. } = run(&workload);
         assert!(peak_mib <= estimate_mib);
     }
