@@ -6,6 +6,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use shoal_runtime::with_reservation;
 
 use super::config::BULK_BYTES;
 
@@ -30,19 +31,7 @@ impl FrameMemory {
     pub fn track(&self, value: Bytes) -> Bytes {
         let mut reservation = Reservation::new(self.clone());
         reservation.resize(value.len());
-        if reservation.bytes == 0 { value } else { Bytes::from_owner(Tracked { value, reservation }) }
-    }
-}
-
-struct Tracked {
-    value: Bytes,
-    #[expect(dead_code, reason = "keeps the memory reserved until the value is dropped")]
-    reservation: Reservation,
-}
-
-impl AsRef<[u8]> for Tracked {
-    fn as_ref(&self) -> &[u8] {
-        &self.value
+        if reservation.bytes == 0 { value } else { with_reservation(value, reservation) }
     }
 }
 

@@ -36,6 +36,7 @@ pub use tokio::net::{TcpListener, TcpStream, UdpSocket};
 pub use self::clock::{NodeClock, Now, WallClock, timestamp};
 pub use self::memory::{
     Account, AccountRules, BudgetExhausted, MemoryBudget, MemoryPermit, Overdraft, SMALL_VALUE_BYTES,
+    with_reservation,
 };
 pub use self::resource_limits::{AvailableMemory, open_files_max};
 #[cfg(feature = "testing")]

@@ -294,7 +294,7 @@ impl MemoryPermit {
         if self.bytes == 0 && self.overdraft.is_none() {
             return bytes;
         }
-        Bytes::from_owner(ReservedBytes { bytes, reservation: self })
+        with_reservation(bytes, self)
     }
 
     /// Releases all but `kept` bytes.
@@ -321,13 +321,19 @@ impl fmt::Debug for MemoryPermit {
     }
 }
 
-struct ReservedBytes {
-    bytes: Bytes,
-    #[expect(dead_code, reason = "keeps the memory reserved until the bytes are dropped")]
-    reservation: MemoryPermit,
+/// Returns `bytes` as a buffer that keeps `reservation` until its last reference is dropped.
+#[must_use]
+pub fn with_reservation(bytes: Bytes, reservation: impl Send + 'static) -> Bytes {
+    Bytes::from_owner(ReservedBytes { bytes, reservation })
 }
 
-impl AsRef<[u8]> for ReservedBytes {
+struct ReservedBytes<R> {
+    bytes: Bytes,
+    #[expect(dead_code, reason = "keeps the memory reserved until the bytes are dropped")]
+    reservation: R,
+}
+
+impl<R> AsRef<[u8]> for ReservedBytes<R> {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
