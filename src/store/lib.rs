@@ -22,6 +22,9 @@
 //!
 //! The store is sharded by slot, with one lock per shard. Memory accounting includes allocator overhead, so
 //! that resident memory stays close to the budget; see `store/cost.rs`.
+//!
+//! Large buffers can displace entries; see `store/buffers.rs`. This includes the copy that precedes a write, so
+//! even a rejected write, which otherwise leaves the store unchanged, can evict.
 
 #![forbid(unsafe_code)]
 
