@@ -13,7 +13,8 @@ static ALLOCATOR: block_cache::BlockCache<tikv_jemallocator::Jemalloc> =
 /// - `dirty_decay_ms:0,muzzy_decay_ms:0`: return freed memory to the OS immediately. Even a 10 ms delay gets
 ///   nodes in 128 MiB containers OOM-killed. The cost is a page fault for every page of a large value, which
 ///   [`block_cache`] avoids for a bounded amount of memory.
-/// - `narenas:2`: all threads share two arenas.
+/// - `narenas:1`: all threads share one arena. With more, a thread could not reuse the memory of entries that
+///   another thread has written, and defragmentation would move entries to new slabs instead of filling old ones.
 /// - `cache_oblivious:false`: save one page for every value of 16 KiB or more. Without this option, 80 MiB of
 ///   20 kB values used 96 MiB of memory.
 /// - `tcache_nslots_small_min:64`: let each thread cache 64 freed blocks of each small size, instead of as
@@ -21,4 +22,4 @@ static ALLOCATOR: block_cache::BlockCache<tikv_jemallocator::Jemalloc> =
 #[expect(unsafe_code, reason = "jemalloc reads its options from this symbol, which nothing else defines")]
 #[unsafe(export_name = "_rjem_malloc_conf")]
 static SETTINGS: &[u8; 93] =
-    b"dirty_decay_ms:0,muzzy_decay_ms:0,narenas:2,cache_oblivious:false,tcache_nslots_small_min:64\0";
+    b"dirty_decay_ms:0,muzzy_decay_ms:0,narenas:1,cache_oblivious:false,tcache_nslots_small_min:64\0";

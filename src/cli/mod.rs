@@ -45,6 +45,7 @@ use self::settings::Settings;
 use self::target::Target;
 use crate::client::ClientError;
 use crate::config::NodeArgs;
+use crate::store::Heap;
 
 /// Exit code for usage errors, including problems with the environment that the user must fix.
 const EXIT_USAGE: u8 = 2;
@@ -182,9 +183,9 @@ impl From<ClientError> for Failure {
     }
 }
 
-/// Parses the command line, runs the command, and returns its exit code.
+/// Parses the command line, runs the command, and returns its exit code. A node defragments `heap`, if given.
 #[must_use]
-pub fn main() -> ExitCode {
+pub fn main(heap: Option<&'static dyn Heap>) -> ExitCode {
     let command = environment::without_empty(Cli::command());
     let read = Settings::read(&command);
     let parsed = read.and_then(|settings| Ok((Cli::from_arg_matches(&settings.matches)?.command, settings)));
@@ -198,7 +199,7 @@ pub fn main() -> ExitCode {
         return fail(&reason);
     }
     if let Command::Node(args) = &parsed {
-        return node::run(args, settings);
+        return node::run(args, settings, heap);
     }
     match runtime::for_command() {
         Ok(runtime) => {

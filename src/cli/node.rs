@@ -19,9 +19,10 @@ use crate::node::Stop;
 use crate::runtime::{AvailableMemory, NodeClock, Threads, critical, open_files_max};
 use crate::security::{OpenTo, Security};
 use crate::server;
+use crate::store::Heap;
 use crate::telemetry::{self, Logs, Traces};
 
-pub(super) fn run(args: &NodeArgs, settings: Settings) -> ExitCode {
+pub(super) fn run(args: &NodeArgs, settings: Settings, heap: Option<&'static dyn Heap>) -> ExitCode {
     // Start the non-blocking logger first, so that writing a log message never blocks the node.
     let logs = match Logs::start() {
         Ok(logs) => logs,
@@ -31,7 +32,7 @@ pub(super) fn run(args: &NodeArgs, settings: Settings) -> ExitCode {
         Ok(started) => started,
         Err(reason) => return fail(&reason),
     };
-    let code = runtime.block_on(critical("main", serve(args, settings, &logs, threads, shortage)));
+    let code = runtime.block_on(critical("main", serve(args, settings, &logs, threads, shortage, heap)));
     // Exit without waiting for pending DNS lookups.
     runtime.shutdown_background();
     code
@@ -43,6 +44,7 @@ async fn serve(
     logs: &Logs,
     threads: Threads,
     shortage: Option<String>,
+    heap: Option<&'static dyn Heap>,
 ) -> ExitCode {
     // Install the SIGHUP handler first, because SIGHUP terminates the process by default.
     let hangup = signal(SignalKind::hangup()).expect("SIGHUP should be catchable");
@@ -55,6 +57,9 @@ async fn serve(
         Ok(started) => started,
         Err(reason) => return fail(&reason),
     };
+    if let Some(heap) = heap {
+        started.node().local.store.set_heap(heap);
+    }
     let stop = tokio::select! {
         stop = started.stop_requested() => stop,
         () = stop_requested => Stop::Leave,

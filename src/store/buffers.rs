@@ -1,8 +1,8 @@
 //! Makes room for large buffers outside the store: frames from other nodes, and values that are being copied in.
 //!
-//! Their total grows with the number of peers and threads, and they cannot wait for memory: two nodes that each
-//! hold a write until the other has replicated it would deadlock. Whatever exceeds a fixed allowance therefore
-//! counts against the store's budget, as client buffers count against Redis' `maxmemory`.
+//! A node must be able to hold a few values of the maximum size at once, or two nodes that wait for each other's
+//! replication would deadlock. A small container cannot set that much aside. Whatever exceeds a fixed allowance
+//! therefore counts against the store's budget, as client buffers count against Redis' `maxmemory`.
 //!
 //! Invariant: buffers evict nothing while they fit in the allowance. All shards bear equal parts of the excess.
 
@@ -40,7 +40,8 @@ impl Buffers {
         }
     }
 
-    fn excess_bytes(&self) -> usize {
+    /// Returns how many bytes count against the budget.
+    pub(super) fn excess_bytes(&self) -> usize {
         self.bytes.load(Relaxed).saturating_sub(self.allowance_bytes.load(Relaxed))
     }
 }
@@ -62,6 +63,9 @@ impl Store {
         if self.buffers.excess_bytes() > 0 {
             let mut evicted = self.buffers.evicted.lock();
             self.shards.iter().for_each(|shard| shard.lock().trim_entries(&mut evicted, now));
+            drop(evicted);
+            self.defrag.record_growth(new_bytes - old_bytes);
+            self.defragment();
         }
     }
 

@@ -71,7 +71,10 @@ impl Store {
             let current = shard.replaced_by(key, record, now);
             shard.put_if_newer(key, item, *source, current, now)
         };
-        Ok(checked.map(|()| changes.iter().zip(items).map(put).collect()))
+        let results = checked.map(|()| changes.iter().zip(items).map(put).collect());
+        drop(shard);
+        self.defragment();
+        Ok(results)
     }
 
     /// Takes back the write `version` of a key, and stores `earlier` in its place. Does nothing if the key

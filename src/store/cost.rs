@@ -17,7 +17,8 @@ pub(super) const fn allocated(len: usize) -> usize {
     }
 }
 
-const LARGE: usize = (14 << 10) + 1;
+/// The size from which an allocation has its own pages instead of a place in a slab.
+pub(super) const LARGE: usize = (14 << 10) + 1;
 
 /// Returns the number of buckets in a `hashbrown` table sized for `len` entries.
 ///

@@ -56,6 +56,7 @@ const _: () = assert!(1 << (USED_AT_SHIFT - SLOT_SHIFT) == Slot::COUNT);
 
 /// An entry that is too large for the packed layout. The value has its own allocation, which is shared with
 /// readers instead of being copied.
+#[derive(Clone)]
 struct Large {
     key: Box<[u8]>,
     entry: Entry,
@@ -140,6 +141,39 @@ impl Item {
     fn of(data: Data, expires_at: UptimeMs, slot: Slot, used_at: Moment) -> Item {
         let usage = used_at.as_ms() << USED_AT_SHIFT | i64::from(u16::from(slot)) << SLOT_SHIFT;
         Item { data, expires_at, usage: Cell::new(usage) }
+    }
+
+    /// Moves the parts of the item that are in slabs to new allocations; see [`super::defrag`].
+    pub(super) fn reallocate(&mut self) {
+        match &mut self.data {
+            Data::Small(packed) => *packed = packed.clone(),
+            Data::Large(large) => {
+                *large = large.clone();
+                if let Some(content_type) = &mut large.entry.content_type {
+                    *content_type = ContentType::from_stored(content_type.as_str().as_bytes());
+                }
+                let copy = |bytes: &Bytes| match bytes.len() {
+                    cost::LARGE.. => bytes.clone(),
+                    _ => Bytes::copy_from_slice(bytes),
+                };
+                match &mut large.entry.value {
+                    Value::Flat(bytes) => *bytes = copy(bytes),
+                    Value::Tree(tree) => {
+                        *tree = Arc::new(Sequence::clone(tree));
+                        Arc::make_mut(tree).reallocate(&copy);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Estimates how many bytes were allocated for this item, which replaces `older`. Two versions of a large
+    /// collection share most of their memory.
+    pub(super) fn allocated_beside(&self, older: Option<&Item>) -> usize {
+        match older.filter(|older| older.tree().is_some() && self.tree().is_some()) {
+            Some(older) => self.cost().saturating_sub(older.cost()) + Sequence::LEAF_BYTES_MAX,
+            None => self.cost(),
+        }
     }
 
     pub(super) fn key(&self) -> &[u8] {

@@ -21,7 +21,7 @@
 //! A flush (prefix delete) acts as a tombstone for every key with that prefix; see [`Store::flush`].
 //!
 //! The store is sharded by slot, with one lock per shard. Memory accounting includes allocator overhead, so
-//! that resident memory stays close to the budget; see `store/cost.rs`.
+//! that resident memory stays close to the budget; see `store/cost.rs` and `store/defrag.rs`.
 //!
 //! Large buffers can displace entries; see `store/buffers.rs`. This includes the copy that precedes a write, so
 //! even a rejected write, which otherwise leaves the store unchanged, can evict.
@@ -31,6 +31,7 @@
 mod buffers;
 mod commit;
 mod cost;
+mod defrag;
 mod flush;
 mod hasher;
 mod item;
@@ -54,6 +55,8 @@ use shoal_types::{Key, Moment, Record, Slot, SlotSet, Tombstone, UptimeMs, Versi
 
 use self::buffers::Buffers;
 pub use self::commit::Change;
+use self::defrag::Defrag;
+pub use self::defrag::Heap;
 use self::flush::Flushing;
 use self::item::Item;
 use self::lock::ShardLock;
@@ -129,6 +132,7 @@ pub struct Store {
     /// The lowest value of `shard_bytes_max`, at which a value that other owners accept still fits.
     shard_bytes_min: usize,
     buffers: Arc<Buffers>,
+    defrag: Arc<Defrag>,
     value_bytes_max: usize,
     policy: EvictionPolicy,
     /// The index of the shard at which the next sweep starts.
@@ -157,19 +161,21 @@ impl Store {
         let shards = (memory_bytes_max / wanted).clamp(1, SHARDS_MAX);
         let shard_bytes_max = memory_bytes_max / shards;
         let first_slot = |number: usize| (number * usize::from(Slot::COUNT)).div_ceil(shards);
-        let buffers = Arc::new(Buffers::new(shards));
+        let (buffers, defrag) = (Arc::new(Buffers::new(shards)), Arc::<Defrag>::default());
         // Each shard gets its own hash seed, which it uses for all of its hash tables.
         let shard = |number| {
             let seed = splitmix::mix(hash_seed.wrapping_add(number as u64));
             let slots = Slots::new(first_slot(number)..first_slot(number + 1));
             let reads = Reads::new(QUEUED_READS_BYTES_MAX / shards);
-            ShardLock::new(Shard::new(slots, reads, buffers.clone(), shard_bytes_max, policy, seed))
+            let (buffers, defrag) = (buffers.clone(), defrag.clone());
+            ShardLock::new(Shard::new(slots, reads, buffers, defrag, shard_bytes_max, policy, seed))
         };
         Store {
             shards: (0..shards).map(shard).collect(),
             shard_bytes_max: shard_bytes_max.into(),
             shard_bytes_min: shard_bytes_max.min(wanted / ENTRIES_PER_SHARD_MIN * 5 / 4),
             buffers,
+            defrag,
             value_bytes_max,
             policy,
             sweep_cursor: AtomicUsize::new(0),
@@ -254,7 +260,10 @@ impl Store {
             }
         }
         let current = shard.replaced_by(key, record, now);
-        Ok(precondition(current).map(|()| shard.put_if_newer(key, item, source, current, now)))
+        let result = precondition(current).map(|()| shard.put_if_newer(key, item, source, current, now));
+        drop(shard);
+        self.defragment();
+        Ok(result)
     }
 
     /// Builds the item for a write. Call this before locking the shard, because copying a value can be slow.
@@ -447,11 +456,13 @@ impl Store {
     pub fn set_bytes_max(&self, bytes_max: usize) {
         self.shard_bytes_max
             .store((bytes_max / self.shards.len()).max(self.shard_bytes_min), Ordering::Relaxed);
+        self.defrag.reset_headroom();
     }
 
     /// Moves the shards one step toward the memory budget. Returns what that evicted, or `None` if they all have
     /// their budget already.
     pub fn resize(&self, now: UptimeMs) -> Option<Evicted> {
+        self.defragment();
         let (budget, mut evicted) = (self.shard_bytes_max(), Evicted::default());
         self.shards.iter().any(|shard| shard.lock().resize(budget, &mut evicted, now)).then_some(evicted)
     }

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use shoal_types::{Cause, Flushes, Key, Moment, Position, Record, Sequence, UptimeMs, Version, is_injected};
 
 use super::buffers::Buffers;
+use super::defrag::Defrag;
 use super::item::Item;
 use super::reads::Reads;
 use super::slots::Slots;
@@ -51,6 +52,7 @@ pub(super) struct Shard {
     pub(super) reads: Reads,
     pub(super) flushes: Arc<Flushes>,
     buffers: Arc<Buffers>,
+    defrag: Arc<Defrag>,
     policy: EvictionPolicy,
     entries_budget: usize,
     tombstones_budget: usize,
@@ -67,6 +69,7 @@ impl Shard {
         slots: Slots,
         reads: Reads,
         buffers: Arc<Buffers>,
+        defrag: Arc<Defrag>,
         budget: usize,
         policy: EvictionPolicy,
         seed: u64,
@@ -77,6 +80,7 @@ impl Shard {
             reads,
             flushes: Arc::default(),
             buffers,
+            defrag,
             policy,
             entries_budget: budget - budget / TOMBSTONES_SHARE,
             tombstones_budget: budget / TOMBSTONES_SHARE,
@@ -100,6 +104,7 @@ impl Shard {
         let budget = budget.max(before.saturating_sub(SHRINK_STEP_BYTES));
         (self.entries_budget, self.tombstones_budget) =
             (budget - budget / TOMBSTONES_SHARE, budget / TOMBSTONES_SHARE);
+        self.defrag.record_growth(before.saturating_sub(budget));
         self.trim_entries(evicted, now);
         self.trim_tombstones();
         true
@@ -339,7 +344,9 @@ impl Shard {
             Put::Doubtful
         } else {
             self.newest = self.newest.max(Some(item.version()));
-            if let Some(older) = self.take(key) {
+            let older = self.take(key);
+            self.defrag.record_growth(item.allocated_beside(older.as_ref()));
+            if let Some(older) = older {
                 item.set_used_at(used_at.max(older.used_at()));
                 is_lost = true;
             }

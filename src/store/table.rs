@@ -199,6 +199,29 @@ impl Table {
         self.change(self.list_at(position), List::shrink_table);
     }
 
+    /// Moves the items from `start` on to new allocations, up to about `bytes_max` bytes or the end of their list.
+    /// Returns the bytes moved and the position at which to continue, if any.
+    pub(super) fn reallocate(&mut self, start: Position, bytes_max: usize) -> (usize, Option<Position>) {
+        let (list, hash_seed) = (self.list_at(start), self.hash_seed);
+        let (mut moved, mut next) = (0, self.list_after(start));
+        self.change(list, |list| {
+            let mut items: Vec<Item> = list.drain().collect();
+            let placed = items.iter_mut().map(|item| (item.position(), item));
+            let mut remaining: Vec<_> = placed.filter(|(position, _)| *position >= start).collect();
+            remaining.sort_unstable_by_key(|(position, _)| *position);
+            for (position, item) in remaining {
+                if moved >= bytes_max && position > start {
+                    next = Some(position);
+                    break;
+                }
+                item.reallocate();
+                moved += item.cost();
+            }
+            *list = List::of(items, hash_seed);
+        });
+        (moved, next)
+    }
+
     /// Returns whether the current batch of evictions is finished. Callers use this to run expensive checks
     /// once per batch instead of once per eviction.
     pub(super) fn is_between_evictions(&self) -> bool {

@@ -2,6 +2,7 @@ use shoal_types::{Database, Entry, Expiry, Filter, Flush, Listing, Position, Sco
 
 use super::*;
 
+mod defrag;
 mod eviction;
 mod properties;
 mod tombstones;

@@ -22,6 +22,7 @@ macro_rules! counters {
 counters! {
     hits: "cache_hits_total", "Reads that found the key on this node.";
     misses: "cache_misses_total", "Reads that did not find the key on this node.";
+    defragmented_bytes: "shoal_defragmented_bytes_total", "Bytes of records that were moved to defragment the heap.";
     evictions: "shoal_evictions_total", "Entries evicted to stay within the memory limit.";
     evicted_bytes: "shoal_evicted_bytes_total", "Total size of evicted entries, in bytes.";
     dropped_entries: "shoal_dropped_entries_total", "Replicas that this node did not store, because keys without a TTL filled its memory under volatile-lru.";

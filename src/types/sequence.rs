@@ -127,6 +127,21 @@ impl Sequence {
         *self = root(std::mem::take(self).spliced(range, inserted));
     }
 
+    /// Moves the nodes to new allocations, one at a time. `copy` must return a leaf with the same contents. Branches
+    /// that are shared with a snapshot are skipped, because copying them would free nothing.
+    pub fn reallocate(&mut self, copy: &impl Fn(&Bytes) -> Bytes) {
+        match &mut self.node {
+            Node::Leaf(packed) => *packed = copy(packed),
+            Node::Branch(children) => {
+                let Some(old) = Arc::get_mut(children) else { return };
+                let mut new = Vec::with_capacity(old.len());
+                new.append(old);
+                new.iter_mut().for_each(|child| child.reallocate(copy));
+                *children = Arc::new(new);
+            }
+        }
+    }
+
     fn spliced(self, range: Range<usize>, inserted: &[u8]) -> Siblings {
         match self.node {
             // Never copy a large element for the sake of its neighbor.

@@ -39,6 +39,7 @@ pub(crate) async fn run(node: Node) {
         ticks.tick().await;
         node.metrics.expirations.inc_by(store.tick(node.clock.uptime_ms()) as u64);
         node.local.count_evicted(store.take_buffer_evictions());
+        node.metrics.defragmented_bytes.inc_by(store.take_defragmented_bytes() as u64);
         if store.has_reads() {
             node.local.reads_queued.notify_one();
         }

@@ -1,0 +1,45 @@
+//! Gives the store's defragmentation access to jemalloc; see "MALLCTL NAMESPACE" in jemalloc(3).
+
+#![expect(unsafe_code, reason = "`mallctl` is a C function")]
+
+use std::ffi::CStr;
+use std::ptr::null_mut;
+
+use shoal::store::Heap;
+use tikv_jemalloc_sys::mallctl;
+
+/// Each size class has one partly used slab, however compact the heap is. Together, they have about this many pages.
+const PARTIAL_SLAB_PAGES: usize = 128;
+
+/// The heap of the global allocator.
+pub(crate) struct Jemalloc;
+
+impl Heap for Jemalloc {
+    fn fragmented_bytes(&self) -> usize {
+        // The statistics are a snapshot, which this refreshes.
+        write(c"epoch", 1_u64);
+        read(c"stats.active")
+            .saturating_sub(read(c"stats.allocated") + PARTIAL_SLAB_PAGES * read(c"arenas.page"))
+    }
+
+    fn pack(&self, work: &mut dyn FnMut()) {
+        write(c"thread.tcache.enabled", false);
+        work();
+        write(c"thread.tcache.enabled", true);
+    }
+}
+
+fn read(name: &CStr) -> usize {
+    let (mut value, mut bytes) = (0_usize, size_of::<usize>());
+    // SAFETY: jemalloc writes at most `bytes` bytes to `value`.
+    let status = unsafe { mallctl(name.as_ptr(), (&raw mut value).cast(), &raw mut bytes, null_mut(), 0) };
+    assert_eq!(status, 0, "jemalloc should report {name:?}");
+    value
+}
+
+fn write<T: Into<u64>>(name: &CStr, mut value: T) {
+    // SAFETY: jemalloc checks the size of `value`, and none of the settings in this module is a pointer.
+    let status =
+        unsafe { mallctl(name.as_ptr(), null_mut(), null_mut(), (&raw mut value).cast(), size_of::<T>()) };
+    assert_eq!(status, 0, "jemalloc should accept {name:?}");
+}

@@ -1,0 +1,60 @@
+//! When defragmentation runs, and what it preserves. `tests/system/memory.rs` checks that it frees memory.
+
+use shoal_types::{Kind, Value, packed};
+
+use super::*;
+
+const MIB: usize = 1 << 20;
+
+/// A heap whose fragmentation never changes.
+struct Fragmented(usize);
+
+impl Heap for Fragmented {
+    fn fragmented_bytes(&self) -> usize {
+        self.0
+    }
+
+    fn pack(&self, work: &mut dyn FnMut()) {
+        work();
+    }
+}
+
+#[test]
+fn work_starts_when_memory_is_short_and_follows_the_writes() {
+    let store = store(16 * MIB);
+    store.set_heap(&Fragmented(8 * MIB));
+    let write_mib = |mib: std::ops::Range<usize>| {
+        (mib.start * 1000..mib.end * 1000).for_each(|number| _ = put(&store, number, entry(1, 950)));
+        store.take_defragmented_bytes() / MIB
+    };
+    assert_eq!(write_mib(0..9), 0);
+    write_mib(9..11);
+    assert!((15..=17).contains(&write_mib(11..12)));
+}
+
+#[test]
+fn moved_records_keep_their_contents_and_last_use() {
+    let store = Store::new(config(32 * MIB, 8 * MIB));
+    let list =
+        Entry { kind: Kind::List, value: packed::from_iter([&[7; 100][..]; 500]).into(), ..entry(1, 0) };
+    let entries = [entry(1, 10), until(NOW + 9999, entry(2, 5000)), entry(3, 20_000), list];
+    for number in 0..400 {
+        put_at(&store, number, entries[number % entries.len()].clone(), NOW + number as u64);
+    }
+    delete(&store, 0, NOW);
+    // Holds only the first leaf of a collection, because shared branches are not moved.
+    let first_chunk = |number| match peek(&store, number, NOW).unwrap().value {
+        Value::Flat(bytes) => bytes,
+        Value::Tree(tree) => tree.chunks().next().unwrap().clone(),
+    };
+    let before: Vec<_> = (1..400).map(first_chunk).collect();
+    store.set_heap(&Fragmented(100 * MIB));
+    put_at(&store, 400, entry(1, MIB), NOW + 400);
+    for (number, old) in (1..).zip(before) {
+        let Held::Record(record, used_at) = store.held(&key(number), NOW) else { panic!("{number} is lost") };
+        assert!(record == Record::Entry(entries[number % entries.len()].clone()), "{number}");
+        assert_eq!(used_at, (NOW + number as u64).into());
+        assert_eq!(first_chunk(number).as_ptr() != old.as_ptr(), old.len() < cost::LARGE, "{number}");
+    }
+    assert_eq!((store.tombstones(), sweep(&store, NOW + 9999)), (1, 100));
+}
