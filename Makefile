@@ -87,6 +87,7 @@ unit: ## Run the unit, property, model, simulation, system and documentation tes
 simulate: ## Simulate whole clusters. SEEDS=5000 runs that many new seeds; SEED=17 runs one seed with logs
 	$(if $(SEEDS),$(OPTIMIZED)) $(TEST) --test simulation -- --nocapture
 	$(if $(SEED)$(SEEDS),,INJECTED_BUG=few-co-owners SEEDS=20 UNTIL_FAILURE=1 $(TEST) --test simulation promises -- --nocapture)
+	$(if $(SEED)$(SEEDS),,INJECTED_BUG=full-request-lane SEEDS=20 UNTIL_FAILURE=1 $(TEST) --test simulation promises -- --nocapture)
 
 simulate-large: ## Simulate gossip and lease scheduling with 300 and 1000 members; takes a few minutes
 	$(OPTIMIZED) $(CARGO) test --locked --package shoal-gossip --lib large -- --ignored --nocapture

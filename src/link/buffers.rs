@@ -11,11 +11,11 @@ use serde::de::DeserializeOwned;
 use shoal_security::{Decryptor, Encryptor};
 use shoal_types::UptimeMs;
 use shoal_types::wire::Values;
-use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::config::BULK_BYTES;
-use super::frame::{self, Frame, FrameError, Tag};
-use super::memory::{FrameMemory, Reservation};
+use super::frame::{self, Frame, FrameError, READ_BYTES_MIN, Tag};
+use super::memory::{Flow, FrameMemory, Reservation};
 use super::transit::Transit;
 
 /// A queue of frames waiting to be written. Large values are queued by reference instead of being copied.
@@ -123,20 +123,28 @@ pub(super) struct Inbox {
     plaintext: BytesMut,
     bytes_max: usize,
     transit: Transit,
-    /// The memory of the frame that is arriving, or that was decoded last.
-    reservation: Reservation,
+    flow: Option<Flow>,
+    /// The memory of the frame that is arriving.
+    arriving: Reservation,
+    /// The memory of the frame that was decoded last.
+    decoded: Option<Reservation>,
 }
 
 impl Inbox {
-    /// Creates an inbox that accepts frames of up to `bytes_max` bytes.
-    pub(super) fn new(decryptor: Option<Decryptor>, bytes_max: usize, memory: FrameMemory) -> Inbox {
-        let reservation = Reservation::new(memory);
-        Inbox { decryptor, plaintext: BytesMut::new(), bytes_max, transit: Transit::default(), reservation }
+    /// Creates an inbox that accepts frames of up to `bytes_max` bytes. Large ones wait for the window of `flow`.
+    pub(super) fn new(
+        decryptor: Option<Decryptor>,
+        bytes_max: usize,
+        memory: FrameMemory,
+        flow: Option<Flow>,
+    ) -> Inbox {
+        let (arriving, transit) = (Reservation::new(memory), Transit::default());
+        Inbox { decryptor, plaintext: BytesMut::new(), bytes_max, transit, flow, arriving, decoded: None }
     }
 
     /// Takes the memory of the frame that [`Inbox::next`] has just returned. Its next call releases it otherwise.
     pub(super) fn take_reservation(&mut self) -> Option<Reservation> {
-        self.reservation.take()
+        self.decoded.take()
     }
 
     /// Returns whether a part of a frame has been received, here or in `buffer`.
@@ -144,27 +152,55 @@ impl Inbox {
         !buffer.is_empty() || !self.plaintext.is_empty()
     }
 
-    /// Removes and decodes the first frame in `buffer`. If the frame is incomplete, reserves space for the
-    /// missing bytes and returns `None`. Pass the time of the last socket read as `now`.
+    /// Removes and decodes the first frame in `buffer`. Returns `None` if the frame is incomplete or has not
+    /// been admitted. Pass the time of the last socket read as `now`.
     pub(super) fn next<T: DeserializeOwned>(
         &mut self,
         buffer: &mut BytesMut,
         now: UptimeMs,
     ) -> Result<Option<Frame<T>>, FrameError> {
         self.transit.now = now;
-        let mut decode = |buffer: &mut BytesMut| {
-            let bytes = frame::declared_bytes(buffer);
-            let frame = frame::decode(buffer, self.bytes_max, &mut self.transit)?;
-            self.reservation.resize(if frame.is_some() { bytes } else { bytes.min(buffer.capacity()) });
-            Ok(frame)
-        };
-        let Some(decryptor) = &mut self.decryptor else { return decode(buffer) };
+        self.decoded = None;
         loop {
-            let frame = decode(&mut self.plaintext)?;
-            if frame.is_some() || !decryptor.decrypt(buffer, &mut self.plaintext)? {
-                return Ok(frame);
+            let received = if self.decryptor.is_some() { &mut self.plaintext } else { &mut *buffer };
+            if let Some(sent_ms) = frame::sent_ms(received) {
+                let bytes = frame::declared_bytes(received);
+                if let Some(flow) = self.flow {
+                    self.arriving.enter(flow, bytes);
+                }
+                if self.arriving.waiting().is_some() {
+                    // Record the header's arrival, or the wait could be taken for the connection's normal latency.
+                    self.transit.delay_ms(sent_ms);
+                    return Ok(None);
+                }
+                let frame = frame::decode(received, self.bytes_max, &mut self.transit)?;
+                self.arriving.resize(if frame.is_some() { bytes } else { bytes.min(received.capacity()) });
+                if frame.is_some() {
+                    self.decoded = self.arriving.take();
+                    return Ok(frame);
+                }
+            }
+            let Some(decryptor) = &mut self.decryptor else { return Ok(None) };
+            if !decryptor.decrypt(buffer, &mut self.plaintext)? {
+                return Ok(None);
             }
         }
+    }
+
+    /// Waits until [`Inbox::next`] can make progress. Returns the number of bytes read into `buffer`, or `None` at
+    /// the end of the stream. Reads nothing if the next frame was waiting for admission. This is cancel safe.
+    pub(super) async fn receive(
+        &mut self,
+        stream: &mut (impl AsyncRead + Unpin),
+        buffer: &mut BytesMut,
+    ) -> io::Result<Option<usize>> {
+        if let Some(ticket) = self.arriving.waiting() {
+            ticket.admitted().await;
+            return Ok(Some(0));
+        }
+        // Decoding a large value replaces `buffer` with a new one, which may have no spare capacity.
+        buffer.reserve(READ_BYTES_MIN);
+        Ok(Some(stream.read_buf(buffer).await?).filter(|bytes| *bytes > 0))
     }
 }
 
@@ -196,7 +232,7 @@ mod tests {
             }
             outbox.write_to(&mut sent, Some(&mut encryptor)).now_or_never().unwrap().unwrap();
             let (mut inbox, mut buffer) =
-                (Inbox::new(Some(decryptor), BYTES_MAX, FrameMemory::default()), BytesMut::new());
+                (Inbox::new(Some(decryptor), BYTES_MAX, FrameMemory::default(), None), BytesMut::new());
             let mut received = Vec::new();
             for bytes in sent.chunks(step) {
                 buffer.extend_from_slice(bytes);

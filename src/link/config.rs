@@ -1,16 +1,17 @@
 //! Protocol constants, limits and configuration for links.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_ring::RingSettings;
-use shoal_runtime::{NodeClock, Threads};
+use shoal_runtime::{NodeClock, TcpStream, Threads, set_dead_peer_timeout, set_receive_buffer};
 use shoal_security::{SharedKeyring, Tls};
 use shoal_types::Protocols;
 use tokio::sync::watch;
 
 use super::identity::{Nonces, PeerIdentity};
-use super::memory::FrameMemory;
+use super::memory::{Flow, FrameMemory};
 use super::message::Lane;
 
 /// The protocol name in the `Upgrade` header.
@@ -57,7 +58,10 @@ pub(super) const IDLE_PROBE_PERIOD: Duration = Duration::from_secs(1);
 pub(super) const SILENT_BACKOFF: Duration = Duration::from_secs(1);
 /// How long the kernel waits for an unresponsive peer before it closes a link's connection. Kept short so
 /// that links recover quickly after a network outage.
-pub const LOSS_TIMEOUT: Duration = Duration::from_secs(5);
+const LOSS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The receive buffer of the lanes whose frames can wait. They would otherwise pile up in the kernel, where they count
+/// against the limit of a container too.
+const RECEIVE_BUFFER_BYTES: usize = 512 << 10;
 /// If a timer fires at least this late, this process is assumed to have been paused. The peer may have
 /// responded during the pause, so the `SILENCE_TIMEOUT` countdown restarts.
 pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(30);
@@ -135,6 +139,17 @@ impl LinkConfig {
             }
         }
     }
+}
+
+/// Sets the socket options for either end of a connection on `lane`.
+///
+/// # Errors
+/// Fails if the connection is already closed.
+pub fn configure_socket(stream: &TcpStream, lane: Lane) -> io::Result<()> {
+    if Flow::of_requests(lane).is_some() {
+        set_receive_buffer(stream, RECEIVE_BUFFER_BYTES)?;
+    }
+    set_dead_peer_timeout(stream, LOSS_TIMEOUT)
 }
 
 /// Waits for the watched value to change. Never completes if `watched` is `None`.

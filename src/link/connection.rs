@@ -25,7 +25,7 @@ use super::error::LinkError;
 use super::frame::Tag;
 use super::identity::{PeerIdentity, Target};
 use super::liveness::Liveness;
-use super::memory::Reservation;
+use super::memory::{Flow, Reservation};
 use super::message::{Lane, Message};
 use super::upgrade::Upgraded;
 
@@ -92,7 +92,12 @@ impl<M: Message> Connection<M> {
             protocol,
             probe: Mutex::default(),
         });
-        let inbox = Inbox::new(decryptor, config.frame_bytes_max(), config.frame_memory_of(lane));
+        let inbox = Inbox::new(
+            decryptor,
+            config.frame_bytes_max(),
+            config.frame_memory_of(lane),
+            Flow::of_replies(lane),
+        );
         match stream {
             Stream::Plain(stream) => {
                 let (reader, writer) = stream.into_split();

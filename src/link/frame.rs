@@ -82,6 +82,8 @@ pub(super) struct Frame<T> {
     pub(super) message: T,
     /// How much longer the frame took to arrive than the fastest frame on the connection; see [`Transit`].
     pub(super) delay_ms: u32,
+    /// The encoded size.
+    pub(super) bytes: usize,
 }
 
 /// Returns two sizes: that of the encoded `message` without its byte strings (such as cached values), and
@@ -179,12 +181,17 @@ pub(super) fn decode<T: DeserializeOwned>(
         *buffer = BytesMut::from(&buffer[..]);
         decode_head(&frame[trace_bytes..head_end], Some(frame.slice(head_end..)), sent_at)?
     };
-    Ok(Some(Frame { tag: Tag { id, deadline_ms, trace }, message, delay_ms }))
+    Ok(Some(Frame { tag: Tag { id, deadline_ms, trace }, message, delay_ms, bytes: frame_bytes }))
 }
 
 /// Returns the declared size of the first frame in `buffer`, or 0 if its length has not arrived.
 pub(super) fn declared_bytes(buffer: &[u8]) -> usize {
     buffer.first_chunk().map_or(0, |length| HEADER_BYTES + u32::from_le_bytes(*length) as usize)
+}
+
+/// Returns the send time of the first frame in `buffer`, or `None` if its header is incomplete.
+pub(super) fn sent_ms(buffer: &[u8]) -> Option<u32> {
+    buffer.get(2 * size_of::<u32>()..HEADER_BYTES).map(|mut fields| fields.get_u32_le())
 }
 
 /// Grows `buffer` to hold a frame of `bytes` bytes. A peer could forge the frame length to trigger a large

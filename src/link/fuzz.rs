@@ -70,7 +70,7 @@ pub(super) fn ciphers() -> (Encryptor, Decryptor) {
 /// Checks that arbitrary bytes are never accepted as a Noise message.
 fn noise_message(bytes: &[u8]) {
     let (_, decryptor) = ciphers();
-    let mut inbox = Inbox::new(Some(decryptor), BYTES_MAX, crate::FrameMemory::default());
+    let mut inbox = Inbox::new(Some(decryptor), BYTES_MAX, crate::FrameMemory::default(), None);
     assert!(!matches!(inbox.next::<String>(&mut BytesMut::from(bytes), UptimeMs::default()), Ok(Some(_))));
 }
 

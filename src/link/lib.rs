@@ -1,6 +1,7 @@
-//! Node-to-node links, which carry framed, multiplexed requests and replies. Each link has three TCP
-//! connections, called lanes: the control lane for membership and leases, the request lane for small messages, and
-//! the bulk lane for large ones. The control lane runs on the control thread at both ends.
+//! Node-to-node links, which carry framed, multiplexed requests and replies. Each link has up to four TCP
+//! connections, called lanes: the control lane for membership and leases, the request lane for small messages, the
+//! write lane for large forwarded writes, and the bulk lane for other large messages. The control lane runs on
+//! the control thread at both ends.
 //!
 //! A connection starts as an HTTP upgrade on the peer's HTTP port, then carries frames in both directions.
 //! This crate sends any request type that implements [`Message`], and passes received requests to a
@@ -34,11 +35,12 @@ mod server;
 mod tests;
 mod transit;
 mod upgrade;
+mod window;
 
 pub use self::batch::{Batch, BatchLimits, FrameBudget, ItemSize, into_batches};
 pub use self::config::{
-    BATCH_BYTES_MAX, BULK_BYTES, CLUSTER_HEADER, FRAME_BYTES_MIN, FRAME_HEADER, LOSS_TIMEOUT, LinkConfig,
-    PATH, PROTOCOL, RING_HEADER, RING_MEMBER, SILENCE_TIMEOUT,
+    BATCH_BYTES_MAX, BULK_BYTES, CLUSTER_HEADER, FRAME_BYTES_MIN, FRAME_HEADER, LinkConfig, PATH, PROTOCOL,
+    RING_HEADER, RING_MEMBER, SILENCE_TIMEOUT, configure_socket,
 };
 pub use self::error::LinkError;
 

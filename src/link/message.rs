@@ -16,6 +16,9 @@ pub enum Lane {
     Requests,
     /// Large values, and transfers of cache records between nodes.
     Bulk,
+    /// Requests that are not idempotent (forwarded writes), if they are large or the receiver is busy. They wait for
+    /// earlier writes to be replicated, so they must not block the lane that carries the replication.
+    Writes,
 }
 
 /// The purpose of a connection: which messages it carries, and which end sends the requests.
@@ -36,7 +39,7 @@ impl ConnectionKind {
     /// missing or unknown.
     #[must_use]
     pub fn parse(header: Option<&str>) -> ConnectionKind {
-        let kinds = [Lane::Control, Lane::Requests, Lane::Bulk]
+        let kinds = [Lane::Control, Lane::Requests, Lane::Bulk, Lane::Writes]
             .map(|lane| [false, true].map(|is_reversed| ConnectionKind { lane, is_reversed }));
         let matching = kinds.into_iter().flatten().find(|kind| Some(kind.as_str()) == header);
         matching.unwrap_or(Lane::Requests.into())
@@ -50,6 +53,8 @@ impl ConnectionKind {
             (Lane::Bulk, false) => "bulk",
             (Lane::Requests, true) => "requests-reversed",
             (Lane::Bulk, true) => "bulk-reversed",
+            (Lane::Writes, false) => "writes",
+            (Lane::Writes, true) => "writes-reversed",
         }
     }
 }
@@ -66,8 +71,8 @@ pub trait Message: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// itself.
     type Reply: Serialize + DeserializeOwned + From<LinkReply> + Send + 'static;
 
-    /// Returns which connection to send this request on. A large request uses `Lane::Bulk` instead of
-    /// `Lane::Requests`.
+    /// Returns which connection to send this request on. A large request uses `Lane::Bulk` or
+    /// `Lane::Writes` instead of `Lane::Requests`.
     fn lane(&self) -> Lane;
 
     /// Returns whether the call keeps waiting for an unresponsive peer until the deadline. If `false`, the
@@ -110,6 +115,9 @@ pub trait Message: Serialize + DeserializeOwned + Send + Sync + 'static {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LinkReply {
     /// The reply is too large for `Lane::Requests`. The caller should repeat the request on `Lane::Bulk`.
+    ///
+    /// For a request that is not idempotent, this means that too many are in flight, and that it was not executed.
+    /// The caller should repeat it on `Lane::Writes`, where it can wait.
     RetryOnBulk,
     /// Too many requests are in flight on this connection. The request was not executed.
     Overloaded,

@@ -21,7 +21,7 @@ pub(super) struct Peer<M: Message> {
     /// Ensures that at most one `Pool::serve_reversed` call runs for this peer.
     pub(super) serving_reversed: tokio::sync::Mutex<()>,
     /// The connectors, indexed by [`Lane`].
-    pub(super) lanes: [Arc<Connector<M>>; 3],
+    pub(super) lanes: [Arc<Connector<M>>; 4],
     /// Notified to abort all calls that are waiting for a connection to the peer to open.
     pub(super) abandoned: Notify,
 }

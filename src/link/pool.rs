@@ -116,7 +116,11 @@ impl<M: Message> Pool<M> {
                 result => return result,
             }
         }
-        let lane = if request.lane() == Lane::Control { Lane::Control } else { Lane::Bulk };
+        let lane = match request.lane() {
+            Lane::Requests if request.is_idempotent() => Lane::Bulk,
+            Lane::Requests => Lane::Writes,
+            lane => lane,
+        };
         self.call_on_lane(&peer, target, lane, request, deadline).await
     }
 

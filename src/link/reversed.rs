@@ -43,7 +43,7 @@ impl<M: Message> Pool<M> {
         let peer = self.peer(target.address);
         let Ok(_guard) = peer.serving_reversed.try_lock() else { return };
         let start_other_lanes = || {
-            [Lane::Requests, Lane::Bulk].map(|lane| {
+            [Lane::Requests, Lane::Bulk, Lane::Writes].map(|lane| {
                 let serving = self.clone().keep_reversed(
                     lane,
                     target.address,
@@ -123,8 +123,8 @@ impl<M: Message> Pool<M> {
             }
             // Close all lanes, because the next match arm accepts a new one only after the old one is closed.
             Lane::Control => peer.close(),
-            Lane::Requests | Lane::Bulk if peer.lanes[lane as usize].open().is_some() => return,
-            Lane::Requests | Lane::Bulk => {}
+            _ if peer.lanes[lane as usize].open().is_some() => return,
+            _ => {}
         }
         let authenticated = key.map(|key| (key, initiator.clone()));
         let upgraded = Upgraded {

@@ -16,15 +16,15 @@ use shoal_runtime::spawn_critical;
 use shoal_security::Encryptor;
 use shoal_telemetry::{Metrics, traces};
 use shoal_types::UptimeMs;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::buffers::{Inbox, Outbox};
 use super::config::{BULK_BYTES, LinkConfig, ONE_WAY_ID, OUTSTANDING_MAX};
-use super::frame::{Frame, FrameError, READ_BYTES_MIN, Tag};
+use super::frame::{Frame, FrameError, Tag};
 use super::handshake::Ciphers;
-use super::memory::Reservation;
+use super::memory::{Flow, FrameMemory, Reservation};
 use super::message::{Lane, LinkReply, Message};
 
 /// Maximum number of pending asynchronous replies per connection. Equals the peer's limit on in-flight
@@ -105,7 +105,12 @@ pub async fn serve<S: Service>(
 ) -> Result<(), ServeError> {
     let (deferred, mut finished) = mpsc::channel(DEFERRED_MAX);
     let (encryptor, decryptor) = ciphers.unzip();
-    let mut inbox = Inbox::new(decryptor, config.frame_bytes_max(), config.frame_memory_of(lane));
+    let mut inbox = Inbox::new(
+        decryptor,
+        config.frame_bytes_max(),
+        config.frame_memory_of(lane),
+        Flow::of_requests(lane),
+    );
     let out = Outbox::default();
     let clock = config.clock.clone();
     let now = clock.now().ms();
@@ -113,6 +118,7 @@ pub async fn serve<S: Service>(
         service,
         lane,
         peer_frame_bytes_max,
+        memory: config.frame_memory.clone(),
         deferred,
         deferred_count: 0,
         encryptor,
@@ -133,14 +139,12 @@ pub async fn serve<S: Service>(
             }
         }
         connection.flush(&mut stream, metrics).await?;
-        // Decoding a large value replaces `buffer` with a new one, which may have no spare capacity.
-        buffer.reserve(READ_BYTES_MIN);
         tokio::select! {
             biased;
-            read = stream.read_buf(&mut buffer) => match read {
-                Ok(0) if !inbox.is_mid_frame(&buffer) => return Ok(()),
-                Ok(0) => return Err(ServeError::Truncated),
-                Ok(bytes) => metrics.link_received_bytes.inc_by(bytes as u64),
+            read = inbox.receive(&mut stream, &mut buffer) => match read {
+                Ok(None) if !inbox.is_mid_frame(&buffer) => return Ok(()),
+                Ok(None) => return Err(ServeError::Truncated),
+                Ok(Some(bytes)) => metrics.link_received_bytes.inc_by(bytes as u64),
                 // The peer disconnected without a TLS `close_notify`. The buffer is empty, so no frame was
                 // cut short. Treat this as a normal close.
                 Err(error) if !inbox.is_mid_frame(&buffer) && error.kind() == ErrorKind::UnexpectedEof => {
@@ -164,6 +168,7 @@ struct ServerConnection<S: Service> {
     service: Arc<S>,
     lane: Lane,
     peer_frame_bytes_max: usize,
+    memory: FrameMemory,
     deferred: mpsc::Sender<Finished<ReplyOf<S>>>,
     deferred_count: usize,
     encryptor: Option<Encryptor>,
@@ -187,7 +192,7 @@ impl<S: Service> ServerConnection<S> {
 
     fn serve_one(
         &mut self,
-        Frame { tag, message, delay_ms }: Frame<S::Request>,
+        Frame { tag, message, delay_ms, bytes }: Frame<S::Request>,
         memory: Option<Reservation>,
     ) {
         // Drop the request if its deadline passed in transit, because the peer has stopped waiting for the
@@ -198,6 +203,11 @@ impl<S: Service> ServerConnection<S> {
         let deadline =
             Instant::now() + Duration::from_millis(tag.deadline_ms.saturating_sub(delay_ms).into());
         let info = RequestInfo { id: tag.id, is_idempotent: message.is_idempotent() };
+        let is_small_write = self.lane == Lane::Requests && !info.is_idempotent;
+        let small_write = is_small_write.then(|| self.memory.admit_small_write(bytes));
+        if let Some(None) = small_write {
+            return self.send_reply(info, &LinkReply::RetryOnBulk.into());
+        }
         let span =
             tag.trace.zip(message.span()).and_then(|(trace, name)| traces::peer_request_span(trace, name));
         let response = match span {
@@ -222,7 +232,7 @@ impl<S: Service> ServerConnection<S> {
                 let deferred = self.deferred.clone();
                 spawn_critical("link", async move {
                     let response = timeout_at(deadline, reply).await.ok();
-                    drop(memory);
+                    drop((memory, small_write));
                     // Sending fails only if the connection has closed, in which case the reply is not needed.
                     let _ = deferred.send((info, response)).await;
                 });

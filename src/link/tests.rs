@@ -102,12 +102,13 @@ fn test_deadline() -> Instant {
 /// Reads and accepts an upgrade request. Returns `true` if the request is for `Lane::Bulk`, the connection
 /// for large messages.
 async fn accept(stream: &mut TcpStream) -> bool {
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        head.push(stream.read_u8().await.unwrap());
-    }
+    accept_lane(stream).await == Lane::Bulk
+}
+
+async fn accept_lane(stream: &mut TcpStream) -> Lane {
+    let head = read_upgrade_request(stream).await;
     stream.write_all(b"HTTP/1.1 101 Switching Protocols\r\nshoal-protocols: 1\r\n\r\n").await.unwrap();
-    String::from_utf8(head).unwrap().contains("shoal-lane: bulk")
+    ConnectionKind::parse(head.lines().find_map(|line| line.strip_prefix("shoal-lane: "))).lane
 }
 
 /// Starts a peer that serves `Echo`. Returns its address and its connection count per lane.

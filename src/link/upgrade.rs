@@ -8,15 +8,15 @@ use std::io;
 use std::net::SocketAddr;
 
 use bytes::BytesMut;
-use shoal_runtime::{TcpStream, set_dead_peer_timeout};
+use shoal_runtime::TcpStream;
 use shoal_security::{KeyId, Session, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::config::{CLUSTER_HEADER, FRAME_HEADER, LOSS_TIMEOUT, LinkConfig, RING_HEADER, RING_MEMBER};
+use super::config::{CLUSTER_HEADER, FRAME_HEADER, LinkConfig, RING_HEADER, RING_MEMBER, configure_socket};
 use super::error::LinkError;
 use super::handshake::{Ciphers, Established, Initiator};
 use super::identity::{PeerIdentity, Target};
-use super::message::ConnectionKind;
+use super::message::{ConnectionKind, Lane};
 
 /// Maximum size of the response to an upgrade request.
 const RESPONSE_BYTES_MAX: usize = 8 << 10;
@@ -46,7 +46,7 @@ pub(super) async fn upgrade(
 ) -> Result<Upgraded, LinkError> {
     let address = target.address;
     let io_error = |error: io::Error| LinkError::unreachable(address, error.to_string());
-    let (mut stream, session) = connect(address, config).await?;
+    let (mut stream, session) = connect(address, kind.lane, config).await?;
     let channel = session.as_ref().map(Session::channel_binding);
     let (initiator, request) = Initiator::new(config, target, kind, channel);
     stream.write_all(request.as_bytes()).await.map_err(io_error)?;
@@ -79,14 +79,18 @@ pub(super) async fn upgrade(
 }
 
 /// Connects to `address`, with TLS if it is configured.
-async fn connect(address: SocketAddr, config: &LinkConfig) -> Result<(Stream, Option<Session>), LinkError> {
+async fn connect(
+    address: SocketAddr,
+    lane: Lane,
+    config: &LinkConfig,
+) -> Result<(Stream, Option<Session>), LinkError> {
     let io_error = |error: io::Error| LinkError::unreachable(address, error.to_string());
     let stream = TcpStream::connect(address).await.map_err(|error| match error.kind() {
         io::ErrorKind::ConnectionRefused => LinkError::Refused(address),
         _ => io_error(error),
     })?;
     stream.set_nodelay(true).map_err(io_error)?;
-    set_dead_peer_timeout(&stream, LOSS_TIMEOUT).map_err(io_error)?;
+    configure_socket(&stream, lane).map_err(io_error)?;
     let Some(tls) = &config.tls else { return Ok((Stream::Plain(stream), None)) };
     let (stream, session) = tls
         .connect(stream, address)

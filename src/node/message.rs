@@ -1,7 +1,7 @@
 //! The messages that nodes exchange.
 //!
 //! This module also defines which requests are idempotent, and which *lane* each request uses. A lane is one
-//! of the three TCP connections to a peer, which carry membership messages, small requests, and bulk transfers.
+//! of the TCP connections to a peer; see [`Lane`].
 //!
 //! Each feature's module defines its own payload types and handlers. Values and slot sets are sent as raw
 //! bytes after the message; see [`wire`]. Invariant: the order of variants and fields defines the wire
@@ -233,8 +233,7 @@ pub enum Reply {
     /// Acknowledges `Request::Leave`. Also sent to reject other requests while the responder is leaving the
     /// cluster.
     Leaving,
-    /// The reply is too large for this connection. The sender should retry on the connection for bulk
-    /// transfers.
+    /// The sender should retry on another lane; see [`LinkReply::RetryOnBulk`].
     RetryOnBulk,
     /// The request was refused.
     Refused(Refusal),

@@ -179,9 +179,15 @@ impl Node {
         node
     }
 
-    /// Makes the store evict entries while incoming frames and its own copies exceed `allowance_bytes`.
+    /// Sets the memory for large incoming frames and for the store's copies. Further frames wait, and the store
+    /// evicts entries for any excess.
     pub(crate) fn limit_buffers(&self, allowance_bytes: usize) {
         self.local.store.set_buffer_allowance(allowance_bytes);
+        self.links.frame_memory().set_limit(allowance_bytes);
+    }
+
+    /// Reports the memory of large incoming frames to the store. Call this once.
+    pub(crate) fn count_frames(&self) {
         // Weak, because the node owns the links, which own the observer.
         let node = Arc::downgrade(&self.0);
         self.links.frame_memory().observe(move |old_bytes, new_bytes| {

@@ -157,6 +157,16 @@ pub fn set_dead_peer_timeout(stream: &TcpStream, within: Duration) -> io::Result
     Ok(())
 }
 
+/// Stops the kernel from growing the receive buffer to hold more than about `bytes` bytes.
+///
+/// # Errors
+/// Fails if the connection is already closed.
+pub fn set_receive_buffer(stream: &TcpStream, bytes: usize) -> io::Result<()> {
+    #[cfg(feature = "testing")]
+    let Some(stream) = stream.as_real() else { return Ok(()) };
+    Ok(rustix::net::sockopt::set_socket_recv_buffer_size(stream, bytes)?)
+}
+
 /// Sets how many connections may wait to be accepted. The kernel caps `backlog` at `net.core.somaxconn`.
 ///
 /// # Errors

@@ -213,6 +213,7 @@ pub fn start(
     config.node.endpoints = (!bound.redis.is_empty()).then(|| Arc::new(endpoints.clone()));
     let (admin_sender, admin_receiver) = mpsc::channel(1);
     let node = Node::start(config.node, gossip, links, clock, metrics, admin_sender, &mut tasks);
+    node.count_frames();
     node.limit_buffers(config.memory_limits.buffer_bytes);
     let edge = Edge::new(node, config.limits, config.access_log, &security, CancellationToken::new());
     let resp = Resp::new(edge.clone(), endpoints, config.redis.sentinel_name, config.http.value_bytes_max);
@@ -284,7 +285,7 @@ impl Server {
     pub fn set_memory(&self, MemoryLimits { entry_bytes, body_bytes, buffer_bytes }: MemoryLimits) {
         let store = &self.edge.node.local.store;
         store.set_bytes_max(StoreConfig::for_resident(entry_bytes, 0, 0).memory_bytes_max);
-        store.set_buffer_allowance(buffer_bytes);
+        self.edge.node.limit_buffers(buffer_bytes);
         self.edge.tenants.resize(body_bytes);
     }
 

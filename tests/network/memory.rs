@@ -88,6 +88,8 @@ struct Workload<'a> {
     writers: usize,
     /// The total amount of data written to the cluster.
     sent_mib: usize,
+    /// If set, the requests from this number on all use the keys of the first request.
+    hot_from: Option<usize>,
 }
 
 /// The measurements from one workload run.
@@ -158,15 +160,16 @@ impl Workload<'_> {
         let write_until = |end: usize| {
             let numbers = iter::from_fn(|| Some(next.fetch_add(1, Ordering::Relaxed)));
             for number in numbers.take_while(|number| *number < end) {
+                let key = if self.hot_from.is_some_and(|first| number >= first) { 0 } else { number };
                 if batch_size == 1 {
-                    let path = key_path(&number.to_string());
+                    let path = key_path(&key.to_string());
                     send(number, "PUT", &path, value.as_bytes());
                     send(number + 1, "GET", &path, b"");
                     continue;
                 }
                 let batch = |operation: &dyn Fn(String) -> serde_json::Value| {
                     let operations: Vec<_> =
-                        (0..batch_size).map(|index| operation(format!("{number}-{index}"))).collect();
+                        (0..batch_size).map(|index| operation(format!("{key}-{index}"))).collect();
                     json!({"operations": operations}).to_string()
                 };
                 let puts = batch(&|key| json!({"op": "put", "key": key, "value": value}));
@@ -220,8 +223,16 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
             // because each value is stored twice.
             let sent_mib = if nodes == 1 { 160 } else { 280 };
             let limit_mib = Some(LIMIT_MIB);
-            let workload =
-                Workload { nodes, limit_mib, flags: &[], value_bytes, request_bytes, writers: 40, sent_mib };
+            let workload = Workload {
+                nodes,
+                limit_mib,
+                flags: &[],
+                value_bytes,
+                request_bytes,
+                writers: 40,
+                sent_mib,
+                hot_from: None,
+            };
             let Outcome { held_bytes, counted_mib, killed, refused, .. } = run(&workload);
             // Check that the store makes good use of the memory limit. Tiny entries are mostly overhead, so
             // use the store size that the node reports. For larger entries, sum the value sizes, and add one
@@ -239,20 +250,25 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
     );
 }
 
-/// Each peer has its own budget for requests, so what a node receives at once grows with the cluster.
+/// Each peer has its own budget for requests, so what the owners of a hot key are sent at once grows with the cluster.
 #[test]
 fn full_node_survives_large_writes_from_all_peers_in_a_container() {
     print_header();
-    let Outcome { killed, .. } = run(&Workload {
-        nodes: 6,
-        limit_mib: Some(128),
-        flags: &[],
-        value_bytes: 7 * MIB,
-        request_bytes: MIB,
-        writers: 40,
-        sent_mib: 1050,
-    });
-    assert_eq!(killed, 0);
+    for (value_bytes, writers, policy) in
+        [(7 * MIB, 40, "allkeys-lru"), (7 * MIB, 40, "volatile-lru"), (60_000, 800, "allkeys-lru")]
+    {
+        let Outcome { killed, .. } = run(&Workload {
+            nodes: 10,
+            limit_mib: Some(128),
+            flags: &["--eviction-policy", policy],
+            value_bytes,
+            request_bytes: value_bytes,
+            writers,
+            sent_mib: 1000,
+            hot_from: Some(500 * MIB / value_bytes),
+        });
+        assert_eq!(killed, 0);
+    }
 }
 
 #[test]
@@ -273,6 +289,7 @@ fn full_node_survives_connection_flood_in_a_container() {
         request_bytes: MIB,
         writers: 4,
         sent_mib: LIMIT_MIB,
+        hot_from: None,
     };
     full.fill(&[node.address]);
     // Send a large header to maximize memory usage. The HTTP parser keeps its buffer until the connection
@@ -298,8 +315,16 @@ fn peak_memory_stays_within_the_startup_estimate() {
     for (nodes, writers) in [(1, 16), (3, 16), (3, 40)] {
         let flags = &["--max-memory", "64MiB"];
         let (value_bytes, request_bytes) = (7 * MIB, MIB);
-        let workload =
-            Workload { nodes, limit_mib: None, flags, value_bytes, request_bytes, writers, sent_mib: 600 };
+        let workload = Workload {
+            nodes,
+            limit_mib: None,
+            flags,
+            value_bytes,
+            request_bytes,
+            writers,
+            sent_mib: 600,
+            hot_from: None,
+        };
         let Outcome { peak_mib, estimate_mib, .. } = run(&workload);
         assert!(peak_mib <= estimate_mib);
     }

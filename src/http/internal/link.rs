@@ -16,7 +16,7 @@ use crate::http::shared::error::ApiError;
 use crate::http::shared::state::{HttpEdge, LogKind};
 use crate::http::shared::stream::HttpStream;
 use crate::link::{self, Accepted, ConnectionKind, Lane, LinkRejection, Responder};
-use crate::runtime::{set_dead_peer_timeout, spawn_critical};
+use crate::runtime::spawn_critical;
 use crate::security::Stream;
 
 /// `GET /internal/link`: upgrades the connection to a node-to-node link.
@@ -121,7 +121,7 @@ async fn run_link(
     };
     let Some(mut stream) = parts.io.into_inner().into_inner() else { return };
     // Ignore the error: it means that the connection is already closed, so the first read will fail too.
-    let _ = set_dead_peer_timeout(stream.tcp(), link::LOSS_TIMEOUT);
+    let _ = link::configure_socket(stream.tcp(), line.lane);
     let mut buffered = BytesMut::from(&parts.read_buf[..]);
     let accepted = match handshake.authenticate(&mut stream, &mut buffered).await {
         Ok(accepted) => accepted,

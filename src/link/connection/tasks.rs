@@ -8,13 +8,13 @@ use bytes::BytesMut;
 use shoal_security::Encryptor;
 use shoal_telemetry::Metrics;
 use shoal_types::UptimeMs;
-use tokio::io::{AsyncReadExt, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tracing::debug;
 
 use super::Connection;
 use crate::buffers::{Inbox, Outbox};
 use crate::config::BULK_BYTES;
-use crate::frame::{Frame, FrameError, READ_BYTES_MIN};
+use crate::frame::{Frame, FrameError};
 use crate::message::Message;
 
 /// Maximum number of times the writer yields to the scheduler to collect more requests. A yield does not wait
@@ -79,7 +79,7 @@ impl<M: Message> Connection<M> {
 
     pub(super) async fn read(
         self: Arc<Connection<M>>,
-        mut stream: impl AsyncReadExt + Unpin,
+        mut stream: impl AsyncRead + Unpin,
         mut buffer: BytesMut,
         mut inbox: Inbox,
         metrics: Arc<Metrics>,
@@ -99,12 +99,12 @@ impl<M: Message> Connection<M> {
                     break error.to_string();
                 }
             }
-            buffer.reserve(READ_BYTES_MIN);
             tokio::select! {
                 biased;
-                read = stream.read_buf(&mut buffer) => match read {
-                    Ok(0) => break "closed by peer".to_string(),
-                    Ok(bytes) => {
+                read = inbox.receive(&mut stream, &mut buffer) => match read {
+                    Ok(None) => break "closed by peer".to_string(),
+                    Ok(Some(0)) => {}
+                    Ok(Some(bytes)) => {
                         unyielded_bytes += bytes;
                         self.liveness.record_contact(self.lane);
                         metrics.link_received_bytes.inc_by(bytes as u64);

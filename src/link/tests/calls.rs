@@ -1,5 +1,9 @@
 //! Tests of successful calls, and of the choice between the request connection and the bulk connection.
 
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use tokio::sync::{mpsc, oneshot};
+
 use super::*;
 
 /// Replies with the number of requests that started before the current one. This service handles a
@@ -214,4 +218,45 @@ async fn large_frames_are_reported_until_they_are_served() {
     assert_eq!(received.load(Ordering::SeqCst), BYTES);
     drop(part);
     assert_eq!([served, received].map(|bytes| bytes.load(Ordering::SeqCst)), [0, 0]);
+}
+
+#[tokio::test]
+async fn writes_beyond_the_memory_limit_wait_without_blocking_replication() {
+    /// Reports each write, and completes it when the report is dropped.
+    struct Held(mpsc::UnboundedSender<oneshot::Sender<()>>);
+
+    impl Service for Held {
+        type Request = TestRequest;
+
+        fn call(&self, request: TestRequest, _deadline: Instant) -> ServiceReply<TestReply> {
+            let (report, dropped) = oneshot::channel();
+            if request == TestRequest::Write {
+                self.0.send(report).unwrap();
+            }
+            ServiceReply::Deferred(Box::pin(dropped.map(|_| TestReply::Done(Bytes::new()))))
+        }
+    }
+
+    let (listener, server) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), config());
+    let (peer, (reports, mut started)) = (listener.local_addr().unwrap(), mpsc::unbounded_channel());
+    server.frame_memory.set_limit(3);
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let (service, server) = (Arc::new(Held(reports.clone())), server.clone());
+            let lane = (accept_lane(&mut stream).await, server.frame_bytes_max());
+            tokio::spawn(async move { serve(stream, b"", lane, service, None, &server, &metrics()).await });
+        }
+    });
+    let pool = Pool::new(config(), metrics());
+    let writes = join_all([(); 3].map(|()| pool.call(peer, &TestRequest::Write, test_deadline())));
+    let (replies, ()) = tokio::join!(writes, async {
+        let one_per_lane = [started.recv().await, started.recv().await];
+        let replicate = TestRequest::Replicate(vec![7; 2 * BULK_BYTES].into());
+        pool.call(peer, &replicate, test_deadline()).await.unwrap();
+        assert!(started.is_empty(), "the third write should wait");
+        drop(one_per_lane);
+        started.recv().await;
+    });
+    assert!(replies.into_iter().all(|reply| reply.unwrap().value().is_empty()));
+    assert!(started.is_empty(), "each write should run once");
 }
