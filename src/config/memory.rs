@@ -63,6 +63,8 @@ pub struct MemoryLimits {
     pub body_bytes: usize,
     /// The allowance for frames from other nodes and for copies of values. More than that displaces entries.
     pub buffer_bytes: usize,
+    /// By how much a small container reduces `buffer_bytes`. This much of `entry_bytes` must stay evictable.
+    pub buffer_shortfall_bytes: usize,
 }
 
 impl MemoryFlags {
@@ -73,8 +75,9 @@ impl MemoryFlags {
         let body_bytes = self.body_bytes.unwrap_or_else(|| bodies(available, self.entries));
         let others = without_buffers(entry_bytes, body_bytes, self.value_bytes_max);
         let spare = if available.is_limited { available.bytes.saturating_sub(others) } else { usize::MAX };
-        let buffer_bytes = spare.clamp(self.value_bytes_max, buffers(body_bytes, self.value_bytes_max));
-        MemoryLimits { entry_bytes, body_bytes, buffer_bytes }
+        let wanted = buffers(body_bytes, self.value_bytes_max);
+        let buffer_bytes = spare.clamp(self.value_bytes_max, wanted);
+        MemoryLimits { entry_bytes, body_bytes, buffer_bytes, buffer_shortfall_bytes: wanted - buffer_bytes }
     }
 }
 
@@ -209,7 +212,9 @@ mod tests {
     #[test]
     fn buffers_get_less_memory_in_a_small_container() {
         let flags = MemoryFlags { entries: None, body_bytes: None, value_bytes_max: 8 * MIB };
-        assert_eq!([128, 512, 4096].map(|mib| flags.resolve(container(mib)).buffer_bytes / MIB), [8, 41, 80]);
+        let limits = [128, 512, 4096].map(|mib| flags.resolve(container(mib)));
+        assert_eq!(limits.map(|limits| limits.buffer_bytes / MIB), [8, 41, 80]);
+        assert_eq!(limits.map(|limits| limits.buffer_shortfall_bytes / MIB), [15, 2, 0]);
     }
 
     #[test]

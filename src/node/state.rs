@@ -180,8 +180,9 @@ impl Node {
     }
 
     /// Sets the memory for large incoming frames and for the store's copies. Further frames wait, and the store
-    /// evicts entries for any excess.
-    pub(crate) fn limit_buffers(&self, allowance_bytes: usize) {
+    /// evicts entries for any excess. It keeps `evictable_bytes` available for that.
+    pub(crate) fn limit_buffers(&self, allowance_bytes: usize, evictable_bytes: usize) {
+        self.local.store.keep_evictable(evictable_bytes);
         self.local.store.set_buffer_allowance(allowance_bytes);
         self.links.frame_memory().set_limit(allowance_bytes);
     }

@@ -23,21 +23,32 @@ const KEPT_SHARE: usize = 4;
 pub(super) struct Buffers {
     bytes: AtomicUsize,
     allowance_bytes: AtomicUsize,
+    evictable_bytes: AtomicUsize,
     shards: usize,
     evicted: Mutex<Evicted>,
 }
 
 impl Buffers {
     pub(super) fn new(shards: usize) -> Buffers {
-        Buffers { bytes: 0.into(), allowance_bytes: usize::MAX.into(), shards, evicted: Mutex::default() }
+        let (bytes, evictable_bytes, evicted) = Default::default();
+        Buffers { bytes, allowance_bytes: usize::MAX.into(), evictable_bytes, shards, evicted }
     }
 
     /// Returns how much of a shard's `budget` is left for its entries.
     pub(super) fn remainder_of(&self, budget: usize) -> usize {
         match self.excess_bytes() {
             0 => budget,
-            excess => budget.saturating_sub(excess.div_ceil(self.shards)).max(budget / KEPT_SHARE),
+            excess => self.reduced(budget, excess),
         }
+    }
+
+    /// Returns how much of a shard's `budget` may go to entries that buffers cannot displace.
+    pub(super) fn protected_part_of(&self, budget: usize) -> usize {
+        self.reduced(budget, self.evictable_bytes.load(Relaxed))
+    }
+
+    fn reduced(&self, budget: usize, total_bytes: usize) -> usize {
+        budget.saturating_sub(total_bytes.div_ceil(self.shards)).max(budget / KEPT_SHARE)
     }
 
     /// Returns how many bytes count against the budget.
@@ -50,6 +61,11 @@ impl Store {
     /// Sets how many bytes of buffers do not count against the budget. By default, none count.
     pub fn set_buffer_allowance(&self, bytes: usize) {
         self.buffers.allowance_bytes.store(bytes, Relaxed);
+    }
+
+    /// Sets how many bytes of the budget clients cannot fill with non-evictable entries.
+    pub fn keep_evictable(&self, bytes: usize) {
+        self.buffers.evictable_bytes.store(bytes, Relaxed);
     }
 
     /// Records that a buffer changes its size from `old_bytes` to `new_bytes`, and evicts the entries that no

@@ -209,11 +209,15 @@ impl Shard {
     /// reserved headroom (see `HEADROOM_SHARE`) counts as available.
     pub(super) fn fits(&self, bytes: usize) -> bool {
         self.tables[PROTECTED].bytes().saturating_add(bytes)
-            <= self.entries_budget - self.entries_budget / HEADROOM_SHARE / 2
+            <= self.protected_budget() - self.protected_budget() / HEADROOM_SHARE / 2
     }
 
     fn protected_bytes_max(&self) -> usize {
-        self.entries_budget - self.entries_budget / HEADROOM_SHARE
+        self.protected_budget() - self.protected_budget() / HEADROOM_SHARE
+    }
+
+    fn protected_budget(&self) -> usize {
+        self.buffers.protected_part_of(self.entries_budget)
     }
 
     /// Returns whether the shard has room for a client's write of `item`.

@@ -209,3 +209,12 @@ fn full_volatile_store_rejects_growth_and_never_evicts_protected_entries() {
         Err(StoreError::OutOfMemory)
     );
 }
+
+#[test]
+fn protected_entries_leave_room_for_buffers() {
+    let store = volatile();
+    store.keep_evictable(store.bytes_max() / 2);
+    let write = |number| store.put_if_newer(&key(number), &Record::Entry(entry(1, 100)), CLIENT, NOW);
+    let stored = (0..).take_while(|number| write(*number).is_ok()).count();
+    assert!((40..50).contains(&(store.bytes() * 100 / store.bytes_max())), "{stored} entries");
+}
