@@ -173,6 +173,9 @@ impl Inbox {
                     self.transit.delay_ms(sent_ms);
                     return Ok(None);
                 }
+                if let Some(ticket) = self.arriving.ticket() {
+                    ticket.advance(received.len());
+                }
                 let frame = frame::decode(received, self.bytes_max, &mut self.transit)?;
                 self.arriving.resize(if frame.is_some() { bytes } else { bytes.min(received.capacity()) });
                 if frame.is_some() {

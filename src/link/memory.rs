@@ -124,6 +124,10 @@ impl Reservation {
         }
     }
 
+    pub(super) fn ticket(&self) -> Option<&Ticket> {
+        self.ticket.as_ref()
+    }
+
     /// Returns the frame's ticket if it has not been admitted yet.
     pub(super) fn waiting(&mut self) -> Option<&mut Ticket> {
         self.ticket.as_mut().filter(|ticket| ticket.is_waiting())

@@ -208,6 +208,11 @@ impl<S: Service> ServerConnection<S> {
         if let Some(None) = small_write {
             return self.send_reply(info, &LinkReply::RetryOnBulk.into());
         }
+        // The ticket of a request to relay must time out, because two relays can wait for each other's windows.
+        if let Some(ticket) = memory.as_ref().and_then(Reservation::ticket).filter(|_| message.is_relayable())
+        {
+            ticket.keep();
+        }
         let span =
             tag.trace.zip(message.span()).and_then(|(trace, name)| traces::peer_request_span(trace, name));
         let response = match span {
