@@ -5,11 +5,14 @@
 use std::ffi::CStr;
 use std::ptr::null_mut;
 
+use shoal::runtime::block_in_place;
 use shoal::store::Heap;
 use tikv_jemalloc_sys::mallctl;
 
 /// Each size class has one partly used slab, however compact the heap is. Together, they have about this many pages.
 const PARTIAL_SLAB_PAGES: usize = 128;
+/// Moving more than this takes tens of milliseconds, which the other tasks of the worker must not wait for.
+const INLINE_BYTES_MAX: usize = 4 << 20;
 
 /// The heap of the global allocator.
 pub(crate) struct Jemalloc;
@@ -22,9 +25,13 @@ impl Heap for Jemalloc {
             .saturating_sub(read(c"stats.allocated") + PARTIAL_SLAB_PAGES * read(c"arenas.page"))
     }
 
-    fn pack(&self, work: &mut dyn FnMut()) {
+    fn pack(&self, bytes: usize, work: &mut dyn FnMut()) {
         write(c"thread.tcache.enabled", false);
-        work();
+        if bytes > INLINE_BYTES_MAX {
+            block_in_place(work)
+        } else {
+            work()
+        }
         write(c"thread.tcache.enabled", true);
     }
 }

@@ -36,8 +36,8 @@ pub trait Heap: Sync {
     fn fragmented_bytes(&self) -> usize;
 
     /// Calls `work`. Meanwhile, each allocation of this thread takes a free place in the oldest slab that has one,
-    /// instead of the place that was freed last.
-    fn pack(&self, work: &mut dyn FnMut());
+    /// instead of the place that was freed last. `work` moves up to `bytes` bytes.
+    fn pack(&self, bytes: usize, work: &mut dyn FnMut());
 }
 
 /// The state of defragmentation, shared by all shards.
@@ -100,7 +100,7 @@ impl Store {
         if due == 0 {
             return;
         }
-        heap.pack(&mut || {
+        heap.pack(due, &mut || {
             loop {
                 due -= self.move_items(due);
                 if due == 0 || self.is_empty() || self.measure_excess(*heap) == 0 {

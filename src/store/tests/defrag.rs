@@ -14,7 +14,7 @@ impl Heap for Fragmented {
         self.0
     }
 
-    fn pack(&self, work: &mut dyn FnMut()) {
+    fn pack(&self, _: usize, work: &mut dyn FnMut()) {
         work();
     }
 }
