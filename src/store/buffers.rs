@@ -63,7 +63,7 @@ impl Store {
         self.buffers.allowance_bytes.store(bytes, Relaxed);
     }
 
-    /// Sets how many bytes of the budget clients cannot fill with non-evictable entries.
+    /// Sets how many bytes of the budget are not available to non-evictable entries.
     pub fn keep_evictable(&self, bytes: usize) {
         self.buffers.evictable_bytes.store(bytes, Relaxed);
     }

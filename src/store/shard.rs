@@ -385,7 +385,8 @@ impl Shard {
         let (table, cost, used_at) =
             (if is_protected { PROTECTED } else { EVICTABLE }, item.cost(), item.used_at());
         let needed = |shard: &Shard| cost + shard.tables[table].growth_at(key.position());
-        let capacity = self.entries_budget.saturating_sub(self.tables[PROTECTED].bytes());
+        let total = if is_protected { self.protected_budget() } else { self.entries_budget };
+        let capacity = total.saturating_sub(self.tables[PROTECTED].bytes());
         // Drop the entry if it would not fit even after evicting everything. Count hash table growth only for
         // a non-evictable entry: the evictable table would be empty by then, so it would not need to grow.
         if capacity < if is_protected { needed(self) } else { cost } {
