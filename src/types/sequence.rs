@@ -153,7 +153,12 @@ impl Sequence {
             Node::Leaf(packed) => {
                 let (before, rest) = packed::split_at(&packed, range.start);
                 let (added, bytes) = measure(inserted, usize::MAX);
-                let joined = [before, &inserted[..bytes], packed::split_at(rest, range.len()).1].concat();
+                let parts = [before, &inserted[..bytes], packed::split_at(rest, range.len()).1];
+                // Joining the parts first would copy a large insertion twice.
+                if bytes > Sequence::LEAF_BYTES_MAX {
+                    return parts.into_iter().flat_map(leaves).collect();
+                }
+                let joined = parts.concat();
                 match joined.len() {
                     1..=Sequence::LEAF_BYTES_MAX => {
                         smallvec![leaf(joined.into(), self.len - range.len() + added)]
