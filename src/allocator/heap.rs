@@ -1,4 +1,4 @@
-//! Gives the store's defragmentation access to jemalloc; see "MALLCTL NAMESPACE" in jemalloc(3).
+//! Gives the store access to jemalloc; see "MALLCTL NAMESPACE" in jemalloc(3).
 
 #![expect(unsafe_code, reason = "`mallctl` is a C function")]
 
@@ -18,6 +18,13 @@ const INLINE_BYTES_MAX: usize = 4 << 20;
 pub(crate) struct Jemalloc;
 
 impl Heap for Jemalloc {
+    /// Asks the kernel, because jemalloc does not know which pages were written; see proc_pid_statm(5).
+    fn resident_bytes(&self) -> Option<usize> {
+        let text = std::fs::read_to_string("/proc/self/statm").ok()?;
+        let [resident, files] = [1, 2].map(|index| text.split(' ').nth(index)?.parse::<usize>().ok());
+        Some(resident?.saturating_sub(files?) * rustix::param::page_size())
+    }
+
     fn fragmented_bytes(&self) -> usize {
         // The statistics are a snapshot, which this refreshes.
         write(c"epoch", 1_u64);

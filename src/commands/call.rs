@@ -238,6 +238,12 @@ impl Call {
         self.arguments.len() + 1
     }
 
+    /// The total size of the arguments, without the keys.
+    #[must_use]
+    pub fn argument_bytes(&self) -> usize {
+        self.from(1).map(Bytes::len).sum()
+    }
+
     /// The argument at `index`, where 1 follows the name. Empty if out of range.
     pub(crate) fn get(&self, index: usize) -> &Bytes {
         static EMPTY: Bytes = Bytes::new();

@@ -9,6 +9,7 @@ use super::units::Size;
 use super::{ConfigError, invalid_flag};
 use crate::node::script_memory_bytes;
 use crate::runtime::AvailableMemory;
+use crate::store::BufferLimits;
 
 const MIB: usize = 1 << 20;
 /// The value of `--max-memory`. The minimum is 1 MiB, because overhead would take up most of a smaller store.
@@ -61,10 +62,8 @@ pub struct MemoryLimits {
     pub entry_bytes: usize,
     /// The value of `--max-body-memory`.
     pub body_bytes: usize,
-    /// The allowance for frames from other nodes and for copies of values. More than that displaces entries.
-    pub buffer_bytes: usize,
-    /// By how much a small container reduces `buffer_bytes`. This much of `entry_bytes` must stay evictable.
-    pub buffer_shortfall_bytes: usize,
+    /// The limits for frames from other nodes and for copies of values.
+    pub buffers: BufferLimits,
 }
 
 impl MemoryFlags {
@@ -76,12 +75,15 @@ impl MemoryFlags {
         let others = without_buffers(entry_bytes, body_bytes, self.value_bytes_max);
         let spare = if available.is_limited { available.bytes.saturating_sub(others) } else { usize::MAX };
         let wanted = buffers(body_bytes, self.value_bytes_max);
-        let buffer_bytes = spare.clamp(self.value_bytes_max, wanted);
-        MemoryLimits { entry_bytes, body_bytes, buffer_bytes, buffer_shortfall_bytes: wanted - buffer_bytes }
+        let allowance_bytes = spare.clamp(self.value_bytes_max, wanted);
+        let container_bytes = available.is_limited.then_some(available.bytes);
+        let buffers =
+            BufferLimits { allowance_bytes, evictable_bytes: wanted - allowance_bytes, container_bytes };
+        MemoryLimits { entry_bytes, body_bytes, buffers }
     }
 }
 
-/// Returns [`MemoryLimits::buffer_bytes`] if memory is not scarce. It always covers one value and its copy.
+/// Returns [`BufferLimits::allowance_bytes`] if memory is not scarce. It always covers one value and its copy.
 fn buffers(bodies: usize, value_bytes_max: usize) -> usize {
     value_bytes_max.saturating_mul(2).saturating_add((bodies / 2).min(TRANSFER_BYTES_MAX))
 }
@@ -213,8 +215,8 @@ mod tests {
     fn buffers_get_less_memory_in_a_small_container() {
         let flags = MemoryFlags { entries: None, body_bytes: None, value_bytes_max: 8 * MIB };
         let limits = [128, 512, 4096].map(|mib| flags.resolve(container(mib)));
-        assert_eq!(limits.map(|limits| limits.buffer_bytes / MIB), [8, 41, 80]);
-        assert_eq!(limits.map(|limits| limits.buffer_shortfall_bytes / MIB), [15, 2, 0]);
+        assert_eq!(limits.map(|limits| limits.buffers.allowance_bytes / MIB), [8, 41, 80]);
+        assert_eq!(limits.map(|limits| limits.buffers.evictable_bytes / MIB), [15, 2, 0]);
     }
 
     #[test]

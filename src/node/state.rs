@@ -34,7 +34,7 @@ use crate::link::LinkError;
 use crate::node::commit::queue::Queues;
 use crate::ring::Ring;
 use crate::runtime::{NodeClock, critical, critical_forever, task};
-use crate::store::StoreConfig;
+use crate::store::{BufferLimits, StoreConfig};
 use crate::telemetry::{LogLimiter, Metrics};
 use crate::types::{NodeId, UptimeMs};
 
@@ -180,11 +180,10 @@ impl Node {
     }
 
     /// Sets the memory for large incoming frames and for the store's copies. Further frames wait, and the store
-    /// evicts entries for any excess. It keeps `evictable_bytes` available for that.
-    pub(crate) fn limit_buffers(&self, allowance_bytes: usize, evictable_bytes: usize) {
-        self.local.store.keep_evictable(evictable_bytes);
-        self.local.store.set_buffer_allowance(allowance_bytes);
-        self.links.frame_memory().set_limit(allowance_bytes);
+    /// evicts entries for any excess.
+    pub(crate) fn limit_buffers(&self, limits: BufferLimits) {
+        self.local.store.set_buffer_limits(limits);
+        self.links.frame_memory().set_limit(limits.allowance_bytes);
     }
 
     /// Reports the memory of large incoming frames to the store. Call this once.

@@ -214,7 +214,7 @@ pub fn start(
     let (admin_sender, admin_receiver) = mpsc::channel(1);
     let node = Node::start(config.node, gossip, links, clock, metrics, admin_sender, &mut tasks);
     node.count_frames();
-    node.limit_buffers(config.memory_limits.buffer_bytes, config.memory_limits.buffer_shortfall_bytes);
+    node.limit_buffers(config.memory_limits.buffers);
     let edge = Edge::new(node, config.limits, config.access_log, &security, CancellationToken::new());
     let resp = Resp::new(edge.clone(), endpoints, config.redis.sentinel_name, config.http.value_bytes_max);
     let http = Http::new(edge.clone(), config.http, link, &security);
@@ -282,11 +282,10 @@ impl Server {
     }
 
     /// Applies new memory limits.
-    pub fn set_memory(&self, limits: MemoryLimits) {
-        let MemoryLimits { entry_bytes, body_bytes, buffer_bytes, buffer_shortfall_bytes } = limits;
+    pub fn set_memory(&self, MemoryLimits { entry_bytes, body_bytes, buffers }: MemoryLimits) {
         let store = &self.edge.node.local.store;
         store.set_bytes_max(StoreConfig::for_resident(entry_bytes, 0, 0).memory_bytes_max);
-        self.edge.node.limit_buffers(buffer_bytes, buffer_shortfall_bytes);
+        self.edge.node.limit_buffers(buffers);
         self.edge.tenants.resize(body_bytes);
     }
 

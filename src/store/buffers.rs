@@ -4,7 +4,11 @@
 //! replication would deadlock. A small container cannot set that much aside. Whatever exceeds a fixed allowance
 //! therefore counts against the store's budget, as client buffers count against Redis' `maxmemory`.
 //!
-//! Invariant: buffers evict nothing while they fit in the allowance. All shards bear equal parts of the excess.
+//! Some memory has no counter, such as a command's intermediate results, or an overwritten value that is still being
+//! sent. In a container, the store therefore also checks the resident memory before a large value is processed.
+//!
+//! Invariant: buffers evict nothing while they fit in the allowance and the container. All shards bear equal parts of
+//! the excess.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -18,20 +22,41 @@ use super::{Evicted, Store};
 const UNCOUNTED_COPY_BYTES: usize = 64 << 10;
 /// Buffers leave `1 / KEPT_SHARE` of the budget to entries, so that a burst cannot empty the cache.
 const KEPT_SHARE: usize = 4;
+/// Smaller values are processed without a check of the resident memory, which takes system calls.
+const MEASURED_BYTES_MIN: usize = 1 << 20;
+/// How many copies of a value may appear before the next check: two for a command, and one for a concurrent request.
+const COPIES_MAX: usize = 3;
+/// An allowance for the page tables and other kernel memory that count against a container's limit.
+const KERNEL_BYTES: usize = 4 << 20;
+
+/// How memory outside the store affects its budget.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BufferLimits {
+    /// How many bytes of buffers do not count against the budget.
+    pub allowance_bytes: usize,
+    /// How many bytes of the budget are not available to non-evictable entries, so that buffers can displace them.
+    pub evictable_bytes: usize,
+    /// The memory limit of the process, if it has one.
+    pub container_bytes: Option<usize>,
+}
 
 /// The memory of the buffers, shared by all shards.
+#[derive(Default)]
 pub(super) struct Buffers {
     bytes: AtomicUsize,
     allowance_bytes: AtomicUsize,
     evictable_bytes: AtomicUsize,
+    /// 0 if there is no limit.
+    container_bytes: AtomicUsize,
+    /// By how much a full store would have exceeded the container's limit at the last check.
+    shortage_bytes: AtomicUsize,
     shards: usize,
     evicted: Mutex<Evicted>,
 }
 
 impl Buffers {
     pub(super) fn new(shards: usize) -> Buffers {
-        let (bytes, evictable_bytes, evicted) = Default::default();
-        Buffers { bytes, allowance_bytes: usize::MAX.into(), evictable_bytes, shards, evicted }
+        Buffers { allowance_bytes: usize::MAX.into(), shards, ..Buffers::default() }
     }
 
     /// Returns how much of a shard's `budget` is left for its entries.
@@ -53,19 +78,22 @@ impl Buffers {
 
     /// Returns how many bytes count against the budget.
     pub(super) fn excess_bytes(&self) -> usize {
-        self.bytes.load(Relaxed).saturating_sub(self.allowance_bytes.load(Relaxed))
+        let counted = self.bytes.load(Relaxed).saturating_sub(self.allowance_bytes.load(Relaxed));
+        counted.max(self.shortage_bytes.load(Relaxed))
+    }
+
+    /// Lets the store grow again, until the next large value finds the container full.
+    pub(super) fn clear_shortage(&self) {
+        self.shortage_bytes.store(0, Relaxed);
     }
 }
 
 impl Store {
-    /// Sets how many bytes of buffers do not count against the budget. By default, none count.
-    pub fn set_buffer_allowance(&self, bytes: usize) {
-        self.buffers.allowance_bytes.store(bytes, Relaxed);
-    }
-
-    /// Sets how many bytes of the budget are not available to non-evictable entries.
-    pub fn keep_evictable(&self, bytes: usize) {
-        self.buffers.evictable_bytes.store(bytes, Relaxed);
+    /// Changes the limits. By default, buffers never displace entries.
+    pub fn set_buffer_limits(&self, limits: BufferLimits) {
+        self.buffers.allowance_bytes.store(limits.allowance_bytes, Relaxed);
+        self.buffers.evictable_bytes.store(limits.evictable_bytes, Relaxed);
+        self.buffers.container_bytes.store(limits.container_bytes.unwrap_or(0), Relaxed);
     }
 
     /// Records that a buffer changes its size from `old_bytes` to `new_bytes`, and evicts the entries that no
@@ -76,16 +104,39 @@ impl Store {
             return;
         }
         self.buffers.bytes.fetch_add(new_bytes - old_bytes, Relaxed);
+        self.displace_entries(new_bytes - old_bytes, now);
+        self.make_room(new_bytes, now);
+    }
+
+    /// Evicts entries until the container has room to process a value of `value_bytes` bytes.
+    pub fn make_room(&self, value_bytes: usize, now: UptimeMs) {
+        let container_bytes = self.buffers.container_bytes.load(Relaxed);
+        if value_bytes >= MEASURED_BYTES_MIN
+            && container_bytes > 0
+            && let Some(heap) = self.heap.get()
+            && let Some(resident) = heap.resident_bytes()
+        {
+            let recoverable = heap.fragmented_bytes().saturating_sub(self.tolerated_fragmentation());
+            let others = resident.saturating_sub(self.bytes() + recoverable) + KERNEL_BYTES;
+            let needed = self.bytes_max() + others + COPIES_MAX * value_bytes;
+            let shortage = needed.saturating_sub(container_bytes);
+            let before = self.buffers.shortage_bytes.swap(shortage, Relaxed);
+            self.displace_entries(shortage.saturating_sub(before), now);
+        }
+    }
+
+    /// Evicts what no longer fits after the memory outside the store has grown by `bytes`.
+    fn displace_entries(&self, bytes: usize, now: UptimeMs) {
         if self.buffers.excess_bytes() > 0 {
             let mut evicted = self.buffers.evicted.lock();
             self.shards.iter().for_each(|shard| shard.lock().trim_entries(&mut evicted, now));
             drop(evicted);
-            self.defrag.record_growth(new_bytes - old_bytes);
+            self.defrag.record_growth(bytes);
             self.defragment();
         }
     }
 
-    /// Returns what [`Store::resize_buffer`] has evicted since the last call.
+    /// Returns what buffers have evicted since the last call.
     pub fn take_buffer_evictions(&self) -> Evicted {
         std::mem::take(&mut self.buffers.evicted.lock())
     }

@@ -8,7 +8,6 @@
 //!
 //! Invariant: moving an item changes neither its record nor its last-use time.
 
-use std::sync::OnceLock;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -30,8 +29,11 @@ const CHECK_BYTES: usize = 64 << 10;
 /// How much is moved while a shard is locked once, unless a single item is larger.
 const STEP_BYTES: usize = 1 << 20;
 
-/// What defragmentation needs from the global allocator.
+/// What the store needs from the global allocator.
 pub trait Heap: Sync {
+    /// Returns the memory of the process that the kernel cannot reclaim, or `None` if it is unknown.
+    fn resident_bytes(&self) -> Option<usize>;
+
     /// Returns the unused bytes in the process's slabs that moving allocations could recover.
     fn fragmented_bytes(&self) -> usize;
 
@@ -43,7 +45,6 @@ pub trait Heap: Sync {
 /// The state of defragmentation, shared by all shards.
 #[derive(Default)]
 pub(super) struct Defrag {
-    heap: OnceLock<&'static dyn Heap>,
     /// The bytes allocated since the heap was last measured.
     allocated_bytes: AtomicUsize,
     /// How much the heap could grow within its limit when it was last measured.
@@ -81,9 +82,9 @@ impl Defrag {
 }
 
 impl Store {
-    /// Enables defragmentation. `heap` must describe the global allocator. Further calls have no effect.
+    /// Enables defragmentation and [`Store::make_room`]. `heap` must describe the global allocator. Further calls have no effect.
     pub fn set_heap(&self, heap: &'static dyn Heap) {
-        self.defrag.heap.get_or_init(|| heap);
+        self.heap.get_or_init(|| heap);
     }
 
     /// Returns the size of the items that defragmentation has visited since the last call, in bytes.
@@ -94,7 +95,7 @@ impl Store {
     /// Does the work that is due for the recorded growth. The caller must not hold a shard's lock.
     pub(super) fn defragment(&self) {
         let defrag = &*self.defrag;
-        let Some(heap) = defrag.heap.get().filter(|_| defrag.is_due()) else { return };
+        let Some(heap) = self.heap.get().filter(|_| defrag.is_due()) else { return };
         let allocated = defrag.allocated_bytes.swap(0, Relaxed);
         let mut due = (allocated.min(self.measure_excess(*heap)) * MOVES_PER_BYTE).min(self.bytes());
         if due == 0 {
@@ -110,11 +111,16 @@ impl Store {
         });
     }
 
+    /// Returns how many fragmented bytes a full store leaves alone.
+    pub(super) fn tolerated_fragmentation(&self) -> usize {
+        (self.bytes_max() / TOLERATED_SHARE).max(TOLERATED_BYTES_MIN)
+    }
+
     /// Returns by how many bytes the heap exceeds its limit, and records any headroom.
     fn measure_excess(&self, heap: &dyn Heap) -> usize {
         let (budget, fragmented) = (self.bytes_max(), heap.fragmented_bytes());
         let unused = budget.saturating_sub(self.bytes() + self.buffers.excess_bytes());
-        let tolerated = unused + (budget / TOLERATED_SHARE).max(TOLERATED_BYTES_MIN);
+        let tolerated = unused + self.tolerated_fragmentation();
         self.defrag.headroom_bytes.store(tolerated.saturating_sub(fragmented), Relaxed);
         fragmented.saturating_sub(tolerated)
     }

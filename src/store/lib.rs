@@ -47,12 +47,13 @@ mod table;
 use std::convert::Infallible;
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use shoal_types::{Key, Moment, Record, Slot, SlotSet, Tombstone, UptimeMs, Version, is_injected, splitmix};
 
+pub use self::buffers::BufferLimits;
 use self::buffers::Buffers;
 pub use self::commit::Change;
 use self::defrag::Defrag;
@@ -133,6 +134,7 @@ pub struct Store {
     shard_bytes_min: usize,
     buffers: Arc<Buffers>,
     defrag: Arc<Defrag>,
+    heap: OnceLock<&'static dyn Heap>,
     value_bytes_max: usize,
     policy: EvictionPolicy,
     /// The index of the shard at which the next sweep starts.
@@ -176,6 +178,7 @@ impl Store {
             shard_bytes_min: shard_bytes_max.min(wanted / ENTRIES_PER_SHARD_MIN * 5 / 4),
             buffers,
             defrag,
+            heap: OnceLock::new(),
             value_bytes_max,
             policy,
             sweep_cursor: AtomicUsize::new(0),
@@ -413,6 +416,7 @@ impl Store {
     /// entries freed since the last call, excluding those freed by `get`.
     pub fn tick(&self, now: UptimeMs) -> usize {
         self.flush(&[], now);
+        self.buffers.clear_shortage();
         self.shards.iter().map(|shard| shard.lock().tick(now)).sum()
     }
 

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::confirm::{self, Commit};
 use super::queue::{Group, OwnerResult, Scripted, Waiter};
-use crate::commands::{Flags, ReplySize, RunScript, Txn, Write};
+use crate::commands::{Call, Flags, ReplySize, RunScript, Txn, Write};
 use crate::node::local::is_late;
 use crate::node::message::{Refusal, RequestContext};
 use crate::node::recent::Decision;
@@ -319,6 +319,7 @@ fn apply(waiter: &Waiter, txn: &mut Txn, scripts: &mut Attempt<'_>) -> OwnerResu
     let (node, key, id) = (scripts.node, waiter.operation.key(), waiter.context.version);
     let (new, condition) = match &waiter.operation {
         Operation::Run(program) => {
+            node.local.store.make_room(program.calls().iter().map(Call::argument_bytes).sum(), scripts.now);
             scripts.cpu_time = None;
             let run_script: RunScript<'_> = &mut |txn, script| scripts.run(txn, script, program.has_turn);
             let replies = node.throttle.run(program, txn, id, run_script)?;

@@ -1,4 +1,4 @@
-//! When defragmentation runs, and what it preserves. `tests/system/memory.rs` checks that it frees memory.
+//! How the store reacts to the state of the heap. `tests/system/memory.rs` checks that it frees memory.
 
 use shoal_types::{Kind, Value, packed};
 
@@ -6,10 +6,14 @@ use super::*;
 
 const MIB: usize = 1 << 20;
 
-/// A heap whose fragmentation never changes.
+/// A heap of 100 MiB whose fragmentation never changes.
 struct Fragmented(usize);
 
 impl Heap for Fragmented {
+    fn resident_bytes(&self) -> Option<usize> {
+        Some(100 * MIB)
+    }
+
     fn fragmented_bytes(&self) -> usize {
         self.0
     }
@@ -57,4 +61,20 @@ fn moved_records_keep_their_contents_and_last_use() {
         assert_eq!(first_chunk(number).as_ptr() != old.as_ptr(), old.len() < cost::LARGE, "{number}");
     }
     assert_eq!((store.tombstones(), sweep(&store, NOW + 9999)), (1, 100));
+}
+
+#[test]
+fn large_value_evicts_only_if_the_container_is_short_of_memory() {
+    let store = Store::new(config(32 * MIB, 8 * MIB));
+    let fill = |first| (first..first + 2000).for_each(|number| _ = put(&store, number, entry(1, 20_000)));
+    store.set_heap(&Fragmented(0));
+    store.set_buffer_limits(BufferLimits { container_bytes: Some(120 * MIB), ..BufferLimits::default() });
+    fill(0);
+    for (value_mib, store_mib) in [(4, 30), (8, 21)] {
+        store.make_room(value_mib * MIB, NOW);
+        assert_eq!(store.bytes() / MIB, store_mib);
+    }
+    store.tick(NOW);
+    fill(2000);
+    assert_eq!(store.bytes() / MIB, 30);
 }

@@ -46,7 +46,7 @@ fn buffers_beyond_their_allowance_displace_the_oldest_entries() {
     };
     fill(0..30_000);
     let before = store.len();
-    store.set_buffer_allowance(MIB);
+    store.set_buffer_limits(BufferLimits { allowance_bytes: MIB, ..BufferLimits::default() });
     store.resize_buffer(0, MIB, now);
     assert_eq!(store.len(), before);
     store.resize_buffer(MIB, 3 * MIB, now);
@@ -64,7 +64,7 @@ fn buffers_beyond_their_allowance_displace_the_oldest_entries() {
 #[test]
 fn full_store_evicts_before_it_copies_a_large_value() {
     let (store, keys) = full();
-    store.set_buffer_allowance(0);
+    store.set_buffer_limits(BufferLimits::default());
     put_at(&store, keys, entry(1, 1 << 20), NOW + keys as u64);
     assert!(store.take_buffer_evictions().bytes > 1 << 19 && store.bytes() > 7 << 19);
 }
@@ -213,7 +213,10 @@ fn full_volatile_store_rejects_growth_and_never_evicts_protected_entries() {
 #[test]
 fn protected_entries_leave_room_for_buffers() {
     let store = volatile();
-    store.keep_evictable(store.bytes_max() / 2);
+    store.set_buffer_limits(BufferLimits {
+        evictable_bytes: store.bytes_max() / 2,
+        ..BufferLimits::default()
+    });
     let write = |number| store.put_if_newer(&key(number), &Record::Entry(entry(1, 100)), CLIENT, NOW);
     let stored = (0..).take_while(|number| write(*number).is_ok()).count();
     assert!((40..50).contains(&(store.bytes() * 100 / store.bytes_max())), "{stored} entries");
