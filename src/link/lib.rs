@@ -50,7 +50,7 @@ pub use self::handshake::{
     Accepted, Ciphers, InitiatorAuthError, LinkRejection, Responder, respond, until_revoked,
 };
 pub use self::identity::{Nonces, PeerIdentity, Target};
-pub use self::memory::FrameMemory;
+pub use self::memory::{FanOut, FrameMemory};
 pub use self::message::{ConnectionKind, Lane, LinkReply, Message};
 pub use self::pool::Pool;
 pub use self::server::{Service, ServiceReply, serve};

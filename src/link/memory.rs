@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use shoal_runtime::with_reservation;
 use shoal_types::is_injected;
+use tokio::sync::{Mutex, OnceCell};
 
 use super::config::BULK_BYTES;
 use super::message::Lane;
@@ -17,6 +18,8 @@ use super::window::{Ticket, Window};
 
 /// The approximate memory of a write in flight besides its frame.
 const WRITE_OVERHEAD_BYTES: usize = 2 << 10;
+/// How many large replies a [`FanOut`] usually gets.
+const REPLIES_PER_FAN_OUT: usize = 2;
 
 type Observer = Box<dyn Fn(usize, usize) + Send + Sync>;
 
@@ -31,7 +34,17 @@ struct Shared {
     windows: [Window; 3],
     /// The total size of the [`SmallWrite`]s.
     small_write_bytes: AtomicUsize,
+    /// Locked by the next [`FanOut`] to be admitted, so that the others use a later estimate.
+    fan_out_queue: Mutex<()>,
+    fan_outs: Window,
+    /// A decaying maximum of the sizes of the tracked values, or 0 before the first.
+    tracked_value_bytes: AtomicUsize,
 }
+
+/// A group of calls whose replies are all kept until the last has arrived. If they are large, the group waits for
+/// memory once, as a whole. Admitting the replies one by one would fill the memory with incomplete groups.
+#[derive(Default)]
+pub struct FanOut(OnceCell<Ticket>);
 
 /// A kind of frame with its own [`Window`]. A frame stays in its window while it waits for frames of the later kinds,
 /// so a shared window could deadlock.
@@ -65,6 +78,25 @@ impl FrameMemory {
         self.0.windows.iter().for_each(|window| window.resize(bytes / self.0.windows.len()));
     }
 
+    /// Like `set_limit`, for the replies that [`FanOut`]s hold.
+    pub fn set_fan_out_limit(&self, bytes: usize) {
+        self.0.fan_outs.resize(bytes);
+    }
+
+    /// Waits until `fan_out` may request large replies. Their size is estimated from [`FrameMemory::track`].
+    pub(super) async fn admit(&self, fan_out: &FanOut) {
+        let enter = async || {
+            let _first = self.0.fan_out_queue.lock().await;
+            let mut ticket = self.0.fan_outs.enter(match self.0.tracked_value_bytes.load(Relaxed) {
+                0 => usize::MAX,
+                bytes => bytes * REPLIES_PER_FAN_OUT,
+            });
+            ticket.admitted().await;
+            ticket
+        };
+        fan_out.0.get_or_init(enter).await;
+    }
+
     /// Calls `observer` with the old and the new size, in bytes, whenever the buffer of a frame changes. A buffer
     /// starts and ends at 0. Frames of up to [`BULK_BYTES`] and those of the control lane are not reported.
     ///
@@ -77,9 +109,14 @@ impl FrameMemory {
     /// Reports `value` until its last reference is dropped. Use this to keep part of a reply outside any budget.
     #[must_use]
     pub fn track(&self, value: Bytes) -> Bytes {
+        if value.len() <= BULK_BYTES {
+            return value;
+        }
+        let estimate = &self.0.tracked_value_bytes;
+        estimate.store(value.len().max(estimate.load(Relaxed) / 8 * 7), Relaxed);
         let mut reservation = Reservation::new(self.clone());
         reservation.resize(value.len());
-        if reservation.bytes == 0 { value } else { with_reservation(value, reservation) }
+        with_reservation(value, reservation)
     }
 
     /// Counts a write of `bytes` bytes that has arrived on the request lane, where it cannot wait. Returns `None` if

@@ -13,14 +13,14 @@ use shoal_telemetry::Metrics;
 use shoal_types::NodeId;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{Duration, Instant};
+use tokio::time::{Duration, Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::config::LinkConfig;
 use super::connection::Connection;
 use super::error::LinkError;
 use super::identity::Target;
-use super::memory::FrameMemory;
+use super::memory::{FanOut, FrameMemory};
 use super::message::{Lane, LinkReply, Message};
 use super::peer::Peer;
 use super::relay::Relays;
@@ -78,9 +78,23 @@ impl<M: Message> Pool<M> {
         request: &M,
         deadline: Instant,
     ) -> impl Future<Output = Result<M::Reply, LinkError>> + Send {
+        self.call_in(None, target, request, deadline)
+    }
+
+    /// Like [`Pool::call`], but a large reply first waits until `fan_out`, if any, is admitted.
+    ///
+    /// # Errors
+    /// See [`LinkError`].
+    pub fn call_in<'a>(
+        &self,
+        fan_out: Option<&FanOut>,
+        target: impl Into<Target<'a>>,
+        request: &M,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<M::Reply, LinkError>> + Send {
         let target = target.into();
         let relay = self.relays.load().get(&target.address).filter(|_| target.node_id.is_some()).cloned();
-        self.call_via(relay, target, request, deadline)
+        self.call_via(relay, fan_out, target, request, deadline)
     }
 
     /// Like [`Pool::call`], but never uses a relay.
@@ -93,12 +107,13 @@ impl<M: Message> Pool<M> {
         request: &M,
         deadline: Instant,
     ) -> impl Future<Output = Result<M::Reply, LinkError>> + Send {
-        self.call_via(None, target.into(), request, deadline)
+        self.call_via(None, None, target.into(), request, deadline)
     }
 
-    async fn call_via(
+    pub(super) async fn call_via(
         &self,
         relay: Option<(NodeId, SocketAddr)>,
+        fan_out: Option<&FanOut>,
         target: Target<'_>,
         request: &M,
         deadline: Instant,
@@ -106,7 +121,7 @@ impl<M: Message> Pool<M> {
         if let Some(relay) = relay {
             // Box the future, because `call_via_relay` calls this function recursively. Relaying is rare, so
             // the allocation does not matter.
-            return Box::pin(self.call_via_relay(&relay, target, request, deadline)).await;
+            return Box::pin(self.call_via_relay(&relay, fan_out, target, request, deadline)).await;
         }
         let peer = self.peer(target.address);
         if request.lane() == Lane::Requests {
@@ -115,6 +130,11 @@ impl<M: Message> Pool<M> {
                 Err(LinkError::TooLarge) => {}
                 result => return result,
             }
+        }
+        if let Some(fan_out) = fan_out {
+            // Boxed to keep the future of other calls small.
+            let admission = Box::pin(timeout_at(deadline, self.frame_memory().admit(fan_out)));
+            admission.await.map_err(|_| LinkError::DeadlineExceeded(target.address))?;
         }
         let lane = match request.lane() {
             Lane::Requests if request.is_idempotent() => Lane::Bulk,

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use super::error::LinkError;
 use super::frame;
 use super::identity::Target;
+use super::memory::FanOut;
 use super::message::{LinkReply, Message};
 use super::pool::Pool;
 
@@ -51,6 +52,7 @@ impl<M: Message> Pool<M> {
     pub(super) async fn call_via_relay(
         &self,
         (relay, relay_address): &(NodeId, SocketAddr),
+        fan_out: Option<&FanOut>,
         target: Target<'_>,
         request: &M,
         deadline: Instant,
@@ -61,7 +63,8 @@ impl<M: Message> Pool<M> {
         };
         let values = if let [value] = &values[..] { value.clone() } else { values.concat().into() };
         self.metrics.link_relayed.inc();
-        match self.call_directly((relay, *relay_address), &request.relay(to, head, values), deadline).await {
+        let request = request.relay(to, head, values);
+        match self.call_via(None, fan_out, (relay, *relay_address).into(), &request, deadline).await {
             Ok(reply) => match M::link_reply(&reply) {
                 Some(LinkReply::NotRelayed { is_ambiguous: true }) => Err(LinkError::Silent(target.address)),
                 Some(LinkReply::NotRelayed { is_ambiguous: false }) => Err(LinkError::unreachable(

@@ -184,6 +184,8 @@ impl Node {
     pub(crate) fn limit_buffers(&self, limits: BufferLimits) {
         self.local.store.set_buffer_limits(limits);
         self.links.frame_memory().set_limit(limits.allowance_bytes);
+        // During a failover, it is better to evict than to let reads time out.
+        self.links.frame_memory().set_fan_out_limit(limits.allowance_bytes + limits.evictable_bytes);
     }
 
     /// Reports the memory of large incoming frames to the store. Call this once.

@@ -260,3 +260,21 @@ async fn writes_beyond_the_memory_limit_wait_without_blocking_replication() {
     assert!(replies.into_iter().all(|reply| reply.unwrap().value().is_empty()));
     assert!(started.is_empty(), "each write should run once");
 }
+
+#[tokio::test]
+async fn large_replies_of_a_fan_out_wait_for_an_earlier_one() {
+    let ((peer, _), pool) = (echo_peer().await, Pool::new(config(), metrics()));
+    pool.frame_memory().set_fan_out_limit(BULK_BYTES);
+    let call = async |fan_out: &FanOut, text| {
+        pool.call_in(Some(fan_out), peer, &get(text), test_deadline()).await.unwrap()
+    };
+    let [first, second] = <[FanOut; 2]>::default();
+    call(&first, "long").await;
+    let mut waiting = std::pin::pin!(call(&second, "long"));
+    tokio::select! {
+        biased;
+        _ = &mut waiting => panic!("the second fan-out should wait"),
+        _ = async { [call(&second, "short").await, call(&first, "long").await] } => drop(first),
+    }
+    waiting.await;
+}

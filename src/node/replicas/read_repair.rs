@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 use super::message::{Item, Knowledge, Omit, Origin, PeekResponse, ReplicaState};
 use super::replicate::{Delivery, IN_FLIGHT_MS, ReplicateResult};
-use crate::link::LinkError;
+use crate::link::{FanOut, LinkError};
 use crate::node::error::unexpected;
 use crate::node::leases::placement::SILENT_AFTER;
 use crate::node::message::{Refusal, Reply, Request};
@@ -42,15 +42,17 @@ pub(crate) struct Query<'a> {
     is_use: bool,
     /// The read that the holder of a large collection runs, instead of sending all of it.
     read: Option<&'a Operation>,
+    /// Shared by the requests to all members.
+    fan_out: Option<&'a FanOut>,
 }
 
 impl Query<'_> {
     pub(crate) fn metadata(key: &Key) -> Query<'_> {
-        Query { key, is_use: false, read: None }
+        Query { key, is_use: false, read: None, fan_out: None }
     }
 
     pub(crate) fn record(key: &Key) -> Query<'_> {
-        Query { key, is_use: true, read: None }
+        Query { key, is_use: true, read: None, fan_out: None }
     }
 
     pub(crate) fn for_operation(operation: &Operation) -> Query<'_> {
@@ -62,7 +64,8 @@ impl Node {
     /// Queries all owners of a key. If a non-owner could have a newer record, queries the other members too,
     /// except those that are known to have handed off the key's slot.
     pub(crate) async fn query_owners(&self, query: Query<'_>, deadline: Instant) -> Replies {
-        let started = Instant::now();
+        let (started, fan_out) = (Instant::now(), FanOut::default());
+        let query = Query { fan_out: Some(&fan_out), ..query };
         self.collect_responses(query, deadline).await.judged(started.elapsed())
     }
 
@@ -109,7 +112,8 @@ impl Node {
         (known_owner, evicted): (&NodeId, Option<Version>),
         deadline: Instant,
     ) -> Replies {
-        let placement = self.ownership.placement_full();
+        let (placement, fan_out) = (self.ownership.placement_full(), FanOut::default());
+        let query = Query { fan_out: Some(&fan_out), ..query };
         let others = placement.owners(query.key.slot()).filter(|(owner, _)| owner != known_owner).collect();
         let (ring, started) = (placement.ring.fingerprint(), Instant::now());
         let mut responses = self.peek_all(ring, others, query, deadline).await;
@@ -227,7 +231,7 @@ impl Node {
         query: Query<'_>,
         deadline: Instant,
     ) -> Result<PeekResponse, LinkError> {
-        let Query { key, is_use, read } = query;
+        let Query { key, is_use, read, fan_out } = query;
         let is_comparing = read.is_none() && member != self.id();
         let mut own = is_comparing.then(|| self.local.store.peek(key, self.clock.uptime_ms())).flatten();
         let omit = match (read, large_collection(&mut own)) {
@@ -239,7 +243,7 @@ impl Node {
             return Ok(self.peek_locally(key, ring, is_use, &omit));
         }
         let request = Request::Peek { key: key.clone(), ring, is_use, omit };
-        let reply = self.links.call((member, address), &request, deadline).await;
+        let reply = self.links.call_in(fan_out, (member, address), &request, deadline).await;
         match reply.map_err(|error| self.refused_if_gone(member, error))? {
             Reply::Peeked(mut peeked) => {
                 // The value is held while the other owners respond and are repaired, before any client budget applies.
@@ -356,6 +360,20 @@ impl Replies {
             if let Ok(peeked @ PeekResponse { knowledge: Knowledge::Held { .. }, .. }) = response {
                 self.ignored.extend(peeked.record.take().map(|record| (holder.clone(), record.version())));
                 peeked.knowledge = Knowledge::Nothing;
+            }
+        }
+        self
+    }
+
+    /// Frees the values that neither `operation` nor a repair needs, because both can wait for other nodes.
+    pub(crate) fn trimmed_for(mut self, operation: &Operation) -> Replies {
+        let is_needed = !operation.is_write() || self.behind().next().is_some();
+        let holder = self.newest().filter(|_| is_needed).map(|(holder, _)| holder.clone());
+        for (member, response) in &mut self.responses {
+            if let Ok(PeekResponse { record: Some(Record::Entry(entry)), .. }) = response
+                && holder.as_ref() != Some(member)
+            {
+                entry.value = Value::default();
             }
         }
         self

@@ -304,7 +304,8 @@ impl Node {
         self.metrics.failovers.inc();
         let mut backoff = Backoff::until(deadline);
         loop {
-            let found = self.query_owners(Query::for_operation(operation), deadline).await;
+            let found =
+                self.query_owners(Query::for_operation(operation), deadline).await.trimmed_for(operation);
             let failure = match (operation.is_write(), found.first()) {
                 // Complete a read once the responses prove that no node has a newer record. A single response
                 // can be stale, for example if its sender was paused and missed some writes.
@@ -328,6 +329,7 @@ impl Node {
                 // No owner responded. Keep retrying: if the owners are down, they will soon be replaced.
                 (_, None) => found.failure(),
             };
+            drop(found);
             if !backoff.wait().await {
                 let is_ambiguous = operation.is_write() && context.retry_age_ms.is_some();
                 return Err(if is_ambiguous { ambiguous(&failure.to_string()) } else { failure });
