@@ -18,6 +18,9 @@ use super::frame::{self, Frame, FrameError, READ_BYTES_MIN, Tag};
 use super::memory::{Flow, FrameMemory, Reservation};
 use super::transit::Transit;
 
+/// The capacity that an empty [`Outbox`] may keep. A node has several for each peer.
+const KEPT_BYTES_MAX: usize = BULK_BYTES;
+
 /// A queue of frames waiting to be written. Large values are queued by reference instead of being copied.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
@@ -98,7 +101,7 @@ impl Outbox {
         self.large.clear();
         self.large_bytes = 0;
         self.rest.clear();
-        if self.rest.capacity() > 1 << 20 {
+        if self.rest.capacity() > KEPT_BYTES_MAX {
             self.rest = BytesMut::with_capacity(16 << 10);
         }
     }

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use shoal_runtime::with_reservation;
+use shoal_runtime::{SMALL_VALUE_BYTES, with_reservation};
 use shoal_types::is_injected;
 use tokio::sync::{Mutex, OnceCell};
 
@@ -37,7 +37,7 @@ struct Shared {
     /// Locked by the next [`FanOut`] to be admitted, so that the others use a later estimate.
     fan_out_queue: Mutex<()>,
     fan_outs: Window,
-    /// A decaying maximum of the sizes of the tracked values, or 0 before the first.
+    /// A decaying maximum of the sizes of the large tracked values, or 0 before the first.
     tracked_value_bytes: AtomicUsize,
 }
 
@@ -98,7 +98,7 @@ impl FrameMemory {
     }
 
     /// Calls `observer` with the old and the new size, in bytes, whenever the buffer of a frame changes. A buffer
-    /// starts and ends at 0. Frames of up to [`BULK_BYTES`] and those of the control lane are not reported.
+    /// starts and ends at 0. Frames of up to [`SMALL_VALUE_BYTES`] and those of the control lane are not reported.
     ///
     /// # Panics
     /// Panics if there is an observer already.
@@ -109,11 +109,13 @@ impl FrameMemory {
     /// Reports `value` until its last reference is dropped. Use this to keep part of a reply outside any budget.
     #[must_use]
     pub fn track(&self, value: Bytes) -> Bytes {
-        if value.len() <= BULK_BYTES {
+        if value.len() <= SMALL_VALUE_BYTES {
             return value;
         }
-        let estimate = &self.0.tracked_value_bytes;
-        estimate.store(value.len().max(estimate.load(Relaxed) / 8 * 7), Relaxed);
+        if value.len() > BULK_BYTES {
+            let estimate = &self.0.tracked_value_bytes;
+            estimate.store(value.len().max(estimate.load(Relaxed) / 8 * 7), Relaxed);
+        }
         let mut reservation = Reservation::new(self.clone());
         reservation.resize(value.len());
         with_reservation(value, reservation)
@@ -171,7 +173,7 @@ impl Reservation {
     }
 
     pub(super) fn resize(&mut self, bytes: usize) {
-        let bytes = if bytes > BULK_BYTES { bytes } else { 0 };
+        let bytes = if bytes > SMALL_VALUE_BYTES { bytes } else { 0 };
         if bytes != self.bytes
             && let Some(observer) = self.memory.0.observer.get()
         {

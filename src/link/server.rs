@@ -35,7 +35,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Once the buffered replies reach this many bytes, the server writes them to the connection before it serves
 /// more requests.
-const OUT_BYTES_MAX: usize = 1 << 20;
+const OUT_BYTES_MAX: usize = 256 << 10;
 
 /// Handles requests from peers.
 pub trait Service: Send + Sync + 'static {
