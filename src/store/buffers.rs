@@ -5,7 +5,8 @@
 //! therefore counts against the store's budget, as client buffers count against Redis' `maxmemory`.
 //!
 //! Some memory has no counter, such as a command's intermediate results, or an overwritten value that is still being
-//! sent. In a container, the store therefore also checks the resident memory before a large value is processed.
+//! sent. In a container, the store therefore also checks the resident memory, at each tick and before a large value
+//! is processed.
 //!
 //! Invariant: buffers evict nothing while they fit in the allowance and the container. All shards bear equal parts of
 //! the excess.
@@ -26,6 +27,9 @@ const KEPT_SHARE: usize = 4;
 const MEASURED_BYTES_MIN: usize = 1 << 20;
 /// How many copies of a value may appear before the next check: two for a command, and one for a concurrent request.
 const COPIES_MAX: usize = 3;
+/// `1 / MARGIN_SHARE` of a container, up to a maximum, stays free for what is allocated between two checks.
+const MARGIN_SHARE: usize = 10;
+const MARGIN_BYTES_MAX: usize = 32 << 20;
 /// An allowance for the page tables and other kernel memory that count against a container's limit.
 const KERNEL_BYTES: usize = 4 << 20;
 
@@ -81,11 +85,6 @@ impl Buffers {
         let counted = self.bytes.load(Relaxed).saturating_sub(self.allowance_bytes.load(Relaxed));
         counted.max(self.shortage_bytes.load(Relaxed))
     }
-
-    /// Lets the store grow again, until the next large value finds the container full.
-    pub(super) fn clear_shortage(&self) {
-        self.shortage_bytes.store(0, Relaxed);
-    }
 }
 
 impl Store {
@@ -94,6 +93,7 @@ impl Store {
         self.buffers.allowance_bytes.store(limits.allowance_bytes, Relaxed);
         self.buffers.evictable_bytes.store(limits.evictable_bytes, Relaxed);
         self.buffers.container_bytes.store(limits.container_bytes.unwrap_or(0), Relaxed);
+        self.buffers.shortage_bytes.store(0, Relaxed);
     }
 
     /// Records that a buffer changes its size from `old_bytes` to `new_bytes`, and evicts the entries that no
@@ -110,15 +110,27 @@ impl Store {
 
     /// Evicts entries until the container has room to process a value of `value_bytes` bytes.
     pub fn make_room(&self, value_bytes: usize, now: UptimeMs) {
+        if value_bytes >= MEASURED_BYTES_MIN {
+            self.free_container(COPIES_MAX * value_bytes, now);
+        }
+    }
+
+    /// Evicts entries while the container is nearly full, and lets the store grow again afterwards.
+    pub(super) fn keep_margin(&self, now: UptimeMs) {
+        self.free_container(0, now);
+    }
+
+    /// Shrinks the budget so that `bytes` bytes of the container are free, or its margin if that is more.
+    fn free_container(&self, bytes: usize, now: UptimeMs) {
         let container_bytes = self.buffers.container_bytes.load(Relaxed);
-        if value_bytes >= MEASURED_BYTES_MIN
-            && container_bytes > 0
+        if container_bytes > 0
             && let Some(heap) = self.heap.get()
             && let Some(resident) = heap.resident_bytes()
         {
             let recoverable = heap.fragmented_bytes().saturating_sub(self.tolerated_fragmentation());
             let others = resident.saturating_sub(self.bytes() + recoverable) + KERNEL_BYTES;
-            let needed = self.bytes_max() + others + COPIES_MAX * value_bytes;
+            let needed =
+                self.bytes_max() + others + bytes.max((container_bytes / MARGIN_SHARE).min(MARGIN_BYTES_MAX));
             let shortage = needed.saturating_sub(container_bytes);
             let before = self.buffers.shortage_bytes.swap(shortage, Relaxed);
             self.displace_entries(shortage.saturating_sub(before), now);

@@ -416,7 +416,7 @@ impl Store {
     /// entries freed since the last call, excluding those freed by `get`.
     pub fn tick(&self, now: UptimeMs) -> usize {
         self.flush(&[], now);
-        self.buffers.clear_shortage();
+        self.keep_margin(now);
         self.shards.iter().map(|shard| shard.lock().tick(now)).sum()
     }
 

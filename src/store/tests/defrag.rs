@@ -74,7 +74,7 @@ fn large_value_evicts_only_if_the_container_is_short_of_memory() {
         store.make_room(value_mib * MIB, NOW);
         assert_eq!(store.bytes() / MIB, store_mib);
     }
-    store.tick(NOW);
+    store.set_buffer_limits(BufferLimits { container_bytes: Some(200 * MIB), ..BufferLimits::default() });
     fill(2000);
     assert_eq!(store.bytes() / MIB, 30);
 }
