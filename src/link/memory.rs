@@ -78,6 +78,10 @@ impl FrameMemory {
         self.0.windows.iter().for_each(|window| window.resize(bytes / self.0.windows.len()));
     }
 
+    pub(super) fn window_bytes(&self, flow: Flow) -> usize {
+        self.0.windows[flow as usize].bytes()
+    }
+
     /// Like `set_limit`, for the replies that [`FanOut`]s hold.
     pub fn set_fan_out_limit(&self, bytes: usize) {
         self.0.fan_outs.resize(bytes);
@@ -126,8 +130,7 @@ impl FrameMemory {
     pub(super) fn admit_small_write(&self, bytes: usize) -> Option<SmallWrite> {
         let write = SmallWrite { memory: self.clone(), bytes: bytes + WRITE_OVERHEAD_BYTES };
         let others = self.0.small_write_bytes.fetch_add(write.bytes, Relaxed);
-        (others < self.0.windows[Flow::Writes as usize].bytes() && !is_injected("full-request-lane"))
-            .then_some(write)
+        (others < self.window_bytes(Flow::Writes) && !is_injected("full-request-lane")).then_some(write)
     }
 }
 

@@ -90,7 +90,7 @@ async fn connect(
         _ => io_error(error),
     })?;
     stream.set_nodelay(true).map_err(io_error)?;
-    configure_socket(&stream, lane).map_err(io_error)?;
+    configure_socket(&stream, lane, config).map_err(io_error)?;
     let Some(tls) = &config.tls else { return Ok((Stream::Plain(stream), None)) };
     let (stream, session) = tls
         .connect(stream, address)

@@ -121,7 +121,7 @@ async fn run_link(
     };
     let Some(mut stream) = parts.io.into_inner().into_inner() else { return };
     // Ignore the error: it means that the connection is already closed, so the first read will fail too.
-    let _ = link::configure_socket(stream.tcp(), line.lane);
+    let _ = link::configure_socket(stream.tcp(), line.lane, &edge.link);
     let mut buffered = BytesMut::from(&parts.read_buf[..]);
     let accepted = match handshake.authenticate(&mut stream, &mut buffered).await {
         Ok(accepted) => accepted,
