@@ -166,8 +166,8 @@ impl Reservation {
         }
     }
 
-    pub(super) fn ticket(&self) -> Option<&Ticket> {
-        self.ticket.as_ref()
+    pub(super) fn ticket(&mut self) -> Option<&mut Ticket> {
+        self.ticket.as_mut()
     }
 
     /// Returns the frame's ticket if it has not been admitted yet.

@@ -193,7 +193,7 @@ impl<S: Service> ServerConnection<S> {
     fn serve_one(
         &mut self,
         Frame { tag, message, delay_ms, bytes }: Frame<S::Request>,
-        memory: Option<Reservation>,
+        mut memory: Option<Reservation>,
     ) {
         // Drop the request if its deadline passed in transit, because the peer has stopped waiting for the
         // reply.
@@ -209,7 +209,7 @@ impl<S: Service> ServerConnection<S> {
             return self.send_reply(info, &LinkReply::RetryOnBulk.into());
         }
         // The ticket of a request to relay must time out, because two relays can wait for each other's windows.
-        if let Some(ticket) = memory.as_ref().and_then(Reservation::ticket).filter(|_| message.is_relayable())
+        if let Some(ticket) = memory.as_mut().and_then(Reservation::ticket).filter(|_| message.is_relayable())
         {
             ticket.keep();
         }
