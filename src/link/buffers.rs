@@ -18,8 +18,10 @@ use super::frame::{self, Frame, FrameError, READ_BYTES_MIN, Tag};
 use super::memory::{Flow, FrameMemory, Reservation};
 use super::transit::Transit;
 
-/// The capacity that an empty [`Outbox`] may keep. A node has several for each peer.
-const KEPT_BYTES_MAX: usize = BULK_BYTES;
+/// The size of a full batch of frames. An empty [`Outbox`] may keep this capacity.
+const BATCH_BYTES: usize = 1 << 20;
+/// The size of a full batch if memory is scarce. A node has several outboxes for each peer.
+const SMALL_BATCH_BYTES: usize = 256 << 10;
 
 /// A queue of frames waiting to be written. Large values are queued by reference instead of being copied.
 #[derive(Debug, Default)]
@@ -45,6 +47,11 @@ impl Outbox {
 
     pub(super) fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+
+    /// Returns whether the frames should be written before more are queued.
+    pub(super) fn is_full(&self, memory: &FrameMemory) -> bool {
+        self.len() >= if memory.is_scarce() { SMALL_BATCH_BYTES } else { BATCH_BYTES }
     }
 
     /// Encodes `message` as a frame and queues it, with `now` as its send time. Returns `false` and queues
@@ -97,11 +104,12 @@ impl Outbox {
     }
 
     /// Drops all frames, and shrinks the buffer if it has grown unusually large.
-    pub(super) fn clear(&mut self) {
+    pub(super) fn clear(&mut self, memory: &FrameMemory) {
         self.large.clear();
         self.large_bytes = 0;
         self.rest.clear();
-        if self.rest.capacity() > KEPT_BYTES_MAX {
+        let kept_bytes_max = if memory.is_scarce() { BULK_BYTES } else { BATCH_BYTES };
+        if self.rest.capacity() > kept_bytes_max {
             self.rest = BytesMut::with_capacity(16 << 10);
         }
     }

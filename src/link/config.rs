@@ -62,8 +62,6 @@ const LOSS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The receive buffer of the lanes whose frames can wait. They would otherwise pile up in the kernel, where they count
 /// against the limit of a container too.
 const RECEIVE_BUFFER_BYTES: usize = 512 << 10;
-/// A fixed receive buffer costs CPU time and throughput, so only a node with smaller windows than this sets one.
-const SMALL_WINDOW_BYTES: usize = 4 << 20;
 /// If a timer fires at least this late, this process is assumed to have been paused. The peer may have
 /// responded during the pause, so the `SILENCE_TIMEOUT` countdown restarts.
 pub(super) const STALL_THRESHOLD: Duration = Duration::from_millis(30);
@@ -148,8 +146,7 @@ impl LinkConfig {
 /// # Errors
 /// Fails if the connection is already closed.
 pub fn configure_socket(stream: &TcpStream, lane: Lane, config: &LinkConfig) -> io::Result<()> {
-    if Flow::of_requests(lane).is_some_and(|flow| config.frame_memory.window_bytes(flow) < SMALL_WINDOW_BYTES)
-    {
+    if Flow::of_requests(lane).is_some() && config.frame_memory.is_scarce() {
         set_receive_buffer(stream, RECEIVE_BUFFER_BYTES)?;
     }
     set_dead_peer_timeout(stream, LOSS_TIMEOUT)

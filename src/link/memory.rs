@@ -20,6 +20,8 @@ use super::window::{Ticket, Window};
 const WRITE_OVERHEAD_BYTES: usize = 2 << 10;
 /// How many large replies a [`FanOut`] usually gets.
 const REPLIES_PER_FAN_OUT: usize = 2;
+/// A node with smaller windows than this is short of memory.
+const SMALL_WINDOW_BYTES: usize = 4 << 20;
 
 type Observer = Box<dyn Fn(usize, usize) + Send + Sync>;
 
@@ -78,8 +80,13 @@ impl FrameMemory {
         self.0.windows.iter().for_each(|window| window.resize(bytes / self.0.windows.len()));
     }
 
-    pub(super) fn window_bytes(&self, flow: Flow) -> usize {
-        self.0.windows[flow as usize].bytes()
+    fn window_bytes(&self) -> usize {
+        self.0.windows[Flow::Writes as usize].bytes()
+    }
+
+    /// Returns whether connections should use small buffers, at a cost in CPU time and throughput.
+    pub(super) fn is_scarce(&self) -> bool {
+        self.window_bytes() < SMALL_WINDOW_BYTES
     }
 
     /// Like `set_limit`, for the replies that [`FanOut`]s hold.
@@ -130,7 +137,7 @@ impl FrameMemory {
     pub(super) fn admit_small_write(&self, bytes: usize) -> Option<SmallWrite> {
         let write = SmallWrite { memory: self.clone(), bytes: bytes + WRITE_OVERHEAD_BYTES };
         let others = self.0.small_write_bytes.fetch_add(write.bytes, Relaxed);
-        (others < self.window_bytes(Flow::Writes) && !is_injected("full-request-lane")).then_some(write)
+        (others < self.window_bytes() && !is_injected("full-request-lane")).then_some(write)
     }
 }
 

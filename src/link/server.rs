@@ -33,10 +33,6 @@ const DEFERRED_MAX: usize = OUTSTANDING_MAX;
 /// The connection is closed if writing replies blocks for this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Once the buffered replies reach this many bytes, the server writes them to the connection before it serves
-/// more requests.
-const OUT_BYTES_MAX: usize = 256 << 10;
-
 /// Handles requests from peers.
 pub trait Service: Send + Sync + 'static {
     /// The request type.
@@ -134,7 +130,7 @@ pub async fn serve<S: Service>(
         }
         while let Ok(completed) = finished.try_recv() {
             connection.finish(completed);
-            if connection.out.len() >= OUT_BYTES_MAX {
+            if connection.out.is_full(&connection.memory) {
                 connection.flush(&mut stream, metrics).await?;
             }
         }
@@ -183,7 +179,7 @@ impl<S: Service> ServerConnection<S> {
     fn serve_some(&mut self, buffer: &mut BytesMut, inbox: &mut Inbox) -> Result<bool, FrameError> {
         while let Some(request) = inbox.next::<S::Request>(buffer, self.now)? {
             self.serve_one(request, inbox.take_reservation());
-            if self.out.len() >= OUT_BYTES_MAX {
+            if self.out.is_full(&self.memory) {
                 return Ok(true);
             }
         }
@@ -287,7 +283,7 @@ impl<S: Service> ServerConnection<S> {
             Ok(Err(error)) => return Err(error.into()),
             Err(_) => return Err(ServeError::WriteTimeout),
         }
-        self.out.clear();
+        self.out.clear(&self.memory);
         Ok(())
     }
 }

@@ -35,7 +35,7 @@ impl<M: Message> Connection<M> {
             self.writer_wakeup.notified().await;
             self.coalesce().await;
             while !self.closed.is_cancelled() {
-                batch.clear();
+                batch.clear(&self.memory);
                 std::mem::swap(&mut batch, &mut self.queue.lock().out);
                 if batch.is_empty() {
                     break;
