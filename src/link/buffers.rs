@@ -174,8 +174,7 @@ impl Inbox {
         self.decoded = None;
         loop {
             let received = if self.decryptor.is_some() { &mut self.plaintext } else { &mut *buffer };
-            if let Some(sent_ms) = frame::sent_ms(received) {
-                let bytes = frame::declared_bytes(received);
+            if let Some((bytes, sent_ms)) = frame::peek(received) {
                 if let Some(flow) = self.flow {
                     self.arriving.enter(flow, bytes);
                 }

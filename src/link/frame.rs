@@ -184,14 +184,11 @@ pub(super) fn decode<T: DeserializeOwned>(
     Ok(Some(Frame { tag: Tag { id, deadline_ms, trace }, message, delay_ms, bytes: frame_bytes }))
 }
 
-/// Returns the declared size of the first frame in `buffer`, or 0 if its length has not arrived.
-pub(super) fn declared_bytes(buffer: &[u8]) -> usize {
-    buffer.first_chunk().map_or(0, |length| HEADER_BYTES + u32::from_le_bytes(*length) as usize)
-}
-
-/// Returns the send time of the first frame in `buffer`, or `None` if its header is incomplete.
-pub(super) fn sent_ms(buffer: &[u8]) -> Option<u32> {
-    buffer.get(2 * size_of::<u32>()..HEADER_BYTES).map(|mut fields| fields.get_u32_le())
+/// Returns the declared size and the send time of the first frame in `buffer`, or `None` if its header is incomplete.
+pub(super) fn peek(buffer: &[u8]) -> Option<(usize, u32)> {
+    let mut header = buffer.get(..HEADER_BYTES)?;
+    let [bytes, _id, sent_ms] = std::array::from_fn(|_| header.get_u32_le());
+    Some((HEADER_BYTES + bytes as usize, sent_ms))
 }
 
 /// Grows `buffer` to hold a frame of `bytes` bytes. A peer could forge the frame length to trigger a large
