@@ -115,13 +115,8 @@ impl Store {
         }
     }
 
-    /// Evicts entries while the container is nearly full, and lets the store grow again afterwards.
-    pub(super) fn keep_margin(&self, now: UptimeMs) {
-        self.free_container(0, now);
-    }
-
-    /// Shrinks the budget so that `bytes` bytes of the container are free, or its margin if that is more.
-    fn free_container(&self, bytes: usize, now: UptimeMs) {
+    /// Adjusts the budget so that `bytes` bytes of the container are free, or its margin if that is more.
+    pub(super) fn free_container(&self, bytes: usize, now: UptimeMs) {
         let container_bytes = self.buffers.container_bytes.load(Relaxed);
         if container_bytes > 0
             && let Some(heap) = self.heap.get()

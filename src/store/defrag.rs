@@ -14,8 +14,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use parking_lot::Mutex;
 use shoal_types::Position;
 
-use super::Store;
 use super::shard::TOMBSTONES;
+use super::{Heap, Store};
 
 /// Fragmentation may take the unused part of the budget, and another `1 / TOLERATED_SHARE` of the budget.
 const TOLERATED_SHARE: usize = 32;
@@ -28,19 +28,6 @@ const MOVES_PER_BYTE: usize = 16;
 const CHECK_BYTES: usize = 64 << 10;
 /// How much is moved while a shard is locked once, unless a single item is larger.
 const STEP_BYTES: usize = 1 << 20;
-
-/// What the store needs from the global allocator.
-pub trait Heap: Sync {
-    /// Returns the memory of the process that the kernel cannot reclaim, or `None` if it is unknown.
-    fn resident_bytes(&self) -> Option<usize>;
-
-    /// Returns the unused bytes in the process's slabs that moving allocations could recover.
-    fn fragmented_bytes(&self) -> usize;
-
-    /// Calls `work`. Meanwhile, each allocation of this thread takes a free place in the oldest slab that has one,
-    /// instead of the place that was freed last. `work` moves up to `bytes` bytes.
-    fn pack(&self, bytes: usize, work: &mut dyn FnMut());
-}
 
 /// The state of defragmentation, shared by all shards.
 #[derive(Default)]

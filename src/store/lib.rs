@@ -34,6 +34,7 @@ mod cost;
 mod defrag;
 mod flush;
 mod hasher;
+mod heap;
 mod item;
 mod lock;
 mod peek;
@@ -57,8 +58,8 @@ pub use self::buffers::BufferLimits;
 use self::buffers::Buffers;
 pub use self::commit::Change;
 use self::defrag::Defrag;
-pub use self::defrag::Heap;
 use self::flush::Flushing;
+pub use self::heap::Heap;
 use self::item::Item;
 use self::lock::ShardLock;
 use self::reads::Reads;
@@ -416,7 +417,7 @@ impl Store {
     /// entries freed since the last call, excluding those freed by `get`.
     pub fn tick(&self, now: UptimeMs) -> usize {
         self.flush(&[], now);
-        self.keep_margin(now);
+        self.free_container(0, now);
         self.shards.iter().map(|shard| shard.lock().tick(now)).sum()
     }
 
