@@ -85,7 +85,8 @@ impl Store {
         let mut shard = self.shard(key).lock();
         match item {
             Some(Ok(item)) if shard.remove_version(key, version) => {
-                shard.put(key, item, Source::Replica, None, now);
+                shard.reads.record_shared(&item);
+                shard.restore(key, item, now);
             }
             Some(Ok(_)) => {}
             Some(Err(_)) => _ = shard.discard(key, version),

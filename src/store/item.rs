@@ -176,6 +176,19 @@ impl Item {
         }
     }
 
+    /// Returns whether this entry may replace `older` even in a full shard, as a counter update does.
+    ///
+    /// Removing a TTL adds to the memory that eviction cannot free. Adding one takes a few bytes, but makes the
+    /// entry evictable.
+    pub(super) fn fits_in_place_of(&self, older: &Item) -> bool {
+        match (older.has_ttl(), self.has_ttl()) {
+            _ if older.stored_cause().is_some() => false,
+            (true, false) => false,
+            (false, true) if self.value_bytes() <= older.value_bytes() => true,
+            _ => self.cost() <= older.cost(),
+        }
+    }
+
     pub(super) fn key(&self) -> &[u8] {
         match &self.data {
             Data::Small(packed) => Packed(packed).key(),

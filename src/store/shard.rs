@@ -222,9 +222,6 @@ impl Shard {
 
     /// Returns whether the shard has room for a client's write of `item`.
     ///
-    /// Writes that need no extra memory, such as deletes and counter updates, are allowed even in a full
-    /// shard. Removing a TTL is not such a write, because it adds to the memory that eviction cannot free.
-    ///
     /// `reserved` is the memory that earlier writes of the same commit will take.
     pub(super) fn has_space_for(
         &self,
@@ -236,17 +233,11 @@ impl Shard {
         if self.policy == EvictionPolicy::AllKeysLru && !is_replica_full || item.stored_cause().is_some() {
             return true;
         }
-        let [evictable, protected] =
-            [EVICTABLE, PROTECTED].map(|table| self.tables[table].peek(key, Item::cost));
-        let kept = self.tables[PROTECTED].bytes() - protected.unwrap_or_default();
-        let grows_protected = evictable.is_some() && !item.has_ttl();
-        let needs_no_more = Some(item.cost()) <= evictable.or(protected) && !grows_protected;
-        // Allow a client to add a TTL even if the shard is full. The TTL takes a few extra bytes, but it lets
-        // the shard evict the entry to free memory.
-        let had_bytes = || self.tables[PROTECTED].peek(key, Item::value_bytes);
-        let gains_ttl = item.has_ttl() && Some(item.value_bytes()) <= had_bytes();
-        needs_no_more
-            || gains_ttl
+        let kept =
+            self.tables[PROTECTED].bytes() - self.tables[PROTECTED].peek(key, Item::cost).unwrap_or_default();
+        self.tables[ENTRIES]
+            .iter()
+            .any(|table| table.peek(key, |older| item.fits_in_place_of(older)) == Some(true))
             || !is_replica_full && kept + reserved + item.cost() <= self.protected_bytes_max()
     }
 
@@ -266,9 +257,15 @@ impl Shard {
             && let Some(item) = self.take(key)
         {
             item.set_used_at(used_at);
-            if !matches!(self.insert(key, item, now), Put::Stored { .. }) {
-                self.record_lost_entry(key, used_at);
-            }
+            self.restore(key, item, now);
+        }
+    }
+
+    /// Puts back an item that the shard has held before. The key must have no record.
+    pub(super) fn restore(&mut self, key: &Key, item: Item, now: UptimeMs) {
+        let used_at = item.used_at();
+        if !matches!(self.insert(key, item, true, now), Put::Stored { .. }) {
+            self.record_lost_entry(key, used_at);
         }
     }
 
@@ -350,11 +347,12 @@ impl Shard {
             self.newest = self.newest.max(Some(item.version()));
             let older = self.take(key);
             self.defrag.record_growth(item.allocated_beside(older.as_ref()));
+            let is_in_place = older.as_ref().is_some_and(|older| item.fits_in_place_of(older));
             if let Some(older) = older {
                 item.set_used_at(used_at.max(older.used_at()));
                 is_lost = true;
             }
-            self.insert(key, item, now)
+            self.insert(key, item, is_in_place, now)
         };
         if let Put::Stored { evicted, .. } = put {
             return Put::Stored { evicted, replaced: current };
@@ -369,7 +367,10 @@ impl Shard {
     }
 
     /// Inserts the item for a key that has no record, and evicts other entries if necessary.
-    fn insert(&mut self, key: &Key, item: Item, now: UptimeMs) -> Put {
+    ///
+    /// An item that `is_in_place` of the key's previous entry is stored even if the non-evictable entries exceed
+    /// a reduced budget. If it has a TTL, it may be evicted at once.
+    fn insert(&mut self, key: &Key, item: Item, is_in_place: bool, now: UptimeMs) -> Put {
         let mut evicted = Evicted::default();
         if item.cause(now).is_some() {
             if item.stored_cause() == Some(Cause::Evicted) {
@@ -389,7 +390,7 @@ impl Shard {
         let capacity = total.saturating_sub(self.tables[PROTECTED].bytes());
         // Drop the entry if it would not fit even after evicting everything. Count hash table growth only for
         // a non-evictable entry: the evictable table would be empty by then, so it would not need to grow.
-        if capacity < if is_protected { needed(self) } else { cost } {
+        if !is_in_place && capacity < if is_protected { needed(self) } else { cost } {
             return Put::Dropped;
         }
         let budget = self.buffers.remainder_of(self.entries_budget);

@@ -221,3 +221,20 @@ fn protected_entries_leave_room_for_buffers() {
     let stored = (0..).take_while(|number| write(*number).is_ok()).count();
     assert!((40..50).contains(&(store.bytes() * 100 / store.bytes_max())), "{stored} entries");
 }
+
+#[test]
+fn protected_entries_over_a_reduced_budget_survive_overwrites() {
+    let store = volatile();
+    let write = |number, entry, source| store.put_if_newer(&key(number), &Record::Entry(entry), source, NOW);
+    let stored = (0..).take_while(|number| write(*number, entry(1, 100), CLIENT).is_ok()).count();
+    store.set_buffer_limits(BufferLimits {
+        evictable_bytes: store.bytes_max() / 2,
+        ..BufferLimits::default()
+    });
+    for (number, source) in [(0, CLIENT), (1, Source::Replica)] {
+        assert!(matches!(write(number, entry(2, 10), source), Ok(Put::Stored { .. })));
+    }
+    store.revert(&key(1), entry(2, 10).version, Some(&Record::Entry(entry(1, 100))), NOW);
+    assert_eq!(write(2, entry(2, 5000), CLIENT), Err(StoreError::OutOfMemory));
+    assert!(holds(&store, 0..stored));
+}
