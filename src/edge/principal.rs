@@ -8,13 +8,14 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
-use crate::security::{ApiKeys, Grant, Hash, OpenTo, Right, Security};
+use crate::security::{ApiKeys, Grant, Hash, OpenTo, Right, Security, TokenIssuer};
 use crate::types::{Database, Key};
 
 /// Authenticates clients by their API keys.
 pub(crate) struct Authorizer {
     api_keys: Option<Arc<ArcSwap<ApiKeys>>>,
     open_to: OpenTo,
+    tokens: TokenIssuer,
 }
 
 /// The authenticated identity of the sender of a request.
@@ -53,7 +54,11 @@ pub(crate) enum Denial {
 
 impl Authorizer {
     pub(super) fn new(security: &Security) -> Authorizer {
-        Authorizer { api_keys: security.api_keys(), open_to: security.open_to() }
+        Authorizer {
+            api_keys: security.api_keys(),
+            open_to: security.open_to(),
+            tokens: TokenIssuer::default(),
+        }
     }
 
     /// Authenticates a client by its API key. `is_local` returns whether the client is on the node's machine.
@@ -95,13 +100,21 @@ impl Authorizer {
     ) -> Result<Principal, Denial> {
         match (&self.api_keys, api_key) {
             (Some(keys), Some(api_key)) => {
-                keys.load().grant(api_key).map(Principal::Client).ok_or(Denial::UnknownKey)
+                let keys = keys.load();
+                let grant = keys.grant(api_key).or_else(|| self.tokens.verify(api_key, &keys));
+                grant.map(Principal::Client).ok_or(Denial::UnknownKey)
             }
             _ if self.open_to >= required => Ok(Principal::Anonymous),
             (Some(_), None) => Err(Denial::NoKey),
             (None, _) if is_local() => Ok(Principal::Anonymous),
             (None, _) => Err(Denial::NoKeys),
         }
+    }
+
+    /// Returns a token that this process accepts in place of the principal's API key, if it has one.
+    pub(crate) fn token_for(&self, principal: &Principal) -> Option<String> {
+        let Principal::Client(grant) = principal else { return None };
+        Some(self.tokens.issue(grant, &mut rand::rng()))
     }
 
     /// Returns whether API keys are configured.
@@ -218,7 +231,7 @@ mod tests {
     /// results. `"."` means that the request was accepted.
     fn without_key(api_keys: bool, open_to: OpenTo, is_local: bool) -> [&'static str; 2] {
         let api_keys = api_keys.then(Arc::<ArcSwap<ApiKeys>>::default);
-        let authorizer = Authorizer { api_keys, open_to };
+        let authorizer = Authorizer { api_keys, open_to, tokens: TokenIssuer::default() };
         let operator = authorizer.operator(None, || is_local, Right::Operate);
         [authorizer.client(None, || is_local), operator].map(|result| match result {
             Ok(Principal::Anonymous) => ".",
@@ -248,7 +261,11 @@ mod tests {
         let (admin, operator) = issue("admin", &[Right::Operate], 2);
         let keys = |text: &str| ApiKeys::parse(text).unwrap();
         let file = Arc::new(ArcSwap::from_pointee(keys(&format!("{metrics_grant}\n{operator}"))));
-        let authorizer = Authorizer { api_keys: Some(file.clone()), open_to: OpenTo::OwnMachine };
+        let authorizer = Authorizer {
+            api_keys: Some(file.clone()),
+            open_to: OpenTo::OwnMachine,
+            tokens: TokenIssuer::default(),
+        };
         let call = |key: &str, right| authorizer.operator(Some(key), || true, right);
         assert!(call(&metrics, Right::Metrics).is_ok() && call(&admin, Right::Metrics).is_ok());
         assert!(matches!(call(&metrics, Right::Operate), Err(Denial::Right { .. })));

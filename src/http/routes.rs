@@ -10,7 +10,7 @@ use hyper::header::CONTENT_TYPE;
 
 use super::shared::error::{ApiError, excerpt};
 use super::shared::paths::{
-    ADMIN_METRICS, BATCH, EVENTS, LEAVE, METRICS, OPENAPI, PREFIX, REBALANCE, RELOAD, RING,
+    ADMIN_METRICS, BATCH, EVENTS, LEAVE, METRICS, OPENAPI, PREFIX, REBALANCE, RELOAD, RING, TOKEN,
 };
 use super::shared::response;
 use super::shared::state::HttpEdge;
@@ -75,6 +75,7 @@ fn admin_api() -> Router<HttpEdge> {
         .route(REBALANCE, post(admin::cluster::rebalance))
         .route("/admin/diagnosis", get(admin::diagnosis::serve))
         .route(RELOAD, post(admin::cluster::reload))
+        .route(TOKEN, post(admin::token::issue))
         .route("/admin/nodes", get(admin::cluster::nodes).layer(Extension(profiles)))
         .route(ADMIN_METRICS, get(admin::cluster::metrics))
         .route("/admin/locate/{*key}", get(admin::cluster::locate))

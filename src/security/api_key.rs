@@ -104,7 +104,7 @@ pub struct Grant {
     /// means no restriction.
     prefixes: Vec<String>,
     /// The hash of the API key.
-    hash: Hash,
+    pub(super) hash: Hash,
 }
 
 impl Grant {
@@ -235,7 +235,11 @@ impl ApiKeys {
     /// Returns the client name and permissions for an API key, or `None` if the key is unknown.
     #[must_use]
     pub fn grant(&self, key: &str) -> Option<Arc<Grant>> {
-        self.0.get(&hash(key.as_bytes())).cloned()
+        self.grant_by_hash(&hash(key.as_bytes()))
+    }
+
+    pub(super) fn grant_by_hash(&self, hash: &Hash) -> Option<Arc<Grant>> {
+        self.0.get(hash).cloned()
     }
 
     /// Returns the first key hash that starts with `prefix`, if any.

@@ -16,6 +16,7 @@ mod session;
 mod signature;
 mod stream;
 mod tls;
+mod token;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -37,6 +38,7 @@ pub use self::signature::{
 };
 pub use self::stream::Stream;
 pub use self::tls::{FIRST_BYTE, RENEWAL_DAYS, Tls, TlsConfig, TlsFailure};
+pub use self::token::TokenIssuer;
 
 /// A watch channel with the current cluster secrets. `None` if the node was started without a secret; such a
 /// node must be restarted to use one.

@@ -39,7 +39,7 @@ pub(crate) fn target_member<B>(edge: &HttpEdge, request: &Request<B>) -> Result<
         return Ok(None);
     }
     let Some(node_id) = node_param(uri)?.filter(|node_id| node_id != edge.node.id()) else { return Ok(None) };
-    if [paths::EVENTS, paths::REBALANCE, paths::RELOAD].contains(&uri.path()) {
+    if [paths::EVENTS, paths::REBALANCE, paths::RELOAD, paths::TOKEN].contains(&uri.path()) {
         return Err(ApiError::invalid(format!(
             "{} does not support the node= parameter; send the request directly to the target node",
             uri.path()

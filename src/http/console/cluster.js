@@ -4,11 +4,14 @@
 const TIMEOUT_MS = 900;
 /** A node writes to the event stream at least every 5 s. */
 const IDLE_TIMEOUT_MS = 12_000;
+const LOGIN_TIMEOUT_MS = 10_000;
+/** Over HTTPS, the certificate proves that the process is a member, so every request can carry the API key. */
+const NEEDS_TOKEN = location.protocol !== 'https:';
 
 export class HttpError extends Error {
   constructor(status, body) {
     super(body?.message ?? `HTTP ${status}`);
-    this.status = status;
+    Object.assign(this, { status, body });
   }
 }
 
@@ -17,8 +20,8 @@ export class Cluster extends EventTarget {
   base = location.origin;
   /** The API key. Kept only in memory, so that it is discarded when the page closes. */
   key = '';
-  /** The origin that may receive the key. It is cleared when that node is lost, because any process can take its port. */
-  trusted = location.origin;
+  /** The origin that has received the key, and a promise of its token. Null once that node is lost, because any process can take its port. */
+  login = null;
   /** Asks the operator whether an origin may receive the key. */
   confirm = async () => false;
   addresses = [];
@@ -74,41 +77,54 @@ export class Cluster extends EventTarget {
     }
   }
 
-  async #fetch(base, path, { headers = {}, ...options }) {
-    const { key } = this;
-    // Over HTTPS, the certificate proves that the process is a member.
-    if (key && base !== this.trusted && location.protocol !== 'https:') {
+  async #fetch(base, path, options) {
+    const { key, login } = this;
+    if (key && NEEDS_TOKEN && login?.base !== base) {
       this.#askToTrust();
       throw new HttpError(401, null);
     }
-    if (key) headers = { ...headers, authorization: `Bearer ${key}` };
-    const response = await fetch(base + path, { headers, cache: 'no-store', credentials: 'omit', ...options });
-    if (response.ok || response.status === 404 && path.startsWith('/api/v1/cache/')) return response;
-    const body = await response.json().catch(() => null);
-    // Another key may have been entered since this request was sent.
-    const isLocked = response.status === 401 || body?.error === 'forbidden' && path.startsWith('/admin/');
-    if (key === this.key && isLocked) {
-      this.dispatchEvent(new Event('locked'));
-    } else if (body) {
-      this.dispatchEvent(new CustomEvent('rejected', { detail: body.message }));
+    let token = null;
+    try {
+      token = await login?.token;
+      return await send(base, path, NEEDS_TOKEN ? token : key, options);
+    } catch (error) {
+      // Another key may have been entered since this request was sent.
+      if (key !== this.key || login !== this.login) throw error;
+      if (error.status === 401 && token) {
+        this.#distrust(base);
+      } else if (error.status === 401 || error.body?.error === 'forbidden' && path.startsWith('/admin/')) {
+        this.dispatchEvent(new Event('locked'));
+      } else if (error.body) {
+        this.dispatchEvent(new CustomEvent('rejected', { detail: error.message }));
+      }
+      throw error;
     }
-    throw new HttpError(response.status, body);
   }
 
-  /** Sets the key, which the operator has entered for the connected node. */
+  /**
+   * Sets the key, which the operator has entered or confirmed for the connected node. Later requests carry a token
+   * instead: if the node dies, the browser repeats those in flight to whichever process has the port.
+   */
   unlock(key) {
-    Object.assign(this, { key, trusted: this.base });
+    this.key = key;
+    if (!NEEDS_TOKEN) return;
+    const { base } = this;
+    const token = send(base, '/admin/token', key, { method: 'POST', signal: AbortSignal.timeout(LOGIN_TIMEOUT_MS) })
+      .then(async (response) => (await response.json()).token);
+    this.login = { base, token };
+    // The next request reports a rejected key. After any other failure, the operator can confirm again.
+    token.catch(({ status }) => { if (status !== 401 && status !== 403 && this.login?.token === token) this.login = null; });
   }
 
   #distrust(base) {
-    if (this.trusted === base) this.trusted = null;
+    if (this.login?.base === base) this.login = null;
   }
 
   #askToTrust() {
     const { base } = this;
     this.pendingQuestion ??= this.confirm(base).then((isConfirmed) => {
-      if (!isConfirmed) this.key = '';
-      else if (base === this.base) this.trusted = base;
+      if (!isConfirmed) Object.assign(this, { key: '', login: null });
+      else if (base === this.base) this.unlock(this.key);
     }).finally(() => { this.pendingQuestion = null; });
   }
 
@@ -129,6 +145,14 @@ export class Cluster extends EventTarget {
     })().finally(() => { this.pendingFailover = null; });
     await this.pendingFailover;
   }
+}
+
+/** Sends one request. Throws an `HttpError` if the node rejects it. */
+async function send(base, path, credential, { headers = {}, ...options }) {
+  if (credential) headers = { ...headers, authorization: `Bearer ${credential}` };
+  const response = await fetch(base + path, { headers, cache: 'no-store', credentials: 'omit', ...options });
+  if (response.ok || response.status === 404 && path.startsWith('/api/v1/cache/')) return response;
+  throw new HttpError(response.status, await response.json().catch(() => null));
 }
 
 export const sleep = (ms) => new Promise((done) => setTimeout(done, ms));

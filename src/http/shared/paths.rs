@@ -19,6 +19,8 @@ pub(crate) const LEAVE: &str = "/admin/cluster/leave";
 pub(crate) const REBALANCE: &str = "/admin/cluster/rebalance";
 /// The endpoint that reloads the configuration and the files that the configuration refers to.
 pub(crate) const RELOAD: &str = "/admin/reload";
+/// The endpoint that exchanges an API key for a token.
+pub(crate) const TOKEN: &str = "/admin/token";
 /// Node metrics as JSON.
 pub(crate) const ADMIN_METRICS: &str = "/admin/metrics";
 /// Metrics in Prometheus format.

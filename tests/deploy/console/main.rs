@@ -152,8 +152,14 @@ fn console_does_not_send_the_key_to_another_process_on_the_port() {
     let key = fs::read_to_string(access("admin-key")).expect("key file should be readable");
     let page = Browser::open(&format!("http://{}/console", node.address), (800, 800));
     page.wait_for("#dialog", "This cluster requires an API key");
+    page.run(
+        "const send = fetch; window.credentials = []; \
+         window.fetch = (url, options) => (credentials.push(options.headers?.authorization), send(url, options))",
+    );
     page.press(&format!("{}\u{e007}", key.trim()));
     page.wait_for("#health", "The node is healthy");
+    // Any later request can be in flight when the node dies. The browser then repeats it on a new connection.
+    assert_eq!(page.run("return credentials").to_string().matches(key.trim()).count(), 1);
     node.process().kill();
     let (impostor, (sender, requests)) =
         (TcpListener::bind(node.address).expect("port should be free"), mpsc::channel());
