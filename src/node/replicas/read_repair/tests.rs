@@ -1,6 +1,6 @@
 use super::ReplicaState::{Drained, InSync, LeaseHolder, Unknown};
 use super::*;
-use crate::types::{Clock, Entry, UnixMs, UptimeMs};
+use crate::types::{Clock, Condition, Entry, Kind, UnixMs, UptimeMs};
 
 fn id(name: &str) -> NodeId {
     NodeId::parse(name).unwrap()
@@ -9,7 +9,7 @@ fn id(name: &str) -> NodeId {
 /// Returns an entry written by node "w" at time `at`.
 fn entry(at: u64) -> Record {
     let version = Clock::new(&id("w")).next_version(UnixMs(at));
-    Record::Entry(Entry::empty(crate::types::Kind::String, version))
+    Record::Entry(Entry::empty(Kind::String, version))
 }
 
 fn peeked(state: ReplicaState, record: Option<Record>) -> PeekResponse {
@@ -126,4 +126,20 @@ fn record_is_ignored_if_its_holders_lag_further_than_another_responder_remembers
     assert!(is_found([holder(3000), forgetter(60_000)], silent()));
     assert!(is_found([holder(3000), forgetter(500)], holder(100)), "c had the key after that time");
     assert!(is_found([holder(0), forgetter(0)], silent()), "a lease holder has missed no write");
+}
+
+#[test]
+fn only_the_value_that_a_read_or_a_repair_needs_is_kept() {
+    let response = |at| {
+        let entry = Entry { value: "v".into(), ..Entry::empty(Kind::String, entry(at).version()) };
+        Ok(peeked(InSync, Some(Record::Entry(entry))))
+    };
+    let kept = |written_at: [u64; 2], operation| -> Vec<usize> {
+        let trimmed = replies(written_at.map(response), NOT_QUERIED).trimmed_for(operation);
+        trimmed.records().map(|(_, record)| record.value_bytes()).collect()
+    };
+    let key = Key::parse("k").unwrap();
+    let (read, write) = (Operation::Get(key.clone()), Operation::Delete(key, Condition::Always));
+    assert_eq!([kept([1, 1], &read), kept([1, 2], &read)], [[1, 0], [0, 1]]);
+    assert_eq!([kept([1, 1], &write), kept([1, 2], &write)], [[0, 0], [0, 1]]);
 }
