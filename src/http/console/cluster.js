@@ -54,6 +54,8 @@ export class Cluster extends EventTarget {
       const error = await this.#read(base, onEvent).catch((error) => error);
       if (error instanceof HttpError) await sleep(1000);
       else this.#distrust(base);
+      // Another node would reject the key too, and the operator may be answering a prompt for this one.
+      if ([401, 403].includes(error?.status) && await probe(base).catch(() => null)) continue;
       await this.#failOver(base).catch(() => sleep(500));
     }
   }
@@ -102,13 +104,12 @@ export class Cluster extends EventTarget {
   }
 
   /**
-   * Sets the key, which the operator has entered or confirmed for the connected node. Later requests carry a token
+   * Sets the key, which the operator has entered or confirmed for `base`. Later requests carry a token
    * instead: if the node dies, the browser repeats those in flight to whichever process has the port.
    */
-  unlock(key) {
-    this.key = key;
-    if (!NEEDS_TOKEN) return;
-    const { base } = this;
+  unlock(key, base) {
+    Object.assign(this, { key, login: null });
+    if (!NEEDS_TOKEN || base !== this.base) return;
     const token = send(base, '/admin/token', key, { method: 'POST', signal: AbortSignal.timeout(LOGIN_TIMEOUT_MS) })
       .then(async (response) => (await response.json()).token);
     this.login = { base, token };
@@ -124,7 +125,7 @@ export class Cluster extends EventTarget {
     const { base } = this;
     this.pendingQuestion ??= this.confirm(base).then((isConfirmed) => {
       if (!isConfirmed) Object.assign(this, { key: '', login: null });
-      else if (base === this.base) this.unlock(this.key);
+      else this.unlock(this.key, base);
     }).finally(() => { this.pendingQuestion = null; });
   }
 
@@ -135,16 +136,17 @@ export class Cluster extends EventTarget {
       const others = this.addresses.map((address) => `${location.protocol}//${address}`);
       const dead = this.dead.map((address) => `${location.protocol}//${address}`);
       const candidates = [...new Set([location.origin, ...others])].filter((candidate) => !dead.includes(candidate));
-      const alive = candidates.map(async (candidate) => {
-        const response = await fetch(`${candidate}/livez`, { cache: 'no-store', signal: AbortSignal.timeout(TIMEOUT_MS) });
-        if (!response.ok) throw new Error(response.status);
-        return candidate;
-      });
-      this.base = await Promise.any(alive);
+      this.base = await Promise.any(candidates.map(probe));
       if (this.base !== base) this.dispatchEvent(new CustomEvent('moved', { detail: this.base }));
     })().finally(() => { this.pendingFailover = null; });
     await this.pendingFailover;
   }
+}
+
+/** Resolves to `base` if a node is alive there. */
+async function probe(base) {
+  await send(base, '/livez', null, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+  return base;
 }
 
 /** Sends one request. Throws an `HttpError` if the node rejects it. */

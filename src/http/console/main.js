@@ -227,9 +227,10 @@ async function rebalance() {
 async function unlock() {
   if (unlock.isPrompting) return;
   unlock.isPrompting = true;
-  const input = h('input', { type: 'password', id: 'api-key', required: true, autocomplete: 'off', 'aria-label': t('apiKey') });
-  const entered = await showDialog(t(cluster.key ? 'wrongKey' : 'enterKey'), t('enter'), input);
-  if (entered) cluster.unlock(entered);
+  const input = h('input', { type: 'password', id: 'api-key', required: true, pattern: '[ -~]+', title: t('keyFormat'), autocomplete: 'off', 'aria-label': t('apiKey') });
+  const { base } = cluster;
+  const entered = await showDialog(t(cluster.key ? 'wrongKey' : 'enterKey', base), t('enter'), input);
+  if (entered) cluster.unlock(entered, base);
   unlock.isPrompting = false;
 }
 

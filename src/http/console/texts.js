@@ -99,10 +99,11 @@ const TEXTS = {
   balanced: ['Rebalance complete: all replicas are in sync.', '重新平衡完成：所有副本均已同步。'],
   cancel: ['Cancel', '取消'],
   apiKey: ['API key', 'API 密钥'],
-  confirmKey: ['The connection was lost. Send your API key to {0}? Confirm only if a node of this cluster is listening there.', '连接已中断。是否将 API 密钥发送到 {0}？请仅在确认该地址上运行的是本集群节点时继续。'],
+  keyFormat: ['An API key has only printable ASCII characters.', 'API 密钥只包含可打印的 ASCII 字符。'],
+  confirmKey: ['The node was lost, or no longer accepts this sign-in. Send your API key to {0}? Confirm only if a node of this cluster is listening there.', '与节点的连接已中断，或登录已失效。是否将 API 密钥发送到 {0}？请仅在确认该地址上运行的是本集群节点时继续。'],
   sendKey: ['Send the key', '发送密钥'],
-  wrongKey: ['The API key is invalid or does not have the operate right. Try again:', '该 API 密钥无效，或没有 operate 权限，请重试：'],
-  enterKey: ['This cluster requires an API key with the operate right. The key is kept in memory only until you close this page.', '该集群需要具有 operate 权限的 API 密钥。密钥仅保存在内存中，关闭本页后即清除。'],
+  wrongKey: ['The API key is invalid or does not have the operate right. Enter a key to send to {0}:', '该 API 密钥无效，或没有 operate 权限。请输入要发送到 {0} 的密钥：'],
+  enterKey: ['This cluster requires an API key with the operate right. The key is sent to {0}, and kept in memory only until you close this page.', '该集群需要具有 operate 权限的 API 密钥。密钥将发送到 {0}，且仅保存在内存中，关闭本页后即清除。'],
   enter: ['Sign in', '登录'],
 };
 

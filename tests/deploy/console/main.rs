@@ -124,6 +124,7 @@ fn console_prompts_for_api_key_and_rejects_a_wrong_one() {
     // Enter the metrics-only API key, which the console must reject.
     page.press(&format!("{}\u{e007}", metrics.trim()));
     page.wait_for("#dialog", "The API key is invalid");
+    assert!(page.text("#dialog").contains(&node.address.to_string()), "the prompt should name the recipient");
     page.screenshot("7-key");
     page.press(&format!("{}\u{e007}", admin.trim()));
     page.wait_for("#health", "The node is healthy");
