@@ -28,8 +28,10 @@ pub(super) const HEADER_BYTES: usize = 20;
 /// Maximum decoded size of a frame's head (the message without its values). This is enough for a batch of
 /// 1000 operations with maximum-length keys.
 const HEAD_BYTES_MAX: usize = 4 << 20;
-/// How many bytes of a frame must arrive before memory is allocated for its full declared length.
+/// How many bytes of a large frame must arrive before memory is allocated for its full declared length.
 const TRUST_LENGTH_AFTER_BYTES: usize = 512 << 10;
+/// The capacity for the start of a frame whose length is not trusted yet.
+const UNTRUSTED_BYTES: usize = 2 * TRUST_LENGTH_AFTER_BYTES;
 /// The spare capacity that a buffer has before each socket read.
 pub(super) const READ_BYTES_MIN: usize = 4 << 10;
 /// A head of up to this many encoded bytes always decodes to at most `HEAD_BYTES_MAX` bytes. In the worst
@@ -192,12 +194,13 @@ pub(super) fn peek(buffer: &[u8]) -> Option<(usize, u32)> {
 }
 
 /// Grows `buffer` to hold a frame of `bytes` bytes. A peer could forge the frame length to trigger a large
-/// allocation, so the full size is reserved only after [`TRUST_LENGTH_AFTER_BYTES`] bytes have arrived.
+/// allocation, so a large size is reserved only after [`TRUST_LENGTH_AFTER_BYTES`] bytes have arrived.
 fn reserve(buffer: &mut BytesMut, bytes: usize) {
     // Without room for the last read, the buffer would be doubled and copied when the frame is almost complete.
-    let missing = bytes - buffer.len() + READ_BYTES_MIN;
-    let is_length_trusted = buffer.len() >= TRUST_LENGTH_AFTER_BYTES;
-    buffer.reserve(if is_length_trusted { missing } else { missing.min(2 * TRUST_LENGTH_AFTER_BYTES) });
+    let whole = bytes + READ_BYTES_MIN;
+    // A buffer at least doubles when it grows, so a smaller frame must get its size in one step.
+    let is_trusted = whole <= 2 * UNTRUSTED_BYTES || buffer.len() >= TRUST_LENGTH_AFTER_BYTES;
+    buffer.reserve(if is_trusted { whole } else { UNTRUSTED_BYTES } - buffer.len());
 }
 
 /// Encodes a message without a frame header. Returns the bincode data (the head) and the byte strings that
@@ -323,16 +326,17 @@ mod tests {
     }
 
     #[test]
-    fn buffer_of_a_large_frame_does_not_grow_for_the_last_read() {
-        const BYTES: usize = 7 << 20;
-        let mut buffer = BytesMut::new();
-        buffer.put_u32_le(BYTES as u32);
-        for received in [TRUST_LENGTH_AFTER_BYTES, BYTES] {
-            buffer.resize(received, 0);
-            assert!(decode::<String>(&mut buffer, BYTES).unwrap().is_none());
-            buffer.reserve(READ_BYTES_MIN);
+    fn buffer_of_a_large_frame_is_not_oversized() {
+        for bytes in [1 << 20, 1_300_000, 2 << 20, 7 << 20] {
+            let mut buffer = BytesMut::new();
+            buffer.put_u32_le(bytes as u32);
+            for received in [READ_BYTES_MIN, BULK_BYTES, TRUST_LENGTH_AFTER_BYTES, bytes] {
+                buffer.resize(received, 0);
+                assert!(decode::<String>(&mut buffer, bytes).unwrap().is_none());
+                buffer.reserve(READ_BYTES_MIN);
+            }
+            assert_eq!(buffer.capacity(), HEADER_BYTES + bytes + READ_BYTES_MIN);
         }
-        assert!(buffer.capacity() < 8 << 20, "{}", buffer.capacity());
     }
 
     proptest! {
