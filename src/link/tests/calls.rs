@@ -75,13 +75,16 @@ async fn large_head_uses_the_bulk_connection_in_both_directions() {
     assert_eq!(connects[1].load(Ordering::SeqCst), 1);
 }
 
-/// Counts requests, and replies to each with a large value.
+/// Counts the requests other than liveness probes, and replies to each with a large value.
 struct LargeReplies(AtomicUsize);
 
 impl Service for LargeReplies {
     type Request = TestRequest;
 
-    fn call(&self, _: TestRequest, _: Instant) -> ServiceReply<TestReply> {
+    fn call(&self, request: TestRequest, _: Instant) -> ServiceReply<TestReply> {
+        if matches!(request, TestRequest::Ping) {
+            return ServiceReply::Ready(TestReply::Done(Bytes::new()));
+        }
         self.0.fetch_add(1, Ordering::SeqCst);
         ServiceReply::Ready(TestReply::Done(Bytes::from(vec![7; BULK_BYTES + 1])))
     }
