@@ -16,6 +16,7 @@ use crate::types::{NodeId, Slot, SlotSet};
 #[derive(Debug, Default)]
 pub(crate) struct OutOfSync {
     members: BTreeMap<NodeId, Pending>,
+    orphaned: SlotSet,
 }
 
 /// The slots in which one member may be missing writes.
@@ -74,6 +75,12 @@ impl OutOfSync {
     /// - A pending push is canceled if the recipient no longer owns the slot.
     pub(crate) fn change_ring(&mut self, me: &NodeId, old: &Ring, new: &Ring) {
         let (mut shares, former) = (new.slots_by_member(), old.slots_by_member());
+        self.orphaned = SlotSet::full();
+        for (member, share) in &shares {
+            let mut kept = former.get(member).map(|former| former.intersection(share)).unwrap_or_default();
+            kept.subtract(&self.of(member));
+            self.orphaned.subtract(&kept);
+        }
         self.members.retain(|member, pending| {
             pending.slots =
                 shares.get(member).map(|share| pending.slots.intersection(share)).unwrap_or_default();
@@ -88,6 +95,15 @@ impl OutOfSync {
             }
             self.mark_all(&share, member);
         }
+    }
+
+    /// Returns the slots in which the last ring change kept no owner that was in sync. Former owners may have the
+    /// only replicas of their records.
+    ///
+    /// With one replica, this is every slot that moved. With more, a ring replaces all owners of a few slots to stay
+    /// balanced.
+    pub(crate) fn orphaned(&self) -> &SlotSet {
+        &self.orphaned
     }
 
     /// Returns the nodes that may be missing writes in `slots`, each with its affected slots. Skips `member`,

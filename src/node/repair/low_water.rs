@@ -51,8 +51,7 @@ pub struct LowWaterMarks {
 /// stale entries.
 ///
 /// # Errors
-/// Fails if the member cannot be reached or cannot check its entries yet, or if this node's ring changes
-/// before the member replies.
+/// Fails if the member cannot be reached or cannot check its entries yet.
 pub(super) async fn send(node: &Node, member: &NodeId, slots: &SlotSet) -> Result<(), NodeError> {
     let missed = node.ownership.inspect(|state| state.out_of_sync.missed(member));
     let states = node.local.store.slot_states(slots).into_iter();
@@ -63,16 +62,7 @@ pub(super) async fn send(node: &Node, member: &NodeId, slots: &SlotSet) -> Resul
             marks.iter().map(|(slot, mark)| (*slot, mark.age_ms(now), missed.contains(*slot))).collect();
         let ring = node.ring().fingerprint();
         let request = Request::LowWaterMarks(LowWaterMarks { sender: node.id().clone(), ring, marks });
-        // Stop waiting if this node's ring changes. The member can delay its reply until its own ring matches
-        // `ring`, which may now never happen. That would stall the sync, and conditional writes in these
-        // slots would time out.
-        let is_outdated = node.ownership.wait_for_ring(|current| current.fingerprint() != ring);
-        let reply = tokio::select! {
-            biased;
-            reply = node.sync_call(member, &request) => reply?,
-            () = is_outdated => Reply::Refused(Refusal::NotSynced),
-        };
-        match reply {
+        match node.sync_call(member, &request).await? {
             Reply::Ack => {}
             Reply::Refused(refusal) => return Err(refusal.into()),
             other => return Err(unexpected(member, &other)),

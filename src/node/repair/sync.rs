@@ -4,8 +4,10 @@
 //! Each such member (the *target*) gets its own sync task. The task compares slot digests with the target,
 //! and transfers the records of the slots that differ; see [`super::transfer`].
 //!
-//! The most recently used entries across all slots go first, so that hot keys are fully replicated early. As
-//! the last step for each slot, the task asks the target to remove its stale entries; see
+//! *Orphaned* slots go first: those in which no current owner has the records. A former owner receives no more
+//! writes, so the target rejects its entries once it has dropped a newer tombstone, and they would be lost.
+//! The most recently used entries across all other slots go next, so that hot keys are fully replicated early.
+//! As the last step for each slot, the task asks the target to remove its stale entries; see
 //! [`super::low_water`].
 //!
 //! # Delegation
@@ -28,7 +30,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use serde::Serialize;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, info, warn};
 
 use super::low_water;
@@ -183,24 +185,36 @@ impl Node {
 /// member's ID.
 async fn push(node: Node, member: NodeId) -> NodeId {
     loop {
-        let mut rings = node.ownership.watch_ring();
-        let mut slots = node.update_sync(|state, _| state.out_of_sync.start_push(&member));
+        let (slots, ring) = node.update_sync(|state, placement| {
+            (state.out_of_sync.start_push(&member), placement.ring.fingerprint())
+        });
         if slots.is_empty() {
             return member;
         }
-        let resume_at = defer_for_paused(&node, &member, &mut slots).await;
-        let mut attempt =
-            Attempt { node: &node, member: &member, to_delegate: SlotSet::empty(), is_done: true };
-        let is_done = attempt.run(&slots).await.unwrap_or_else(|error| {
-            debug!(%member, %error, "failed to sync records to member; retrying");
-            false
-        });
-        if !is_done {
-            node.metrics.sync_failures.inc();
-            sleep(RETRY_DELAY).await;
-        } else if let Some(resume_at) = resume_at {
-            let _ = timeout_at(resume_at.min(Instant::now() + RETRY_DELAY), rings.changed()).await;
+        // Start over when the ring changes. The new ring may have orphaned slots, which cannot wait, and the member
+        // may be delaying a reply until it has the previous ring, which may now never happen.
+        tokio::select! {
+            biased;
+            () = node.ownership.wait_for_ring(|current| current.fingerprint() != ring) => {}
+            () = push_once(&node, &member, slots) => {}
         }
+    }
+}
+
+/// Makes one attempt to sync `slots` to `member`, and waits until the next one is due. Cancellation leaves the
+/// unfinished slots out of sync.
+async fn push_once(node: &Node, member: &NodeId, mut slots: SlotSet) {
+    let resume_at = defer_for_paused(node, member, &mut slots).await;
+    let mut attempt = Attempt { node, member, to_delegate: SlotSet::empty(), is_done: true };
+    let is_done = attempt.run(slots).await.unwrap_or_else(|error| {
+        debug!(%member, %error, "failed to sync records to member; retrying");
+        false
+    });
+    if !is_done {
+        node.metrics.sync_failures.inc();
+        sleep(RETRY_DELAY).await;
+    } else if let Some(resume_at) = resume_at {
+        sleep_until(resume_at.min(Instant::now() + RETRY_DELAY)).await;
     }
 }
 
@@ -244,11 +258,30 @@ struct Attempt<'a> {
 impl Attempt<'_> {
     /// Sends the member the records that it is missing in `slots`, and marks each slot as in sync once the
     /// member has acknowledged them. Returns `false` if the member did not acknowledge all records.
-    async fn run(&mut self, slots: &SlotSet) -> Result<bool, NodeError> {
-        let (node, member, ring) = (self.node, self.member, self.node.ring());
+    async fn run(&mut self, slots: SlotSet) -> Result<bool, NodeError> {
+        let (node, member) = (self.node, self.member);
         // First finish the slots with matching digests, so that the member can serve them while the other
         // slots are transferred.
-        let differing = self.finish_equal(slots).await?;
+        let mut differing = self.finish_equal(&slots).await?;
+        if !is_injected("orphans-wait") {
+            let orphaned =
+                node.ownership.inspect(|state| differing.intersection(state.out_of_sync.orphaned()));
+            differing.subtract(&orphaned);
+            self.transfer_all(orphaned).await?;
+        }
+        self.transfer_all(differing).await?;
+        if !self.to_delegate.is_empty() {
+            // The unreachable members may have missed more writes during the transfer, so look up again which
+            // slots each of them needs.
+            node.delegate(member, node.out_of_sync_for_unreachable(member, &self.to_delegate)).await?;
+            node.update_sync(|state, _| state.out_of_sync.acknowledge(member, &self.to_delegate));
+        }
+        Ok(self.is_done)
+    }
+
+    /// Transfers slots whose digests differ: first their most recently used entries, then one chunk at a time.
+    async fn transfer_all(&mut self, differing: SlotSet) -> Result<(), NodeError> {
+        let (node, member, ring) = (self.node, self.member, self.node.ring());
         if node.local.chunks(&differing).len() > 1 {
             self.offer_recent(&differing).await?;
         }
@@ -268,13 +301,7 @@ impl Attempt<'_> {
             }
             self.transfer(chunk).await?;
         }
-        if !self.to_delegate.is_empty() {
-            // The unreachable members may have missed more writes during the transfer, so look up again which
-            // slots each of them needs.
-            node.delegate(member, node.out_of_sync_for_unreachable(member, &self.to_delegate)).await?;
-            node.update_sync(|state, _| state.out_of_sync.acknowledge(member, &self.to_delegate));
-        }
-        Ok(self.is_done)
+        Ok(())
     }
 
     /// Finishes syncing the slots that need no transfer: either they are empty on this node, or their digests
@@ -311,10 +338,11 @@ impl Attempt<'_> {
     async fn offer_recent(&self, slots: &SlotSet) -> Result<(), NodeError> {
         let (node, store, mut slots) = (self.node, &self.node.local.store, slots.clone());
         // Skip the slots that this node no longer owns, because their other owners send the same entries. Do
-        // not skip them if this node is leaving the cluster or has the only replica.
-        if !node.lifecycle.is_leaving() && node.copies() > 1 {
+        // not skip them if this node is leaving the cluster or they are orphaned.
+        if !node.lifecycle.is_leaving() {
+            let orphaned = node.ownership.inspect(|state| state.out_of_sync.orphaned().clone());
             let placement = node.ownership.placement();
-            slots.retain(|slot| placement.owns(slot));
+            slots.retain(|slot| placement.owns(slot) || orphaned.contains(slot));
         }
         for part in store.parts(&slots, RECENT_SHARE * RECORDS_PER_CHUNK) {
             let recent =
@@ -331,7 +359,9 @@ impl Attempt<'_> {
         if count == 0 {
             return Ok(());
         }
-        let records = node.local.summaries(&slots, node.clock.uptime_ms());
+        let mut records = node.local.summaries(&slots, node.clock.uptime_ms());
+        // Entries go first. The member may drop a tombstone at once, and would then reject them as possibly stale.
+        records.sort_by_key(|record| !record.is_live);
         let OfferResult { error, unanswered, undelivered, mut doubtful, doubtful_entries, .. } =
             node.offer(member, &records, Purpose::Sync).await;
         error.map_or(Ok(()), Err)?;

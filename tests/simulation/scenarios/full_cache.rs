@@ -1,8 +1,11 @@
 //! Scenarios in which the nodes evict entries, or have more tombstones than they can keep.
 //!
-//! Each node has 1 MiB of memory, which holds a few hundred tombstones.
+//! Each node has 1 MiB of memory, which holds a few hundred tombstones, unless a scenario says otherwise.
 
 use std::ops::Range;
+
+use shoal::ring::Ring;
+use shoal::types::{NodeId, Slot};
 
 use super::{Cluster, nodes_by_role, seeds};
 use crate::client::{Client, NIL, redis_pipeline};
@@ -198,6 +201,47 @@ fn join_under_many_deletes_loses_no_live_key() {
         cluster.delete_among_absent_keys(KEYS);
         cluster.assert_two_replicas(0..4, UNTOUCHED);
         cluster.assert_values(0..4, UNTOUCHED, &["kept"]);
+    }
+}
+
+/// To stay balanced, the ring of the survivors gives a few slots two new owners. These drop tombstones long before
+/// the repair ends, and would then reject the former owner's entries.
+///
+/// The nodes have 16 MiB, so that the repair is long. The deletes fill only the shards of those slots.
+#[test]
+fn orphaned_slots_survive_the_loss_of_a_zone_under_many_deletes() {
+    const ZONES: [usize; 6] = [0, 2, 1, 0, 2, 1];
+    let ring = |zones: Range<usize>| {
+        let members = (1..).zip(ZONES).filter(|(_, zone)| zones.contains(zone));
+        let members = members.map(|(number, zone)| (NodeId::parse(&format!("node{number}")).unwrap(), zone));
+        Ring::with_zones(&members.collect(), 2.try_into().unwrap())
+    };
+    let (before, after) = (ring(0..3), ring(0..2));
+    let is_orphaned = |slot| !before.owners(slot).any(|owner| after.owns(owner, slot));
+    let mut keys =
+        Vec::from_iter((0..5_000).filter(|key| is_orphaned(Slot::of(format!("k{key}").as_bytes()))));
+    keys.truncate(8);
+    assert_eq!(keys.len(), 8);
+    for seed in seeds() {
+        let mut cluster = FullCluster { inner: Cluster::new(seed, 6), unused_key: 0 };
+        cluster.inner.world.set_zones(ZONES.into_iter());
+        cluster.inner.start(0..6);
+        cluster.pipeline(0, keys.iter().map(|key| format!("SET k{key} kept")).collect());
+        // These are more recent, so they would be transferred first.
+        cluster.set_other_keys(30_000, "x");
+        (0..6).for_each(|node| cluster.inner.world.set_latency(node, 20));
+        [1, 4].into_iter().for_each(|node| cluster.inner.world.kill(node));
+        // The client does not wait for replies, so that it keeps its rate during the failover.
+        for _ in 0..150 {
+            let absent = cluster.unused_keys(16).into_iter().zip(keys.iter().cycle());
+            let deletes: Vec<_> = absent.map(|(name, key)| format!("DEL {{k{key}}}{name}")).collect();
+            let address = cluster.inner.world.addresses()[0];
+            let send = async move { redis_pipeline(address, &deletes).await };
+            cluster.inner.run(async move |_| drop(tokio::task::spawn_local(send)));
+            cluster.inner.wait(20);
+        }
+        cluster.inner.wait(RECOVERY_MS);
+        keys.iter().for_each(|key| cluster.assert_values(0..1, *key..key + 1, &["kept"]));
     }
 }
 

@@ -59,6 +59,22 @@ fn slot_marked_during_push_stays_out_of_sync() {
 }
 
 #[test]
+fn slot_is_orphaned_until_an_owner_that_stays_has_acknowledged_it() {
+    let (first, second, third) = (ring(&["a", "b"]), ring(&["a", "c"]), ring(&["c", "d"]));
+    for is_acknowledged in [false, true] {
+        let mut marks = OutOfSync::default();
+        marks.change_ring(&id("a"), &first, &second);
+        assert!(marks.orphaned().is_empty());
+        if is_acknowledged {
+            let slots = marks.start_push(&id("c"));
+            marks.acknowledge(&id("c"), &slots);
+        }
+        marks.change_ring(&id("a"), &second, &third);
+        assert_eq!(marks.orphaned().is_empty(), is_acknowledged);
+    }
+}
+
+#[test]
 fn leases_are_never_active_under_two_rings() {
     let (old, new) = (ring(&["a", "b", "c"]), ring(&["a", "b", "c", "d"]));
     let mut state = in_sync(&old, Ms(1000));
