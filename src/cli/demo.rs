@@ -30,7 +30,7 @@ pub(super) struct DemoArgs {
     /// Number of nodes: 1 to 50
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=50))]
     nodes: u16,
-    /// Number of zones to spread the nodes over: 1 to 50 [default: none, so all nodes share a zone]
+    /// Number of zones to spread the nodes over: 1 to --nodes [default: none, so all nodes share a zone]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=50))]
     zones: Option<u16>,
     /// Port of the first node: 1 to 65000. Additional nodes use consecutive ports (PORT+1, PORT+2, ...)
@@ -74,6 +74,7 @@ impl DemoArgs {
 }
 
 pub(super) async fn run(args: &DemoArgs) -> Result<(), Failure> {
+    check_zones(args)?;
     check_ports(args)?;
     let logs = if args.logs { Logs::Terminal } else { Logs::Files(create_log_dir()?) };
     let mut nodes = Vec::new();
@@ -144,6 +145,15 @@ async fn follow_events(args: &DemoArgs) -> Failure {
         sleep(Duration::from_secs(1)).await;
     }
     Failure::OutputClosed
+}
+
+fn check_zones(&DemoArgs { nodes, zones, .. }: &DemoArgs) -> Result<(), Failure> {
+    match zones {
+        Some(zones) if zones > nodes => Err(Failure::Usage(format!(
+            "--zones {zones} needs a node in each zone; use at most --zones {nodes}, or at least --nodes {zones}"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 fn check_ports(args: &DemoArgs) -> Result<(), Failure> {
@@ -338,6 +348,13 @@ mod tests {
             "node --listen 127.0.0.1:8002 --id node2 --zone zone2 --join 127.0.0.1:8001,127.0.0.1:8003 \
              --max-memory 32MiB"
         );
+    }
+
+    #[test]
+    fn every_zone_needs_a_node() {
+        let check = |zones| check_zones(&DemoArgs { nodes: 2, zones: Some(zones), port: 8001, logs: false });
+        assert!(check(2).is_ok());
+        assert!(matches!(check(3), Err(Failure::Usage(reason)) if reason.contains("at most --zones 2")));
     }
 
     #[test]
