@@ -4,13 +4,10 @@
 
 use std::ops::Range;
 
-use shoal::ring::Ring;
-use shoal::types::{NodeId, Slot};
-
 use super::{Cluster, nodes_by_role, seeds};
 use crate::client::{Client, NIL, redis_pipeline};
 use crate::operation::{Action, Outcome};
-use crate::schedule::{ADMISSION_MS, Direction, Fault, LEAVE_MS, RECOVERY_MS};
+use crate::schedule::{ADMISSION_MS, Direction, Fault, LEAVE_MS, RECOVERY_MS, Schedule};
 use crate::world::{Access, NetworkFaults, SMALL_NODE_BYTES};
 
 /// The keys whose values a scenario checks. Together, they take about 3% of a node's memory.
@@ -210,21 +207,16 @@ fn join_under_many_deletes_loses_no_live_key() {
 /// The nodes have 16 MiB, so that the repair is long. The deletes fill only the shards of those slots.
 #[test]
 fn orphaned_slots_survive_the_loss_of_a_zone_under_many_deletes() {
-    const ZONES: [usize; 6] = [0, 2, 1, 0, 2, 1];
-    let ring = |zones: Range<usize>| {
-        let members = (1..).zip(ZONES).filter(|(_, zone)| zones.contains(zone));
-        let members = members.map(|(number, zone)| (NodeId::parse(&format!("node{number}")).unwrap(), zone));
-        Ring::with_zones(&members.collect(), 2.try_into().unwrap())
+    let schedule = Schedule { nodes: 6, copies: 2, zones: 3, ..Schedule::default() };
+    let is_orphaned = |key: &usize| {
+        let after = schedule.owners_among(&[0, 2, 3, 5], *key);
+        !schedule.owners(*key).iter().any(|owner| after.contains(owner))
     };
-    let (before, after) = (ring(0..3), ring(0..2));
-    let is_orphaned = |slot| !before.owners(slot).any(|owner| after.owns(owner, slot));
-    let mut keys =
-        Vec::from_iter((0..5_000).filter(|key| is_orphaned(Slot::of(format!("k{key}").as_bytes()))));
-    keys.truncate(8);
+    let keys = Vec::from_iter((0..5_000).filter(is_orphaned).take(8));
     assert_eq!(keys.len(), 8);
     for seed in seeds() {
         let mut cluster = FullCluster { inner: Cluster::new(seed, 6), unused_key: 0 };
-        cluster.inner.world.set_zones(ZONES.into_iter());
+        cluster.inner.world.set_zones((0..6).map(|node| schedule.zone_of(node)));
         cluster.inner.start(0..6);
         cluster.pipeline(0, keys.iter().map(|key| format!("SET k{key} kept")).collect());
         // These are more recent, so they would be transferred first.

@@ -45,7 +45,8 @@ impl Schedule {
         self.events.iter().filter(|event| affected(event).iter().any(|node| owners.contains(node))).collect()
     }
 
-    fn owners_among(&self, members: &[usize], key: usize) -> Vec<usize> {
+    /// Returns the owners of a key in the ring of `members`, primary first.
+    pub(crate) fn owners_among(&self, members: &[usize], key: usize) -> Vec<usize> {
         let id = |node: usize| NodeId::parse(&format!("node{}", node + 1)).expect("ID should be valid");
         let copies = NonZeroU8::new(self.copies).unwrap_or(NonZeroU8::MIN);
         let slot = Key::parse(format!("k{key}")).expect("key should be valid").slot();
