@@ -306,6 +306,30 @@ fn conditional_write_commits_before_deadline_when_an_owner_loses_tcp() {
     }
 }
 
+/// The replica's last lease request can still be queued when it crashes, and is granted on the next heartbeat.
+#[test]
+fn writes_wait_for_the_lease_of_a_crashed_replica_only_once() {
+    // The skew shifts the replica's heartbeats against the primary's.
+    let phases =
+        [0, 70, 140].into_iter().flat_map(|skew_ms| [10, 80, 150].map(|after_ms| (skew_ms, after_ms)));
+    for (skew_ms, after_ms) in phases {
+        let (mut cluster, [primary, replica, _]) = (Cluster::new(1, 3), nodes_by_role());
+        cluster.world.set_skew(replica, skew_ms);
+        cluster.start(0..3);
+        cluster.wait(after_ms);
+        cluster.world.kill(replica);
+        let latencies_ms = [(); 2].map(|()| {
+            let started_ms = cluster.world.now_ms();
+            cluster.put(primary, 0..1, "new");
+            cluster.world.now_ms() - started_ms
+        });
+        assert!(
+            latencies_ms[0] <= 620 && latencies_ms[1] <= 20,
+            "seed 1, skew {skew_ms} ms, crash after {after_ms} ms: wrong delays: {latencies_ms:?}"
+        );
+    }
+}
+
 #[test]
 fn no_create_fails_while_a_node_joins_or_leaves() {
     for seed in seeds() {

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use crate::ring::{Fingerprint, Ring};
-use crate::types::{NodeId, UptimeMs};
+use crate::types::{NodeId, UptimeMs, is_injected};
 
 /// The granted leases, indexed by member.
 #[derive(Debug, Default)]
@@ -30,6 +30,8 @@ struct Lease {
     their_ring: Fingerprint,
     /// The most recent lease granted to the member, as `(ring, grant time)`. `None` until the first grant.
     last: Option<(Fingerprint, UptimeMs)>,
+    /// When the request for that lease arrived. It can wait for up to a heartbeat before it is granted.
+    arrived_at: UptimeMs,
 }
 
 impl Leases {
@@ -42,8 +44,7 @@ impl Leases {
 
     /// Returns whether the member's latest lease request had this boot ID.
     pub(crate) fn knows(&self, member: &NodeId, boot_id: u64) -> bool {
-        let is_same =
-            |lease: &Lease| lease.boot_id == boot_id || crate::types::is_injected("restart-is-renewal");
+        let is_same = |lease: &Lease| lease.boot_id == boot_id || is_injected("restart-is-renewal");
         self.granted.get(member).is_some_and(is_same)
     }
 
@@ -84,8 +85,8 @@ impl Leases {
             let is_expired = |lease: &Lease| lease.last.is_none_or(|(_, at)| now > at + Leases::LEASE_MS);
             self.granted.retain(|other, lease| ring.has_member(other) || !is_expired(lease));
             let previous = self.granted.get(member).map(|lease| (lease.boot_id, lease.requested_us));
-            self.granted
-                .insert(member.clone(), Lease { boot_id, previous, requested_us, their_ring, last: None });
+            let lease = Lease { boot_id, previous, requested_us, their_ring, last: None, arrived_at: now };
+            self.granted.insert(member.clone(), lease);
         }
         if let Some(lease) = self.granted.get_mut(member) {
             (lease.requested_us, lease.their_ring) = (requested_us, their_ring);
@@ -93,8 +94,14 @@ impl Leases {
     }
 
     /// Grants `member` a lease that is valid only for `ring`. Returns `false` and grants nothing if a lease
-    /// for another ring may still be in use; see `has_conflicting_lease`.
-    pub(super) fn grant(&mut self, member: &NodeId, ring: &Ring, now: UptimeMs) -> bool {
+    /// for another ring may still be in use; see `has_conflicting_lease`. `arrived_at` is when the request arrived.
+    pub(super) fn grant(
+        &mut self,
+        member: &NodeId,
+        ring: &Ring,
+        arrived_at: UptimeMs,
+        now: UptimeMs,
+    ) -> bool {
         let ours = ring.fingerprint();
         if self.has_conflicting_lease(ours, now) {
             return false;
@@ -103,6 +110,7 @@ impl Leases {
         // lease to serve keys.
         if let Some(lease) = self.granted.get_mut(member).filter(|_| ring.has_member(member)) {
             lease.last = Some((ours, now));
+            lease.arrived_at = if is_injected("lease-from-grant") { now } else { arrived_at };
         }
         true
     }
@@ -123,16 +131,22 @@ impl Leases {
         last.is_some_and(|(under, at)| under == ring && now <= at + Leases::LEASE_MS)
     }
 
-    /// Returns the expiry time of the last lease granted to `member`.
+    /// Returns the time by which the last lease granted to `member` has expired. The holder measures the lease
+    /// from when it sent the request, which is before the request arrived.
     ///
     /// This node may have granted a lease just before a restart and forgotten it. The result is therefore
     /// never earlier than one lease duration after process start.
     pub(crate) fn expiry_of(&self, member: &NodeId) -> UptimeMs {
         // A member that has switched rings no longer serves reads with its old lease, so ignore that lease.
-        let last =
-            self.granted.get(member).and_then(|lease| lease.last.filter(|last| last.0 == lease.their_ring));
+        let in_use = |lease: &&Lease| lease.last.is_some_and(|(ring, _)| ring == lease.their_ring);
+        let arrived_at = self.granted.get(member).filter(in_use).map(|lease| lease.arrived_at);
+        Leases::expiry_from(arrived_at.unwrap_or_default())
+    }
+
+    /// Returns the time by which a lease has expired, given when its request arrived.
+    pub(super) fn expiry_from(arrived_at: UptimeMs) -> UptimeMs {
         // Add 1 ms. Both nodes truncate their clocks to milliseconds, so the holder may consider the lease
         // valid for 1 ms longer than this node does.
-        last.map(|(_, at)| at).unwrap_or_default() + Leases::LEASE_MS + 1
+        arrived_at + Leases::LEASE_MS + 1
     }
 }

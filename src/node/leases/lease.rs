@@ -147,7 +147,8 @@ impl Node {
     ) -> LeaseResponse {
         let LeaseRequest { ring, requested_us, flushes: theirs } = lease_request;
         let request_id = (boot_id, requested_us);
-        let (ring, report) = self.ownership.grant(member, request_id, ring, self.clock.uptime_ms());
+        let (arrived_at, now) = (UptimeMs(since_us / 1000), self.clock.uptime_ms());
+        let (ring, report) = self.ownership.grant(member, request_id, ring, arrived_at, now);
         let (out_of_sync, missed) = report.unzip();
         let queued_us = self.clock.uptime_us().saturating_sub(since_us);
         let ours = self.local.store.flushes();
@@ -162,6 +163,15 @@ impl Node {
             missed: missed.unwrap_or_default(),
             flushes,
         }
+    }
+
+    /// Returns when the lease that `member` gets on the next heartbeat will expire, or zero if it has queued no
+    /// request under this node's ring.
+    pub(crate) fn queued_lease_expiry(&self, member: &NodeId) -> UptimeMs {
+        let queued = self.health.inspect(member, |peer| peer.pending_request);
+        let queued = queued.filter(|_| !is_injected("lease-from-grant"));
+        let queued = queued.filter(|queued| queued.lease_request.ring == self.ring().fingerprint());
+        queued.map(|queued| Leases::expiry_from(UptimeMs(queued.since_us / 1000))).unwrap_or_default()
     }
 
     /// Processes a member's lease response. The lease is accepted only if it was requested under the current

@@ -229,7 +229,8 @@ impl Ownership {
         }
     }
 
-    /// Handles a lease request from `member`. `requested_us` is the send time on the member's clock.
+    /// Handles a lease request from `member`. `requested_us` is the send time on the member's clock, and
+    /// `arrived_at` is the arrival time on this node's.
     ///
     /// Returns the current ring's fingerprint. If the lease was granted, also returns two slot sets:
     /// - The slots in which the member may be missing writes.
@@ -239,12 +240,13 @@ impl Ownership {
         member: &NodeId,
         (boot_id, requested_us): (u64, u64),
         theirs: Fingerprint,
+        arrived_at: UptimeMs,
         now: UptimeMs,
     ) -> (Fingerprint, Option<(SlotSet, SlotSet)>) {
         let mut state = self.sync_state.lock();
         let is_known = state.leases.knows(member, boot_id);
         let ring = self.placement.load().ring.clone();
-        let slots = state.grant(member, (boot_id, requested_us), theirs, &ring, now);
+        let slots = state.grant(member, (boot_id, requested_us), theirs, &ring, arrived_at, now);
         if !is_known {
             self.publish(&state);
             self.trigger_sync();
@@ -337,7 +339,7 @@ mod tests {
         assert!(!ownership.is_in_sync());
         assert_eq!(ownership.inspect(|state| state.out_of_sync.of(&id("b")).len()), usize::from(Slot::COUNT));
         let ring = ownership.placement().ring.fingerprint();
-        let (granted_ring, slots) = ownership.grant(&id("b"), (1, 1), ring, Ms(11));
+        let (granted_ring, slots) = ownership.grant(&id("b"), (1, 1), ring, Ms(11), Ms(11));
         assert_eq!(
             (granted_ring, slots.map(|(slots, _)| slots.len())),
             (ring, Some(usize::from(Slot::COUNT)))

@@ -28,7 +28,7 @@ pub(crate) struct SyncState {
 
 impl SyncState {
     /// Handles a lease request from `member`. `requested_us` is the send time on the member's clock, and
-    /// `their_ring` is the member's ring at that time.
+    /// `their_ring` is the member's ring at that time. `arrived_at` is the arrival time on this node's clock.
     ///
     /// Returns the slots in which the member may be missing writes. For a newly started member, these are all
     /// the slots that it owns, because its store is empty.
@@ -43,6 +43,7 @@ impl SyncState {
         (boot_id, requested_us): (u64, u64),
         their_ring: Fingerprint,
         ring: &Ring,
+        arrived_at: UptimeMs,
         now: UptimeMs,
     ) -> Option<SlotSet> {
         let request = (boot_id, requested_us);
@@ -53,7 +54,7 @@ impl SyncState {
             self.out_of_sync.mark_all(&ring.slots_owned(member), member);
         }
         self.leases.record_request(member, request, their_ring, ring, now);
-        let is_granted = their_ring == ring.fingerprint() && self.leases.grant(member, ring, now);
+        let is_granted = their_ring == ring.fingerprint() && self.leases.grant(member, ring, arrived_at, now);
         is_granted.then(|| self.out_of_sync.of(member))
     }
 }

@@ -156,7 +156,10 @@ impl Node {
                     // Set their last-use time to that moment (`remember` explains why). Do this while `mark`
                     // holds its lock, so that a sync cannot start between the two steps.
                     let remember = || indexes.iter().for_each(|&index| self.remember(&written[index]));
-                    lease_expiry = lease_expiry.max(unacknowledged.mark(remember));
+                    // Also outwait the lease that the member has already requested. Otherwise, the client's next
+                    // write would wait again, although the member has sent nothing since.
+                    let queued = self.queued_lease_expiry(member);
+                    lease_expiry = lease_expiry.max(queued).max(unacknowledged.mark(remember));
                 }
             }
         }

@@ -24,7 +24,7 @@ fn owned(ring: &Ring, name: &str) -> SlotSet {
 /// Returns a state in which node "b" (boot ID 1) is missing no writes and holds a lease granted at `now`.
 fn in_sync(ring: &Ring, now: UptimeMs) -> SyncState {
     let mut state = SyncState::default();
-    state.grant(&id("b"), (1, 0), ring.fingerprint(), ring, now).unwrap();
+    state.grant(&id("b"), (1, 0), ring.fingerprint(), ring, now, now).unwrap();
     let all = state.out_of_sync.start_push(&id("b"));
     state.out_of_sync.acknowledge(&id("b"), &all);
     assert!(state.out_of_sync.is_empty());
@@ -35,9 +35,9 @@ fn in_sync(ring: &Ring, now: UptimeMs) -> SyncState {
 fn new_process_is_out_of_sync_in_all_its_slots() {
     let ring = ring(&["a", "b", "c"]);
     let mut state = in_sync(&ring, Ms(0));
-    let again = state.grant(&id("b"), (1, 0), ring.fingerprint(), &ring, Ms(10)).unwrap();
+    let again = state.grant(&id("b"), (1, 0), ring.fingerprint(), &ring, Ms(10), Ms(10)).unwrap();
     assert!(again.is_empty());
-    let restarted = state.grant(&id("b"), (2, 0), ring.fingerprint(), &ring, Ms(20)).unwrap();
+    let restarted = state.grant(&id("b"), (2, 0), ring.fingerprint(), &ring, Ms(20), Ms(20)).unwrap();
     assert_eq!(restarted, owned(&ring, "b"));
 }
 
@@ -80,7 +80,7 @@ fn leases_are_never_active_under_two_rings() {
     let mut state = in_sync(&old, Ms(1000));
     state.out_of_sync.change_ring(&id("a"), &old, &new);
     let at = |state: &mut SyncState, name: &str, ring: &Ring, now| {
-        state.grant(&id(name), (1, 0), ring.fingerprint(), &new, now).is_some()
+        state.grant(&id(name), (1, 0), ring.fingerprint(), &new, now, now).is_some()
     };
     assert!(!at(&mut state, "b", &old, Ms(1100)), "b uses the old ring");
     assert!(!at(&mut state, "d", &new, Ms(1100)), "b may still use the old ring");
@@ -90,7 +90,7 @@ fn leases_are_never_active_under_two_rings() {
     assert!(at(&mut state, "d", &new, Ms(1601)), "b's lease has expired");
     let mut state = in_sync(&old, Ms(1000));
     state.out_of_sync.change_ring(&id("a"), &old, &new);
-    state.grant(&id("c"), (1, 0), old.fingerprint(), &old, Ms(1050)).unwrap();
+    state.grant(&id("c"), (1, 0), old.fingerprint(), &old, Ms(1050), Ms(1050)).unwrap();
     assert!(!at(&mut state, "b", &new, Ms(1100)), "c may still use the old ring");
     assert!(at(&mut state, "c", &new, Ms(1100)), "b has switched to the new ring");
     assert!(at(&mut state, "b", &new, Ms(1100)));
@@ -102,7 +102,7 @@ fn stale_request_does_not_clear_newer_lease() {
     let mut state = SyncState::default();
     let b = id("b");
     let mut request = |sent, their_ring: &Ring, now| {
-        let granted = state.grant(&b, sent, their_ring.fingerprint(), &ring, now).is_some();
+        let granted = state.grant(&b, sent, their_ring.fingerprint(), &ring, now, now).is_some();
         (granted, state.leases.expiry_of(&b))
     };
     let end = Ms(5000) + Leases::LEASE_MS + 1;
@@ -122,7 +122,7 @@ fn stale_request_does_not_clear_newer_lease() {
 fn process_that_outlives_its_replacement_gets_lease_and_full_sync() {
     let ring = ring(&["a", "b"]);
     let (mut state, b) = (SyncState::default(), id("b"));
-    let mut request = |sent, now| state.grant(&b, sent, ring.fingerprint(), &ring, now);
+    let mut request = |sent, now| state.grant(&b, sent, ring.fingerprint(), &ring, now, now);
     assert!(request((1, 20), Ms(5000)).is_some());
     assert!(request((2, 3), Ms(7000)).is_some(), "second process with the same node ID");
     assert_eq!(request((1, 2020), Ms(7100)), None, "the second process may still serve reads");
@@ -135,7 +135,14 @@ fn lease_expiry_covers_grants_by_previous_process() {
     let ring = ring(&["a", "b"]);
     let mut state = SyncState::default();
     assert_eq!(state.leases.expiry_of(&id("b")), Ms(Leases::LEASE_MS + 1));
-    state.grant(&id("b"), (1, 0), ring.fingerprint(), &ring, Ms(5000)).unwrap();
+    state.grant(&id("b"), (1, 0), ring.fingerprint(), &ring, Ms(5000), Ms(5000)).unwrap();
+    assert_eq!(state.leases.expiry_of(&id("b")), Ms(5000 + Leases::LEASE_MS + 1));
+}
+
+#[test]
+fn queued_request_does_not_extend_its_lease() {
+    let (ring, mut state) = (ring(&["a", "b"]), SyncState::default());
+    state.grant(&id("b"), (1, 0), ring.fingerprint(), &ring, Ms(5000), Ms(5200)).unwrap();
     assert_eq!(state.leases.expiry_of(&id("b")), Ms(5000 + Leases::LEASE_MS + 1));
 }
 
