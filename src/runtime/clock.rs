@@ -144,7 +144,10 @@ impl NodeClock {
     /// instant if `uptime` is in the past.
     #[must_use]
     pub fn instant_at(&self, uptime: UptimeMs) -> Instant {
-        Instant::now() + Duration::from_millis(uptime.0).saturating_sub(self.uptime())
+        // Read the uptime first. A stall between the two readings then makes the result late instead of early,
+        // so a wait for a lease never ends before the lease does.
+        let remaining = Duration::from_millis(uptime.0).saturating_sub(self.uptime());
+        Instant::now() + remaining
     }
 
     /// How long the process has been running.
