@@ -29,6 +29,9 @@ use super::{
 };
 use crate::operation::{OpContext, Operation, Outcome};
 
+/// The default of `--join-timeout`.
+const JOIN_TIMEOUT_MS: u64 = 5_000;
+
 /// Declares [`Anomaly`] together with the list of its variants and their names.
 macro_rules! anomalies {
     ($($(#[$doc:meta])+ $variant:ident = $name:literal,)+) => {
@@ -120,7 +123,8 @@ anomalies! {
     /// started at some point during the request. Missed deadlines are not allowed in any other case.
     NodeDown = "Requests to a failed node",
     /// A node rejects a request with the `joining` error. This is allowed for [`ADMISSION_MS`] after the node
-    /// starts, or for [`MOVE_ADMISSION_MS`] if it restarted at a new address.
+    /// starts, or for [`MOVE_ADMISSION_MS`] if it restarted at a new address. After the whole cluster has
+    /// stopped, that time counts from when the last node starts, or from the end of [`JOIN_TIMEOUT_MS`].
     NodeJoining = "Requests to a joining node",
     /// A request fails while at least `--copies` nodes are down. If the only active faults are graceful
     /// leaves and broken links, the failure is allowed only while all nodes are down.
@@ -583,8 +587,21 @@ impl Schedule {
             let is_blocking =
                 |event: &&Event| event.fault == Fault::Unreachable { node } && event.overlaps(at_ms, at_ms);
             let reachable_ms = self.events.iter().find(is_blocking).map_or(at_ms, |event| event.end_ms);
-            (at_ms..=reachable_ms + within_ms).contains(&ms)
+            (at_ms..=reachable_ms.max(self.awaits_seeds_until(at_ms)) + within_ms).contains(&ms)
         })
+    }
+
+    /// Returns until when a node that starts at `at_ms` may wait for its seeds. It waits only if there is no
+    /// cluster to join, because all nodes were stopped just before.
+    fn awaits_seeds_until(&self, at_ms: u64) -> u64 {
+        let restart_of = |node| {
+            let stops =
+                |event: &&Event| event.fault.loses_memory() == Some(node) && event.overlaps(at_ms, at_ms);
+            self.events.iter().find(stops).map(|event| event.end_ms)
+        };
+        let last_ms =
+            (0..self.total_nodes()).try_fold(at_ms, |last_ms, node| Some(last_ms.max(restart_of(node)?)));
+        last_ms.map_or(at_ms, |last_ms| last_ms.min(at_ms + JOIN_TIMEOUT_MS))
     }
 
     /// Whether `node` had started and was not down at any point in the interval.

@@ -295,6 +295,20 @@ fn with_a_quorum_a_partition_hides_nothing_between_conditional_writes() {
 }
 
 #[test]
+fn first_node_of_a_stopped_cluster_may_wait_for_its_seeds() {
+    let may_be_joining = |nodes, other_starts_ms, at_ms| {
+        let leaves =
+            [(Fault::Leave { node: 0 }, 1_000, 7_000), (Fault::Leave { node: 1 }, 2_000, other_starts_ms)];
+        Schedule { nodes, ..schedule(&leaves) }.has_just_started(0, at_ms)
+    };
+    assert!(
+        may_be_joining(2, 9_000, 9_000 + ADMISSION_MS) && !may_be_joining(2, 9_000, 9_001 + ADMISSION_MS)
+    );
+    assert!(!may_be_joining(2, 20_000, 7_001 + JOIN_TIMEOUT_MS + ADMISSION_MS), "it starts a new cluster");
+    assert!(!may_be_joining(3, 9_000, 7_001 + ADMISSION_MS), "one node kept running");
+}
+
+#[test]
 fn unreachable_node_may_be_joining_until_shortly_after_it_becomes_reachable() {
     let may_be_joining = |node, start_ms, at_ms| {
         let events =
