@@ -31,6 +31,12 @@ use crate::operation::{OpContext, Operation, Outcome};
 
 /// The default of `--join-timeout`.
 const JOIN_TIMEOUT_MS: u64 = 5_000;
+/// The default of `--request-timeout`.
+const REQUEST_TIMEOUT_MS: u64 = 2_000;
+/// A coordinator gives up when no more than this remains for another attempt.
+const LAST_RETRY_MS: u64 = 20;
+/// Maximum time from the failure of a node until the others have a ring without it.
+const RING_CHANGE_MS: u64 = 1_500;
 
 /// Declares [`Anomaly`] together with the list of its variants and their names.
 macro_rules! anomalies {
@@ -129,6 +135,10 @@ anomalies! {
     /// A request fails while at least `--copies` nodes are down. If the only active faults are graceful
     /// leaves and broken links, the failure is allowed only while all nodes are down.
     TooManyDown = "Errors with too many nodes down",
+    /// A conditional write fails at its deadline, because it waits for two ring changes in a row. This is allowed
+    /// only if an owner of the key has just failed, and a node of another zone fails while the write is waiting
+    /// for the next ring; see `waits_for_two_rings`.
+    ConsecutiveFailures = "Conditional writes during consecutive failures",
     /// A request fails during a partition. This is allowed if at least `--copies` nodes are down or cut off
     /// from the receiving node.
     PartitionError = "Errors in a partition",
@@ -249,7 +259,29 @@ impl AllowedAnomalies<'_> {
             Some(Anomaly::AmbiguousWrite)
         } else {
             self.any_error(op)
+                .or_else(|| self.waits_for_two_rings(op).then_some(Anomaly::ConsecutiveFailures))
         }
+    }
+
+    /// Returns `true` if `op` meets the conditions of [`Anomaly::ConsecutiveFailures`].
+    fn waits_for_two_rings(&self, op: OpContext) -> bool {
+        let failed_zone = |event: &Event| {
+            let node = event.fault.down_node().filter(|_| !matches!(event.fault, Fault::Leave { .. }));
+            node.map(|node| self.schedule.zone_of(node))
+        };
+        // After an earlier second failure, the cluster has the time to replace both nodes before the deadline.
+        let too_late_ms = op.start_ms + REQUEST_TIMEOUT_MS - RING_CHANGE_MS;
+        let follows = |first: &Event, second: &Event| {
+            failed_zone(first).zip(failed_zone(second)).is_some_and(|(first, second)| first != second)
+                && first.overlaps(op.start_ms, too_late_ms)
+                && (too_late_ms..=first.start_ms + RING_CHANGE_MS).contains(&second.start_ms)
+        };
+        op.is_conditional
+            && op.end_ms >= op.start_ms + REQUEST_TIMEOUT_MS - LAST_RETRY_MS
+            && self
+                .on_owners
+                .iter()
+                .any(|first| self.schedule.events.iter().any(|second| follows(first, second)))
     }
 
     /// Returns the anomaly, if any, that allows `op` to fail with any kind of error. Assumes that the

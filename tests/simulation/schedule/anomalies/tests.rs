@@ -121,6 +121,25 @@ fn write_is_ambiguous_only_if_its_primary_fails() {
 }
 
 #[test]
+fn conditional_write_may_time_out_only_if_a_second_failure_prolongs_its_wait() {
+    let write = OpContext { is_conditional: true, ..op(3, (1_050, 3_050)) };
+    let may_time_out = |second, second_ms, op| {
+        let schedule = schedule(&[(CRASH_1, 1_000, 7_000), (second, second_ms, 7_000)]);
+        schedule.allowed_anomalies(exposed_key()).waits_for_two_rings(op)
+    };
+    let second = || Fault::PowerLoss { node: 2 };
+    assert!(may_time_out(second(), 2_200, write));
+    assert!(!may_time_out(second(), 1_500, write), "both failures are detected in time");
+    assert!(!may_time_out(second(), 2_600, write), "the write commits before the second failure");
+    assert!(!may_time_out(Fault::Leave { node: 2 }, 2_200, write), "a leave needs no detection");
+    assert!(
+        !may_time_out(second(), 2_200, OpContext { end_ms: 2_500, ..write }),
+        "it fails before its deadline"
+    );
+    assert!(!may_time_out(second(), 2_200, OpContext { is_conditional: false, ..write }));
+}
+
+#[test]
 fn concurrent_leaves_lose_nothing_if_one_node_remains() {
     let leave = |node| (Fault::Leave { node }, 1_000, 7_000);
     assert!(sees(&schedule(&[leave(0), leave(1), leave(2)]), (500, 600), (8_000, 8_100)));
