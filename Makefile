@@ -213,7 +213,7 @@ SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold pa
   replica_responds_again:commit-waits-for-lease replica_can_restart:doubt-is-conflict \
   only_peer_of_a_paused:idle-after-renewal other_half_resumes:stall-is-partition \
   late_reply_of_an_excluded:late-reply-is-contact orphaned_slots_survive:orphans-wait \
-  crashed_replica_only_once:lease-from-grant
+  crashed_replica_only_once:lease-from-grant after_its_exclusion:former-primary-is-ignored
 
 model: ## Model-check leases and conditional writes, and find a counterexample for each disabled rule; takes over ten minutes
 	$(CARGO) test --locked --package shoal-model-checker -- --include-ignored

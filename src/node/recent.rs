@@ -138,6 +138,11 @@ impl Recent {
         self.results.lock().0.iter().rfind(|(id, _)| *id == program).map(|(_, replies)| replies.clone())
     }
 
+    /// Returns whether this node has committed `write` as its primary, and still has that outcome cached.
+    pub(crate) fn is_granted(&self, write: Version) -> bool {
+        self.decided.find(write) == Some(Decision::Granted)
+    }
+
     /// Records the outcome of a conditional write.
     pub(crate) fn record_decision(&self, write: Version, decision: Decision) {
         self.decided.change(write, |_| decision);

@@ -76,20 +76,18 @@ fn admit(node: &Node, mut waiter: Waiter) -> Option<Waiter> {
     let (operation, id, recent) = (&waiter.operation, waiter.context.version, &node.local.recent);
     let now = node.clock.uptime_ms();
     let result = match may_commit(node, operation.key().slot(), waiter.context, now) {
+        // A commit is final, so reporting it needs no leases, and a former primary can do it too.
+        false if operation.is_write() && recent.is_granted(id) => replay(node, operation, id),
         false => Err(Refusal::NotSynced),
         true if !operation.is_write() => return Some(waiter),
-        true => match (recent.begin(id), operation) {
-            (Some(Decision::Granted), Operation::Run(_)) => {
-                let replies = recent.replies(id).ok_or(Refusal::Indeterminate);
-                replies.map(|replies| Outcome::Ran { replies, is_written: true })
-            }
-            (Some(Decision::Granted), _) => Ok(operation.replayed_outcome(id, false)),
+        true => match recent.begin(id) {
+            Some(Decision::Granted) => replay(node, operation, id),
             // The first attempt is still in progress on this node. The coordinator will retry.
-            (Some(Decision::Open), _) => Err(Refusal::NotSynced),
+            Some(Decision::Open) => Err(Refusal::NotSynced),
             // The write will never be applied under this ID, so the coordinator can retry with a new one.
-            (Some(Decision::Refused), _) => Err(Refusal::Superseded(id)),
-            (Some(Decision::Indeterminate), _) => Err(Refusal::Indeterminate),
-            (Some(Decision::Deferred) | None, _) => {
+            Some(Decision::Refused) => Err(Refusal::Superseded(id)),
+            Some(Decision::Indeterminate) => Err(Refusal::Indeterminate),
+            Some(Decision::Deferred) | None => {
                 // An earlier attempt may have run so long ago that it is forgotten, or before a restart. The
                 // version of a `Put` or `Delete` would reveal that, but nothing stops a program from running again.
                 let forgotten = recent.may_have_forgotten(id);
@@ -107,6 +105,13 @@ fn admit(node: &Node, mut waiter: Waiter) -> Option<Waiter> {
     // Sending cannot fail: `submit` holds the receiver.
     let _ = waiter.result.send(result);
     None
+}
+
+/// Returns the result of an operation that this node has committed under `id`.
+fn replay(node: &Node, operation: &Operation, id: Version) -> OwnerResult {
+    let Operation::Run(_) = operation else { return Ok(operation.replayed_outcome(id, false)) };
+    let replies = node.local.recent.replies(id).ok_or(Refusal::Indeterminate)?;
+    Ok(Outcome::Ran { replies, is_written: true })
 }
 
 /// Returns whether this node may commit in the slot. It must be the primary in the coordinator's ring, and

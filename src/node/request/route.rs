@@ -15,6 +15,7 @@
 //! Invariant: no step runs past the request deadline, and no wait for an unresponsive node exceeds
 //! [`SILENCE_TIMEOUT`].
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -239,6 +240,8 @@ impl Node {
     /// - New primary, program: give up, because the write could be applied twice.
     /// - New primary, other conditional write: give up if a quorum is configured. Otherwise, retry. If the
     ///   earlier attempt took effect, the retry fails its condition check.
+    ///
+    /// Before it gives up because of a new primary, it asks the former primaries for their result.
     async fn retry_conditional(
         &self,
         operation: &Operation,
@@ -266,7 +269,9 @@ impl Node {
             let is_pinned_to_primary =
                 matches!(operation, Operation::Run(_)) || self.lifecycle.quorum.size() > 0;
             if may_be_applied_elsewhere && is_pinned_to_primary && !is_injected("rmw-twice") {
-                return Err(ambiguous("the key's primary changed during the request"));
+                let found =
+                    self.ask_former_primaries(operation, &ambiguous_primaries, context, deadline).await;
+                return found.ok_or_else(|| ambiguous("the key's primary changed during the request"));
             }
             if ambiguous_primaries.is_empty() && !is_injected("retry-with-old-version") {
                 (context.version, context.assigned_at) = (self.next_versions(1), self.clock.uptime_ms());
@@ -287,11 +292,42 @@ impl Node {
                 )) if !may_be_applied_elsewhere => {
                     return Err(error);
                 }
-                Err(Failure::Permanent(error)) => return Err(after_retries(error, context)),
+                Err(Failure::Permanent(error)) => {
+                    let found =
+                        self.ask_former_primaries(operation, &ambiguous_primaries, context, deadline).await;
+                    return found.ok_or_else(|| after_retries(error, context));
+                }
                 Err(failure) => failure,
             };
             primary = target;
         }
+    }
+
+    /// Returns the result of a write if one of `primaries` committed it before it was replaced. Its reply may have
+    /// been lost, for example because it was stalled.
+    ///
+    /// The request names a ring in which the receiver is not the primary, so it cannot apply the write.
+    async fn ask_former_primaries(
+        &self,
+        operation: &Operation,
+        primaries: &[NodeId],
+        mut context: RequestContext,
+        deadline: Instant,
+    ) -> Option<(Done, Route)> {
+        if is_injected("former-primary-is-ignored") {
+            return None;
+        }
+        let ring = self.ring();
+        context.ring = ring.fingerprint();
+        let mut former = BTreeSet::from_iter(primaries);
+        former.retain(|node_id| Some(*node_id) != ring.primary(operation.key().slot()));
+        for primary in former {
+            if let Ok(outcome) = self.call_owner(primary, operation, &mut context, deadline).await {
+                let route = if primary == self.id() { Route::Local } else { Route::Forwarded };
+                return Some((Done::at(primary, outcome), route));
+            }
+        }
+        None
     }
 
     /// Executes an operation using whichever owners are reachable.

@@ -47,6 +47,36 @@ fn hot_counter_has_no_errors_while_its_replica_pauses_or_dies() {
     }
 }
 
+/// The primary commits a write when it resumes. By then, the coordinator has stopped waiting for the reply, and
+/// its next attempt can come after it has excluded the primary.
+#[test]
+fn commit_of_a_stalling_primary_is_confirmed_after_its_exclusion() {
+    let owners = Schedule { nodes: 4, copies: 4, ..Schedule::default() }.owners(0);
+    for (seed, after_ms) in seeds().flat_map(|seed| (0..200).step_by(40).map(move |ms| (seed, ms))) {
+        let mut cluster = Cluster::new(seed, 4);
+        // The node with the latest heartbeat has the others' reports, and excludes the primary a heartbeat earlier.
+        (0..4).for_each(|node| cluster.world.set_skew(node, 5 * node as i64));
+        cluster.start(0..4);
+        cluster.wait(after_ms);
+        let (addresses, mut clients) = (cluster.world.addresses(), Vec::new());
+        for _ in 0..5 {
+            cluster.world.pause(owners[0], true);
+            for node in owners[1..].iter().cycle().take(10) {
+                let (address, command) = (addresses[*node], format!("SET {{k0}}{} 1 NX", clients.len()));
+                let send = async move { redis(address, &command).await };
+                clients.push(cluster.run(async move |_| Box::new(spawn_local(send))));
+                cluster.wait(19);
+            }
+            cluster.world.pause(owners[0], false);
+            cluster.wait(800);
+        }
+        for reply in cluster.run(async move |_| join_all(clients).await) {
+            let reply = reply.expect("client should not panic").expect("node should respond");
+            assert!(reply == "+OK", "seed {seed}, after {after_ms} ms: wrong reply: {reply}");
+        }
+    }
+}
+
 /// Waiting for the replica's lease to expire would leave three attempts, all of which a flapping replica can miss.
 #[test]
 fn commit_completes_as_soon_as_its_replica_responds_again() {
