@@ -127,6 +127,11 @@ impl Operation {
             && matches!(self.outcome(), Some(Outcome::Unknown(text)) if has_marker(text))
     }
 
+    /// Whether the node responded with the HTTP error `undecided`.
+    pub(crate) fn is_undecided(&self) -> bool {
+        matches!(self.outcome(), Some(Outcome::Unknown(text)) if text.starts_with("503 \"undecided\""))
+    }
+
     /// Whether the node rejected the operation because its ring has fewer members than the quorum.
     pub(crate) fn is_quorum_error(&self) -> bool {
         matches!(self.outcome(), Some(Outcome::Unknown(text)) if text.contains("no quorum"))

@@ -33,6 +33,8 @@ use crate::operation::{OpContext, Operation, Outcome};
 const JOIN_TIMEOUT_MS: u64 = 5_000;
 /// The default of `--request-timeout`.
 const REQUEST_TIMEOUT_MS: u64 = 2_000;
+/// Maximum time for a write to reach all owners in a healthy cluster.
+const IN_FLIGHT_MS: u64 = 100;
 /// A coordinator gives up when no more than this remains for another attempt.
 const LAST_RETRY_MS: u64 = 20;
 /// Maximum time from the failure of a node until the others have a ring without it.
@@ -258,8 +260,8 @@ impl AllowedAnomalies<'_> {
         } else if request.is_ambiguous() && self.may_interrupt_commit(op) {
             Some(Anomaly::AmbiguousWrite)
         } else {
-            self.any_error(op)
-                .or_else(|| self.waits_for_two_rings(op).then_some(Anomaly::ConsecutiveFailures))
+            let is_stuck = (request.is_ambiguous() || request.is_undecided()) && self.waits_for_two_rings(op);
+            self.any_error(op).or(is_stuck.then_some(Anomaly::ConsecutiveFailures))
         }
     }
 
@@ -273,7 +275,9 @@ impl AllowedAnomalies<'_> {
         let too_late_ms = op.start_ms + REQUEST_TIMEOUT_MS - RING_CHANGE_MS;
         let follows = |first: &Event, second: &Event| {
             failed_zone(first).zip(failed_zone(second)).is_some_and(|(first, second)| first != second)
-                && first.overlaps(op.start_ms, too_late_ms)
+                && first.start_ms <= op.start_ms + IN_FLIGHT_MS
+                && second.start_ms <= first.end_ms
+                && op.end_ms <= second.end_ms
                 && (too_late_ms..=first.start_ms + RING_CHANGE_MS).contains(&second.start_ms)
         };
         op.is_conditional

@@ -137,6 +137,13 @@ fn conditional_write_may_time_out_only_if_a_second_failure_prolongs_its_wait() {
         "it fails before its deadline"
     );
     assert!(!may_time_out(second(), 2_200, OpContext { is_conditional: false, ..write }));
+    for (first_ms, second_end_ms) in
+        [((1_000, 1_100), 7_000), ((1_000, 7_000), 2_300), ((1_400, 7_000), 7_000)]
+    {
+        let schedule = schedule(&[(PAUSE_1, first_ms.0, first_ms.1), (second(), 2_200, second_end_ms)]);
+        let is_allowed = schedule.allowed_anomalies(exposed_key()).waits_for_two_rings(write);
+        assert!(!is_allowed, "the two failures do not block the write for its whole duration");
+    }
 }
 
 #[test]
