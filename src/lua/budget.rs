@@ -1,8 +1,9 @@
 //! The limits of a running script.
 //!
 //! Invariant: once a limit is exceeded, every check fails. The engine checks at each call, return and loop
-//! iteration, so a script that catches the error gets it again at once.
+//! iteration, so a script that catches the error gets it again at once. Between those, a timer makes it check.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,11 @@ use rustix::time::{ClockId, clock_gettime};
 pub const TIME_MAX: Duration = Duration::from_millis(50);
 /// The deepest nesting of tables in a reply or an encoded value. It bounds the recursion on the native stack.
 pub(crate) const DEPTH_MAX: usize = 128;
+
+thread_local! {
+    /// The CPU time at which the script on this thread ends. Wall time would fail scripts on a busy machine.
+    static CPU_DEADLINE: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
 
 /// A limit that ends a script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -38,34 +44,32 @@ pub(crate) struct Budget {
 }
 
 struct State {
-    /// The thread's CPU time at which the script ends. Wall time would fail scripts on a busy machine.
-    cpu_deadline: Duration,
-    /// The earliest moment at which that can be. The CPU clock takes a system call, so it is read only then.
+    /// The earliest moment at which the time can be up. The CPU clock takes a system call, so it is read only then.
     check_at: Instant,
     exceeded: Option<Limit>,
 }
 
 impl Budget {
     pub(crate) fn new(bytes_max: usize) -> Budget {
-        let state = State { cpu_deadline: Duration::ZERO, check_at: Instant::now(), exceeded: None };
+        let state = State { check_at: Instant::now(), exceeded: None };
         Budget { bytes_max, state: Arc::new(Mutex::new(state)) }
     }
 
     /// Allows `time` from now on. The script must run on the calling thread.
     pub(crate) fn grant(&self, time: Duration) {
-        let mut state = self.state.lock();
-        (state.cpu_deadline, state.check_at) = (cpu_time() + time, Instant::now() + time);
+        self.state.lock().check_at = Instant::now() + time;
+        CPU_DEADLINE.set(cpu_time() + time);
     }
 
     pub(crate) fn time_left(&self) -> Duration {
-        self.state.lock().cpu_deadline.saturating_sub(cpu_time())
+        CPU_DEADLINE.get().saturating_sub(cpu_time())
     }
 
     /// Fails if any limit is exceeded. Native loops must call this in each iteration.
     pub(crate) fn check(&self) -> mlua::Result<()> {
         let (mut state, now) = (self.state.lock(), Instant::now());
         if state.exceeded.is_none() && now >= state.check_at {
-            match state.cpu_deadline.checked_sub(cpu_time()) {
+            match CPU_DEADLINE.get().checked_sub(cpu_time()) {
                 Some(left) => state.check_at = now + left,
                 None => state.exceeded = Some(Limit::Time),
             }
@@ -105,6 +109,11 @@ impl Budget {
             other => other.to_string(),
         }
     }
+}
+
+/// Whether the script on this thread has used up its time.
+pub(crate) fn is_overdue() -> bool {
+    cpu_time() > CPU_DEADLINE.get()
 }
 
 /// The CPU time that the calling thread has used.

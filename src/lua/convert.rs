@@ -209,8 +209,15 @@ pub(crate) fn number(value: &Value) -> Option<f64> {
 
 /// Formats a number like C's `%.*g`, with that many significant `digits`.
 pub(crate) fn format_number(number: f64, digits: usize) -> String {
-    if number.fract() == 0.0 && number.abs() < 10_f64.powi(digits.min(15) as i32) || !number.is_finite() {
-        return number.to_string().to_ascii_lowercase();
+    if number.is_nan() {
+        return if number.is_sign_negative() { "-nan" } else { "nan" }.into();
+    }
+    if number == 0.0 || number.is_infinite() {
+        return number.to_string();
+    }
+    let integer = number as i64;
+    if integer as f64 == number && integer.unsigned_abs() < 10_u64.pow(digits.min(15) as u32) {
+        return integer.to_string();
     }
     let trim = |text: &str| {
         if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { text }.to_owned()

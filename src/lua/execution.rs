@@ -12,6 +12,7 @@ use shoal_types::{Database, integer, splitmix};
 
 use crate::budget::Limit;
 use crate::convert::{self, Encoder};
+use crate::ffi::Timed;
 use crate::vm::{Vm, sha1};
 
 /// The commands that a script may call although they need the whole node or cluster.
@@ -19,7 +20,7 @@ const KEYSPACE: [&str; 8] = ["scan", "keys", "dbsize", "randomkey", "info", "flu
 const PUBLISH: [&str; 2] = ["publish", "spublish"];
 /// The commands that need a connection or block. Redis refuses them in scripts, too.
 const NOT_ALLOWED: &str = "auth blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin client cluster config \
-    discard eval eval_ro evalsha evalsha_ro exec function hello multi quit reset script unwatch watch \
+    discard eval eval_ro evalsha evalsha_ro exec function hello multi quit reset script unwatch wait waitaof watch \
     psubscribe punsubscribe ssubscribe subscribe sunsubscribe unsubscribe";
 /// The maximum number of arguments of one command.
 const ARGUMENTS_MAX: usize = 16_384;
@@ -124,6 +125,7 @@ impl Execution {
     }
 
     fn advance(&mut self, mut reply: Reply) -> mlua::Result<Step> {
+        let _timed = Timed::start(&self.vm.lua)?;
         loop {
             let (thread, arguments) = match self.thread.take() {
                 Some(thread) => {

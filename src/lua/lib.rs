@@ -6,14 +6,14 @@
 //!
 //! Invariant: a script cannot catch an exceeded [`Limit`], and leaves nothing behind for the next script.
 
-#![forbid(unsafe_code)]
-
 mod analysis;
 mod budget;
 mod cjson;
 mod cmsgpack;
 mod convert;
 mod execution;
+mod ffi;
+mod random;
 mod structs;
 #[cfg(test)]
 mod tests;

@@ -13,6 +13,7 @@ local SET_STEPS_MAX = 2 ^ 25
 -- The same limit as in Lua 5.1.
 local UNPACKED_MAX = 8000
 local ARGUMENT_BYTES_MAX = 2 ^ 24
+local CONCATENATED_MAX = 4096
 local LOG_BYTES_MAX = 1024
 local JSON_DEFAULTS = table.freeze({
   encode_max_depth = 1000,
@@ -37,7 +38,7 @@ local function pick(library, names)
   return picked
 end
 
-local env = pick(_G, "assert error getmetatable ipairs next pairs rawequal rawget rawset select setmetatable tonumber type")
+local env = pick(_G, "assert error getmetatable ipairs next pairs rawequal rawget rawset select setmetatable tonumber tostring type")
 env._G, env._VERSION = env, "Lua 5.1"
 
 -- Errors
@@ -76,10 +77,6 @@ end
 
 -- The standard libraries
 
-function env.tostring(value)
-  return if type(value) == "number" then format("%.14g", value) else tostring(value)
-end
-
 function env.unpack(list, first, last)
   if (last or rawlen(list)) - (first or 1) >= UNPACKED_MAX then
     error("too many results to unpack", 2)
@@ -88,19 +85,25 @@ function env.unpack(list, first, last)
 end
 
 env.math = pick(math, [[abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log log10 max min modf
-  pi pow rad random randomseed sin sinh sqrt tan tanh]])
+  pi pow rad sin sinh sqrt tan tanh]])
 env.math.mod = math.fmod
+env.math.random, env.math.randomseed = native.random, native.random_seed
 
 env.string = pick(string, "byte char format len lower rep reverse sub upper")
 for name, search in pick(string, "find gmatch gsub match") do
-  env.string[name] = function(text, pattern, ...)
+  local has_start = name == "find" or name == "match"
+  env.string[name] = function(text, pattern, third, fourth)
     if type(pattern) == "string" then
       local is_slow = type(text) == "string" and #text * #pattern > SET_STEPS_MAX and find(pattern, "[", 1, true)
       if #pattern > PATTERN_BYTES_MAX or is_slow then
         native.exceed("pattern")
       end
     end
-    return search(text, pattern, ...)
+    -- Lua 5.1 searches from the end of the string if the start is beyond it.
+    if has_start and third and type(third) == "number" and type(text) == "string" and third > #text then
+      third = #text + 1
+    end
+    return search(text, pattern, third, fourth)
   end
 end
 env.string.gfind = env.string.gmatch
@@ -131,9 +134,21 @@ for name, library in { max = env.math, min = env.math, char = env.string, format
   end
 end
 
-env.table = pick(table, "concat getn insert maxn remove")
+env.table = pick(table, "getn insert maxn remove")
 
--- The engine checks the time only in Lua functions, so native code must not loop by itself.
+-- The engine checks the time only in Lua functions, so native code must not loop for long by itself.
+function env.table.concat(list, separator, first, last)
+  first, last = first or 1, last or rawlen(list)
+  if last - first < CONCATENATED_MAX then
+    return table.concat(list, separator, first, last)
+  end
+  local parts = {}
+  for start = first, last, CONCATENATED_MAX do
+    table.insert(parts, table.concat(list, separator, start, math.min(start + CONCATENATED_MAX - 1, last)))
+  end
+  return table.concat(parts, separator)
+end
+
 function env.table.sort(list, is_less)
   table.sort(list, function(left, right)
     return if is_less then is_less(left, right) else left < right
@@ -189,7 +204,7 @@ function redis.sha1hex(...)
     error("wrong number of arguments", 0)
   end
   local text = ...
-  return native.sha1(if type(text) == "string" or type(text) == "number" then env.tostring(text) else "")
+  return native.sha1(if type(text) == "string" or type(text) == "number" then tostring(text) else "")
 end
 
 function redis.log(level, ...)
@@ -200,7 +215,7 @@ function redis.log(level, ...)
   elseif level >= redis.LOG_NOTICE then
     local words = pack(...)
     for index = 1, words.n do
-      words[index] = env.tostring(words[index])
+      words[index] = tostring(words[index])
     end
     native.log(sub(table.concat(words, " "), 1, LOG_BYTES_MAX))
   end
@@ -342,7 +357,7 @@ end
 -- result, and also its line.
 local function run(script, seed)
   protocol, json = 2, JSON_DEFAULTS
-  math.randomseed(seed)
+  native.random_seed(seed)
   local line = 0
   local is_ok, result = xpcall(script, function(err)
     for level = 8, 2, -1 do

@@ -9,6 +9,7 @@ use proptest::prelude::*;
 use shoal_commands::{Argument, Invocation, Reply};
 
 use super::*;
+use crate::budget::cpu_time;
 
 const BYTES_MAX: usize = 4 << 20;
 /// For the tests that are not about time, because an unoptimized engine is slow.
@@ -63,6 +64,61 @@ fn limits_cannot_be_caught() {
         }
     }
     assert_eq!(run_in(Vm::new(BYTES_MAX), AMPLE, &format!("{shared} return t"), &[]).0, Err(memory));
+}
+
+#[test]
+fn time_limit_holds_without_a_loop_or_a_call() {
+    for (setup, step, count) in [
+        ("local s, n = ('1'):rep(3e6)", "n=-s;", 13_000),
+        ("local s, n = ('1'):rep(3e6)", &format!("n=s{};", "+s".repeat(200)), 150),
+        ("local s, n = ('x'):rep(1e6) local t = s .. 'y'", "n=s<t;", 10_000),
+        ("local s, n = ('x'):rep(1e5)", "n=s..s;", 9000),
+        ("local t = {} for i = 1, 1000 do t[i] = 1e300 / 3 end", "table.concat(t)", 4000),
+    ] {
+        for wrapper in ["BODY", "pcall(function() BODY end)"] {
+            let source = wrapper.replace("BODY", &format!("{setup} {}", step.repeat(count)));
+            let mut vm = Vm::new(BYTES_MAX);
+            vm.check(&source.clone().into()).unwrap();
+            let started = cpu_time();
+            assert_eq!(run_in(vm, TIME_MAX, &source, &[]).0, Err(Limit::Time), "{step:.20}");
+            assert!(cpu_time() - started < 2 * TIME_MAX, "{step:.20}: {:?}", cpu_time() - started);
+        }
+    }
+}
+
+#[test]
+fn script_cannot_turn_on_the_optimizer() {
+    // The optimizer would evaluate this call, although there is no such function.
+    let probe = "return typeof(1)";
+    for start in ["--!optimize 2\n", "--!native\n", "#!lua\n--[[ ]] --!optimize 2\n"] {
+        let reply = run(&format!("{start}{probe}"), &[]);
+        assert!(reply.contains("nonexistent global variable 'typeof'"), "{start}: {reply}");
+    }
+    for attribute in ["@native", "@[native]", "local _ = `{@native function() end}`"] {
+        let reply = run(&format!("{attribute} local function f() end {probe}"), &[]);
+        assert!(reply.starts_with("ERR Error compiling script") && reply.contains("'@'"), "{reply}");
+    }
+    assert_eq!(run("--!native @\nreturn '@native' .. [[$@]]", &[]), "$9 @native$@");
+}
+
+#[test]
+fn number_has_the_same_text_everywhere() {
+    let source = "local n = tonumber(ARGV[1])
+        return {ok = table.concat({tostring(n), n .. '', ('%s'):format(n), n, string.rep(n, 1)}, ' ')}";
+    for (number, text) in
+        [("1800000000123456", "1.8000000001235e+15"), ("434.99999999999994", "435"), ("-0", "-0")]
+    {
+        assert_eq!(run(source, &[number.as_bytes()]), format!("+{}", [text; 5].join(" ")));
+    }
+}
+
+#[test]
+fn script_sees_no_address() {
+    // Addresses in user space have at most 48 bits.
+    let source = "for _, value in ipairs({{}, {}, type, function() end}) do
+          if not tostring(value):find('0x0000') then return 1 end
+        end";
+    assert_eq!(run(source, &[]), ":1");
 }
 
 #[test]

@@ -13,7 +13,7 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use shoal_commands::{Error, excerpt};
 
 use crate::budget::{Budget, Limit, cpu_time};
-use crate::{cjson, cmsgpack, structs};
+use crate::{cjson, cmsgpack, ffi, random, structs};
 
 /// The maximum length of a script, in bytes.
 pub const SOURCE_BYTES_MAX: usize = 64 << 10;
@@ -64,6 +64,8 @@ impl Vm {
         let (globals, run) = prelude.call(native_functions(&lua, &budget)?)?;
         let checked = budget.clone();
         lua.set_interrupt(move |_| checked.check().map(|()| VmState::Continue));
+        ffi::enable_step_hook(&lua)?;
+        ffi::hide_addresses(&lua)?;
         lua.set_memory_limit(bytes_max)?;
         Ok(Vm { budget, globals, run, compiled: HashMap::new(), compiled_bytes: 0, lua })
     }
@@ -122,16 +124,7 @@ pub fn sha1(bytes: &[u8]) -> String {
 
 /// Compiles `source` on a thread whose stack is large enough for it, and charges the time to `budget`.
 fn to_bytecode(source: &[u8], budget: &Budget) -> mlua::Result<Vec<u8>> {
-    // Constant folding could build large strings, outside the memory limit.
-    let compile = || {
-        (
-            Compiler::new()
-                .set_optimization_level(0)
-                .compile(source)
-                .map_err(|error| budget.describe(&error)),
-            cpu_time(),
-        )
-    };
+    let compile = || (compile_unoptimized(source).map_err(|error| budget.describe(&error)), cpu_time());
     thread::scope(|scope| {
         let builder = thread::Builder::new().stack_size(STACK_BYTES_PER_BYTE * source.len().max(256));
         let (compiled, time) =
@@ -139,6 +132,25 @@ fn to_bytecode(source: &[u8], budget: &Budget) -> mlua::Result<Vec<u8>> {
         budget.grant(budget.time_left().saturating_sub(time));
         compiled.map_err(mlua::Error::runtime)
     })
+}
+
+/// Compiles without the optimizer, so that the length of `source` bounds the time and the memory. The compiler cannot
+/// be interrupted, and inlining or constant folding can multiply a script's size.
+///
+/// A script could turn the optimizer on again in two ways, neither of which Lua 5.1 has.
+fn compile_unoptimized(source: &[u8]) -> mlua::Result<Vec<u8>> {
+    // A directive such as `--!optimize 2` counts only before the first statement.
+    let compile =
+        |source: &[u8]| Compiler::new().set_optimization_level(0).compile([b"do end ", source].concat());
+    // An attribute such as `@native` is the only use of `@` outside of strings and comments, and `$` has none.
+    if source.contains(&b'@') {
+        let replaced = Vec::from_iter(source.iter().map(|byte| if *byte == b'@' { b'$' } else { *byte }));
+        compile(&replaced).map_err(|error| match error {
+            mlua::Error::SyntaxError { message, .. } => mlua::Error::runtime(message.replace("'$'", "'@'")),
+            other => other,
+        })?;
+    }
+    compile(source)
 }
 
 /// Parses an optional first line `#!lua flags=…`. Returns whether it has `no-writes`, and the rest of the script.
@@ -184,6 +196,8 @@ fn native_functions(lua: &Lua, budget: &Budget) -> mlua::Result<Table> {
         ("exceed", function(lua, budget, exceed)?),
         ("describe", function(lua, budget, |_, budget, error: mlua::Error| Ok(budget.describe(&error)))?),
         ("sha1", function(lua, budget, |_, _, text: LuaString| Ok(sha1(&text.as_bytes())))?),
+        ("random", function(lua, budget, random::random)?),
+        ("random_seed", function(lua, budget, random::seed)?),
         ("json_null", function(lua, budget, |_, _, ()| Ok(mlua::Value::NULL))?),
         ("json_encode", function(lua, budget, cjson::encode)?),
         ("json_decode", function(lua, budget, cjson::decode)?),
