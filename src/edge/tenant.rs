@@ -121,6 +121,7 @@ impl Resources {
     /// Creates a tenant whose connections may use `buffer_bytes_max` for small buffers.
     fn tenant(&self, buffer_bytes_max: usize) -> Arc<Tenant> {
         let Resources { limits, budget, overdrafts, metrics } = self;
+        let budget = budget.for_holder();
         let account = |bytes_max, overdraft| {
             budget.account(AccountRules {
                 bytes_min: GUARANTEED_BYTES,
@@ -219,5 +220,19 @@ mod tests {
         assert!(operators.begin(1).await.is_ok());
         drop(batch);
         assert!(anonymous.begin(1).await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn tenant_that_fills_all_of_its_accounts_leaves_a_quarter_free() {
+        let limits = Limits { requests: 100_000, body_memory_bytes: 64 << 20, ..Limits::FOR_TESTS };
+        let Tenants { anonymous: greedy, operators: other, .. } =
+            Tenants::new(&limits, Metrics::new(&NodeId::parse("test").unwrap()));
+        let exhaust =
+            |account: &Account| Vec::from_iter(std::iter::from_fn(|| account.try_reserve(32 << 10)));
+        let _held = [&greedy.subscriptions, &greedy.responses, &greedy.bodies.buffers, &greedy.operations]
+            .map(exhaust);
+        // The tenant also gets what each of its accounts is guaranteed.
+        let guaranteed = greedy.batch_bytes_max + 4 * GUARANTEED_BYTES;
+        assert!(other.responses.try_reserve(((16 << 20) - guaranteed) / 2).is_some());
     }
 }

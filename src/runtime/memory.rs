@@ -2,7 +2,8 @@
 //!
 //! The budget only accounts for bytes; it does not allocate them. Users reserve memory through an [`Account`].
 //! An account may hold at most as much as it leaves free (dynamic thresholds; Choudhury and Hahne 1998). One
-//! account can therefore take half of the budget, a second one half of the rest, and so on.
+//! account can therefore take half of the budget, a second one half of the rest, and so on. The accounts that are
+//! opened through one [`MemoryBudget::for_holder`] may together hold three times as much as they leave free.
 //!
 //! Invariants:
 //! - A value counts against the budget until the last reference to it is dropped.
@@ -24,13 +25,19 @@ use tokio::time::sleep;
 pub const SMALL_VALUE_BYTES: usize = 16 << 10;
 /// Reservations are rounded up to a multiple of this, so that most small increases cost nothing.
 const GRANULARITY_BYTES: usize = 1 << 10;
+/// The accounts of one holder may take this many times what they leave free, so three quarters at most.
+const HOLDER_FACTOR: usize = 3;
 /// Maximum time to wait for capacity when the budget is exhausted. Most reservations are released within a
 /// few milliseconds, but a slow client can hold one for longer.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A limit on the total size of all reservations. Clones share the state.
 #[derive(Clone)]
-pub struct MemoryBudget(Arc<Totals>);
+pub struct MemoryBudget {
+    totals: Arc<Totals>,
+    /// What the accounts of the same holder have reserved.
+    held: Arc<AtomicUsize>,
+}
 
 struct Totals {
     bytes_max: AtomicUsize,
@@ -100,12 +107,19 @@ impl MemoryBudget {
     #[must_use]
     pub fn new(bytes_max: usize, metrics: Arc<Metrics>) -> MemoryBudget {
         let (reserved, waiting, released) = Default::default();
-        MemoryBudget(Arc::new(Totals { bytes_max: bytes_max.into(), reserved, waiting, released, metrics }))
+        let totals = Arc::new(Totals { bytes_max: bytes_max.into(), reserved, waiting, released, metrics });
+        MemoryBudget { totals, held: Arc::default() }
+    }
+
+    /// Returns the same budget for another holder of several accounts, such as a tenant.
+    #[must_use]
+    pub fn for_holder(&self) -> MemoryBudget {
+        MemoryBudget { totals: self.totals.clone(), held: Arc::default() }
     }
 
     /// Changes the size of the budget. Existing reservations are kept.
     pub fn resize(&self, bytes_max: usize) {
-        self.0.bytes_max.store(bytes_max, SeqCst);
+        self.totals.bytes_max.store(bytes_max, SeqCst);
     }
 
     /// Opens an account.
@@ -119,7 +133,7 @@ impl MemoryBudget {
     /// that one connection cannot lock out the others that share its account.
     #[must_use]
     pub fn permit_bytes_max(&self) -> usize {
-        (self.0.bytes_max.load(SeqCst) / 3) / GRANULARITY_BYTES * GRANULARITY_BYTES
+        (self.totals.bytes_max.load(SeqCst) / 3) / GRANULARITY_BYTES * GRANULARITY_BYTES
     }
 }
 
@@ -183,7 +197,7 @@ impl Account {
 
     /// Tries to grow `permit` to `bytes`. A permit of another account moves to this one.
     fn try_acquire(&self, permit: &mut MemoryPermit, bytes: usize) -> bool {
-        let (share, totals) = (&*self.0, &*self.0.budget.0);
+        let (share, totals) = (&*self.0, &*self.0.budget.totals);
         if bytes > share.budget.permit_bytes_max() {
             return false;
         }
@@ -193,12 +207,15 @@ impl Account {
         let admit = |total: usize| {
             let (held, free) =
                 (self.reserved_bytes() + more, totals.bytes_max.load(SeqCst).saturating_sub(total + more));
-            (held <= free.max(share.rules.bytes_min).min(share.rules.bytes_max)).then_some(total + more)
+            let has_room = held <= free && share.budget.held.load(SeqCst) + more <= HOLDER_FACTOR * free;
+            let is_admitted = held <= share.rules.bytes_max && (has_room || held <= share.rules.bytes_min);
+            is_admitted.then_some(total + more)
         };
         if totals.reserved.fetch_update(SeqCst, SeqCst, admit).is_err() {
             return false;
         }
         share.reserved.fetch_add(more, SeqCst);
+        share.budget.held.fetch_add(more, SeqCst);
         if !is_own {
             permit.release(0);
             permit.account = Some(self.clone());
@@ -208,7 +225,7 @@ impl Account {
     }
 
     async fn wait(&self, permit: &mut MemoryPermit, bytes: usize) -> Result<(), BudgetExhausted> {
-        let (share, totals) = (&*self.0, &*self.0.budget.0);
+        let (share, totals) = (&*self.0, &*self.0.budget.totals);
         let within_budget = async {
             // A reservation that can never fit must not hold up the queue.
             if bytes > share.budget.permit_bytes_max() {
@@ -300,8 +317,9 @@ impl MemoryPermit {
     /// Releases all but `kept` bytes.
     fn release(&mut self, kept: usize) {
         let Some(Account(share)) = self.account.as_ref().filter(|_| self.bytes > kept) else { return };
-        let (totals, bytes) = (&share.budget.0, std::mem::replace(&mut self.bytes, kept) - kept);
+        let (totals, bytes) = (&share.budget.totals, std::mem::replace(&mut self.bytes, kept) - kept);
         share.reserved.fetch_sub(bytes, SeqCst);
+        share.budget.held.fetch_sub(bytes, SeqCst);
         totals.reserved.fetch_sub(bytes, SeqCst);
         if totals.waiting.load(SeqCst) > 0 {
             totals.released.notify_waiters();
@@ -354,7 +372,7 @@ mod tests {
         let overdraft = has_overdraft.then(Overdraft::default);
         let rules =
             AccountRules { bytes_min: 64 << 10, bytes_max: usize::MAX, overdraft, limit: Limit::BodyMemory };
-        [(); N].map(|()| budget.account(rules.clone()))
+        [(); N].map(|()| budget.for_holder().account(rules.clone()))
     }
 
     fn exhaust(account: &Account) -> Vec<MemoryPermit> {
