@@ -410,6 +410,15 @@ impl Spec {
         self.keys.indexes(command.len(), |index| command.get(index))
     }
 
+    /// The arguments that a cluster client treats as keys. They include the `KEYS` of a script.
+    fn declared_keys(&self) -> KeyPositions {
+        if self.name.starts_with("eval") {
+            KeyPositions { count: Some(2), ..KeyPositions::NONE }
+        } else {
+            self.keys
+        }
+    }
+
     pub(super) fn name(&self) -> &'static str {
         self.name
     }

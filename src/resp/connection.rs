@@ -198,10 +198,8 @@ impl<'a> Connection<'a> {
                     return Box::pin(self.close_with_error(error)).await;
                 }
                 Ok(Some(command)) => {
-                    // Do not reply `MOVED` to a pipelined command, because that would reorder the pipeline: the
-                    // client resends the redirected command after the later commands have run.
-                    let is_unpipelined = self.processed == first && self.wire.input.is_empty();
-                    if is_unpipelined && let Some(moved) = cluster::moved(&mut self.session, &command) {
+                    let is_alone = self.processed == first && self.wire.input.is_empty();
+                    if let Some(moved) = cluster::moved(&mut self.session, &command, is_alone) {
                         Box::pin(self.refuse("", moved)).await?;
                     } else if let Some(reply) = self.try_fast_get(&command) {
                         self.wire.send(&reply, self.session.resp_version).await?;

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tracing::warn;
 
+use super::commands::cluster::Redirects;
 use super::commands::transaction::Transaction;
 use super::parser::CommandLimits;
 use super::pipeline::ReplyMode;
@@ -39,10 +40,7 @@ pub(super) struct Session<'a> {
     pub(super) subscriptions: Option<Box<Subscriptions>>,
     /// The name of the master that the client has asked this sentinel for.
     pub(super) master_name: Option<String>,
-    /// The version of the Redis Cluster slot table at the client's last command.
-    pub(super) table_version: u64,
-    /// How many more `MOVED` replies `cluster::moved` sends to make the client fetch that table.
-    pub(super) pending_redirects: u8,
+    pub(super) redirects: Redirects,
     /// Whether to close the connection after this command.
     pub(super) is_closing: bool,
 }
@@ -84,7 +82,7 @@ impl<'a> Session<'a> {
         shared.clients.open.lock().insert(id, client);
         let mut session = Session::unlisted(shared, *port, caller, identify(shared, caller, None));
         session.id = id;
-        session.table_version = if *port == Port::Cluster { shared.table().version } else { 0 };
+        session.redirects.table_version = if *port == Port::Cluster { shared.table().version } else { 0 };
         session
     }
 
@@ -108,8 +106,7 @@ impl<'a> Session<'a> {
             transaction: Transaction::default(),
             subscriptions: None,
             master_name: None,
-            table_version: 0,
-            pending_redirects: 0,
+            redirects: Redirects::default(),
             is_closing: false,
         }
     }

@@ -50,6 +50,14 @@ impl SlotSet {
         self.as_words_mut()[word] |= bit;
     }
 
+    /// Removes a slot.
+    pub fn remove(&mut self, slot: Slot) {
+        if let Some(words) = &mut self.0 {
+            let (word, bit) = word_and_bit(slot);
+            words[word] &= !bit;
+        }
+    }
+
     /// Returns whether the set contains `slot`.
     pub fn contains(&self, slot: Slot) -> bool {
         let (word, bit) = word_and_bit(slot);

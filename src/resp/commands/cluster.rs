@@ -2,11 +2,12 @@
 //! forwarding. While a primary is unresponsive or stopping, another node stands in for it. An outdated table is
 //! harmless, because any node can serve any key.
 //!
-//! A node sends `MOVED` only to make a client fetch a new table. Invariant: the address in a `MOVED` reply is
-//! always the node's own. Two nodes with different tables therefore cannot bounce a client between them.
+//! A node sends `MOVED` only to tell a client with an outdated table that a slot has another master.
+//!
+//! Invariant: once a connection has been redirected for a slot, so are all of its later commands for that slot, while
+//! another node is its master. The client sends a redirected command again, which must not run after a later one.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -19,32 +20,36 @@ use crate::lua::sha1;
 use crate::node::Readiness;
 use crate::resp::parser::Command;
 use crate::resp::reply::{Output, RespVersion};
-use crate::resp::session::Session;
+use crate::resp::session::{Replies, Session};
 use crate::resp::{Port, Shared};
 use crate::ring::Ring;
 use crate::types::{NodeId, Slot, SlotSet, UptimeMs, splitmix};
 
 /// How long a slot table is used before its inputs are checked again.
 const TABLE_TTL_MS: u64 = 50;
-/// Minimum interval between `MOVED` replies to the same client. Without it, a client could get a `MOVED` on
-/// each retry of one command, and give up (go-redis allows three redirects).
-const MOVED_INTERVAL_MS: u64 = 300;
-/// How many `MOVED` replies a connection gets after a table change. redis-py fetches the table only on every fifth.
-/// Until then, its scans omit a new node.
-const MOVED_REPEATS: u8 = 5;
+/// How long a table must be unchanged before it causes new redirects. Two nodes with different tables could send a
+/// client back and forth until it gives up (go-redis allows three redirects).
+const SETTLED_MS: u64 = 1000;
 /// How long a new `SCAN` still covers a slot that this node has given up.
 const FORMER_SLOT_MS: u64 = 600_000;
 /// Slots without a listed owner are spread over the masters in runs of this length, to keep the table short.
 const ORPHAN_RUN_SLOTS: usize = 128;
 
-/// The cached slot table, and the time of the last `MOVED` reply to each client. A client is identified by
-/// its IP address and the name of its Redis library.
+/// The cached slot table.
 #[derive(Default)]
 pub(crate) struct Tables {
     last: Mutex<Option<(UptimeMs, Arc<Table>)>>,
     /// The slots that earlier tables assigned to this node, each with the time when the last of them was replaced.
     former: Mutex<BTreeMap<Slot, UptimeMs>>,
-    redirected: Mutex<BTreeMap<(IpAddr, String), UptimeMs>>,
+}
+
+/// What decides whether a connection's commands are redirected.
+#[derive(Default)]
+pub(crate) struct Redirects {
+    /// The version of the table when the client connected, or when it last fetched the table on this connection.
+    pub(crate) table_version: u64,
+    /// The slots for which the connection has been redirected.
+    slots: SlotSet,
 }
 
 /// The slot table advertised to clients, with nodes sorted by ID.
@@ -54,6 +59,7 @@ pub(crate) struct Table {
     pub(super) own_slots: SlotSet,
     /// A hash of the table's inputs, so that nodes with the same table report the same version.
     pub(crate) version: u64,
+    created_at: UptimeMs,
     /// The encoded replies of each [`Format`] in RESP2 and RESP3. They are large, and many clients request them at
     /// the same moment.
     replies: [[OnceLock<Bytes>; 2]; 3],
@@ -96,7 +102,7 @@ impl Shared {
                 let old = old.filter(|_| !self.edge.node.local.store.is_empty());
                 let given_up = old.iter().flat_map(|old| old.own_slots.iter());
                 self.tables.former.lock().extend(given_up.map(|slot| (slot, now)));
-                Arc::new(Table::new(&ring, &serving, self.endpoints.cluster.as_ref()))
+                Arc::new(Table::new(&ring, &serving, self.endpoints.cluster.as_ref(), now))
             }
         };
         last.insert((now, table)).1.clone()
@@ -146,7 +152,7 @@ fn version(ring: &Ring, serving: &BTreeMap<NodeId, Address>) -> u64 {
 
 impl Table {
     /// Assigns each slot to its first owner that is in `serving`. `own` is this node's address.
-    fn new(ring: &Ring, serving: &BTreeMap<NodeId, Address>, own: Option<&Address>) -> Table {
+    fn new(ring: &Ring, serving: &BTreeMap<NodeId, Address>, own: Option<&Address>, now: UptimeMs) -> Table {
         let (mut masters, mut indices) = (Vec::new(), BTreeMap::new());
         for (member, address) in serving {
             // Nodes behind the same load balancer appear as one master.
@@ -174,7 +180,21 @@ impl Table {
                 own_slots.insert(slot);
             }
         }
-        Table { masters, own_slots, version: version(ring, serving), replies: Default::default() }
+        Table {
+            masters,
+            own_slots,
+            version: version(ring, serving),
+            created_at: now,
+            replies: Default::default(),
+        }
+    }
+
+    /// Returns the address of the master of `slot`, unless that is this node.
+    fn other_master(&self, slot: Slot) -> Option<&Address> {
+        if self.own_slots.contains(slot) {
+            return None;
+        }
+        self.masters.iter().find(|master| master.has(slot.into())).map(|master| &master.address)
     }
 
     fn reply(&self, format: Format, resp_version: RespVersion) -> Reply {
@@ -197,37 +217,39 @@ impl Table {
     }
 }
 
-/// Returns a `MOVED` error if the slot table has changed, to make the client fetch the new table. Without
-/// this redirect, most clients would never discover a new node, and some would not detect a failed node. The
-/// redirects end early if the connection fetches the table.
-pub(crate) fn moved(session: &mut Session<'_>, command: &Command) -> Option<Error> {
+/// Returns a `MOVED` error if the slot table has changed, and the command's slot has another master. Without this
+/// redirect, most clients would never discover a new node.
+///
+/// Only a command that has arrived alone is the first of its slot to be redirected, because some clients follow no
+/// redirect in a pipeline or a transaction.
+pub(crate) fn moved(session: &mut Session<'_>, command: &Command, is_alone: bool) -> Option<Error> {
     // A redirected command does not run, so the client must see the reply and be able to send the command again.
-    if session.port != Port::Cluster || session.requester.is_err() || !session.is_plain() {
+    if session.port != Port::Cluster || session.requester.is_err() || session.replies != Replies::All {
         return None;
     }
-    let (shared, version) = (session.shared, session.shared.table().version);
-    if std::mem::replace(&mut session.table_version, version) != version {
-        session.pending_redirects = MOVED_REPEATS;
+    let may_start = is_alone && session.is_plain();
+    if !may_start && session.redirects.slots.is_empty() {
+        return None;
     }
-    if session.pending_redirects == 0 {
+    let table = session.shared.table();
+    let is_outdated = session.redirects.table_version != table.version;
+    if !is_outdated && session.redirects.slots.is_empty() {
         return None;
     }
     // Subscribers read their replies asynchronously, and do not follow redirects.
-    let spec = Spec::find(command.get(0)).filter(|spec| spec.keys.fixed[0] > 0 && !spec.is_pubsub())?;
-    let (client, now) = (
-        (session.caller.address.ip(), session.with_client_info(|client| client.library.clone())),
-        shared.edge.node.clock.uptime_ms(),
+    let spec = Spec::find(command.get(0)).filter(|spec| !spec.is_pubsub() && !session.is_listening())?;
+    let slot = Slot::of(
+        command.get(spec.declared_keys().indexes(command.len(), |index| command.get(index)).next()?),
     );
-    let mut redirected = shared.tables.redirected.lock();
-    if redirected.get(&client).is_some_and(|at| now < *at + MOVED_INTERVAL_MS) {
+    let Some((host, port)) = table.other_master(slot) else {
+        session.redirects.slots.remove(slot);
         return None;
+    };
+    if may_start && is_outdated && session.shared.edge.node.clock.uptime_ms() >= table.created_at + SETTLED_MS
+    {
+        session.redirects.slots.insert(slot);
     }
-    redirected.retain(|_, at| now < *at + MOVED_INTERVAL_MS);
-    redirected.insert(client, now);
-    session.pending_redirects -= 1;
-    let (slot, (host, port)) =
-        (Slot::of(command.get(spec.keys.fixed[0] as usize)), shared.endpoints.cluster.as_ref()?);
-    Some(Error::with_code("MOVED", format!("{slot} {host}:{port}")))
+    session.redirects.slots.contains(slot).then(|| Error::with_code("MOVED", format!("{slot} {host}:{port}")))
 }
 
 pub(super) fn cluster(call: &mut Call<'_, '_>) -> Planned {
@@ -238,7 +260,7 @@ pub(super) fn cluster(call: &mut Call<'_, '_>) -> Planned {
     let table = call.session.shared.table();
     let version = table.version;
     let fetch = |session: &mut Session<'_>, format| {
-        (session.table_version, session.pending_redirects) = (version, 0);
+        session.redirects.table_version = version;
         table.reply(format, session.resp_version)
     };
     let result = match (&*call.keyword(1), call.len()) {
@@ -278,6 +300,11 @@ impl Master {
             Some([_, last]) if *last + 1 == slot => *last = slot,
             _ => self.ranges.push([slot; 2]),
         }
+    }
+
+    fn has(&self, slot: u16) -> bool {
+        let index = self.ranges.partition_point(|[_, last]| *last < slot);
+        self.ranges.get(index).is_some_and(|[first, _]| *first <= slot)
     }
 
     fn as_range(&self, range: &[u16; 2]) -> Reply {
@@ -330,13 +357,14 @@ mod tests {
         // Two members share an address, and two are not serving.
         let addresses = [1, 2, 2].map(|port| (String::new(), port));
         let serving = members.into_iter().zip(addresses.clone()).collect();
-        let tables = [0, 1].map(|index| Table::new(&ring, &serving, Some(&addresses[index])));
+        let tables = [0, 1].map(|index| Table::new(&ring, &serving, Some(&addresses[index]), UptimeMs(0)));
         assert_eq!(tables[0].masters.len(), 2);
         for slot in Slot::all() {
             let [first, second] = tables.each_ref().map(|table| table.own_slots.contains(slot));
             let owner = ring.owners(slot).find_map(|owner| serving.get(owner));
             assert!(first != second && owner.is_none_or(|(_, port)| first == (*port == 1)), "{slot}");
+            assert_eq!(tables[0].other_master(slot), second.then_some(&addresses[1]));
         }
-        assert!(Table::new(&ring, &BTreeMap::new(), None).masters.is_empty());
+        assert!(Table::new(&ring, &BTreeMap::new(), None, UptimeMs(0)).masters.is_empty());
     }
 }

@@ -222,11 +222,10 @@ fn describe(spec: &Spec) -> Reply {
 fn keys(call: &Call<'_, '_>) -> Result<impl Iterator<Item = usize> + use<>, Error> {
     let (spec, length) =
         (Spec::find(call.get(2)).ok_or(Error::new("Invalid command specified"))?, call.len() - 2);
-    let keys = match spec.keys {
+    let keys = match spec.declared_keys() {
         _ if !accepts_arity(spec.arity, length) => {
             return Err(Error::new("Invalid number of arguments specified for command"));
         }
-        _ if spec.name.starts_with("eval") => KeyPositions { count: Some(2), ..KeyPositions::NONE },
         KeyPositions::NONE => return Err(Error::new("The command has no key arguments")),
         keys => keys,
     };
