@@ -124,12 +124,20 @@ fn copy(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
     }
 }
 
-/// Commands cannot see access times or frequencies, so `IDLETIME` and `FREQ` are always 0.
 fn object(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
     let describe: fn(&Entry) -> Reply = match (&*call.keyword(1), call.len()) {
         ("encoding", 3) => |entry| Reply::bulk(encoding(entry)),
         ("refcount", 3) => |_| Reply::Integer(1),
-        ("idletime" | "freq", 3) => |_| Reply::Integer(0),
+        ("freq", 3) => {
+            return Err(Error::unsupported(
+                "OBJECT FREQ is not supported; run `shoal hot` to find the busiest keys",
+            ));
+        }
+        ("idletime", 3) => {
+            return Err(Error::unsupported(
+                "OBJECT IDLETIME is not supported; to remove idle keys, renew a TTL on each read with GETEX or EXPIRE",
+            ));
+        }
         _ => return Err(call.unknown_subcommand()),
     };
     Ok(txn.get(call.key()).map_or(Reply::Null, describe))
@@ -182,6 +190,8 @@ mod tests {
             TYPE b => hash
             TYPE c => none
             OBJECT ENCODING b => "listpack"
+            OBJECT FREQ b => UNSUPPORTED OBJECT FREQ is not supported; run `shoal hot`…
+            OBJECT IDLETIME b => UNSUPPORTED…
             OBJECT HELP => UNSUPPORTED unknown subcommand 'HELP'…
             MEMORY USAGE a SAMPLES 0 => 79
             MEMORY USAGE c => nil

@@ -220,6 +220,9 @@ const OTHER_COMMANDS: &[Spec] = table! {
     "flushdb"     -1 Write  NONE  keyspace::flushdb;
     "flushall"    -1 Write  NONE  keyspace::flushall;
 
+    "wait"         3 Read   NONE  server::wait;
+    "waitaof"      4 Read   NONE  server::waitaof;
+
     "multi"        1 Write  NONE  transaction::multi;
     "exec"         1 Write  NONE  transaction::exec;
     "discard"      1 Write  NONE  transaction::discard;
@@ -280,7 +283,7 @@ const UNSUPPORTED: [(&str, &str); 7] = [
     ),
     (
         "persistence or migration",
-        "save bgsave bgrewriteaof lastsave dump restore migrate move swapdb wait waitaof restore-asking failover sync psync replconf",
+        "save bgsave bgrewriteaof lastsave dump restore migrate move swapdb restore-asking failover sync psync replconf",
     ),
     (
         "field expiration",

@@ -62,6 +62,7 @@ pub(crate) struct Resp {
 struct Shared {
     edge: Edge,
     endpoints: Endpoints,
+    cluster_name: String,
     sentinel_name: String,
     value_bytes_max: usize,
     clients: Clients,
@@ -76,12 +77,22 @@ impl Resp {
     pub(crate) fn new(
         edge: Edge,
         endpoints: Endpoints,
+        cluster_name: String,
         sentinel_name: String,
         value_bytes_max: usize,
     ) -> Resp {
         let (clients, tables, stats, log_limiter) = Default::default();
-        let shared =
-            Shared { edge, endpoints, sentinel_name, value_bytes_max, clients, tables, stats, log_limiter };
+        let shared = Shared {
+            edge,
+            endpoints,
+            cluster_name,
+            sentinel_name,
+            value_bytes_max,
+            clients,
+            tables,
+            stats,
+            log_limiter,
+        };
         Resp { shared: Arc::new(shared), port: Port::Plain }
     }
 

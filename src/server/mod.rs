@@ -216,7 +216,13 @@ pub fn start(
     node.count_frames();
     node.limit_buffers(config.memory_limits.buffers);
     let edge = Edge::new(node, config.limits, config.access_log, &security, CancellationToken::new());
-    let resp = Resp::new(edge.clone(), endpoints, config.redis.sentinel_name, config.http.value_bytes_max);
+    let resp = Resp::new(
+        edge.clone(),
+        endpoints,
+        link.cluster.to_string(),
+        config.redis.sentinel_name,
+        config.http.value_bytes_max,
+    );
     let http = Http::new(edge.clone(), config.http, link, &security);
     tasks.spawn(critical_forever("admin requests", http.serve_admin_requests(admin_receiver)));
     let extra_ports = bound.redis.into_iter().map(|(port, listener, address)| {

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use super::server::REDIS_VERSION;
 use super::{Call, Plan, Planned, cluster, keyspace, reply, sentinel};
 use crate::commands::Reply;
+use crate::lua::sha1;
 use crate::node::Readiness;
 use crate::node::pubsub::Namespace;
 use crate::resp::{Port, Shared};
@@ -75,7 +76,7 @@ fn setup_sections(call: &Call<'_, '_>) -> Vec<Section> {
         port.mode(),
         usize::BITS,
         std::process::id(),
-        cluster::id(shared.edge.node.id()),
+        run_id(call),
         shared.endpoints.plain.1,
         call.wall().0 * 1000,
         uptime / 86_400,
@@ -91,6 +92,15 @@ fn setup_sections(call: &Call<'_, '_>) -> Vec<Section> {
         ("Replication", format!("role:{} connected_slaves:0 master_repl_offset:0", call.role())),
         ("Cluster", format!("cluster_enabled:{}", u8::from(port == Port::Cluster))),
     ]
+}
+
+/// The standalone ports of a cluster are one server, and some clients check that all of their connections reach the same
+/// one. Cluster and Sentinel clients tell the nodes apart.
+fn run_id(call: &Call<'_, '_>) -> String {
+    match call.session.port {
+        Port::Plain => sha1(format!("cluster {}", call.session.shared.cluster_name).as_bytes()),
+        Port::Sentinel | Port::Cluster => cluster::id(call.session.shared.edge.node.id()),
+    }
 }
 
 fn statistics(shared: &Shared) -> [Section; 4] {

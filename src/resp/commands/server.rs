@@ -107,8 +107,37 @@ pub(super) fn select(call: &mut Call<'_, '_>) -> Planned {
 }
 
 pub(super) fn time(call: &mut Call<'_, '_>) -> Planned {
-    let ms = call.session.shared.edge.node.clock.wall().0;
-    reply(Reply::Array([ms / 1000, ms % 1000 * 1000].map(|part| Reply::bulk(part.to_string())).into()))
+    let us = call.session.shared.edge.node.clock.wall_us();
+    reply(Reply::Array([us / 1_000_000, us % 1_000_000].map(|part| Reply::bulk(part.to_string())).into()))
+}
+
+/// `WAIT replicas timeout`. Replication is synchronous, and this reply follows those of the earlier writes, so there is
+/// nothing to wait for.
+pub(super) fn wait(call: &mut Call<'_, '_>) -> Planned {
+    call.integer(1)?;
+    check_timeout(call, 2)?;
+    let node = &call.session.shared.edge.node;
+    let owners = node.ring().members().len().min(node.config.copies.get().into());
+    reply(Reply::count(owners.saturating_sub(1)))
+}
+
+/// `WAITAOF local replicas timeout`, with the replies of a Redis that has no append-only file.
+pub(super) fn waitaof(call: &mut Call<'_, '_>) -> Planned {
+    let local = call.integer(1)?;
+    call.integer(2)?;
+    check_timeout(call, 3)?;
+    if local != 0 {
+        return Err(Error::new("WAITAOF cannot be used when numlocal is set but appendonly is disabled."));
+    }
+    reply(Reply::Array(vec![Reply::Integer(0); 2]))
+}
+
+fn check_timeout(call: &Call<'_, '_>, index: usize) -> Result<(), Error> {
+    match call.integer(index) {
+        Ok(0..) => Ok(()),
+        Ok(_) => Err(Error::new("timeout is negative")),
+        Err(_) => Err(Error::new("timeout is not an integer or out of range")),
+    }
 }
 
 pub(super) fn client(call: &mut Call<'_, '_>) -> Planned {
@@ -138,10 +167,13 @@ pub(super) fn client(call: &mut Call<'_, '_>) -> Planned {
         ("reply", "skip", 3) if call.session.replies == Replies::None => {}
         // Skip the replies to this command and the next one.
         ("reply", "skip", 3) => call.session.replies = Replies::Skip(2),
-        // Accept these options for compatibility, but ignore them. Despite `NO-EVICT`, the node may close
-        // this connection when it reaches the connection limit. Despite `NO-TOUCH`, reads still update the
-        // LRU order.
-        ("no-evict" | "no-touch", "on" | "off", 3) => {}
+        // There is no `maxmemory-clients`, from which `NO-EVICT` would exempt the connection.
+        ("no-evict", "on" | "off", 3) | ("no-touch", "off", 3) => {}
+        ("no-touch", "on", 3) => {
+            return Err(Error::unsupported(
+                "CLIENT NO-TOUCH is not supported; every read counts as a use, but SCAN and KEYS do not",
+            ));
+        }
         ("tracking", ..) => {
             return Err(Error::new("CLIENT TRACKING is not supported; disable client-side caching"));
         }

@@ -200,7 +200,8 @@ DIFFERENCES = {
         False,
     ),
     "Internals": (
-        lambda name, ours, theirs: name in ("object", "memory") and (shape(ours) == shape(theirs) or "LFU" in str(theirs)),
+        lambda name, ours, theirs: name in ("object", "memory")
+        and (shape(ours) == shape(theirs) or re.search("UNSUPPORTED OBJECT (FREQ|IDLETIME)", str(ours))),
         False,
     ),
     "Floats": (lambda name, ours, theirs: name.endswith("incrbyfloat") and is_close(ours, theirs, rel_tol=1e-15), True),
