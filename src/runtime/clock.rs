@@ -62,7 +62,11 @@ fn system_uptime() -> Duration {
     const CLOCK: ClockId = ClockId::Boottime;
     #[cfg(not(target_os = "linux"))]
     const CLOCK: ClockId = ClockId::Monotonic;
-    let now = clock_gettime(CLOCK);
+    read(CLOCK)
+}
+
+pub(crate) fn read(clock: ClockId) -> Duration {
+    let now = clock_gettime(clock);
     // The casts are lossless, because `tv_sec` and `tv_nsec` are never negative.
     Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
 }

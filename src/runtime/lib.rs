@@ -42,7 +42,7 @@ pub use self::resource_limits::{AvailableMemory, open_files_max};
 #[cfg(feature = "testing")]
 use self::simulated::lookup_host;
 #[cfg(feature = "testing")]
-pub use self::simulated::{DatagramFaults, Process, Task, TcpListener, TcpStream, UdpSocket, task};
+pub use self::simulated::{DatagramFaults, Process, Task, TcpListener, TcpStream, UdpSocket};
 pub use self::stall::{StallDetector, stalled_for};
 pub use self::threads::Threads;
 
@@ -231,11 +231,12 @@ pub fn prefix(address: IpAddr, segments: usize) -> IpAddr {
     }
 }
 
-/// Lets a simulation pause and kill `future` together with its node. This is a no-op in production builds.
+/// Lets the watchdog see the progress of `future`, and lets a simulation pause and kill it together with its node.
 /// Call it on every future that is spawned on a `JoinSet`; [`spawn`] calls it automatically.
-#[cfg(not(feature = "testing"))]
-pub fn task<F: Future>(future: F) -> F {
-    future
+pub fn task<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    #[cfg(feature = "testing")]
+    let future = simulated::attach(future);
+    threads::Watched { future }
 }
 
 #[cfg(test)]

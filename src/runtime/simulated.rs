@@ -184,9 +184,8 @@ pub struct Task<F> {
     future: Option<Pin<Box<F>>>,
 }
 
-/// Attaches `future` to the current simulated process. Use this for tasks that are spawned on a `JoinSet`
-/// rather than with `spawn`.
-pub fn task<F: Future>(future: F) -> Task<F> {
+/// Attaches `future` to the current simulated process.
+pub(crate) fn attach<F: Future>(future: F) -> Task<F> {
     match CURRENT.try_with(Process::clone) {
         Ok(process) => process.run(future),
         Err(_) => Task { registration: None, future: Some(Box::pin(future)) },

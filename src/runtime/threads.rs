@@ -1,22 +1,39 @@
 //! The node's two runtimes. The *workers* serve clients and move data. The *control thread* runs gossip, leases
 //! and liveness pings, so that client load never delays them.
 //!
-//! Invariant: the control thread does not run while the workers are stuck. A deadlocked node therefore looks like
-//! a stopped process to its peers, and is removed like one.
+//! Invariant: the control thread stops while the workers are stuck, and not while they are busy. A deadlocked node
+//! therefore looks like a stopped process to its peers, and is removed like one.
 
+use std::cell::Cell;
 use std::io;
 use std::os::fd::AsFd;
+use std::pin::Pin;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use rustix::time::ClockId;
 use tokio::net::{TcpStream as RealStream, UdpSocket as RealSocket};
 use tokio::runtime::{Builder, Handle};
 
-use crate::{TcpStream, UdpSocket};
+use crate::{TcpStream, UdpSocket, clock, task};
 
 /// How often the control thread checks that the workers run, and how long they may take to show progress.
 const WATCHDOG_PERIOD: Duration = Duration::from_millis(150);
+/// Workers that finish no poll are still busy if the process uses this much CPU time in a period.
+const BUSY_CPU_MIN: Duration = Duration::from_millis(5);
+/// Workers that finish no poll for this long are in an endless loop.
+const POLL_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// Whether a worker has finished a poll since the watchdog last looked.
+static HAS_POLLED: AtomicBool = AtomicBool::new(true);
+
+thread_local! {
+    static IS_CONTROL_THREAD: Cell<bool> = const { Cell::new(false) };
+}
 
 /// Handles to the runtimes. By default, everything runs on the caller's runtime, as in a simulation.
 #[derive(Clone, Debug, Default)]
@@ -31,16 +48,16 @@ impl Threads {
     /// # Errors
     /// Fails if the thread or its runtime cannot be created.
     pub fn start(workers: Handle) -> io::Result<Threads> {
-        let watchdog =
-            Mutex::new(Watchdog { workers: workers.clone(), checked_at: Instant::now(), progress: None });
+        let watchdog = Mutex::new(Watchdog::new(workers.clone()));
         let runtime = Builder::new_current_thread()
             .enable_all()
             .on_thread_unpark(move || watchdog.lock().check())
             .build()?;
         let control = runtime.handle().clone();
-        thread::Builder::new()
-            .name("control".into())
-            .spawn(move || runtime.block_on(std::future::pending::<()>()))?;
+        thread::Builder::new().name("control".into()).spawn(move || {
+            IS_CONTROL_THREAD.set(true);
+            runtime.block_on(std::future::pending::<()>());
+        })?;
         Ok(Threads { workers: Some(workers), control: Some(control) })
     }
 
@@ -96,36 +113,72 @@ impl Threads {
     }
 }
 
+pin_project_lite::pin_project! {
+    /// A task whose polls the watchdog sees. tokio's own counters advance only after 61 polls, which can take seconds.
+    pub(crate) struct Watched<F> {
+        #[pin]
+        pub(crate) future: F,
+    }
+}
+
+impl<F: Future> Future for Watched<F> {
+    type Output = F::Output;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
+        let polled = self.project().future.poll(context);
+        // Reading first keeps the cache line shared between the workers.
+        if !HAS_POLLED.load(Relaxed) && !IS_CONTROL_THREAD.get() {
+            HAS_POLLED.store(true, Relaxed);
+        }
+        polled
+    }
+}
+
 /// Blocks the control thread while the workers are stuck.
 struct Watchdog {
     workers: Handle,
     checked_at: Instant,
-    /// The value of [`Watchdog::progress`] at the last check.
-    progress: Option<(u64, Duration)>,
+    /// The last check at which a worker had finished a poll.
+    polled_at: Instant,
+    /// The value of [`others_cpu_time`] at the last check.
+    cpu_time: Duration,
 }
 
 impl Watchdog {
+    fn new(workers: Handle) -> Watchdog {
+        workers.spawn(task(async {}));
+        let now = Instant::now();
+        Watchdog { workers, checked_at: now, polled_at: now, cpu_time: Duration::ZERO }
+    }
+
     /// Called whenever the control thread wakes up.
     fn check(&mut self) {
         if self.checked_at.elapsed() < WATCHDOG_PERIOD {
             return;
         }
-        while Some(self.progress()) == self.progress {
+        while !self.has_progressed() {
             thread::sleep(Duration::from_millis(1));
         }
-        (self.checked_at, self.progress) = (Instant::now(), Some(self.progress()));
-        // Give idle workers something to make progress on.
-        self.workers.spawn(async {});
+        self.checked_at = Instant::now();
+        self.cpu_time = others_cpu_time();
+        // Give idle workers something to poll.
+        self.workers.spawn(task(async {}));
     }
 
-    /// Returns counters that a worker advances when it parks, and after every 61 tasks. Unlike the latency of
-    /// a task, they do not depend on the length of the workers' queues.
-    fn progress(&self) -> (u64, Duration) {
-        let metrics = self.workers.metrics();
-        let workers = 0..metrics.num_workers();
-        let parks = workers.clone().map(|worker| metrics.worker_park_count(worker)).sum();
-        (parks, workers.map(|worker| metrics.worker_total_busy_duration(worker)).sum())
+    /// Whether the workers have run since the last check. Unlike the latency of a task, this does not depend on the
+    /// length of their queues.
+    fn has_progressed(&mut self) -> bool {
+        if HAS_POLLED.swap(false, Relaxed) {
+            self.polled_at = Instant::now();
+            return true;
+        }
+        others_cpu_time() > self.cpu_time + BUSY_CPU_MIN && self.polled_at.elapsed() < POLL_TIME_MAX
     }
+}
+
+/// The CPU time that the process has used on other threads than this one.
+fn others_cpu_time() -> Duration {
+    clock::read(ClockId::ProcessCPUTime).saturating_sub(clock::read(ClockId::ThreadCPUTime))
 }
 
 #[cfg(test)]
@@ -145,20 +198,32 @@ mod tests {
                 }
             })
         });
-        let pauses_within =
-            |ticks_max: usize| (0..ticks_max).any(|_| ticks.recv_timeout(Duration::from_secs(1)).is_err());
-        // Three seconds of queued work.
-        for _ in 0..3000 {
-            workers.spawn(async {
-                tokio::task::yield_now().await;
-                thread::sleep(Duration::from_millis(1));
-            });
+        // Runs `polls` polls of `work`, and returns the longest pause of the control thread meanwhile.
+        let longest_pause = |polls: usize, work: fn()| {
+            let tasks = Vec::from_iter((0..polls).map(|_| workers.spawn(task(async move { work() }))));
+            let mut longest = Duration::ZERO;
+            while !tasks.iter().all(|task| task.is_finished()) {
+                let started = Instant::now();
+                ticks.recv().unwrap();
+                longest = longest.max(started.elapsed());
+            }
+            longest
+        };
+        let second = Duration::from_secs(1);
+        assert!(longest_pause(3000, || thread::sleep(Duration::from_micros(500))) < second, "a long queue");
+        assert!(longest_pause(70, || thread::sleep(Duration::from_millis(30))) < second, "slow polls");
+        assert!(longest_pause(1, || spin(Duration::from_secs(2))) < second, "a long poll");
+        assert!(longest_pause(1, || thread::sleep(Duration::from_secs(2))) > second, "a deadlock");
+        assert!(
+            longest_pause(1, || spin(POLL_TIME_MAX + Duration::from_secs(2))) > second,
+            "an endless loop"
+        );
+    }
+
+    fn spin(duration: Duration) {
+        let started = Instant::now();
+        while started.elapsed() < duration {
+            std::hint::spin_loop();
         }
-        assert!(!pauses_within(100));
-        let (unblock, blocked) = mpsc::channel::<()>();
-        workers.spawn(async move { blocked.recv() });
-        assert!(pauses_within(500));
-        drop(unblock);
-        assert!(!pauses_within(10));
     }
 }
