@@ -64,6 +64,7 @@ impl Collection {
         index: usize,
         kinds: &[Kind],
     ) -> Result<Collection, Error> {
+        txn.check_time()?;
         let stored = || txn.get(&call.keys()[index]).map(|entry| (entry.kind, entry.value.clone()));
         let (kind, value) =
             call.operand(index).cloned().unwrap_or_else(stored).unwrap_or((kinds[0], Value::default()));
@@ -184,12 +185,19 @@ impl Collection {
             return Ok(self.all().collect());
         }
         let mut swapped = BTreeMap::new();
-        let choose = |next: usize| {
+        let mut chosen = Vec::with_capacity(count);
+        for next in 0..count {
+            txn.check_time()?;
             let (other, own) = (next + txn.random(self.len() - next), swapped.remove(&next).unwrap_or(next));
             let index = if other == next { own } else { swapped.insert(other, own).unwrap_or(other) };
-            self.members(index..index + 1, false).next()
-        };
-        Ok((0..count).filter_map(choose).collect())
+            chosen.extend(self.members(index..index + 1, false).next());
+        }
+        Ok(chosen)
+    }
+
+    /// Looks up the value of each of the call's further arguments.
+    pub(crate) fn get_each(&self, txn: &mut Txn, call: &Call) -> Result<Vec<Option<&[u8]>>, Error> {
+        call.from(2).map(|name| txn.check_time().map(|()| self.get(name))).collect()
     }
 
     /// Returns a member's name, followed by its value or score as text if `has_value` is set.
@@ -296,7 +304,11 @@ pub(crate) fn change_each(
     change: fn(&mut Collection, &[u8]) -> bool,
 ) -> Result<Reply, Error> {
     let mut collection = Collection::open(txn, call, kind)?;
-    let count = call.from(2).filter(|name| change(&mut collection, name)).count();
+    let mut count = 0;
+    for name in call.from(2) {
+        txn.check_time()?;
+        count += usize::from(change(&mut collection, name));
+    }
     collection.save(txn, call.key()).map(|()| Reply::count(count))
 }
 

@@ -33,7 +33,7 @@ fn open(txn: &mut Txn, call: &Call) -> Result<Collection, Error> {
 
 fn hmget(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
     let hash = open(txn, call)?;
-    let values: Vec<_> = call.from(2).map(|field| hash.get(field)).collect();
+    let values = hash.get_each(txn, call)?;
     txn.check_reply(values.iter().flatten().map(|value| value.len()).sum())?;
     values.into_iter().map(|value| bulk(txn, value)).collect::<Result<_, _>>().map(Reply::Array)
 }
@@ -49,8 +49,11 @@ fn hset(txn: &mut Txn, call: &Call) -> Result<usize, Error> {
         return Err(call.wrong_arity());
     }
     let mut hash = open(txn, call)?;
-    let added =
-        (2..call.len()).step_by(2).filter(|index| hash.insert(call.get(*index), call.get(index + 1))).count();
+    let mut added = 0;
+    for index in (2..call.len()).step_by(2) {
+        txn.check_time()?;
+        added += usize::from(hash.insert(call.get(index), call.get(index + 1)));
+    }
     hash.save(txn, call.key()).map(|()| added)
 }
 

@@ -39,4 +39,4 @@ pub use self::program::{Abort, Program, Replies, RunScript};
 pub use self::reply::{Error, Layout, Reply, ReplySize, excerpt, format_double};
 pub use self::script::{Invocation, Rights};
 pub use self::table::{Flags, KeyPositions, Spec, accepts_arity};
-pub use self::txn::{Context, Txn, Write};
+pub use self::txn::{Allowance, Context, Txn, Write};

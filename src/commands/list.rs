@@ -159,6 +159,7 @@ fn lrem(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
     let mut found = search.run(txn, &list, call.get(3))?;
     found.sort_unstable();
     for run in found.chunk_by(|index, next| index + 1 == *next).rev() {
+        txn.check_time()?;
         list.splice(run[0]..run[0] + run.len(), Vec::new());
     }
     list.save(txn, call.key()).map(|()| Reply::count(found.len()))

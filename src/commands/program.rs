@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use shoal_types::{Condition, Key, UnixMs, Version};
 use smallvec::SmallVec;
 
-use crate::{Call, Error, Flags, Invocation, Reply, Txn};
+use crate::{Allowance, Call, Error, Flags, Invocation, Reply, Txn};
 
 /// The replies to a program's calls, in order.
 pub type Replies = SmallVec<[Reply; 1]>;
@@ -150,7 +150,6 @@ impl Program {
 
     /// Runs the program on `txn`, which must hold all of its keys. As in Redis, a call that fails does not
     /// stop the others. `id` is unique to this request, and determines the versions of its writes.
-    /// `allowance` limits what the program may add to [`Txn::work_bytes`].
     ///
     /// # Errors
     /// See [`Abort`].
@@ -158,7 +157,7 @@ impl Program {
         &self,
         txn: &mut Txn,
         id: Version,
-        allowance: usize,
+        allowance: Allowance,
         run_script: RunScript<'_>,
     ) -> Result<Replies, Abort> {
         for (key, condition) in &self.watched {
@@ -172,7 +171,7 @@ impl Program {
             let mut reply = match (replies.last(), &call.script) {
                 (Some(error @ Reply::Error(_)), _) if call.is_dependent => error.clone(),
                 (_, Some(script)) => run_script(txn, script)?,
-                _ => (call.spec.run)(txn, call).unwrap_or_else(Reply::Error),
+                _ => txn.check_time().and_then(|()| (call.spec.run)(txn, call)).unwrap_or_else(Reply::Error),
             };
             // A reply may be a slice of a value. A small one must not keep the whole value in memory.
             let reply_bytes = txn.count_reply(&reply);
@@ -201,6 +200,10 @@ impl TryFrom<Unchecked> for Program {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use shoal_types::Elapsed;
+
     use super::*;
     use crate::testing::{Keyspace, VALUE_BYTES_MAX, WALL, call, key};
 
@@ -256,7 +259,7 @@ mod tests {
         keyspace.expect(&format!(
             "SET text {long} => OK\nHSET hash {long} v => 1\nHSET tiny f v => 1\nSADD set {long} => 1"
         ));
-        keyspace.allowance = Some(2000);
+        keyspace.allowance = Some(Allowance { bytes: 2000, ..Allowance::UNLIMITED });
         assert!(
             keyspace
                 .run(&program(&["EXPIRE text 9", "GET text", "HGETALL tiny", &format!("SET k {long}")]))
@@ -277,6 +280,30 @@ mod tests {
         ] {
             assert_eq!(keyspace.run(&program(&[line])), Err(Abort::OverAllowance), "{line}");
         }
+    }
+
+    /// Each of these is within the estimate's limit. The test's clock advances by 1 ms whenever it is read.
+    #[test]
+    fn long_program_is_aborted_when_its_cpu_time_is_used_up() {
+        let mut keyspace = Keyspace::default();
+        let names = String::from_iter((0..500).map(|number| format!(" {number}")));
+        let pairs = String::from_iter((0..500).map(|number| format!(" {number} {number}")));
+        keyspace.expect(&format!(
+            "SADD s{names} => 500\nHSET h{pairs} => 500\nZADD z{pairs} => 500\nRPUSH l{} => 1000",
+            " a b".repeat(500)
+        ));
+        let time = Elapsed { cpu: Duration::from_millis(4), ..Elapsed::MAX };
+        keyspace.allowance = Some(Allowance { time, ..Allowance::UNLIMITED });
+        let by_name = ["SADD s", "SREM s", "SMISMEMBER s", "HMGET h", "HDEL h", "ZMSCORE z", "ZREM z"];
+        let mut lines = Vec::from(by_name.map(|command| format!("{command}{names}")));
+        lines.extend(["HSET h", "ZADD z"].map(|command| format!("{command}{pairs}")));
+        lines.extend(["SDIFF s s", "SINTERCARD 2 s s", "SUNIONSTORE d s", "SPOP s 499"].map(String::from));
+        lines.push(format!("SINTER{names}"));
+        for line in &lines {
+            assert_eq!(keyspace.run(&program(&[line])), Err(Abort::OverAllowance), "{line:.30}");
+        }
+        assert_eq!(keyspace.run(&program(&["RPOP l 1"; 500])), Err(Abort::OverAllowance));
+        assert!(keyspace.run(&program(&["RPOP l 1"; 50])).is_ok());
     }
 
     #[test]

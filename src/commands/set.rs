@@ -1,7 +1,7 @@
 //! Sets, and the unions, intersections and differences that sorted sets share with them.
 //! [`crate::collection`] describes how they are stored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use shoal_types::Kind::{self, Set};
 use shoal_types::{Key, Sequence, integer, packed};
@@ -56,9 +56,13 @@ pub(crate) struct Sources {
 impl Sources {
     /// Opens the call's keys from number `first` on.
     pub(crate) fn open(txn: &mut Txn, call: &Call, first: usize, kinds: &[Kind]) -> Result<Sources, Error> {
+        // Without scores, repeating one of the further keys changes nothing.
+        let mut seen = HashSet::new();
+        let is_needed =
+            |index: &usize| *index == first || kinds != [Set] || seen.insert(&call.keys()[*index]);
         let open = |index| Ok((Collection::open_nth(txn, call, index, kinds)?, 1.0));
         Ok(Sources {
-            weighted: (first..call.keys().len()).map(open).collect::<Result<_, Error>>()?,
+            weighted: (first..call.keys().len()).filter(is_needed).map(open).collect::<Result<_, Error>>()?,
             aggregate: |left, right| left + right,
         })
     }
@@ -77,6 +81,7 @@ impl Sources {
             for (source, weight) in sources {
                 txn.spend(LOOKUP_WORK_BYTES * source.len() + source.sequence.packed_bytes())?;
                 for (name, score) in source.all().map(|(name, value)| (name, number(weigh(value, *weight)))) {
+                    txn.check_time()?;
                     union
                         .entry(name)
                         .and_modify(|sum| *sum = number((self.aggregate)(*sum, score)))
@@ -91,12 +96,16 @@ impl Sources {
             Vec::from_iter(first.all().map(|(name, value)| (name, number(weigh(value, *weight)))));
         for (other, weight) in &sources[1..] {
             txn.spend(result.iter().map(|(name, _)| LOOKUP_WORK_BYTES + name.len()).sum())?;
-            result.retain_mut(|(name, score)| {
-                let found = other
-                    .get(name)
-                    .inspect(|value| *score = number((self.aggregate)(*score, weigh(value, *weight))));
-                found.is_some() == (operator == Intersection)
-            });
+            for (name, score) in std::mem::take(&mut result) {
+                txn.check_time()?;
+                match (other.get(name), operator) {
+                    (Some(value), Intersection) => {
+                        result.push((name, number((self.aggregate)(score, weigh(value, *weight)))));
+                    }
+                    (None, Difference) => result.push((name, score)),
+                    _ => {}
+                }
+            }
         }
         Ok(result)
     }
@@ -176,7 +185,7 @@ fn smembers(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
 
 fn smismember(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
     let set = open(txn, call)?;
-    Ok(Reply::Array(call.from(2).map(|name| set.get(name).is_some().into()).collect()))
+    Ok(Reply::Array(set.get_each(txn, call)?.iter().map(|value| value.is_some().into()).collect()))
 }
 
 fn spop(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
@@ -187,7 +196,7 @@ fn spop(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
     let chosen = before.choose(txn, count.unwrap_or(1))?;
     let names = || chosen.iter().map(|(name, _)| *name);
     let reply = if count.is_some() { reply(txn, names())? } else { bulk(txn, names().next())? };
-    names().for_each(|name| _ = set.remove(name));
+    names().try_for_each(|name| txn.check_time().map(|()| _ = set.remove(name)))?;
     set.save(txn, call.key()).map(|()| reply)
 }
 
@@ -234,6 +243,7 @@ mod tests {
             SUNION a b none => ["1" "2" "3" "4"]
             SINTER a b => ["2" "3"]
             SDIFF a b => ["1"]
+            SDIFF a b b a => []
             SINTERCARD 2 a b LIMIT 1 => 1
             SINTERCARD 3 a b => ERR Number of keys can't be greater than number of args
             SETEX c 9 v => OK

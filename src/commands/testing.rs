@@ -1,11 +1,13 @@
 //! Runs commands against an in-memory keyspace, for table tests.
 
+use std::cell::Cell;
 use std::collections::HashMap;
+use std::time::Duration;
 
 use bytes::Bytes;
-use shoal_types::{Database, Key, Record, UnixMs, UptimeMs, Value, Version, packed};
+use shoal_types::{Database, Elapsed, Key, Record, UnixMs, UptimeMs, Value, Version, packed};
 
-use crate::{Abort, Call, Context, Error, Program, Replies, Reply, Spec, Txn, Write};
+use crate::{Abort, Allowance, Call, Context, Error, Program, Replies, Reply, Spec, Txn, Write};
 
 pub(crate) const WALL: UnixMs = UnixMs(1_000_000_000);
 pub(crate) const VALUE_BYTES_MAX: usize = 20_000;
@@ -39,7 +41,7 @@ pub(crate) struct Keyspace {
     records: HashMap<Key, Record>,
     last_writes: Vec<Write>,
     requests: u64,
-    pub(crate) allowance: Option<usize>,
+    pub(crate) allowance: Option<Allowance>,
 }
 
 impl Keyspace {
@@ -73,13 +75,13 @@ impl Keyspace {
         self.requests += 1;
         let (value_bytes_max, total_bytes_max) = (VALUE_BYTES_MAX, 2 * VALUE_BYTES_MAX);
         let context =
-            Context { now: UptimeMs(5), seed: self.requests << 32, value_bytes_max, total_bytes_max };
+            Context { now: UptimeMs(5), seed: self.requests << 32, value_bytes_max, total_bytes_max, clock };
         let mut txn =
             Txn::new(program.keys().map(|key| (key.clone(), self.records.get(key).cloned())), context);
         let replies = program.run(
             &mut txn,
             Version::new(self.requests, 1),
-            self.allowance.unwrap_or(usize::MAX),
+            self.allowance.unwrap_or(Allowance::UNLIMITED),
             &mut |_, _| unreachable!(),
         )?;
         self.last_writes = txn.finish().0;
@@ -95,6 +97,13 @@ impl Keyspace {
         }
         Ok(replies)
     }
+}
+
+/// A clock that advances by a millisecond whenever it is read.
+fn clock() -> Elapsed {
+    thread_local!(static READINGS: Cell<u64> = const { Cell::new(0) });
+    let time = Duration::from_millis(READINGS.replace(READINGS.get() + 1));
+    Elapsed { cpu: time, wall: time }
 }
 
 fn format(reply: &Reply) -> String {

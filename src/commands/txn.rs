@@ -8,8 +8,8 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 use shoal_types::{
-    ContentType, Delta, Entry, Expiry, Key, Kind, NewValue, Record, Sequence, Splice, Tombstone, UnixMs,
-    UptimeMs, Value, Version, splitmix,
+    ContentType, Delta, Elapsed, Entry, Expiry, Key, Kind, NewValue, Record, Sequence, Splice, Tombstone,
+    UnixMs, UptimeMs, Value, Version, splitmix,
 };
 use smallvec::SmallVec;
 
@@ -21,8 +21,13 @@ const WHOLE_BYTES_MAX: usize = 512;
 const SPLICES_MAX: usize = 16_384;
 /// The limit on everything but values in a commit or a reply, each of which must fit in one frame.
 const OVERHEAD_BYTES_MAX: usize = 2 << 20;
-/// The limit on [`Txn::work_bytes`]. A `Txn` does not yield, so this bounds how long it blocks its slot.
+/// The limit on [`Txn::work_bytes`]. It refuses a step that would take too long before that step starts, because the
+/// CPU time is checked only between steps.
 const WORK_BYTES_MAX: usize = 256 << 20;
+/// The work after which the CPU clock is read again, which takes a system call.
+const UNTIMED_BYTES_MAX: usize = 32 << 10;
+/// The work that one call of [`Txn::check_time`] stands for.
+const STEP_BYTES: usize = 512;
 /// The work of building, encoding and decoding one element of a reply.
 const ELEMENT_WORK_BYTES: usize = 512;
 /// Moving rows within a warm buffer is about this many times faster than copying a value.
@@ -42,6 +47,32 @@ pub struct Context {
     pub value_bytes_max: usize,
     /// The limit on the total size of the values written, and on that of the values returned, in bytes.
     pub total_bytes_max: usize,
+    /// Reads the clocks that limit a program.
+    pub clock: fn() -> Elapsed,
+}
+
+/// The work that one program may do.
+#[derive(Clone, Copy, Debug)]
+pub struct Allowance {
+    /// What it may add to [`Txn::work_bytes`]. That is an estimate, which refuses work before it is done.
+    pub bytes: usize,
+    /// The time that it may take. This is the bound, because the estimate can be many times too low.
+    pub time: Elapsed,
+}
+
+impl Allowance {
+    /// No limit.
+    pub const UNLIMITED: Allowance = Allowance { bytes: usize::MAX, time: Elapsed::MAX };
+}
+
+/// Measures the time of a program, from the first point at which it has done enough work for that to matter.
+#[derive(Debug)]
+struct Timer {
+    limit: Elapsed,
+    started: Option<Elapsed>,
+    /// The work since the clock was last read.
+    untimed_bytes: usize,
+    has_expired: bool,
 }
 
 /// A private copy of some keys.
@@ -60,6 +91,7 @@ pub struct Txn {
     work_bytes: usize,
     /// The value of `work_bytes` at which the current request has used up its allowance.
     allowed_bytes: usize,
+    timer: Timer,
 }
 
 #[derive(Debug)]
@@ -119,12 +151,14 @@ impl Txn {
             returned,
             work_bytes,
             allowed_bytes: usize::MAX,
+            timer: Timer::new(Elapsed::MAX),
         }
     }
 
     /// Starts the request `id`, whose clock shows `wall`.
     pub fn begin(&mut self, id: Version, wall: UnixMs) {
-        (self.id, self.wall, self.changed, self.allowed_bytes) = (id, wall, 0, usize::MAX);
+        (self.id, self.wall, self.changed) = (id, wall, 0);
+        self.allow(Allowance::UNLIMITED);
     }
 
     /// The work so far that the size of the requests does not bound, as the number of bytes that could be copied
@@ -234,15 +268,24 @@ impl Txn {
         (writes, reads)
     }
 
-    /// Limits the further work of the current request to `bytes`.
-    pub(crate) fn allow(&mut self, bytes: usize) {
-        self.allowed_bytes = self.work_bytes.saturating_add(bytes);
+    /// Limits the further work of the current request.
+    pub(crate) fn allow(&mut self, allowance: Allowance) {
+        self.allowed_bytes = self.work_bytes.saturating_add(allowance.bytes);
+        self.timer = Timer::new(allowance.time);
     }
 
     /// Accounts for work that a command is about to do. After an error, the program is aborted.
     pub(crate) fn spend(&mut self, bytes: usize) -> Result<(), Error> {
         self.work_bytes = self.work_bytes.saturating_add(bytes);
+        self.timer.advance(bytes, self.context.clock);
         self.check_work().map_err(|abort| Error::too_large(abort.to_string()))
+    }
+
+    /// Fails like `spend` once the program's time is used up. A loop that finds or changes members must call this
+    /// in each iteration.
+    pub(crate) fn check_time(&mut self) -> Result<(), Error> {
+        self.timer.advance(STEP_BYTES, self.context.clock);
+        self.spend(0)
     }
 
     /// Like `spend`, for building and sending a reply of that many `elements`.
@@ -257,7 +300,10 @@ impl Txn {
                 "the commands on one slot copy or search more than {bytes_max} bytes"
             )));
         }
-        if self.work_bytes > self.allowed_bytes { Err(Abort::OverAllowance) } else { Ok(()) }
+        if self.work_bytes > self.allowed_bytes || self.timer.has_expired {
+            return Err(Abort::OverAllowance);
+        }
+        Ok(())
     }
 
     pub(crate) fn now(&self) -> UptimeMs {
@@ -400,6 +446,21 @@ impl Txn {
 
     fn index(&self, key: &Key) -> usize {
         self.rows.binary_search_by(|row| order(&row.key, key)).expect("key should be declared")
+    }
+}
+
+impl Timer {
+    fn new(limit: Elapsed) -> Timer {
+        Timer { limit, started: None, untimed_bytes: 0, has_expired: false }
+    }
+
+    fn advance(&mut self, work_bytes: usize, clock: fn() -> Elapsed) {
+        self.untimed_bytes = self.untimed_bytes.saturating_add(work_bytes);
+        if self.untimed_bytes >= UNTIMED_BYTES_MAX {
+            let now = clock();
+            self.has_expired = now.since(*self.started.get_or_insert(now)).exceeds(self.limit);
+            self.untimed_bytes = 0;
+        }
     }
 }
 

@@ -25,7 +25,7 @@ commands! {
     "zpopmax"          -2 [READ WRITE DATA]     FIRST   |txn, call| zpop(txn, call, true);
     "zmpop"            -4 [READ WRITE DATA]     COUNTED zmpop;
     "zcard"             2 [READ]                FIRST   |txn, call| collection::len(txn, call, SortedSet);
-    "zscore"            3 [READ]                FIRST   |txn, call| Ok(score_reply(&open(txn, call)?, call.get(2)));
+    "zscore"            3 [READ]                FIRST   |txn, call| Ok(score_reply(open(txn, call)?.get(call.get(2))));
     "zmscore"          -3 [READ DATA]           FIRST   zmscore;
     "zrank"            -3 [READ]                FIRST   |txn, call| zrank(txn, call, false);
     "zrevrank"         -3 [READ]                FIRST   |txn, call| zrank(txn, call, true);
@@ -117,7 +117,7 @@ fn remove_range(txn: &mut Txn, set: &mut Collection, ranks: Range<usize>) -> Res
         set.retain(|(name, score)| !ends.contains(&Some((score, name))));
     } else {
         txn.spend(removed(false).map(|(_, name)| 2 * LOOKUP_WORK_BYTES + name.len()).sum())?;
-        removed(false).for_each(|(_, name)| _ = set.remove(name));
+        removed(false).try_for_each(|(_, name)| txn.check_time().map(|()| _ = set.remove(name)))?;
     }
     set.splice(set.len() + ranks.start..set.len() + ranks.end, Vec::new());
     Ok(())
@@ -145,6 +145,7 @@ fn zadd(txn: &mut Txn, call: &Call, is_increment: bool) -> Result<Reply, Error> 
     let scores: Option<Vec<f64>> = call.from(first).step_by(2).map(|score| float(score)).collect();
     let (scores, mut set, mut count, mut last) = (scores.ok_or(NOT_FLOAT)?, open(txn, call)?, 0, Reply::Null);
     for (name, score) in call.from(first + 1).step_by(2).zip(scores) {
+        txn.check_time()?;
         let old = set.get(name).map(decode_score);
         let score = score + old.filter(|_| is_increment).unwrap_or_default();
         if old.map_or(xx, |old| nx || gt && score <= old || lt && score >= old) {
@@ -163,13 +164,13 @@ fn zadd(txn: &mut Txn, call: &Call, is_increment: bool) -> Result<Reply, Error> 
     set.save(txn, call.key()).map(|()| if is_increment { last } else { Reply::count(count) })
 }
 
-fn score_reply(set: &Collection, name: &[u8]) -> Reply {
-    set.get(name).map(decode_score).map_or(Reply::Null, Reply::Double)
+fn score_reply(score: Option<&[u8]>) -> Reply {
+    score.map(decode_score).map_or(Reply::Null, Reply::Double)
 }
 
 fn zmscore(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
     let set = open(txn, call)?;
-    Ok(Reply::Array(call.from(2).map(|name| score_reply(&set, name)).collect()))
+    Ok(Reply::Array(set.get_each(txn, call)?.into_iter().map(score_reply).collect()))
 }
 
 /// `ZRANK key member [WITHSCORE]`

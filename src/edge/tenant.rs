@@ -25,7 +25,7 @@ const OPERATION_BYTES: usize = 2 << 10;
 /// The memory that a tenant gets for each use, however much the others hold.
 const GUARANTEED_BYTES: usize = 64 << 10;
 
-/// The number of scripts that a tenant may have in flight. It bounds their queue at a primary, where each holds a slot.
+/// The number of scripts that a tenant may have in flight. It bounds their queue at a primary.
 const SCRIPTS_MAX: usize = 64;
 
 /// All tenants of a node.

@@ -55,6 +55,7 @@ pub(crate) mod scripts {
     pub(crate) mod atomic;
     pub(crate) mod cache;
     pub(crate) mod engine;
+    pub(crate) mod time;
 }
 
 mod replicas {

@@ -135,7 +135,7 @@ impl Node {
         placement.refresh(true, |_| false);
         let local = Local::new(&identity.node_id, config.store, metrics.clone());
         let node = Node(Arc::new(Components {
-            throttle: Throttle::new(clock.clone(), local.commit_memory.clone()),
+            throttle: Throttle::new(clock.clone(), local.commit_memory.clone(), config.request_timeout),
             local,
             scripts: Engine::new(links.threads().clone(), config.store.memory_bytes_max),
             script_cache: Cache::default(),

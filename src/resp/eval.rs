@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::batch::{Batch, Executed, check_results, may_have_written};
 use super::commands::transaction::{WATCH_OVERHEAD_BYTES, Watched, unchanged_since, version};
@@ -32,7 +32,7 @@ use crate::lua::{Execution, Request, Step, TIME_MAX, ignores_delete_replies, sha
 use crate::node::pubsub::Message;
 use crate::node::scripts::atomic::PRESUMED_RECEIVERS;
 use crate::node::scripts::cache::{self, Script};
-use crate::node::scripts::engine::{Engine, Priority};
+use crate::node::scripts::engine::{Engine, JobError};
 use crate::node::{Node, NodeError, Operation, ReadBudget};
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 use crate::types::{Condition, Key, Version, is_injected, packed};
@@ -220,17 +220,20 @@ pub(super) async fn on_script_thread<T: Send + 'static>(
     work: impl FnOnce(&Engine, &str) -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
     let (node, own) = (&requester.edge.node, requester.clone());
-    let job = node.scripts.run(requester.tenant_name(), Priority::Normal, move || {
-        work(&own.edge.node.scripts, own.tenant_name())
-    });
-    let result = timeout_at(node.deadline(), job).await.map_err(|_| NodeError::behind("scripts"))?;
-    result.unwrap_or(Err(Error::new("internal error while running the script; see the node's log")))
+    let job = move || work(&own.edge.node.scripts, own.tenant_name());
+    match node.scripts.run(requester.tenant_name(), node.deadline(), |_| job).await {
+        Ok(result) => result,
+        Err(JobError::Expired) => Err(NodeError::behind("scripts").into()),
+        Err(JobError::Panicked) => {
+            Err(Error::new("internal error while running the script; see the node's log"))
+        }
+    }
 }
 
 /// Runs a script until its next step, and reserves the memory of its final reply. Call this on a script thread.
 fn resume(requester: &Requester, execution: &mut Execution, reply: Reply) -> Result<Step, Error> {
     let node = &requester.edge.node;
-    execution.grant(TIME_MAX, node.scripts.reserve_times(node.clock.wall(), 1));
+    execution.grant(TIME_MAX, node.reserve_times(1).take_us());
     match execution.resume(reply).map_err(|limit| Error::too_large(limit.to_string()))? {
         Step::Done(Reply::Encoded(bytes)) => {
             let permit = requester

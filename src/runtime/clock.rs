@@ -4,35 +4,32 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
-use shoal_types::{UnixMs, UptimeMs};
+use shoal_types::{Elapsed, UnixMs, UptimeMs};
 use tokio::time::Instant;
 
 /// The wall clock, used for record versions and for timestamps shown to operators. It can jump, so measure
 /// durations with [`NodeClock::now`] instead.
 #[derive(Clone)]
-pub struct WallClock(Arc<dyn Fn() -> UnixMs + Send + Sync>);
+pub struct WallClock(Arc<dyn Fn() -> Duration + Send + Sync>);
 
 impl WallClock {
     /// Creates a clock that calls the function `now` to get the current time.
     pub fn new(now: impl Fn() -> UnixMs + Send + Sync + 'static) -> WallClock {
-        WallClock(Arc::new(now))
+        WallClock(Arc::new(move || Duration::from_millis(now().0)))
     }
 
     /// Returns the system wall clock.
     #[must_use]
     pub fn system() -> WallClock {
-        WallClock::new(|| {
-            // Use 0 if the system time is before 1970. Record versions come from a hybrid logical clock, so
-            // they still increase.
-            let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            UnixMs(since_epoch.as_millis() as u64)
-        })
+        // Use 0 if the system time is before 1970. Record versions come from a hybrid logical clock, so they still
+        // increase.
+        WallClock(Arc::new(|| SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()))
     }
 
     /// Returns the current time.
     #[must_use]
     pub fn now(&self) -> UnixMs {
-        (self.0)()
+        UnixMs((self.0)().as_millis() as u64)
     }
 }
 
@@ -122,6 +119,12 @@ impl NodeClock {
         self.wall.now()
     }
 
+    /// Like [`NodeClock::wall`], in Unix microseconds.
+    #[must_use]
+    pub fn wall_us(&self) -> u64 {
+        (self.wall.0)().as_micros() as u64
+    }
+
     /// Reads the monotonic clock.
     #[must_use]
     pub fn now(&self) -> Now {
@@ -158,6 +161,17 @@ impl NodeClock {
     #[must_use]
     pub fn uptime(&self) -> Duration {
         self.now().uptime()
+    }
+
+    /// Returns a function that reads the clocks of the calling thread. In a simulation, work takes no time.
+    #[must_use]
+    pub fn work_clock(&self) -> fn() -> Elapsed {
+        match self.started {
+            MonotonicInstant::System(_) => {
+                || Elapsed { cpu: read(ClockId::ThreadCPUTime), wall: system_uptime() }
+            }
+            MonotonicInstant::Tokio(_) => Elapsed::default,
+        }
     }
 
     /// Converts an uptime to Unix milliseconds, using the current wall clock.

@@ -9,6 +9,7 @@
 
 mod clock;
 mod memory;
+mod quota;
 mod resource_limits;
 #[cfg(feature = "testing")]
 mod simulated;
@@ -38,6 +39,7 @@ pub use self::memory::{
     Account, AccountRules, BudgetExhausted, MemoryBudget, MemoryPermit, Overdraft, SMALL_VALUE_BYTES,
     with_reservation,
 };
+pub use self::quota::TimeQuota;
 pub use self::resource_limits::{AvailableMemory, open_files_max};
 #[cfg(feature = "testing")]
 use self::simulated::lookup_host;

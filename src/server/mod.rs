@@ -5,6 +5,8 @@
 
 mod example;
 mod port;
+#[cfg(test)]
+mod tests;
 
 use std::io;
 use std::net::SocketAddr;

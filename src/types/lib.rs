@@ -43,7 +43,7 @@ pub use record::{Cause, Entry, Expiry, Kind, NewValue, Record, Tombstone, is_pas
 pub use scope::{Database, Scope};
 pub use sequence::Sequence;
 pub use slot_set::SlotSet;
-pub use time::{Moment, UnixMs, UptimeMs};
+pub use time::{Elapsed, Moment, UnixMs, UptimeMs};
 pub use value::Value;
 pub use version::{Clock, Version, VersionError};
 pub use zone::{Zone, ZoneError};

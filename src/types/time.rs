@@ -4,6 +4,7 @@
 //! Arithmetic on timestamps saturates instead of overflowing. The `runtime` module reads the clocks.
 
 use std::ops::{Add, Sub};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -95,5 +96,30 @@ impl Sub<u64> for Moment {
 
     fn sub(self, ms: u64) -> Moment {
         Moment::from_ms(self.0.saturating_sub_unsigned(ms))
+    }
+}
+
+/// Time on the two clocks that limit a piece of work.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Elapsed {
+    /// The CPU time of the thread that does the work.
+    pub cpu: Duration,
+    /// The real time, which is longer on a busy machine.
+    pub wall: Duration,
+}
+
+impl Elapsed {
+    /// A limit that is never exceeded.
+    pub const MAX: Elapsed = Elapsed { cpu: Duration::MAX, wall: Duration::MAX };
+
+    /// The time between an `earlier` reading on the same thread and this one.
+    #[must_use]
+    pub fn since(self, earlier: Elapsed) -> Elapsed {
+        Elapsed { cpu: self.cpu.saturating_sub(earlier.cpu), wall: self.wall.saturating_sub(earlier.wall) }
+    }
+
+    /// Whether either time is over its `limit`.
+    pub fn exceeds(self, limit: Elapsed) -> bool {
+        self.cpu > limit.cpu || self.wall > limit.wall
     }
 }

@@ -11,6 +11,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::{Bytes, BytesMut};
 use resp_rs::resp3::{self, Frame};
 use serde_json::json;
+use shoal::types::Slot;
 use shoal_kit::files::ApiKeys;
 use shoal_kit::resp::redis_port;
 
@@ -467,7 +468,7 @@ fn sentinel_reports_its_own_node_and_other_sentinels() {
 }
 
 #[test]
-fn cluster_mode_lists_the_primaries_and_redirects_until_a_change_is_fetched() {
+fn cluster_mode_lists_the_primaries() {
     let mut cluster = Cluster::start_with(3, &["--redis-cluster-listen", "127.0.0.1:0"]);
     let ports = [1, 2, 3].map(|number| redis_port(&cluster[number], "cluster"));
     let masters = |port| Redis::connect(port).query("CLUSTER NODES").lines().count();
@@ -482,28 +483,64 @@ fn cluster_mode_lists_the_primaries_and_redirects_until_a_change_is_fetched() {
     (0..90).for_each(|key| nodes[0].expect(&[(&format!("SET k{key} v"), "OK")]));
     let sizes = nodes.each_mut().map(|node| node.query("DBSIZE")[1..].parse::<usize>().unwrap());
     assert!(sizes.iter().sum::<usize>() == 90 && !sizes.contains(&0), "{sizes:?}");
-    let [mut silent, mut subscriber] = [ports[0]; 2].map(Redis::connect);
-    silent.send(b"CLIENT REPLY OFF\r\n");
+    nodes[0].expect(&[("SELECT 1", "-ERR SELECT is not allowed in cluster mode")]);
     cluster.kill(3);
     shoal_kit::full::wait_until_replicated(&cluster);
     cluster.wait_until("n1 lists two masters", WAIT_TIMEOUT, || masters(ports[0]) == 2);
-    nodes[0].send(b"GET k0\r\nGET k1\r\n");
-    assert_eq!([nodes[0].reply(), nodes[0].reply()], ["v", "v"], "a pipeline must not be redirected");
-    assert!(subscriber.query("SSUBSCRIBE channel").contains("ssubscribe"), "subscribers follow no redirect");
-    silent.send(b"SET unanswered v\r\n");
-    let mut reader = Redis::connect(cluster[1].address);
-    assert!(
-        poll(WAIT_TIMEOUT, || reader.query("GET unanswered") == "v"),
-        "an unseen redirect drops the write"
-    );
-    let moved = format!("-MOVED 12182 {}", ports[0]);
-    let (mut started, interval) = (Instant::now(), Duration::from_millis(300));
-    nodes[0].expect(&[("GET foo", &moved), ("SELECT 1", "-ERR SELECT is not allowed in cluster mode")]);
-    assert!(poll(WAIT_TIMEOUT, || nodes[0].query("GET foo") == moved), "redis-py ignores a single redirect");
-    assert!(started.elapsed() >= interval - Duration::from_millis(1), "a retry must be served");
-    nodes[0].query("CLUSTER SLOTS");
-    started = Instant::now();
-    while started.elapsed() < 2 * interval {
-        nodes[0].expect(&[("GET foo", "nil")]);
+}
+
+#[test]
+fn redirect_covers_all_later_commands_of_a_slot_that_has_moved_and_no_other() {
+    let flags = ["--redis-cluster-listen", "127.0.0.1:0"];
+    let mut cluster = Cluster::start_with(1, &flags);
+    let old = redis_port(&cluster[1], "cluster");
+    let [mut client, mut pipelining, mut silent, mut subscriber] = [old; 4].map(Redis::connect);
+    silent.send(b"CLIENT REPLY OFF\r\n");
+    for redis in [&mut client, &mut pipelining, &mut subscriber] {
+        redis.query("CLUSTER SLOTS");
     }
+    cluster.add(&flags);
+    let new = redis_port(&cluster[2], "cluster");
+    shoal_kit::resp::slot_table(old, 2);
+    shoal_kit::full::wait_until_replicated(&cluster);
+    let [kept, gone] = [1, 2].map(|number| cluster.key_owned_by(number));
+    let moved = format!("-MOVED {} {new}", Slot::of(gone.as_bytes()));
+    let is_redirected = || {
+        client.expect(&[(&format!("GET {kept}"), "nil")]);
+        client.query(&format!("GET {gone}")) == moved
+    };
+    assert!(poll(WAIT_TIMEOUT, is_redirected));
+
+    // The client may have sent any of these before it read the redirect.
+    client.query("CLUSTER SLOTS");
+    client.send(format!("EXPIRE {gone} 9\r\nEVAL return(1) 1 {gone}\r\nINCR {kept}\r\n").as_bytes());
+    assert_eq!([(); 3].map(|()| client.reply()), [&moved, &moved, ":1"]);
+    client.expect(&[("MULTI", "OK"), (&format!("INCR {gone}"), &moved), ("EXEC", "-EXECABORT…")]);
+
+    pipelining.send(format!("INCR {gone}\r\nINCR {gone}\r\n").as_bytes());
+    assert_eq!([pipelining.reply(), pipelining.reply()], [":1", ":2"], "a pipeline starts no redirect");
+    let subscribed = subscriber.query(&format!("SSUBSCRIBE {gone}"));
+    assert!(subscribed.contains("ssubscribe"), "subscribers follow no redirect");
+    silent.send(format!("SET {gone} unanswered\r\n").as_bytes());
+    let mut fresh = Redis::connect(old);
+    let is_written = || fresh.query(&format!("GET {gone}")) == "unanswered";
+    assert!(poll(WAIT_TIMEOUT, is_written), "an unseen redirect drops the write");
+}
+
+#[test]
+fn probes_of_clients_find_one_server_with_a_replica() {
+    let cluster = Cluster::start_with(3, &["--redis-cluster-listen", "127.0.0.1:0"]);
+    let run_id = |address| shoal_kit::resp::Client::connect(address).info("run_id");
+    assert_eq!(run_id(cluster[1].address), run_id(cluster[2].address));
+    assert_ne!(run_id(redis_port(&cluster[1], "cluster")), run_id(redis_port(&cluster[2], "cluster")));
+    let mut redis = Redis::connect(cluster[1].address);
+    redis.expect(&[
+        ("WAIT 0 0", ":1"),
+        ("WAIT 5 0", ":1"),
+        ("WAIT 1 -1", "-ERR timeout is negative"),
+        ("WAITAOF 0 0 0", "[:0 :0]"),
+        ("WAITAOF 1 0 0", "-ERR WAITAOF cannot be used when numlocal is set…"),
+        ("CLIENT NO-TOUCH ON", "-UNSUPPORTED…"),
+    ]);
+    assert!((0..20).any(|_| !redis.query("TIME").ends_with("000]")), "TIME should have microseconds");
 }

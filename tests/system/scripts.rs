@@ -59,6 +59,34 @@ fn script_in_one_slot_is_atomic_in_a_full_cluster() {
 }
 
 #[test]
+fn scripts_share_a_busy_slot_with_commands_while_their_thread_is_busy() {
+    let cluster = Cluster::start(2);
+    let key = cluster.key_owned_by(1);
+    let other = (0..).map(|number| format!("other{number}")).find(|key| cluster.owners_of(key)[0] == "n1");
+    let commands = [
+        format!("INCR {key}"),
+        format!("EVAL return(redis.call('incr',KEYS[1])) 1 {key}"),
+        format!("EVAL return(redis.call('incr',KEYS[1])) 1 {}", other.unwrap()),
+    ];
+    thread::scope(|scope| {
+        for command in commands.iter().cycle().take(12) {
+            let mut client = Client::connect(cluster[1].address);
+            scope.spawn(move || (0..200).for_each(|_| _ = client.query(command).integer()));
+        }
+    });
+    assert_eq!(Client::connect(cluster[2].address).query(&format!("GET {key}")).text(), "1600");
+}
+
+#[test]
+fn script_that_derives_a_key_from_a_random_member_finds_it() {
+    let cluster = Cluster::start(1);
+    let mut client = Client::connect(cluster[1].address);
+    client.query(&format!("SADD {{t}}ids{}", String::from_iter((0..50_000).map(|id| format!(" {id}")))));
+    let script = "return redis.call('incr', '{t}' .. redis.call('spop', '{t}ids'))";
+    (0..20).for_each(|_| assert_eq!(eval(&mut client, script), Reply::Integer(1)));
+}
+
+#[test]
 fn script_that_leaves_its_slot_runs_once_and_is_counted() {
     let cluster = Cluster::start(3);
     let mut client = Client::connect(cluster[1].address);

@@ -86,10 +86,14 @@ pub(crate) async fn fetch(edge: &HttpEdge, member: &NodeId, uri: &Uri) -> Result
 
 /// Serves the admin requests that other members forward to this node.
 pub(crate) async fn serve_forwarded(router: Router, mut requests: mpsc::Receiver<PeerAdminRequest>) {
-    while let Some((target, reply_tx)) = requests.recv().await {
+    while let Some((target, mut reply_tx)) = requests.recv().await {
         let router = router.clone();
         spawn(async move {
-            let (status, body) = handle(router, &target).await;
+            let (status, body) = tokio::select! {
+                biased;
+                response = handle(router, &target) => response,
+                () = reply_tx.closed() => return,
+            };
             // This fails only if the requester has stopped waiting.
             let _ = reply_tx.send(Reply::Admin { body, status: status.as_u16() });
         });

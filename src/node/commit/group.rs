@@ -14,25 +14,28 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::{Instant, timeout_at};
 
 use super::confirm::{self, Commit};
 use super::queue::{Group, OwnerResult, Scripted, Waiter};
-use crate::commands::{Call, Flags, ReplySize, RunScript, Txn, Write};
+use crate::commands::{Call, Context, Flags, ReplySize, RunScript, Txn, Write};
 use crate::node::local::is_late;
 use crate::node::message::{Refusal, RequestContext};
 use crate::node::recent::Decision;
 use crate::node::replicas::fetch;
 use crate::node::request::owner::{OwnerResults, Versioned};
+use crate::node::request::throttle::SHORT_TIME;
 use crate::node::scripts::atomic::Attempt;
-use crate::node::scripts::engine::Priority;
+use crate::node::scripts::engine::Start;
+use crate::node::scripts::time::Times;
 use crate::node::{Node, Operation, Outcome};
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES, run_to_completion, spawn};
 use crate::store::Held;
 use crate::types::{Key, Record, Slot, UnixMs, UptimeMs, Version, is_injected};
 
-/// How often a group runs before it gives up because plain writes keep changing its keys. The coordinators
-/// then retry.
+/// How often a group runs before it gives up because plain writes keep changing its keys, or because its scripts keep
+/// using other ones. The coordinators then retry.
 const ATTEMPTS_MAX: usize = 8;
 /// The maximum number of operations in a group that has scripts. It keeps a run well below the lease period.
 const SCRIPTED_OPERATIONS_MAX: usize = 32;
@@ -44,13 +47,19 @@ pub(crate) async fn submit(
     context: RequestContext,
     deadline: Instant,
 ) -> OwnerResults {
-    let (mut groups, mut receivers) = (Vec::new(), SmallVec::<[_; 1]>::new());
+    let (mut groups, mut pending) = (Vec::new(), SmallVec::<[_; 1]>::new());
     for &(version, operation) in operations {
         let ((result, receiver), context) = (oneshot::channel(), RequestContext { version, ..context });
-        let waiter =
-            Waiter { operation: operation.clone(), context, deadline, may_be_forgotten: false, result };
+        let waiter = Waiter {
+            operation: operation.clone(),
+            context,
+            deadline,
+            may_be_forgotten: false,
+            was_put_back: false,
+            result,
+        };
         groups.extend(admit(node, waiter).and_then(|waiter| Group::start(node, waiter)));
-        receivers.push(receiver);
+        pending.push(Pending { node, slot: operation.key().slot(), receiver });
     }
     let mut results = OwnerResults::with_capacity(operations.len());
     if !groups.is_empty() {
@@ -58,17 +67,42 @@ pub(crate) async fn submit(
         let running = run_to_completion(run(groups));
         let _ = timeout_at(deadline, running).await;
     }
-    for mut receiver in receivers {
-        results.push(match receiver.try_recv() {
-            Ok(result) => result,
-            Err(oneshot::error::TryRecvError::Closed) => Err(Refusal::Indeterminate),
-            Err(oneshot::error::TryRecvError::Empty) => match timeout_at(deadline, receiver).await {
-                Ok(result) => result.unwrap_or(Err(Refusal::Indeterminate)),
-                Err(_) => Err(Refusal::Unconfirmed),
-            },
-        });
+    for operation in &mut pending {
+        results.push(operation.result(deadline).await);
     }
     results
+}
+
+/// An operation whose result has yet to be received. It leaves its slot's queue on drop.
+struct Pending<'a> {
+    node: &'a Node,
+    slot: Slot,
+    receiver: oneshot::Receiver<OwnerResult>,
+}
+
+impl Pending<'_> {
+    async fn result(&mut self, deadline: Instant) -> OwnerResult {
+        // Most results are there already, and need no timer.
+        match self.receiver.try_recv() {
+            Ok(result) => return result,
+            Err(TryRecvError::Closed) => return Err(Refusal::Indeterminate),
+            Err(TryRecvError::Empty) => {}
+        }
+        if let Ok(result) = timeout_at(deadline, &mut self.receiver).await {
+            return result.unwrap_or(Err(Refusal::Indeterminate));
+        }
+        self.node.commit_queues.remove_abandoned(self.node, self.slot);
+        self.receiver.try_recv().unwrap_or(Err(Refusal::Unconfirmed))
+    }
+}
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        if !self.receiver.is_terminated() {
+            self.receiver.close();
+            self.node.commit_queues.remove_abandoned(self.node, self.slot);
+        }
+    }
 }
 
 /// Returns the waiter if its operation is to run. Otherwise answers it, for example because it is a retry.
@@ -154,18 +188,24 @@ async fn run_scripted(mut group: Group) {
     let tenant = group.scripts().next().map(|script| script.rights.tenant.clone()).unwrap_or_default();
     if group.scripted.is_none() {
         // A tenant must not spend another one's time on the script threads.
-        let is_own = |waiter: &&Waiter| {
-            waiter
-                .operation
-                .program()
-                .is_none_or(|program| program.scripts().all(|script| script.rights.tenant == tenant))
-        };
+        let is_own = |waiter: &&Waiter| waiter.script_tenant().is_none_or(|other| other == tenant);
         group.truncate(group.waiters.iter().take_while(is_own).count().clamp(1, SCRIPTED_OPERATIONS_MAX));
-        let time_us = node.scripts.reserve_times(node.clock.wall(), group.scripts().count());
-        group.scripted = Some(Box::new(Scripted { time_us, keys: Vec::new() }));
+        let times = node.reserve_times(group.scripts().count());
+        group.scripted = Some(Box::new(Scripted { times, keys: Vec::new(), runs: 0 }));
     }
-    let commit = node.scripts.run(&tenant, Priority::Commit, move || stage(group)).await;
-    confirm::replicate(&node, commit.flatten().into_iter().collect()).await;
+    // The operations that fit in the group may have no script.
+    if group.scripts().next().is_none() {
+        return confirm::replicate(&node, stage(group).into_iter().collect()).await;
+    }
+    let staged = node.scripts.run(&tenant, group.deadline(), |start| {
+        if start == Start::Later
+            && let Some(next) = group.leave_slot()
+        {
+            spawn(run_boxed(next));
+        }
+        move || if group.take_slot() { stage(group) } else { None }
+    });
+    confirm::replicate(&node, staged.await.into_iter().flatten().collect()).await;
 }
 
 /// Runs one group. The future is boxed, because `run` and the tasks that it spawns refer to each other.
@@ -201,6 +241,9 @@ fn stage(mut group: Group) -> Option<Commit> {
         };
         group.waiters.extract_if(.., is_refused).for_each(|waiter| waiter.refuse(&node, Refusal::NotSynced));
         let Some(mut evaluated) = evaluate(&mut group, now.ms()) else {
+            if group.scripted.as_ref().is_some_and(|scripted| scripted.runs == ATTEMPTS_MAX) {
+                break;
+            }
             spawn(run_boxed(group));
             return None;
         };
@@ -230,6 +273,8 @@ fn stage(mut group: Group) -> Option<Commit> {
                 commit.finish();
                 return None;
             }
+            // An expensive program would hold the slot for a multiple of its time limit.
+            Err(Refusal::Superseded(_)) if group.is_expensive => break,
             Err(Refusal::Superseded(_)) => {}
             // Do not let one operation's refusal fail the others.
             Err(Refusal::OutOfMemory | Refusal::TooLarge(_)) if group.waiters.len() > 1 => group.truncate(1),
@@ -243,32 +288,39 @@ fn stage(mut group: Group) -> Option<Commit> {
 
 async fn run_with_memory(mut group: Group, bytes: usize) {
     group.memory = MemoryPermit::default();
-    match group.node.local.commit_memory.reserve(bytes).await {
-        Ok(memory) => group.memory = memory,
-        Err(_) => group.refuse(&Refusal::Overloaded),
+    match timeout_at(group.deadline(), group.node.local.commit_memory.reserve(bytes)).await {
+        Ok(Ok(memory)) => group.memory = memory,
+        Ok(Err(_)) => group.refuse(&Refusal::Overloaded),
+        // The next run refuses the operations that have timed out.
+        Err(_) => {}
     }
     run_boxed(group).await;
 }
 
-/// Runs the operations in order. If their writes or replies grow too large, leaves the rest to the next group.
-/// Returns `None` if scripts have used further keys, so that the group must start again.
+/// Runs the operations in order. If they take too long, or if their writes or replies grow too large, leaves the rest to
+/// the next group. Returns `None` if scripts have used further keys, so that the group must start again.
 fn evaluate(group: &mut Group, now: UptimeMs) -> Option<Evaluated> {
     loop {
         let mut keys: SmallVec<[&Key; 4]> = group.keys().collect();
         keys.dedup();
         let held = group.node.local.store.snapshot(keys, now);
         let records = held.iter().map(|(key, held)| (key.clone(), held.clone().into_record()));
-        let (mut txn, mut results) = (Txn::new(records, group.node.command_context(now)), Vec::new());
-        let time_us = group.scripted.as_ref().map_or(0, |scripted| scripted.time_us);
+        let times = group.scripted.as_ref().map(|scripted| scripted.times);
+        // Each run must make the same random choices, or a script would use other keys each time.
+        let context = group.node.command_context(now);
+        let context = Context { seed: times.map_or(context.seed, Times::seed), ..context };
+        let (mut txn, mut results) = (Txn::new(records, context), Vec::new());
         let mut scripts = Attempt {
             node: &group.node,
             slot: group.slot,
             now,
-            time_us,
+            times: times.unwrap_or_default(),
             undeclared: Vec::new(),
             cpu_time: None,
         };
-        let overflow = group.waiters.iter().find_map(|waiter| {
+        let started = Instant::now();
+        let has_time = |(index, _): &(usize, _)| *index == 0 || started.elapsed() < SHORT_TIME;
+        let overflow = group.waiters.iter().enumerate().take_while(has_time).find_map(|(_, waiter)| {
             let result = match is_outdated(waiter, &held, now) {
                 true => Err(Refusal::Outdated(group.node.local.latest_version())),
                 false => apply(waiter, &mut txn, &mut scripts),
@@ -277,6 +329,7 @@ fn evaluate(group: &mut Group, now: UptimeMs) -> Option<Evaluated> {
                 refusal @ (Refusal::TooLarge(_)
                 | Refusal::NeedsMemory(_)
                 | Refusal::NeedsTurn
+                | Refusal::Overloaded
                 | Refusal::CrossSlot),
             ) = result
             {
@@ -288,15 +341,19 @@ fn evaluate(group: &mut Group, now: UptimeMs) -> Option<Evaluated> {
         });
         // A script that has reached a limit could find more keys in every run.
         if let Some(scripted) = group.scripted.as_mut().filter(|_| !scripts.undeclared.is_empty())
-            && !matches!(overflow, Some(Refusal::NeedsTurn | Refusal::TooLarge(_)))
+            && !matches!(overflow, Some(Refusal::NeedsTurn | Refusal::Overloaded | Refusal::TooLarge(_)))
         {
             scripted.keys.append(&mut scripts.undeclared);
+            scripted.runs += 1;
             return None;
         }
         match overflow {
             Some(refusal) if results.is_empty() => group.waiters.remove(0).refuse(&group.node, refusal),
             Some(_) => group.truncate(results.len()),
             None => {
+                if results.len() < group.waiters.len() {
+                    group.truncate(results.len());
+                }
                 let (writes, reads) = txn.finish();
                 let is_atomic = writes.len() > 1
                     && group.waiters.iter().any(|waiter| waiter.operation.has_several_keys());
@@ -318,8 +375,8 @@ fn is_outdated(waiter: &Waiter, held: &[(Key, Held)], now: UptimeMs) -> bool {
 }
 
 /// Applies one operation to `txn`. After [`Refusal::TooLarge`], [`Refusal::NeedsMemory`],
-/// [`Refusal::NeedsTurn`] or [`Refusal::CrossSlot`], `txn` must be discarded. Any other refusal leaves it
-/// unchanged.
+/// [`Refusal::NeedsTurn`], [`Refusal::Overloaded`] or [`Refusal::CrossSlot`], `txn` must be discarded. Any other
+/// refusal leaves it unchanged.
 fn apply(waiter: &Waiter, txn: &mut Txn, scripts: &mut Attempt<'_>) -> OwnerResult {
     let (node, key, id) = (scripts.node, waiter.operation.key(), waiter.context.version);
     let (new, condition) = match &waiter.operation {

@@ -1,10 +1,14 @@
 //! The operations that wait for a slot at its primary.
 //!
-//! Invariant: a slot has at most one [`Group`] at a time. An operation in the queue has not been applied, so
-//! it can always be refused.
+//! Invariants:
+//! - A slot has at most one [`Group`] at a time. An operation in the queue has not been applied, so it can always
+//!   be refused.
+//! - An operation leaves the queue when its caller stops waiting, because the caller holds its memory reservation.
+//! - A group never holds its slot while it waits for a script thread. Only the thread may wait for the slot.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::mpsc;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -14,6 +18,7 @@ use crate::commands::{Invocation, Program};
 use crate::node::message::{Refusal, RequestContext};
 use crate::node::recent::Decision;
 use crate::node::replicas::fetch::Ignored;
+use crate::node::scripts::time::Times;
 use crate::node::{Node, Operation, Outcome};
 use crate::runtime::MemoryPermit;
 use crate::types::{Key, Slot, UptimeMs};
@@ -25,7 +30,14 @@ pub(super) type OwnerResult = Result<Outcome, Refusal>;
 
 /// For each slot that has a group in progress, the operations that arrived since.
 #[derive(Default)]
-pub(crate) struct Queues(Mutex<BTreeMap<Slot, VecDeque<Waiter>>>);
+pub(crate) struct Queues(Mutex<BTreeMap<Slot, Queue>>);
+
+#[derive(Default)]
+struct Queue {
+    waiters: VecDeque<Waiter>,
+    /// The script threads that wait for the slot. They get it before the waiters.
+    threads: VecDeque<mpsc::Sender<()>>,
+}
 
 /// An operation whose coordinator is waiting for the result.
 pub(super) struct Waiter {
@@ -35,6 +47,8 @@ pub(super) struct Waiter {
     pub(super) deadline: Instant,
     /// Whether the outcome of an earlier attempt may have been evicted from `Recent`.
     pub(super) may_be_forgotten: bool,
+    /// Whether a script thread has already found the slot busy, and has put the operation back.
+    pub(super) was_put_back: bool,
     pub(super) result: oneshot::Sender<OwnerResult>,
 }
 
@@ -49,15 +63,32 @@ pub(super) struct Group {
     pub(super) scripted: Option<Box<Scripted>>,
     /// The possibly stale records of its keys that other nodes still have, if any.
     pub(super) ignored: Option<Ignored>,
-    has_turn: bool,
+    /// Whether the group is an expensive program, which always runs alone.
+    pub(super) is_expensive: bool,
+    has_slot: bool,
 }
 
 /// What the scripts of a group keep from one run to the next.
 pub(super) struct Scripted {
-    /// The first script's reply to `TIME`.
-    pub(super) time_us: u64,
+    pub(super) times: Times,
     /// The keys that the scripts turned out to use.
     pub(super) keys: Vec<Key>,
+    /// The number of runs that have found more keys.
+    pub(super) runs: usize,
+}
+
+impl Queues {
+    /// Refuses the operations in the queue of `slot` that nobody waits for any longer.
+    pub(super) fn remove_abandoned(&self, node: &Node, slot: Slot) {
+        let now = Instant::now();
+        let mut queues = self.0.lock();
+        let Some(Queue { waiters, .. }) = queues.get_mut(&slot) else { return };
+        let (abandoned, others): (VecDeque<_>, _) =
+            waiters.drain(..).partition(|waiter| waiter.deadline <= now || waiter.result.is_closed());
+        *waiters = others;
+        drop(queues);
+        abandoned.into_iter().for_each(|waiter| waiter.refuse(node, Refusal::NotSynced));
+    }
 }
 
 impl Group {
@@ -65,37 +96,93 @@ impl Group {
     pub(super) fn start(node: &Node, waiter: Waiter) -> Option<Group> {
         let slot = waiter.operation.key().slot();
         match node.commit_queues.0.lock().entry(slot) {
-            Entry::Vacant(idle) => _ = idle.insert(VecDeque::new()),
+            Entry::Vacant(idle) => _ = idle.insert(Queue::default()),
             Entry::Occupied(mut queue) => {
-                queue.get_mut().push_back(waiter);
+                queue.get_mut().waiters.push_back(waiter);
                 return None;
             }
         }
+        Some(Group::new(node, slot, vec![waiter]))
+    }
+
+    fn new(node: &Node, slot: Slot, waiters: Vec<Waiter>) -> Group {
         let memory = MemoryPermit::default();
-        Some(Group {
+        let is_expensive = waiters.iter().any(Waiter::is_expensive);
+        Group {
             node: node.clone(),
             slot,
-            waiters: vec![waiter],
+            waiters,
             memory,
             scripted: None,
             ignored: None,
-            has_turn: true,
-        })
+            is_expensive,
+            has_slot: true,
+        }
     }
 
-    /// Ends this group, whose waiters must have their results. Returns the next one, if any operation waits.
+    /// Ends this group, whose waiters must have their results. Returns the next one, if any operation waits and no
+    /// script thread does.
     pub(super) fn next(mut self) -> Option<Group> {
         (self.memory, self.scripted) = Default::default();
+        self.has_slot = false;
         let mut queues = self.node.commit_queues.0.lock();
-        if let Some(queue) = queues.get_mut(&self.slot) {
-            self.waiters.extend(queue.drain(..queue.len().min(OPERATIONS_MAX)));
+        let Queue { waiters, threads } = queues.get_mut(&self.slot)?;
+        if std::iter::from_fn(|| threads.pop_front()).any(|thread| thread.send(()).is_ok()) {
+            return None;
         }
-        self.has_turn = !self.waiters.is_empty();
-        if !self.has_turn {
+        if waiters.is_empty() {
             queues.remove(&self.slot);
+            return None;
         }
+        // However many nodes send expensive programs, the other operations wait for only one.
+        if self.is_expensive {
+            waiters.make_contiguous().sort_by_key(Waiter::is_expensive);
+        }
+        let cheap = waiters.iter().take(OPERATIONS_MAX).take_while(|waiter| !waiter.is_expensive()).count();
+        self.is_expensive = cheap == 0;
+        self.waiters.extend(waiters.drain(..cheap.max(1)));
         drop(queues);
-        self.has_turn.then_some(self)
+        self.has_slot = true;
+        Some(self)
+    }
+
+    /// Gives up the slot to wait for a script thread, and leaves the operations without scripts in the queue. Returns
+    /// the group that has the slot next.
+    pub(super) fn leave_slot(&mut self) -> Option<Group> {
+        let others = Vec::from_iter(self.waiters.extract_if(.., |waiter| waiter.script_tenant().is_none()));
+        self.put_back(others);
+        (self.memory, self.has_slot) = (MemoryPermit::default(), false);
+        Group::new(&self.node, self.slot, Vec::new()).next()
+    }
+
+    /// Takes the slot again after [`Group::leave_slot`], and returns whether the group has it. Call this on a script
+    /// thread.
+    ///
+    /// If the slot is busy, the operations go back to its queue, where they share the next commit. The second time, the
+    /// thread waits for the commit in flight instead. Otherwise, scripts would never get a slot that is always busy.
+    pub(super) fn take_slot(&mut self) -> bool {
+        if self.has_slot {
+            return true;
+        }
+        let mut queues = self.node.commit_queues.0.lock();
+        match queues.entry(self.slot) {
+            Entry::Vacant(idle) => {
+                idle.insert(Queue::default());
+                self.has_slot = true;
+            }
+            Entry::Occupied(mut queue) if self.waiters.iter().any(|waiter| waiter.was_put_back) => {
+                let (sender, receiver) = mpsc::channel();
+                queue.get_mut().threads.push_back(sender);
+                drop(queues);
+                self.has_slot = receiver.recv().is_ok();
+            }
+            Entry::Occupied(mut queue) => {
+                for waiter in self.waiters.drain(..).rev() {
+                    queue.get_mut().waiters.push_front(Waiter { was_put_back: true, ..waiter });
+                }
+            }
+        }
+        self.has_slot
     }
 
     /// The keys of all operations. A key can occur more than once.
@@ -111,9 +198,19 @@ impl Group {
 
     /// Leaves all but the first `count` operations to the next group.
     pub(super) fn truncate(&mut self, count: usize) {
+        let rest = self.waiters.split_off(count);
+        self.put_back(rest);
+    }
+
+    fn put_back(&self, waiters: Vec<Waiter>) {
         if let Some(queue) = self.node.commit_queues.0.lock().get_mut(&self.slot) {
-            self.waiters.drain(count..).rev().for_each(|waiter| queue.push_front(waiter));
+            waiters.into_iter().rev().for_each(|waiter| queue.waiters.push_front(waiter));
         }
+    }
+
+    /// The earliest deadline of the group's operations.
+    pub(super) fn deadline(&self) -> Instant {
+        self.waiters.iter().map(|waiter| waiter.deadline).min().unwrap_or_else(Instant::now)
     }
 
     /// Refuses the group's operations, none of which has been applied.
@@ -128,24 +225,36 @@ impl Group {
     pub(super) fn refuse_queued(&self) {
         let queued = self.node.commit_queues.0.lock().get_mut(&self.slot).map(std::mem::take);
         let has_quorum = self.node.lifecycle.quorum.check(&self.node.ring()).is_ok();
-        for waiter in queued.into_iter().flatten() {
+        for waiter in queued.into_iter().flat_map(|queue| queue.waiters) {
             let may_retry = has_quorum || waiter.operation.is_write();
             waiter.refuse(&self.node, if may_retry { Refusal::NotSynced } else { Refusal::NoQuorum });
         }
     }
 }
 
-/// Frees the slot after a panic, or when the node shuts down.
+/// Frees the slot after a panic, or when the node shuts down. Refuses the operations that did not get a script thread.
 impl Drop for Group {
     fn drop(&mut self) {
-        if self.has_turn {
+        if self.has_slot {
             self.node.local.unconfirmed.clear(self.slot);
             self.node.commit_queues.0.lock().remove(&self.slot);
+        } else {
+            self.refuse(&Refusal::NotSynced);
         }
     }
 }
 
 impl Waiter {
+    /// Whether the operation may hold its slot for long.
+    fn is_expensive(&self) -> bool {
+        self.operation.program().is_some_and(|program| program.has_turn)
+    }
+
+    /// The tenant of the operation's scripts, if it has any.
+    pub(super) fn script_tenant(&self) -> Option<&str> {
+        Some(&self.operation.program()?.scripts().next()?.rights.tenant)
+    }
+
     /// Records `decision` for retries of this operation, and sends `result` to the coordinator.
     pub(super) fn answer(self, node: &Node, decision: Decision, result: OwnerResult) {
         if self.operation.is_write() {

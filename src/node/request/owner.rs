@@ -190,7 +190,8 @@ impl Node {
     pub(crate) fn command_context(&self, now: UptimeMs) -> Context {
         let value_bytes_max = self.local.store.value_bytes_max();
         let (seed, total_bytes_max) = (self.clock.uptime().as_nanos() as u64, self.batch_read_bytes_max());
-        Context { now, seed, value_bytes_max, total_bytes_max: total_bytes_max.max(value_bytes_max) }
+        let clock = self.clock.work_clock();
+        Context { now, seed, value_bytes_max, total_bytes_max: total_bytes_max.max(value_bytes_max), clock }
     }
 
     /// Applies one operation to the local store, without replicating it.

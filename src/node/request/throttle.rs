@@ -5,20 +5,24 @@
 //! with [`Refusal::NeedsTurn`]. The coordinator then waits for its tenant's [`Turn`] and sends the program
 //! again. The backlog therefore forms at the coordinator, where it holds no slot and delays no other tenant.
 //!
-//! Invariant: a tenant has at most one expensive program in flight from each coordinator.
+//! Invariants:
+//! - A tenant has at most one expensive program in flight from each coordinator.
+//! - Even that holds its slot only for a part of the request timeout.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout_at};
 
-use crate::commands::{Abort, Program, Replies, RunScript, Txn};
+use crate::commands::{Abort, Allowance, Program, Replies, RunScript, Txn};
 use crate::node::NodeError;
 use crate::node::message::Refusal;
-use crate::runtime::{Account, NodeClock, block_in_place};
-use crate::types::Version;
+use crate::runtime::{Account, NodeClock, TimeQuota, block_in_place};
+use crate::types::{Elapsed, Version};
 
+/// The CPU time that a program or a script may take without having waited for its turn.
+pub(crate) const SHORT_TIME: Duration = Duration::from_millis(2);
 /// The work that any program may do, and how much more for each call, in bytes; see [`Txn::work_bytes`]. It
 /// costs about as much as handling the request does.
 const FREE_BYTES: usize = 32 << 10;
@@ -26,17 +30,16 @@ const FREE_BYTES_PER_CALL: usize = 1 << 10;
 /// The additional allowance while the node has capacity. It saves a round trip, and keeps group commit for
 /// large values.
 const SPARE_BYTES: usize = 4 << 20;
-/// Programs that use the additional allowance may take one part in this many of a CPU.
-const SPARE_SHARE: u64 = 4;
-/// The period over which that share is averaged, in microseconds.
-const BURST_US: u64 = 20_000;
+/// The period over which the time of the programs that use the additional allowance is averaged.
+const SPARE_PERIOD: Duration = Duration::from_millis(20);
 
-/// The owner's side: decides how much work a program may do. A leaky bucket of execution time.
+/// The owner's side: decides how much work a program may do.
 pub(crate) struct Throttle {
     clock: NodeClock,
     commit_memory: Account,
-    /// The uptime at which the bucket is empty, in microseconds.
-    empty_at_us: AtomicU64,
+    /// The time that an expensive program may take.
+    time_max: Elapsed,
+    spare: TimeQuota,
 }
 
 /// The coordinator's side: a tenant's queue of expensive programs. Clones share the state.
@@ -45,8 +48,10 @@ pub struct Turn(Arc<Mutex<()>>);
 
 impl Throttle {
     /// Creates a throttle that also holds back programs while others wait for `commit_memory`.
-    pub(crate) fn new(clock: NodeClock, commit_memory: Account) -> Throttle {
-        Throttle { clock, commit_memory, empty_at_us: AtomicU64::new(0) }
+    pub(crate) fn new(clock: NodeClock, commit_memory: Account, request_timeout: Duration) -> Throttle {
+        // On a machine that is short of CPU, the others that wait for the slot must not time out either.
+        let time_max = Elapsed { cpu: request_timeout / 4, wall: request_timeout / 2 };
+        Throttle { clock, commit_memory, time_max, spare: TimeQuota::new(SPARE_PERIOD) }
     }
 
     /// Runs `program` within its allowance; see [`Program::run`].
@@ -58,21 +63,38 @@ impl Throttle {
         run_script: RunScript<'_>,
     ) -> Result<Replies, Refusal> {
         if program.has_turn {
-            return Ok(block_in_place(|| program.run(txn, id, usize::MAX, run_script))?);
+            return self.run_expensive(program, txn, id, run_script);
         }
         let free_bytes = FREE_BYTES + FREE_BYTES_PER_CALL * program.calls().len();
-        let (started_us, before) = (self.clock.uptime_us(), txn.work_bytes());
-        let has_capacity = self.empty_at_us.load(Ordering::Relaxed) <= started_us + BURST_US
-            && !self.commit_memory.has_waiters();
-        let result =
-            program.run(txn, id, free_bytes + if has_capacity { SPARE_BYTES } else { 0 }, run_script);
+        let (started, before) = (self.clock.uptime(), txn.work_bytes());
+        let has_capacity = self.spare.has_capacity(started) && !self.commit_memory.has_waiters();
+        let bytes = free_bytes + if has_capacity { SPARE_BYTES } else { 0 };
+        let time = Elapsed { cpu: SHORT_TIME, ..Elapsed::MAX };
+        let result = program.run(txn, id, Allowance { bytes, time }, run_script);
         if has_capacity && txn.work_bytes() - before > free_bytes {
-            self.empty_at_us.fetch_max(started_us, Ordering::Relaxed);
-            // The cap keeps a stall of the process from counting as work.
-            let elapsed_us = (self.clock.uptime_us() - started_us).min(BURST_US);
-            self.empty_at_us.fetch_add(SPARE_SHARE * elapsed_us, Ordering::Relaxed);
+            self.spare.charge(started, self.clock.uptime());
         }
         Ok(result?)
+    }
+
+    fn run_expensive(
+        &self,
+        program: &Program,
+        txn: &mut Txn,
+        id: Version,
+        run_script: RunScript<'_>,
+    ) -> Result<Replies, Refusal> {
+        let allowance = Allowance { time: self.time_max, ..Allowance::UNLIMITED };
+        let clock = self.clock.work_clock();
+        let started = clock();
+        block_in_place(|| program.run(txn, id, allowance, run_script)).map_err(|abort| match abort {
+            Abort::OverAllowance if clock().since(started).cpu <= self.time_max.cpu => Refusal::Overloaded,
+            Abort::OverAllowance => Refusal::TooLarge(format!(
+                "the commands on one slot exceed {} ms of CPU time (a quarter of --request-timeout)",
+                self.time_max.cpu.as_millis()
+            )),
+            other => other.into(),
+        })
     }
 }
 

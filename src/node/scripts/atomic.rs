@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::time::Times;
 use crate::commands::{Abort, Invocation, Reply, Txn};
 use crate::lua::{Execution, Limit, Request, Step};
 use crate::node::Node;
@@ -22,8 +23,7 @@ pub(crate) struct Attempt<'a> {
     pub(crate) node: &'a Node,
     pub(crate) slot: Slot,
     pub(crate) now: UptimeMs,
-    /// The next script's reply to `TIME`.
-    pub(crate) time_us: u64,
+    pub(crate) times: Times,
     /// The keys that the scripts have used, but that the group had not loaded.
     pub(crate) undeclared: Vec<Key>,
     /// The CPU time that the current program has left, once one of its scripts has run.
@@ -43,8 +43,7 @@ impl Attempt<'_> {
     ) -> Result<Reply, Abort> {
         let (engine, tenant) = (&self.node.scripts, &invocation.rights.tenant);
         let mut execution = Execution::new(engine.vm(tenant), invocation.clone());
-        execution.grant(self.cpu_time.unwrap_or(engine.commit_time(has_turn)), self.time_us);
-        self.time_us += 1;
+        execution.grant(self.cpu_time.unwrap_or(engine.commit_time(has_turn)), self.times.take_us());
         let (mut reply, mut published, mut has_used_key) = (Ok(Reply::Null), Vec::new(), false);
         let result = loop {
             match reply.map(|reply| execution.resume(reply)) {

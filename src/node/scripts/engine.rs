@@ -3,6 +3,8 @@
 //! Invariants:
 //! - A script never runs on a worker or on the control thread, except in a simulation.
 //! - A tenant uses one thread at a time, and never gets a state that another tenant has used.
+//! - A job never outlives the wait of its caller, which holds the memory reserved for it, unless the caller is canceled
+//!   while the job runs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -11,13 +13,15 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
 use tracing::info;
 
 use super::cache;
+use super::time::ScriptClock;
 use crate::lua::{TIME_MAX, Vm};
+use crate::node::request::throttle::SHORT_TIME;
 use crate::runtime::Threads;
 use crate::telemetry::LogLimiter;
-use crate::types::UnixMs;
 
 /// With two threads, one tenant's slow scripts do not delay those of the others.
 const THREADS_MAX: usize = 2;
@@ -25,8 +29,6 @@ const THREADS_MAX: usize = 2;
 const IDLE_VMS_MAX: usize = 4;
 /// A script's heap may take an eighth of the store's memory, within this range.
 const HEAP_BYTES: [usize; 2] = [2 << 20, 16 << 20];
-/// How long a script may hold a slot without having waited for its tenant's turn.
-const SHORT_TIME: Duration = Duration::from_millis(2);
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -37,25 +39,40 @@ pub(crate) struct Engine {
     queues: Arc<Mutex<Queues>>,
     /// With their tenants, the most recently used one last.
     idle: Mutex<VecDeque<(String, Vm)>>,
-    next_time_us: Mutex<u64>,
+    pub(super) clock: ScriptClock,
     log_limiter: LogLimiter<()>,
 }
 
-/// The order of one tenant's jobs.
-#[derive(Clone, Copy)]
-pub(crate) enum Priority {
-    /// The job holds a slot, for which other tenants may be waiting.
-    Commit,
-    Normal,
+/// Whether a job has a thread.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Start {
+    AtOnce,
+    /// It has to wait for other jobs.
+    Later,
+}
+
+/// Why a job has no result.
+pub(crate) enum JobError {
+    /// It did not start before its deadline.
+    Expired,
+    Panicked,
 }
 
 #[derive(Default)]
 struct Queues {
-    /// For each tenant that has a job waiting or running, the waiting ones by [`Priority`].
-    jobs: BTreeMap<String, [VecDeque<Job>; 2]>,
+    /// For each tenant that has a job waiting or running, the waiting ones by their number in arrival order.
+    jobs: BTreeMap<String, BTreeMap<u64, Job>>,
+    last_number: u64,
     /// The tenants that wait for a thread.
     ready: VecDeque<String>,
     threads: usize,
+}
+
+/// A job's place in its queue, which it leaves on drop.
+struct Place<'a> {
+    queues: &'a Mutex<Queues>,
+    tenant: &'a str,
+    number: u64,
 }
 
 /// Returns the memory that running and cached scripts may take on a node whose store has `store_bytes`.
@@ -70,37 +87,38 @@ fn heap_bytes_max(store_bytes: usize) -> usize {
 
 impl Engine {
     pub(crate) fn new(threads: Threads, store_bytes: usize) -> Engine {
-        let (queues, idle, next_time_us, log_limiter) = Default::default();
-        Engine {
-            threads,
-            heap_bytes_max: heap_bytes_max(store_bytes),
-            queues,
-            idle,
-            next_time_us,
-            log_limiter,
-        }
+        let (queues, idle, clock, log_limiter) = Default::default();
+        Engine { threads, heap_bytes_max: heap_bytes_max(store_bytes), queues, idle, clock, log_limiter }
     }
 
-    /// Runs `work` on a script thread. Returns `None` if it panics. It is skipped if the caller stops waiting
-    /// before it starts.
-    pub(crate) async fn run<T: Send + 'static>(
+    /// Runs the job that `prepare` returns on a script thread. A job that has started is awaited even after `deadline`.
+    ///
+    /// `prepare` is called before any other job can be queued, so it must not block.
+    pub(crate) async fn run<T: Send + 'static, F: FnOnce() -> T + Send + 'static>(
         &self,
         tenant: &str,
-        priority: Priority,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Option<T> {
-        let (sender, result) = oneshot::channel();
-        let job = Box::new(move || {
-            if !sender.is_closed() {
-                // Sending fails if the caller has stopped waiting since.
-                let _ = sender.send(work());
-            }
-        });
-        if self.queues.lock().push(tenant, priority, job) {
+        deadline: Instant,
+        prepare: impl FnOnce(Start) -> F,
+    ) -> Result<T, JobError> {
+        let (sender, mut result) = oneshot::channel();
+        let (start, number) = {
+            let mut queues = self.queues.lock();
+            let start = queues.start(tenant);
+            let work = prepare(start);
+            // Sending fails only if the caller was canceled.
+            (start, queues.push(tenant, Box::new(move || _ = sender.send(work()))))
+        };
+        let place = Place { queues: &self.queues, tenant, number };
+        if start == Start::AtOnce {
             let queues = self.queues.clone();
             self.threads.spawn_blocking(move || drain(&queues));
         }
-        result.await.ok()
+        let result = match timeout_at(deadline, &mut result).await {
+            Ok(result) => result,
+            Err(_) if place.leave().is_some() => return Err(JobError::Expired),
+            Err(_) => result.await,
+        };
+        result.map_err(|_| JobError::Panicked)
     }
 
     /// Returns a state for `tenant`. Call this on a script thread.
@@ -130,15 +148,6 @@ impl Engine {
     pub(super) fn commit_time(&self, has_turn: bool) -> Duration {
         if has_turn || self.threads.is_inline() { TIME_MAX } else { SHORT_TIME }
     }
-
-    /// Reserves `count` consecutive replies to `TIME`, and returns the first, in Unix microseconds. They are
-    /// unique unless the clock is set back, because scripts use them as IDs.
-    pub(crate) fn reserve_times(&self, wall: UnixMs, count: usize) -> u64 {
-        let (mut next_us, wall_us) = (self.next_time_us.lock(), wall.0 * 1000);
-        let first_us = if (wall_us..wall_us + 1_000_000).contains(&next_us) { *next_us } else { wall_us };
-        *next_us = first_us + count as u64;
-        first_us
-    }
 }
 
 /// Runs jobs until no tenant is ready.
@@ -152,26 +161,48 @@ fn drain(queues: &Mutex<Queues>) {
     }
 }
 
+impl Place<'_> {
+    /// Removes and returns the job, unless it has started.
+    fn leave(&self) -> Option<Job> {
+        self.queues.lock().jobs.get_mut(self.tenant)?.remove(&self.number)
+    }
+}
+
+impl Drop for Place<'_> {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
+
 impl Queues {
-    /// Queues a job. Returns whether the caller must start a thread.
-    fn push(&mut self, tenant: &str, priority: Priority, job: Job) -> bool {
-        if let Some(jobs) = self.jobs.get_mut(tenant) {
-            jobs[priority as usize].push_back(job);
-            return false;
+    /// When a further job of `tenant` would start.
+    fn start(&self, tenant: &str) -> Start {
+        if self.threads < THREADS_MAX && !self.jobs.contains_key(tenant) {
+            Start::AtOnce
+        } else {
+            Start::Later
         }
-        self.jobs.entry(tenant.into()).or_default()[priority as usize].push_back(job);
-        self.ready.push_back(tenant.into());
-        let needs_thread = self.threads < THREADS_MAX;
-        self.threads += usize::from(needs_thread);
-        needs_thread
+    }
+
+    /// Queues a job, and returns its number. If it can [start](Queues::start) at once, the caller must start a thread.
+    fn push(&mut self, tenant: &str, job: Job) -> u64 {
+        self.threads += usize::from(self.start(tenant) == Start::AtOnce);
+        self.last_number += 1;
+        if let Some(jobs) = self.jobs.get_mut(tenant) {
+            jobs.insert(self.last_number, job);
+        } else {
+            self.jobs.insert(tenant.into(), [(self.last_number, job)].into());
+            self.ready.push_back(tenant.into());
+        }
+        self.last_number
     }
 
     /// Returns the next job for a thread that has finished one of `previous`. The thread ends after `None`.
     fn next(&mut self, previous: Option<String>) -> Option<(String, Job)> {
         self.ready.extend(previous);
         while let Some(tenant) = self.ready.pop_front() {
-            match self.jobs.get_mut(&tenant).and_then(|jobs| jobs.iter_mut().find_map(VecDeque::pop_front)) {
-                Some(job) => return Some((tenant, job)),
+            match self.jobs.get_mut(&tenant).and_then(BTreeMap::pop_first) {
+                Some((_, job)) => return Some((tenant, job)),
                 None => _ = self.jobs.remove(&tenant),
             }
         }
@@ -187,8 +218,11 @@ mod tests {
     #[test]
     fn tenants_take_turns_and_use_one_thread_each() {
         let mut queues = Queues::default();
-        let started =
-            ["a", "a", "a", "b", "c"].map(|tenant| queues.push(tenant, Priority::Normal, Box::new(|| {})));
+        let started = ["a", "a", "a", "b", "c"].map(|tenant| {
+            let start = queues.start(tenant);
+            queues.push(tenant, Box::new(|| {}));
+            start == Start::AtOnce
+        });
         assert_eq!(started, [true, false, false, true, false]);
         let next = |previous: Option<&str>| {
             queues.next(previous.map(String::from)).map_or("-".into(), |(tenant, _)| tenant)
@@ -196,5 +230,20 @@ mod tests {
         let served = [None, None, Some("a"), Some("b"), Some("c"), Some("a"), Some("a")].map(next);
         assert_eq!(served, ["a", "b", "c", "a", "-", "a", "-"]);
         assert!(queues.jobs.is_empty() && queues.threads == 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn queued_job_is_dropped_at_its_deadline_or_with_its_caller() {
+        let engine = Engine::new(Threads::default(), 0);
+        // No thread ever takes this job, so the tenant stays busy.
+        engine.queues.lock().push("a", Box::new(|| {}));
+        let (arguments, timeout) = (Arc::new(()), Duration::from_secs(2));
+        let run = || {
+            let arguments = arguments.clone();
+            engine.run("a", Instant::now() + timeout, |_| move || drop(arguments))
+        };
+        assert!(matches!(run().await, Err(JobError::Expired)));
+        assert!(tokio::time::timeout(timeout / 2, run()).await.is_err());
+        assert_eq!(Arc::strong_count(&arguments), 1);
     }
 }

@@ -78,7 +78,7 @@ fn setup_sections(call: &Call<'_, '_>) -> Vec<Section> {
         std::process::id(),
         run_id(call),
         shared.endpoints.plain.1,
-        call.wall().0 * 1000,
+        shared.edge.node.clock.wall_us(),
         uptime / 86_400,
     );
     // No `async_loading:0`, because health checks search the reply for `loading:0`.
