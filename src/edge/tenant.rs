@@ -15,6 +15,7 @@ use super::bodies::BodyLimiter;
 use super::cpu::{CpuMeter, CpuShare};
 use super::limits::Limits;
 use super::principal::Principal;
+use crate::node::pubsub::{self, Message, Window};
 use crate::node::{BATCH_OPERATIONS_MAX, Node, NodeError, ReadBudget, Turn};
 use crate::runtime::{Account, AccountRules, MemoryBudget, MemoryPermit, Overdraft};
 use crate::telemetry::{Limit, Metrics};
@@ -66,6 +67,7 @@ pub(crate) struct Tenant {
     scan_timeout: Duration,
     expensive: Turn,
     scripts: Semaphore,
+    messages: Window,
     pub(super) cpu: CpuShare,
 }
 
@@ -149,6 +151,7 @@ impl Resources {
             scan_timeout: limits.body_timeout,
             expensive: Turn::default(),
             scripts: Semaphore::new(SCRIPTS_MAX),
+            messages: Window::default(),
             cpu: CpuShare::new(),
         })
     }
@@ -196,6 +199,11 @@ impl Tenant {
     pub(crate) async fn begin_script(&self, node: &Node) -> Result<SemaphorePermit<'_>, NodeError> {
         let acquired = timeout_at(node.deadline(), self.scripts.acquire()).await;
         acquired.ok().and_then(Result::ok).ok_or_else(|| NodeError::behind("scripts"))
+    }
+
+    /// Publishes messages that have already been authorized; see [`pubsub::publish`].
+    pub(crate) async fn publish(&self, node: &Node, messages: &[Message]) -> Vec<Result<usize, NodeError>> {
+        pubsub::publish(node, &self.messages, messages).await
     }
 
     /// The memory reserved for everything but responses, in bytes.

@@ -139,7 +139,7 @@ impl Node {
             local,
             scripts: Engine::new(links.threads().clone(), config.store.memory_bytes_max),
             script_cache: Cache::default(),
-            broker: Broker::new(metrics.clone()),
+            broker: Broker::new(clock.clone(), metrics.clone()),
             outboxes: Outboxes::default(),
             commit_queues: Queues::default(),
             ownership: Ownership::new(&identity.node_id, placement),

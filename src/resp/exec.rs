@@ -29,7 +29,7 @@ use super::error::{CANCELED, CommandResult, ErrorExt};
 use super::eval::{Route, finish_atomic};
 use super::requester::{OPERATIONS_MAX, Requester, receivers};
 use crate::commands::{Call, Error, Program, Replies, Reply, ReplySize};
-use crate::node::pubsub::{Message, publish};
+use crate::node::pubsub::Message;
 use crate::node::{NodeError, Operation};
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 use crate::types::{Key, Slot, UnixMs};
@@ -471,7 +471,9 @@ impl Run {
             results.into_iter().map(|result| result.unwrap_or_else(too_large)).collect();
         let mut published = match &self.failure {
             Some(failure) => vec![Err(skipped(failure)); part.messages.len()].into_iter(),
-            None => publish(&self.requester.edge.node, &part.messages).await.into_iter(),
+            None => {
+                self.requester.tenant.publish(&self.requester.edge.node, &part.messages).await.into_iter()
+            }
         };
         self.has_written |= !part.messages.is_empty();
         for command in part.commands {

@@ -23,7 +23,7 @@ use super::wire::Wire;
 use crate::commands::{Error, Replies, Reply};
 use crate::edge::{Edge, Tenant};
 use crate::node::Operation;
-use crate::node::pubsub::{Message, publish};
+use crate::node::pubsub::Message;
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 use crate::types::Condition;
 
@@ -170,7 +170,7 @@ impl Pipeline {
         }
         let mut published = match std::mem::take(&mut self.messages) {
             messages if messages.is_empty() => Vec::new().into_iter(),
-            messages => Box::pin(publish(&edge.node, &messages)).await.into_iter(),
+            messages => Box::pin(wire.tenant.publish(&edge.node, &messages)).await.into_iter(),
         };
         for (pending, mode) in self.pending.drain(..) {
             // Holds the memory of a repeated read until its reply is sent.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::batch::{Executed, check_results};
 use crate::commands::{Call, Error, Flags, Reply};
 use crate::edge::{Denial, Edge, Principal, Routing, Tenant};
-use crate::node::pubsub::{Message, publish};
+use crate::node::pubsub::Message;
 use crate::node::{NodeError, Operation, Outcome, ReadBudget};
 use crate::security::Right;
 use crate::telemetry::Limit;
@@ -89,7 +89,7 @@ impl Requester {
 
     /// Publishes a message that has already been authorized.
     pub(super) async fn publish(&self, message: Message) -> Result<Reply, Error> {
-        receivers(&mut publish(&self.edge.node, &[message]).await.into_iter())
+        receivers(&mut self.tenant.publish(&self.edge.node, &[message]).await.into_iter())
     }
 
     /// Executes an operation that has already been authorized.
@@ -102,7 +102,7 @@ impl Requester {
     }
 }
 
-/// Converts the next result of [`publish`] to a reply.
+/// Converts the next result of [`Tenant::publish`] to a reply.
 pub(super) fn receivers(
     results: &mut impl Iterator<Item = Result<usize, NodeError>>,
 ) -> Result<Reply, Error> {

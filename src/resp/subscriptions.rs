@@ -59,7 +59,7 @@ impl Subscriptions {
         let (requester, mut announcer) = (session.requester()?.clone(), JoinSet::new());
         let mut broker = requester.edge.node.broker.clone();
         if session.port == Port::Sentinel {
-            broker = Broker::new(requester.edge.node.metrics.clone());
+            broker = Broker::new(requester.edge.node.clock.clone(), requester.edge.node.metrics.clone());
             announcer.spawn(task(sentinel::announce_failovers(session, broker.clone())));
         }
         Ok(Box::new(Subscriptions {

@@ -251,6 +251,40 @@ fn scan_pages_do_not_reveal_the_keys_of_others() {
 }
 
 #[test]
+fn statistics_do_not_count_what_others_have() {
+    let keys = ApiKeys::new();
+    let issued = [keys.issue(&["narrow", "--prefix", "a/"]), keys.issue(&["all"])];
+    let node = start(&keys.flags());
+    let [mut narrow, mut all] = issued.each_ref().map(|key| Client::login(node.address, key));
+    let mut subscriber = Client::login(node.address, &issued[1]);
+    subscriber.pipeline(&["SET k v", "SCRIPT LOAD return(1)", "SUBSCRIBE c", "PSUBSCRIBE p", "SSUBSCRIBE s"]);
+    for field in ["number_of_cached_scripts", "pubsub_channels", "pubsub_patterns", "pubsubshard_channels"] {
+        assert_eq!([narrow.info(field), all.info(field)], ["0", "1"], "{field}");
+    }
+    let entries = issued.map(|key| {
+        let stats = node.request("GET", "/api/v1/stats", &[("x-api-key", &key)], b"").expect(200);
+        stats["cache_stats"]["total_Size"].as_u64()
+    });
+    assert_eq!(entries, [None, Some(1)]);
+}
+
+#[test]
+fn command_that_takes_too_long_fails_and_frees_its_slot() {
+    let node = start(&["--request-timeout", "1s"]);
+    let mut client = Client::connect(node.address);
+    // Each lookup in this set passes over all of its members.
+    client
+        .query(&format!("SADD long{}", String::from_iter((0..128).map(|number| format!(" {number:02100}")))));
+    let reply = client.query(&format!("SREM long {:02100}{}", 0, " absent".repeat(400_000)));
+    // Which limit comes first depends on the load of the machine.
+    assert!(
+        matches!(&reply, Reply::Error(text) if text.contains("CPU time") || text.starts_with("TRYAGAIN")),
+        "{reply:?}"
+    );
+    assert_eq!(client.query("SCARD long").integer(), 128);
+}
+
+#[test]
 fn flushes_of_one_api_key_leave_room_for_the_others() {
     let keys = ApiKeys::new();
     let [greedy, modest] =

@@ -107,6 +107,7 @@ fn channels_follow_the_prefixes_of_an_api_key_until_it_is_revoked() {
         ("SUBSCRIBE a/1 secret", "-NOPERM…"),
         ("PSUBSCRIBE a*", "-NOPERM…"),
         ("PUBSUB CHANNELS", "[]"),
+        (&format!("PUBSUB CHANNELS a/[{}", "x".repeat(1024)), "-TOOLARGE pattern too long…"),
         ("PSUBSCRIBE a/*", "[psubscribe a/* :1]"),
     ]);
     keys.revoke_all();

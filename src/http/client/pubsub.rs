@@ -26,7 +26,7 @@ use crate::edge::{Caller, Principal};
 use crate::http::shared::bodies;
 use crate::http::shared::error::{ApiError, excerpt};
 use crate::http::shared::state::HttpEdge;
-use crate::node::pubsub::{self, Closed, Delivery, Message, Namespace, Subscriber};
+use crate::node::pubsub::{Closed, Delivery, Message, Namespace, Subscriber};
 use crate::security::Right;
 
 /// The maximum interval between comments on an idle stream.
@@ -47,7 +47,7 @@ pub(crate) async fn publish(
             .await?;
     let message =
         edge.check_message::<ApiError>(&principal, Message { is_sharded: false, channel, payload })?;
-    let receivers = pubsub::publish(&edge.node, &[message]).await.remove(0)?;
+    let receivers = edge.tenants.of(&principal).publish(&edge.node, &[message]).await.remove(0)?;
     Ok(Json(json!({"receivers": receivers, "node_id": edge.node.id()})))
 }
 

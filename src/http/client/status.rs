@@ -60,9 +60,14 @@ pub(crate) async fn stats(
 ) -> Result<Json<Value>, ApiError> {
     principal.check_any(Right::Read)?;
     let node = &edge.node;
+    let mut cache_stats = cache_stats(node);
+    // A key with prefixes must not learn how many entries the others have.
+    if !principal.prefixes().is_empty() {
+        cache_stats["total_Size"] = Value::Null;
+    }
     Ok(Json(json!({
         "node_id": node.id(),
-        "cache_stats": cache_stats(node),
+        "cache_stats": cache_stats,
         "cluster_stats": cluster_stats(node),
         "timestamp": now(node),
     })))

@@ -13,17 +13,17 @@ use bytes::Bytes;
 use lru::LruCache;
 use parking_lot::Mutex;
 
+use super::patterns::Patterns;
 use super::{Batch, Census, Message, Namespace};
 use crate::node::NodeError;
 use crate::node::message::{Refusal, Reply};
-use crate::runtime::{Account, MemoryPermit};
+use crate::runtime::{Account, MemoryPermit, NodeClock};
 use crate::telemetry::Metrics;
 use crate::types::{NodeId, glob, is_injected, packed};
 
-/// The maximum number of distinct patterns of one tenant. Each message is matched against all of them.
+/// The maximum number of distinct patterns of one tenant.
 const PATTERNS_MAX: usize = 4096;
-/// The steps that matching may take for one message and one tenant, and for one census.
-const MESSAGE_STEPS_MAX: usize = 64 * PATTERNS_MAX;
+/// The steps that matching may take for one census.
 const CENSUS_STEPS_MAX: usize = 4 << 20;
 /// What listing a name costs besides its length, in steps.
 const LISTING_STEPS: usize = 16;
@@ -42,6 +42,7 @@ struct State {
     /// The next number that is expected of each node ID and boot ID.
     expected: LruCache<(NodeId, u64), u64>,
     last_id: u64,
+    clock: NodeClock,
     metrics: Arc<Metrics>,
 }
 
@@ -51,6 +52,8 @@ struct Audience {
     all: Inboxes,
     /// The subscribers of each name, indexed by [`Namespace`].
     topics: [BTreeMap<Bytes, Inboxes>; 3],
+    /// The names in [`Namespace::Pattern`].
+    patterns: Patterns,
 }
 
 type Inboxes = BTreeMap<u64, Arc<Mutex<Inbox>>>;
@@ -92,11 +95,12 @@ pub(crate) struct Subscriber {
 }
 
 impl Broker {
-    pub(crate) fn new(metrics: Arc<Metrics>) -> Broker {
+    pub(crate) fn new(clock: NodeClock, metrics: Arc<Metrics>) -> Broker {
         Broker(Arc::new(Mutex::new(State {
             audiences: BTreeMap::new(),
             expected: LruCache::unbounded(),
             last_id: 0,
+            clock,
             metrics,
         })))
     }
@@ -106,7 +110,12 @@ impl Broker {
         let (mut state, inbox) = (self.0.lock(), Arc::<Mutex<Inbox>>::default());
         state.last_id += 1;
         let (id, ledger) = (state.last_id, Ledger(Arc::new((account.clone(), Mutex::default()))));
-        let empty = Audience { ledger, all: Inboxes::new(), topics: Default::default() };
+        let empty = Audience {
+            ledger,
+            all: Inboxes::new(),
+            topics: Default::default(),
+            patterns: Patterns::default(),
+        };
         state.audiences.entry(tenant.into()).or_insert(empty).all.insert(id, inbox.clone());
         Subscriber { broker: self.clone(), tenant: tenant.into(), id, inbox, names: Default::default() }
     }
@@ -148,15 +157,21 @@ impl Broker {
         self.0.lock().census(census).unwrap_or_else(refusal)
     }
 
-    /// The number of names that have subscribers, counted once for each tenant.
-    pub(crate) fn len(&self, namespace: Namespace) -> usize {
-        self.0.lock().audiences.values().map(|audience| audience.topics[namespace as usize].len()).sum()
+    /// The number of names that have subscribers, counted once for each tenant, or only for `tenant`.
+    pub(crate) fn len(&self, namespace: Namespace, tenant: Option<&str>) -> usize {
+        let state = self.0.lock();
+        let audiences =
+            state.audiences.iter().filter(|(name, _)| tenant.is_none_or(|tenant| tenant == *name));
+        audiences.map(|(_, audience)| audience.topics[namespace as usize].len()).sum()
     }
 }
 
 impl State {
-    fn deliver(&self, message: &Message) -> usize {
-        self.audiences.values().map(|audience| audience.deliver(message, &self.metrics)).sum()
+    fn deliver(&mut self, message: &Message) -> usize {
+        self.audiences
+            .values_mut()
+            .map(|audience| audience.deliver(message, &self.clock, &self.metrics))
+            .sum()
     }
 
     /// Closes all subscribers if a message below `number` is missing. Returns the number that is expected now.
@@ -166,27 +181,29 @@ impl State {
         }
         let expected = self.expected.get_or_insert_mut(publisher, || 0);
         if number > *expected && !is_injected("gap-is-ignored") {
-            let all = self.audiences.values().flat_map(|audience| audience.all.values());
-            all.for_each(|inbox| inbox.lock().close(Closed::Gap, &self.metrics));
+            self.audiences.values().for_each(|audience| close_all(&audience.all, Closed::Gap, &self.metrics));
         }
         *expected = number.max(*expected);
         expected
     }
 
-    /// Returns `None` if the census takes too many steps.
-    fn census(&self, Census { namespace, names, is_glob }: &Census) -> Option<Reply> {
+    /// Returns `None` if the census takes too many steps. It never visits a name that the client may not see, so that
+    /// not even this failure depends on one.
+    fn census(&self, Census { namespace, names, is_glob, prefixes }: &Census) -> Option<Reply> {
         let (mut found, mut counts, mut steps) = (Vec::new(), Vec::new(), CENSUS_STEPS_MAX);
         for wanted in BTreeSet::from_iter(packed::iter(names)) {
-            let start = if *is_glob { glob::prefix(wanted) } else { wanted };
-            for audience in self.audiences.values() {
-                let candidates = audience.topics[*namespace as usize].range(Bytes::copy_from_slice(start)..);
-                for (name, inboxes) in candidates
-                    .take_while(|(name, _)| if *is_glob { name.starts_with(start) } else { *name == wanted })
-                {
-                    if !is_glob || glob::matches_within(wanted, name, &mut steps)? {
-                        steps = steps.checked_sub(LISTING_STEPS + name.len())?;
-                        packed::push(&mut found, &[name]);
-                        counts.push(inboxes.len() as u32);
+            for start in visible_within(if *is_glob { glob::prefix(wanted) } else { wanted }, prefixes) {
+                for audience in self.audiences.values() {
+                    let candidates =
+                        audience.topics[*namespace as usize].range(Bytes::copy_from_slice(start)..);
+                    for (name, inboxes) in candidates.take_while(|(name, _)| {
+                        if *is_glob { name.starts_with(start) } else { *name == wanted }
+                    }) {
+                        if !is_glob || glob::matches_within(wanted, name, &mut steps)? {
+                            steps = steps.checked_sub(LISTING_STEPS + name.len())?;
+                            packed::push(&mut found, &[name]);
+                            counts.push(inboxes.len() as u32);
+                        }
                     }
                 }
             }
@@ -195,20 +212,25 @@ impl State {
     }
 }
 
+/// Returns disjoint prefixes for the names that start both with `start` and with one of `allowed`, if there are any.
+fn visible_within<'a>(start: &'a [u8], allowed: &'a [String]) -> Vec<&'a [u8]> {
+    let allowed = allowed.iter().map(String::as_bytes);
+    if allowed.len() == 0 || allowed.clone().any(|prefix| start.starts_with(prefix)) {
+        return vec![start];
+    }
+    let mut longer = Vec::from_iter(allowed.filter(|prefix| prefix.starts_with(start)));
+    longer.sort_unstable();
+    longer.dedup_by(|later, earlier| later.starts_with(earlier));
+    longer
+}
+
 impl Audience {
-    fn deliver(&self, message: &Message, metrics: &Metrics) -> usize {
-        let close = |inboxes: &Inboxes, reason| {
-            inboxes.values().for_each(|inbox| inbox.lock().close(reason, metrics));
-        };
-        let ([channels, patterns, sharded], mut steps) = (&self.topics, MESSAGE_STEPS_MAX);
+    fn deliver(&mut self, message: &Message, clock: &NodeClock, metrics: &Metrics) -> usize {
+        let matching = self.matching_patterns(message, clock, metrics);
+        let [channels, patterns, sharded] = &self.topics;
         let named = if message.is_sharded { sharded } else { channels }.get(&message.channel);
         let mut matches = Vec::from_iter(named.map(|inboxes| (None, inboxes)));
-        for (pattern, inboxes) in patterns.iter().take_while(|_| !message.is_sharded) {
-            match glob::matches_within(pattern, &message.channel, &mut steps) {
-                Some(is_match) => matches.extend(is_match.then_some((Some(pattern), inboxes))),
-                None => close(inboxes, Closed::Expensive),
-            }
-        }
+        matches.extend(matching.iter().map(|pattern| (Some(pattern), &patterns[pattern])));
         let count: usize = matches.iter().map(|(_, inboxes)| inboxes.len()).sum();
         if count == 0 {
             return 0;
@@ -216,7 +238,7 @@ impl Audience {
         let Some(charge) =
             self.make_room(message.memory_bytes() + 2 * count * size_of::<Delivery>(), metrics)
         else {
-            matches.iter().for_each(|(_, inboxes)| close(inboxes, Closed::Slow));
+            matches.iter().for_each(|(_, inboxes)| close_all(inboxes, Closed::Slow, metrics));
             return 0;
         };
         let shared = Arc::new((message.detached(), charge));
@@ -226,6 +248,21 @@ impl Audience {
             inbox.lock().push(Delivery { pattern: pattern.cloned(), shared: shared.clone() })
         })
         .count()
+    }
+
+    /// Returns the patterns that match `message`. If that takes too long, closes the subscribers of all patterns instead.
+    fn matching_patterns(&mut self, message: &Message, clock: &NodeClock, metrics: &Metrics) -> Vec<Bytes> {
+        let topics = &mut self.topics[Namespace::Pattern as usize];
+        if message.is_sharded || topics.is_empty() {
+            return Vec::new();
+        }
+        self.patterns.matching(&message.channel, clock).unwrap_or_else(|| {
+            for (pattern, inboxes) in std::mem::take(topics) {
+                self.patterns.remove(&pattern);
+                close_all(&inboxes, Closed::Expensive, metrics);
+            }
+            Vec::new()
+        })
     }
 
     /// Reserves `bytes`, at the expense of the slowest subscribers.
@@ -239,6 +276,10 @@ impl Audience {
             })
         })
     }
+}
+
+fn close_all(inboxes: &Inboxes, reason: Closed, metrics: &Metrics) {
+    inboxes.values().for_each(|inbox| inbox.lock().close(reason, metrics));
 }
 
 impl Inbox {
@@ -274,7 +315,7 @@ impl Subscriber {
     /// [`NodeError::TooLarge`] if the tenant has too many subscriptions.
     pub(crate) fn subscribe(&mut self, namespace: Namespace, names: &[Bytes]) -> Result<(), NodeError> {
         let (mut state, own) = (self.broker.0.lock(), &mut self.names[namespace as usize]);
-        let Audience { ledger, topics, .. } =
+        let Audience { ledger, topics, patterns, .. } =
             state.audiences.get_mut(&self.tenant).expect("a subscriber should have an audience");
         let (topics, new) =
             (&mut topics[namespace as usize], names.iter().filter(|name| !own.contains_key(*name)));
@@ -294,6 +335,9 @@ impl Subscriber {
             NodeError::TooLarge("no memory for more subscriptions (--max-body-memory)".into())
         })? {
             topics.entry(name.clone()).or_default().insert(self.id, self.inbox.clone());
+            if namespace == Namespace::Pattern {
+                patterns.insert(&name);
+            }
             own.insert(name, charge);
         }
         Ok(())
@@ -308,6 +352,9 @@ impl Subscriber {
             inboxes.remove(&self.id);
             if inboxes.is_empty() {
                 audience.topics[namespace as usize].remove(name);
+                if namespace == Namespace::Pattern {
+                    audience.patterns.remove(name);
+                }
             }
         }
     }
@@ -399,7 +446,10 @@ mod tests {
         let metrics = Metrics::new(&NodeId::parse("test").unwrap());
         let rules =
             AccountRules { bytes_min: 0, bytes_max: usize::MAX, overdraft: None, limit: Limit::BodyMemory };
-        (Broker::new(metrics.clone()), MemoryBudget::new(3 << 20, metrics).account(rules))
+        (
+            Broker::new(NodeClock::system(), metrics.clone()),
+            MemoryBudget::new(3 << 20, metrics).account(rules),
+        )
     }
 
     fn subscribe((broker, account): &(Broker, Account), tenant: &str, pattern: String) -> Subscriber {
@@ -423,7 +473,7 @@ mod tests {
         }
         assert_eq!(slow.inbox.lock().closed, Some(Closed::Slow));
         drop((slow, fast));
-        assert_eq!((node.1.reserved_bytes(), node.0.len(Namespace::Pattern)), (0, 0));
+        assert_eq!((node.1.reserved_bytes(), node.0.len(Namespace::Pattern, None)), (0, 0));
     }
 
     #[test]
@@ -443,5 +493,23 @@ mod tests {
             (subscribe(&node, "a", format!("*{}x", "[ab]".repeat(250))), subscribe(&node, "b", "*a".into()));
         assert_eq!(node.0.deliver(&message("a".repeat(1000), 0)), 1);
         assert!(greedy.inbox.lock().closed == Some(Closed::Expensive) && modest.pop().is_some());
+    }
+
+    #[test]
+    fn census_does_not_depend_on_names_that_the_client_may_not_see() {
+        let (broker, account) = broker();
+        let mut subscriber = broker.connect("", &account);
+        let hidden = (0..100).map(|number| Bytes::from(format!("b/{number:01000}")));
+        subscriber.subscribe(Namespace::Channel, &Vec::from_iter(hidden.chain(["a/1".into()]))).unwrap();
+        let census = |name: &str, is_glob| {
+            let names = packed::from_iter([name]).into();
+            let prefixes = vec!["a/1".into(), "a/".into()];
+            broker.census(&Census { namespace: Namespace::Channel, names, is_glob, prefixes })
+        };
+        let nothing = Reply::Subscriptions(Bytes::new(), Vec::new());
+        assert_eq!(census(&format!("b/*[{}", "x".repeat(1000)), true), nothing);
+        assert_eq!(census(&format!("b/{:01000}", 1), false), nothing);
+        assert_eq!(census("a", false), nothing);
+        assert_eq!(census("*", true), Reply::Subscriptions(packed::from_iter(["a/1"]).into(), vec![1]));
     }
 }

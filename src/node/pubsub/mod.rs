@@ -9,6 +9,7 @@
 
 mod broker;
 mod outbox;
+mod patterns;
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::broker::{Broker, Closed, Delivery, Subscriber};
 pub use self::outbox::Batch;
-pub(crate) use self::outbox::{Outboxes, publish};
+pub(crate) use self::outbox::{Outboxes, Window, publish};
 use super::message::{Reply, Request};
 use super::{Node, NodeError};
 use crate::types::{Key, packed, wire};
@@ -54,6 +55,8 @@ pub struct Census {
     #[serde(with = "wire::value")]
     pub(crate) names: Bytes,
     pub(crate) is_glob: bool,
+    /// The prefixes of the names that the client may see. Empty for all names.
+    pub(crate) prefixes: Vec<String>,
 }
 
 impl Message {

@@ -20,6 +20,9 @@ use crate::types::NodeId;
 
 /// The memory for messages whose publishers are waiting. Further publishers wait for it.
 const IN_FLIGHT_BYTES_MAX: usize = PAYLOAD_BYTES_MAX + BULK_BYTES;
+/// The part of that which one tenant may fill. The members receive all messages in one order, so this bounds how long
+/// the other tenants wait behind it.
+const WINDOW_BYTES: usize = 256 << 10;
 /// The backlog beyond which a member misses messages. The members share the payloads.
 const BACKLOG_BYTES_MAX: usize = 2 * IN_FLIGHT_BYTES_MAX;
 /// The maximum number of messages that are delivered without a pause.
@@ -39,6 +42,9 @@ pub(crate) struct Outboxes {
     state: Mutex<State>,
     in_flight: Semaphore,
 }
+
+/// Limits the messages in flight of one tenant. A message that exceeds it is sent alone.
+pub(crate) struct Window(Semaphore);
 
 #[derive(Default)]
 struct State {
@@ -68,6 +74,12 @@ impl Default for Outboxes {
     }
 }
 
+impl Default for Window {
+    fn default() -> Window {
+        Window(Semaphore::new(WINDOW_BYTES))
+    }
+}
+
 impl Outboxes {
     /// The lowest number that `member` may still receive.
     pub(crate) fn next_for(&self, member: &NodeId) -> u64 {
@@ -89,11 +101,15 @@ impl Outbox {
 
 /// Publishes messages in order. Returns for each how often it was delivered on the members that responded, or
 /// why it was not published. After a failure, the later messages fail too.
-pub(crate) async fn publish(node: &Node, mut messages: &[Message]) -> Vec<Result<usize, NodeError>> {
+pub(crate) async fn publish(
+    node: &Node,
+    window: &Window,
+    mut messages: &[Message],
+) -> Vec<Result<usize, NodeError>> {
     let (mut results, total) = (Vec::with_capacity(messages.len()), messages.len());
     while results.len() < total {
         let batch = messages.split_off(..batch_len(messages.iter())).unwrap_or_default();
-        match publish_batch(node, batch).await {
+        match publish_batch(node, window, batch).await {
             Ok(counts) => results.extend(counts.into_iter().map(Ok)),
             Err(error) => results.resize(total, Err(error)),
         }
@@ -111,11 +127,14 @@ fn batch_len<'a>(messages: impl Iterator<Item = &'a Message>) -> usize {
     messages.take(BATCH_MESSAGES_MAX).take_while(fits).count().max(1)
 }
 
-async fn publish_batch(node: &Node, messages: &[Message]) -> Result<Vec<usize>, NodeError> {
+async fn publish_batch(node: &Node, window: &Window, messages: &[Message]) -> Result<Vec<usize>, NodeError> {
     let (deadline, bytes) = (node.deadline(), messages.iter().map(Message::memory_bytes).sum::<usize>());
     node.check_admitted(deadline).await?;
-    let admitted = timeout_at(deadline, node.outboxes.in_flight.acquire_many(bytes as u32)).await;
-    let _admitted = admitted.map_err(|_| NodeError::behind("messages"))?;
+    let admitted = timeout_at(deadline, async {
+        let own = window.0.acquire_many(bytes.min(WINDOW_BYTES) as u32).await;
+        (own, node.outboxes.in_flight.acquire_many(bytes as u32).await)
+    });
+    let _admitted = admitted.await.map_err(|_| NodeError::behind("messages"))?;
     let (receipt, mut receipts) = mpsc::unbounded_channel();
     let first = enqueue(node, &Vec::from_iter(messages.iter().map(Message::detached)), &{ receipt });
     let mut counts: Vec<usize> = messages.iter().map(|message| node.broker.deliver(message)).collect();

@@ -111,9 +111,11 @@ impl Cache {
             .find_map(|partition| partition.scripts.get(sha).cloned())
     }
 
-    /// The number of scripts of all tenants.
-    pub(crate) fn len(&self) -> usize {
-        self.0.lock().values().flatten().map(|partition| partition.scripts.len()).sum()
+    /// The number of scripts of all tenants, or only of `tenant`.
+    pub(crate) fn len(&self, tenant: Option<&str>) -> usize {
+        let tenants = self.0.lock();
+        let counted = tenants.iter().filter(|(name, _)| tenant.is_none_or(|tenant| tenant == *name));
+        counted.flat_map(|(_, partitions)| partitions).map(|partition| partition.scripts.len()).sum()
     }
 }
 
@@ -168,6 +170,6 @@ mod tests {
             insert("b", true, format!("{number:60000}"));
         }
         assert!(cache.get("a", &sha1(b"kept")).is_some() && cache.get("b", &sha1(b"kept")).is_none());
-        assert_eq!(cache.len(), 1 + BYTES_MAX / (60_000 + OVERHEAD_BYTES));
+        assert_eq!(cache.len(None), 1 + BYTES_MAX / (60_000 + OVERHEAD_BYTES));
     }
 }

@@ -47,7 +47,9 @@ pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
     let mut sections = setup_sections(call);
     sections.extend((call.session.port == Port::Sentinel).then(|| ("Sentinel", sentinel::info(call))));
     if has_statistics {
-        sections.extend(statistics(call.session.shared));
+        // A key with prefixes counts only its own channels and scripts.
+        let tenant = principal.key_name().filter(|_| !principal.prefixes().is_empty());
+        sections.extend(statistics(call.session.shared, tenant));
     }
     sections.retain(|(name, _)| wants_all || is_requested(name));
     // A key with prefixes must not learn how many keys the others have.
@@ -103,7 +105,7 @@ fn run_id(call: &Call<'_, '_>) -> String {
     }
 }
 
-fn statistics(shared: &Shared) -> [Section; 4] {
+fn statistics(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
     let (node, metrics, usage) = (&shared.edge.node, &shared.edge.node.metrics, ProcessUsage::read());
     let (used, bytes_max) = (node.local.store.bytes(), node.local.store.bytes_max());
     let peak = shared.stats.peak_bytes.fetch_max(used, Ordering::Relaxed).max(used);
@@ -123,7 +125,7 @@ fn statistics(shared: &Shared) -> [Section; 4] {
     let memory = format!(
         "{sizes} maxmemory_policy:{} mem_fragmentation_ratio:{fragmentation:.2} number_of_cached_scripts:{}",
         node.eviction_policy(),
-        node.script_cache.len()
+        node.script_cache.len(tenant)
     );
     let commands = shared.stats.commands.load(Ordering::Relaxed);
     let stats = format!(
@@ -137,9 +139,9 @@ fn statistics(shared: &Shared) -> [Section; 4] {
         metrics.evictions.get(),
         metrics.hits.get(),
         metrics.misses.get(),
-        node.broker.len(Namespace::Channel),
-        node.broker.len(Namespace::Pattern),
-        node.broker.len(Namespace::Sharded),
+        node.broker.len(Namespace::Channel, tenant),
+        node.broker.len(Namespace::Pattern, tenant),
+        node.broker.len(Namespace::Sharded, tenant),
     );
     let cpu = format!(
         "used_cpu_sys:{:.6} used_cpu_user:{:.6}",

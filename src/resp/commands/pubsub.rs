@@ -4,7 +4,7 @@
 use super::{Call, Plan, Planned};
 use crate::commands::{Error, Layout, Reply};
 use crate::node::NodeError;
-use crate::node::pubsub::{Census, Message, Namespace, count_subscribers};
+use crate::node::pubsub::{Census, Message, NAME_BYTES_MAX, Namespace, count_subscribers};
 use crate::resp::Port;
 use crate::resp::subscriptions::Change;
 use crate::security::Right;
@@ -68,13 +68,16 @@ pub(super) fn pubsub(call: &mut Call<'_, '_>) -> Planned {
         ("shardnumsub", _) => (Namespace::Sharded, false),
         _ => return Err(call.unknown_subcommand()),
     };
+    if is_glob && call.get(2).len() > NAME_BYTES_MAX {
+        return Err(Error::too_large(format!("pattern too long: limit is {NAME_BYTES_MAX} bytes")));
+    }
     let names =
         packed::from_iter(call.command.from(2).chain((is_glob && call.len() == 2).then_some(&b"*"[..])));
-    let census = Census { namespace, names: names.into(), is_glob };
+    let census =
+        Census { namespace, names: names.into(), is_glob, prefixes: requester.principal.prefixes().to_vec() };
     Plan::sequential(async move {
         let (_scanning, names) = (requester.tenant.begin_scan().await?, census.names.clone());
-        let mut counts = count_subscribers(&requester.edge.node, census, is_local).await?;
-        counts.retain(|name, _| requester.principal.check_name(Right::Read, name).is_ok());
+        let counts = count_subscribers(&requester.edge.node, census, is_local).await?;
         let with_count = |name| {
             [Reply::Bulk(names.slice_ref(name)), Reply::count(counts.get(name).copied().unwrap_or_default())]
         };

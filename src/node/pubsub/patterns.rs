@@ -1,0 +1,120 @@
+//! Finds the patterns of one tenant that match a channel, at that tenant's expense.
+//!
+//! Anybody's message is matched against everybody's patterns, on the tasks that serve all clients. Patterns are therefore
+//! indexed by their literal prefix, and the remaining work has a quota. A *step* reads about one byte of a pattern.
+//!
+//! Invariant: beyond [`FREE_STEPS`] for each message, a tenant's patterns take a quarter of the time at most.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::runtime::{NodeClock, TimeQuota};
+use crate::types::glob;
+
+/// The steps that any message may take. They cost about as much as its delivery does.
+const FREE_STEPS: usize = 4096;
+/// The most steps that one message may take.
+const MESSAGE_STEPS_MAX: usize = 1 << 18;
+/// The period over which the time of matching is averaged.
+const PERIOD: Duration = Duration::from_millis(200);
+/// What looking up a prefix costs besides its length.
+const LOOKUP_STEPS: usize = 64;
+
+/// The distinct patterns of one tenant.
+pub(super) struct Patterns {
+    /// Each pattern after its literal prefix.
+    index: BTreeSet<(Bytes, Bytes)>,
+    quota: TimeQuota,
+}
+
+impl Default for Patterns {
+    fn default() -> Patterns {
+        Patterns { index: BTreeSet::new(), quota: TimeQuota::new(PERIOD) }
+    }
+}
+
+impl Patterns {
+    pub(super) fn insert(&mut self, pattern: &Bytes) {
+        self.index.insert(with_prefix(pattern));
+    }
+
+    pub(super) fn remove(&mut self, pattern: &Bytes) {
+        self.index.remove(&with_prefix(pattern));
+    }
+
+    /// Returns the patterns that match `channel`, or `None` if finding them takes longer than the tenant may.
+    pub(super) fn matching(&self, channel: &Bytes, clock: &NodeClock) -> Option<Vec<Bytes>> {
+        let started = clock.uptime();
+        let allowed = if self.quota.has_capacity(started) { MESSAGE_STEPS_MAX } else { FREE_STEPS };
+        let mut left = allowed;
+        let found = self.search(channel, &mut left);
+        if allowed - left > FREE_STEPS {
+            self.quota.charge(started, clock.uptime());
+        }
+        found
+    }
+
+    /// Visits the prefixes of `channel` that are in the index, from the longest to the shortest.
+    fn search(&self, channel: &Bytes, steps: &mut usize) -> Option<Vec<Bytes>> {
+        let mut found = Vec::new();
+        let mut first = (channel.clone(), Bytes::new());
+        loop {
+            *steps = steps.checked_sub(LOOKUP_STEPS + first.0.len())?;
+            for (_, pattern) in self.index.range(&first..).take_while(|(prefix, _)| *prefix == first.0) {
+                if glob::matches_within(pattern, channel, steps)? {
+                    found.push(pattern.clone());
+                }
+            }
+            // Any shorter prefix of the channel in the index is also a prefix of the previous entry.
+            let Some((previous, _)) = self.index.range(..&first).next_back() else { return Some(found) };
+            first.0.truncate(previous.iter().zip(channel).take_while(|(left, right)| left == right).count());
+        }
+    }
+}
+
+fn with_prefix(pattern: &Bytes) -> (Bytes, Bytes) {
+    (pattern.slice(..glob::prefix(pattern).len()), pattern.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::btree_set;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn patterns(all: impl IntoIterator<Item = String>) -> Patterns {
+        let mut patterns = Patterns::default();
+        all.into_iter().for_each(|pattern| patterns.insert(&pattern.into()));
+        patterns
+    }
+
+    proptest! {
+        #[test]
+        fn index_finds_exactly_the_matching_patterns(all in btree_set(r"[aab*?\\]{0,4}", 0..30), channel in "[ab]{0,4}") {
+            let mut found = patterns(all.clone()).matching(&channel.clone().into(), &NodeClock::system()).unwrap();
+            found.sort();
+            let expected = all.into_iter().filter(|pattern| glob::matches(pattern.as_bytes(), channel.as_bytes()));
+            prop_assert_eq!(found, Vec::from_iter(expected));
+        }
+    }
+
+    #[test]
+    fn patterns_with_their_own_prefixes_are_free() {
+        let patterns = patterns((0..4096).map(|number| format!("user:{number}:*")));
+        let clock = NodeClock::system();
+        for _ in 0..10_000 {
+            assert_eq!(patterns.matching(&"user:77:inbox".into(), &clock).unwrap(), ["user:77:*"]);
+        }
+    }
+
+    #[test]
+    fn slow_patterns_use_up_their_quota() {
+        let patterns = patterns((0..4096).map(|number| format!("a/*{number:04}")));
+        let (channel, clock) = (Bytes::from(format!("a/{}", "x".repeat(56))), NodeClock::system());
+        assert!(patterns.matching(&channel, &clock).is_some());
+        assert!((0..10_000).any(|_| patterns.matching(&channel, &clock).is_none()));
+    }
+}
