@@ -1,5 +1,6 @@
 //! Sustained client load against three full nodes. No load may kill a node, change the ring, or fail a request
-//! of a client that has its own API key. `LOAD_SECONDS=60` sets how long each load runs.
+//! of a client that has its own API key. `LOAD_SECONDS=60` sets how long each load runs, and
+//! `LOADS="scans padding"` selects loads.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +14,7 @@ use shoal_kit::measurements::Measurements;
 use shoal_kit::needs::{Need, skip_if_missing};
 use shoal_kit::node::Node;
 use shoal_kit::process::{WAIT_TIMEOUT, poll};
-use shoal_kit::resp::{Client, Reply};
+use shoal_kit::resp::{Client, Reply, encode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 
@@ -28,21 +29,107 @@ fn duration() -> Duration {
     )
 }
 
-/// Connections that all send the same requests to one node, and reconnect if the node closes them.
+/// The connections of one API key.
 struct Load {
     name: &'static str,
-    connections: usize,
     api_key: Option<String>,
+    senders: Vec<Sender>,
+    /// The number of nodes over which the connections are spread.
+    nodes: usize,
+}
+
+/// Connections that all send the same requests, and reconnect if the node closes them.
+struct Sender {
+    connections: usize,
     requests: String,
     /// The number of lines to read before the requests are sent again. `None` never reads.
     reply_lines: Option<usize>,
 }
 
+fn command(words: &[&str]) -> String {
+    String::from_utf8(encode(words)).expect("command should be text")
+}
+
 impl Load {
     fn all(api_keys: &ApiKeys) -> Vec<Load> {
+        let mut all = Load::floods(api_keys);
+        all.extend(Load::attacks(api_keys));
+        if let Ok(names) = std::env::var("LOADS") {
+            all.retain(|load| names.split(' ').any(|name| name == load.name));
+        }
+        all
+    }
+
+    /// Loads on all nodes that try to escape a limit, some of them in the slots of the well-behaved client.
+    fn attacks(api_keys: &ApiKeys) -> Vec<Load> {
+        let load = |name: &'static str, senders| Load {
+            name,
+            api_key: Some(api_keys.issue(&[name])),
+            senders,
+            nodes: 3,
+        };
+        let send = |connections, requests, lines| Sender { connections, requests, reply_lines: Some(lines) };
+        let on_slot = |script: &str, number: usize, argument: &str| {
+            command(&["EVAL_RO", script, "1", &format!("{{own:{number}}}other"), argument])
+        };
+
+        let mut inlined =
+            format!("local x=ARGV[1] local function f0() {}end\n", "while x do end ".repeat(200));
+        for level in 1..5 {
+            inlined += &format!("local function f{level}() {}end\n", format!("f{}() ", level - 1).repeat(6));
+        }
+        inlined += &"f4() ".repeat(200);
+        let optimized = ["--!optimize 2\n", "--!native\n", "@native local function g() end\n"]
+            .map(|start| send(3, command(&["EVAL_RO", &format!("{start}{inlined}"), "0"]), 1));
+
+        let slow = format!("local s,n=('1'):rep(15e6) {}", "n=-s;".repeat(13_000));
+        let harmless = "return redis.call('get',KEYS[1])";
+        let large = "v".repeat(8 << 20);
+        let mut queued = vec![send(3, command(&["EVAL_RO", &slow, "0"]), 1)];
+        queued.extend((0..9).map(|number| send(1, on_slot(harmless, number, &large), 1)));
+        let mut waiting = vec![send(3, command(&["EVAL_RO", &slow, "0"]), 1)];
+        waiting.push(send(3, on_slot(&format!("redis.call('get',KEYS[1]) {slow}"), 0, ""), 1));
+        waiting.extend((0..40).map(|number| send(3, on_slot(harmless, number, ""), 1)));
+
+        let patterns = String::from_iter((0..4096).map(|number| format!(" a/*{number:04}")));
+        let messages = format!("PUBLISH a/{} \"\"\r\n", "x".repeat(56)).repeat(256);
+        let matching =
+            vec![send(3, format!("PSUBSCRIBE{patterns}\r\n"), usize::MAX), send(96, messages, 256)];
+
+        let split = |line: String| command(&Vec::from_iter(line.split(' ')));
+        let members = |bytes: usize| String::from_iter((0..128).map(|number| format!(" {number:0bytes$}")));
+        let difference = [
+            format!("SADD {{own:0}}short{}", members(1)),
+            format!("SADD {{own:0}}long{}", members(2100)),
+            format!("SDIFFSTORE {{own:0}}out {{own:0}}short{}", " {own:0}long".repeat(8000)),
+        ];
+
+        let removal = [
+            format!("SADD {{own:0}}large{}", members(2100)),
+            format!("SREM {{own:0}}large{}", " x".repeat(500_000)),
+        ];
+
+        let pops = (0..6).map(|number| {
+            let fill = split(format!("RPUSH list:{number}{}", " ".repeat(50_000)));
+            let pops = format!("RPOP list:{number} 1\r\n").repeat(30_000);
+            send(1, format!("DEL list:{number}\r\n{fill}MULTI\r\n{pops}EXEC\r\nQUIT\r\n"), usize::MAX)
+        });
+        vec![
+            load("optimizer", optimized.into()),
+            load("queued-arguments", queued),
+            load("waiting-scripts", waiting),
+            load("channel-patterns", matching),
+            load("set-difference", vec![send(1, difference.map(split).concat(), 3)]),
+            load("absent-members", vec![send(1, removal.map(split).concat(), 2)]),
+            load("long-transactions", pops.collect()),
+        ]
+    }
+
+    /// Loads on one node that ask for too much.
+    fn floods(api_keys: &ApiKeys) -> Vec<Load> {
         let load = |name: &'static str, connections, requests: String, reply_lines| {
             let api_key = (!name.starts_with("unauthenticated")).then(|| api_keys.issue(&[name]));
-            Load { name, connections, api_key, requests, reply_lines }
+            Load { name, api_key, senders: vec![Sender { connections, requests, reply_lines }], nodes: 1 }
         };
         let gets = (0..512).map(|number| format!("GET none:{number}\r\n")).collect();
         let hscan = format!("HSCAN fields 0 MATCH *{}x\r\n", "a".repeat(1000));
@@ -87,7 +174,7 @@ impl Load {
         ]
     }
 
-    async fn connection(&self, node: SocketAddr, source: u8) -> std::io::Result<()> {
+    async fn connection(&self, sender: &Sender, node: SocketAddr, source: u8) -> std::io::Result<()> {
         let socket = TcpSocket::new_v4()?;
         socket.bind(([127, 0, 0, source], 0).into())?;
         socket.set_zero_linger()?;
@@ -97,8 +184,8 @@ impl Load {
             stream.read_exact(&mut buffer[..5]).await?;
         }
         loop {
-            stream.write_all(self.requests.as_bytes()).await?;
-            let Some(mut lines) = self.reply_lines else { return std::future::pending().await };
+            stream.write_all(sender.requests.as_bytes()).await?;
+            let Some(mut lines) = sender.reply_lines else { return std::future::pending().await };
             while lines > 0 {
                 match stream.read(&mut buffer).await? {
                     0 => return Ok(()),
@@ -112,14 +199,15 @@ impl Load {
     }
 }
 
-fn apply(loads: &[&'static Load], node: SocketAddr) {
+fn apply(loads: &[&'static Load], nodes: &[SocketAddr]) {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime should start");
     for (source, &load) in (2..).zip(loads) {
-        for _ in 0..load.connections {
+        let senders = load.senders.iter().flat_map(|sender| std::iter::repeat_n(sender, sender.connections));
+        for (sender, &node) in senders.zip(nodes[..load.nodes].iter().cycle()) {
             runtime.spawn(async move {
                 loop {
-                    let _ = load.connection(node, source).await;
+                    let _ = load.connection(sender, node, source).await;
                     tokio::task::yield_now().await;
                 }
             });
@@ -137,6 +225,9 @@ fn behave(client: &mut Client, is_done: impl Fn() -> bool) -> (Measurements, Vec
             format!("SET large:{number} {value}"),
             format!("GET large:{number}"),
             format!("INCR own:{number}"),
+            format!("EVAL return(redis.call('incr',KEYS[1])) 1 own:{number}"),
+            "INCR own:0".into(),
+            "PUBLISH own news".into(),
             mget,
         ] {
             let started = Instant::now();
@@ -177,7 +268,8 @@ fn no_load_affects_the_ring_or_another_api_key() {
     let (rings, mut failed) = (ring_changes(nodes.iter()), Vec::new());
     for loads in loads.iter().map(|load| vec![load]).chain([loads.iter().collect()]) {
         let name = if let [only] = loads[..] { only.name } else { "all together" };
-        let applied = thread::spawn(move || apply(&loads, address));
+        let addresses = Vec::from_iter(nodes.iter().map(|node| node.address));
+        let applied = thread::spawn(move || apply(&loads, &addresses));
         let (took_ms, errors) = behave(&mut client, || applied.is_finished());
         let (changes, peak_mib) = (
             ring_changes(nodes.iter()) - rings,
