@@ -29,6 +29,7 @@ mod logs;
 mod malformed_http;
 mod memory;
 mod mitm;
+mod nginx;
 mod overload;
 mod partition;
 mod poison;

@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::State;
+use axum::response::IntoResponse;
 use axum::response::sse::{self, KeepAlive, Sse};
-use futures_util::{Stream, StreamExt, future, stream};
+use futures_util::{StreamExt, future, stream};
 use serde_json::json;
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::edge::Principal;
 use crate::http::shared::error::ApiError;
+use crate::http::shared::response::UNBUFFERED;
 use crate::http::shared::state::HttpEdge;
 use crate::node::Event;
 use crate::telemetry::Limit;
@@ -23,7 +25,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(5);
 pub(crate) async fn serve(
     State(edge): State<HttpEdge>,
     Extension(principal): Extension<Principal>,
-) -> Result<Sse<impl Stream<Item = Result<sse::Event, Infallible>>>, ApiError> {
+) -> Result<impl IntoResponse, ApiError> {
     let permit = edge.event_streams.clone().try_acquire_owned().map_err(|_| {
         edge.node.metrics.refuse(Limit::EventStreams);
         ApiError::overloaded("too many open event streams (--max-event-streams)")
@@ -38,10 +40,10 @@ pub(crate) async fn serve(
         .map(move |event| {
             // Hold the permit for as long as the stream is open.
             let _ = &permit;
-            Ok(render(&event))
+            Ok::<_, Infallible>(render(&event))
         })
         .take_until(async move { stopping.cancelled().await });
-    Ok(Sse::new(events).keep_alive(KeepAlive::new().interval(keep_alive).text("alive")))
+    Ok((UNBUFFERED, Sse::new(events).keep_alive(KeepAlive::new().interval(keep_alive).text("alive"))))
 }
 
 async fn next(mut receiver: broadcast::Receiver<Event>) -> Option<(Event, broadcast::Receiver<Event>)> {

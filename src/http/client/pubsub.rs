@@ -25,6 +25,7 @@ use super::json::json_bytes;
 use crate::edge::{Caller, Principal};
 use crate::http::shared::bodies;
 use crate::http::shared::error::{ApiError, excerpt};
+use crate::http::shared::response::UNBUFFERED;
 use crate::http::shared::state::HttpEdge;
 use crate::node::pubsub::{Closed, Delivery, Message, Namespace, Subscriber};
 use crate::security::Right;
@@ -70,7 +71,7 @@ pub(crate) async fn subscribe(
         })
     });
     let body = Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, Infallible>));
-    Ok(([(CONTENT_TYPE, "text/event-stream"), (CACHE_CONTROL, "no-cache")], body))
+    Ok(([(CONTENT_TYPE, "text/event-stream"), (CACHE_CONTROL, "no-cache")], UNBUFFERED, body))
 }
 
 /// Parses a query of at least one `channel=NAME` or `pattern=GLOB`.

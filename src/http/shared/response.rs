@@ -24,6 +24,10 @@ pub(crate) const SECURITY_HEADERS: [(HeaderName, HeaderValue); 3] = [
     (HeaderName::from_static("cross-origin-resource-policy"), HeaderValue::from_static("same-origin")),
 ];
 
+/// The header that every response without an end needs. By default, nginx holds a response back until it
+/// fills a buffer, so a client would receive neither events nor keep-alives.
+pub(crate) const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
+
 /// Adds [`SECURITY_HEADERS`], unless the response already has a content security policy. The web console sets
 /// its own policy.
 pub(crate) fn add_security_headers(headers: &mut HeaderMap) {

@@ -1,0 +1,75 @@
+//! The HTTP API behind a real nginx.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::SocketAddr;
+use std::process::{Command, Stdio};
+
+use crate::cluster::Cluster;
+use crate::files::TempDir;
+use crate::http;
+use crate::needs::{Need, skip_if_missing};
+use crate::ports::unused_address;
+use crate::process::{Process, WAIT_TIMEOUT, poll};
+
+/// Locations that forward to the upstream `localhost`, which is a name that every node accepts as its `Host`.
+const DEFAULT: &str = "location / { proxy_pass http://localhost; }";
+const TUNED: &str = "location / {
+    proxy_pass http://localhost/;
+    proxy_http_version 1.1;
+    proxy_set_header Connection '';
+    gzip on;
+    gzip_types *;
+}";
+
+struct Nginx {
+    address: SocketAddr,
+    _process: Process,
+    _dir: TempDir,
+}
+
+impl Nginx {
+    fn start(node: SocketAddr, location: &str) -> Nginx {
+        let dir = TempDir::new();
+        let address = unused_address();
+        let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+            .map(|module| format!("{module}_temp_path {module};"))
+            .concat();
+        // Without a master process, no worker outlives the test.
+        let config = format!(
+            "daemon off; master_process off; pid pid; events {{}}
+            http {{
+                access_log off; {temporary}
+                upstream localhost {{ server {node}; keepalive 4; }}
+                server {{ listen {address}; {location} }}
+            }}"
+        );
+        let mut command = Command::new("nginx");
+        command.args(["-e", "stderr", "-c", &dir.write("nginx.conf", &config), "-p"]).arg(dir.path(""));
+        let process = Process::of(command.stderr(Stdio::piped()));
+        assert!(poll(WAIT_TIMEOUT, || http::connect(address).is_ok()), "{}", process.log().text());
+        Nginx { address, _process: process, _dir: dir }
+    }
+}
+
+#[test]
+fn events_pass_nginx_at_once() {
+    if skip_if_missing(&[Need::Tool("nginx")]) {
+        return;
+    }
+    let cluster = Cluster::start(1);
+    for location in [DEFAULT, TUNED] {
+        let nginx = Nginx::start(cluster[1].address, location);
+        for (path, first) in [("/admin/events", "snapshot"), ("/api/v1/subscribe?channel=news", "subscribed")]
+        {
+            let mut stream = http::connect(nginx.address).unwrap();
+            write!(stream, "GET {path} HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
+            let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
+            let mut receives = |kind: &str| lines.any(|line| line == format!("event: {kind}"));
+            assert!(receives(first), "{path} with {location}");
+            if first == "subscribed" {
+                http::request(nginx.address, "POST", "/api/v1/publish?channel=news", &[], b"hello").unwrap();
+                assert!(receives("message"), "{location}");
+            }
+        }
+    }
+}
