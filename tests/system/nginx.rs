@@ -73,3 +73,21 @@ fn events_pass_nginx_at_once() {
         }
     }
 }
+
+#[test]
+fn etag_of_a_compressed_response_works_in_a_conditional_write() {
+    if skip_if_missing(&[Need::Tool("nginx")]) {
+        return;
+    }
+    let cluster = Cluster::start(1);
+    let nginx = Nginx::start(cluster[1].address, TUNED);
+    let send =
+        |method, header| http::request(nginx.address, method, "/api/v1/cache/a", &[header], b"").unwrap();
+    cluster[1].put("a", "value");
+    let read = send("GET", ("accept-encoding", "gzip"));
+    let etag = read.header("etag").unwrap();
+    assert!(etag.starts_with("W/"), "{read:?}");
+    assert_eq!(send("GET", ("if-none-match", etag)).status, 304);
+    assert_eq!(send("PUT", ("if-match", etag)).status, 204);
+    assert_eq!(send("PUT", ("if-match", etag)).status, 412);
+}

@@ -4,6 +4,10 @@
 //! This module parses all preconditions, but evaluates them only for reads. For a write, the key's primary
 //! evaluates them.
 //!
+//! Tags are always compared weakly, although RFC 9110 asks for a strong comparison in `If-Match`. A node
+//! sends only strong tags, but a proxy that compresses a response adds `W/`. Such a tag still names one exact
+//! version.
+//!
 //! Invariant: an entity tag that is not a shoal version, such as `"abc"`, is accepted but never matches.
 
 use hyper::HeaderMap;
@@ -17,14 +21,8 @@ use crate::types::{Condition, Version};
 enum Tags {
     /// The wildcard `*`, which matches any version.
     Any,
-    Listed(Vec<Tag>),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Tag {
-    weak: bool,
-    /// The text between the tag's quotes. A client can send any text here, not just an entry version.
-    opaque: Box<str>,
+    /// The text between the quotes of each tag. A client can send any text here, not just an entry version.
+    Listed(Vec<Box<str>>),
 }
 
 /// The preconditions of a read.
@@ -58,13 +56,9 @@ impl ReadConditions {
     /// Evaluates the preconditions against an entry's version.
     pub(crate) fn evaluate(&self, version: Version) -> Verdict {
         let version = version.to_string();
-        if self.if_match.as_ref().is_some_and(|if_match| !if_match.matches(&version, false)) {
+        if self.if_match.as_ref().is_some_and(|if_match| !if_match.matches(&version)) {
             Verdict::Failed
-        } else if self
-            .if_none_match
-            .as_ref()
-            .is_some_and(|if_none_match| if_none_match.matches(&version, true))
-        {
+        } else if self.if_none_match.as_ref().is_some_and(|if_none_match| if_none_match.matches(&version)) {
             Verdict::NotModified
         } else {
             Verdict::Send
@@ -80,7 +74,7 @@ fn has_any(headers: &HeaderMap) -> bool {
 
 /// Returns `true` if `If-None-Match` matches `version`, which means that the client already has that version.
 pub(crate) fn is_not_modified(headers: &HeaderMap, version: &str) -> Result<bool, ApiError> {
-    Ok(tags(headers, &IF_NONE_MATCH)?.is_some_and(|tags| tags.matches(version, true)))
+    Ok(tags(headers, &IF_NONE_MATCH)?.is_some_and(|tags| tags.matches(version)))
 }
 
 /// Parses the precondition of a PUT.
@@ -123,7 +117,7 @@ pub(crate) fn for_batch_item(
         (None, None) => Ok(Condition::Always),
         (Some("*"), None) => Ok(Condition::Present),
         (Some(text), None) => {
-            let version = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text);
+            let version = parse_tag(text).filter(|(_, rest)| rest.is_empty()).map_or(text, |(tag, _)| tag);
             Ok(Condition::Versions(version.parse().into_iter().collect()))
         }
         (None, Some("*")) => Ok(Condition::Absent),
@@ -138,23 +132,19 @@ pub(crate) fn for_batch_item(
 }
 
 impl Tags {
-    /// Returns `true` if any tag matches `version`. Weak tags match only with `allow_weak`, which must be
-    /// `false` for writes (RFC 9110, section 13.1).
-    fn matches(&self, version: &str, allow_weak: bool) -> bool {
+    fn matches(&self, version: &str) -> bool {
         match self {
             Tags::Any => true,
-            Tags::Listed(tags) => tags.iter().any(|tag| (allow_weak || !tag.weak) && *tag.opaque == *version),
+            Tags::Listed(tags) => tags.iter().any(|tag| **tag == *version),
         }
     }
 
     fn into_condition(self) -> Condition {
         match self {
             Tags::Any => Condition::Present,
-            // A weak tag (`W/"…"`) never matches on a write, because `If-Match` requires strong comparison
-            // (RFC 9110, section 13.1.1).
-            Tags::Listed(tags) => Condition::Versions(
-                tags.iter().filter(|tag| !tag.weak).filter_map(|tag| tag.opaque.parse().ok()).collect(),
-            ),
+            Tags::Listed(tags) => {
+                Condition::Versions(tags.iter().filter_map(|tag| tag.parse().ok()).collect())
+            }
         }
     }
 }
@@ -184,22 +174,23 @@ fn tags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, ApiError
 }
 
 /// Parses a list such as `"a", W/"b"`. Returns `None` if it is malformed.
-fn parse_list(text: &str) -> Option<Vec<Tag>> {
+fn parse_list(text: &str) -> Option<Vec<Box<str>>> {
     let mut tags = Vec::new();
     let mut rest = text.trim();
     loop {
-        let (weak, quoted) = match rest.strip_prefix("W/") {
-            Some(quoted) => (true, quoted),
-            None => (false, rest),
-        };
-        let (opaque, after) = quoted.strip_prefix('"')?.split_once('"')?;
-        tags.push(Tag { weak, opaque: opaque.into() });
+        let (tag, after) = parse_tag(rest)?;
+        tags.push(tag.into());
         let after = after.trim_start();
         if after.is_empty() {
             return Some(tags);
         }
         rest = after.strip_prefix(',')?.trim_start();
     }
+}
+
+/// Returns the text between the quotes of the tag at the start of `text`, and what follows the tag.
+fn parse_tag(text: &str) -> Option<(&str, &str)> {
+    text.strip_prefix("W/").unwrap_or(text).strip_prefix('"')?.split_once('"')
 }
 
 #[cfg(test)]
@@ -218,13 +209,13 @@ mod tests {
     #[test]
     fn write_condition_is_parsed_from_headers() {
         let ours = format!("\"{TEXT}\"");
-        let list = format!("\"other\", {ours},W/{ours}");
+        let list = format!("\"other\", {ours},W/\"other\"");
         let weak = format!("W/{ours}");
         for (name, value, condition) in [
             (IF_MATCH, "*", Condition::Present),
             (IF_MATCH, &*ours, Condition::Versions(vec![VERSION])),
             (IF_MATCH, &*list, Condition::Versions(vec![VERSION])),
-            (IF_MATCH, &*weak, Condition::Versions(vec![])),
+            (IF_MATCH, &*weak, Condition::Versions(vec![VERSION])),
             (IF_MATCH, "\"other, with a comma\"", Condition::Versions(vec![])),
             (IF_NONE_MATCH, "*", Condition::Absent),
         ] {
@@ -261,7 +252,7 @@ mod tests {
             (IF_NONE_MATCH, "\"other\"", Verdict::Send),
             (IF_MATCH, &*ours, Verdict::Send),
             (IF_MATCH, "*", Verdict::Send),
-            (IF_MATCH, &*weak, Verdict::Failed),
+            (IF_MATCH, &*weak, Verdict::Send),
             (IF_MATCH, "\"other\"", Verdict::Failed),
         ] {
             let conditions =
@@ -273,7 +264,7 @@ mod tests {
 
     #[test]
     fn quotes_are_optional_in_batch_conditions() {
-        for text in [TEXT.to_string(), format!("\"{TEXT}\"")] {
+        for text in [TEXT.to_string(), format!("\"{TEXT}\""), format!("W/\"{TEXT}\"")] {
             assert_eq!(for_batch_item(Some(&text), None).unwrap(), Condition::Versions(vec![VERSION]));
         }
         assert_eq!(for_batch_item(Some("other"), None).unwrap(), Condition::Versions(vec![]));
