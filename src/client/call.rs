@@ -59,7 +59,8 @@ impl Call {
     }
 
     fn for_key(method: Method, key: &str, accept: &'static str) -> Call {
-        let path = format!("/api/v1/cache/{}", utf8_percent_encode(key, ESCAPED));
+        // A proxy may normalize the path, which would turn `a//b` into another key.
+        let path = format!("/api/v1/cache/?key={}", utf8_percent_encode(key, ESCAPED));
         Call { slot: Some(Slot::of(key.as_bytes())), ..Call::new(method, path, accept) }
     }
 
@@ -69,14 +70,14 @@ impl Call {
 
     pub(super) fn get_page(key: &str, offset: u32) -> Call {
         let call = Call::get(key);
-        Call { path: format!("{}?offset={offset}", call.path), ..call }
+        Call { path: format!("{}&offset={offset}", call.path), ..call }
     }
 
     pub(super) fn put(key: &str, value: Bytes, options: &WriteOptions) -> Result<Call> {
         let mut call = Call::for_key(Method::PUT, key, JSON);
         if let Some(ttl) = options.ttl {
             // Writing to a `String` cannot fail.
-            let _ = write!(call.path, "?ttl={}", ttl.as_secs_f64());
+            let _ = write!(call.path, "&ttl={}", ttl.as_secs_f64());
         }
         let content_type = options.content_type.as_deref().unwrap_or(OCTETS);
         call.add_header(CONTENT_TYPE, content_type)?;

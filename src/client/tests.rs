@@ -39,7 +39,7 @@ async fn hit_includes_the_value_and_its_metadata() {
     let hit = client.get("a/b ü").await.unwrap().unwrap();
     assert_eq!((&hit.value[..], hit.content_type.as_deref()), (&b"abc"[..], Some("image/png")));
     assert_eq!((hit.version.to_string(), hit.ttl), ("\"7\"".into(), Some(Duration::from_secs(60))));
-    assert!(received.await.unwrap().starts_with("GET /api/v1/cache/a%2Fb%20%C3%BC HTTP/1.1\r\n"));
+    assert!(received.await.unwrap().starts_with("GET /api/v1/cache/?key=a%2Fb%20%C3%BC HTTP/1.1\r\n"));
 }
 
 #[tokio::test]
@@ -86,7 +86,7 @@ async fn sequential_calls_reuse_one_connection() {
     for key in ["a", "b", "c"] {
         client.put(key, "1", "text/plain", None).await.unwrap();
     }
-    let line = |key| (0, format!("PUT /api/v1/cache/{key} HTTP/1.1"));
+    let line = |key| (0, format!("PUT /api/v1/cache/?key={key} HTTP/1.1"));
     assert_eq!(received.await.unwrap(), [line("a"), line("b"), line("c")]);
 }
 
@@ -98,7 +98,7 @@ async fn client_reconnects_when_a_pooled_connection_closes() {
     for key in ["a", "b"] {
         client.put(key, "1", "text/plain", None).await.unwrap();
     }
-    let line = |connection, key| (connection, format!("PUT /api/v1/cache/{key} HTTP/1.1"));
+    let line = |connection, key| (connection, format!("PUT /api/v1/cache/?key={key} HTTP/1.1"));
     assert_eq!(received.await.unwrap(), [line(0, "a"), line(0, "b"), line(1, "b")]);
 }
 

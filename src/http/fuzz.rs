@@ -69,6 +69,7 @@ pub(crate) fn request(bytes: &[u8]) {
         negotiation::choose(line, Some("image/png"));
         negotiation::excludes_identity(line);
         let _ = NodeId::parse(line);
+        let _ = request::target_key("", Some(line));
         let _ = ttl::in_query(Some(line));
         let keyring = Keyring::parse(&secret()).expect("secret should be valid");
         CALL.verify(&keyring, Some(line), &mut ReplayGuard::default(), UnixMs(1_000_000))

@@ -78,6 +78,7 @@ fn admin_api() -> Router<HttpEdge> {
         .route(TOKEN, post(admin::token::issue))
         .route("/admin/nodes", get(admin::cluster::nodes).layer(Extension(profiles)))
         .route(ADMIN_METRICS, get(admin::cluster::metrics))
+        .route("/admin/locate/", get(admin::cluster::locate))
         .route("/admin/locate/{*key}", get(admin::cluster::locate))
         .route("/admin/hot-keys", get(admin::top_keys::hot))
         .route("/admin/largest-keys", get(admin::top_keys::largest))

@@ -191,6 +191,13 @@ fn request_fields_are_honored_or_rejected_with_the_right_status() {
         ("GET /api/v1/cache/png?_=1700000000", "", "", 200),
         ("GET /api/v1/cache/png?ttl=60", "", "", 400),
         ("DELETE /api/v1/cache/gone?ttl=60", "", "", 400),
+        ("GET /api/v1/cache/?key=png", "", "", 200),
+        ("GET /admin/locate/?key=png", "", "", 200),
+        ("PUT /api/v1/cache/?ttl=60&key=a", "", "v", 204),
+        ("PUT /api/v1/cache/?key=a&tll=60", "", "v", 400),
+        ("PUT /api/v1/cache/?key=a&key=b", "", "v", 400),
+        ("PUT /api/v1/cache/a?key=b", "", "v", 400),
+        ("PUT /api/v1/cache/?key=", "", "v", 400),
         // TTLs.
         ("PUT /api/v1/cache/a?ttl=0", "", "v", 400),
         ("PUT /api/v1/cache/a?ttl=-1", "", "v", 400),

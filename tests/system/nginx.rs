@@ -4,12 +4,16 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
+use shoal_kit::files::ApiKeys;
+use shoal_kit::resp::Client;
+
 use crate::cluster::Cluster;
 use crate::files::TempDir;
 use crate::http;
 use crate::needs::{Need, skip_if_missing};
+use crate::node::Node;
 use crate::ports::unused_address;
-use crate::process::{Process, WAIT_TIMEOUT, poll};
+use crate::process::{Process, WAIT_TIMEOUT, poll, run};
 
 /// Locations that forward to the upstream `localhost`, which is a name that every node accepts as its `Host`.
 const DEFAULT: &str = "location / { proxy_pass http://localhost; }";
@@ -90,4 +94,25 @@ fn etag_of_a_compressed_response_works_in_a_conditional_write() {
     assert_eq!(send("GET", ("if-none-match", etag)).status, 304);
     assert_eq!(send("PUT", ("if-match", etag)).status, 204);
     assert_eq!(send("PUT", ("if-match", etag)).status, 412);
+}
+
+#[test]
+fn keys_of_the_cli_survive_the_normalization_of_paths() {
+    if skip_if_missing(&[Need::Tool("nginx")]) {
+        return;
+    }
+    let keys = ApiKeys::new();
+    let api_key = keys.issue(&["app"]);
+    let node = Node::start("n1", &keys.flags());
+    assert!(poll(WAIT_TIMEOUT, || node.is_healthy()));
+    let nginx = Nginx::start(node.address, TUNED);
+    let dir = TempDir::new();
+    // The CLI encrypts its API key for the exact request target.
+    let flags = ["--node", &nginx.address.to_string(), "--key-file", &dir.write("key", &api_key)];
+    let mut redis = Client::login(node.address, &api_key);
+    for key in ["user:7", "https://example.org/a/../b", "..", "a+b&c=%"] {
+        let put = run(&[&["put", key, key], &flags[..]].concat());
+        assert_eq!(put.code, 0, "{key}: {}", put.stderr);
+        assert_eq!(redis.query(&format!("GET {key}")).text(), key);
+    }
 }

@@ -105,7 +105,8 @@ pub(crate) async fn rebalance(State(edge): State<HttpEdge>) -> Result<Json<Value
 
 /// `GET /admin/locate/{key}`
 pub(crate) async fn locate(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<Value>, ApiError> {
-    let key = request::key(uri.path().strip_prefix("/admin/locate/").unwrap_or_default())?;
+    let key =
+        request::target_key(uri.path().strip_prefix("/admin/locate/").unwrap_or_default(), uri.query())?;
     let _in_flight = edge.tenants.operators.begin(1).await?;
     let location = edge.node.locate(&key).await;
     let owners: Vec<_> =

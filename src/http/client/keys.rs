@@ -45,7 +45,7 @@ where
 {
     let started = edge.node.clock.now();
     let prefix = if reach == Routing::Cluster { PREFIX } else { INTERNAL_PREFIX };
-    let result = match request::key(&head.uri.path()[prefix.len()..]) {
+    let result = match request::target_key(&head.uri.path()[prefix.len()..], head.uri.query()) {
         Ok(key) => match check_rights(principal, &head.method, &key) {
             Ok(()) => handle(edge, tenant, reach, key, (head, body), started).await,
             Err(denial) => Err(denial.into()),

@@ -10,6 +10,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Number;
 
 use crate::http::shared::error::{ApiError, excerpt};
+use crate::http::shared::request::KEY_PARAMETER;
 
 /// Maximum TTL: about 30 years.
 const SECONDS_MAX: f64 = 1e9;
@@ -78,14 +79,14 @@ impl JsonTtl {
     }
 }
 
-/// Parses the TTL from a query string.
+/// Parses the TTL from a query string, which may also hold the key.
 pub(crate) fn in_query(query: Option<&str>) -> Result<Option<Duration>, ApiError> {
-    match query {
-        None | Some("") => Ok(None),
-        Some(query) => match query.split_once('=') {
-            Some(("ttl", text)) => duration(text.parse().map_err(|_| invalid_ttl(text))?, text).map(Some),
-            _ => Err(ApiError::invalid(format!("invalid query {query:?}; only ttl=SECONDS is supported"))),
-        },
+    let Some(query) = query.filter(|query| !query.is_empty()) else { return Ok(None) };
+    let mut parameters = query.split('&').filter(|parameter| !parameter.starts_with(KEY_PARAMETER));
+    let Some(first) = parameters.next() else { return Ok(None) };
+    match (first.strip_prefix("ttl="), parameters.next()) {
+        (Some(text), None) => duration(text.parse().map_err(|_| invalid_ttl(text))?, text).map(Some),
+        _ => Err(ApiError::invalid(format!("invalid query {query:?}; only ttl=SECONDS is supported"))),
     }
 }
 

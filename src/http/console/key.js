@@ -20,10 +20,10 @@ export class Key {
   async find(name, notice, offset) {
     $('key').value = name;
     try {
-      const located = await this.cluster.json(`/admin/locate/${encodeURIComponent(name)}`);
+      const located = await this.cluster.json(`/admin/locate/?key=${encodeURIComponent(name)}`);
       // Browsers log every 404 as an error, so skip the read if all owners report the key as missing.
       const response = located.owners.some((owner) => owner.holds !== false)
-        ? await this.cluster.request(path(name) + (offset ? `?offset=${offset}` : ''), { headers: { accept: 'application/octet-stream' } }) : null;
+        ? await this.cluster.request(path(name) + (offset ? `&offset=${offset}` : ''), { headers: { accept: 'application/octet-stream' } }) : null;
       const value = response?.ok ? new Uint8Array(await response.arrayBuffer()) : null;
       show($('found'), notice && h('p', {}, notice), this.#details(name, located, response, value), this.#form(name, response, value));
     } catch (error) {
@@ -50,7 +50,7 @@ export class Key {
     const ttl = h('input', { id: 'ttl', type: 'number', min: 1, max: 1e9 });
     const store = async (event) => {
       event.preventDefault();
-      const query = ttl.value ? `?ttl=${ttl.value}` : '';
+      const query = ttl.value ? `&ttl=${ttl.value}` : '';
       const options = { method: 'PUT', body: area.value, headers: { 'content-type': 'text/plain; charset=utf-8' } };
       await this.#change(`${path(name)}${query}`, options, name, t('stored'));
     };
@@ -79,7 +79,8 @@ export class Key {
   }
 }
 
-const path = (name) => `/api/v1/cache/${encodeURIComponent(name)}`;
+/** Browsers and proxies normalize a path, but not a query. */
+const path = (name) => `/api/v1/cache/?key=${encodeURIComponent(name)}`;
 
 /** Decodes a value as UTF-8. Returns null if it is binary or too large to show. */
 function decode(value) {

@@ -1,4 +1,4 @@
-//! Parses keys from request paths and values from request bodies, and enforces their size limits.
+//! Parses keys from request targets and values from request bodies, and enforces their size limits.
 
 use std::borrow::Cow;
 
@@ -15,10 +15,26 @@ use crate::types::{ContentType, ContentTypeError, Key};
 
 /// Maximum length of a JSON parser's error message, in characters. The message may quote client input.
 const REASON_CHARS_MAX: usize = 300;
+/// The start of the query parameter that holds a key.
+pub(crate) const KEY_PARAMETER: &str = "key=";
 /// The `charset` values accepted for JSON.
 const UTF8: [&str; 3] = ["utf-8", "utf8", "us-ascii"];
 
-/// Parses a percent-encoded key from the end of a path.
+/// Parses the key of a request from the end of its path or, if that is empty, from the query parameter `key`.
+///
+/// Proxies and browsers normalize a path, even a percent-encoded one: `a//b` and `a/./b` become `a/b`. They
+/// leave a query as it is.
+pub(crate) fn target_key(path_end: &str, query: Option<&str>) -> Result<Key, ApiError> {
+    let Some(query) = query else { return key(path_end) };
+    let mut in_query = query.split('&').filter_map(|parameter| parameter.strip_prefix(KEY_PARAMETER));
+    match (path_end, in_query.next(), in_query.next()) {
+        (_, None, _) => key(path_end),
+        ("", Some(encoded), None) => key(&encoded.replace('+', " ")),
+        _ => Err(ApiError::invalid("more than one key: send it either in the path or as key=")),
+    }
+}
+
+/// Parses a percent-encoded key.
 pub(crate) fn key(encoded: &str) -> Result<Key, ApiError> {
     let key = match encoded.contains('%') {
         false => Key::parse(encoded),
