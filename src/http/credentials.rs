@@ -17,6 +17,7 @@ use super::headers::Fields;
 use super::host::AllowedHosts;
 use super::shared::error::{ApiError, excerpt};
 use super::shared::paths::{ADMIN_METRICS, METRICS, OPENAPI, PREFIX, PROBES};
+use super::shared::request::is_local;
 use crate::client::encrypted_key;
 use crate::edge::{Caller, Edge, Principal};
 use crate::security::{
@@ -81,7 +82,7 @@ impl AccessRules {
         edge: &Edge,
     ) -> Result<Admitted, ApiError> {
         let path = request.uri().path();
-        let is_local = || caller.address.ip().to_canonical().is_loopback() && !fields.is_proxied;
+        let is_local = || is_local(caller, request.headers());
         let is_probe = PROBES.contains(&path);
         if let Some(rejection) = caller.rejection.filter(|_| !is_probe) {
             return Err(rejection.into());

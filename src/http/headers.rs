@@ -7,8 +7,7 @@
 
 use hyper::header::{
     ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LANGUAGE, CONTENT_RANGE, CONTENT_TYPE, EXPECT,
-    FORWARDED, HOST, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH, ORIGIN, TRANSFER_ENCODING,
-    VIA,
+    HOST, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH, ORIGIN, TRANSFER_ENCODING,
 };
 use hyper::{Method, Request, Version};
 
@@ -22,9 +21,6 @@ const CHUNKED: &str = "chunked";
 const CONTINUE: &str = "100-continue";
 /// Sent by browsers to indicate whether a request is cross-site.
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
-/// Non-standard proxy headers. The standard ones are `Forwarded` (RFC 7239) and `Via` (RFC 9110).
-const PROXY_HEADERS: [HeaderName; 2] =
-    [HeaderName::from_static("x-forwarded-for"), HeaderName::from_static("x-real-ip")];
 
 /// The request headers that authentication and other later steps need. Validation collects them in one pass,
 /// to avoid repeated hash lookups.
@@ -37,8 +33,6 @@ pub(super) struct Fields<'a> {
     pub(super) origin: Option<&'a HeaderValue>,
     pub(super) fetch_site: Option<&'a HeaderValue>,
     pub(super) has_transfer_coding: bool,
-    /// Whether the request came through a proxy. If so, the peer address may not be the client's address.
-    pub(super) is_proxied: bool,
 }
 
 /// Validates the request line and headers, and returns the headers that are needed to process the request.
@@ -72,10 +66,8 @@ pub(super) fn check<B>(request: &Request<B>) -> Result<Fields<'_>, ApiError> {
             }
             // Repeated `Accept-Encoding` headers form one list, so check them together after the loop.
             ACCEPT_ENCODING => has_accepted_codings = true,
-            FORWARDED | VIA => fields.is_proxied = true,
             _ if *name == KEY_HEADER => fields.api_key = Some(value),
             _ if *name == FETCH_SITE => fields.fetch_site = Some(value),
-            _ if PROXY_HEADERS.contains(name) => fields.is_proxied = true,
             _ => {}
         }
     }

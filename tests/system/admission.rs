@@ -109,6 +109,17 @@ fn joining_node_rejects_requests_immediately() {
 }
 
 #[test]
+fn probes_hide_addresses_from_the_clients_of_a_local_proxy() {
+    let seed = unused_address().to_string();
+    let node = Node::start("n1", &["--join", &seed, "--join-timeout", "60s"]);
+    for path in ["/api/v1/health", "/readyz"] {
+        assert!(poll(WAIT_TIMEOUT, || node.get(path).text().contains(&seed)), "{}", node.get(path).text());
+        let proxied = node.request("GET", path, &[("x-forwarded-for", "192.0.2.1")], b"").text();
+        assert!(!proxied.contains(&seed), "{proxied}");
+    }
+}
+
+#[test]
 fn nodes_with_the_same_seed_list_form_a_cluster_quickly() {
     let _exclusive = crate::run_exclusively();
     let listen = [(); 5].map(|()| unused_address());

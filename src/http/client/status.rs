@@ -3,11 +3,12 @@
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Extension, State};
-use hyper::{Response, StatusCode};
+use hyper::{HeaderMap, Response, StatusCode};
 use serde_json::{Value, json};
 
 use crate::edge::{Caller, Principal};
 use crate::http::shared::error::ApiError;
+use crate::http::shared::request::is_local;
 use crate::http::shared::state::HttpEdge;
 use crate::http::shared::status::{cache_stats, cluster_stats, health_response, now, probe_response};
 use crate::security::Right;
@@ -16,17 +17,18 @@ use crate::security::Right;
 pub(crate) async fn health(
     State(edge): State<HttpEdge>,
     Extension(caller): Extension<Caller>,
+    headers: HeaderMap,
 ) -> Response<Body> {
-    let unhealthy_reason = edge.node.why_joining().map(|reason| redact_unless_local(&caller, reason));
+    let unhealthy_reason =
+        edge.node.why_joining().map(|reason| redact_unless_local(&caller, &headers, reason));
     health_response(&edge.node, unhealthy_reason, json!({"uptime": edge.node.clock.uptime().as_secs()}))
         .map(Body::new)
 }
 
 /// Redacts `reason` unless the client is local. Health probes are unauthenticated, and `reason` may contain
 /// the addresses of cluster members.
-fn redact_unless_local(caller: &Caller, reason: String) -> String {
-    let is_local = caller.address.ip().to_canonical().is_loopback();
-    if is_local {
+fn redact_unless_local(caller: &Caller, headers: &HeaderMap, reason: String) -> String {
+    if is_local(caller, headers) {
         reason
     } else {
         "hidden from remote clients; see the node's log or run `shoal health` on the node's host".into()
@@ -43,8 +45,10 @@ pub(crate) async fn alive(State(edge): State<HttpEdge>) -> Response<Body> {
 pub(crate) async fn ready(
     State(edge): State<HttpEdge>,
     Extension(caller): Extension<Caller>,
+    headers: HeaderMap,
 ) -> Response<Body> {
-    let reasons = edge.node.why_not_ready().into_iter().map(|reason| redact_unless_local(&caller, reason));
+    let reasons =
+        edge.node.why_not_ready().into_iter().map(|reason| redact_unless_local(&caller, &headers, reason));
     let reasons: Vec<_> = reasons.collect();
     let (code, status) = match &reasons[..] {
         [] => (StatusCode::OK, "ready"),

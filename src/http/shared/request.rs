@@ -5,12 +5,13 @@ use std::borrow::Cow;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use hyper::HeaderMap;
-use hyper::header::{ACCEPT, CONTENT_TYPE};
+use hyper::header::{ACCEPT, CONTENT_TYPE, FORWARDED, HeaderName, VIA};
 use percent_encoding::percent_decode_str;
 use response::JSON;
 
 use super::error::{ApiError, excerpt};
 use super::response;
+use crate::edge::Caller;
 use crate::types::{ContentType, ContentTypeError, Key};
 
 /// Maximum length of a JSON parser's error message, in characters. The message may quote client input.
@@ -19,6 +20,15 @@ const REASON_CHARS_MAX: usize = 300;
 pub(crate) const KEY_PARAMETER: &str = "key=";
 /// The `charset` values accepted for JSON.
 const UTF8: [&str; 3] = ["utf-8", "utf8", "us-ascii"];
+/// The headers by which a proxy identifies itself or its client.
+static PROXY_HEADERS: [HeaderName; 4] =
+    [FORWARDED, VIA, HeaderName::from_static("x-forwarded-for"), HeaderName::from_static("x-real-ip")];
+
+/// Whether the client is on this node's machine. A proxy on this machine can have remote clients.
+pub(crate) fn is_local(caller: &Caller, headers: &HeaderMap) -> bool {
+    caller.address.ip().to_canonical().is_loopback()
+        && !headers.keys().any(|name| PROXY_HEADERS.contains(name))
+}
 
 /// Parses the key of a request from the end of its path or, if that is empty, from the query parameter `key`.
 ///
