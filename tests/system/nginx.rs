@@ -116,3 +116,22 @@ fn keys_of_the_cli_survive_the_normalization_of_paths() {
         assert_eq!(redis.query(&format!("GET {key}")).text(), key);
     }
 }
+
+#[test]
+fn console_loads_under_a_path_prefix() {
+    if skip_if_missing(&[Need::Tool("nginx")]) {
+        return;
+    }
+    let cluster = Cluster::start(1);
+    let nginx = Nginx::start(cluster[1].address, "location /cache/ { proxy_pass http://localhost/; }");
+    let follow = |url: &str| {
+        let path = if url.starts_with('/') { url.into() } else { format!("/cache/{url}") };
+        http::request(nginx.address, "GET", &path, &[], b"").unwrap()
+    };
+    let page = follow(follow("").header("location").unwrap()).text();
+    let urls = Vec::from_iter(page.split('"').filter(|text| text.contains("console/")));
+    assert!(urls.len() >= 3, "{page}");
+    for url in urls {
+        assert_eq!(follow(url).status, 200, "{url}");
+    }
+}

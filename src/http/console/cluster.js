@@ -7,6 +7,8 @@ const IDLE_TIMEOUT_MS = 12_000;
 const LOGIN_TIMEOUT_MS = 10_000;
 /** Over HTTPS, the certificate proves that the process is a member, so every request can carry the API key. */
 const NEEDS_TOKEN = location.protocol !== 'https:';
+/** The URL of the node that served this page. It has a path if a proxy serves the node under a prefix. */
+export const HOME = new URL('.', location).href.slice(0, -1);
 
 export class HttpError extends Error {
   constructor(status, body) {
@@ -16,8 +18,8 @@ export class HttpError extends Error {
 }
 
 export class Cluster extends EventTarget {
-  /** The origin of the connected node. */
-  base = location.origin;
+  /** The URL of the connected node. */
+  base = HOME;
   /** The API key. Kept only in memory, so that it is discarded when the page closes. */
   key = '';
   /** The origin that has received the key, and a promise of its token. Null once that node is lost, because any process can take its port. */
@@ -135,7 +137,7 @@ export class Cluster extends EventTarget {
     this.pendingFailover ??= (async () => {
       const others = this.addresses.map((address) => `${location.protocol}//${address}`);
       const dead = this.dead.map((address) => `${location.protocol}//${address}`);
-      const candidates = [...new Set([location.origin, ...others])].filter((candidate) => !dead.includes(candidate));
+      const candidates = [...new Set([HOME, ...others])].filter((candidate) => !dead.includes(candidate));
       this.base = await Promise.any(candidates.map(probe));
       if (this.base !== base) this.dispatchEvent(new CustomEvent('moved', { detail: this.base }));
     })().finally(() => { this.pendingFailover = null; });

@@ -1,7 +1,7 @@
 // The console's entry point: polls the cluster and renders its state.
 
 import { chart } from './chart.js';
-import { Cluster, HttpError, sleep } from './cluster.js';
+import { Cluster, HOME, HttpError, sleep } from './cluster.js';
 import { showDialog } from './dialog.js';
 import { $, bytes, h, milliseconds, round, show } from './dom.js';
 import { History, aggregate, parse, quantile } from './metrics.js';
@@ -250,7 +250,7 @@ cluster.confirm = (origin) => showDialog(t('confirmKey', origin), t('sendKey'));
 // If the node has no API keys configured, its error message explains how to get access.
 cluster.addEventListener('rejected', ({ detail }) => { if (!members.length) showHealth({ text: detail, status: 'unhealthy' }); });
 cluster.addEventListener('moved', ({ detail }) => {
-  onEvent('moved', { from: nameOf(cluster.before ?? location.origin), to: nameOf(detail) });
+  onEvent('moved', { from: nameOf(cluster.before ?? HOME), to: nameOf(detail) });
   cluster.before = detail;
 });
 $('language').addEventListener('click', () => applyLanguage(true));

@@ -55,7 +55,8 @@ pub(crate) fn serve<B>(node: &Node, request: &Request<B>, is_tls: bool) -> Optio
     if path == "/" {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
-        response.headers_mut().insert(LOCATION, HeaderValue::from_static(PAGE));
+        // Like the page's own URLs, this one is relative, because a proxy may serve the node under a prefix.
+        response.headers_mut().insert(LOCATION, HeaderValue::from_static(&PAGE[1..]));
         return Some(response);
     }
     let name = path.strip_prefix(PAGE)?;
