@@ -41,7 +41,7 @@ jobs:
           micromamba create --yes --prefix "$RUNNER_TEMP/deny" --channel conda-forge cargo-deny=0.19.0
           echo "$RUNNER_TEMP/deny/bin" >>"$GITHUB_PATH"
           sudo apt-get update
-          sudo apt-get install --yes redis-server haproxy nginx-light faketime buildah skopeo qemu-user-static debootstrap debian-archive-keyring
+          sudo apt-get install --yes redis-server haproxy nginx-light ccache faketime buildah skopeo qemu-user-static debootstrap debian-archive-keyring
       # With CI=true, the tests that need root would fail instead of being listed as skipped.
       - run: CI=false make test
       - run: make lint-release check-macos release

@@ -3,7 +3,10 @@
 use std::io::{self, Read};
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
+use serde_json::json;
 
 use super::{Failure, Target};
 
@@ -16,9 +19,9 @@ pub(super) struct PutArgs {
     /// Time to live in seconds [default: no expiry]
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     ttl: Option<Duration>,
-    /// Media type to store with the value
-    #[arg(long, value_name = "TYPE", default_value = "text/plain; charset=utf-8")]
-    content_type: String,
+    /// Media type to store with the value, which HTTP clients then receive raw instead of in JSON
+    #[arg(long, value_name = "TYPE")]
+    content_type: Option<String>,
     #[command(flatten)]
     target: Target,
 }
@@ -31,7 +34,15 @@ fn parse_seconds(text: &str) -> Result<Duration, String> {
 
 pub(super) async fn run(args: PutArgs) -> Result<(), Failure> {
     let value = argument_or_stdin(args.value)?;
-    Ok(args.target.client().await?.put(&args.key, value, &args.content_type, args.ttl).await?)
+    let (body, content_type) = match &args.content_type {
+        Some(content_type) => (value, content_type.as_str()),
+        // Only a JSON body stores a value without a content type.
+        None => (
+            json!({"value": BASE64.encode(value), "encoding": "base64"}).to_string().into(),
+            "application/json",
+        ),
+    };
+    Ok(args.target.client().await?.put(&args.key, body, content_type, args.ttl).await?)
 }
 
 /// Returns the bytes of `argument`, or of stdin if it is `-`.

@@ -66,7 +66,7 @@ pub(crate) fn request(bytes: &[u8]) {
         if let Ok(value) = HeaderValue::from_str(line) {
             headers.insert(name, value);
         }
-        negotiation::choose(line, Some("image/png"));
+        negotiation::choose(Some(line), Some("image/png"));
         negotiation::excludes_identity(line);
         let _ = NodeId::parse(line);
         let _ = request::target_key("", Some(line));

@@ -1,12 +1,17 @@
 //! Tests for the limits on keys and values. Every node must return a value unchanged, whether or not it owns
 //! the key.
 
+use std::process::Command;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use shoal_kit::resp::Client;
 
 use crate::cluster::Cluster;
+use crate::files::TempDir;
+use crate::needs::{Need, skip_if_missing};
 use crate::node::{Node, key_path};
+use crate::process::run;
 
 const MIB: usize = 1 << 20;
 /// The default value of `--max-value-size`.
@@ -175,7 +180,6 @@ fn content_type_round_trips_and_accept_selects_the_format() {
             ("image/png", true),
             ("text/html, image/png;q=0.5", true),
             ("application/json", false),
-            ("*/*", false),
             ("image/png;q=0", false),
         ] {
             let read = cluster[1].request("GET", &key_path(key), &[("accept", accept)], b"");
@@ -196,6 +200,70 @@ fn content_type_round_trips_and_accept_selects_the_format() {
         let read = cluster[1].request("GET", &key_path(key), OCTETS, b"");
         assert_eq!(read.header("content-type"), Some("application/octet-stream"));
     }
+}
+
+#[test]
+fn client_without_a_preference_gets_a_value_as_it_was_stored() {
+    let (cluster, keys) = local_and_forwarded();
+    let node = &cluster[1];
+    for key in &keys {
+        let path = key_path(key);
+        let expect = |accept: &[(&str, &str)], content_type: &str| {
+            let [get, head] = ["GET", "HEAD"].map(|method| node.request(method, &path, accept, b""));
+            assert_eq!(get.header("content-type"), Some(content_type), "{accept:?}");
+            for name in ["content-type", "content-length", "etag", "vary"] {
+                assert_eq!(head.header(name), get.header(name), "{name}");
+            }
+            get
+        };
+        for accept in [&[][..], &[("accept", "*/*")]] {
+            put_raw(node, key, "", &[], b"\xff\0");
+            assert_eq!(expect(accept, "application/octet-stream").body, b"\xff\0");
+            put_raw(node, key, "", &[("content-type", "text/csv")], b"1,2");
+            assert_eq!(expect(accept, "text/csv").body, b"1,2");
+            assert_eq!(node.request("PATCH", &path, accept, br#"{"op":"take"}"#).body, b"1,2");
+        }
+        // The last is the default of axios.
+        for accept in [&[][..], &[("accept", "*/*")], &[("accept", "application/json, text/plain, */*")]] {
+            let value = || expect(accept, "application/json").json()["value"].take();
+            node.put(key, "text");
+            assert_eq!(value(), "text");
+            node.put_json(key, &json!({"value": "/wA=", "encoding": "base64"})).expect(200);
+            assert_eq!(value(), "/wA=");
+            Client::connect(node.address).query(&format!("SET {key} redis"));
+            assert_eq!(value(), "redis");
+            assert_eq!(run(&["put", key, "cli", "--node", &node.address.to_string()]).code, 0);
+            assert_eq!(value(), "cli");
+        }
+    }
+}
+
+#[test]
+fn ccache_gets_hits() {
+    if skip_if_missing(&[Need::Tool("ccache"), Need::Tool("cc")]) {
+        return;
+    }
+    let cluster = Cluster::start(2);
+    let dir = TempDir::new();
+    dir.write("main.c", "int main(void) { return 0; }");
+    // Each node has its own local cache, so the second compilation can only get a remote hit.
+    let ccache = |node: &Node, arguments: &[&str]| {
+        let mut command = Command::new("ccache");
+        command.args(arguments).current_dir(dir.path("")).env("CCACHE_DIR", dir.path(&node.id));
+        command.env(
+            "CCACHE_REMOTE_STORAGE",
+            format!("http://{}/api/v1/cache|connect-timeout=10000", node.address),
+        );
+        let output = command.output().expect("ccache should start");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    for node in cluster.running() {
+        ccache(node, &["cc", "-c", "main.c"]);
+    }
+    let statistics = ccache(&cluster[2], &["--print-stats"]);
+    assert!(statistics.lines().any(|line| line == "cache_miss\t0"), "{statistics}");
+    assert!(statistics.lines().any(|line| line.ends_with("_cache_hit\t1")), "{statistics}");
 }
 
 #[test]

@@ -204,7 +204,7 @@ fn tls_cluster_serves_any_key_from_any_node() {
     for node in &nodes {
         let (read, _) =
             request(&client, node.address, "GET", "/api/v1/cache/long", b"").expect("node should respond");
-        assert!(read.text().len() > 1 << 20);
+        assert!(read.body == long);
     }
     let plain =
         http::request(nodes[0].address, "GET", "/api/v1/health", &[], b"").expect("node should respond");

@@ -90,7 +90,10 @@ where
             Box::pin(page_response(tenant, &operation, done, entry, &response_format, now)).await?
         }
         (Outcome::Hit(entry), ResponseFormat::Negotiated(accepted)) => {
-            match negotiation::choose(&accepted, entry.content_type.as_ref().map(ContentType::as_str)) {
+            match negotiation::choose(
+                accepted.as_deref(),
+                entry.content_type.as_ref().map(ContentType::as_str),
+            ) {
                 Choice::Json => reply::to_response(&operation, done, now),
                 Choice::Raw => reply::raw(entry, now).map(response::buffered),
                 // The client accepts neither JSON nor the value's content type. Send JSON anyway: this PATCH
@@ -119,7 +122,7 @@ async fn page_response(
     now: UptimeMs,
 ) -> Result<HttpResponse, ApiError> {
     let choice = if let ResponseFormat::Negotiated(accepted) = response_format {
-        negotiation::choose(accepted, Some(ContentType::OCTETS))
+        negotiation::choose(accepted.as_deref(), None)
     } else {
         Choice::Json
     };
@@ -176,7 +179,7 @@ enum ResponseFormat {
     Raw,
     /// JSON or raw bytes, depending on the request's `Accept` header and the stored content type. Holds the
     /// value of the `Accept` header.
-    Negotiated(Box<str>),
+    Negotiated(Option<Box<str>>),
 }
 
 /// Parses a request into an operation. Takes the request by value in order to drop it early, which lets hyper
@@ -194,8 +197,7 @@ where
     match head.method {
         Method::GET | Method::HEAD => {
             check_query(head.uri.query())?;
-            let response_format = negotiation::accept_header(&head.headers)?
-                .map_or(ResponseFormat::Json, ResponseFormat::Negotiated);
+            let response_format = ResponseFormat::Negotiated(negotiation::accept_header(&head.headers)?);
             Ok((
                 read(key, head.uri.query().filter(|_| reach == Routing::Cluster))?,
                 response_format,
@@ -226,8 +228,7 @@ where
         Method::PATCH if reach == Routing::Cluster => {
             check_query(head.uri.query())?;
             request::check_is_json(&head.headers)?;
-            let response_format = negotiation::accept_header(&head.headers)?
-                .map_or(ResponseFormat::Json, ResponseFormat::Negotiated);
+            let response_format = ResponseFormat::Negotiated(negotiation::accept_header(&head.headers)?);
             let (body, _) =
                 Box::pin(bodies::read(&tenant.bodies, &head.headers, body, rmw::BODY_BYTES_MAX)).await?;
             Ok((JsonRmw::parse(&body, key, condition::for_put(&head.headers)?)?, response_format, None))

@@ -106,11 +106,8 @@ impl JsonValue {
         if value.len() > bytes_max {
             return Err(too_large(value.len(), bytes_max));
         }
-        // Store a base64-encoded value as `application/octet-stream`. A plain JSON string is stored as text,
-        // without a content type.
-        let content_type = self.encoding.map(|_| ContentType::octets());
         let ttl = self.ttl.map(JsonTtl::into_duration).transpose()?;
-        Ok(NewValue { value, kind: Kind::String, content_type, ttl })
+        Ok(NewValue::string(value, ttl))
     }
 }
 

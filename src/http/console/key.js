@@ -6,6 +6,7 @@ import { t } from './texts.js';
 
 /** Larger values are not shown, because a text area is unsuitable for editing them. */
 const SHOWN_BYTES = 100_000;
+const JSON_TYPE = 'application/json';
 
 export class Key {
   constructor(cluster, confirm) {
@@ -25,7 +26,9 @@ export class Key {
       const response = located.owners.some((owner) => owner.holds !== false)
         ? await this.cluster.request(path(name) + (offset ? `&offset=${offset}` : ''), { headers: { accept: 'application/octet-stream' } }) : null;
       const value = response?.ok ? new Uint8Array(await response.arrayBuffer()) : null;
-      show($('found'), notice && h('p', {}, notice), this.#details(name, located, response, value), this.#form(name, response, value));
+      // The content type of a value as it was stored. An edit keeps it, because it decides what other clients receive.
+      const type = value ? (await this.cluster.request(path(name), { method: 'HEAD' })).headers.get('content-type') : JSON_TYPE;
+      show($('found'), notice && h('p', {}, notice), this.#details(name, located, response, value), this.#form(name, response, value, type));
     } catch (error) {
       this.#fail(error);
     }
@@ -43,7 +46,7 @@ export class Key {
     return [value ? null : h('p', {}, t('missing', name)), h('dl', {}, details.map(([label, detail]) => [h('dt', {}, t(label)), h('dd', {}, `${detail}`)]))];
   }
 
-  #form(name, response, value) {
+  #form(name, response, value, type) {
     const [isCollection, next] = ['shoal-type', 'shoal-next-offset'].map((header) => response?.headers.get(header));
     const text = isCollection ? new TextDecoder().decode(value) : decode(value);
     const area = Object.assign(h('textarea', { id: 'value', rows: 4 }, text ?? ''), { readOnly: Boolean(isCollection) });
@@ -51,7 +54,8 @@ export class Key {
     const store = async (event) => {
       event.preventDefault();
       const query = ttl.value ? `&ttl=${ttl.value}` : '';
-      const options = { method: 'PUT', body: area.value, headers: { 'content-type': 'text/plain; charset=utf-8' } };
+      const body = type === JSON_TYPE ? JSON.stringify({ value: area.value }) : area.value;
+      const options = { method: 'PUT', body, headers: { 'content-type': type } };
       await this.#change(`${path(name)}${query}`, options, name, t('stored'));
     };
     const remove = async () => {

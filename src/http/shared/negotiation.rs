@@ -1,11 +1,15 @@
 //! Content negotiation: `Accept` and `Accept-Encoding` with quality values (RFC 9110, section 12).
 //!
-//! A key has two representations: a JSON document and the raw value. To request the raw value, a client lists
-//! the value's content type or `application/octet-stream` in `Accept`.
+//! A key has two representations: a JSON document and the raw value. `application/octet-stream` stands for
+//! any raw value.
 //!
-//! Invariant: if `Accept` lists neither representation, the response is JSON. For example,
-//! `Accept: text/html` gets JSON for a key that holds an image. This is for backward compatibility, and RFC
-//! 9110 permits it (section 12.5.1). A client can still refuse JSON with `q=0`.
+//! Invariants:
+//! - A client without a preference gets a value as it was stored: raw if it has a content type, and otherwise
+//!   JSON.
+//! - If `Accept` matches neither representation, the response is JSON, as RFC 9110 permits (section 12.5.1).
+//!   For example, `Accept: text/html` gets JSON for an image. A client can still refuse JSON with `q=0`.
+
+use std::cmp::Ordering;
 
 use hyper::HeaderMap;
 use hyper::header::{ACCEPT, HeaderName};
@@ -15,6 +19,8 @@ use super::response::{JSON, TEXT};
 use crate::types::ContentType;
 
 const IDENTITY: &str = "identity";
+/// The specificity of a match without a wildcard.
+const EXACT: u8 = 3;
 
 /// The representation selected for a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,31 +56,22 @@ pub(crate) fn joined(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Bo
 }
 
 /// Selects the representation of a value. `stored` is the value's content type.
-pub(crate) fn choose(accept: &str, stored: Option<&str>) -> Choice {
+pub(crate) fn choose(accept: Option<&str>, stored: Option<&str>) -> Choice {
+    let as_stored = if stored.is_some() { Choice::Raw } else { Choice::Json };
+    let Some(accept) = accept.filter(|accept| *accept != "*/*") else { return as_stored };
     let stored = essence(stored.unwrap_or(TEXT));
-    let (mut raw, mut json) = (Weight::default(), Weight::default());
+    let mut raw = Weight::default();
+    let mut json = Weight::default();
     for (range, weight) in elements(accept) {
-        // A wildcard can select the raw bytes: for example, `image/*` does so for a stored image. The
-        // exceptions are `*/*` and `application/*`, which select JSON.
-        let top_level = range.strip_suffix("/*");
-        if range == ContentType::OCTETS || range == stored {
-            // A client can request raw bytes with either the stored content type or
-            // `application/octet-stream`. If `Accept` lists both, use the higher weight.
-            raw.update(2, weight, true);
-        } else if top_level.is_some_and(|kind| kind != "application" && has_top_level_type(&stored, kind)) {
-            raw.update(1, weight, false);
-        }
-        match &*range {
-            JSON => json.update(3, weight, false),
-            "application/*" => json.update(2, weight, false),
-            "*/*" => json.update(1, weight, false),
-            _ => {}
-        }
+        raw.update(if range == ContentType::OCTETS { EXACT } else { specificity(&range, &stored) }, weight);
+        json.update(specificity(&range, JSON), weight);
     }
-    match (raw.value, json.value) {
-        (Some(raw), json) if raw > 0 && json.is_none_or(|json| raw >= json) => Choice::Raw,
-        (_, Some(0)) => Choice::Neither,
-        _ => Choice::Json,
+    match raw.cmp(&json) {
+        _ if raw.value.unwrap_or(0) == 0 && json.value == Some(0) => Choice::Neither,
+        _ if raw.value.unwrap_or(0) == 0 => Choice::Json,
+        Ordering::Greater => Choice::Raw,
+        Ordering::Equal => as_stored,
+        Ordering::Less => Choice::Json,
     }
 }
 
@@ -84,8 +81,8 @@ pub(crate) fn excludes_identity(codings: &str) -> bool {
     let mut identity = Weight::default();
     for (coding, weight) in elements(codings) {
         match &*coding {
-            IDENTITY => identity.update(2, weight, false),
-            "*" => identity.update(1, weight, false),
+            IDENTITY => identity.update(EXACT, weight),
+            "*" => identity.update(1, weight),
             _ => {}
         }
     }
@@ -97,24 +94,29 @@ fn essence(text: &str) -> String {
     text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
 }
 
-fn has_top_level_type(stored: &str, kind: &str) -> bool {
-    !kind.is_empty() && kind != "*" && stored.split('/').next() == Some(kind)
+/// How closely a media range matches a media type, from 0 for not at all to [`EXACT`].
+fn specificity(range: &str, media_type: &str) -> u8 {
+    match range.strip_suffix("/*") {
+        Some("*") => 1,
+        Some(kind) if media_type.split('/').next() == Some(kind) => 2,
+        None if range == media_type => EXACT,
+        _ => 0,
+    }
 }
 
 /// The client's preference for one representation, as a `q` value multiplied by 1000. The most specific match
-/// applies: for example, `application/json` overrides `*/*`.
-#[derive(Default)]
+/// applies: for example, `application/json` overrides `*/*`. Specificity also breaks a tie between two
+/// preferences.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Weight {
-    specificity: u8,
     value: Option<u32>,
+    specificity: u8,
 }
 
 impl Weight {
-    fn update(&mut self, specificity: u8, weight: u32, keep_max: bool) {
-        if specificity > self.specificity {
-            (self.specificity, self.value) = (specificity, Some(weight));
-        } else if specificity == self.specificity && keep_max {
-            self.value = self.value.max(Some(weight));
+    fn update(&mut self, specificity: u8, weight: u32) {
+        if specificity > 0 && (specificity, Some(weight)) > (self.specificity, self.value) {
+            *self = Weight { value: Some(weight), specificity };
         }
     }
 }
@@ -142,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn raw_bytes_are_chosen_for_octet_stream_or_stored_type() {
+    fn preferred_representation_is_chosen() {
         for (accept, choice) in [
             ("application/octet-stream", Choice::Raw),
             ("image/png", Choice::Raw),
@@ -157,7 +159,9 @@ mod tests {
             ("image/png;q=0.5, */*", Choice::Json),
             ("application/json", Choice::Json),
             ("application/*", Choice::Json),
-            ("*/*", Choice::Json),
+            ("*/*", Choice::Raw),
+            ("text/html, */*;q=0.8", Choice::Raw),
+            ("application/json, */*", Choice::Json),
             ("", Choice::Json),
             ("text/html", Choice::Json),
             ("image/png;q=0", Choice::Json),
@@ -167,18 +171,25 @@ mod tests {
             ("image/png;Q=0", Choice::Json),
             ("image/*;q=0", Choice::Json),
             ("image/*, image/png;q=0", Choice::Json),
-            ("*; q=.2, */*; q=.2", Choice::Json),
+            ("*; q=.2, */*; q=.2", Choice::Raw),
             ("application/json;q=0, image/png", Choice::Raw),
             ("application/json;q=0", Choice::Neither),
             ("*/*;q=0", Choice::Neither),
             ("*/*;q=0.0, text/html", Choice::Neither),
             ("*/*;q=0, application/json", Choice::Json),
-            ("*/*, application/json;q=0", Choice::Neither),
+            ("*/*, application/json;q=0", Choice::Raw),
+            ("*/*, application/json;q=0, image/*;q=0", Choice::Neither),
         ] {
-            assert_eq!(choose(accept, Some("image/png; note=1")), choice, "{accept}");
+            assert_eq!(choose(Some(accept), Some("image/png; note=1")), choice, "{accept}");
         }
-        assert_eq!(choose("text/plain", None), Choice::Raw);
-        assert_eq!(choose("text/*", None), Choice::Raw);
+        for (accept, choice) in [
+            ("text/plain", Choice::Raw),
+            ("text/*", Choice::Raw),
+            ("application/octet-stream, */*", Choice::Raw),
+            ("text/html, */*;q=0.8", Choice::Json),
+        ] {
+            assert_eq!(choose(Some(accept), None), choice, "{accept}");
+        }
     }
 
     #[test]

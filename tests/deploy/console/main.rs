@@ -84,7 +84,7 @@ fn key_can_be_written_read_and_deleted_by_keyboard() {
     page.tab_to("#found form button");
     page.press("\u{e007}");
     page.wait_for("#found", "Stored.");
-    assert_eq!(cluster[1].value("user:7").as_deref(), Some("Alice"));
+    assert_eq!(cluster[1].get("/api/v1/cache/user:7").expect(200)["value"], "Alice");
     page.wait_for("#found", "5 B");
     page.screenshot("5-key");
     assert_eq!(page.accessibility_violations(), [""; 0]);
@@ -98,6 +98,20 @@ fn key_can_be_written_read_and_deleted_by_keyboard() {
     page.wait_for("#found", "user:7 was deleted.");
     assert_eq!(cluster[1].value("user:7"), None);
     assert_eq!(page.console_errors(), [""; 0]);
+}
+
+#[test]
+fn edited_value_keeps_its_content_type() {
+    let cluster = Cluster::start(3);
+    cluster[1].request("PUT", "/api/v1/cache/a", &[("content-type", "text/csv")], b"1,2");
+    let page = open(&cluster, 1);
+    page.tab_to("#key");
+    page.press("a\u{e007}");
+    page.wait_for("#found", "text/csv");
+    page.tab_to("#found form button");
+    page.press("\u{e007}");
+    page.wait_for("#found", "Stored.");
+    assert_eq!(cluster[1].get("/api/v1/cache/a").header("content-type"), Some("text/csv"));
 }
 
 #[test]

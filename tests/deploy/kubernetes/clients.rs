@@ -148,7 +148,11 @@ impl Http {
 
     fn call(&mut self, method: &str, key: &str, body: &str) -> Result<http::Response, Error> {
         let content_type = if method == "PATCH" { "application/json" } else { "text/plain" };
-        let headers = [("authorization", self.authorization.as_str()), ("content-type", content_type)];
+        let headers = [
+            ("authorization", self.authorization.as_str()),
+            ("content-type", content_type),
+            ("accept", "application/json"),
+        ];
         let path = key_path(key);
         let response =
             within_timeout(&self.runtime, self.connection.request(method, &path, &headers, body.as_bytes()))?;

@@ -179,9 +179,10 @@ impl Node {
         self.put_json(key, &json!({"value": value})).expect(200);
     }
 
+    /// Reads a key as JSON, however it was stored.
     #[track_caller]
     pub fn read(&self, key: &str) -> Response {
-        self.get(&key_path(key))
+        self.request("GET", &key_path(key), &[("accept", "application/json")], b"")
     }
 
     /// Returns the key's string value, or `None` on a miss. Panics on any other response.
