@@ -19,15 +19,8 @@ pub(super) async fn run(args: &GetArgs) -> Result<(), Failure> {
         (args.target.client().await?, || Failure::Refused(format!("{:?} not found", args.key)));
     let mut hit = client.get(&args.key).await?.ok_or_else(not_found)?;
     output::write(&hit.value).await?;
-    let version = hit.version.clone();
-    while let Some(offset) = hit.next_offset {
-        hit = client.get_page(&args.key, offset).await?.ok_or_else(not_found)?;
-        if hit.version != version {
-            return Err(Failure::Refused(format!(
-                "{:?} changed between two pages; the output is incomplete",
-                args.key
-            )));
-        }
+    while let Some(cursor) = hit.next_cursor {
+        hit = client.get_page(&args.key, cursor).await?.ok_or_else(not_found)?;
         output::write([b"\n", &hit.value[..]].concat()).await?;
     }
     if io::stdout().is_terminal() { output::write("\n").await } else { Ok(()) }

@@ -56,7 +56,7 @@ pub(super) struct JsonResult<'a> {
     status: u16,
     /// The value as a JSON string, or the first page of a collection.
     value: Option<Value>,
-    next_offset: Option<u32>,
+    next_cursor: Option<u64>,
     encoding: Option<&'a str>,
     etag: Option<&'a str>,
     ttl: Option<u64>,
@@ -296,7 +296,7 @@ impl JsonResult<'_> {
             value,
             content_type: None,
             ttl,
-            next_offset: outcome.next_offset,
+            next_cursor: outcome.next_cursor,
             version: outcome.version()?,
         }))
     }

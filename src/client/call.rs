@@ -68,9 +68,9 @@ impl Call {
         Call::for_key(Method::GET, key, OCTETS)
     }
 
-    pub(super) fn get_page(key: &str, offset: u32) -> Call {
+    pub(super) fn get_page(key: &str, cursor: u64) -> Call {
         let call = Call::get(key);
-        Call { path: format!("{}&offset={offset}", call.path), ..call }
+        Call { path: format!("{}&cursor={cursor}", call.path), ..call }
     }
 
     pub(super) fn put(key: &str, value: Bytes, options: &WriteOptions) -> Result<Call> {

@@ -61,13 +61,13 @@ impl NodeClient {
         self.call(&Call::get(key)).await?.hit()
     }
 
-    /// Reads the page of a collection that starts at `offset`; see [`Hit::next_offset`]. Pages fit together if
-    /// they have the same version.
+    /// Reads the page of a collection that starts at `cursor`; see [`Hit::next_cursor`]. As with `SSCAN`, the
+    /// pages have every member that is present from the first to the last.
     ///
     /// # Errors
-    /// See [`ClientError`](super::ClientError).
-    pub async fn get_page(&self, key: &str, offset: u32) -> Result<Option<Hit>> {
-        self.call(&Call::get_page(key, offset)).await?.hit()
+    /// See [`ClientError`](super::ClientError). The node refuses the cursor of a list whose items have moved.
+    pub async fn get_page(&self, key: &str, cursor: u64) -> Result<Option<Hit>> {
+        self.call(&Call::get_page(key, cursor)).await?.hit()
     }
 
     /// Stores a value with a media type. Without a TTL, the value does not expire.

@@ -25,7 +25,7 @@ pub struct Hit {
     /// The remaining TTL, in whole seconds. `None` if the value does not expire.
     pub ttl: Option<Duration>,
     /// Where the next page of a large collection starts; see [`Client::get_page`](crate::Client::get_page).
-    pub next_offset: Option<u32>,
+    pub next_cursor: Option<u64>,
 }
 
 /// An opaque version identifier, used in conditional writes. Every write to a key produces a new version.
@@ -151,10 +151,10 @@ impl RawResponse {
             age.parse().ok().map(Duration::from_secs)
         });
         let content_type = response.header(CONTENT_TYPE).map(str::to_string);
-        let next_offset = response
-            .header(HeaderName::from_static("shoal-next-offset"))
-            .and_then(|offset| offset.parse().ok());
-        Ok(Some(Hit { content_type, next_offset, version: response.version()?, ttl, value: response.body }))
+        let next_cursor = response
+            .header(HeaderName::from_static("shoal-next-cursor"))
+            .and_then(|cursor| cursor.parse().ok());
+        Ok(Some(Hit { content_type, next_cursor, version: response.version()?, ttl, value: response.body }))
     }
 
     /// Returns the version of the value that was read or written.

@@ -114,6 +114,20 @@ impl Collection {
         self.members(0..self.len(), false)
     }
 
+    /// Iterates over the members whose hash code is at least `first`, with their codes and in that order.
+    pub(crate) fn by_code(&self, first: u32) -> impl Iterator<Item = (u32, Member<'_>)> {
+        let mut small = Vec::new();
+        let mut start = self.indexed;
+        if self.indexed <= UNSORTED_MAX {
+            small.extend(self.sequence.iter(0..self.indexed).filter(|element| code_of(element) >= first));
+            small.sort_by_key(|element| code_of(element));
+        } else {
+            start = self.sequence.partition_point(0..self.indexed, |element| code_of(element) < first);
+        }
+        let elements = small.into_iter().chain(self.sequence.iter(start..self.indexed));
+        elements.map(|element| (code_of(element), decode(element)))
+    }
+
     /// Looks up a member's value in the index.
     pub(crate) fn get(&self, name: &[u8]) -> Option<&[u8]> {
         self.find(&index_key(name)).ok().map(|(_, value)| value)

@@ -70,13 +70,14 @@ impl Reply {
     }
 }
 
-/// `page key offset`: returns an encoded [`Page`] of a collection, or all of a string.
+/// `page key cursor`: returns an encoded [`Page`] of a collection, other than the first.
 fn page(txn: &mut Txn, call: &Call) -> Result<Reply, Error> {
-    let offset = call.at_least(2, 0, "offset is out of range")?;
-    let page = txn
-        .get(call.key())
-        .map(|entry| entry.string().cloned().unwrap_or_else(|| Page::encode(entry, offset)));
-    txn.spend(page.as_ref().map_or(0, bytes::Bytes::len)).map(|()| page.into())
+    let cursor = call.at_least(2, 1, "invalid cursor")? as u64;
+    let Some(entry) = txn.get(call.key()) else { return Ok(Reply::Null) };
+    let page = Page::at(entry, cursor).ok_or(Error::new(
+        "cursor is no longer valid: the key was replaced, or the items of the list have moved",
+    ))?;
+    txn.spend(page.len()).map(|()| Reply::Bulk(page))
 }
 
 /// The options of `COPY source destination [DB number] [REPLACE]`.

@@ -2,12 +2,14 @@
 
 use std::thread;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use shoal_kit::full;
 use shoal_kit::resp::{Client, Reply, encode};
 
 use crate::cluster::Cluster;
-use crate::process::WAIT_TIMEOUT;
+use crate::http::Response;
+use crate::node::Node;
+use crate::process::{Process, WAIT_TIMEOUT};
 
 const SENT: &str = "shoal_link_sent_bytes_total";
 
@@ -94,6 +96,11 @@ fn script_invalidates_a_tag_that_other_clients_are_adding_to() {
     );
 }
 
+/// Reads the page after `page`, whose `next_cursor` may be missing.
+fn page_after(node: &Node, key: &str, page: &Value) -> Response {
+    node.get(&format!("/api/v1/cache/{key}?cursor={}", page["next_cursor"].as_u64().unwrap_or(0)))
+}
+
 #[test]
 fn http_shows_a_collection_in_pages() {
     let cluster = Cluster::start(3);
@@ -101,13 +108,59 @@ fn http_shows_a_collection_in_pages() {
     fill(&mut client, "RPUSH list", "", 2000);
     client.query("ZADD ranks inf b 1.5 a");
     for node in cluster.running() {
-        let [first, last, ranks] = ["list", "list?offset=1999", "ranks"]
-            .map(|target| node.get(&format!("/api/v1/cache/{target}")).expect(200));
+        let [first, ranks] = ["list", "ranks"].map(|key| node.read(key).expect(200));
         assert_eq!(
-            json!([first["type"], first["length"], first["next_offset"]]),
-            json!(["list", 2000, 1024])
+            json!([first["type"], first["length"], first["value"][1023]]),
+            json!(["list", 2000, "0000000000001023"])
         );
-        assert_eq!(json!([last["value"], last["next_offset"]]), json!([["0000000000001999"], null]));
+        let last = page_after(node, "list", &first).expect(200);
+        assert_eq!(last["value"], Value::from_iter((1024..2000).map(|number| format!("{number:016}"))));
+        assert_eq!(last["next_cursor"], Value::Null);
         assert_eq!(ranks["value"], json!([["a", "1.5"], ["b", "inf"]]));
     }
+}
+
+#[test]
+fn http_pages_skip_no_member_while_others_are_removed() {
+    let cluster = Cluster::start(2);
+    let mut client = Client::connect(cluster[1].address);
+    for (add, before, remove) in [("SADD", "", "SREM"), ("ZADD", " 1", "ZREM")] {
+        fill(&mut client, &format!("{add} key"), before, 6000);
+        let mut page = Value::Null;
+        while page.is_null() || page["next_cursor"].is_u64() {
+            page = page_after(&cluster[2], "key", &page).expect(200);
+            let members = page["value"].as_array().unwrap().iter();
+            let names = Vec::from_iter(members.filter_map(|member| member.as_str().or(member[0].as_str())));
+            assert!(names.len() <= 1024);
+            client.query(&format!("{remove} key {}", names.join(" ")));
+        }
+        assert_eq!(client.query("EXISTS key").integer(), 0, "{add}");
+    }
+}
+
+#[test]
+fn list_cursor_survives_appends_and_fails_if_items_move() {
+    let cluster = Cluster::start(1);
+    let mut client = Client::connect(cluster[1].address);
+    fill(&mut client, "RPUSH list", "", 2000);
+    for (change, status) in [("RPUSH list new", 200), ("LPOP list", 409), ("LTRIM list 0 9", 409)] {
+        let first = cluster[1].read("list").expect(200);
+        client.query(change);
+        page_after(&cluster[1], "list", &first).expect(status);
+    }
+}
+
+#[test]
+fn cli_reads_a_set_that_keeps_growing() {
+    let cluster = Cluster::start(1);
+    let mut client = Client::connect(cluster[1].address);
+    fill(&mut client, "SADD set", "", 20_000);
+    let mut get = Process::spawn(["get", "set", "--node", &cluster[1].address.to_string()]);
+    for number in (0..).take_while(|_| get.exit_status().is_none()).take(100_000) {
+        client.query(&format!("SADD set new{number}"));
+    }
+    assert!(get.wait(WAIT_TIMEOUT).success(), "{}", get.log().text());
+    let output = get.output().text();
+    let members = output.lines().flat_map(|line| serde_json::from_str::<Vec<String>>(line).unwrap());
+    assert_eq!(members.filter(|member| !member.starts_with("new")).count(), 20_000);
 }

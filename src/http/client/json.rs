@@ -220,7 +220,7 @@ impl<'a> Object<'a> {
         }
         self.field("type", entry.kind.name());
         self.field("length", &page.length);
-        page.next_offset.iter().for_each(|offset| self.field("next_offset", offset));
+        page.next_cursor.iter().for_each(|cursor| self.field("next_cursor", cursor));
     }
 
     fn value(&mut self, value: &[u8], gap: Option<&mut usize>) {

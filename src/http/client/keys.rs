@@ -28,7 +28,7 @@ use crate::types::{ContentType, Entry, Key, Kind, UnixMs, UptimeMs};
 /// The headers of a collection's page.
 const TYPE: HeaderName = HeaderName::from_static("shoal-type");
 const ENCODING: HeaderName = HeaderName::from_static("shoal-encoding");
-const NEXT_OFFSET: HeaderName = HeaderName::from_static("shoal-next-offset");
+const NEXT_CURSOR: HeaderName = HeaderName::from_static("shoal-next-cursor");
 
 /// Serves a request for a single key. The path must start with [`PREFIX`] if `reach` is `Routing::Cluster`,
 /// and with [`INTERNAL_PREFIX`] otherwise.
@@ -141,7 +141,7 @@ async fn page_response(
     let mut response = reply::with_headers(held.attach_to(body.into()), entry, now);
     response.headers_mut().insert(TYPE, HeaderValue::from_static(entry.kind.name()));
     response.headers_mut().extend(is_base64.then_some((ENCODING, HeaderValue::from_static("base64"))));
-    response.headers_mut().extend(page.next_offset.map(|offset| (NEXT_OFFSET, offset.into())));
+    response.headers_mut().extend(page.next_cursor.map(|cursor| (NEXT_CURSOR, cursor.into())));
     Ok(response.map(response::buffered))
 }
 
@@ -247,20 +247,22 @@ where
     }
 }
 
-/// Builds a read. The query parameter `offset` selects a page of a collection.
+/// Builds a read. The query parameter `cursor` selects a page of a collection.
 fn read(key: Key, query: Option<&str>) -> Result<Operation, ApiError> {
-    let Some(text) = query.and_then(|query| query.split('&').find_map(|part| part.strip_prefix("offset=")))
+    let Some(text) = query.and_then(|query| query.split('&').find_map(|part| part.strip_prefix("cursor=")))
     else {
         return Ok(Operation::Get(key));
     };
-    let offset: u32 = text.parse().map_err(|_| {
+    let cursor: u64 = text.parse().ok().filter(|cursor| *cursor <= Page::CURSOR_MAX).ok_or_else(|| {
         ApiError::invalid(format!(
-            "invalid offset {}: expected an integer from 0 to {}",
-            excerpt(text),
-            u32::MAX
+            "invalid cursor {}: use the next_cursor of the previous page",
+            excerpt(text)
         ))
     })?;
-    let calls = [Call::new("metadata", key.clone(), []), Call::new("page", key, [offset.to_string().into()])];
+    if cursor == 0 {
+        return Ok(Operation::Get(key));
+    }
+    let calls = [Call::new("metadata", key.clone(), []), Call::new("page", key, [cursor.to_string().into()])];
     Ok(Program::of(calls, UnixMs::default()).expect("calls should have one key").into())
 }
 

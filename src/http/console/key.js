@@ -17,14 +17,14 @@ export class Key {
     });
   }
 
-  /** Looks up and shows a key. `notice` is an optional message about the last action. `offset` selects a page of a collection. */
-  async find(name, notice, offset) {
+  /** Looks up and shows a key. `notice` is an optional message about the last action. `cursor` selects a page of a collection. */
+  async find(name, notice, cursor) {
     $('key').value = name;
     try {
       const located = await this.cluster.json(`/admin/locate/?key=${encodeURIComponent(name)}`);
       // Browsers log every 404 as an error, so skip the read if all owners report the key as missing.
       const response = located.owners.some((owner) => owner.holds !== false)
-        ? await this.cluster.request(path(name) + (offset ? `&offset=${offset}` : ''), { headers: { accept: 'application/octet-stream' } }) : null;
+        ? await this.cluster.request(path(name) + (cursor ? `&cursor=${cursor}` : ''), { headers: { accept: 'application/octet-stream' } }) : null;
       const value = response?.ok ? new Uint8Array(await response.arrayBuffer()) : null;
       // The content type of a value as it was stored. An edit keeps it, because it decides what other clients receive.
       const type = value ? (await this.cluster.request(path(name), { method: 'HEAD' })).headers.get('content-type') : JSON_TYPE;
@@ -47,7 +47,7 @@ export class Key {
   }
 
   #form(name, response, value, type) {
-    const [isCollection, next] = ['shoal-type', 'shoal-next-offset'].map((header) => response?.headers.get(header));
+    const [isCollection, next] = ['shoal-type', 'shoal-next-cursor'].map((header) => response?.headers.get(header));
     const text = isCollection ? new TextDecoder().decode(value) : decode(value);
     const area = Object.assign(h('textarea', { id: 'value', rows: 4 }, text ?? ''), { readOnly: Boolean(isCollection) });
     const ttl = h('input', { id: 'ttl', type: 'number', min: 1, max: 1e9 });

@@ -122,7 +122,7 @@ pub(crate) fn add_cors_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.insert(
         ACCESS_CONTROL_EXPOSE_HEADERS,
-        HeaderValue::from_static("etag, cache-control, shoal-type, shoal-next-offset"),
+        HeaderValue::from_static("etag, cache-control, shoal-type, shoal-next-cursor"),
     );
     headers.append(VARY, HeaderValue::from_static("origin"));
 }

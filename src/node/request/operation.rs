@@ -119,7 +119,7 @@ impl Outcome {
         if let Outcome::Hit(entry) = &mut self
             && entry.kind != Kind::String
         {
-            entry.value = Page::encode(entry, 0).into();
+            entry.value = Page::first(entry).into();
         }
         self
     }
