@@ -22,12 +22,13 @@ pub const PATH: &str = "/internal/link";
 pub const CLUSTER_HEADER: &str = "shoal-cluster";
 /// The header that carries the connecting node's `RingSettings` (the replication factor).
 ///
-/// If the receiving node has different settings, it rejects the link. Its response reuses this header to
-/// report its own state: [`RING_MEMBER`] or `joining`.
-pub const RING_HEADER: &str = "shoal-ring";
+/// If the receiving node has different settings, it rejects the link. It then reports its own state,
+/// [`RING_MEMBER`] or `joining`: in its Noise message if the cluster has a secret, and otherwise in this
+/// header.
+pub(super) const RING_HEADER: &str = "shoal-ring";
 /// The [`RING_HEADER`] value that means "the rejecting node has already joined a cluster". It tells the
 /// connecting node that its settings conflict with those of a running cluster.
-pub const RING_MEMBER: &str = "member";
+pub(super) const RING_MEMBER: &str = "member";
 /// The header in which each end advertises its maximum frame size.
 pub const FRAME_HEADER: &str = "shoal-frame";
 

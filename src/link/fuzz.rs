@@ -100,7 +100,7 @@ fn handshake(head: &str) {
         threads: shoal_runtime::Threads::default(),
         frame_memory: crate::FrameMemory::default(),
     };
-    let _ = respond(&config, None, |name| header(head, name));
+    let _ = respond(&config, None, true, |name| header(head, name));
 }
 
 /// Returns seed inputs for the fuzzer to mutate.

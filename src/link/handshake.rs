@@ -6,8 +6,10 @@
 //!    its identity.
 //! 3. The initiator sends an empty transport message, which proves that its request was not a replay.
 //!
-//! Frames are then encrypted, unless the link already uses TLS. Invariant: no frame from a peer is decoded
-//! before the peer has authenticated.
+//! Frames are then encrypted, unless the link already uses TLS. A rejection that describes the responder
+//! travels in the second Noise message too, so that it can be neither forged nor read by replaying a request.
+//!
+//! Invariant: no frame from a peer is decoded before the peer has authenticated.
 
 use std::io;
 use std::time::Duration;
@@ -20,7 +22,7 @@ use shoal_types::ProtocolError;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::timeout;
 
-use super::config::{CLUSTER_HEADER, FRAME_HEADER, LinkConfig, PATH, PROTOCOL, RING_HEADER};
+use super::config::{CLUSTER_HEADER, FRAME_HEADER, LinkConfig, PATH, PROTOCOL, RING_HEADER, RING_MEMBER};
 use super::identity::{self, OwnNonce, PeerIdentity, Target};
 use super::message::ConnectionKind;
 
@@ -47,6 +49,8 @@ const PROLOGUE_HEADERS: [&str; 8] = [
     TO_HEADER,
     NONCE_HEADER,
 ];
+/// The start of the second Noise message's payload if the link is rejected.
+const REJECTED: &str = "rejected\n";
 /// How long the responder waits for the initiator's first transport message.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -104,6 +108,23 @@ pub enum LinkRejection {
     SelfConnection,
 }
 
+/// The response to a request that a node rejects.
+#[derive(Debug)]
+pub struct Rejected {
+    /// The reason, for the node's own log.
+    pub reason: LinkRejection,
+    /// What anyone may learn of the reason.
+    pub message: String,
+    /// The response headers.
+    pub headers: Vec<(&'static str, String)>,
+}
+
+impl From<LinkRejection> for Box<Rejected> {
+    fn from(reason: LinkRejection) -> Box<Rejected> {
+        Box::new(Rejected { message: reason.to_string(), reason, headers: Vec::new() })
+    }
+}
+
 /// The initiator's handshake state, kept from the request until the response.
 pub(super) struct Initiator<'a> {
     config: &'a LinkConfig,
@@ -149,8 +170,8 @@ impl<'a> Initiator<'a> {
         ];
         let keyring = config.keyring.as_ref().map(|keyring| keyring.borrow().clone());
         let handshake = keyring.as_ref().map(|keyring| keyring.first()).map(|keys| {
-            let header = |name: &str| headers.iter().find(|header| header.0 == name).map(|header| &*header.1);
-            let (handshake, first) = Handshake::initiate(keys, &prologue(header, channel));
+            let (handshake, first) =
+                Handshake::initiate(keys, &prologue(|name| find(&headers, name), channel));
             headers.extend([(KEY_HEADER, keys.id.to_string()), (NOISE_HEADER, BASE64.encode(first))]);
             (keys.id, handshake)
         });
@@ -162,6 +183,26 @@ impl<'a> Initiator<'a> {
     /// Returns `true` if this node received its own upgrade request.
     pub(super) fn looped_back(&self) -> bool {
         self.nonce.looped_back()
+    }
+
+    /// Reads a rejection whose body has `message`. Returns the reason and, if the ring settings differ,
+    /// whether the responder is a member. With a cluster secret, only a holder of the secret can claim that
+    /// they differ.
+    pub(super) fn rejected<'h>(
+        self,
+        header: impl Fn(&str) -> Option<&'h str>,
+        message: &str,
+    ) -> (String, Option<bool>) {
+        let is_member = |state: &str| (!state.is_empty()).then_some(state == RING_MEMBER);
+        let Some((_, handshake)) = self.handshake else {
+            return (message.into(), header(RING_HEADER).and_then(is_member));
+        };
+        let payload =
+            handshake.finish(&noise_message(header)).map(|(payload, _)| payload).unwrap_or_default();
+        let payload = String::from_utf8_lossy(&payload);
+        let fields = payload.strip_prefix(REJECTED).and_then(|fields| fields.split_once('\n'));
+        let (state, reason) = fields.unwrap_or(("", message));
+        (reason.into(), is_member(state))
     }
 
     /// Reads the headers of the response. With a cluster secret, checks that the responder is the target node.
@@ -180,8 +221,10 @@ impl<'a> Initiator<'a> {
         if config.keyring.as_ref().is_none_or(|keyring| keyring.borrow().get(key).is_none()) {
             return Err(ResponderError::SecretRemoved);
         }
-        let (payload, (mut encryptor, decryptor)) = handshake.finish(&noise_message(header))?;
-        let identity = payload.strip_prefix(&[protocol]).and_then(|text| str::from_utf8(text).ok());
+        let (payload, (mut encryptor, decryptor)) = handshake.finish(&noise_message(&header))?;
+        let identity = payload
+            .strip_prefix(repeated_headers(header).as_bytes())
+            .and_then(|text| str::from_utf8(text).ok());
         let peer = identity.and_then(PeerIdentity::parse).ok_or(NoiseError)?;
         if peer == config.me || !peer.matches_target(target) {
             return Err(ResponderError::WrongPeer { peer, target: target.to_string() });
@@ -225,36 +268,58 @@ pub struct Accepted {
 }
 
 /// Validates the headers of an upgrade request and prepares the response. `channel` is the TLS channel
-/// binding, if the link uses TLS.
+/// binding, if the link uses TLS. `is_member` is whether this node has joined a cluster.
 ///
 /// # Errors
 /// See [`LinkRejection`].
 pub fn respond<'a>(
     config: &LinkConfig,
     channel: Option<&Hash>,
+    is_member: bool,
     header: impl Fn(&str) -> Option<&'a str>,
-) -> Result<Responder, LinkRejection> {
-    let protocol = check_settings(config, &header)?;
+) -> Result<Responder, Box<Rejected>> {
+    let protocol = check_cluster(config, &header)?;
     let initiator = header(FROM_HEADER).and_then(PeerIdentity::parse);
     let nonce = header(NONCE_HEADER).and_then(decode_hash);
     if nonce.is_some_and(|nonce| config.nonces.mark_if_own(&nonce)) {
-        return Err(LinkRejection::SelfConnection);
+        return Err(LinkRejection::SelfConnection.into());
     }
-    let mut headers = vec![(PROTOCOLS_HEADER, protocol.to_string())];
+    let mut headers =
+        vec![(PROTOCOLS_HEADER, protocol.to_string()), (FRAME_HEADER, config.frame_bytes_max().to_string())];
     let key = header(KEY_HEADER).and_then(KeyId::parse);
+    let mismatch = ring_mismatch(config, &header);
+    let state = mismatch.as_ref().map(|_| if is_member { RING_MEMBER } else { "joining" });
     let ciphers = match (config.keyring.as_ref().map(|keyring| keyring.borrow().clone()), key) {
-        (None, None) => None,
-        (None, Some(_)) => return Err(LinkRejection::UnexpectedSecret),
-        (Some(_), None) => return Err(LinkRejection::NoSecret),
+        (None, None) => match mismatch {
+            None => None,
+            Some(reason) => {
+                let headers = Vec::from_iter(state.map(|state| (RING_HEADER, state.into())));
+                return Err(Box::new(Rejected { message: reason.to_string(), reason, headers }));
+            }
+        },
+        (None, Some(_)) => return Err(LinkRejection::UnexpectedSecret.into()),
+        (Some(_), None) => return Err(LinkRejection::NoSecret.into()),
         (Some(keyring), Some(key)) => {
             let keys = keyring.get(key).ok_or(LinkRejection::UnknownSecret(key))?;
-            check_ends(&config.me, initiator.as_ref(), header(TO_HEADER).unwrap_or_default())?;
-            // The payload repeats the version, so that a change to its header is detected.
-            let payload = [&[protocol], config.me.to_string().as_bytes()].concat();
-            let responded =
-                Handshake::respond(keys, &prologue(&header, channel), &noise_message(&header), &payload);
+            let to = header(TO_HEADER).unwrap_or_default();
+            let rejection = mismatch.or(wrong_target(&config.me, initiator.as_ref(), to)?);
+            let payload = match &rejection {
+                None => format!("{}{}", repeated_headers(|name| find(&headers, name)), config.me),
+                Some(reason) => format!("{REJECTED}{}\n{reason}", state.unwrap_or_default()),
+            };
+            let responded = Handshake::respond(
+                keys,
+                &prologue(&header, channel),
+                &noise_message(&header),
+                payload.as_bytes(),
+            );
             let (second, ciphers) = responded.map_err(|NoiseError| LinkRejection::Unauthenticated)?;
-            headers.push((NOISE_HEADER, BASE64.encode(second)));
+            let second = (NOISE_HEADER, BASE64.encode(second));
+            if let Some(reason) = rejection {
+                let message = "the reason is encrypted with the cluster secret".into();
+                return Err(Box::new(Rejected { reason, message, headers: vec![second] }));
+            }
+            headers.push(second);
             Some(ciphers)
         }
     };
@@ -265,8 +330,8 @@ pub fn respond<'a>(
     })
 }
 
-/// Checks that the two nodes can be in one cluster, and returns their protocol version.
-fn check_settings<'a>(
+/// Checks what the two nodes need for a handshake, and returns their protocol version.
+fn check_cluster<'a>(
     config: &LinkConfig,
     header: impl Fn(&str) -> Option<&'a str>,
 ) -> Result<u8, LinkRejection> {
@@ -274,22 +339,43 @@ fn check_settings<'a>(
     if theirs != config.cluster {
         return Err(LinkRejection::ClusterMismatch(theirs.into()));
     }
-    let protocol = config.protocols.negotiate(header(PROTOCOLS_HEADER).unwrap_or_default().parse()?)?;
-    if let Some(theirs) = header(RING_HEADER).filter(|theirs| *theirs != config.ring.to_string()) {
-        let theirs = theirs.chars().take(100).collect();
-        return Err(LinkRejection::RingMismatch { here: config.me.address, ours: config.ring, theirs });
-    }
-    Ok(protocol)
+    Ok(config.protocols.negotiate(header(PROTOCOLS_HEADER).unwrap_or_default().parse()?)?)
 }
 
-/// Checks that the request is from another node, and for this one.
-fn check_ends(me: &PeerIdentity, from: Option<&PeerIdentity>, to: &str) -> Result<(), LinkRejection> {
+fn ring_mismatch<'a>(config: &LinkConfig, header: impl Fn(&str) -> Option<&'a str>) -> Option<LinkRejection> {
+    let theirs = header(RING_HEADER).filter(|theirs| *theirs != config.ring.to_string())?;
+    let theirs = theirs.chars().take(100).collect();
+    Some(LinkRejection::RingMismatch { here: config.me.address, ours: config.ring, theirs })
+}
+
+/// Returns the rejection of a request for another node. Fails unless the request names both ends, and is from
+/// another node.
+fn wrong_target(
+    me: &PeerIdentity,
+    from: Option<&PeerIdentity>,
+    to: &str,
+) -> Result<Option<LinkRejection>, LinkRejection> {
     match from.zip(identity::is_target(to, me)) {
         None => Err(LinkRejection::MissingIdentity),
         Some((from, _)) if from == me => Err(LinkRejection::SelfConnection),
-        Some((_, false)) => Err(LinkRejection::WrongTarget { me: me.to_string(), target: to.into() }),
-        Some((_, true)) => Ok(()),
+        Some((_, true)) => Ok(None),
+        // A Noise message has a limited length, and an address can have any number of leading zeros.
+        Some((_, false)) => Ok(Some(LinkRejection::WrongTarget {
+            me: me.to_string(),
+            target: to.chars().take(200).collect(),
+        })),
     }
+}
+
+fn find<'a>(headers: &'a [(&str, String)], name: &str) -> Option<&'a str> {
+    headers.iter().find(|header| header.0 == name).map(|header| &*header.1)
+}
+
+/// Returns the response headers that the second Noise message repeats, so that a change to them is detected.
+fn repeated_headers<'a>(header: impl Fn(&str) -> Option<&'a str>) -> String {
+    [PROTOCOLS_HEADER, FRAME_HEADER]
+        .map(|name| format!("{name}: {}\n", header(name).unwrap_or_default()))
+        .concat()
 }
 
 /// Returns the data that both ends must agree on. It binds the handshake to its target and its TLS connection

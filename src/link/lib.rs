@@ -40,14 +40,14 @@ mod window;
 pub use self::batch::{Batch, BatchLimits, FrameBudget, ItemSize, into_batches};
 pub use self::config::{
     BATCH_BYTES_MAX, BULK_BYTES, CLUSTER_HEADER, FRAME_BYTES_MIN, FRAME_HEADER, LinkConfig, PATH, PROTOCOL,
-    RING_HEADER, RING_MEMBER, SILENCE_TIMEOUT, configure_socket,
+    SILENCE_TIMEOUT, configure_socket,
 };
 pub use self::error::LinkError;
 
 #[cfg(feature = "testing")]
 pub use self::frame::round_trip;
 pub use self::handshake::{
-    Accepted, Ciphers, InitiatorAuthError, LinkRejection, Responder, respond, until_revoked,
+    Accepted, Ciphers, InitiatorAuthError, LinkRejection, Rejected, Responder, respond, until_revoked,
 };
 pub use self::identity::{Nonces, PeerIdentity, Target};
 pub use self::memory::{FanOut, FrameMemory};

@@ -12,7 +12,7 @@ use shoal_runtime::TcpStream;
 use shoal_security::{KeyId, Session, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::config::{CLUSTER_HEADER, FRAME_HEADER, LinkConfig, RING_HEADER, RING_MEMBER, configure_socket};
+use super::config::{CLUSTER_HEADER, FRAME_HEADER, LinkConfig, configure_socket};
 use super::error::LinkError;
 use super::handshake::{Ciphers, Established, Initiator};
 use super::identity::{PeerIdentity, Target};
@@ -57,10 +57,12 @@ pub(super) async fn upgrade(
             return Err(LinkError::SelfConnection(address));
         }
         let status = head.lines().next().unwrap_or_default();
-        let reason = read_reason(&mut stream, buffered, &head).await;
-        let reason = format!("link rejected: {}", reason.as_deref().unwrap_or(status));
-        if let Some(state) = header(&head, RING_HEADER) {
-            return Err(LinkError::Incompatible { address, reason, is_member: state == RING_MEMBER });
+        let message = read_reason(&mut stream, buffered, &head).await;
+        let (reason, is_member) =
+            initiator.rejected(|name| header(&head, name), message.as_deref().unwrap_or(status));
+        let reason = format!("link rejected: {reason}");
+        if let Some(is_member) = is_member {
+            return Err(LinkError::Incompatible { address, reason, is_member });
         }
         // If the response echoes this cluster's name, the peer is a node of the same cluster. Otherwise, it
         // belongs to another cluster or is not a shoal node.

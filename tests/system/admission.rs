@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use crate::cluster::Cluster;
+use crate::files::{TempDir, secret};
 use crate::http;
 use crate::node::{Node, key_path};
 use crate::ports::unused_address;
@@ -170,7 +171,10 @@ fn node_with_different_ring_settings_is_rejected() {
 fn node_with_different_ring_settings_does_not_block_bootstrap() {
     let listen = [(); 3].map(|()| unused_address());
     let join = listen.map(|address| address.to_string()).join(",");
-    let flags = ["--join-timeout", "1s", "--join", &join];
+    // With a secret, the rejection travels in the encrypted handshake.
+    let dir = TempDir::new();
+    let flags =
+        ["--join-timeout", "1s", "--join", &join, "--cluster-secret-file", &dir.write("secret", &secret())];
     let mut cluster = Cluster::default();
     cluster.adopt(Node::start_at("n1", listen[0], &[&flags[..], &["--quorum", "2"]].concat()));
     let outsider = Node::start_at("n3", listen[2], &[&flags[..], &["--copies", "3"]].concat());

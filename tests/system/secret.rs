@@ -1,5 +1,6 @@
 //! Tests that a process without the cluster secret cannot gain access by guessing or eavesdropping.
 
+use std::io::{BufRead, BufReader, Write};
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use crate::cluster::Cluster;
 use crate::files::{TempDir, secret};
 use crate::http;
 use crate::node::{Node, cluster_name};
-use crate::process::{Process, Signal, WAIT_TIMEOUT, run};
+use crate::ports::bind_unused;
+use crate::process::{Process, Signal, WAIT_TIMEOUT, poll, run};
 
 /// Starts a cluster that uses the secret in `file`.
 fn start_with_secret(nodes: usize, file: &str) -> Cluster {
@@ -42,7 +44,7 @@ fn non_loopback_listener_requires_a_secret_or_insecure_flag() {
     }
     for extra_flags in [&["--cluster-secret-file", &file][..], &["--insecure"]] {
         let process = Process::spawn([&flags, extra_flags, &["--log-format", "json"]].concat());
-        let started = crate::process::poll(WAIT_TIMEOUT, || process.log().address().is_some());
+        let started = poll(WAIT_TIMEOUT, || process.log().address().is_some());
         assert!(started, "{}", process.log().tail(20));
     }
 }
@@ -89,11 +91,7 @@ fn secret_can_come_from_environment_or_systemd_credential() {
     let arguments = ["node", "--listen", "127.0.0.1:0", "--log-format", "json", "--id", "n1"];
     for variable in [("SHOAL_CLUSTER_SECRET", &text), ("CREDENTIALS_DIRECTORY", &credentials)] {
         let process = Process::spawn_with(&[(variable.0, variable.1)], arguments);
-        assert!(
-            crate::process::poll(WAIT_TIMEOUT, || process.log().address().is_some()),
-            "{}",
-            process.log().tail(3)
-        );
+        assert!(poll(WAIT_TIMEOUT, || process.log().address().is_some()), "{}", process.log().tail(3));
         let address = process.log().address().expect("node should log its address");
         let response =
             http::request(address, "GET", "/internal/cluster/health", &[], b"").expect("node should respond");
@@ -301,4 +299,44 @@ fn unauthenticated_link_is_closed_before_any_frame_is_read() {
     assert!(refused.expect_error(401, "unauthorized").contains("handshake failed"));
     cluster[1].put("key", "value");
     assert_eq!(cluster[2].value("key").as_deref(), Some("value"));
+}
+
+/// Starts a node with `--copies 3`, whose seed is a process without the secret that claims to be a member
+/// with other ring settings, and then exits. Returns the node, and the head of its request.
+fn start_with_impostor_as_seed(file: &str) -> (Node, String) {
+    let (impostor, _udp, seed) = bind_unused();
+    let flags =
+        ["--cluster-secret-file", file, "--copies", "3", "--join-timeout", "1s", "--join", &seed.to_string()];
+    let node = Node::start("x1", &flags);
+    let (mut stream, _) = impostor.accept().expect("node should connect");
+    let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+    let request = Vec::from_iter(lines.take_while(|line| !line.is_empty())).join("\r\n");
+    // The node may have given up already, if this process was slow.
+    let _ = stream.write_all(b"HTTP/1.1 403 Forbidden\r\nshoal-ring: member\r\n\r\n");
+    (node, request)
+}
+
+#[test]
+fn impostor_cannot_keep_a_node_from_ever_starting_a_cluster() {
+    let dir = TempDir::new();
+    let (node, _) = start_with_impostor_as_seed(&dir.write("secret", &secret()));
+    assert!(poll(WAIT_TIMEOUT, || node.is_healthy()), "{}", node.log().tail(5));
+}
+
+#[test]
+fn rejection_of_a_replayed_request_reveals_no_setting_or_id() {
+    let dir = TempDir::new();
+    let file = dir.write("secret", &secret());
+    let (_, recorded) = start_with_impostor_as_seed(&file);
+    let cluster = start_with_secret(1, &file);
+    let for_another_node = recorded
+        .replace("--copies 3", "--copies 2")
+        .replace("shoal-to:", "shoal-to: 127.0.0.1:1 x2\r\nignored:");
+    for (request, status) in [(for_another_node, 401), (recorded, 403)] {
+        let request = format!("{request}\r\nconnection: close\r\n\r\n");
+        let response = http::exchange(cluster[1].address, request.as_bytes()).expect("node should respond");
+        let text = response.text();
+        assert!(!text.contains("--copies") && !text.contains("n1"), "{text}");
+        assert_eq!((response.status, response.header("shoal-ring")), (status, None));
+    }
 }

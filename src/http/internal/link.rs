@@ -15,7 +15,7 @@ use crate::edge::Caller;
 use crate::http::shared::error::ApiError;
 use crate::http::shared::state::{HttpEdge, LogKind};
 use crate::http::shared::stream::HttpStream;
-use crate::link::{self, Accepted, ConnectionKind, Lane, LinkRejection, Responder};
+use crate::link::{self, Accepted, ConnectionKind, Lane, LinkRejection, Rejected, Responder};
 use crate::runtime::spawn_critical;
 use crate::security::Stream;
 
@@ -51,19 +51,16 @@ fn try_upgrade(
     let line = ConnectionKind::parse(header(headers, ConnectionKind::HEADER));
     let frame_bytes = edge.link.peer_frame_bytes_max(header(headers, link::FRAME_HEADER));
     let channel = caller.session.as_ref().map(|session| session.channel_binding());
-    let handshake = link::respond(&edge.link, channel, |name| header(headers, name));
+    let handshake =
+        link::respond(&edge.link, channel, edge.node.lifecycle.is_admitted(), |name| header(headers, name));
     let handshake = match handshake {
         Ok(handshake) => handshake,
-        Err(refused) => return Ok(rejection_response(&edge, &caller, &refused)),
+        Err(rejected) => return rejection_response(&edge, &caller, &rejected),
     };
     let mut response = StatusCode::SWITCHING_PROTOCOLS.into_response();
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("upgrade"));
     response.headers_mut().insert(UPGRADE, HeaderValue::from_static(link::PROTOCOL));
-    response.headers_mut().insert(link::FRAME_HEADER, HeaderValue::from(edge.link.frame_bytes_max()));
-    for (name, value) in &handshake.headers {
-        let value = HeaderValue::from_str(value).map_err(|error| ApiError::invalid(error.to_string()))?;
-        response.headers_mut().insert(*name, value);
-    }
+    add_headers(&mut response, &handshake.headers)?;
     caller.exempt_from_eviction();
     spawn_critical(
         "link",
@@ -73,7 +70,8 @@ fn try_upgrade(
 }
 
 /// Builds the response for a failed link handshake.
-fn rejection_response(edge: &HttpEdge, caller: &Caller, refused: &LinkRejection) -> Response {
+fn rejection_response(edge: &HttpEdge, caller: &Caller, rejected: &Rejected) -> Result<Response, ApiError> {
+    let refused = &rejected.reason;
     // A node connects to itself if its own address is in the seed list. That is normal, so don't log it.
     if *refused != LinkRejection::SelfConnection {
         log_rejected_link(edge, caller, LogKind::Refused(discriminant(refused)), refused);
@@ -89,12 +87,16 @@ fn rejection_response(edge: &HttpEdge, caller: &Caller, refused: &LinkRejection)
         | LinkRejection::WrongTarget { .. }
         | LinkRejection::SelfConnection => ApiError::forbidden,
     };
-    let mut response = error(refused.to_string()).into_response();
-    if let LinkRejection::RingMismatch { .. } = refused {
-        let state = if edge.node.lifecycle.is_admitted() { link::RING_MEMBER } else { "joining" };
-        response.headers_mut().insert(link::RING_HEADER, HeaderValue::from_static(state));
+    let mut response = error(rejected.message.clone()).into_response();
+    add_headers(&mut response, &rejected.headers).map(|()| response)
+}
+
+fn add_headers(response: &mut Response, headers: &[(&'static str, String)]) -> Result<(), ApiError> {
+    for (name, value) in headers {
+        let value = HeaderValue::from_str(value).map_err(|error| ApiError::invalid(error.to_string()))?;
+        response.headers_mut().insert(*name, value);
     }
-    response
+    Ok(())
 }
 
 /// Counts and logs a rejected link. Logging is rate-limited, because unauthenticated peers can retry

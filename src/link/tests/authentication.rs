@@ -37,7 +37,8 @@ fn initiate<'a>(config: &'a LinkConfig, target: impl Into<Target<'a>>) -> (Initi
 
 /// Returns the responder's state and its response.
 fn reply(config: &LinkConfig, request: &str) -> Result<(Responder, String), LinkRejection> {
-    let responder = respond(config, None, |name| upgrade::header(request, name))?;
+    let responder = respond(config, None, true, |name| upgrade::header(request, name))
+        .map_err(|rejected| rejected.reason)?;
     let fields: String =
         responder.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
     Ok((responder, format!("HTTP/1.1 101 Switching Protocols\r\n{fields}\r\n")))
@@ -159,7 +160,7 @@ fn handshake_is_bound_to_its_tls_channel() {
     let [first, second]: [Option<&Hash>; 2] = [Some(&[1; 32]), Some(&[2; 32])];
     for (responder, initiator) in [(first, first), (first, second), (first, None), (None, first)] {
         let (_, request) = Initiator::new(&ours, theirs.me.address.into(), Lane::Bulk.into(), initiator);
-        let responded = respond(&theirs, responder, |name| upgrade::header(&request, name));
+        let responded = respond(&theirs, responder, true, |name| upgrade::header(&request, name));
         assert_eq!(responded.is_ok(), responder == initiator);
     }
 }
@@ -177,6 +178,14 @@ fn both_ends_negotiate_a_version_and_detect_a_downgrade() {
     assert_eq!([negotiate("6-8", "6-7", None), negotiate("7", "6-9", None)], [Ok(7), Ok(7)]);
     assert!(negotiate("6-8", "9", None).unwrap_err().contains("no common protocol version"));
     assert!(negotiate("6-8", "6-8", Some("6")).unwrap_err().contains("handshake failed"));
+}
+
+#[test]
+fn modified_frame_limit_is_detected() {
+    let [ours, theirs] = pair();
+    let (initiator, request) = initiate(&ours, theirs.me.address);
+    let forged = reply(&theirs, &request).unwrap().1.replacen("\r\n", "\r\nshoal-frame: 99999999999\r\n", 1);
+    assert!(finish(initiator, &forged).is_err_and(|error| error.contains("handshake failed")));
 }
 
 /// Fails if the headers, the prologue or the Noise protocol change.

@@ -30,7 +30,7 @@ async fn node_that_cannot_connect_calls_over_reversed_connections() {
                 let head = read_upgrade_request(&mut stream).await;
                 let kind = ConnectionKind::parse(upgrade::header(&head, ConnectionKind::HEADER));
                 assert!(kind.is_reversed);
-                let responder = respond(&config, None, |name| upgrade::header(&head, name)).unwrap();
+                let responder = respond(&config, None, true, |name| upgrade::header(&head, name)).unwrap();
                 let fields = responder.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n"));
                 let fields: String = fields.collect();
                 let head = format!("HTTP/1.1 101 Switching Protocols\r\n{fields}\r\n");

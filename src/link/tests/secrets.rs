@@ -48,11 +48,14 @@ async fn serve_encrypted(
     opened: &UnboundedSender<KeyId>,
 ) {
     let bulk = head.contains("shoal-lane: bulk");
-    let responder = match respond(config, None, |name| upgrade::header(head, name)) {
+    let responder = match respond(config, None, true, |name| upgrade::header(head, name)) {
         Ok(responder) => responder,
         Err(error) => {
-            let body = serde_json::json!({"message": error.to_string()}).to_string();
-            let head = format!("HTTP/1.1 403 Forbidden\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+            let body = serde_json::json!({"message": error.message}).to_string();
+            let fields: String =
+                error.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
+            let head =
+                format!("HTTP/1.1 403 Forbidden\r\n{fields}content-length: {}\r\n\r\n{body}", body.len());
             return stream.write_all(head.as_bytes()).await.unwrap();
         }
     };
