@@ -8,14 +8,16 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
+use crate::runtime::NodeClock;
 use crate::security::{ApiKeys, Grant, Hash, OpenTo, Right, Security, TokenIssuer};
-use crate::types::{Database, Key};
+use crate::types::{Database, Key, UptimeMs};
 
 /// Authenticates clients by their API keys.
 pub(crate) struct Authorizer {
     api_keys: Option<Arc<ArcSwap<ApiKeys>>>,
     open_to: OpenTo,
     tokens: TokenIssuer,
+    clock: NodeClock,
 }
 
 /// The authenticated identity of the sender of a request.
@@ -53,11 +55,12 @@ pub(crate) enum Denial {
 }
 
 impl Authorizer {
-    pub(super) fn new(security: &Security) -> Authorizer {
+    pub(super) fn new(security: &Security, clock: NodeClock) -> Authorizer {
         Authorizer {
             api_keys: security.api_keys(),
             open_to: security.open_to(),
             tokens: TokenIssuer::default(),
+            clock,
         }
     }
 
@@ -100,9 +103,7 @@ impl Authorizer {
     ) -> Result<Principal, Denial> {
         match (&self.api_keys, api_key) {
             (Some(keys), Some(api_key)) => {
-                let keys = keys.load();
-                let grant = keys.grant(api_key).or_else(|| self.tokens.verify(api_key, &keys));
-                grant.map(Principal::Client).ok_or(Denial::UnknownKey)
+                keys.load().grant(api_key).map(Principal::Client).ok_or(Denial::UnknownKey)
             }
             _ if self.open_to >= required => Ok(Principal::Anonymous),
             (Some(_), None) => Err(Denial::NoKey),
@@ -114,7 +115,13 @@ impl Authorizer {
     /// Returns a token that this process accepts in place of the principal's API key, if it has one.
     pub(crate) fn token_for(&self, principal: &Principal) -> Option<String> {
         let Principal::Client(grant) = principal else { return None };
-        Some(self.tokens.issue(grant, &mut rand::rng()))
+        Some(self.tokens.issue(grant, self.clock.uptime_ms(), &mut rand::rng()))
+    }
+
+    /// Authenticates a client by a token. Only HTTP accepts tokens, because only the console needs them.
+    pub(crate) fn token_holder(&self, token: &str) -> Option<Principal> {
+        let keys = self.api_keys.as_ref()?.load();
+        self.tokens.verify(token, &keys, self.clock.uptime_ms()).map(Principal::Client)
     }
 
     /// Returns whether API keys are configured.
@@ -130,11 +137,16 @@ impl Authorizer {
         self.api_keys.as_ref()?.load().find_hash_by_prefix(hash_prefix)
     }
 
-    /// Returns `true` if the principal's API key is still valid. Event streams and Redis sessions call this
-    /// to detect revoked keys.
+    /// Returns `true` if the principal's API key or token is still valid. Event streams and Redis sessions
+    /// call this to detect revoked keys.
     pub(crate) fn is_still_valid(&self, principal: &Principal) -> bool {
         match (principal, &self.api_keys) {
-            (Principal::Client(grant), Some(keys)) => keys.load().is_current(grant),
+            (Principal::Client(grant), Some(keys)) => {
+                // Redis sessions call this for every command, so avoid reading the clock.
+                let is_expired =
+                    grant.expires_at != UptimeMs::NEVER && grant.expires_at <= self.clock.uptime_ms();
+                !is_expired && keys.load().is_current(grant)
+            }
             _ => true,
         }
     }
@@ -222,16 +234,20 @@ fn denied(grant: &Arc<Grant>, right: Right) -> Denial {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use rand::SeedableRng;
     use rand::rngs::StdRng;
 
     use super::*;
+    use crate::runtime::WallClock;
 
     /// Authenticates a client request and an admin request, both without an API key, and returns the two
     /// results. `"."` means that the request was accepted.
     fn without_key(api_keys: bool, open_to: OpenTo, is_local: bool) -> [&'static str; 2] {
         let api_keys = api_keys.then(Arc::<ArcSwap<ApiKeys>>::default);
-        let authorizer = Authorizer { api_keys, open_to, tokens: TokenIssuer::default() };
+        let authorizer =
+            Authorizer { api_keys, open_to, tokens: TokenIssuer::default(), clock: NodeClock::system() };
         let operator = authorizer.operator(None, || is_local, Right::Operate);
         [authorizer.client(None, || is_local), operator].map(|result| match result {
             Ok(Principal::Anonymous) => ".",
@@ -252,6 +268,27 @@ mod tests {
         assert_eq!(without_key(false, OpenTo::Everyone, remote), [".", "."]);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn token_expires_even_if_it_is_renewed_or_holds_a_stream_open() {
+        let (key, grant) =
+            Grant::issue("admin", &[Right::Operate], &[], &mut StdRng::seed_from_u64(1)).unwrap();
+        let authorizer = Authorizer {
+            api_keys: Some(Arc::new(ArcSwap::from_pointee(ApiKeys::parse(&grant.to_string()).unwrap()))),
+            open_to: OpenTo::OwnMachine,
+            tokens: TokenIssuer::default(),
+            clock: NodeClock::simulated(WallClock::system()),
+        };
+        let token = authorizer.token_for(&authorizer.client(Some(&key), || true).unwrap()).unwrap();
+        tokio::time::advance(Duration::from_secs(7 * 3600)).await;
+        let holder = authorizer.token_holder(&token).unwrap();
+        let renewed = authorizer.token_for(&holder).unwrap();
+        assert!(authorizer.is_still_valid(&holder));
+        tokio::time::advance(Duration::from_secs(3600)).await;
+        assert!(authorizer.token_holder(&token).is_none());
+        assert!(authorizer.token_holder(&renewed).is_none());
+        assert!(!authorizer.is_still_valid(&holder));
+    }
+
     #[test]
     fn admin_access_requires_the_permission_and_a_current_key() {
         let issue = |name, rights: &[Right], seed| {
@@ -265,6 +302,7 @@ mod tests {
             api_keys: Some(file.clone()),
             open_to: OpenTo::OwnMachine,
             tokens: TokenIssuer::default(),
+            clock: NodeClock::system(),
         };
         let call = |key: &str, right| authorizer.operator(Some(key), || true, right);
         assert!(call(&metrics, Right::Metrics).is_ok() && call(&admin, Right::Metrics).is_ok());

@@ -82,7 +82,7 @@ impl Edge {
         let metrics = node.metrics.clone();
         let (sender, receiver) = mpsc::channel(1);
         Edge(Arc::new(Inner {
-            authorizer: Authorizer::new(security),
+            authorizer: Authorizer::new(security, node.clock.clone()),
             tls: security.tls(),
             connections: ConnectionLimiter::new(&limits, metrics.clone(), stopping.clone()),
             tenants: Tenants::new(&limits, metrics),

@@ -93,8 +93,14 @@ impl AccessRules {
         let decrypted = self.decrypt_api_key(request, fields, edge)?;
         let token = decrypted.as_deref().or_else(|| credential(fields, "bearer"));
         let token = token.or_else(|| fields.api_key?.to_str().ok());
+        let token_holder = |denial| token.and_then(|token| edge.authorizer.token_holder(token)).ok_or(denial);
+        let client = || edge.authorizer.client(token, is_local).or_else(token_holder);
+        let operator = |right| {
+            let principal = edge.authorizer.operator(token, is_local, right).or_else(token_holder)?;
+            principal.check_any(right).map(|()| principal)
+        };
         let principal = if path.starts_with(PREFIX) {
-            edge.authorizer.client(token, is_local)?
+            client()?
         } else if path == crate::link::PATH && self.keyring.is_some() {
             // The link handshake authenticates the peer, so the upgrade request needs no credential.
             return Ok(Admitted::Public);
@@ -107,11 +113,11 @@ impl AccessRules {
                 None => edge.authorizer.operator(None, is_local, Right::Operate)?,
             }
         } else if [METRICS, ADMIN_METRICS].contains(&path) {
-            edge.authorizer.operator(token, is_local, Right::Metrics)?
+            operator(Right::Metrics)?
         } else if path.starts_with("/admin/") {
-            edge.authorizer.operator(token, is_local, Right::Operate)?
+            operator(Right::Operate)?
         } else {
-            edge.authorizer.client(token, is_local)?
+            client()?
         };
         if let Principal::Anonymous = principal {
             self.check_site(fields, edge)?;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use rand::CryptoRng;
-use shoal_types::NodeId;
+use shoal_types::{NodeId, UptimeMs};
 
 use super::signature::{Hash, hash};
 
@@ -105,6 +105,8 @@ pub struct Grant {
     prefixes: Vec<String>,
     /// The hash of the API key.
     pub(super) hash: Hash,
+    /// When the token expires that the client has presented. [`UptimeMs::NEVER`] for the API key itself.
+    pub expires_at: UptimeMs,
 }
 
 impl Grant {
@@ -127,7 +129,13 @@ impl Grant {
         rng.fill_bytes(&mut secret);
         let key = format!("{name}.{}", URL_SAFE_NO_PAD.encode(secret));
         let (rights, prefixes) = (rights.iter().copied().collect(), prefixes.to_vec());
-        let grant = Grant { name: name.into(), rights, prefixes, hash: hash(key.as_bytes()) };
+        let grant = Grant {
+            name: name.into(),
+            rights,
+            prefixes,
+            hash: hash(key.as_bytes()),
+            expires_at: UptimeMs::NEVER,
+        };
         Ok((key, grant))
     }
 
@@ -179,7 +187,8 @@ impl FromStr for Grant {
         check_name(name)?;
         let rights = rights.split(',').map(Right::from_str).collect::<Result<_, _>>()?;
         let prefixes = prefixes.iter().map(ToString::to_string).collect();
-        Ok(Grant { name: name.into(), rights, prefixes, hash: parse_hash(hash).ok_or(ApiKeyError::Hash)? })
+        let hash = parse_hash(hash).ok_or(ApiKeyError::Hash)?;
+        Ok(Grant { name: name.into(), rights, prefixes, hash, expires_at: UptimeMs::NEVER })
     }
 }
 
@@ -254,7 +263,10 @@ impl ApiKeys {
     /// permissions.
     #[must_use]
     pub fn is_current(&self, grant: &Grant) -> bool {
-        self.0.get(&grant.hash).is_some_and(|current| **current == *grant)
+        let Grant { name, rights, prefixes, hash, expires_at: _ } = grant;
+        self.0
+            .get(hash)
+            .is_some_and(|key| key.name == *name && key.rights == *rights && key.prefixes == *prefixes)
     }
 
     /// Returns whether the API key of `grant` is still in this set, with any permissions.

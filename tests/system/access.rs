@@ -6,6 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Instant;
 
 use serde_json::json;
+use shoal_kit::resp::{Client, Reply};
 
 use crate::cluster::Cluster;
 use crate::files::{TempDir, secret};
@@ -15,7 +16,7 @@ use crate::needs::Need::{Root, Tool};
 use crate::needs::skip_if_missing;
 use crate::node::Node;
 use crate::ports::unused_address;
-use crate::process::{Signal, WAIT_TIMEOUT, run};
+use crate::process::{Signal, WAIT_TIMEOUT, poll, run};
 
 /// Runs `shoal key`. Returns the line to add to the key file, and the API key itself.
 fn issue_key(arguments: &[&str]) -> (String, String) {
@@ -219,6 +220,21 @@ fn init_is_idempotent_and_creates_scoped_keys() {
     let result = run(&["init", &dir.path("access").display().to_string()]);
     assert!(result.code == 0 && result.stdout.contains("nothing was changed"), "{}", result.stdout);
     assert_eq!([read("api-keys"), read("cluster-secret")], [keys, secret]);
+}
+
+#[test]
+fn token_is_not_constant_and_is_no_redis_password() {
+    let dir = TempDir::new();
+    let (flags, [admin, _]) = init(&dir);
+    let node = Node::start("n1", &flags.each_ref().map(String::as_str));
+    let send = |method, path, key: &str| node.request(method, path, &[("authorization", &bearer(key))], b"");
+    let issue = || send("POST", "/admin/token", &admin).expect(200)["token"].as_str().unwrap().to_owned();
+    let token = issue();
+    send("GET", "/admin/nodes", &token).expect(200);
+    send("GET", "/api/v1/stats", &token).expect(200);
+    let reply = Client::connect(node.address).query(&format!("AUTH {token}"));
+    assert!(matches!(&reply, Reply::Error(error) if error.starts_with("WRONGPASS")), "{reply:?}");
+    assert!(poll(WAIT_TIMEOUT, || issue() != token));
 }
 
 #[test]
