@@ -66,14 +66,15 @@ deny: ## Check the licenses, sources and bans of all dependencies
 	then $(CARGO) deny --workspace check bans licenses sources; \
 	else mkdir -p target; echo 'make deny needs `cargo-deny` in PATH' | tee -a "$(SKIPPED_TESTS)"; [ "$$CI" != true ]; fi
 
-# Not part of `make test`, because a new advisory is unrelated to the change under test. Exits 1 only if there is a finding.
+# Not part of `make test`, because a new advisory is unrelated to the change under test. Fails if there is a finding or, with
+# CI=true, if the check cannot run.
 advisories: ## Check dependencies against RustSec advisories; needs cargo-deny, and network access to update the database
 	@if ! $(CARGO) deny --version >/dev/null 2>&1; then \
-	  echo "cargo-deny is not installed: advisories are NOT checked (cargo install --locked cargo-deny)"; \
+	  echo "cargo-deny is not installed: advisories are NOT checked (cargo install --locked cargo-deny)"; [ "$$CI" != true ]; \
 	elif $(CARGO) deny fetch db; then \
 	  $(CARGO) deny check --disable-fetch advisories; \
 	else \
-	  echo "cannot fetch the advisory database (see the error above): advisories are NOT checked"; \
+	  echo "cannot fetch the advisory database (see the error above): advisories are NOT checked"; [ "$$CI" != true ]; \
 	fi
 
 # CI compiles everything first, so that timing-sensitive tests never compete with the compiler.

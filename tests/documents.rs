@@ -48,6 +48,19 @@ fn chart_and_openapi_document_have_the_workspace_version() {
 }
 
 #[test]
+fn release_workflow_pins_its_actions_and_has_one_destination_per_job() {
+    let workflow = include_str!("../.github/workflows/release.yml");
+    for line in workflow.lines() {
+        if let Some((_, action)) = line.split_once("uses: ") {
+            let revision = action.split(['@', ' ']).nth(1).unwrap_or_default();
+            assert!(revision.len() == 40 && revision.bytes().all(|byte| byte.is_ascii_hexdigit()), "{line}");
+        }
+        let writes = ["contents: write", "packages: write", "id-token: write"];
+        assert!(writes.iter().filter(|write| line.contains(**write)).count() <= 1, "{line}");
+    }
+}
+
+#[test]
 fn every_test_cited_in_the_docs_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut text = String::new();

@@ -7,8 +7,8 @@ on:
   # A rehearsal, which publishes nothing.
   workflow_dispatch:
 
-permissions:
-  contents: read
+# Each job asks for what it needs.
+permissions: {}
 
 defaults:
   run:
@@ -22,8 +22,9 @@ jobs:
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 150
+    permissions: {contents: read}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with: {persist-credentials: false}
       - name: Check the tag, and extract its release notes
         if: github.event_name == 'push'
@@ -34,46 +35,60 @@ jobs:
           awk -v version="${GITHUB_REF_NAME#v}" '/^## / { wanted = $2 == version; next } wanted' CHANGELOG.md |
             sed "s|](docs/|]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/docs/|g" >target/notes.md
           test -s target/notes.md
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
+        with: {micromamba-version: 2.9.0-0}
       - name: Install the tools
         run: |
           rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile default
-          micromamba create --yes --prefix "$RUNNER_TEMP/deny" --channel conda-forge cargo-deny=0.19.0
-          echo "$RUNNER_TEMP/deny/bin" >>"$GITHUB_PATH"
+          deploy/release/tools.sh true
+          ln -s "$PWD/target/tools/bin/cargo-deny" ~/.cargo/bin
           sudo apt-get update
           sudo apt-get install --yes redis-server haproxy nginx-light ccache faketime buildah skopeo qemu-user-static debootstrap debian-archive-keyring
+      - run: make advisories
       # With CI=true, the tests that need root would fail instead of being listed as skipped.
       - run: CI=false make test
       - run: make lint-release check-macos release
       - run: sudo env "PATH=$PATH" make test-artifacts
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: release
           path: |
             target/artifacts
             target/notes.md
 
-  publish:
+  # Signs a statement of which commit and workflow built each file.
+  provenance:
     needs: build
     if: github.event_name == 'push'
     runs-on: ubuntu-24.04
-    environment: release
-    permissions: {contents: write, packages: write, id-token: write}
-    # One job for each destination, so that one failure does not stop the others.
-    strategy:
-      fail-fast: false
-      matrix:
-        destination: [github, registry, pypi, crates]
+    permissions: {id-token: write, attestations: write}
     steps:
-      - uses: actions/checkout@v5
-        with: {persist-credentials: false}
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
         with: {name: release, path: target}
-      - if: matrix.destination == 'github'
-        env: {GH_TOKEN: "${{ github.token }}"}
+      - uses: actions/attest-build-provenance@a2bbfa25375fe432b6a289bc6b6cd05ecd0c4c32 # v4.1.0
+        with: {subject-path: "target/artifacts/*"}
+
+  # One job for each destination, so that each has only its own credential, and one failure does not stop the others.
+  github:
+    needs: provenance
+    runs-on: ubuntu-24.04
+    environment: release
+    permissions: {contents: write}
+    steps:
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
+        with: {name: release, path: target}
+      - env: {GH_TOKEN: "${{ github.token }}", GH_REPO: "${{ github.repository }}"}
         run: gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file target/notes.md target/artifacts/*
-      - if: matrix.destination == 'registry'
-        env: {TOKEN: "${{ github.token }}", REGISTRY: "${{ vars.REGISTRY }}"}
+
+  registry:
+    needs: provenance
+    runs-on: ubuntu-24.04
+    environment: release
+    permissions: {packages: write}
+    steps:
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
+        with: {name: release, path: target}
+      - env: {TOKEN: "${{ github.token }}", REGISTRY: "${{ vars.REGISTRY }}"}
         run: |
           : "${REGISTRY:?set the variable REGISTRY; see docs/release.md}"
           version=${GITHUB_REF_NAME#v}
@@ -81,12 +96,27 @@ jobs:
           skopeo copy --all "oci-archive:target/artifacts/shoal-cache-$version.oci.tar" "docker://$REGISTRY/shoal-cache:$version"
           helm registry login --username "$GITHUB_ACTOR" --password-stdin "${REGISTRY%%/*}" <<<"$TOKEN"
           helm push "target/artifacts/shoal-$version.tgz" "oci://$REGISTRY/charts"
-      - if: matrix.destination == 'pypi'
-        run: mkdir dist && cp target/artifacts/*.whl dist
-      - if: matrix.destination == 'pypi'
-        uses: pypa/gh-action-pypi-publish@release/v1
-      - if: matrix.destination == 'crates'
-        env: {CARGO_REGISTRY_TOKEN: "${{ secrets.CARGO_REGISTRY_TOKEN }}"}
+
+  pypi:
+    needs: provenance
+    runs-on: ubuntu-24.04
+    environment: release
+    permissions: {id-token: write}
+    steps:
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
+        with: {name: release, path: target}
+      - run: mkdir dist && cp target/artifacts/*.whl dist
+      - uses: pypa/gh-action-pypi-publish@dc37677b2e1c63e2034f94d8a5b11f265b73ba33 # v1.14.2
+
+  crates:
+    needs: provenance
+    runs-on: ubuntu-24.04
+    environment: release
+    permissions: {contents: read}
+    steps:
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
+        with: {persist-credentials: false}
+      - env: {CARGO_REGISTRY_TOKEN: "${{ secrets.CARGO_REGISTRY_TOKEN }}"}
         run: |
           rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
           cargo publish --locked --workspace --no-verify
