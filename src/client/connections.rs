@@ -14,8 +14,8 @@ use futures_util::stream::FuturesUnordered;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
-use hyper::header::{AUTHORIZATION, CONNECTION, HOST, HeaderName, HeaderValue};
-use hyper::{Method, Response};
+use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST, HeaderName, HeaderValue};
+use hyper::{Method, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -158,6 +158,11 @@ impl ConnectionPool {
         sender.ready().await.map_err(|error| unsent(self.unreachable(&error)))?;
         let started = Instant::now();
         match timeout_at(head_deadline, sender.try_send_request(request)).await {
+            Ok(Ok(response)) if is_gateway_error(&response) => {
+                let reason = format!("a proxy responded with {}", response.status());
+                let error = ClientError::Interrupted { address: self.address.clone(), reason };
+                Err(Failure { error, is_unsent: false })
+            }
             Ok(Ok(response)) => Ok(response),
             Ok(Err(mut failed)) => {
                 if failed.take_message().is_some() {
@@ -309,6 +314,17 @@ fn headers(address: &str, api_key: Option<&str>) -> Result<Vec<(HeaderName, Head
         headers.push((AUTHORIZATION, value));
     }
     Ok(headers)
+}
+
+/// Whether a proxy reports that it could not reach the node, or lost it. A node's own 503 is JSON.
+fn is_gateway_error(response: &Response<Incoming>) -> bool {
+    match response.status() {
+        StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT => true,
+        StatusCode::SERVICE_UNAVAILABLE => {
+            response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind != JSON)
+        }
+        _ => false,
+    }
 }
 
 /// Returns the message of the error's source, or of the error itself if it has no source. This exposes the OS

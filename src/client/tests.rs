@@ -256,6 +256,18 @@ async fn conditional_write_is_retried_only_after_an_unambiguous_failure() {
 }
 
 #[tokio::test]
+async fn error_page_of_a_proxy_counts_as_a_lost_connection() {
+    for page in [
+        "HTTP/1.1 502 X\r\ncontent-length: 0\r\n\r\n",
+        "HTTP/1.1 503 X\r\ncontent-type: text/html\r\ncontent-length: 0\r\n\r\n",
+        "HTTP/1.1 504 X\r\ncontent-type: text/html\r\ncontent-length: 0\r\n\r\n",
+    ] {
+        let error = canned(page).await.0.get("a").await.unwrap_err();
+        assert!(matches!(error, ClientError::Interrupted { .. }), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn call_times_out_when_no_node_responds() {
     let (client, _) = cluster([None, None]).await;
     let config = ClientConfig { call_timeout: Duration::from_millis(200), ..client.config().clone() };
