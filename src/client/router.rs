@@ -147,6 +147,10 @@ impl Router {
             return Ok(None);
         }
         let version = response.version()?.to_string();
+        // A caching proxy strips `If-None-Match`, so the node sends the same ring again at once.
+        if version == known_version {
+            return Ok(None);
+        }
         let body = response.json::<RingResponse>()?;
         let addresses: Vec<String> = body.nodes.iter().map(|node| node.address.clone()).collect();
         Ok(Some(self.build_ring(&addresses, version, body.primaries()?)))

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use base64::prelude::{BASE64_STANDARD as BASE64, Engine as _};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
@@ -265,6 +266,25 @@ async fn error_page_of_a_proxy_counts_as_a_lost_connection() {
         let error = canned(page).await.0.get("a").await.unwrap_err();
         assert!(matches!(error, ClientError::Interrupted { .. }), "{error}");
     }
+}
+
+#[tokio::test]
+async fn ring_is_polled_slowly_if_a_proxy_strips_the_condition() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let client = Client::new([listener.local_addr().unwrap().to_string()]);
+    let primaries = BASE64.encode([u8::MAX; shoal_types::Slot::COUNT as usize]);
+    let ring = serde_json::json!({"nodes": [], "primaries": primaries}).to_string();
+    let response = format!("HTTP/1.1 200 OK\r\netag: \"1\"\r\ncontent-length: {}\r\n\r\n{ring}", ring.len());
+    let mut requests = 0;
+    let serve = async {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            assert!(stream.read(&mut [0; 4096]).await.unwrap() > 0);
+            stream.write_all(response.as_bytes()).await.unwrap();
+            requests += 1;
+        }
+    };
+    let _ = tokio::join!(client.get("a"), timeout(Duration::from_secs(1), serve));
+    assert!((3..20).contains(&requests), "{requests}");
 }
 
 #[tokio::test]
