@@ -185,6 +185,8 @@ fn others_cpu_time() -> Duration {
 mod tests {
     use std::sync::mpsc;
 
+    use tokio::task::JoinHandle;
+
     use super::*;
 
     #[test]
@@ -202,7 +204,7 @@ mod tests {
         let longest_pause = |polls: usize, work: fn()| {
             let tasks = Vec::from_iter((0..polls).map(|_| workers.spawn(task(async move { work() }))));
             let mut longest = Duration::ZERO;
-            while !tasks.iter().all(|task| task.is_finished()) {
+            while !tasks.iter().all(JoinHandle::is_finished) {
                 let started = Instant::now();
                 ticks.recv().unwrap();
                 longest = longest.max(started.elapsed());
