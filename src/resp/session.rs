@@ -82,7 +82,7 @@ impl<'a> Session<'a> {
         shared.clients.open.lock().insert(id, client);
         let mut session = Session::unlisted(shared, *port, caller, identify(shared, caller, None));
         session.id = id;
-        session.redirects.table_version = if *port == Port::Cluster { shared.table().version } else { 0 };
+        session.redirects.known = (*port == Port::Cluster).then(|| shared.table());
         session
     }
 

@@ -525,6 +525,18 @@ fn redirect_covers_all_later_commands_of_a_slot_that_has_moved_and_no_other() {
     let mut fresh = Redis::connect(old);
     let is_written = || fresh.query(&format!("GET {gone}")) == "unanswered";
     assert!(poll(WAIT_TIMEOUT, is_written), "an unseen redirect drops the write");
+
+    // This connection knows n2, so it is not sent there after the next change either.
+    cluster.add(&flags);
+    let masters = shoal_kit::resp::slot_table(old, 3);
+    let key_of = |master| {
+        (0..)
+            .map(|number| format!("k{number}"))
+            .find(|key| masters[Slot::of(key.as_bytes()).index()] == master)
+    };
+    let [known, newest] = [new, redis_port(&cluster[3], "cluster")].map(|master| key_of(master).unwrap());
+    assert!(poll(WAIT_TIMEOUT, || fresh.query(&format!("GET {newest}")).starts_with("-MOVED")));
+    fresh.expect(&[(&format!("GET {known}"), "nil")]);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! forwarding. While a primary is unresponsive or stopping, another node stands in for it. An outdated table is
 //! harmless, because any node can serve any key.
 //!
-//! A node sends `MOVED` only to tell a client with an outdated table that a slot has another master.
+//! A node sends `MOVED` only to tell a client about a master that its table lacks.
 //!
 //! Invariant: once a connection has been redirected for a slot, so are all of its later commands for that slot, while
 //! another node is its master. The client sends a redirected command again, which must not run after a later one.
@@ -46,8 +46,9 @@ pub(crate) struct Tables {
 /// What decides whether a connection's commands are redirected.
 #[derive(Default)]
 pub(crate) struct Redirects {
-    /// The version of the table when the client connected, or when it last fetched the table on this connection.
-    pub(crate) table_version: u64,
+    /// The table when the client connected, or when it last fetched the table on this connection. `None` on the
+    /// other ports.
+    pub(crate) known: Option<Arc<Table>>,
     /// The slots for which the connection has been redirected.
     slots: SlotSet,
 }
@@ -58,7 +59,7 @@ pub(crate) struct Table {
     /// The slots that this node advertises as its own.
     pub(super) own_slots: SlotSet,
     /// A hash of the table's inputs, so that nodes with the same table report the same version.
-    pub(crate) version: u64,
+    version: u64,
     created_at: UptimeMs,
     /// The encoded replies of each [`Format`] in RESP2 and RESP3. They are large, and many clients request them at
     /// the same moment.
@@ -217,14 +218,16 @@ impl Table {
     }
 }
 
-/// Returns a `MOVED` error if the slot table has changed, and the command's slot has another master. Without this
-/// redirect, most clients would never discover a new node.
+/// Returns a `MOVED` error if the command's slot has a master that is new to the client. Without this redirect, most
+/// clients would never discover a new node. A client may have a reason to avoid a master that it knows: phpredis never
+/// reconnects to one that has failed, and would be redirected until it times out.
 ///
 /// Only a command that has arrived alone is the first of its slot to be redirected, because some clients follow no
 /// redirect in a pipeline or a transaction.
 pub(crate) fn moved(session: &mut Session<'_>, command: &Command, is_alone: bool) -> Option<Error> {
+    let known = session.redirects.known.as_ref()?;
     // A redirected command does not run, so the client must see the reply and be able to send the command again.
-    if session.port != Port::Cluster || session.requester.is_err() || session.replies != Replies::All {
+    if session.requester.is_err() || session.replies != Replies::All {
         return None;
     }
     let may_start = is_alone && session.is_plain();
@@ -232,21 +235,19 @@ pub(crate) fn moved(session: &mut Session<'_>, command: &Command, is_alone: bool
         return None;
     }
     let table = session.shared.table();
-    let is_outdated = session.redirects.table_version != table.version;
-    if !is_outdated && session.redirects.slots.is_empty() {
+    if known.version == table.version && session.redirects.slots.is_empty() {
         return None;
     }
     // Subscribers read their replies asynchronously, and do not follow redirects.
     let spec = Spec::find(command.get(0)).filter(|spec| !spec.is_pubsub() && !session.is_listening())?;
-    let slot = Slot::of(
-        command.get(spec.declared_keys().indexes(command.len(), |index| command.get(index)).next()?),
-    );
-    let Some((host, port)) = table.other_master(slot) else {
+    let first_key = spec.declared_keys().indexes(command.len(), |index| command.get(index)).next()?;
+    let slot = Slot::of(command.get(first_key));
+    let Some(address @ (host, port)) = table.other_master(slot) else {
         session.redirects.slots.remove(slot);
         return None;
     };
-    if may_start && is_outdated && session.shared.edge.node.clock.uptime_ms() >= table.created_at + SETTLED_MS
-    {
+    let is_new = known.masters.iter().all(|master| master.address != *address);
+    if may_start && is_new && session.shared.edge.node.clock.uptime_ms() >= table.created_at + SETTLED_MS {
         session.redirects.slots.insert(slot);
     }
     session.redirects.slots.contains(slot).then(|| Error::with_code("MOVED", format!("{slot} {host}:{port}")))
@@ -260,7 +261,7 @@ pub(super) fn cluster(call: &mut Call<'_, '_>) -> Planned {
     let table = call.session.shared.table();
     let version = table.version;
     let fetch = |session: &mut Session<'_>, format| {
-        session.redirects.table_version = version;
+        session.redirects.known = Some(table.clone());
         table.reply(format, session.resp_version)
     };
     let result = match (&*call.keyword(1), call.len()) {
