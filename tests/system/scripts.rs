@@ -63,9 +63,14 @@ fn scripts_share_a_busy_slot_with_commands_while_their_thread_is_busy() {
     let cluster = Cluster::start(2);
     let key = cluster.key_owned_by(1);
     let other = (0..).map(|number| format!("other{number}")).find(|key| cluster.owners_of(key)[0] == "n1");
+    // Unless its second key is declared, the script runs twice.
+    let check_time = "local t=redis.call('time')t=t[1]*1e6+t[2]local last='{'..KEYS[1]..'}time'\
+        assert(t>tonumber(redis.call('getset',last,t)or(0)))return(redis.call('incr',KEYS[1]))"
+        .replace(' ', "\t");
     let commands = [
         format!("INCR {key}"),
-        format!("EVAL return(redis.call('incr',KEYS[1])) 1 {key}"),
+        format!("EVAL {check_time} 1 {key}"),
+        format!("EVAL {check_time} 2 {key} {{{key}}}time"),
         format!("EVAL return(redis.call('incr',KEYS[1])) 1 {}", other.unwrap()),
     ];
     thread::scope(|scope| {
@@ -74,7 +79,7 @@ fn scripts_share_a_busy_slot_with_commands_while_their_thread_is_busy() {
             scope.spawn(move || (0..200).for_each(|_| _ = client.query(command).integer()));
         }
     });
-    assert_eq!(Client::connect(cluster[2].address).query(&format!("GET {key}")).text(), "1600");
+    assert_eq!(Client::connect(cluster[2].address).query(&format!("GET {key}")).text(), "1800");
 }
 
 #[test]

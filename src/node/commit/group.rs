@@ -165,10 +165,7 @@ async fn run(groups: Vec<Group>) {
     let mut fetched = fetch::missing(&node, groups.iter().flat_map(Group::keys)).await;
     let (mut alone, mut together) = (Vec::new(), Vec::new());
     for mut group in groups {
-        group.ignored = fetched.ignored.remove(&group.slot);
-        if fetched.unknown.contains(&group.slot) {
-            group.refuse(&Refusal::NotSynced);
-        }
+        group.accept(&mut fetched);
         if group.scripts().next().is_some() {
             spawn(run_scripted(group));
         } else if let Some(commit) = stage(group) {
@@ -191,7 +188,7 @@ async fn run_scripted(mut group: Group) {
         let is_own = |waiter: &&Waiter| waiter.script_tenant().is_none_or(|other| other == tenant);
         group.truncate(group.waiters.iter().take_while(is_own).count().clamp(1, SCRIPTED_OPERATIONS_MAX));
         let times = node.reserve_times(group.scripts().count());
-        group.scripted = Some(Box::new(Scripted { times, keys: Vec::new(), runs: 0 }));
+        group.scripted = Some(Box::new(Scripted { times, keys: Vec::new() }));
     }
     // The operations that fit in the group may have no script.
     if group.scripts().next().is_none() {
@@ -203,7 +200,17 @@ async fn run_scripted(mut group: Group) {
         {
             spawn(run_boxed(next));
         }
-        move || if group.take_slot() { stage(group) } else { None }
+        move || {
+            if !group.take_slot() {
+                return None;
+            }
+            // Other scripts may have had the slot meanwhile, and the time must not go back.
+            if start == Start::Later {
+                let times = group.node.reserve_times(group.scripts().count());
+                group.scripted.iter_mut().for_each(|scripted| scripted.times = times);
+            }
+            stage(group)
+        }
     });
     confirm::replicate(&node, staged.await.into_iter().flatten().collect()).await;
 }
@@ -241,11 +248,13 @@ fn stage(mut group: Group) -> Option<Commit> {
         };
         group.waiters.extract_if(.., is_refused).for_each(|waiter| waiter.refuse(&node, Refusal::NotSynced));
         let Some(mut evaluated) = evaluate(&mut group, now.ms()) else {
-            if group.scripted.as_ref().is_some_and(|scripted| scripted.runs == ATTEMPTS_MAX) {
-                break;
-            }
-            spawn(run_boxed(group));
-            return None;
+            // Keeping the thread keeps the slot, so no later script overtakes these.
+            let Some(mut fetched) = node.scripts.block_on(fetch::missing(&node, group.keys())) else {
+                spawn(run_boxed(group));
+                return None;
+            };
+            group.accept(&mut fetched);
+            continue;
         };
         // A request of a few bytes can produce a value of several megabytes, so groups take turns for memory.
         let bytes = evaluated.writes.iter().map(Write::new_bytes).sum();
@@ -344,7 +353,6 @@ fn evaluate(group: &mut Group, now: UptimeMs) -> Option<Evaluated> {
             && !matches!(overflow, Some(Refusal::NeedsTurn | Refusal::Overloaded | Refusal::TooLarge(_)))
         {
             scripted.keys.append(&mut scripts.undeclared);
-            scripted.runs += 1;
             return None;
         }
         match overflow {

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::commands::{Invocation, Program};
 use crate::node::message::{Refusal, RequestContext};
 use crate::node::recent::Decision;
-use crate::node::replicas::fetch::Ignored;
+use crate::node::replicas::fetch::{Fetched, Ignored};
 use crate::node::scripts::time::Times;
 use crate::node::{Node, Operation, Outcome};
 use crate::runtime::MemoryPermit;
@@ -73,8 +73,6 @@ pub(super) struct Scripted {
     pub(super) times: Times,
     /// The keys that the scripts turned out to use.
     pub(super) keys: Vec<Key>,
-    /// The number of runs that have found more keys.
-    pub(super) runs: usize,
 }
 
 impl Queues {
@@ -183,6 +181,14 @@ impl Group {
             }
         }
         self.has_slot
+    }
+
+    /// Takes what a fetch has found out about the group's keys. Refuses the operations if one may be out of date.
+    pub(super) fn accept(&mut self, fetched: &mut Fetched) {
+        self.ignored = fetched.ignored.remove(&self.slot);
+        if fetched.unknown.contains(&self.slot) {
+            self.refuse(&Refusal::NotSynced);
+        }
     }
 
     /// The keys of all operations. A key can occur more than once.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tracing::info;
@@ -91,7 +92,7 @@ impl Engine {
         Engine { threads, heap_bytes_max: heap_bytes_max(store_bytes), queues, idle, clock, log_limiter }
     }
 
-    /// Runs the job that `prepare` returns on a script thread. A job that has started is awaited even after `deadline`.
+    /// Runs the job that `prepare` returns on a script thread. A job that has a thread is awaited even after `deadline`.
     ///
     /// `prepare` is called before any other job can be queued, so it must not block.
     pub(crate) async fn run<T: Send + 'static, F: FnOnce() -> T + Send + 'static>(
@@ -115,10 +116,16 @@ impl Engine {
         }
         let result = match timeout_at(deadline, &mut result).await {
             Ok(result) => result,
-            Err(_) if place.leave().is_some() => return Err(JobError::Expired),
+            Err(_) if start == Start::Later && place.leave().is_some() => return Err(JobError::Expired),
             Err(_) => result.await,
         };
         result.map_err(|_| JobError::Panicked)
+    }
+
+    /// Waits for `future` without giving up the script thread that calls this. Returns `None` in a simulation, where
+    /// nothing may block.
+    pub(crate) fn block_on<T>(&self, future: impl Future<Output = T>) -> Option<T> {
+        (!self.threads.is_inline()).then(|| Handle::current().block_on(future))
     }
 
     /// Returns a state for `tenant`. Call this on a script thread.
