@@ -28,8 +28,8 @@ pub struct Program {
     wall: UnixMs,
     /// The memory that the node that received the request has reserved for the replies, in bytes.
     pub reserved_bytes: usize,
-    /// Whether the program has waited for its turn at that node, and may therefore be expensive.
-    pub has_turn: bool,
+    /// If the program has waited for its turn at that node, and may therefore be expensive, a hash of its tenant's name.
+    pub turn: Option<u64>,
 }
 
 /// A program from another node, before its invariant is checked.
@@ -39,7 +39,7 @@ struct Unchecked {
     watched: Vec<(Key, Condition)>,
     wall: UnixMs,
     reserved_bytes: usize,
-    has_turn: bool,
+    turn: Option<u64>,
 }
 
 /// The reason a program did not complete.
@@ -84,7 +84,7 @@ impl Program {
             watched: Vec::new(),
             wall,
             reserved_bytes: 0,
-            has_turn: false,
+            turn: None,
         }
         .try_into()
     }
@@ -189,9 +189,9 @@ impl TryFrom<Unchecked> for Program {
     type Error = Error;
 
     fn try_from(
-        Unchecked { calls, watched, wall, reserved_bytes, has_turn }: Unchecked,
+        Unchecked { calls, watched, wall, reserved_bytes, turn }: Unchecked,
     ) -> Result<Program, Error> {
-        let program = Program { calls, watched, wall, reserved_bytes, has_turn };
+        let program = Program { calls, watched, wall, reserved_bytes, turn };
         let is_valid =
             !program.calls.is_empty() && program.keys().all(|key| key.slot() == program.key().slot());
         if is_valid { Ok(program) } else { Err(Program::CROSS_SLOT) }

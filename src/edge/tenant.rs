@@ -76,9 +76,9 @@ impl Tenants {
         let budget = MemoryBudget::new(limits.body_memory_bytes, metrics.clone());
         let resources = Resources { limits: limits.clone(), budget, overdrafts: Default::default(), metrics };
         Tenants {
-            unauthenticated: resources.tenant(limits.body_memory_bytes / 32),
-            operators: resources.client(),
-            anonymous: resources.client(),
+            unauthenticated: resources.tenant("", limits.body_memory_bytes / 32),
+            operators: resources.client(""),
+            anonymous: resources.client(""),
             named: RwLock::default(),
             resources,
         }
@@ -94,7 +94,7 @@ impl Tenants {
         if let Some(tenant) = self.named.read().get(name) {
             return tenant.clone();
         }
-        self.named.write().entry(name.clone()).or_insert_with(|| self.resources.client()).clone()
+        self.named.write().entry(name.clone()).or_insert_with(|| self.resources.client(name)).clone()
     }
 
     /// The most memory that one connection can reserve without the overdraft, in bytes.
@@ -116,12 +116,12 @@ impl Tenants {
 }
 
 impl Resources {
-    fn client(&self) -> Arc<Tenant> {
-        self.tenant(self.limits.body_memory_bytes / 4)
+    fn client(&self, name: &str) -> Arc<Tenant> {
+        self.tenant(name, self.limits.body_memory_bytes / 4)
     }
 
     /// Creates a tenant whose connections may use `buffer_bytes_max` for small buffers.
-    fn tenant(&self, buffer_bytes_max: usize) -> Arc<Tenant> {
+    fn tenant(&self, name: &str, buffer_bytes_max: usize) -> Arc<Tenant> {
         let Resources { limits, budget, overdrafts, metrics } = self;
         let budget = budget.for_holder();
         let account = |bytes_max, overdraft| {
@@ -149,7 +149,7 @@ impl Resources {
             batch_bytes_max,
             scanning: Mutex::default(),
             scan_timeout: limits.body_timeout,
-            expensive: Turn::default(),
+            expensive: Turn::new(name),
             scripts: Semaphore::new(SCRIPTS_MAX),
             messages: Window::default(),
             cpu: CpuShare::new(),

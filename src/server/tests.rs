@@ -24,7 +24,7 @@ fn key() -> Key {
 /// Runs `call` as an expensive program.
 async fn run(node: &Node, call: Call, timeout: Duration) -> Result<Reply, NodeError> {
     let mut program = Program::new(call, node.clock.wall()).unwrap();
-    program.has_turn = true;
+    program.turn = Some(1);
     perform(node, program, timeout).await
 }
 
@@ -60,17 +60,25 @@ async fn script_holds_no_slot_while_it_waits_for_its_thread() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn operation_waits_for_only_one_expensive_program() {
+async fn tenant_whose_program_has_kept_others_waiting_lets_them_go_first() {
     let server = start_alone(Threads::default()).await;
     let node = server.node();
+    // Each lookup in this set passes over all of its members.
+    let set = Key::parse("{key}set").unwrap();
+    let members = (0..128).map(|number| format!("{number:02100}").into());
+    run(node, Call::new("sadd", set.clone(), members), AMPLE).await.unwrap();
     let memory = take_commit_memory(node).await;
     let mut holding = pin!(run(node, Call::new("setrange", key(), ["100000".into(), "x".into()]), AMPLE));
     assert!((&mut holding).now_or_never().is_none());
 
     let append = || Call::new("append", key(), ["x".into()]);
+    let mut long = pin!(run(node, Call::new("srem", set, vec![Bytes::new(); 500_000]), AMPLE));
     let mut expensive = pin!(run(node, append(), AMPLE));
     let mut cheap = pin!(perform(node, Program::new(append(), node.clock.wall()).unwrap(), AMPLE));
-    assert!((&mut expensive).now_or_never().is_none() && (&mut cheap).now_or_never().is_none());
+    for queued in [&mut long, &mut expensive] {
+        assert!(queued.now_or_never().is_none());
+    }
+    assert!((&mut cheap).now_or_never().is_none());
     drop(memory);
     assert_eq!([cheap.await.unwrap(), expensive.await.unwrap()], [100_002, 100_003].map(Reply::Integer));
 }

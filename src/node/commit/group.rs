@@ -241,13 +241,20 @@ pub(super) struct Evaluated {
 /// group is finished or has been handed to another task.
 fn stage(mut group: Group) -> Option<Commit> {
     let node = group.node.clone();
+    if group.is_suspended() {
+        group.refuse(&Refusal::NotSynced);
+    }
     for _ in 0..ATTEMPTS_MAX {
         let (now, slot, placement) = (node.clock.now(), group.slot, node.ownership.placement_full());
         let is_refused = |waiter: &mut Waiter| {
             waiter.deadline <= Instant::now() || !may_commit(&node, slot, waiter.context, now.ms())
         };
         group.waiters.extract_if(.., is_refused).for_each(|waiter| waiter.refuse(&node, Refusal::NotSynced));
-        let Some(mut evaluated) = evaluate(&mut group, now.ms()) else {
+        let evaluated = evaluate(&mut group, now.ms());
+        if group.turn.is_some() {
+            group.charge(node.clock.now().since(now));
+        }
+        let Some(mut evaluated) = evaluated else {
             // Keeping the thread keeps the slot, so no later script overtakes these.
             let Some(mut fetched) = node.scripts.block_on(fetch::missing(&node, group.keys())) else {
                 spawn(run_boxed(group));
@@ -283,7 +290,7 @@ fn stage(mut group: Group) -> Option<Commit> {
                 return None;
             }
             // An expensive program would hold the slot for a multiple of its time limit.
-            Err(Refusal::Superseded(_)) if group.is_expensive => break,
+            Err(Refusal::Superseded(_)) if group.turn.is_some() => break,
             Err(Refusal::Superseded(_)) => {}
             // Do not let one operation's refusal fail the others.
             Err(Refusal::OutOfMemory | Refusal::TooLarge(_)) if group.waiters.len() > 1 => group.truncate(1),
@@ -391,7 +398,8 @@ fn apply(waiter: &Waiter, txn: &mut Txn, scripts: &mut Attempt<'_>) -> OwnerResu
         Operation::Run(program) => {
             node.local.store.make_room(program.calls().iter().map(Call::argument_bytes).sum(), scripts.now);
             scripts.cpu_time = None;
-            let run_script: RunScript<'_> = &mut |txn, script| scripts.run(txn, script, program.has_turn);
+            let run_script: RunScript<'_> =
+                &mut |txn, script| scripts.run(txn, script, program.turn.is_some());
             let replies = node.throttle.run(program, txn, id, run_script)?;
             // Once a write is committed, its coordinator can no longer refuse it for lack of memory.
             if program.has(Flags::DATA) && program.has(Flags::WRITE) {

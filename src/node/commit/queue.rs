@@ -9,6 +9,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -25,12 +26,19 @@ use crate::types::{Key, Slot, UptimeMs};
 
 /// The maximum number of operations in a group.
 const OPERATIONS_MAX: usize = 256;
+/// An expensive program that takes less than this is not charged for the time that others have waited.
+const UNCHARGED_TIME: Duration = Duration::from_millis(100);
 
 pub(super) type OwnerResult = Result<Outcome, Refusal>;
 
-/// For each slot that has a group in progress, the operations that arrived since.
+/// The operations that wait for the slots of this node.
 #[derive(Default)]
-pub(crate) struct Queues(Mutex<BTreeMap<Slot, Queue>>);
+pub(crate) struct Queues {
+    /// For each slot that has a group in progress, the operations that arrived since.
+    slots: Mutex<BTreeMap<Slot, Queue>>,
+    /// The tenants whose expensive programs are refused, and until when; see [`Group::charge`].
+    suspended: Mutex<BTreeMap<u64, Instant>>,
+}
 
 #[derive(Default)]
 struct Queue {
@@ -63,8 +71,8 @@ pub(super) struct Group {
     pub(super) scripted: Option<Box<Scripted>>,
     /// The possibly stale records of its keys that other nodes still have, if any.
     pub(super) ignored: Option<Ignored>,
-    /// Whether the group is an expensive program, which always runs alone.
-    pub(super) is_expensive: bool,
+    /// The [tenant](Program::turn) if the group is an expensive program, which always runs alone.
+    pub(super) turn: Option<u64>,
     has_slot: bool,
 }
 
@@ -79,7 +87,7 @@ impl Queues {
     /// Refuses the operations in the queue of `slot` that nobody waits for any longer.
     pub(super) fn remove_abandoned(&self, node: &Node, slot: Slot) {
         let now = Instant::now();
-        let mut queues = self.0.lock();
+        let mut queues = self.slots.lock();
         let Some(Queue { waiters, .. }) = queues.get_mut(&slot) else { return };
         let (abandoned, others): (VecDeque<_>, _) =
             waiters.drain(..).partition(|waiter| waiter.deadline <= now || waiter.result.is_closed());
@@ -93,7 +101,7 @@ impl Group {
     /// Starts a group with `waiter` if its slot is idle. Otherwise, queues the waiter for a later group.
     pub(super) fn start(node: &Node, waiter: Waiter) -> Option<Group> {
         let slot = waiter.operation.key().slot();
-        match node.commit_queues.0.lock().entry(slot) {
+        match node.commit_queues.slots.lock().entry(slot) {
             Entry::Vacant(idle) => _ = idle.insert(Queue::default()),
             Entry::Occupied(mut queue) => {
                 queue.get_mut().waiters.push_back(waiter);
@@ -105,7 +113,7 @@ impl Group {
 
     fn new(node: &Node, slot: Slot, waiters: Vec<Waiter>) -> Group {
         let memory = MemoryPermit::default();
-        let is_expensive = waiters.iter().any(Waiter::is_expensive);
+        let turn = waiters.first().and_then(Waiter::turn);
         Group {
             node: node.clone(),
             slot,
@@ -113,7 +121,7 @@ impl Group {
             memory,
             scripted: None,
             ignored: None,
-            is_expensive,
+            turn,
             has_slot: true,
         }
     }
@@ -123,7 +131,7 @@ impl Group {
     pub(super) fn next(mut self) -> Option<Group> {
         (self.memory, self.scripted) = Default::default();
         self.has_slot = false;
-        let mut queues = self.node.commit_queues.0.lock();
+        let mut queues = self.node.commit_queues.slots.lock();
         let Queue { waiters, threads } = queues.get_mut(&self.slot)?;
         if std::iter::from_fn(|| threads.pop_front()).any(|thread| thread.send(()).is_ok()) {
             return None;
@@ -132,12 +140,8 @@ impl Group {
             queues.remove(&self.slot);
             return None;
         }
-        // However many nodes send expensive programs, the other operations wait for only one.
-        if self.is_expensive {
-            waiters.make_contiguous().sort_by_key(Waiter::is_expensive);
-        }
-        let cheap = waiters.iter().take(OPERATIONS_MAX).take_while(|waiter| !waiter.is_expensive()).count();
-        self.is_expensive = cheap == 0;
+        let cheap = waiters.iter().take(OPERATIONS_MAX).take_while(|waiter| waiter.turn().is_none()).count();
+        self.turn = waiters[0].turn();
         self.waiters.extend(waiters.drain(..cheap.max(1)));
         drop(queues);
         self.has_slot = true;
@@ -162,7 +166,7 @@ impl Group {
         if self.has_slot {
             return true;
         }
-        let mut queues = self.node.commit_queues.0.lock();
+        let mut queues = self.node.commit_queues.slots.lock();
         match queues.entry(self.slot) {
             Entry::Vacant(idle) => {
                 idle.insert(Queue::default());
@@ -181,6 +185,26 @@ impl Group {
             }
         }
         self.has_slot
+    }
+
+    /// Accounts for the `time` that the group has run. If an expensive program has kept others waiting, its tenant's
+    /// further ones are refused for as long. The others thus get half of the time, however many nodes send such programs.
+    pub(super) fn charge(&self, time: Duration) {
+        let Some(tenant) = self.turn.filter(|_| time > UNCHARGED_TIME) else { return };
+        let Queues { slots, suspended } = &self.node.commit_queues;
+        let has_others = |queue: &Queue| {
+            !queue.threads.is_empty() || queue.waiters.iter().any(|waiter| waiter.turn() != self.turn)
+        };
+        if slots.lock().get(&self.slot).is_some_and(has_others) {
+            suspended.lock().insert(tenant, Instant::now() + time);
+        }
+    }
+
+    /// Whether the group is an expensive program that [must not run](Group::charge) now.
+    pub(super) fn is_suspended(&self) -> bool {
+        self.turn.is_some_and(|tenant| {
+            self.node.commit_queues.suspended.lock().get(&tenant).is_some_and(|until| Instant::now() < *until)
+        })
     }
 
     /// Takes what a fetch has found out about the group's keys. Refuses the operations if one may be out of date.
@@ -209,7 +233,7 @@ impl Group {
     }
 
     fn put_back(&self, waiters: Vec<Waiter>) {
-        if let Some(queue) = self.node.commit_queues.0.lock().get_mut(&self.slot) {
+        if let Some(queue) = self.node.commit_queues.slots.lock().get_mut(&self.slot) {
             waiters.into_iter().rev().for_each(|waiter| queue.waiters.push_front(waiter));
         }
     }
@@ -229,7 +253,7 @@ impl Group {
     ///
     /// Below the quorum, the group cannot finish, so reads fail at once. Writes fail at their coordinators.
     pub(super) fn refuse_queued(&self) {
-        let queued = self.node.commit_queues.0.lock().get_mut(&self.slot).map(std::mem::take);
+        let queued = self.node.commit_queues.slots.lock().get_mut(&self.slot).map(std::mem::take);
         let has_quorum = self.node.lifecycle.quorum.check(&self.node.ring()).is_ok();
         for waiter in queued.into_iter().flat_map(|queue| queue.waiters) {
             let may_retry = has_quorum || waiter.operation.is_write();
@@ -243,7 +267,7 @@ impl Drop for Group {
     fn drop(&mut self) {
         if self.has_slot {
             self.node.local.unconfirmed.clear(self.slot);
-            self.node.commit_queues.0.lock().remove(&self.slot);
+            self.node.commit_queues.slots.lock().remove(&self.slot);
         } else {
             self.refuse(&Refusal::NotSynced);
         }
@@ -251,9 +275,8 @@ impl Drop for Group {
 }
 
 impl Waiter {
-    /// Whether the operation may hold its slot for long.
-    fn is_expensive(&self) -> bool {
-        self.operation.program().is_some_and(|program| program.has_turn)
+    fn turn(&self) -> Option<u64> {
+        self.operation.program()?.turn
     }
 
     /// The tenant of the operation's scripts, if it has any.

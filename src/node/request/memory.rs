@@ -228,10 +228,12 @@ impl Node {
                     budget.hold(more).await?;
                     Arc::make_mut(&mut program).reserved_bytes += more;
                 }
-                NodeError::NeedsTurn if !program.has_turn => Arc::make_mut(&mut program).has_turn = true,
+                NodeError::NeedsTurn if program.turn.is_none() => {
+                    Arc::make_mut(&mut program).turn = Some(budget.turn.tenant)
+                }
                 _ => return Err(error),
             }
-            let _turn = match program.has_turn {
+            let _turn = match program.turn.is_some() {
                 true => Some((budget.queued.lock().await, budget.turn.take(self.deadline()).await?)),
                 false => None,
             };

@@ -324,7 +324,7 @@ pub(crate) fn handle(
     deadline: Instant,
 ) -> ServiceReply<Reply> {
     if more.is_empty() {
-        if first.program().is_some_and(|program| program.has_turn) {
+        if first.program().is_some_and(|program| program.turn.is_some()) {
             return defer(node, async move |node| {
                 // The first poll is on the link's task, where other requests would wait for this one.
                 tokio::task::yield_now().await;

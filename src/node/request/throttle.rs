@@ -19,7 +19,7 @@ use crate::commands::{Abort, Allowance, Program, Replies, RunScript, Txn};
 use crate::node::NodeError;
 use crate::node::message::Refusal;
 use crate::runtime::{Account, NodeClock, TimeQuota, block_in_place};
-use crate::types::{Elapsed, Version};
+use crate::types::{Elapsed, Version, splitmix};
 
 /// The CPU time that a program or a script may take without having waited for its turn.
 pub(crate) const SHORT_TIME: Duration = Duration::from_millis(2);
@@ -43,8 +43,12 @@ pub(crate) struct Throttle {
 }
 
 /// The coordinator's side: a tenant's queue of expensive programs. Clones share the state.
-#[derive(Clone, Default)]
-pub struct Turn(Arc<Mutex<()>>);
+#[derive(Clone)]
+pub struct Turn {
+    /// See [`Program::turn`].
+    pub(super) tenant: u64,
+    queue: Arc<Mutex<()>>,
+}
 
 impl Throttle {
     /// Creates a throttle that also holds back programs while others wait for `commit_memory`.
@@ -62,7 +66,7 @@ impl Throttle {
         id: Version,
         run_script: RunScript<'_>,
     ) -> Result<Replies, Refusal> {
-        if program.has_turn {
+        if program.turn.is_some() {
             return self.run_expensive(program, txn, id, run_script);
         }
         let free_bytes = FREE_BYTES + FREE_BYTES_PER_CALL * program.calls().len();
@@ -90,7 +94,7 @@ impl Throttle {
         block_in_place(|| program.run(txn, id, allowance, run_script)).map_err(|abort| match abort {
             Abort::OverAllowance if clock().since(started).cpu <= self.time_max.cpu => Refusal::Overloaded,
             Abort::OverAllowance => Refusal::TooLarge(format!(
-                "the commands on one slot exceed {} ms of CPU time (a quarter of --request-timeout)",
+                "the commands on one slot exceed {} ms of CPU time (a quarter of --request-timeout); send smaller ones",
                 self.time_max.cpu.as_millis()
             )),
             other => other.into(),
@@ -99,9 +103,15 @@ impl Throttle {
 }
 
 impl Turn {
+    /// Creates the queue of the tenant that has this `name`.
+    #[must_use]
+    pub fn new(name: &str) -> Turn {
+        Turn { tenant: splitmix::hash(0, name.as_bytes()), queue: Arc::default() }
+    }
+
     /// Waits until the tenant's earlier expensive programs have completed.
     pub(super) async fn take(&self, deadline: Instant) -> Result<MutexGuard<'_, ()>, NodeError> {
-        timeout_at(deadline, self.0.lock()).await.map_err(|_| NodeError::behind("expensive commands"))
+        timeout_at(deadline, self.queue.lock()).await.map_err(|_| NodeError::behind("expensive commands"))
     }
 }
 

@@ -31,7 +31,7 @@ pub(crate) struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    /// Runs one script. Call this on a script thread. `has_turn` is that of its program.
+    /// Runs one script. Call this on a script thread. `has_turn` tells whether its program may be expensive.
     ///
     /// Messages must wait for the commit. If the script publishes any, the result is an array of its own reply and
     /// the packed arguments of those commands, which the coordinator then executes.
