@@ -3,21 +3,26 @@
 //! The subscribers of one tenant share its memory, in which a message counts once. When that runs out, the one
 //! with the longest backlog is closed.
 //!
+//! While a tenant's [`Patterns`] have used up their quota, its messages wait in a backlog, in the same memory. Only that
+//! tenant's subscribers are delayed.
+//!
 //! Invariant: a subscriber gets every matching message in order, until it is closed. A delivery never waits.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
 use lru::LruCache;
 use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 
-use super::patterns::Patterns;
+use super::patterns::{Patterns, Unmatched};
 use super::{Batch, Census, Message, Namespace};
 use crate::node::NodeError;
 use crate::node::message::{Refusal, Reply};
-use crate::runtime::{Account, MemoryPermit, NodeClock};
+use crate::runtime::{Account, MemoryPermit, NodeClock, spawn};
 use crate::telemetry::Metrics;
 use crate::types::{NodeId, glob, is_injected, packed};
 
@@ -31,6 +36,8 @@ const LISTING_STEPS: usize = 16;
 const SUBSCRIPTION_BYTES: usize = 448;
 /// The number of processes whose message numbers are tracked. A forgotten one counts as a gap.
 const PUBLISHERS_MAX: usize = 4096;
+/// How long a backlog is worked on at a time, and how long the pause after that is.
+const BACKLOG_SLICE: Duration = Duration::from_millis(1);
 
 /// The subscriptions of one node. Clones share the state.
 #[derive(Clone)]
@@ -42,6 +49,8 @@ struct State {
     /// The next number that is expected of each node ID and boot ID.
     expected: LruCache<(NodeId, u64), u64>,
     last_id: u64,
+    /// Whether a task works on the backlogs.
+    is_catching_up: bool,
     clock: NodeClock,
     metrics: Arc<Metrics>,
 }
@@ -54,6 +63,15 @@ struct Audience {
     topics: [BTreeMap<Bytes, Inboxes>; 3],
     /// The names in [`Namespace::Pattern`].
     patterns: Patterns,
+    backlog: VecDeque<Deferred>,
+}
+
+/// A message in a backlog.
+struct Deferred {
+    message: Message,
+    /// The ID of the last subscriber that was connected when the message arrived.
+    last_id: u64,
+    charge: Charge,
 }
 
 type Inboxes = BTreeMap<u64, Arc<Mutex<Inbox>>>;
@@ -100,6 +118,7 @@ impl Broker {
             audiences: BTreeMap::new(),
             expected: LruCache::unbounded(),
             last_id: 0,
+            is_catching_up: false,
             clock,
             metrics,
         })))
@@ -115,14 +134,35 @@ impl Broker {
             all: Inboxes::new(),
             topics: Default::default(),
             patterns: Patterns::default(),
+            backlog: VecDeque::new(),
         };
         state.audiences.entry(tenant.into()).or_insert(empty).all.insert(id, inbox.clone());
         Subscriber { broker: self.clone(), tenant: tenant.into(), id, inbox, names: Default::default() }
     }
 
-    /// Queues a message for each matching subscription, and returns their number.
+    /// Queues a message for each matching subscription, and returns their number. The patterns of a tenant that have yet
+    /// to be matched count as one.
     pub(crate) fn deliver(&self, message: &Message) -> usize {
-        self.0.lock().deliver(message)
+        self.deliver_locked(&mut self.0.lock(), message)
+    }
+
+    fn deliver_locked(&self, state: &mut State, message: &Message) -> usize {
+        let State { audiences, last_id, is_catching_up, clock, metrics, .. } = state;
+        let mut count = 0;
+        for audience in audiences.values_mut() {
+            count += audience.receive(message, *last_id, clock, metrics);
+            if !audience.backlog.is_empty() && !std::mem::replace(is_catching_up, true) {
+                spawn(self.clone().catch_up());
+            }
+        }
+        count
+    }
+
+    /// Delivers the backlogs, until all are empty.
+    async fn catch_up(self) {
+        while self.0.lock().catch_up() {
+            sleep(BACKLOG_SLICE).await;
+        }
     }
 
     /// Delivers the messages of another node, apart from those that it has sent before.
@@ -132,7 +172,11 @@ impl Broker {
             let expected = state.advance((node_id.clone(), *boot_id), *number);
             let is_new = *expected == *number;
             *expected += u64::from(is_new);
-            if is_new || is_injected("message-twice") { state.deliver(message) as u32 } else { 0 }
+            if is_new || is_injected("message-twice") {
+                self.deliver_locked(&mut state, message) as u32
+            } else {
+                0
+            }
         };
         Reply::Delivered(messages.iter().map(deliver).collect())
     }
@@ -167,11 +211,15 @@ impl Broker {
 }
 
 impl State {
-    fn deliver(&mut self, message: &Message) -> usize {
-        self.audiences
-            .values_mut()
-            .map(|audience| audience.deliver(message, &self.clock, &self.metrics))
-            .sum()
+    /// Delivers a part of each backlog. Returns whether any has more.
+    fn catch_up(&mut self) -> bool {
+        for audience in self.audiences.values_mut() {
+            let started = Instant::now();
+            while started.elapsed() < BACKLOG_SLICE && audience.deliver_deferred(&self.clock, &self.metrics) {
+            }
+        }
+        self.is_catching_up = self.audiences.values().any(|audience| !audience.backlog.is_empty());
+        self.is_catching_up
     }
 
     /// Closes all subscribers if a message below `number` is missing. Returns the number that is expected now.
@@ -225,44 +273,104 @@ fn visible_within<'a>(start: &'a [u8], allowed: &'a [String]) -> Vec<&'a [u8]> {
 }
 
 impl Audience {
-    fn deliver(&mut self, message: &Message, clock: &NodeClock, metrics: &Metrics) -> usize {
-        let matching = self.matching_patterns(message, clock, metrics);
-        let [channels, patterns, sharded] = &self.topics;
+    /// Delivers a new message, or adds it to the backlog. Returns the number of its subscriptions.
+    fn receive(&mut self, message: &Message, last_id: u64, clock: &NodeClock, metrics: &Metrics) -> usize {
+        let count = match self.matching(message, self.backlog.is_empty(), clock, metrics) {
+            Some(patterns) if self.backlog.is_empty() => {
+                return self.deliver(message, &patterns, last_id, metrics);
+            }
+            Some(patterns) => self.subscriptions(message, &patterns, last_id).count(),
+            None => self.subscriptions(message, &[], last_id).count() + 1,
+        };
+        if count == 0 {
+            return 0;
+        }
+        if let Some(charge) = self.ledger.charge(message.memory_bytes()) {
+            self.backlog.push_back(Deferred { message: message.detached(), last_id, charge });
+            return count;
+        }
+        // The patterns cannot keep up. Without them, the backlog is quick to deliver.
+        self.close_patterns(metrics);
+        while self.deliver_deferred(clock, metrics) {}
+        self.deliver(message, &[], last_id, metrics)
+    }
+
+    /// Delivers the first message of the backlog. Returns `false` if there is none, or if it has to wait longer.
+    fn deliver_deferred(&mut self, clock: &NodeClock, metrics: &Metrics) -> bool {
+        let Some(first) = self.backlog.pop_front() else {
+            self.backlog.shrink_to_fit();
+            return false;
+        };
+        let Some(patterns) = self.matching(&first.message, true, clock, metrics) else {
+            self.backlog.push_front(first);
+            return false;
+        };
+        let Deferred { message, last_id, charge } = first;
+        drop(charge);
+        self.deliver(&message, &patterns, last_id, metrics);
+        true
+    }
+
+    /// Returns the patterns that match `message`, or `None` if that has to wait; see [`Patterns::matching`].
+    fn matching(
+        &mut self,
+        message: &Message,
+        may_charge: bool,
+        clock: &NodeClock,
+        metrics: &Metrics,
+    ) -> Option<Vec<Bytes>> {
+        if message.is_sharded {
+            return Some(Vec::new());
+        }
+        match self.patterns.matching(&message.channel, may_charge, clock) {
+            Ok(patterns) => Some(patterns),
+            Err(Unmatched::Later) => None,
+            Err(Unmatched::TooSlow) => {
+                self.close_patterns(metrics);
+                Some(Vec::new())
+            }
+        }
+    }
+
+    fn close_patterns(&mut self, metrics: &Metrics) {
+        for (pattern, inboxes) in std::mem::take(&mut self.topics[Namespace::Pattern as usize]) {
+            self.patterns.remove(&pattern);
+            close_all(&inboxes, Closed::Expensive, metrics);
+        }
+    }
+
+    /// The subscriptions to the message's channel and to `patterns`, of the subscribers up to `last_id`.
+    fn subscriptions<'a>(
+        &'a self,
+        message: &Message,
+        patterns: &'a [Bytes],
+        last_id: u64,
+    ) -> impl Iterator<Item = (Option<&'a Bytes>, &'a Mutex<Inbox>)> + Clone + use<'a> {
+        let [channels, by_pattern, sharded] = &self.topics;
         let named = if message.is_sharded { sharded } else { channels }.get(&message.channel);
-        let mut matches = Vec::from_iter(named.map(|inboxes| (None, inboxes)));
-        matches.extend(matching.iter().map(|pattern| (Some(pattern), &patterns[pattern])));
-        let count: usize = matches.iter().map(|(_, inboxes)| inboxes.len()).sum();
+        let matched = patterns.iter().map(|pattern| (Some(pattern), &by_pattern[pattern]));
+        let all = named.map(|inboxes| (None, inboxes)).into_iter().chain(matched);
+        all.flat_map(move |(pattern, inboxes)| {
+            inboxes.range(..=last_id).map(move |(_, inbox)| (pattern, &**inbox))
+        })
+    }
+
+    fn deliver(&self, message: &Message, patterns: &[Bytes], last_id: u64, metrics: &Metrics) -> usize {
+        let subscriptions = self.subscriptions(message, patterns, last_id);
+        let count = subscriptions.clone().count();
         if count == 0 {
             return 0;
         }
         let Some(charge) =
             self.make_room(message.memory_bytes() + 2 * count * size_of::<Delivery>(), metrics)
         else {
-            matches.iter().for_each(|(_, inboxes)| close_all(inboxes, Closed::Slow, metrics));
+            subscriptions.for_each(|(_, inbox)| inbox.lock().close(Closed::Slow, metrics));
             return 0;
         };
         let shared = Arc::new((message.detached(), charge));
-        let all =
-            matches.iter().flat_map(|(pattern, inboxes)| inboxes.values().map(move |inbox| (pattern, inbox)));
-        all.filter(|(pattern, inbox)| {
-            inbox.lock().push(Delivery { pattern: pattern.cloned(), shared: shared.clone() })
-        })
-        .count()
-    }
-
-    /// Returns the patterns that match `message`. If that takes too long, closes the subscribers of all patterns instead.
-    fn matching_patterns(&mut self, message: &Message, clock: &NodeClock, metrics: &Metrics) -> Vec<Bytes> {
-        let topics = &mut self.topics[Namespace::Pattern as usize];
-        if message.is_sharded || topics.is_empty() {
-            return Vec::new();
-        }
-        self.patterns.matching(&message.channel, clock).unwrap_or_else(|| {
-            for (pattern, inboxes) in std::mem::take(topics) {
-                self.patterns.remove(&pattern);
-                close_all(&inboxes, Closed::Expensive, metrics);
-            }
-            Vec::new()
-        })
+        let delivery =
+            |pattern: Option<&Bytes>| Delivery { pattern: pattern.cloned(), shared: shared.clone() };
+        subscriptions.filter(|(pattern, inbox)| inbox.lock().push(delivery(*pattern))).count()
     }
 
     /// Reserves `bytes`, at the expense of the slowest subscribers.
@@ -493,6 +601,49 @@ mod tests {
             (subscribe(&node, "a", format!("*{}x", "[ab]".repeat(250))), subscribe(&node, "b", "*a".into()));
         assert_eq!(node.0.deliver(&message("a".repeat(1000), 0)), 1);
         assert!(greedy.inbox.lock().closed == Some(Closed::Expensive) && modest.pop().is_some());
+    }
+
+    /// Subscribes to patterns that are all matched against each channel that starts with `a/`.
+    fn subscribe_slowly((broker, account): &(Broker, Account)) -> Subscriber {
+        let mut subscriber = broker.connect("a", account);
+        let patterns = Vec::from_iter((0..200).map(|number| Bytes::from(format!("a/*:{number}"))));
+        subscriber.subscribe(Namespace::Pattern, &patterns).unwrap();
+        subscriber
+    }
+
+    #[tokio::test]
+    async fn burst_for_slow_patterns_is_delayed_in_order_and_only_for_their_tenant() {
+        let node = broker();
+        let slow = subscribe_slowly(&node);
+        let other = subscribe(&node, "b", "a/*".into());
+        let channel = |number: usize| format!("a/{number:040}:7");
+        for number in 0..1000 {
+            assert_eq!(node.0.deliver(&message(channel(number), 0)), 2);
+            assert!(other.pop().is_some());
+        }
+        assert_eq!(node.0.deliver(&message("elsewhere".into(), 0)), 0);
+        assert!(slow.backlog() < 1000, "the quota should be used up");
+        let late = subscribe(&node, "a", "a/*".into());
+        while slow.backlog() < 1000 {
+            assert_eq!(slow.inbox.lock().closed, None);
+            sleep(BACKLOG_SLICE).await;
+        }
+        (0..1000).for_each(|number| assert_eq!(slow.pop().unwrap().message().channel, channel(number)));
+        assert_eq!(late.backlog(), 0);
+    }
+
+    #[tokio::test]
+    async fn full_backlog_closes_only_the_subscribers_of_patterns() {
+        let node = broker();
+        let slow = subscribe_slowly(&node);
+        let channel = format!("a/{:040}", 0);
+        let mut named = node.0.connect("a", &node.1);
+        named.subscribe(Namespace::Channel, &["news".into()]).unwrap();
+        for _ in 0..20 {
+            (0..500).for_each(|_| _ = node.0.deliver(&message(channel.clone(), 0)));
+            node.0.deliver(&message("news".into(), 0));
+        }
+        assert_eq!((slow.inbox.lock().closed, named.backlog()), (Some(Closed::Expensive), 20));
     }
 
     #[test]
