@@ -117,6 +117,7 @@ fn http_shows_a_collection_in_pages() {
         assert_eq!(last["value"], Value::from_iter((1024..2000).map(|number| format!("{number:016}"))));
         assert_eq!(last["next_cursor"], Value::Null);
         assert_eq!(ranks["value"], json!([["a", "1.5"], ["b", "inf"]]));
+        node.get("/api/v1/cache/list?offset=1024").expect(400);
     }
 }
 

@@ -249,6 +249,12 @@ where
 
 /// Builds a read. The query parameter `cursor` selects a page of a collection.
 fn read(key: Key, query: Option<&str>) -> Result<Operation, ApiError> {
+    // A client that pages by offset would otherwise get the first page again and again.
+    if query.is_some_and(|query| query.split('&').any(|part| part.starts_with("offset="))) {
+        return Err(ApiError::invalid(
+            "there is no offset parameter; pass the next_cursor of the previous page as cursor",
+        ));
+    }
     let Some(text) = query.and_then(|query| query.split('&').find_map(|part| part.strip_prefix("cursor=")))
     else {
         return Ok(Operation::Get(key));
