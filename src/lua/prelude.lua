@@ -100,7 +100,7 @@ for name, search in pick(string, "find gmatch gsub match") do
       end
     end
     -- Lua 5.1 searches from the end of the string if the start is beyond it.
-    if has_start and third and type(third) == "number" and type(text) == "string" and third > #text then
+    if has_start and third and type(text) == "string" and (tonumber(third) or 0) > #text then
       third = #text + 1
     end
     return search(text, pattern, third, fourth)
