@@ -491,14 +491,16 @@ fn cluster_mode_lists_the_primaries() {
 
 #[test]
 fn redirect_covers_all_later_commands_of_a_slot_that_has_moved_and_no_other() {
-    let flags = ["--redis-cluster-listen", "127.0.0.1:0"];
+    let flags = ["--redis-cluster-listen", "127.0.0.1:0", "--stop-delay", "20s"];
     let mut cluster = Cluster::start_with(1, &flags);
     let old = redis_port(&cluster[1], "cluster");
     let [mut client, mut pipelining, mut silent, mut subscriber] = [old; 4].map(Redis::connect);
     silent.send(b"CLIENT REPLY OFF\r\n");
     for redis in [&mut client, &mut pipelining, &mut subscriber] {
-        redis.query("CLUSTER SLOTS");
+        redis.query("CLIENT SETINFO LIB-NAME test");
     }
+    let mut unnamed = Redis::connect(old);
+    unnamed.query("CLUSTER SLOTS");
     cluster.add(&flags);
     let new = redis_port(&cluster[2], "cluster");
     shoal_kit::resp::slot_table(old, 2);
@@ -510,6 +512,8 @@ fn redirect_covers_all_later_commands_of_a_slot_that_has_moved_and_no_other() {
         client.query(&format!("GET {gone}")) == moved
     };
     assert!(poll(WAIT_TIMEOUT, is_redirected));
+
+    unnamed.expect(&[(&format!("GET {gone}"), "nil")]);
 
     // The client may have sent any of these before it read the redirect.
     client.query("CLUSTER SLOTS");
@@ -523,6 +527,7 @@ fn redirect_covers_all_later_commands_of_a_slot_that_has_moved_and_no_other() {
     assert!(subscribed.contains("ssubscribe"), "subscribers follow no redirect");
     silent.send(format!("SET {gone} unanswered\r\n").as_bytes());
     let mut fresh = Redis::connect(old);
+    fresh.query("CLIENT SETINFO LIB-NAME test");
     let is_written = || fresh.query(&format!("GET {gone}")) == "unanswered";
     assert!(poll(WAIT_TIMEOUT, is_written), "an unseen redirect drops the write");
 
@@ -537,6 +542,9 @@ fn redirect_covers_all_later_commands_of_a_slot_that_has_moved_and_no_other() {
     let [known, newest] = [new, redis_port(&cluster[3], "cluster")].map(|master| key_of(master).unwrap());
     assert!(poll(WAIT_TIMEOUT, || fresh.query(&format!("GET {newest}")).starts_with("-MOVED")));
     fresh.expect(&[(&format!("GET {known}"), "nil")]);
+    cluster.request_shutdown(1);
+    let is_sent_away = || fresh.query(&format!("GET {known}")).starts_with("-MOVED");
+    assert!(poll(WAIT_TIMEOUT, is_sent_away), "a node that stops should redirect its clients");
 }
 
 #[test]

@@ -229,7 +229,7 @@ impl Node {
                     Arc::make_mut(&mut program).reserved_bytes += more;
                 }
                 NodeError::NeedsTurn if program.turn.is_none() => {
-                    Arc::make_mut(&mut program).turn = Some(budget.turn.tenant)
+                    Arc::make_mut(&mut program).turn = Some(budget.turn.tenant);
                 }
                 _ => return Err(error),
             }

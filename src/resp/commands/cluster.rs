@@ -2,7 +2,7 @@
 //! forwarding. While a primary is unresponsive or stopping, another node stands in for it. An outdated table is
 //! harmless, because any node can serve any key.
 //!
-//! A node sends `MOVED` only to tell a client about a master that its table lacks.
+//! A node sends `MOVED` only to tell a client about a master that its table lacks, or to send it away before it stops.
 //!
 //! Invariant: once a connection has been redirected for a slot, so are all of its later commands for that slot, while
 //! another node is its master. The client sends a redirected command again, which must not run after a later one.
@@ -29,7 +29,7 @@ use crate::types::{NodeId, Slot, SlotSet, UptimeMs, splitmix};
 const TABLE_TTL_MS: u64 = 50;
 /// How long a table must be unchanged before it causes new redirects. Two nodes with different tables could send a
 /// client back and forth until it gives up (go-redis allows three redirects).
-const SETTLED_MS: u64 = 1000;
+const SETTLED_MS: u64 = 500;
 /// How long a new `SCAN` still covers a slot that this node has given up.
 const FORMER_SLOT_MS: u64 = 600_000;
 /// Slots without a listed owner are spread over the masters in runs of this length, to keep the table short.
@@ -218,9 +218,7 @@ impl Table {
     }
 }
 
-/// Returns a `MOVED` error if the command's slot has a master that is new to the client. Without this redirect, most
-/// clients would never discover a new node. A client may have a reason to avoid a master that it knows: phpredis never
-/// reconnects to one that has failed, and would be redirected until it times out.
+/// Returns a `MOVED` error if the command's slot has another master, and the client [has to learn that](needs_redirect).
 ///
 /// Only a command that has arrived alone is the first of its slot to be redirected, because some clients follow no
 /// redirect in a pipeline or a transaction.
@@ -246,11 +244,23 @@ pub(crate) fn moved(session: &mut Session<'_>, command: &Command, is_alone: bool
         session.redirects.slots.remove(slot);
         return None;
     };
-    let is_new = known.masters.iter().all(|master| master.address != *address);
-    if may_start && is_new && session.shared.edge.node.clock.uptime_ms() >= table.created_at + SETTLED_MS {
+    let is_settled = session.shared.edge.node.clock.uptime_ms() >= table.created_at + SETTLED_MS;
+    if may_start && is_settled && needs_redirect(session, address) {
         session.redirects.slots.insert(slot);
     }
     session.redirects.slots.contains(slot).then(|| Error::with_code("MOVED", format!("{slot} {host}:{port}")))
+}
+
+/// Whether the client should be sent to `master`. Most clients fetch the table only after a redirect or an error.
+fn needs_redirect(session: &Session<'_>, master: &Address) -> bool {
+    let mut known = session.redirects.known.iter().flat_map(|table| &table.masters);
+    if known.any(|known| known.address == *master) {
+        // The client may have a reason to avoid that master. phpredis never reconnects to one that has failed.
+        session.shared.edge.node.lifecycle.readiness() == Readiness::Stopping
+    } else {
+        // phpredis 5, which does not name itself, crashes on a redirect to an unknown master.
+        session.with_client_info(|client| !client.library.is_empty())
+    }
 }
 
 pub(super) fn cluster(call: &mut Call<'_, '_>) -> Planned {
