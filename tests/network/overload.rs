@@ -51,13 +51,14 @@ fn command(words: &[&str]) -> String {
 }
 
 impl Load {
-    fn all(api_keys: &ApiKeys) -> Vec<Load> {
-        let mut all = Load::floods(api_keys);
-        all.extend(Load::attacks(api_keys));
+    /// Returns the groups of loads. Each load runs alone, and then together with the others of its group.
+    fn groups(api_keys: &ApiKeys) -> [Vec<Load>; 2] {
+        let mut groups = [Load::floods(api_keys), Load::attacks(api_keys)];
         if let Ok(names) = std::env::var("LOADS") {
-            all.retain(|load| names.split(' ').any(|name| name == load.name));
+            let is_selected = |load: &Load| names.split(' ').any(|name| name == load.name);
+            groups.iter_mut().for_each(|group| group.retain(is_selected));
         }
-        all
+        groups
     }
 
     /// Loads on all nodes that try to escape a limit, some of them in the slots of the well-behaved client.
@@ -247,7 +248,8 @@ fn ring_changes<'a>(nodes: impl Iterator<Item = &'a Node>) -> usize {
 fn no_load_affects_the_ring_or_another_api_key() {
     assert!(!skip_if_missing(&[Need::OpenFiles(8192)]));
     let api_keys = ApiKeys::new();
-    let (loads, own_key) = (&*Load::all(&api_keys).leak(), api_keys.issue(&["own"]));
+    let groups = Load::groups(&api_keys).map(|group| &*group.leak());
+    let own_key = api_keys.issue(&["own"]);
     let cgroups = [1, 2, 3].map(|number| Cgroup::new(&format!("overload-{number}"), Some(LIMIT_MIB << 20)));
     let mut nodes = vec![cgroups[0].start("n1", &api_keys.flags())];
     let (address, seed) = (nodes[0].address, nodes[0].address.to_string());
@@ -266,7 +268,11 @@ fn no_load_affects_the_ring_or_another_api_key() {
 
     println!("\n{:22} requests  errors  p50 ms  p99 ms  ring changes  peak MiB", "load");
     let (rings, mut failed) = (ring_changes(nodes.iter()), Vec::new());
-    for loads in loads.iter().map(|load| vec![load]).chain([loads.iter().collect()]) {
+    let rounds = |group: &'static [Load]| {
+        let together = (group.len() > 1).then(|| group.iter().collect());
+        group.iter().map(|load| vec![load]).chain(together)
+    };
+    for loads in groups.into_iter().flat_map(rounds) {
         let name = if let [only] = loads[..] { only.name } else { "all together" };
         let addresses = Vec::from_iter(nodes.iter().map(|node| node.address));
         let applied = thread::spawn(move || apply(&loads, &addresses));
