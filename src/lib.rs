@@ -14,7 +14,7 @@
 //! | 6 | [`cli`], [`config`], [`server`] | the command line, configuration, startup and shutdown |
 //! | 5 | [`http`] | the client, internal and admin HTTP APIs, and the web console |
 //! | 5 | [`resp`] | the Redis protocol: sessions, pipelines, transactions and server commands |
-//! | 4 | [`edge`] | connections, limits, authentication and the access log, for all client protocols |
+//! | 4 | [`edge`] | connections, limits, authentication, statistics and logs, for all client protocols |
 //! | 3 | [`node`] | request routing, replication, leases, repair, join and leave |
 //! | 2 | [`gossip`] | membership and failure detection: SWIM over UDP |
 //! | 2 | [`link`] | node-to-node RPC over TCP |

@@ -49,6 +49,7 @@ pub(super) async fn reload_loop(
         systemd::reloading();
         let reloaded = reload(server, logs, &settings);
         systemd::reloaded();
+        server.set_reload_error(reloaded.as_ref().err().cloned());
         match &reloaded {
             Ok(_) => info!("configuration reloaded"),
             Err(error) => error!(%error, "reload failed; keeping the previous configuration"),

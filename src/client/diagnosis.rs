@@ -51,6 +51,39 @@ pub struct Diagnosis {
     pub open_files: ResourceLimit,
     /// The node's worst-case memory usage and the system's memory limit, in bytes.
     pub memory: ResourceLimit,
+    /// The members that are alive, but too slow or unreachable to own slots.
+    pub excluded: Vec<String>,
+    /// The reasons why the node is not ready.
+    pub not_ready: Vec<String>,
+    /// Why the last reload of the configuration failed. `None` if it succeeded.
+    pub reload_error: Option<String>,
+    /// The errors that the node's clients have got in the last five minutes.
+    pub problems: Vec<Problem>,
+    /// The slowest command in the slow log, and its duration in microseconds.
+    pub slowest_command: Option<(String, u64)>,
+    /// The number of replicas that the node has not stored, because keys without a TTL filled its memory.
+    pub dropped_entries: u64,
+}
+
+/// The errors of one command that have the same code. The details are those of the latest.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Problem {
+    /// `refused`, `denied`, `failed` or `closed`.
+    pub cause: String,
+    /// The command's name in lowercase, or `other` if it is unknown.
+    pub command: String,
+    /// The Redis or HTTP error code.
+    pub code: String,
+    /// The error message.
+    pub message: String,
+    /// The client's address. `None` for a command that a script has called.
+    pub client: Option<String>,
+    /// The name of the client's API key.
+    pub api_key: Option<String>,
+    /// The number of errors since there was none for five minutes.
+    pub count: u64,
+    /// The time since the latest, in milliseconds.
+    pub age_ms: u64,
 }
 
 /// A connectivity problem between two nodes.

@@ -81,6 +81,9 @@ pub struct Member {
     /// The number of slots for which the member is the primary.
     #[serde(default)]
     pub slots: usize,
+    /// Whether the member is alive, but too slow or unreachable to own slots.
+    #[serde(default)]
+    pub excluded: bool,
     /// The state that the member last announced: `joining`, `serving` or `stopping`. `None` if the member is
     /// dead or its state is not known yet.
     pub readiness: Option<String>,

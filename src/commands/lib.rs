@@ -27,6 +27,7 @@ mod script;
 mod set;
 mod string;
 mod table;
+mod tally;
 #[cfg(test)]
 mod testing;
 mod txn;
@@ -39,4 +40,5 @@ pub use self::program::{Abort, Program, Replies, RunScript};
 pub use self::reply::{Error, Layout, Reply, ReplySize, excerpt, format_double};
 pub use self::script::{Invocation, Rights};
 pub use self::table::{Flags, KeyPositions, Spec, accepts_arity};
+pub use self::tally::{Lookups, Tally, TallyRow};
 pub use self::txn::{Allowance, Context, Txn, Write};

@@ -171,7 +171,7 @@ impl Program {
             let mut reply = match (replies.last(), &call.script) {
                 (Some(error @ Reply::Error(_)), _) if call.is_dependent => error.clone(),
                 (_, Some(script)) => run_script(txn, script)?,
-                _ => txn.check_time().and_then(|()| (call.spec.run)(txn, call)).unwrap_or_else(Reply::Error),
+                _ => txn.check_time().and_then(|()| txn.execute(call)).unwrap_or_else(Reply::Error),
             };
             // A reply may be a slice of a value. A small one must not keep the whole value in memory.
             let reply_bytes = txn.count_reply(&reply);
@@ -181,6 +181,7 @@ impl Program {
             txn.check_size()?;
             replies.push(reply);
         }
+        txn.tally.value_bytes = txn.get(self.key()).map_or(0, |entry| entry.value.len());
         Ok(replies)
     }
 }

@@ -13,7 +13,7 @@ use shoal_types::{
 };
 use smallvec::SmallVec;
 
-use crate::{Abort, Call, Error, Flags, Reply, ReplySize};
+use crate::{Abort, Call, Error, Flags, Reply, ReplySize, Tally, tally};
 
 /// A value of at most this size is replicated whole, because a delta would save little.
 const WHOLE_BYTES_MAX: usize = 512;
@@ -92,6 +92,8 @@ pub struct Txn {
     /// The value of `work_bytes` at which the current request has used up its allowance.
     allowed_bytes: usize,
     timer: Timer,
+    /// The statistics of the current request.
+    pub tally: Tally,
 }
 
 #[derive(Debug)]
@@ -152,12 +154,14 @@ impl Txn {
             work_bytes,
             allowed_bytes: usize::MAX,
             timer: Timer::new(Elapsed::MAX),
+            tally: Tally::default(),
         }
     }
 
     /// Starts the request `id`, whose clock shows `wall`.
     pub fn begin(&mut self, id: Version, wall: UnixMs) {
         (self.id, self.wall, self.changed) = (id, wall, 0);
+        self.tally.rows.clear();
         self.allow(Allowance::UNLIMITED);
     }
 
@@ -185,7 +189,7 @@ impl Txn {
     /// # Errors
     /// Same as [`Txn::check_size`]. The command's own error is a reply.
     pub fn run(&mut self, call: &Call) -> Result<Reply, Abort> {
-        let reply = (call.spec.run)(self, call).unwrap_or_else(Reply::Error);
+        let reply = self.execute(call).unwrap_or_else(Reply::Error);
         self.check_size().map(|()| reply)
     }
 
@@ -266,6 +270,11 @@ impl Txn {
             writes.push(Write { key, delta: delta.filter(is_shorter), record, base });
         }
         (writes, reads)
+    }
+
+    pub(crate) fn execute(&mut self, call: &Call) -> Result<Reply, Error> {
+        tally::count_lookups(self, call);
+        (call.spec.run)(self, call)
     }
 
     /// Limits the further work of the current request.

@@ -56,6 +56,9 @@ pub struct LimitArgs {
     /// Maximum number of operations in a batch: 1 to 1000
     #[arg(long, value_name = "N", default_value = "1000", env = "SHOAL_MAX_BATCH_SIZE")]
     pub max_batch_size: Count<1, BATCH_OPERATIONS_MAX>,
+    /// Commands that take at least this long go to the slow log: 0s to 1h
+    #[arg(long, value_name = "DURATION", default_value = "10ms", env = "SHOAL_SLOW_LOG_THRESHOLD")]
+    pub slow_log_threshold: Span<0, 3_600_000>,
 }
 
 impl LimitArgs {
@@ -74,6 +77,7 @@ impl LimitArgs {
             requests: self.max_requests.get(),
             event_streams: self.max_event_streams.get(),
             batch_operations: self.max_batch_size.get(),
+            slow_log_threshold: self.slow_log_threshold.duration(),
         }
     }
 }

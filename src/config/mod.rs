@@ -142,7 +142,7 @@ pub struct NodeArgs {
     /// info,shoal::gossip=debug
     #[arg(long, value_name = "FILTER", default_value = "info", env = "SHOAL_LOG")]
     pub log: LogFilter,
-    /// Log every request that reads or writes a key
+    /// Log every command, with its key, client and API key name
     #[arg(long, env = "SHOAL_ACCESS_LOG", value_parser = BoolishValueParser::new())]
     pub access_log: bool,
     /// OpenTelemetry collector to export request traces to, for example http://127.0.0.1:4318 [default:
@@ -204,7 +204,7 @@ pub struct Config {
     pub redis: RedisConfig,
     /// Client limits, shared by all protocols.
     pub limits: Limits,
-    /// Whether to log every request that reads or writes a key.
+    /// Whether to log every command, with its key, client and API key name.
     pub access_log: bool,
 }
 

@@ -22,7 +22,7 @@ use super::protocol::{Protocol, Rejection};
 use super::state::{Edge, LogKind};
 use super::stream::TimeoutStream;
 use super::timeouts::ConnectionState;
-use crate::runtime::{TcpStream, peek_first_byte, set_dead_peer_timeout};
+use crate::runtime::{TcpStream, local_socket, peek_first_byte, set_dead_peer_timeout};
 use crate::security::{self, Session, Stream, TlsFailure};
 use crate::types::splitmix;
 
@@ -39,6 +39,8 @@ const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub(crate) struct Caller {
     pub(crate) address: SocketAddr,
+    /// The node's end of the connection, and its file descriptor. `None` in a simulation.
+    pub(crate) socket: Option<(SocketAddr, i32)>,
     /// The TLS session, if any.
     pub(crate) session: Option<Arc<Session>>,
     /// The reason for rejecting this client, if any. The node still answers a rejected client's health
@@ -65,6 +67,13 @@ impl Caller {
         match &*self.admission {
             Admission::Admitted(permit) if self.rejection.is_none() => permit.evicted().await,
             _ => sleep(REJECTION_TIMEOUT).await,
+        }
+    }
+
+    /// Closes the connection. A request in flight gets `DRAIN_TIMEOUT` to finish.
+    pub(crate) fn evict(&self) {
+        if let Admission::Admitted(permit) = &*self.admission {
+            permit.evict();
         }
     }
 
@@ -101,6 +110,7 @@ async fn run<P: Protocol>(
     // which the first read will detect.
     let _ = stream.set_nodelay(true);
     let _ = set_dead_peer_timeout(&stream, LOSS_TIMEOUT);
+    let socket = local_socket(&stream);
     let Some((stream, session)) = accept_tls::<P>(edge, stream, address, cpu).await else { return };
     let rejection = match &admission {
         Admission::Rejected(rejection, _) => Some(*rejection),
@@ -108,8 +118,12 @@ async fn run<P: Protocol>(
             edge.is_missing_certificate(session.as_ref()).then_some(Rejection::NoCertificate)
         }
     };
+    if let Admission::Rejected(rejection, _) = &admission {
+        edge.report_closed(&edge.tenants.unauthenticated, address, "connect", &rejection.to_string());
+    }
     let caller = Caller {
         address,
+        socket,
         session: session.map(Arc::new),
         rejection,
         cpu: cpu.clone(),

@@ -149,6 +149,10 @@ impl ConnectionPermit {
         }
     }
 
+    pub(super) fn evict(&self) {
+        self.evicted.cancel();
+    }
+
     /// Waits until the connection is evicted or the node shuts down.
     pub(super) async fn evicted(&self) {
         self.evicted.cancelled().await;

@@ -34,6 +34,8 @@ pub struct Limits {
     pub event_streams: usize,
     /// Maximum number of operations in a batch.
     pub batch_operations: usize,
+    /// The time from which a command goes to the slow log.
+    pub slow_log_threshold: Duration,
 }
 
 impl Limits {
@@ -50,6 +52,7 @@ impl Limits {
         requests: 0,
         event_streams: 0,
         batch_operations: 0,
+        slow_log_threshold: Duration::ZERO,
     };
 
     /// Returns the total number of file descriptors that the node may need: the connection limit plus a fixed

@@ -1,5 +1,5 @@
 //! Infrastructure shared by all client protocols: connection limits, TLS, timeouts, each tenant's
-//! share of memory and CPU, authorization and the access log.
+//! share of memory and CPU, authorization, statistics and logs.
 //!
 //! Each protocol implements the `Protocol` trait and executes its operations through `Edge`. This module does
 //! not depend on any specific protocol.
@@ -8,7 +8,6 @@
 //! toward them.
 
 mod accept;
-mod access_log;
 mod bodies;
 mod channels;
 mod connection;
@@ -18,8 +17,11 @@ mod hot_keys;
 mod limits;
 mod operation;
 mod principal;
+mod problems;
 mod protocol;
+mod record;
 mod sampler;
+mod slow_log;
 mod state;
 mod stream;
 mod tenant;
@@ -31,7 +33,10 @@ pub(crate) use self::hot_keys::HotKeys;
 pub use self::limits::Limits;
 pub(crate) use self::operation::Routing;
 pub(crate) use self::principal::{Denial, Principal};
+pub(crate) use self::problems::Cause;
 pub(crate) use self::protocol::{Protocol, Rejection};
+pub(crate) use self::record::{Answered, Failure, Sender};
+pub(crate) use self::slow_log::{SlowCommand, SlowLog};
 pub(crate) use self::state::Edge;
 pub use self::state::ReloadResult;
 pub(crate) use self::stream::TimeoutStream;

@@ -1,4 +1,4 @@
-//! Executes key operations for clients. Also limits the number of requests in flight, records metrics, and
+//! Executes key operations for clients. Also limits the number of requests in flight, samples hot keys, and
 //! reserves memory for responses.
 //!
 //! This module does not check permissions. The protocol handler checks them first, so that it can reject a
@@ -15,7 +15,7 @@ use super::state::{Edge, LogKind};
 use super::{Caller, Principal, Tenant};
 use crate::node::{Done, NodeError, Operation, Outcome, ReadBudget};
 use crate::runtime::{MemoryPermit, Now, SMALL_VALUE_BYTES};
-use crate::telemetry::Route;
+use crate::telemetry::{Route, traces};
 use crate::types::{Entry, FlushQuota, Key, Kind, Scope};
 
 /// Where an operation is executed.
@@ -56,12 +56,10 @@ impl Edge {
         let in_flight = tenant.begin(1).await?;
         let result = self.run(tenant, operation, routing, started).await;
         let mut at = self.node.clock.now();
-        self.record_operation(
-            operation,
-            result.as_ref().map(|(done, route)| (&done.outcome, *route)),
-            at.since(started),
-        );
-        let (mut done, _) = result?;
+        self.record_key_access(operation, result.as_ref().ok().map(|(done, _)| &done.outcome));
+        traces::record_route(result.as_ref().map_or(Route::Local, |(_, route)| *route));
+        let (mut done, route) = result?;
+        self.node.metrics.record_operations(route, 1);
         if let Some(bytes) = large_value_bytes(&done, will_send).filter(|_| !operation.is_write()) {
             if let Some(held) = tenant.responses.try_reserve(bytes) {
                 done = attach_reservation(done, held);
@@ -79,20 +77,21 @@ impl Edge {
     /// Returns:
     /// - `Some(Some(value))` for a small string value.
     /// - `Some(None)` for a deleted or expired key.
-    /// - `None` if the caller must fall back to [`Edge::perform`]. The read is then not counted or logged.
-    pub(crate) fn try_get_local(&self, key: Key) -> Option<Option<Bytes>> {
-        let (operation, started) = (Operation::Get(key), self.node.clock.now());
+    /// - `None` if the caller must fall back to [`Edge::perform`].
+    pub(crate) fn try_get_local(&self, key: Key, started: Now) -> Option<Option<Bytes>> {
+        let operation = Operation::Get(key);
         let is_final = |found: &Outcome| match found {
             Outcome::Hit(entry) => entry.value.len() <= SMALL_VALUE_BYTES && entry.kind == Kind::String,
             other => *other == Outcome::Gone,
         };
         let found = self.node.read_locally(&operation, started, is_final)?;
-        self.record_operation(&operation, Ok((&found, Route::Local)), self.node.clock.now().since(started));
+        self.record_key_access(&operation, Some(&found));
+        self.node.metrics.record_operations(Route::Local, 1);
         Some(if let Outcome::Hit(entry) = found { Some(entry.value.into_bytes()) } else { None })
     }
 
-    /// Executes a batch of operations. `started` is the batch's arrival time, and `read` is the memory budget
-    /// for the returned values. The caller must have admitted the operations with [`Tenant::begin`].
+    /// Executes a batch of operations. `read` is the memory budget for the returned values.
+    /// The caller must have admitted the operations with [`Tenant::begin`].
     ///
     /// # Errors
     /// Returns the errors of [`crate::node::Node::perform_all`].
@@ -100,19 +99,15 @@ impl Edge {
         &self,
         operations: &Arc<Vec<Operation>>,
         read: &Arc<ReadBudget>,
-        started: Now,
     ) -> Result<Vec<Result<Done, NodeError>>, NodeError> {
         let results = self.node.perform_all(operations, read).await?;
-        let elapsed = self.node.clock.now().since(started);
-        let route =
-            |done: &Done| if done.node_id == *self.node.id() { Route::Local } else { Route::Forwarded };
         for (operation, result) in operations.iter().zip(&results) {
-            self.record_operation(
-                operation,
-                result.as_ref().map(|done| (&done.outcome, route(done))),
-                elapsed,
-            );
+            self.record_key_access(operation, result.as_ref().ok().map(|done| &done.outcome));
         }
+        let completed = results.iter().flatten();
+        let local = completed.clone().filter(|done| done.node_id == *self.node.id()).count();
+        self.node.metrics.record_operations(Route::Local, local);
+        self.node.metrics.record_operations(Route::Forwarded, completed.count() - local);
         Ok(results)
     }
 

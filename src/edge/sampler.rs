@@ -48,6 +48,7 @@ impl HotKeySampler {
         }
         let value_bytes = match (operation, outcome) {
             (_, Some(Outcome::Hit(entry))) => entry.value.len(),
+            (_, Some(Outcome::Ran { tally, .. })) => tally.value_bytes,
             (Operation::Put(_, new, _), _) => new.value.len(),
             _ => 0,
         };

@@ -4,7 +4,7 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -14,6 +14,7 @@ use super::connections::ConnectionLimiter;
 use super::hot_keys::HotKey;
 use super::limits::Limits;
 use super::principal::Authorizer;
+use super::problems::Problems;
 use super::sampler::HotKeySampler;
 use super::tenant::{Tenant, Tenants};
 use crate::node::{Node, NodeError, Operation, Outcome, Readiness};
@@ -35,7 +36,11 @@ pub(crate) struct Inner {
     pub(crate) tenants: Tenants,
     pub(super) log_limiter: LogLimiter<LogKind>,
     hot_key_sampler: HotKeySampler,
+    pub(super) next_slow_id: AtomicU64,
+    pub(crate) problems: parking_lot::Mutex<Problems>,
     reloads: Reloads,
+    /// Why the last reload failed, if it did.
+    pub(crate) reload_error: parking_lot::Mutex<Option<String>>,
     pub(crate) stopping: CancellationToken,
 }
 
@@ -91,6 +96,9 @@ impl Edge {
             limits,
             has_access_log: has_access_log.into(),
             hot_key_sampler: HotKeySampler::default(),
+            next_slow_id: AtomicU64::default(),
+            problems: parking_lot::Mutex::default(),
+            reload_error: parking_lot::Mutex::default(),
             reloads: Reloads { sender, receiver: Mutex::new(receiver) },
             stopping,
         }))
@@ -144,7 +152,7 @@ impl Edge {
     }
 
     /// Reports a key access to the hot-key tracker.
-    pub(crate) fn record_key_access(&self, operation: &Operation, outcome: Option<&Outcome>) {
+    pub(super) fn record_key_access(&self, operation: &Operation, outcome: Option<&Outcome>) {
         self.hot_key_sampler.record(operation, outcome, || self.node.clock.uptime_ms());
     }
 
@@ -156,6 +164,7 @@ impl Edge {
                 .tenants
                 .sum(|tenant| tenant.responses.reserved_bytes() + tenant.subscriptions.reserved_bytes()),
             certificate_expiry: self.certificate_expiry().map_or(0, |at| (at.0 / 1000) as usize),
+            reload_failed: self.reload_error.lock().is_some().into(),
             ..self.node.readings()
         }
     }

@@ -15,10 +15,11 @@ use super::bodies::BodyLimiter;
 use super::cpu::{CpuMeter, CpuShare};
 use super::limits::Limits;
 use super::principal::Principal;
+use super::slow_log::SlowLog;
 use crate::node::pubsub::{self, Message, Window};
 use crate::node::{BATCH_OPERATIONS_MAX, Node, NodeError, ReadBudget, Turn};
 use crate::runtime::{Account, AccountRules, MemoryBudget, MemoryPermit, Overdraft};
-use crate::telemetry::{Limit, Metrics};
+use crate::telemetry::{Counter, Limit, Metrics};
 
 /// The memory that one operation uses while it is in flight, apart from its values.
 const OPERATION_BYTES: usize = 2 << 10;
@@ -53,6 +54,10 @@ struct Resources {
 /// One tenant's share of the node. It has an account for each use of memory, so that slow uploads cannot block
 /// responses, and neither can block small requests.
 pub(crate) struct Tenant {
+    /// The name of the API key, if there is one.
+    pub(crate) name: Option<Arc<str>>,
+    pub(super) requests: Counter,
+    pub(crate) slow_log: parking_lot::Mutex<SlowLog>,
     /// Requests that are being received or wait to be executed.
     pub(crate) bodies: BodyLimiter,
     /// Values and key listings in responses.
@@ -109,9 +114,15 @@ impl Tenants {
 
     /// Adds up `bytes` over all tenants.
     pub(super) fn sum(&self, bytes: impl Fn(&Tenant) -> usize) -> usize {
+        let mut sum = 0;
+        self.for_each(|tenant| sum += bytes(tenant));
+        sum
+    }
+
+    pub(crate) fn for_each(&self, mut visit: impl FnMut(&Tenant)) {
         let named = self.named.read();
         let all = [&self.unauthenticated, &self.operators, &self.anonymous].into_iter().chain(named.values());
-        all.map(|tenant| bytes(tenant)).sum()
+        all.for_each(|tenant| visit(tenant));
     }
 }
 
@@ -142,6 +153,9 @@ impl Resources {
         let operations =
             AccountRules { bytes_min: batch_bytes_max, bytes_max, overdraft: None, limit: Limit::Requests };
         Arc::new(Tenant {
+            name: (!name.is_empty()).then(|| name.into()),
+            requests: metrics.requests_of(name),
+            slow_log: parking_lot::Mutex::default(),
             bodies: BodyLimiter::new(limits.body_timeout, buffers, requests, metrics.clone()),
             responses,
             subscriptions: account(usize::MAX, None),

@@ -80,8 +80,10 @@ fn admin_api() -> Router<HttpEdge> {
         .route(ADMIN_METRICS, get(admin::cluster::metrics))
         .route("/admin/locate/", get(admin::cluster::locate))
         .route("/admin/locate/{*key}", get(admin::cluster::locate))
-        .route("/admin/hot-keys", get(admin::top_keys::hot))
-        .route("/admin/largest-keys", get(admin::top_keys::largest))
+        .route("/admin/hot-keys", get(admin::rankings::hot))
+        .route("/admin/largest-keys", get(admin::rankings::largest))
+        .route("/admin/largest-prefixes", get(admin::rankings::prefixes))
+        .route("/admin/slow-commands", get(admin::rankings::slow))
         .route(EVENTS, get(admin::events::serve))
         .route(METRICS, get(admin::metrics::serve))
 }

@@ -30,8 +30,9 @@ use super::admin::proxy;
 use super::client::{batch, keys};
 use super::credentials::{AccessRules, Admitted};
 use super::host::AllowedHosts;
-use super::shared::error::{ApiError, ErrorCode, excerpt};
+use super::shared::error::{ApiError, excerpt};
 use super::shared::paths::{INTERNAL_PREFIX, PREFIX, RING};
+use super::shared::record::{self, Requester};
 use super::shared::response::HttpResponse;
 use super::shared::state::{HttpConfig, HttpEdge, LogKind};
 use super::shared::stream::{HttpStream, WriteBuffer};
@@ -200,11 +201,17 @@ impl Http {
             tenant.turn(&caller.cpu).await;
         }
         let has_body = !request.body().is_end_stream();
+        let requester = Requester { caller, tenant: &tenant };
+        let is_for_key = matches!(admitted, Ok(Admitted::As(_))) && request.uri().path().starts_with(PREFIX);
+        // A request for one key is recorded by its handler, which knows the key.
+        let recorded = record::name_of_request(request.method(), request.uri().path())
+            .filter(|_| !is_for_key)
+            .map(|command| (command, self.edge.node.clock.now()));
         let (mut response, unread) = match admitted {
-            Ok(Admitted::As(principal)) if request.uri().path().starts_with(PREFIX) => {
+            Ok(Admitted::As(principal)) if is_for_key => {
                 let (head, mut body) = request.into_parts();
                 (
-                    keys::serve(&self.edge, &tenant, Routing::Cluster, &principal, head, &mut body).await,
+                    keys::serve(&self.edge, requester, Routing::Cluster, &principal, head, &mut body).await,
                     Some(body),
                 )
             }
@@ -221,6 +228,10 @@ impl Http {
                 (error.to_response().map(Either::Left), Some(request.into_body()))
             }
         };
+        if let Some((command, started)) = recorded {
+            let result = response.extensions().get().map_or(Ok(record::OK), Err);
+            requester.record(&self.edge, command, b"", self.edge.node.clock.now().since(started), result);
+        }
         should_close |= match unread {
             Some(body) => !body.is_end_stream() && !Box::pin(drain_body(body)).await,
             // The body was moved into the handler, so it cannot be drained here. If the handler failed, it
@@ -307,7 +318,7 @@ impl Http {
             + 'static,
     {
         if request.uri().path().starts_with(INTERNAL_PREFIX) {
-            return Ok(internal::cache::serve(&self.edge, &principal, request).await);
+            return Ok(internal::cache::serve(&self.edge, caller, &principal, request).await);
         }
         // Single-key requests never get this far. Of the remaining endpoints, only `/api/v1/ring` accepts
         // conditional requests.
@@ -372,8 +383,8 @@ fn count_failure(edge: &Edge, response: &HttpResponse) {
     // A 501 is not counted as a server error, because the client caused it by requesting an unsupported
     // feature.
     let is_server_fault = status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED;
-    if let Some(ErrorCode(error)) = response.extensions().get().filter(|_| is_server_fault) {
-        metrics.record_error(error);
+    if let Some(ApiError { code, .. }) = response.extensions().get().filter(|_| is_server_fault) {
+        metrics.record_error(code);
     }
     match status {
         StatusCode::SERVICE_UNAVAILABLE => edge.count_unavailable(),

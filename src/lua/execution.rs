@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mlua::{IntoLuaMulti, MultiValue, Table, Thread, Value};
-use shoal_commands::{Call, Error, Flags, Invocation, Reply, Spec, accepts_arity, excerpt};
+use shoal_commands::{Call, Error, Flags, Invocation, Reply, Spec, Tally, accepts_arity, excerpt};
 use shoal_types::{Database, integer, splitmix};
 
 use crate::budget::Limit;
@@ -41,6 +41,10 @@ pub struct Execution {
     time_us: u64,
     /// The total length of the commands since the last [`Execution::grant`], which the caller may still hold.
     command_bytes: usize,
+    /// The name of the command that waits for its reply, and the number of its arguments.
+    pending: Option<(String, usize)>,
+    /// The commands that have got their reply.
+    pub tally: Tally,
     vm: Vm,
 }
 
@@ -84,6 +88,8 @@ impl Execution {
             is_resp3: false,
             time_us: 0,
             command_bytes: 0,
+            pending: None,
+            tally: Tally::default(),
             vm,
         }
     }
@@ -127,6 +133,9 @@ impl Execution {
     fn advance(&mut self, mut reply: Reply) -> mlua::Result<Step> {
         let _timed = Timed::start(&self.vm.lua)?;
         loop {
+            if let Some((command, arguments)) = self.pending.take() {
+                self.tally.add_script_call(command, arguments, &reply);
+            }
             let (thread, arguments) = match self.thread.take() {
                 Some(thread) => {
                     (thread, MultiValue::from_iter([convert::to_lua(&self.vm, &reply, self.is_resp3)?]))
@@ -214,12 +223,19 @@ impl Execution {
     fn dispatch(&mut self, arguments: Vec<Bytes>) -> Result<Step, Error> {
         let missing = Error::new("Please specify at least one argument for this redis lib call");
         let name = excerpt(arguments.first().ok_or(missing)?).to_ascii_lowercase();
-        let call = match Spec::find(&name).filter(|spec| !spec.flags.contains(Flags::INTERNAL)) {
+        let count = arguments.len() - 1;
+        let step = self.dispatch_as(&name, arguments);
+        self.pending = Some((name, count));
+        step
+    }
+
+    fn dispatch_as(&mut self, name: &str, arguments: Vec<Bytes>) -> Result<Step, Error> {
+        let call = match Spec::find(name).filter(|spec| !spec.flags.contains(Flags::INTERNAL)) {
             Some(spec) if !accepts_arity(spec.arity, arguments.len()) => return Err(WRONG_ARITY),
             Some(spec) => Some(Call::parse(spec, self.database, arguments[1..].iter().cloned())?),
-            None if KEYSPACE.contains(&&*name) => None,
-            None if PUBLISH.contains(&&*name) => self.check_publish(&arguments).map(|()| None)?,
-            None => return self.answer(&name, &arguments[1..]).map(Step::Done),
+            None if KEYSPACE.contains(&name) => None,
+            None if PUBLISH.contains(&name) => self.check_publish(&arguments).map(|()| None)?,
+            None => return self.answer(name, &arguments[1..]).map(Step::Done),
         };
         let is_write =
             call.as_ref().map_or(name.starts_with("flush"), |call| call.flags().contains(Flags::WRITE));

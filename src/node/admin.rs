@@ -232,6 +232,7 @@ impl Node {
         NodeSnapshot {
             joined: self.why_joining().is_none().into(),
             ready: self.why_not_ready().is_empty().into(),
+            excluded_members: self.health.excluded().len(),
             entries: store.len(),
             bytes: store.bytes(),
             bytes_max: store.bytes_max(),

@@ -126,14 +126,7 @@ impl Local {
         }
     }
 
-    /// Reads a key for a client and counts the hit or miss.
-    pub(crate) fn lookup(&self, key: &Key, now: UptimeMs) -> Outcome {
-        let found = self.find(key, now);
-        self.count(matches!(found, Outcome::Hit(_)));
-        found
-    }
-
-    /// Reads a key without counting a hit or miss.
+    /// Reads a key, and marks it as recently used.
     pub(crate) fn find(&self, key: &Key, now: UptimeMs) -> Outcome {
         match self.store.get(key, now) {
             Lookup::Hit(entry) => Outcome::Hit(entry),
@@ -144,11 +137,6 @@ impl Local {
             Lookup::Absent => Outcome::Gone,
             Lookup::Miss(evicted) => Outcome::Miss(evicted),
         }
-    }
-
-    /// Counts a read as a hit or a miss.
-    pub(crate) fn count(&self, is_hit: bool) {
-        if is_hit { &self.metrics.hits } else { &self.metrics.misses }.inc();
     }
 
     /// Returns `true` if the stored version of `key` is at least `version`.
@@ -178,7 +166,7 @@ impl Local {
         let (key, record, condition) = match operation {
             Operation::Get(key) => {
                 return Ok(Applied {
-                    outcome: self.lookup(key, now).first_page(),
+                    outcome: self.find(key, now).first_page(),
                     record: None,
                     was_unknown: false,
                 });
@@ -441,8 +429,11 @@ impl Local {
     }
 
     pub(crate) fn count_evicted(&self, evicted: Evicted) {
-        self.metrics.evictions.inc_by(evicted.entries as u64);
-        self.metrics.evicted_bytes.inc_by(evicted.bytes as u64);
+        if evicted.entries > 0 {
+            self.metrics.evictions.inc_by(evicted.entries as u64);
+            self.metrics.evicted_bytes.inc_by(evicted.bytes as u64);
+            self.metrics.evicted_age.set(evicted.idle_ms as f64 / 1000.0);
+        }
     }
 }
 

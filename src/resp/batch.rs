@@ -13,11 +13,12 @@ use smallvec::{SmallVec, smallvec};
 
 use super::commands::{Finish, Operations};
 use super::error::{CommandResult, ErrorExt};
+use super::record::record_tally;
 use super::requester::OPERATIONS_MAX;
 use crate::commands::{Call, Error, Flags, Program, Replies, Reply, ReplySize};
 use crate::edge::{Edge, Routing, Tenant};
 use crate::node::{Done, NodeError, Operation, Outcome, ReadBudget};
-use crate::runtime::{Now, SMALL_VALUE_BYTES};
+use crate::runtime::SMALL_VALUE_BYTES;
 use crate::types::{Condition, Entry, Kind, Slot, UnixMs};
 
 #[derive(Default)]
@@ -202,17 +203,17 @@ fn into_program(operation: Operation, wall: UnixMs) -> Program {
 impl Executed {
     /// Executes operations that have already been authorized.
     pub(super) async fn execute(edge: &Edge, tenant: &Tenant, operations: &Arc<Vec<Operation>>) -> Executed {
-        let started = edge.node.clock.now();
         if let [only] = &operations[..] {
+            let started = edge.node.clock.now();
             let performed = edge.perform(tenant, only, Routing::Cluster, started, |_| true).await;
             return Executed {
-                results: smallvec![replies(only, performed.map(|performed| performed.done))],
+                results: smallvec![replies(edge, tenant, only, performed.map(|performed| performed.done))],
                 memory: None,
             };
         }
         match tenant.begin(operations.len().min(OPERATIONS_MAX)).await {
             Ok(_in_flight) => {
-                Executed::admitted(edge, operations, tenant.read_budget(&edge.node), started).await
+                Executed::admitted(edge, tenant, operations, tenant.read_budget(&edge.node)).await
             }
             Err(error) => Executed { results: smallvec![Err(error); operations.len()], memory: None },
         }
@@ -221,18 +222,20 @@ impl Executed {
     /// Executes operations that already count as in flight, and reserves their values in `memory`.
     pub(super) async fn admitted(
         edge: &Edge,
+        tenant: &Tenant,
         operations: &Arc<Vec<Operation>>,
         memory: ReadBudget,
-        started: Now,
     ) -> Executed {
         let memory = Arc::new(memory);
         let mut results = SmallVec::with_capacity(operations.len());
         for chunk in operations.chunks(OPERATIONS_MAX.min(edge.limits.batch_operations)) {
             let chunk =
                 if chunk.len() == operations.len() { operations.clone() } else { Arc::new(chunk.to_vec()) };
-            let done = edge.perform_all(&chunk, &memory, started).await;
+            let done = edge.perform_all(&chunk, &memory).await;
             let done = done.unwrap_or_else(|error| vec![Err(error); chunk.len()]);
-            results.extend(chunk.iter().zip(done).map(|(operation, done)| replies(operation, done)));
+            results.extend(
+                chunk.iter().zip(done).map(|(operation, done)| replies(edge, tenant, operation, done)),
+            );
         }
         Executed { results, memory: Some(memory) }
     }
@@ -269,10 +272,18 @@ pub(super) fn may_have_written(operation: &Operation, result: &Result<Replies, N
     operation.is_write() && result.as_ref().err().is_none_or(NodeError::may_be_applied)
 }
 
-/// Converts the outcome of a `Get`, `Put` or `Delete` to the reply of `GET`, `SET` or `DEL`.
-fn replies(operation: &Operation, done: Result<Done, NodeError>) -> Result<Replies, NodeError> {
+/// Converts the outcome of a `Get`, `Put` or `Delete` to the reply of `GET`, `SET` or `DEL`, and records a program's tally.
+fn replies(
+    edge: &Edge,
+    tenant: &Tenant,
+    operation: &Operation,
+    done: Result<Done, NodeError>,
+) -> Result<Replies, NodeError> {
     Ok(smallvec![match done.map(|done| done.outcome) {
-        Ok(Outcome::Ran { replies, .. }) => return Ok(replies),
+        Ok(Outcome::Ran { replies, tally, .. }) => {
+            record_tally(edge, tenant, &tally);
+            return Ok(replies);
+        }
         Ok(Outcome::Hit(Entry { value, kind: Kind::String, .. })) => Reply::Bulk(value.into_bytes()),
         Ok(Outcome::Hit(_)) => Reply::Error(Error::WRONG_TYPE),
         Ok(Outcome::Miss(_) | Outcome::Gone) => Reply::Null,

@@ -4,15 +4,18 @@
 //! A handler takes a [`Call`] and returns a [`Plan`]. The handler may update the session directly, but does
 //! no I/O. Invariant: a plan is returned only if the client is authorized for every operation in it.
 
+mod client;
 pub(super) mod cluster;
 mod cross_slot;
 mod data;
 pub(super) mod info;
 mod keyspace;
+pub(super) mod names;
 mod pubsub;
 mod scripts;
 pub(super) mod sentinel;
 mod server;
+mod statistics;
 pub(super) mod transaction;
 
 use std::sync::LazyLock;
@@ -179,6 +182,9 @@ pub(super) struct Spec {
     plan: fn(&mut Call<'_, '_>) -> Planned,
     /// The row of a data command.
     data: Option<&'static commands::Spec>,
+    /// The position in the table.
+    index: usize,
+    has_subcommands: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -193,7 +199,7 @@ enum Class {
 
 macro_rules! table {
     ($($name:literal $arity:literal $class:ident $keys:ident $plan:expr;)*) => {
-        &[$(Spec { name: $name, arity: $arity, class: Class::$class, keys: KeyPositions::$keys, plan: $plan, data: None }),*]
+        &[$(Spec { name: $name, arity: $arity, class: Class::$class, keys: KeyPositions::$keys, plan: $plan, data: None, index: 0, has_subcommands: false }),*]
     };
 }
 
@@ -207,9 +213,13 @@ static TABLE: LazyLock<Vec<Spec>> = LazyLock::new(|| {
             keys: spec.keys,
             plan: data::planner(spec),
             data: Some(spec),
+            index: 0,
+            has_subcommands: false,
         }
     });
-    data.chain(OTHER_COMMANDS.iter().copied()).collect()
+    let rows = data.chain(OTHER_COMMANDS.iter().copied()).enumerate();
+    rows.map(|(index, spec)| Spec { index, has_subcommands: names::has_subcommands(spec.name), ..spec })
+        .collect()
 });
 
 const OTHER_COMMANDS: &[Spec] = table! {
@@ -253,10 +263,12 @@ const OTHER_COMMANDS: &[Spec] = table! {
     "ping"        -1 Server NONE  server::ping;
     "echo"         2 Server NONE  |call| reply(Reply::Bulk(call.value(1)));
     "select"       2 Server NONE  server::select;
-    "client"      -2 Server NONE  server::client;
+    "client"      -2 Server NONE  client::client;
     "command"     -1 Server NONE  server::command;
     "config"      -2 Server NONE  server::config;
     "info"        -1 Server NONE  info::info;
+    "slowlog"     -2 Server NONE  statistics::slowlog;
+    "latency"     -2 Server NONE  statistics::latency;
     "time"         1 Server NONE  server::time;
     "role"         1 Server NONE  sentinel::role;
     "sentinel"    -2 Server NONE  sentinel::sentinel;
@@ -291,7 +303,7 @@ const UNSUPPORTED: [(&str, &str); 7] = [
     ),
     (
         "this command",
-        "acl debug delex digest fcall fcall_ro hgetdel latency lcs lolwut module monitor msetex replicaof shutdown slaveof slowlog sort sort_ro",
+        "acl debug delex digest fcall fcall_ro hgetdel lcs lolwut module monitor msetex replicaof shutdown slaveof sort sort_ro",
     ),
 ];
 
@@ -306,21 +318,14 @@ pub(super) fn execution_bytes(session: &Session<'_>, spec: Option<&Spec>, comman
     }
 }
 
-/// Validates a command and returns a `Plan` for executing it. Inside a transaction, queues the command
-/// instead. `spec` is its row in the table.
-pub(super) fn plan(session: &mut Session<'_>, spec: Option<&'static Spec>, command: Command) -> Planned {
-    let spec = validate(session, spec, &command).inspect_err(|_| session.transaction.fail())?;
-    if session.transaction.is_open()
+/// Whether a valid command waits for `EXEC`.
+pub(super) fn is_queued(session: &Session<'_>, spec: &Spec) -> bool {
+    session.transaction.is_open()
         && !["exec", "discard", "multi", "watch", "quit", "reset"].contains(&spec.name)
-    {
-        let execution_bytes = execution_bytes(session, Some(spec), &command);
-        session.transaction.queue(spec, command, execution_bytes);
-        return reply(Reply::status("QUEUED"));
-    }
-    plan_now(session, spec, &command)
 }
 
-fn plan_now(session: &mut Session<'_>, spec: &'static Spec, command: &Command) -> Planned {
+/// Returns how to execute a [valid](validate) command. `spec` is its row in the table.
+pub(super) fn plan(session: &mut Session<'_>, spec: &'static Spec, command: &Command) -> Planned {
     let plan = (spec.plan)(&mut Call { spec, command, session })?;
     // `EXEC` has checked each of its commands.
     if let (Plan::Keys(operations, _), false) = (&plan, spec.name == "exec") {
@@ -332,7 +337,7 @@ fn plan_now(session: &mut Session<'_>, spec: &'static Spec, command: &Command) -
 
 /// Checks that a command is available on this port, that it has the right number of
 /// arguments, and that the client is authorized to run it.
-fn validate(
+pub(super) fn validate(
     session: &mut Session<'_>,
     spec: Option<&'static Spec>,
     command: &Command,
@@ -382,23 +387,16 @@ fn unknown(command: &Command) -> Error {
     let arguments: String =
         command.from(1).take(3).map(|argument| format!("'{:.40}' ", excerpt(argument))).collect();
     let hint = unsupported(command.get(0))
-        .map_or(String::new(), |(feature, _)| format!("(shoal is a cache and does not support {feature})"));
+        .map_or(String::new(), |feature| format!("(shoal is a cache and does not support {feature})"));
     // The names of module commands have a dot. Anything else gets the same `ERR` as from Redis.
     let code = if hint.is_empty() && !name.contains('.') { "ERR" } else { Error::UNSUPPORTED };
     Error::with_code(code, format!("unknown command '{name}', with args beginning with: {arguments}{hint}"))
 }
 
-/// Looks up a command in `UNSUPPORTED`, and returns its feature and its lowercase name.
-fn unsupported(name: &[u8]) -> Option<(&'static str, &'static str)> {
-    let mut all =
-        UNSUPPORTED.iter().flat_map(|(feature, names)| names.split(' ').map(|name| (*feature, name)));
-    all.find(|(_, candidate)| name.eq_ignore_ascii_case(candidate.as_bytes()))
-}
-
-/// Returns a command's name as a metric label. Unknown names share one label, so that clients cannot create
-/// any number of time series.
-pub(super) fn name_for_metrics(name: &[u8]) -> &'static str {
-    Spec::find(name).map(|spec| spec.name).or_else(|| Some(unsupported(name)?.1)).unwrap_or("other")
+/// Returns the feature of a command in `UNSUPPORTED`.
+fn unsupported(name: &[u8]) -> Option<&'static str> {
+    let is_listed = |names: &str| names.split(' ').any(|listed| name.eq_ignore_ascii_case(listed.as_bytes()));
+    UNSUPPORTED.into_iter().find(|(_, names)| is_listed(names)).map(|(feature, _)| feature)
 }
 
 impl Spec {
@@ -420,6 +418,16 @@ impl Spec {
         } else {
             self.keys
         }
+    }
+
+    /// The index of the first argument of `command` that is a key, or one of the `KEYS` of a script.
+    pub(super) fn first_key(&self, command: &Command) -> Option<usize> {
+        self.declared_keys().indexes(command.len(), |index| command.get(index)).next()
+    }
+
+    /// Whether planning the command is what executes it.
+    pub(super) fn is_immediate(&self) -> bool {
+        matches!(self.class, Class::Server | Class::NoAuth)
     }
 
     pub(super) fn name(&self) -> &'static str {

@@ -7,18 +7,19 @@
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::Resp;
+use super::clients::Activity;
 use super::commands::transaction::{Transaction, Watched};
-use super::commands::{self, Job, Plan, Spec, cluster};
+use super::commands::{self, Job, Plan, Spec, cluster, names};
 use super::error::{CANCELED, CommandResult};
 use super::exec::Exec;
 use super::parser::{ARGUMENT_OVERHEAD_BYTES, Command, ParseError};
 use super::pipeline::{Pipeline, ReplyMode};
+use super::record::{Received, record_get};
 use super::session::Session;
 use super::shed::Shed;
 use super::subscriptions::Change;
@@ -26,9 +27,9 @@ use super::wire::Wire;
 use crate::commands::{Error, Reply};
 use crate::edge::{Caller, ConnectionState, Rejection, TimeoutStream};
 use crate::node::{NodeError, Operation};
-use crate::runtime::{SMALL_VALUE_BYTES, run_to_completion};
+use crate::runtime::{Now, SMALL_VALUE_BYTES, run_to_completion};
 use crate::security::Right;
-use crate::telemetry::Limit;
+use crate::telemetry::{CommandName, Limit};
 
 /// The number of pipelined commands that a connection starts in one turn.
 const COMMANDS_PER_TURN: usize = 32;
@@ -36,10 +37,11 @@ const COMMANDS_PER_TURN: usize = 32;
 pub(super) struct Connection<'a> {
     session: Session<'a>,
     state: &'a ConnectionState,
-    wire: Wire<'a>,
+    wire: Wire,
     pipeline: Pipeline,
     /// The number of commands processed so far.
     processed: usize,
+    last_command: Option<&'static str>,
     /// The number of commands that may still start in this turn.
     turn_left: usize,
 }
@@ -52,9 +54,16 @@ impl<'a> Connection<'a> {
         state: &'a ConnectionState,
     ) -> Connection<'a> {
         let session = Session::new(resp, caller);
-        let wire = Wire::new(caller, session.tenant().clone(), stream);
-        let mut connection =
-            Connection { session, state, wire, pipeline: Pipeline::default(), processed: 0, turn_left: 0 };
+        let wire = Wire::new(session.client.clone(), session.tenant().clone(), stream);
+        let mut connection = Connection {
+            session,
+            state,
+            wire,
+            pipeline: Pipeline::default(),
+            processed: 0,
+            last_command: None,
+            turn_left: 0,
+        };
         connection.adopt_identity();
         connection
     }
@@ -104,11 +113,37 @@ impl<'a> Connection<'a> {
 
     /// Applies the limits of the session's client to the connection.
     fn adopt_identity(&mut self) {
+        if !Arc::ptr_eq(self.session.tenant(), &self.wire.tenant) {
+            self.session.client.state.lock().user.clone_from(&self.session.tenant().name);
+        }
         (self.wire.tenant, self.wire.limits) = (self.session.tenant().clone(), self.session.command_limits());
         // Redis clients keep pooled connections for hours, and many of them return an error instead of
         // reconnecting when a pooled connection has been closed.
         self.state
             .allow_idling(self.session.requester.as_ref().ok().map(|requester| requester.principal.clone()));
+    }
+
+    /// Updates the connection's entry in `CLIENT LIST`, and returns the current time.
+    fn update_client(&self) -> Now {
+        let Session { client, database, resp_version, transaction, subscriptions, .. } = &self.session;
+        let now = self.now();
+        let mut state = client.state.lock();
+        state.activity = Activity {
+            at: now.ms(),
+            last_command: self.last_command,
+            commands: self.processed,
+            database: *database,
+            resp_version: *resp_version,
+            subscriptions: subscriptions.as_ref().map(|own| own.describe()),
+            queued: transaction.queued_count(),
+            transaction_bytes: transaction.bytes(),
+        };
+        self.wire.measure(&mut state.buffers);
+        now
+    }
+
+    fn now(&self) -> Now {
+        self.session.shared.edge.node.clock.now()
     }
 
     /// Executes the commands in the input buffer and sends their replies. If the client is partway through a
@@ -124,14 +159,15 @@ impl<'a> Connection<'a> {
                 Box::pin(subscriptions.send_messages(self.session.resp_version, &mut self.wire)).await?;
             }
             self.wire.read_rest()?;
-            let before = self.processed;
             self.process_all().await?;
-            self.session.shared.stats.commands.fetch_add((self.processed - before) as u64, Ordering::Relaxed);
             self.wire.has_new_input = false;
             self.flush_pipeline().await?;
+            self.update_client();
             self.wire.flush().await?;
-            self.wire.shrink(self.session.transaction.bytes());
-            self.session.is_closing |= self.state.take_closing();
+            if self.wire.shrink(self.session.transaction.bytes()) {
+                self.update_client();
+            }
+            self.session.is_closing |= self.state.take_closing() || self.session.client.is_killed();
             let has_more = self.wire.has_new_input || self.wire.shed.is_some();
             if !has_more && self.wire.input.is_empty() && !self.session.transaction.is_large()
                 || self.session.is_closing
@@ -182,7 +218,7 @@ impl<'a> Connection<'a> {
     async fn process_all(&mut self) -> io::Result<()> {
         self.turn_left = 0;
         let first = self.processed;
-        while !self.session.is_closing {
+        while !self.session.is_closing && !self.session.client.is_killed() {
             if self.wire.shed.is_some() {
                 Box::pin(self.refuse_shed()).await?;
                 continue;
@@ -200,8 +236,9 @@ impl<'a> Connection<'a> {
                 Ok(Some(command)) => {
                     let is_alone = self.processed == first && self.wire.input.is_empty();
                     if let Some(moved) = cluster::moved(&mut self.session, &command, is_alone) {
-                        Box::pin(self.refuse("", moved)).await?;
+                        Box::pin(self.refuse(names::find(command.get(0)), moved)).await?;
                     } else if let Some(reply) = self.try_fast_get(&command) {
+                        self.last_command = Some("get");
                         self.wire.send(&reply, self.session.resp_version).await?;
                     } else {
                         self.process(command).await?;
@@ -224,20 +261,20 @@ impl<'a> Connection<'a> {
 
     /// Refuses the command that is being received, and discards the rest of it.
     async fn refuse_partial(&mut self, error: Error) -> io::Result<()> {
-        let name = commands::name_for_metrics(self.wire.parser.name(&self.wire.input));
+        let name = names::find(self.wire.parser.name(&self.wire.input));
         // An inline command cannot be skipped.
         self.session.is_closing |= !self.wire.parser.skip();
         self.refuse(name, error).await
     }
 
     /// Refuses a command that has not been planned.
-    async fn refuse(&mut self, name: &'static str, error: Error) -> io::Result<()> {
-        match name {
+    async fn refuse(&mut self, command: &'static CommandName, error: Error) -> io::Result<()> {
+        match command.name {
             "exec" | "discard" => self.session.transaction = Transaction::default(),
             "multi" => self.session.transaction = Transaction::failed(),
             _ => self.session.transaction.fail(),
         }
-        let mode = ReplyMode { command: name, ..self.session.next_reply_mode() };
+        let mode = self.session.next_reply_mode(Some(Received::rejected(command)));
         self.reply(Err(error), mode).await
     }
 
@@ -245,7 +282,7 @@ impl<'a> Connection<'a> {
     async fn refuse_shed(&mut self) -> io::Result<()> {
         while self.wire.shed.as_mut().is_some_and(Shed::take_one) {
             self.wire.turn().await;
-            self.refuse("", Shed::ERROR).await?;
+            self.refuse(names::find(names::OTHER.as_bytes()), Shed::ERROR).await?;
         }
         if let Some(shed) = self.wire.shed.take() {
             shed.finish(&mut self.session);
@@ -267,12 +304,15 @@ impl<'a> Connection<'a> {
         }
         let (requester, name) = (self.session.requester.as_ref().ok()?, command.get(1));
         requester.principal.check_name(Right::Read, name).ok()?;
-        requester.edge.try_get_local(self.session.database.key(name).ok()?).map(Reply::from)
+        let started = self.now();
+        let value = requester.edge.try_get_local(self.session.database.key(name).ok()?, started)?;
+        record_get(&self.session, name, value.is_some(), self.now().since(started));
+        Some(value.into())
     }
 
     async fn process(&mut self, command: Command) -> io::Result<()> {
         let spec = Spec::find(command.get(0));
-        let name = spec.map_or_else(|| commands::name_for_metrics(command.get(0)), Spec::name);
+        let name = spec.map_or("", Spec::name);
         let execution_bytes = commands::execution_bytes(&self.session, spec, &command);
         if !self
             .pipeline
@@ -286,11 +326,11 @@ impl<'a> Connection<'a> {
             && !["discard", "unwatch", "reset", "quit"].contains(&name)
             && let Err(error) = Box::pin(self.reserve(name, bytes)).await
         {
-            return Box::pin(self.refuse(name, error)).await;
+            return Box::pin(self.refuse(names::of(spec, &command), error)).await;
         }
         let database = self.session.database;
-        let plan = commands::plan(&mut self.session, spec, command);
-        let mode = ReplyMode { command: name, ..self.session.next_reply_mode() };
+        let (plan, received) = self.plan(spec, command, execution_bytes);
+        let mode = self.session.next_reply_mode(received);
         if matches!(name, "auth" | "hello" | "reset" | "exec") {
             // The earlier commands run at the expense of the client that sent them.
             if !Arc::ptr_eq(self.session.tenant(), &self.wire.tenant) {
@@ -317,12 +357,43 @@ impl<'a> Connection<'a> {
         }
     }
 
-    async fn subscribe(&mut self, change: Change, mode: ReplyMode) -> io::Result<()> {
-        self.flush_pipeline().await?;
-        match change.apply(&mut self.session, &mut self.wire).await? {
-            Ok(()) => Ok(()),
-            Err(error) => self.reply(Err(error), mode).await,
+    /// Plans a command, or queues it in the open transaction. Also returns what to record with its reply.
+    fn plan(
+        &mut self,
+        spec: Option<&'static Spec>,
+        command: Command,
+        execution_bytes: usize,
+    ) -> (Result<Plan, Error>, Option<Received>) {
+        self.last_command = Some(names::of(spec, &command).name);
+        let spec = match commands::validate(&mut self.session, spec, &command) {
+            Ok(spec) => spec,
+            Err(error) => {
+                self.session.transaction.fail();
+                let mut received = Received::new(spec, &command);
+                received.is_rejected = true;
+                return (Err(error), Some(received));
+            }
+        };
+        if commands::is_queued(&self.session, spec) {
+            self.session.transaction.queue(spec, command, execution_bytes);
+            return (Ok(Plan::Reply(Reply::status("QUEUED"))), None);
         }
+        let mut received = Received::new(Some(spec), &command);
+        if spec.name() == "exec" {
+            received.queued = self.session.transaction.received();
+        }
+        let started = spec.is_immediate().then(|| self.update_client());
+        let plan = commands::plan(&mut self.session, spec, &command);
+        received.elapsed = started.map(|started| self.now().since(started)).unwrap_or_default();
+        (plan, Some(received))
+    }
+
+    async fn subscribe(&mut self, change: Change, mut mode: ReplyMode) -> io::Result<()> {
+        self.flush_pipeline().await?;
+        let result = change.apply(&mut self.session, &mut self.wire).await?;
+        // The confirmations have taken the place of a reply.
+        mode.is_muted |= result.is_ok();
+        self.reply(result.map(|()| Reply::OK), mode).await
     }
 
     /// Sends a reply that can be large although it has no stored data, such as that of `CLIENT LIST`.
@@ -346,19 +417,21 @@ impl<'a> Connection<'a> {
     }
 
     /// Runs a multi-step read, such as `KEYS`. Abandons it if the client goes away.
-    async fn read_unless_gone(&mut self, job: Job, mode: ReplyMode) -> io::Result<()> {
+    async fn read_unless_gone(&mut self, job: Job, mut mode: ReplyMode) -> io::Result<()> {
         self.flush_pipeline().await?;
+        let started = self.update_client();
         let reply = tokio::select! {
             biased;
             () = self.wire.until_gone() => Err(CANCELED),
             reply = job => reply,
         };
+        mode.add_time(self.now().since(started));
         self.reply(reply, mode).await
     }
 
     /// Adds a command's execution plan to the current batch. If the plan cannot join that batch, executes the
     /// batch first.
-    async fn dispatch(&mut self, plan: Result<Plan, Error>, mode: ReplyMode) -> io::Result<()> {
+    async fn dispatch(&mut self, plan: Result<Plan, Error>, mut mode: ReplyMode) -> io::Result<()> {
         match plan {
             Ok(Plan::Keys(operations, _))
                 if self.wire.is_disconnected && !operations.iter().any(Operation::is_write) =>
@@ -384,7 +457,9 @@ impl<'a> Connection<'a> {
             Ok(plan) => {
                 Box::pin(async {
                     self.flush_pipeline().await?;
+                    let started = self.update_client();
                     let reply = self.execute_sequential(plan).await;
+                    mode.add_time(self.now().since(started));
                     self.reply(reply, mode).await
                 })
                 .await
@@ -404,7 +479,7 @@ impl<'a> Connection<'a> {
         if !self.pipeline.is_empty() {
             Box::pin(self.flush_pipeline()).await?;
         }
-        mode.send(&self.session.shared.edge, reply, &mut self.wire).await
+        mode.send(&self.session, reply, &mut self.wire).await
     }
 
     async fn flush_pipeline(&mut self) -> io::Result<()> {
@@ -413,7 +488,7 @@ impl<'a> Connection<'a> {
         }
         // A batch can take much longer than parsing its commands did.
         self.turn_left = 0;
-        self.pipeline.flush(&self.session.shared.edge, &mut self.wire).await
+        self.pipeline.flush(&self.session, &mut self.wire).await
     }
 
     async fn close_with_error(&mut self, error: Error) -> io::Result<()> {
@@ -438,8 +513,9 @@ impl<'a> Connection<'a> {
     }
 
     /// Executes a transaction that has several steps. Returns whether it ran.
-    async fn exec(&mut self, exec: Exec, mode: ReplyMode) -> io::Result<bool> {
+    async fn exec(&mut self, exec: Exec, mut mode: ReplyMode) -> io::Result<bool> {
         self.flush_pipeline().await?;
+        let started = self.update_client();
         let gone = CancellationToken::new();
         let (mut running, cancel) = (pin!(run_to_completion(exec.run(gone.clone()))), gone.drop_guard());
         let result = tokio::select! {
@@ -450,13 +526,21 @@ impl<'a> Connection<'a> {
                 running.await
             }
         };
+        let elapsed = self.now().since(started);
+        mode.add_time(elapsed);
         let mut finished = match result {
             Ok(Some(finished)) => finished,
             aborted => return self.reply(aborted.map(|_| Reply::NullArray), mode).await.map(|()| false),
         };
+        let ReplyMode { resp_version, is_muted, .. } = mode;
+        let mut queued =
+            mode.received.as_mut().map(|exec| std::mem::take(&mut exec.queued)).into_iter().flatten();
         self.reply(Ok(Reply::ArrayHeader(finished.replies.len())), mode).await?;
         for plan in finished.replies.drain(..) {
-            self.dispatch(plan, ReplyMode { is_in_transaction: true, ..mode }).await?;
+            let mut mode =
+                ReplyMode { resp_version, is_muted, is_in_transaction: true, received: queued.next() };
+            mode.add_time(elapsed);
+            self.dispatch(plan, mode).await?;
         }
         self.flush_pipeline().await.map(|()| true)
     }

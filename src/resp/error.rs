@@ -15,7 +15,7 @@ pub(super) const CANCELED: Error =
     Error::from_static("ERR", "command canceled: the client has closed the connection");
 
 pub(super) const AMBIGUOUS: &str = "AMBIGUOUS";
-const TRY_AGAIN: &str = "TRYAGAIN";
+pub(super) const TRY_AGAIN: &str = "TRYAGAIN";
 
 /// Controls whether clients retry after an error.
 pub(super) trait ErrorExt {

@@ -23,6 +23,7 @@ use super::commands::transaction::{WATCH_OVERHEAD_BYTES, Watched, unchanged_sinc
 use super::commands::{self, Finish, Job, Operations, Plan};
 use super::error::{CommandResult, ErrorExt};
 use super::parser::Command;
+use super::record::record_tally;
 use super::requester::{OPERATIONS_MAX, Requester};
 use super::session::Session;
 use super::{Port, Shared};
@@ -147,10 +148,14 @@ impl Eval {
                 step =
                     execution.resume(PRESUMED_RECEIVERS).map_err(|limit| Error::too_large(limit.to_string()));
             }
+            let tally = std::mem::take(&mut execution.tally);
             engine.release(tenant, execution.into_vm());
             let first = match step? {
                 Step::Done(_) if publishes => return Ok(Route::Stepwise),
-                Step::Done(reply) => return Ok(Route::Done(reply)),
+                Step::Done(reply) => {
+                    record_tally(&requester.edge, &requester.tenant, &tally);
+                    return Ok(Route::Done(reply));
+                }
                 Step::Request(Request { call: Some(call), .. }) => call.keys()[0].clone(),
                 Step::Request(_) => return Ok(Route::Stepwise),
             };
@@ -180,6 +185,10 @@ impl Eval {
             let result = run.run(bytes, deadline).await;
             if run.has_written || result != Err(CONFLICT) {
                 let result = run.delete_deferred().await.and(result);
+                if result == Err(CONFLICT) {
+                    let message = format!("{}. script: {}", CONFLICT.message, sha1(&self.invocation.source));
+                    return Err(Error { message: message.into(), ..CONFLICT });
+                }
                 return result.map_err(|error| if run.has_written { error.non_retryable() } else { error });
             }
         }
@@ -350,6 +359,7 @@ impl Stepwise<'_> {
                 let start = || (Execution::new(engine.vm(tenant), invocation), MemoryPermit::default());
                 let (mut execution, mut memory) = suspended.unwrap_or_else(start);
                 let (deletes, step) = run_ahead(&requester, &mut execution, reply, defers)?;
+                record_tally(&requester.edge, &requester.tenant, &std::mem::take(&mut execution.tally));
                 if let Step::Done(_) = step {
                     engine.release(tenant, execution.into_vm());
                     return Ok((deletes, step, None));
@@ -429,7 +439,9 @@ impl Stepwise<'_> {
         let spec = commands::Spec::find(command.get(0));
         let mut session = Session::unlisted(shared, *port, caller, Ok(requester.clone()));
         session.database = database;
-        match (commands::plan(&mut session, spec, command), call) {
+        let plan = commands::validate(&mut session, spec, &command)
+            .and_then(|spec| commands::plan(&mut session, spec, &command));
+        match (plan, call) {
             (Ok(Plan::Keys(operations, finish)), Some(call)) => {
                 let had_written = self.has_written;
                 let reply = match self.execute(&call, operations, finish).await {

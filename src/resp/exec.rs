@@ -447,7 +447,7 @@ impl Run {
             }
             let chosen = Arc::new(phase.iter().map(|index| operations[*index].clone()).collect());
             let memory = tenant.read_budget(&edge.node).starting_with(std::mem::take(&mut self.memory));
-            let executed = Executed::admitted(&edge, &chosen, memory, edge.node.clock.now()).await;
+            let executed = Executed::admitted(&edge, &tenant, &chosen, memory).await;
             let fits = executed.fits_in_memory();
             for (&index, result) in phase.iter().zip(executed.results) {
                 self.has_written |= may_have_written(&operations[index], &result);

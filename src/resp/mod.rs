@@ -10,11 +10,13 @@
 //! - `eval` routes a Lua script, and runs one that uses several slots.
 //! - `subscriptions` sends published messages.
 //! - `requester` checks permissions.
+//! - `record` counts and logs each command, and `clients` lists the connections.
 //!
 //! Invariant: replies are sent in the order in which the commands arrived. Commands on the same key also
 //! execute in arrival order.
 
 mod batch;
+mod clients;
 mod commands;
 mod connection;
 mod error;
@@ -24,6 +26,7 @@ mod exec;
 pub(crate) mod fuzz;
 mod parser;
 mod pipeline;
+mod record;
 mod reply;
 mod requester;
 mod session;
@@ -34,9 +37,9 @@ mod wire;
 use std::io;
 use std::sync::Arc;
 
+use self::clients::Clients;
 use self::commands::{cluster::Tables, info::Stats};
 use self::connection::Connection;
-use self::session::Clients;
 use crate::commands::Error;
 use crate::edge::{Caller, ConnectionState, Edge, Protocol, Rejection, TimeoutStream, send_and_close};
 use crate::node::Endpoints;

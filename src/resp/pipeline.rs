@@ -13,14 +13,17 @@
 
 use std::io;
 use std::ops::Range;
+use std::time::Duration;
 
 use super::batch::{Batch, Executed, Write, is_data_read, writes};
 use super::commands::{Finish, Operations};
 use super::error::{CommandResult, ErrorExt};
+use super::record::Received;
 use super::reply::RespVersion;
 use super::requester::{OPERATIONS_MAX, receivers};
+use super::session::Session;
 use super::wire::Wire;
-use crate::commands::{Error, Replies, Reply};
+use crate::commands::{Replies, Reply};
 use crate::edge::{Edge, Tenant};
 use crate::node::Operation;
 use crate::node::pubsub::Message;
@@ -32,7 +35,7 @@ use crate::types::Condition;
 const RETAINED_CAPACITY: usize = 16;
 
 /// How to send a command's reply. The settings are copied from the connection when the command arrives.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug, Default)]
 pub(super) struct ReplyMode {
     pub(super) resp_version: RespVersion,
     /// Whether the client has disabled replies with `CLIENT REPLY`.
@@ -40,23 +43,31 @@ pub(super) struct ReplyMode {
     /// Whether the command is part of a transaction. If so, its errors are reported as non-retryable, because
     /// other commands in the transaction may already have been applied.
     pub(super) is_in_transaction: bool,
-    /// The command's name, for metrics.
-    pub(super) command: &'static str,
+    /// The command to record. `None` if the reply completes none, as `QUEUED` does not.
+    pub(super) received: Option<Received>,
 }
 
 impl ReplyMode {
+    /// Adds to the time that the command has taken.
+    pub(super) fn add_time(&mut self, elapsed: Duration) {
+        if let Some(received) = &mut self.received {
+            received.elapsed += elapsed;
+        }
+    }
+
+    /// Records the command, and sends its reply.
     pub(super) async fn send(
-        self,
-        edge: &Edge,
+        &self,
+        session: &Session<'_>,
         result: CommandResult,
-        wire: &mut Wire<'_>,
+        wire: &mut Wire,
     ) -> io::Result<()> {
         let reply = result.and_then(Reply::into_result).unwrap_or_else(|error| {
-            if !self.command.is_empty() && [Error::UNSUPPORTED, Error::TOO_LARGE].contains(&&*error.code) {
-                edge.node.metrics.refuse_command(self.command, &error.code);
-            }
             Reply::Error(if self.is_in_transaction { error.non_retryable() } else { error })
         });
+        if let Some(received) = &self.received {
+            received.record(session, &wire.tenant, &reply);
+        }
         if self.is_muted { Ok(()) } else { wire.send(&reply, self.resp_version).await }
     }
 }
@@ -157,7 +168,9 @@ impl Pipeline {
     }
 
     /// Executes all pending operations and writes the replies to `wire`.
-    pub(super) async fn flush(&mut self, edge: &Edge, wire: &mut Wire<'_>) -> io::Result<()> {
+    pub(super) async fn flush(&mut self, session: &Session<'_>, wire: &mut Wire) -> io::Result<()> {
+        let edge = &session.shared.edge;
+        let started = edge.node.clock.now();
         let batch = &self.batch;
         let mut executed = Executed::execute(edge, &wire.tenant, &batch.operations).await;
         let retries_reads =
@@ -172,7 +185,11 @@ impl Pipeline {
             messages if messages.is_empty() => Vec::new().into_iter(),
             messages => Box::pin(wire.tenant.publish(&edge.node, &messages)).await.into_iter(),
         };
-        for (pending, mode) in self.pending.drain(..) {
+        let elapsed = edge.node.clock.now().since(started);
+        for (pending, mut mode) in self.pending.drain(..) {
+            if !matches!(pending, Pending::Ready(_)) {
+                mode.add_time(elapsed);
+            }
             // Holds the memory of a repeated read until its reply is sent.
             let mut retried = None;
             let result = match pending {
@@ -195,7 +212,7 @@ impl Pipeline {
                     }
                 }
             };
-            mode.send(edge, result, wire).await?;
+            mode.send(session, result, wire).await?;
         }
         if self.pending.capacity() > RETAINED_CAPACITY {
             self.pending = Vec::new();

@@ -155,6 +155,11 @@ impl Output {
         self.parts.is_empty().then_some(self.tail.len())
     }
 
+    /// The length and the capacity of the buffer that replies are copied into, in bytes.
+    pub(super) fn buffer_bytes(&self) -> (usize, usize) {
+        (self.tail.len(), self.tail.capacity())
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.parts.is_empty() && self.tail.is_empty()
     }

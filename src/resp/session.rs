@@ -2,18 +2,16 @@
 //!
 //! Invariant: changes to the API key file also apply to clients that have already authenticated.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
-use parking_lot::Mutex;
 use tracing::warn;
 
+use super::clients::Client;
 use super::commands::cluster::Redirects;
 use super::commands::transaction::Transaction;
 use super::parser::CommandLimits;
 use super::pipeline::ReplyMode;
+use super::record::Received;
 use super::reply::RespVersion;
 use super::requester::Requester;
 use super::subscriptions::Subscriptions;
@@ -28,7 +26,7 @@ pub(super) struct Session<'a> {
     pub(super) shared: &'a Arc<Shared>,
     pub(super) port: Port,
     pub(super) caller: &'a Caller,
-    pub(super) id: u64,
+    pub(super) client: Arc<Client>,
     /// The authenticated client, or the reason why access is denied.
     pub(super) requester: Result<Requester, Denial>,
     api_key: Option<String>,
@@ -54,34 +52,10 @@ pub(super) enum Replies {
     None,
 }
 
-/// The open connections, for `CLIENT LIST`.
-#[derive(Default)]
-pub(super) struct Clients {
-    pub(super) last_id: AtomicU64,
-    pub(super) open: Mutex<BTreeMap<u64, Client>>,
-}
-
-/// The details of one connection, as shown by `CLIENT LIST`.
-#[derive(Clone)]
-pub(super) struct Client {
-    pub(super) address: SocketAddr,
-    pub(super) since: UptimeMs,
-    pub(super) name: String,
-    pub(super) library: String,
-    pub(super) library_version: String,
-    pub(super) database: Database,
-    pub(super) resp_version: RespVersion,
-}
-
 impl<'a> Session<'a> {
     pub(super) fn new(Resp { shared, port }: &'a Resp, caller: &'a Caller) -> Session<'a> {
-        let id = shared.clients.last_id.fetch_add(1, Ordering::Relaxed) + 1;
-        let (name, library, library_version, database, resp_version) = Default::default();
-        let (address, since) = (caller.address, shared.edge.node.clock.uptime_ms());
-        let client = Client { address, since, name, library, library_version, database, resp_version };
-        shared.clients.open.lock().insert(id, client);
         let mut session = Session::unlisted(shared, *port, caller, identify(shared, caller, None));
-        session.id = id;
+        session.client = shared.clients.add(caller, shared.edge.node.clock.uptime_ms());
         session.redirects.known = (*port == Port::Cluster).then(|| shared.table());
         session
     }
@@ -97,7 +71,7 @@ impl<'a> Session<'a> {
             shared,
             port,
             caller,
-            id: 0,
+            client: Client::new(0, caller, UptimeMs::default()),
             requester,
             api_key: None,
             database: Database::default(),
@@ -172,16 +146,7 @@ impl<'a> Session<'a> {
         (self.requester, self.api_key) = (identify(self.shared, self.caller, None), None);
         (self.database, self.resp_version, self.transaction, self.subscriptions) = Default::default();
         self.replies = Replies::All;
-        self.with_client_info(|client| client.name.clear());
-    }
-
-    /// Updates this connection's `CLIENT LIST` entry with the current database and protocol version, then
-    /// calls `change` on the entry.
-    pub(super) fn with_client_info<T: Default>(&self, change: impl FnOnce(&mut Client) -> T) -> T {
-        let mut open = self.shared.clients.open.lock();
-        let Some(client) = open.get_mut(&self.id) else { return T::default() };
-        (client.database, client.resp_version) = (self.database, self.resp_version);
-        change(client)
+        self.client.state.lock().name.clear();
     }
 
     /// The tenant that pays for the connection's work.
@@ -215,18 +180,18 @@ impl<'a> Session<'a> {
     }
 
     /// Returns the reply mode for the current command, and advances the `CLIENT REPLY SKIP` counter.
-    pub(super) fn next_reply_mode(&mut self) -> ReplyMode {
+    pub(super) fn next_reply_mode(&mut self, received: Option<Received>) -> ReplyMode {
         let is_muted = !matches!(self.replies, Replies::All | Replies::Skip(0));
         if let Replies::Skip(left) = self.replies {
             self.replies = left.checked_sub(1).map_or(Replies::All, Replies::Skip);
         }
-        ReplyMode { resp_version: self.resp_version, is_muted, is_in_transaction: false, command: "" }
+        ReplyMode { resp_version: self.resp_version, is_muted, is_in_transaction: false, received }
     }
 }
 
 impl Drop for Session<'_> {
     fn drop(&mut self) {
-        self.shared.clients.open.lock().remove(&self.id);
+        self.shared.clients.open.lock().remove(&self.client.id);
     }
 }
 

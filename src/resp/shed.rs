@@ -8,7 +8,7 @@
 
 use bytes::BytesMut;
 
-use super::commands::name_for_metrics;
+use super::commands::names;
 use super::commands::transaction::Transaction;
 use super::parser::{CommandLimits, Parser};
 use super::session::Session;
@@ -51,7 +51,7 @@ impl Shed {
 
     fn count(&mut self, name: &[u8]) {
         self.owed += 1;
-        match name_for_metrics(name) {
+        match names::find(name).name {
             "multi" => self.is_in_transaction = Some(true),
             "exec" | "discard" => self.is_in_transaction = Some(false),
             "select" | "auth" | "hello" | "reset" | "client" | "watch" | "unwatch" | "quit" => {

@@ -18,7 +18,7 @@ use super::requester::Requester;
 use super::session::Session;
 use super::wire::Wire;
 use crate::commands::{Error, Reply};
-use crate::node::pubsub::{Broker, Namespace, Subscriber};
+use crate::node::pubsub::{Backlog, Broker, Namespace, Subscriber};
 use crate::runtime::task;
 
 /// A `SUBSCRIBE` or `UNSUBSCRIBE` that the client has the right to.
@@ -42,7 +42,7 @@ impl Change {
     pub(super) async fn apply(
         self,
         session: &mut Session<'_>,
-        wire: &mut Wire<'_>,
+        wire: &mut Wire,
     ) -> io::Result<Result<(), Error>> {
         let mut own = match session.subscriptions.take().map_or_else(|| Subscriptions::new(session), Ok) {
             Ok(own) => own,
@@ -82,11 +82,8 @@ impl Subscriptions {
     ///
     /// # Errors
     /// Fails as soon as the subscriber is closed, even in the middle of a blocked write.
-    pub(super) async fn send_messages(
-        &self,
-        resp_version: RespVersion,
-        wire: &mut Wire<'_>,
-    ) -> io::Result<()> {
+    pub(super) async fn send_messages(&self, resp_version: RespVersion, wire: &mut Wire) -> io::Result<()> {
+        let address = wire.client.caller.address;
         let sending = async {
             for delivery in (0..self.subscriber.backlog()).map_while(|_| self.subscriber.pop()) {
                 let message = delivery.message();
@@ -118,7 +115,11 @@ impl Subscriptions {
         };
         tokio::select! {
             biased;
-            error = poll_fn(|context| self.poll_closed(context)) => Err(error),
+            error = poll_fn(|context| self.poll_closed(context)) => {
+                let Requester { edge, tenant, .. } = &self.requester;
+                edge.report_closed(tenant, address, "subscribe", &error.to_string());
+                Err(error)
+            }
             sent = sending => sent,
         }
     }
@@ -135,7 +136,7 @@ impl Subscriptions {
         &mut self,
         change: Change,
         resp_version: RespVersion,
-        wire: &mut Wire<'_>,
+        wire: &mut Wire,
     ) -> io::Result<Result<(), Error>> {
         let (Change { command, namespace, mut names, is_removal }, subscriber) =
             (change, &mut self.subscriber);
@@ -165,6 +166,12 @@ impl Subscriptions {
             .await?;
         }
         Ok(Ok(()))
+    }
+
+    /// The number of channels, patterns and sharded channels, and the messages that wait to be sent.
+    pub(super) fn describe(&self) -> ([usize; 3], Backlog) {
+        let namespaces = [Namespace::Channel, Namespace::Pattern, Namespace::Sharded];
+        (namespaces.map(|namespace| self.subscriber.names(namespace).len()), self.subscriber.watch_backlog())
     }
 
     /// Whether the subscriptions belong to the API key of `requester`.

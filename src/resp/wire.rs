@@ -17,13 +17,12 @@ use smallvec::{SmallVec, smallvec};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::clients::{Buffers, Client};
 use super::parser::{CommandLimits, Parser};
 use super::reply::{Elements, Output, Remainder, RespVersion};
 use super::shed::Shed;
 use crate::commands::Reply;
-use crate::edge::{
-    BUFFER_BYTES_MAX, BodyPermit, Caller, Tenant, TimeoutStream, UNCOUNTED_BYTES, send_and_close,
-};
+use crate::edge::{BUFFER_BYTES_MAX, BodyPermit, Tenant, TimeoutStream, UNCOUNTED_BYTES, send_and_close};
 use crate::node::NodeError;
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 
@@ -37,8 +36,8 @@ const SHED_AFTER: Duration = Duration::from_secs(1);
 /// after the last command, and still expect the replies.
 const CANCEL_AFTER: Duration = Duration::from_secs(1);
 
-pub(super) struct Wire<'a> {
-    caller: &'a Caller,
+pub(super) struct Wire {
+    pub(super) client: Arc<Client>,
     /// The tenant that pays for the connection's memory and CPU time.
     pub(super) tenant: Arc<Tenant>,
     pub(super) limits: CommandLimits,
@@ -70,10 +69,10 @@ enum Progress {
     None,
 }
 
-impl<'a> Wire<'a> {
-    pub(super) fn new(caller: &'a Caller, tenant: Arc<Tenant>, stream: TimeoutStream) -> Wire<'a> {
+impl Wire {
+    pub(super) fn new(client: Arc<Client>, tenant: Arc<Tenant>, stream: TimeoutStream) -> Wire {
         Wire {
-            caller,
+            client,
             tenant,
             limits: CommandLimits::UNAUTHENTICATED,
             stream,
@@ -93,7 +92,17 @@ impl<'a> Wire<'a> {
 
     /// Waits until the connection may start new work.
     pub(super) fn turn(&self) -> impl Future<Output = ()> {
-        self.tenant.turn(&self.caller.cpu)
+        self.tenant.turn(&self.client.caller.cpu)
+    }
+
+    /// Updates `buffers` with the current sizes.
+    pub(super) fn measure(&self, buffers: &mut Buffers) {
+        let (output_bytes, output_capacity) = self.output.buffer_bytes();
+        buffers.input = self.input.len();
+        buffers.input_free = self.input.capacity() - self.input.len();
+        buffers.arguments = self.parser.overhead_bytes();
+        buffers.output_capacity = output_capacity;
+        buffers.output_peak = buffers.output_peak.max(output_bytes);
     }
 
     /// Waits for more input. Returns false at EOF.
@@ -137,16 +146,17 @@ impl<'a> Wire<'a> {
     }
 
     /// Releases the memory of the commands that have completed. `taken` is the size of the connection's
-    /// transaction in bytes.
-    pub(super) fn shrink(&mut self, taken: usize) {
-        let Some(permit) = &mut self.permit else { return };
+    /// transaction in bytes. Returns whether there was any.
+    pub(super) fn shrink(&mut self, taken: usize) -> bool {
+        let Some(permit) = &mut self.permit else { return false };
         let bytes = self.input.len() + self.parser.overhead_bytes() + taken;
         if bytes <= SMALL_VALUE_BYTES {
             self.permit = None;
         } else if !self.tenant.bodies.shrink(permit, bytes) {
-            return;
+            return false;
         }
         self.input = BytesMut::from(&self.input[..]);
+        true
     }
 
     /// Whether the connection holds memory that the clients of other API keys may be waiting for.
@@ -205,7 +215,13 @@ impl<'a> Wire<'a> {
             let written = match poll_fn(|cx| Poll::Ready(self.poll_write(cx))).await {
                 Poll::Ready(written) => written,
                 // Boxed to keep the fast path's future small.
-                Poll::Pending => Box::pin(self.write_blocked()).await,
+                Poll::Pending => {
+                    self.client.state.lock().buffers.blocked =
+                        self.output.slices().map(|slice| slice.len()).sum();
+                    let written = Box::pin(self.write_blocked()).await;
+                    self.client.state.lock().buffers.blocked = 0;
+                    written
+                }
             };
             match written {
                 Err(error) if matches!(error.kind(), BrokenPipe | ConnectionReset) => {

@@ -159,6 +159,14 @@ pub fn set_dead_peer_timeout(stream: &TcpStream, within: Duration) -> io::Result
     Ok(())
 }
 
+/// Returns the local address and the file descriptor of a connection, or `None` if it is simulated or closed.
+#[must_use]
+pub fn local_socket(stream: &TcpStream) -> Option<(SocketAddr, i32)> {
+    #[cfg(feature = "testing")]
+    let stream = stream.as_real()?;
+    Some((stream.local_addr().ok()?, std::os::fd::AsRawFd::as_raw_fd(stream)))
+}
+
 /// Stops the kernel from growing the receive buffer to hold more than about `bytes` bytes.
 ///
 /// # Errors

@@ -289,6 +289,11 @@ impl Server {
         self.edge.reload_requested().await
     }
 
+    /// Records why the last reload failed, or with `None` that it succeeded.
+    pub fn set_reload_error(&self, error: Option<String>) {
+        *self.edge.reload_error.lock() = error;
+    }
+
     /// Applies new memory limits.
     pub fn set_memory(&self, MemoryLimits { entry_bytes, body_bytes, buffers }: MemoryLimits) {
         let store = &self.edge.node.local.store;

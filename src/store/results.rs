@@ -126,6 +126,8 @@ pub struct Evicted {
     pub entries: usize,
     /// The memory freed, in bytes.
     pub bytes: usize,
+    /// The time since the last of the entries was read or written, in milliseconds.
+    pub idle_ms: u64,
 }
 
 /// The reason an entry was not stored. The store is unchanged.

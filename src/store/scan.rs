@@ -156,6 +156,21 @@ impl Store {
         })
     }
 
+    /// Calls `visitor` on the entries of one in `stride` LRU lists, including those that have expired.
+    pub(super) fn visit_lists(&self, stride: usize, mut visitor: impl FnMut(&Item)) {
+        let slots = &Slot::all().collect();
+        let mut at = Some(Position::START);
+        for step in 0.. {
+            let Some(first) = at else { return };
+            at = if step % stride == 0 {
+                self.visit(Selection { tables: ENTRIES, slots, first, end: None, share: 1 }, &mut visitor)
+            } else {
+                let (number, after_shard) = first.shard(self.shards.len());
+                after_shard.into_iter().chain(self.shards[number].lock().list_after(ENTRIES, first)).min()
+            };
+        }
+    }
+
     /// Runs one step of a scan: calls `visitor` on the selected items in one LRU list per table, skipping
     /// flushed items. Returns the position for the next step.
     fn visit(&self, selection: Selection<'_>, mut visitor: impl FnMut(&Item)) -> Option<Position> {

@@ -441,6 +441,7 @@ impl Shard {
             self.slots.evicted.insert(item.slot());
             evicted.entries += 1;
             evicted.bytes += item.cost();
+            evicted.idle_ms = item.used_at().age_ms(now);
         }
         true
     }

@@ -90,7 +90,7 @@ fn tombstone(version: Version) -> Record {
     Record::Tombstone(Tombstone::for_delete(version))
 }
 
-const STORED: Put = Put::Stored { evicted: Evicted { entries: 0, bytes: 0 }, replaced: None };
+const STORED: Put = Put::Stored { evicted: Evicted { entries: 0, bytes: 0, idle_ms: 0 }, replaced: None };
 
 #[test]
 fn entry_is_readable_until_removed() {

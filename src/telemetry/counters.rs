@@ -20,8 +20,8 @@ macro_rules! counters {
 }
 
 counters! {
-    hits: "cache_hits_total", "Reads that found the key on this node.";
-    misses: "cache_misses_total", "Reads that did not find the key on this node.";
+    slow_commands: "shoal_slow_commands_total", "Commands that took at least --slow-log-threshold.";
+    refused_commands: "shoal_refused_commands_total", "Commands that shoal does not support, or that exceeded a limit.";
     defragmented_bytes: "shoal_defragmented_bytes_total", "Bytes of records that were moved to defragment the heap.";
     evictions: "shoal_evictions_total", "Entries evicted to stay within the memory limit.";
     evicted_bytes: "shoal_evicted_bytes_total", "Total size of evicted entries, in bytes.";

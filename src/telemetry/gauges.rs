@@ -59,6 +59,8 @@ macro_rules! gauges {
 gauges! {
     joined: "shoal_joined", "1 if the node has joined a cluster, 0 otherwise.";
     ready: "shoal_ready", "1 if the node is ready according to /readyz, 0 otherwise.";
+    excluded_members: "shoal_excluded_members", "Members that are alive, but excluded from the ring because they are slow or unreachable.";
+    reload_failed: "shoal_reload_failed", "1 if the last reload of the configuration failed, 0 otherwise.";
     entries: "shoal_store_entries", "Number of entries in the store.";
     bytes: "shoal_store_bytes", "Memory used by the entries in the store, in bytes.";
     bytes_max: "shoal_store_max_bytes", "Memory limit of the store, in bytes.";

@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod commands;
 mod counters;
 mod gauges;
 mod log_limiter;
@@ -17,15 +18,12 @@ pub mod traces;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::time::Duration;
 
 use prometheus::core::{AtomicU64, Collector, GenericCounter};
-use prometheus::{
-    Encoder, Histogram, HistogramOpts, HistogramVec, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
-    TextEncoder,
-};
+use prometheus::{Gauge, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder};
 use shoal_types::NodeId;
 
+pub use self::commands::{CommandName, CommandStats, Commands, quantile};
 use self::counters::Counters;
 use self::gauges::Gauges;
 pub use self::gauges::{NodeSnapshot, PeerSnapshot};
@@ -60,25 +58,42 @@ macro_rules! label {
         impl $name {
             /// The label values, in variant order.
             const TEXTS: [&str; [$($text),*].len()] = [$($text),*];
+
+            /// The label's value.
+            #[must_use]
+            pub fn as_str(self) -> &'static str {
+                $name::TEXTS[self as usize]
+            }
         }
     };
 }
 
 label! {
-    /// The `operation` label of the request metrics.
-    #[expect(missing_docs, reason = "the variant names are self-explanatory")]
-    Operation {
-        Get = "get",
-        Put = "put",
-        Delete = "delete",
-        Rmw = "rmw",
-        Batch = "batch",
+    /// The `protocol` label of the command metrics.
+    Protocol {
+        /// A Redis client has sent the command.
+        Redis = "redis",
+        /// An HTTP client has sent it.
+        Http = "http",
+        /// A Lua script has called it. Its time is a part of the script's.
+        Script = "script",
     }
 }
 
 label! {
-    /// The `route` label of the request metrics, which indicates whether a request was served locally or
-    /// forwarded.
+    /// The `access` label, which says what a command does with keys.
+    Access {
+        /// It only reads keys.
+        Read = "read",
+        /// It may change keys.
+        Write = "write",
+        /// It uses no key, or only runs other commands, as `EXEC` and `EVAL` do.
+        Other = "other",
+    }
+}
+
+label! {
+    /// The `route` label, which says whether an operation was served locally or forwarded.
     Route {
         /// Served locally, because this node owns the key.
         Local = "local",
@@ -112,22 +127,31 @@ label! {
 }
 
 /// The error codes whose `shoal_errors_total` counters are initialized to zero at startup.
-const ERRORS: [&str; 6] =
-    ["forward_failed", "node_not_found", "decode_failed", "overloaded", "joining", "undecided"];
+const ERRORS: [&str; 7] = [
+    "forward_failed",
+    "node_not_found",
+    "decode_failed",
+    "overloaded",
+    "joining",
+    "undecided",
+    "out_of_memory",
+];
 
 /// The metrics of one node.
 #[expect(missing_docs, reason = "each metric is documented by its help text")]
 pub struct Metrics {
     registry: Registry,
     counters: Counters,
-    requests: [[Histogram; 2]; Operation::TEXTS.len()],
+    node_id: NodeId,
+    pub commands: Commands,
+    operations: [Counter; 2],
+    api_key_requests: IntCounterVec,
+    pub evicted_age: Gauge,
     gossip_rejected: IntCounterVec,
     refused: [Counter; Limit::TEXTS.len()],
-    refused_commands: IntCounterVec,
     connections: IntGauge,
     pub unreachable_members: IntGauge,
     members: IntGaugeVec,
-    reads: [[Counter; 2]; 2],
     errors: IntCounterVec,
     gauges: Gauges,
     process: Process,
@@ -147,10 +171,14 @@ impl Metrics {
         let counters = |name: &str, help: &str, labels: &[&str]| {
             register(&registry, IntCounterVec::new(Opts::new(name, help), labels))
         };
-        let reads = counters(
-            "shoal_reads_total",
-            "Client reads received by this node, by route and result (hit or miss).",
-            &["route", "result"],
+        let operations = counters(
+            "shoal_operations_total",
+            "Operations on keys that this node has completed for its clients, by route.",
+            &["route"],
+        );
+        let evicted_age = Gauge::new(
+            "shoal_evicted_age_seconds",
+            "How long the most recently evicted entry had not been read or written, in seconds.",
         );
         let errors = counters(
             "shoal_errors_total",
@@ -169,26 +197,27 @@ impl Metrics {
         register(&registry, Ok(logs::dropped().clone()));
         Arc::new(Metrics {
             counters: Counters::register(&registry),
-            requests: request_histograms(&registry),
+            node_id: node_id.clone(),
+            commands: Commands::new(),
+            operations: Route::TEXTS.map(|route| operations.with_label_values(&[route])),
+            api_key_requests: counters(
+                "shoal_api_key_requests_total",
+                "Commands received, by the name of their API key. The name is empty without one.",
+                &["api_key"],
+            ),
+            evicted_age: register(&registry, evicted_age),
             gossip_rejected: counters(
                 "shoal_gossip_rejected_total",
                 "Gossip datagrams rejected, by reason.",
                 &["reason"],
             ),
             refused: refusal_counters(&registry),
-            refused_commands: counters(
-                "shoal_redis_refused_commands_total",
-                "Redis commands refused as unsupported or too large, by command and error code.",
-                &["command", "code"],
-            ),
             connections: gauge("shoal_http_connections", "Open connections, including those from peers."),
             unreachable_members: gauge(
                 "shoal_unreachable_members",
                 "Members that are suspect, are not directly reachable from this node, or have only recently reconnected.",
             ),
             members: register(&registry, IntGaugeVec::new(members, &["status"])),
-            reads: Route::TEXTS
-                .map(|route| ["hit", "miss"].map(|result| reads.with_label_values(&[route, result]))),
             errors,
             gauges: Gauges::register(&registry),
             process: Process::register(&registry),
@@ -196,9 +225,15 @@ impl Metrics {
         })
     }
 
-    /// Records a request and its duration.
-    pub fn record_request(&self, operation: Operation, route: Route, duration: Duration) {
-        self.requests[operation as usize][route as usize].observe(duration.as_secs_f64());
+    /// Counts operations on keys.
+    pub fn record_operations(&self, route: Route, count: usize) {
+        self.operations[route as usize].inc_by(count as u64);
+    }
+
+    /// Returns the counter of the requests of the API key that has this `name`.
+    #[must_use]
+    pub fn requests_of(&self, name: &str) -> Counter {
+        self.api_key_requests.with_label_values(&[name])
     }
 
     /// Sets the number of members with the given status.
@@ -215,11 +250,6 @@ impl Metrics {
     #[must_use]
     pub fn refused(&self, limit: Limit) -> u64 {
         self.refused[limit as usize].get()
-    }
-
-    /// Counts a Redis command that was refused with the error code `code`.
-    pub fn refuse_command(&self, command: &'static str, code: &str) {
-        self.refused_commands.with_label_values(&[command, code]).inc();
     }
 
     /// Initializes the rejection counters for `reasons` to zero, so that `rate()` does not miss the first
@@ -239,11 +269,6 @@ impl Metrics {
         self.connections.set(open as i64);
     }
 
-    /// Increments the counter of cache hits or misses for `route`.
-    pub fn record_read(&self, route: Route, is_hit: bool) {
-        self.reads[route as usize][usize::from(!is_hit)].inc();
-    }
-
     /// Counts a request that failed with a 5xx status, by error code.
     pub fn record_error(&self, error: &'static str) {
         self.errors.with_label_values(&[error]).inc();
@@ -254,11 +279,13 @@ impl Metrics {
     pub fn render(&self, snapshot: &NodeSnapshot) -> Vec<u8> {
         self.gauges.set(snapshot);
         self.process.update();
-        let mut text = Vec::new();
-        if let Err(error) = TextEncoder::new().encode(&self.registry.gather(), &mut text) {
+        let mut text = String::new();
+        // Writing to a `String` cannot fail.
+        let _ = self.commands.render(&mut text, &self.node_id);
+        if let Err(error) = TextEncoder::new().encode_utf8(&self.registry.gather(), &mut text) {
             tracing::error!(%error, "failed to render metrics");
         }
-        text
+        text.into_bytes()
     }
 }
 
@@ -289,21 +316,6 @@ fn refusal_counters(registry: &Registry) -> [Counter; Limit::TEXTS.len()] {
     Limit::TEXTS.map(|reason| family.with_label_values(&[reason]))
 }
 
-fn request_histograms(registry: &Registry) -> [[Histogram; 2]; Operation::TEXTS.len()] {
-    // The histogram buckets range from tens of microseconds (a local cache hit under load) to the longest
-    // request timeout.
-    let buckets = vec![
-        50e-6, 100e-6, 250e-6, 500e-6, 1e-3, 2.5e-3, 5e-3, 10e-3, 25e-3, 50e-3, 0.1, 0.25, 0.5, 0.75, 1.0,
-        2.5,
-    ];
-    let options = HistogramOpts::new(
-        "shoal_request_duration_seconds",
-        "Request latency in seconds, by operation and route.",
-    );
-    let family = register(registry, HistogramVec::new(options.buckets(buckets), &["operation", "route"]));
-    Operation::TEXTS.map(|operation| Route::TEXTS.map(|route| family.with_label_values(&[operation, route])))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -311,19 +323,21 @@ mod tests {
     #[test]
     fn hits_use_the_metric_name_dashboards_expect() {
         let metrics = Metrics::new(&NodeId::parse("node1").unwrap());
-        metrics.hits.inc();
-        metrics.record_request(Operation::Get, Route::Local, Duration::from_millis(2));
+        let get =
+            metrics.commands.of(Protocol::Http, &CommandName { index: 0, name: "get", access: Access::Read });
+        get.add_lookups(1, 0);
+        get.add_calls(1, std::time::Duration::from_millis(2));
         let text = String::from_utf8(metrics.render(&NodeSnapshot::default())).unwrap();
         assert!(text.contains("cache_hits_total{node=\"node1\"} 1\n"), "{text}");
         assert!(text.contains("cache_misses_total{node=\"node1\"} 0\n"), "{text}");
-        let count = r#"shoal_request_duration_seconds_count{operation="get",route="local",node="node1"} 1"#;
+        let count = r#"shoal_command_duration_seconds_count{command="get",protocol="http",node="node1"} 1"#;
         assert!(text.contains(count), "{text}");
     }
 
     #[test]
     fn nodes_in_one_process_have_separate_metrics() {
         let [a, b] = ["a", "b"].map(|name| Metrics::new(&NodeId::parse(name).unwrap()));
-        a.hits.inc_by(3);
-        assert_eq!((a.hits.get(), b.hits.get()), (3, 0));
+        a.evictions.inc_by(3);
+        assert_eq!((a.evictions.get(), b.evictions.get()), (3, 0));
     }
 }

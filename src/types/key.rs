@@ -200,7 +200,17 @@ impl fmt::Debug for Key {
 /// Bytes that are not valid UTF-8 are displayed as `\xNN`.
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.as_bytes()
+        fmt::Display::fmt(&KeyText(self.as_bytes()), f)
+    }
+}
+
+/// Shows a key, or a part of one, to people. Bytes that are not UTF-8 appear as `\xNN`.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyText<'a>(pub &'a [u8]);
+
+impl fmt::Display for KeyText<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0
             .utf8_chunks()
             .try_for_each(|chunk| write!(f, "{}{}", chunk.valid(), chunk.invalid().escape_ascii()))
     }

@@ -35,7 +35,7 @@ pub use content_type::{ContentType, ContentTypeError};
 pub use delta::{Delta, Splice};
 pub use flushes::{Flush, FlushQuota, Flushes};
 pub use injected::is_injected;
-pub use key::{Key, KeyError, NodeId, NodeIdError, Slot};
+pub use key::{Key, KeyError, KeyText, NodeId, NodeIdError, Slot};
 pub use listing::{Filter, Listing, Position, shard_of};
 pub use number::integer;
 pub use protocols::{ProtocolError, Protocols};

@@ -124,15 +124,22 @@ fn refusals_have_their_own_codes_and_are_counted_by_command() {
         ("SENTINEL MASTERS", "-ERR unknown command…"),
     ]);
     let metrics = String::from_utf8(node.get("/metrics").body).unwrap();
-    let counted: Vec<&str> =
-        metrics.lines().filter(|line| line.starts_with("shoal_redis_refused_commands_total")).collect();
+    let counted: Vec<&str> = metrics
+        .lines()
+        .filter(|line| {
+            line.starts_with("shoal_command_errors_total")
+                && (line.contains("UNSUPPORTED") || line.contains("TOOLARGE"))
+        })
+        .collect();
     let is_counted = |name| {
         counted.iter().any(|line| line.contains(&format!("command=\"{name}\"")) && line.ends_with(" 1"))
     };
     assert!(
-        counted.len() == 5 && ["blpop", "other", "eval", "set", "setrange"].into_iter().all(is_counted),
+        counted.len() == 6
+            && ["blpop", "other", "eval", "xlen", "set", "setrange"].into_iter().all(is_counted),
         "{counted:#?}"
     );
+    assert_eq!(node.metric("shoal_refused_commands_total"), 5);
 }
 
 #[test]

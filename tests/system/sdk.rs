@@ -107,7 +107,7 @@ async fn requests_go_to_the_owner_of_their_key_once_the_ring_is_known() {
     let forwarded = || -> Vec<String> {
         let counts = |node: &Node| {
             let text = node.get("/metrics").text();
-            let count = "shoal_request_duration_seconds_count{operation=\"get\",route=\"forwarded\"";
+            let count = "shoal_operations_total{route=\"forwarded\"";
             text.lines().find(|line| line.starts_with(count)).expect("counter should be present").to_string()
         };
         cluster.running().map(counts).collect()

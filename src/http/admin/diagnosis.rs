@@ -19,6 +19,7 @@ pub(crate) async fn serve(State(edge): State<HttpEdge>) -> Json<Value> {
     let secrets = edge.link.keyring.as_ref().map(|keyring| keyring.borrow().clone());
     let secrets: Vec<_> = secrets.iter().flat_map(|keyring| keyring.ids()).map(|id| id.to_string()).collect();
     let memory = AvailableMemory::read();
+    let slowest = edge.slow_commands().into_iter().max_by_key(|slow| slow.elapsed);
     Json(json!({
         "node_id": node.id(),
         "version": env!("CARGO_PKG_VERSION"),
@@ -41,6 +42,12 @@ pub(crate) async fn serve(State(edge): State<HttpEdge>) -> Json<Value> {
         })).collect::<Vec<_>>(),
         "open_files": {"wanted": edge.limits.open_files(), "max": open_files_max()},
         "memory": {"wanted": edge.process_bytes_max, "max": memory.bytes},
+        "excluded": node.health.excluded(),
+        "not_ready": node.why_not_ready(),
+        "reload_error": *edge.reload_error.lock(),
+        "problems": edge.problems.lock().recent(node.clock.uptime_ms()),
+        "slowest_command": slowest.map(|slow| (slow.command, slow.elapsed.as_micros() as u64)),
+        "dropped_entries": node.metrics.dropped_entries.get(),
         "timestamp": rfc3339(node.clock.wall()),
     }))
 }

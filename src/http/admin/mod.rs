@@ -6,5 +6,5 @@ pub(super) mod events;
 pub(super) mod metrics;
 pub(super) mod profiles;
 pub(super) mod proxy;
+pub(super) mod rankings;
 pub(super) mod token;
-pub(super) mod top_keys;

@@ -14,14 +14,15 @@ use super::rmw::{Delta, JsonRmw};
 use super::ttl::JsonTtl;
 use super::value::JsonValue;
 use super::{condition, json, reply, rmw};
-use crate::edge::Principal;
+use crate::edge::{Caller, Principal};
 use crate::http::shared::error::{ApiError, excerpt};
+use crate::http::shared::record::{self, Requester};
 use crate::http::shared::state::HttpEdge;
 use crate::http::shared::{bodies, request, response};
 use crate::link::BATCH_BYTES_MAX;
 use crate::node::{BATCH_OPERATIONS_MAX, Done, NodeError, Operation, Outcome, ReadBudget};
 use crate::security::Right;
-use crate::telemetry::{self, Limit, Route};
+use crate::telemetry::Limit;
 use crate::types::Condition;
 
 /// Maximum size of a batch request body. It leaves room for values totaling half of `BATCH_BYTES_MAX`, even
@@ -189,9 +190,9 @@ fn read_field_once<'de, T: Deserialize<'de>, A: MapAccess<'de>>(
 pub(crate) async fn serve(
     State(edge): State<HttpEdge>,
     Extension(principal): Extension<Principal>,
+    Extension(caller): Extension<Caller>,
     request: axum::extract::Request,
 ) -> Result<Response, ApiError> {
-    let started = edge.node.clock.now();
     let (head, body) = request.into_parts();
     request::check_is_json(&head.headers)?;
     let (tenant, bytes_max) =
@@ -217,25 +218,32 @@ pub(crate) async fn serve(
         positions.push(parsed_item.map(|operation| operations.push(operation)));
     }
     let (operations, budget) = (Arc::new(operations), Arc::new(tenant.read_budget(&edge.node)));
-    let done = edge.node.perform_all(&operations, &budget).await?;
+    let started = edge.node.clock.now();
+    let done = edge.perform_all(&operations, &budget).await?;
+    let elapsed = edge.node.clock.now().since(started);
+    let requester = Requester { caller: &caller, tenant: &tenant };
     let mut done = operations.iter().zip(done);
     let missing_result =
         || ApiError::internal("decode_failed", "internal error: missing result for a batch operation");
     let results = positions.into_iter().map(|position| {
-        position?;
+        position.inspect_err(|error| requester.record(&edge, &record::OTHER, b"", elapsed, Err(error)))?;
         let (operation, done) = done.next().ok_or_else(missing_result)?;
-        edge.record_key_access(operation, done.as_ref().ok().map(|done| &done.outcome));
-        let mut done = done?;
-        rmw::convert_to_read(&mut done)?;
-        Ok((operation, done))
+        let done = done
+            .inspect_err(|error| edge.count_failure(error))
+            .map_err(ApiError::from)
+            .and_then(|mut done| rmw::convert_to_read(&mut done).map(|()| done));
+        let effect = done.as_ref().map(|done| record::effect(operation, &done.outcome));
+        requester.record(
+            &edge,
+            record::name_of_operation(operation),
+            operation.key().as_bytes(),
+            elapsed,
+            effect,
+        );
+        Ok((operation, done?))
     });
     let results: Vec<Result<(&Operation, Done), ApiError>> = results.collect();
     let body = response_body(&edge, results, &budget).await?;
-    edge.node.metrics.record_request(
-        telemetry::Operation::Batch,
-        Route::Local,
-        edge.node.clock.now().since(started),
-    );
     Ok(response::json(StatusCode::OK, body).map(Into::into))
 }
 

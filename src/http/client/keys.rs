@@ -16,6 +16,7 @@ use crate::edge::{Denial, Principal, Routing, Tenant};
 use crate::http::shared::error::{ApiError, excerpt};
 use crate::http::shared::negotiation::Choice;
 use crate::http::shared::paths::{INTERNAL_PREFIX, PREFIX};
+use crate::http::shared::record::{self, Effect, Requester};
 use crate::http::shared::request::Format;
 use crate::http::shared::response::HttpResponse;
 use crate::http::shared::state::HttpEdge;
@@ -34,7 +35,7 @@ const NEXT_CURSOR: HeaderName = HeaderName::from_static("shoal-next-cursor");
 /// and with [`INTERNAL_PREFIX`] otherwise.
 pub(crate) async fn serve<B>(
     edge: &HttpEdge,
-    tenant: &Tenant,
+    requester: Requester<'_>,
     reach: Routing,
     principal: &Principal,
     head: Parts,
@@ -45,13 +46,26 @@ where
 {
     let started = edge.node.clock.now();
     let prefix = if reach == Routing::Cluster { PREFIX } else { INTERNAL_PREFIX };
-    let result = match request::target_key(&head.uri.path()[prefix.len()..], head.uri.query()) {
-        Ok(key) => match check_rights(principal, &head.method, &key) {
-            Ok(()) => handle(edge, tenant, reach, key, (head, body), started).await,
+    let command = record::name_of_method(&head.method);
+    let key = request::target_key(&head.uri.path()[prefix.len()..], head.uri.query());
+    let mut effect = record::OK;
+    let result = match &key {
+        Ok(key) => match check_rights(principal, &head.method, key) {
+            Ok(()) => {
+                handle(edge, requester.tenant, reach, key.clone(), (head, body), started, &mut effect).await
+            }
             Err(denial) => Err(denial.into()),
         },
-        Err(error) => Err(error),
+        Err(error) => Err(error.clone()),
     };
+    let elapsed = edge.node.clock.now().since(started);
+    requester.record(
+        edge,
+        command,
+        key.as_ref().map_or(&[], Key::as_bytes),
+        elapsed,
+        result.as_ref().map(|_| effect),
+    );
     result.unwrap_or_else(|error| error.to_response().map(Either::Left))
 }
 
@@ -71,6 +85,7 @@ async fn handle<B>(
     key: Key,
     request: (Parts, B),
     started: Now,
+    effect: &mut Effect,
 ) -> Result<HttpResponse, ApiError>
 where
     B: Body<Data = Bytes, Error: std::fmt::Display> + Unpin,
@@ -81,6 +96,7 @@ where
         |entry: &Entry| conditions.is_none_or(|expected| expected.evaluate(entry.version) == Verdict::Send);
     let mut performed = edge.perform(tenant, &operation, reach, started, is_wanted).await?;
     rmw::convert_to_read(&mut performed.done)?;
+    *effect = record::effect(&operation, &performed.done.outcome);
     let (done, now) = (&performed.done, performed.at.ms());
     if let Some(response) = check_preconditions(done, conditions, now)? {
         return Ok(response);

@@ -107,7 +107,9 @@ impl Listener {
             edge.stopping.run_until_cancelled(timeout(KEEP_ALIVE.min(edge.limits.idle_timeout / 3), next));
         let delivery = match next.await.ok_or("the node is shutting down")? {
             _ if !edge.authorizer.is_still_valid(principal) => return Err("the API key has changed".into()),
-            Ok(delivery) => delivery?,
+            Ok(delivery) => delivery.inspect_err(|reason| {
+                edge.report_closed(&edge.tenants.of(principal), caller.address, "subscribe", reason);
+            })?,
             Err(_) => return Ok(": alive\n\n".into()),
         };
         let tenant = edge.tenants.of(principal);

@@ -7,16 +7,23 @@ use bytes::Bytes;
 use hyper::Request;
 use hyper::body::Body;
 
-use crate::edge::{Principal, Routing};
+use crate::edge::{Caller, Principal, Routing};
 use crate::http::client::keys;
+use crate::http::shared::record::Requester;
 use crate::http::shared::response::HttpResponse;
 use crate::http::shared::state::HttpEdge;
 
 /// Serves the request with the client API's handler, restricted to the local store.
-pub(crate) async fn serve<B>(edge: &HttpEdge, principal: &Principal, request: Request<B>) -> HttpResponse
+pub(crate) async fn serve<B>(
+    edge: &HttpEdge,
+    caller: &Caller,
+    principal: &Principal,
+    request: Request<B>,
+) -> HttpResponse
 where
     B: Body<Data = Bytes, Error: Display> + Unpin,
 {
     let (head, body) = request.into_parts();
-    keys::serve(edge, &edge.tenants.operators, Routing::Local, principal, head, body).await
+    let requester = Requester { caller, tenant: &edge.tenants.operators };
+    keys::serve(edge, requester, Routing::Local, principal, head, body).await
 }

@@ -20,10 +20,6 @@ use crate::types::NodeId;
 /// can be very long.
 const MESSAGE_CHARS_MAX: usize = 1000;
 
-/// A response extension that carries the error code, for metrics.
-#[derive(Clone, Copy)]
-pub(crate) struct ErrorCode(pub(crate) &'static str);
-
 /// An API error, sent to clients as `{"error","message","timestamp"}`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ApiError {
@@ -153,7 +149,8 @@ impl ApiError {
         if let Some((name, value)) = &self.hint {
             headers.insert(name, HeaderValue::from_static(value));
         }
-        response.extensions_mut().insert(ErrorCode(self.code));
+        // For the statistics.
+        response.extensions_mut().insert(self.clone());
         response
     }
 

@@ -4,6 +4,7 @@ pub(super) mod bodies;
 pub(super) mod error;
 pub(super) mod negotiation;
 pub(super) mod paths;
+pub(super) mod record;
 pub(super) mod request;
 pub(super) mod response;
 pub(super) mod state;

@@ -46,8 +46,8 @@ pub(crate) fn probe_response(node: &Node, code: StatusCode, mut body: Value) -> 
 pub(crate) fn cache_stats(node: &Node) -> Value {
     let (store, metrics) = (node.readings(), &node.metrics);
     json!({
-        "total_Hits": metrics.hits.get(),
-        "total_Misses": metrics.misses.get(),
+        "total_Hits": metrics.commands.hits(),
+        "total_Misses": metrics.commands.misses(),
         "total_Size": store.entries,
         "total_bytes": store.bytes,
         "max_bytes": store.bytes_max,

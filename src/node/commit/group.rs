@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::confirm::{self, Commit};
 use super::queue::{Group, OwnerResult, Scripted, Waiter};
-use crate::commands::{Call, Context, Flags, ReplySize, RunScript, Txn, Write};
+use crate::commands::{Call, Context, Flags, ReplySize, RunScript, Tally, Txn, Write};
 use crate::node::local::is_late;
 use crate::node::message::{Refusal, RequestContext};
 use crate::node::recent::Decision;
@@ -32,7 +32,7 @@ use crate::node::scripts::time::Times;
 use crate::node::{Node, Operation, Outcome};
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES, run_to_completion, spawn};
 use crate::store::Held;
-use crate::types::{Key, Record, Slot, UnixMs, UptimeMs, Version, is_injected};
+use crate::types::{Key, Slot, UnixMs, UptimeMs, Version, is_injected};
 
 /// How often a group runs before it gives up because plain writes keep changing its keys, or because its scripts keep
 /// using other ones. The coordinators then retry.
@@ -145,7 +145,7 @@ fn admit(node: &Node, mut waiter: Waiter) -> Option<Waiter> {
 fn replay(node: &Node, operation: &Operation, id: Version) -> OwnerResult {
     let Operation::Run(_) = operation else { return Ok(operation.replayed_outcome(id, false)) };
     let replies = node.local.recent.replies(id).ok_or(Refusal::Indeterminate)?;
-    Ok(Outcome::Ran { replies, is_written: true })
+    Ok(Outcome::Ran { replies, is_written: true, tally: Tally::default() })
 }
 
 /// Returns whether this node may commit in the slot. It must be the primary in the coordinator's ring, and
@@ -408,7 +408,8 @@ fn apply(waiter: &Waiter, txn: &mut Txn, scripts: &mut Attempt<'_>) -> OwnerResu
                     return Err(Refusal::NeedsMemory(bytes));
                 }
             }
-            return Ok(Outcome::Ran { replies, is_written: txn.changed_keys() > 0 });
+            let tally = std::mem::take(&mut txn.tally);
+            return Ok(Outcome::Ran { replies, is_written: txn.changed_keys() > 0, tally });
         }
         Operation::Put(_, new, condition) => (Some(new), condition),
         Operation::Delete(_, condition) => (None, condition),
@@ -431,14 +432,10 @@ fn apply(waiter: &Waiter, txn: &mut Txn, scripts: &mut Attempt<'_>) -> OwnerResu
     Ok(outcome)
 }
 
-/// Marks the keys that a group has only read as recently used, and counts the hits and misses of its reads.
+/// Marks the keys that a group has only read as recently used.
 fn record_uses(group: &Group, evaluated: &Evaluated, now: UptimeMs) {
     let local = &group.node.local;
     for (key, _) in evaluated.reads.iter().filter(|(_, version)| version.is_some()) {
         local.find(key, now);
-    }
-    for read in group.waiters.iter().filter(|waiter| !waiter.operation.is_write()) {
-        let is_hit = |key| matches!(local.store.peek(key, now), Some(Record::Entry(_)));
-        read.operation.keys().for_each(|key| local.count(is_hit(key)));
     }
 }

@@ -83,12 +83,12 @@ fn newest_version_is_kept_and_reported_as_conflict() {
     };
     assert_eq!(conflict_of(&local, large(newer), None, Ms(9)), None);
     assert!(
-        matches!(local.lookup(&key(), Ms(9)), Outcome::Hit(_)),
+        matches!(local.find(&key(), Ms(9)), Outcome::Hit(_)),
         "an oversized record with the same version does not evict the entry"
     );
     conflict_of(&local, large(remote_version(200)), None, Ms(9));
     assert_eq!(
-        local.lookup(&key(), Ms(9)),
+        local.find(&key(), Ms(9)),
         Outcome::Miss(Some(remote_version(200))),
         "the record is too large for this store"
     );

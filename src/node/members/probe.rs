@@ -58,6 +58,10 @@ pub(crate) fn check_reachability(node: &Node, placement: &Placement, contacted: 
     node.metrics.unreachable_members.set(output.unreachable_members as i64);
     node.links.set_relays(output.relays.into_iter().collect());
     if **node.health.excluded.borrow() != output.excluded {
+        if !output.excluded.is_subset(&node.health.excluded()) && node.log_limiter.should_log("excluded") {
+            let members = Vec::from_iter(output.excluded.iter().map(NodeId::as_str)).join(", ");
+            warn!(members, log_rate_limited = true, "members excluded from the ring");
+        }
         node.health.excluded.send_replace(Arc::new(output.excluded));
     }
 }

@@ -219,6 +219,8 @@ pub struct MemberView {
     rtt_us: u64,
     clock_offset_ms: Option<i64>,
     slots: usize,
+    /// Whether the member is alive, but too slow or unreachable to own slots.
+    excluded: bool,
     /// The ring that the member last reported using, if any.
     ring: Option<Fingerprint>,
     /// The readiness that the member last reported. `None` if the member is dead or has not reported its
@@ -273,6 +275,7 @@ impl Node {
             rtt_us: round_trip.as_micros() as u64,
             clock_offset_ms: self.clock_offset_ms(&member.node_id),
             slots: self.ring().primary_slot_count(&member.node_id),
+            excluded: self.health.excluded().contains(&member.node_id),
             ring: contact.ring,
             readiness: contact.readiness.filter(|_| member.status != Status::Unhealthy),
             unreachable_from: self.reachability.lock().reporters_of(&member.node_id, self.clock.uptime_ms()),

@@ -112,6 +112,17 @@ pub(crate) struct Subscriber {
     names: [BTreeMap<Bytes, Charge>; 3],
 }
 
+/// Shows other tasks how far behind a subscriber is.
+pub(crate) struct Backlog(std::sync::Weak<Mutex<Inbox>>);
+
+impl Backlog {
+    /// The number of queued messages, and their memory in bytes.
+    pub(crate) fn size(&self) -> (usize, usize) {
+        let size = |inbox: &Inbox| (inbox.queue.len(), inbox.bytes);
+        self.0.upgrade().map(|inbox| size(&inbox.lock())).unwrap_or_default()
+    }
+}
+
 impl Broker {
     pub(crate) fn new(clock: NodeClock, metrics: Arc<Metrics>) -> Broker {
         Broker(Arc::new(Mutex::new(State {
@@ -483,6 +494,10 @@ impl Subscriber {
     /// The number of queued messages.
     pub(crate) fn backlog(&self) -> usize {
         self.inbox.lock().queue.len()
+    }
+
+    pub(crate) fn watch_backlog(&self) -> Backlog {
+        Backlog(Arc::downgrade(&self.inbox))
     }
 
     /// Takes the next message.

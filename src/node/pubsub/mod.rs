@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::broker::{Broker, Closed, Delivery, Subscriber};
+pub(crate) use self::broker::{Backlog, Broker, Closed, Delivery, Subscriber};
 pub use self::outbox::Batch;
 pub(crate) use self::outbox::{Outboxes, Window, publish};
 use super::message::{Reply, Request};

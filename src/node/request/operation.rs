@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::commands::{Flags, Page, Program, Replies, Reply, ReplySize};
+use crate::commands::{Flags, Page, Program, Replies, Reply, ReplySize, Tally};
 use crate::link::ItemSize;
 use crate::types::{Condition, Entry, Key, Kind, NewValue, NodeId, Value, Version};
 
@@ -59,6 +59,8 @@ pub enum Outcome {
         replies: Replies,
         /// Whether the program changed a key.
         is_written: bool,
+        /// What the program adds to the statistics. Empty in the recorded result that a retry gets.
+        tally: Tally,
     },
 }
 

@@ -157,7 +157,7 @@ impl Node {
     fn read(&self, operation: &Operation, context: RequestContext) -> Result<Outcome, Refusal> {
         let (key, now) = (operation.key(), self.clock.uptime_ms());
         self.check_may_serve(key.slot(), context, now)?;
-        Ok(match self.local.lookup(key, now) {
+        Ok(match self.local.find(key, now) {
             miss @ Outcome::Miss(_) => miss,
             found => self.answer(operation, found, now)?,
         })
@@ -183,7 +183,7 @@ impl Node {
             }
             result => result?,
         };
-        Ok(Outcome::Ran { replies, is_written: false })
+        Ok(Outcome::Ran { replies, is_written: false, tally: txn.tally })
     }
 
     /// Returns the limits and the clock for commands that run on this node.

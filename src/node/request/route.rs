@@ -73,8 +73,7 @@ impl Node {
     /// Serves a read from the local store. Returns `None` for a write or an expensive read, or if this node
     /// cannot be sure that its data is up to date at `now`.
     ///
-    /// Also returns `None` if `accept` rejects the outcome. The hit and miss counters then stay unchanged,
-    /// because the caller will repeat the read.
+    /// Also returns `None` if `accept` rejects the outcome.
     pub(crate) fn read_locally(
         &self,
         operation: &Operation,
@@ -86,10 +85,9 @@ impl Node {
         let can_serve_locally =
             self.lifecycle.is_admitted() && self.ownership.can_serve_locally(&placement, key.slot(), now);
         let found = can_serve_locally.then(|| self.local.find(key, now))?;
-        let is_hit = matches!(found, Outcome::Hit(_));
         let outcome =
             if let Outcome::Miss(_) = found { found } else { self.answer(operation, found, now).ok()? };
-        Some(outcome).filter(accept).inspect(|_| self.local.count(is_hit))
+        Some(outcome).filter(accept)
     }
 
     pub(crate) async fn perform_with_deadline(&self, operation: &Operation, deadline: Instant) -> Routed {

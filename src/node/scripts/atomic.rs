@@ -66,6 +66,7 @@ impl Attempt<'_> {
             }
         };
         self.cpu_time = Some(execution.time_left());
+        txn.tally.append(std::mem::take(&mut execution.tally));
         engine.release(tenant, execution.into_vm());
         result
     }

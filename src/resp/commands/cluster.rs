@@ -259,7 +259,7 @@ fn needs_redirect(session: &Session<'_>, master: &Address) -> bool {
         session.shared.edge.node.lifecycle.readiness() == Readiness::Stopping
     } else {
         // phpredis 5, which does not name itself, crashes on a redirect to an unknown master.
-        session.with_client_info(|client| !client.library.is_empty())
+        !session.client.state.lock().library.is_empty()
     }
 }
 

@@ -6,12 +6,13 @@
 use bytes::Bytes;
 
 use super::data::on_key;
-use super::{Call, Plan, Planned};
+use super::{Call, Plan, Planned, names};
 use crate::commands::{self, CopyOptions, Error, Flags, Program, Reply};
 use crate::node::{NodeError, Operation};
 use crate::resp::error::{AMBIGUOUS, CommandResult, ErrorExt};
 use crate::resp::requester::Requester;
-use crate::types::{Condition, Entry, Key, NewValue};
+use crate::telemetry::Protocol;
+use crate::types::{Condition, Entry, Key, Kind, NewValue};
 
 /// Plans a data command whose keys are in several slots.
 pub(super) fn plan(call: &Call<'_, '_>, parsed: commands::Call) -> Planned {
@@ -26,15 +27,10 @@ pub(super) fn plan(call: &Call<'_, '_>, parsed: commands::Call) -> Planned {
     let (steps, member) = match name {
         _ if parsed.flags().contains(Flags::COMBINES) => return Plan::sequential(combine(requester, parsed)),
         "lmpop" | "zmpop" => return pop_first(call, &parsed),
-        "smove" => (["scard", "srem", "sadd", "sadd"], Some(call.value(3))),
-        "rpoplpush" => (["llen", "rpop", "lpush", "rpush"], None),
+        "smove" => (["srem", "sadd", "sadd"], Some(call.value(3))),
+        "rpoplpush" => (["rpop", "lpush", "rpush"], None),
         "lmove" => (
-            [
-                "llen",
-                by_end(3, ["lpop", "rpop"])?,
-                by_end(4, ["lpush", "rpush"])?,
-                by_end(3, ["lpush", "rpush"])?,
-            ],
+            [by_end(3, ["lpop", "rpop"])?, by_end(4, ["lpush", "rpush"])?, by_end(3, ["lpush", "rpush"])?],
             None,
         ),
         "rename" | "renamenx" | "copy" => {
@@ -89,14 +85,16 @@ fn pop_first(call: &Call<'_, '_>, parsed: &commands::Call) -> Planned {
 async fn move_member(
     requester: Requester,
     [source, destination]: [Key; 2],
-    [count, remove, add, restore]: [&str; 4],
+    [remove, add, restore]: [&str; 3],
     member: Option<Bytes>,
 ) -> CommandResult {
+    let kind = if member.is_some() { Kind::Set } else { Kind::List };
     // As in Redis, the type of the destination matters only if there is a source.
-    if let Err(error) = run(&requester, count, &destination, &[]).await
-        && run(&requester, count, &source, &[]).await? != Reply::Integer(0)
+    if let Reply::Metadata(entry) = run(&requester, "metadata", &destination, &[]).await?
+        && entry.kind != kind
+        && run(&requester, "metadata", &source, &[]).await? != Reply::Null
     {
-        return Err(error);
+        return Err(Error::WRONG_TYPE);
     }
     let reply = run(&requester, remove, &source, member.as_slice()).await?;
     let ((Reply::Bulk(moved), _) | (Reply::Integer(1), Some(moved))) = (reply.clone(), member) else {
@@ -136,7 +134,14 @@ enum Copied {
 impl Transfer {
     async fn run(self, name: &str) -> CommandResult {
         match name {
-            "copy" => Ok(matches!(self.copy().await?, Copied::Done { .. }).into()),
+            "copy" => {
+                let copied = self.copy().await?;
+                let is_miss = matches!(copied, Copied::NoSource);
+                let stats =
+                    self.requester.edge.node.metrics.commands.of(Protocol::Redis, names::find(b"copy"));
+                stats.add_lookups((!is_miss).into(), is_miss.into());
+                Ok(matches!(copied, Copied::Done { .. }).into())
+            }
             "rename" => self.rename().await.map(|_| Reply::OK),
             _ => self.rename().await.map(Reply::from),
         }

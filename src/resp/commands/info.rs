@@ -4,19 +4,18 @@
 //! the cluster, like `DBSIZE`. All other sections describe this node.
 
 use std::fmt::Write as _;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
 use super::server::REDIS_VERSION;
-use super::{Call, Plan, Planned, cluster, keyspace, reply, sentinel};
+use super::{Call, Plan, Planned, cluster, keyspace, reply, sentinel, statistics};
 use crate::commands::Reply;
 use crate::lua::sha1;
 use crate::node::Readiness;
 use crate::node::pubsub::Namespace;
 use crate::resp::{Port, Shared};
-use crate::security::Right;
-use crate::telemetry::{Limit, ProcessUsage};
+use crate::telemetry::{CommandStats, Limit, ProcessUsage};
 use crate::types::UptimeMs;
 
 /// The shortest time over which `instantaneous_ops_per_sec` is averaged.
@@ -25,7 +24,6 @@ const RATE_WINDOW_MS: u64 = 1000;
 /// The statistics that only `INFO` reports.
 #[derive(Default)]
 pub(crate) struct Stats {
-    pub(crate) commands: AtomicU64,
     /// The start of the current window, the number of commands by then, and the previous window's rate.
     rate: Mutex<(UptimeMs, u64, u64)>,
     /// The highest `used_memory` reported so far.
@@ -33,7 +31,7 @@ pub(crate) struct Stats {
 }
 
 /// A section's title and its fields, separated by whitespace.
-type Section = (&'static str, String);
+pub(super) type Section = (&'static str, String);
 
 /// The statistics sections require the `read` or `metrics` permission. The other sections are always returned,
 /// because clients need them during connection setup.
@@ -42,19 +40,24 @@ pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
         |name: &str| call.command.from(1).any(|section| section.eq_ignore_ascii_case(name.as_bytes()));
     let wants_all = call.len() == 1 || ["all", "default", "everything"].into_iter().any(is_requested);
     let principal = &call.session.requester()?.principal;
-    let has_statistics =
-        [Right::Read, Right::Metrics].iter().any(|right| principal.check_any(*right).is_ok());
     let mut sections = setup_sections(call);
     sections.extend((call.session.port == Port::Sentinel).then(|| ("Sentinel", sentinel::info(call))));
-    if has_statistics {
+    if statistics::sees_statistics(principal) {
         // A key with prefixes counts only its own channels and scripts.
         let tenant = principal.key_name().filter(|_| !principal.prefixes().is_empty());
-        sections.extend(statistics(call.session.shared, tenant));
+        sections.extend(node_sections(call.session.shared, tenant));
+    }
+    let sees_all_clients = statistics::sees_all_clients(principal);
+    if sees_all_clients {
+        let commands = &call.session.shared.edge.node.metrics.commands;
+        // As in Redis, the long sections are not among the default ones.
+        let wants = |name| [name, "all", "everything"].into_iter().any(is_requested);
+        sections.extend(wants("commandstats").then(|| statistics::commandstats(commands)));
+        sections.push(statistics::errorstats(commands));
+        sections.extend(wants("latencystats").then(|| statistics::latencystats(commands)));
     }
     sections.retain(|(name, _)| wants_all || is_requested(name));
-    // A key with prefixes must not learn how many keys the others have.
-    let has_keyspace = has_statistics && principal.prefixes().is_empty();
-    if !has_keyspace || call.session.port == Port::Sentinel || !wants_all && !is_requested("keyspace") {
+    if !sees_all_clients || call.session.port == Port::Sentinel || !wants_all && !is_requested("keyspace") {
         return reply(render(&sections));
     }
     let (node, slots) = (call.session.shared.edge.node.clone(), keyspace::slots(call));
@@ -105,7 +108,7 @@ fn run_id(call: &Call<'_, '_>) -> String {
     }
 }
 
-fn statistics(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
+fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
     let (node, metrics, usage) = (&shared.edge.node, &shared.edge.node.metrics, ProcessUsage::read());
     let (used, bytes_max) = (node.local.store.bytes(), node.local.store.bytes_max());
     let peak = shared.stats.peak_bytes.fetch_max(used, Ordering::Relaxed).max(used);
@@ -127,21 +130,22 @@ fn statistics(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
         node.eviction_policy(),
         node.script_cache.len(tenant)
     );
-    let commands = shared.stats.commands.load(Ordering::Relaxed);
+    let commands = statistics::of_redis(&metrics.commands).map(CommandStats::calls).sum();
     let stats = format!(
         "total_connections_received:{} total_commands_processed:{commands} instantaneous_ops_per_sec:{} \
          rejected_connections:{} expired_keys:{} evicted_keys:{} keyspace_hits:{} keyspace_misses:{} \
-         pubsub_channels:{} pubsub_patterns:{} pubsubshard_channels:{}",
+         pubsub_channels:{} pubsub_patterns:{} pubsubshard_channels:{} total_error_replies:{}",
         shared.clients.last_id.load(Ordering::Relaxed),
         shared.stats.rate(commands, node.clock.uptime_ms()),
         metrics.refused(Limit::Connections) + metrics.refused(Limit::ConnectionsPerAddress),
         metrics.expirations.get(),
         metrics.evictions.get(),
-        metrics.hits.get(),
-        metrics.misses.get(),
+        metrics.commands.hits(),
+        metrics.commands.misses(),
         node.broker.len(Namespace::Channel, tenant),
         node.broker.len(Namespace::Pattern, tenant),
         node.broker.len(Namespace::Sharded, tenant),
+        statistics::errors(&metrics.commands).values().sum::<u64>(),
     );
     let cpu = format!(
         "used_cpu_sys:{:.6} used_cpu_user:{:.6}",

@@ -1,17 +1,16 @@
 //! Connection and server commands. Clients send most of these during connection setup.
 
+use super::client::name;
 use super::{Call, Class, Planned, Spec, TABLE, reply};
 use crate::commands::{Error, KeyPositions, Reply, accepts_arity, excerpt};
+use crate::edge::SlowLog;
 use crate::node::Readiness;
 use crate::resp::Port;
 use crate::resp::reply::RespVersion;
-use crate::resp::session::{Client, Replies};
 use crate::types::{Database, glob};
 
 /// The Redis version that shoal reports. Clients check it to decide which commands they can use.
 pub(super) const REDIS_VERSION: &str = "7.2.4";
-/// Maximum length of a client name or library name.
-const NAME_BYTES_MAX: usize = 256;
 /// Maximum number of `CONFIG GET` patterns. This bounds CPU time, because each pattern is matched against
 /// every setting.
 const PATTERNS_MAX: usize = 32;
@@ -45,12 +44,14 @@ pub(super) fn hello(call: &mut Call<'_, '_>) -> Planned {
     }
     call.session.requester()?;
     call.session.resp_version = resp_version;
-    call.session.with_client_info(|client| client.name = new_name.unwrap_or_else(|| client.name.clone()));
+    if let Some(name) = new_name {
+        call.session.client.state.lock().name = name;
+    }
     reply(Reply::map([
         ("server", Reply::bulk("redis")),
         ("version", Reply::bulk(REDIS_VERSION)),
         ("proto", Reply::Integer(resp_version as i64)),
-        ("id", Reply::Integer(call.session.id as i64)),
+        ("id", Reply::Integer(call.session.client.id as i64)),
         ("mode", Reply::bulk(call.session.port.mode())),
         ("role", Reply::bulk(call.role())),
         ("modules", Reply::Array(Vec::new())),
@@ -102,7 +103,6 @@ pub(super) fn select(call: &mut Call<'_, '_>) -> Planned {
         return Err(Error::new("SELECT is not allowed in cluster mode"));
     }
     call.session.database = database;
-    call.session.with_client_info(|_| ());
     reply(Reply::OK)
 }
 
@@ -138,74 +138,6 @@ fn check_timeout(call: &Call<'_, '_>, index: usize) -> Result<(), Error> {
         Ok(_) => Err(Error::new("timeout is negative")),
         Err(_) => Err(Error::new("timeout is not an integer or out of range")),
     }
-}
-
-pub(super) fn client(call: &mut Call<'_, '_>) -> Planned {
-    let set = |field: fn(&mut Client) -> &mut String, index| {
-        name(call.get(index)).map(|name| call.session.with_client_info(|client| *field(client) = name))
-    };
-    match (&*call.keyword(1), &*call.keyword(2), call.len()) {
-        ("id", _, 2) => return reply(Reply::Integer(call.session.id as i64)),
-        ("getname", _, 2) => {
-            let name = call.session.with_client_info(|client| client.name.clone());
-            return reply(if name.is_empty() { Reply::Null } else { Reply::bulk(name) });
-        }
-        ("info", _, 2) => return list(call, |id| id == call.session.id),
-        ("list", _, 2) | ("list", "type", 4) => {
-            return list(call, |_| matches!(&*call.keyword(3), "" | "normal"));
-        }
-        ("list", "id", 4..) => {
-            let ids = (3..call.len()).map(|index| call.integer(index));
-            let ids = ids.collect::<Result<std::collections::BTreeSet<_>, _>>()?;
-            return list(call, |id| ids.contains(&(id as i64)));
-        }
-        ("setname", _, 3) => set(|client| &mut client.name, 2)?,
-        ("setinfo", "lib-name", 4) => set(|client| &mut client.library, 3)?,
-        ("setinfo", "lib-ver", 4) => set(|client| &mut client.library_version, 3)?,
-        ("reply", "on", 3) => call.session.replies = Replies::All,
-        ("reply", "off", 3) => call.session.replies = Replies::None,
-        ("reply", "skip", 3) if call.session.replies == Replies::None => {}
-        // Skip the replies to this command and the next one.
-        ("reply", "skip", 3) => call.session.replies = Replies::Skip(2),
-        // There is no `maxmemory-clients`, from which `NO-EVICT` would exempt the connection.
-        ("no-evict", "on" | "off", 3) | ("no-touch", "off", 3) => {}
-        ("no-touch", "on", 3) => {
-            return Err(Error::unsupported(
-                "CLIENT NO-TOUCH is not supported; every read counts as a use, but SCAN and KEYS do not",
-            ));
-        }
-        ("tracking", ..) => {
-            return Err(Error::new("CLIENT TRACKING is not supported; disable client-side caching"));
-        }
-        _ => return Err(call.unknown_subcommand()),
-    }
-    reply(Reply::OK)
-}
-
-fn name(bytes: &[u8]) -> Result<String, Error> {
-    if bytes.len() > NAME_BYTES_MAX || !bytes.iter().all(u8::is_ascii_graphic) {
-        return Err(Error::new(format!(
-            "Client names cannot contain spaces, newlines or special characters, and are limited to {NAME_BYTES_MAX} bytes."
-        )));
-    }
-    Ok(String::from_utf8_lossy(bytes).into())
-}
-
-/// Lists this node's client connections. Only a client with operator permission can see connections other
-/// than its own.
-fn list(call: &Call<'_, '_>, is_wanted: impl Fn(u64) -> bool) -> Planned {
-    let (session, edge) = (&call.session, &call.session.shared.edge);
-    let (is_operator, now) = (session.is_operator(), edge.node.clock.uptime_ms());
-    let open = session.shared.clients.open.lock();
-    let visible = open.iter().filter(|(id, _)| (is_operator || **id == session.id) && is_wanted(**id));
-    let line = |(id, client): (&u64, &Client)| {
-        let Client { address, name, library, library_version, database, .. } = client;
-        let (age, resp) = (now.since(client.since) / 1000, client.resp_version as u8);
-        format!(
-            "id={id} addr={address} name={name} age={age} flags=N db={database} resp={resp} lib-name={library} lib-ver={library_version}\n"
-        )
-    };
-    reply(Reply::Text(visible.map(line).collect()))
 }
 
 /// `COMMAND`. Redis Cluster clients use it to find out which arguments are keys.
@@ -267,7 +199,7 @@ fn keys(call: &Call<'_, '_>) -> Result<impl Iterator<Item = usize> + use<>, Erro
 pub(super) fn config(call: &mut Call<'_, '_>) -> Planned {
     if call.keyword(1) != "get" || call.len() < 3 {
         return Err(Error::unsupported(
-            "only CONFIG GET is supported; to change settings, use command-line flags, or edit the configuration file and run `shoal reload`",
+            "only CONFIG GET is supported; change the flag or the configuration file, and restart the nodes one at a time",
         ));
     }
     if call.len() - 2 > PATTERNS_MAX {
@@ -283,6 +215,8 @@ pub(super) fn config(call: &mut Call<'_, '_>) -> Planned {
         ("notify-keyspace-events", String::new()),
         ("proto-max-bulk-len", shared.value_bytes_max.to_string()),
         ("save", String::new()),
+        ("slowlog-log-slower-than", shared.edge.limits.slow_log_threshold.as_micros().to_string()),
+        ("slowlog-max-len", SlowLog::ENTRIES_MAX.to_string()),
         ("timeout", "0".into()),
     ];
     let patterns: Vec<String> = (2..call.len()).map(|index| call.keyword(index)).collect();

@@ -7,11 +7,12 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::data::on_key;
-use super::{Call, Class, Plan, Planned, Spec, plan_now, reply};
+use super::{Call, Class, Plan, Planned, Spec, plan, reply};
 use crate::commands::{self, Error, Program, Reply};
 use crate::node::{Operation, Outcome};
 use crate::resp::exec::{Effects, Exec};
 use crate::resp::parser::Command;
+use crate::resp::record::Received;
 use crate::resp::requester::Requester;
 use crate::runtime::SMALL_VALUE_BYTES;
 use crate::types::{Condition, Key, Slot, SlotSet, UnixMs, Version};
@@ -81,7 +82,18 @@ impl Transaction {
         Transaction { queued: Some(Vec::new()), has_failed: true, ..Transaction::default() }
     }
 
-    pub(super) fn queue(&mut self, spec: &'static Spec, command: Command, execution_bytes: usize) {
+    /// The number of queued commands, or `None` outside a transaction.
+    pub(crate) fn queued_count(&self) -> Option<usize> {
+        self.queued.as_ref().map(Vec::len)
+    }
+
+    /// Describes the queued commands.
+    pub(crate) fn received(&self) -> Vec<Received> {
+        let queued = self.queued.as_deref().unwrap_or_default();
+        queued.iter().map(|(spec, command)| Received::new(Some(spec), command)).collect()
+    }
+
+    pub(crate) fn queue(&mut self, spec: &'static Spec, command: Command, execution_bytes: usize) {
         if !self.has_failed {
             self.queued_bytes += command.memory_bytes() + QUEUE_OVERHEAD_BYTES;
             self.execution_bytes += execution_bytes;
@@ -208,7 +220,7 @@ fn plan_all(exec: &mut Call<'_, '_>, queued: Vec<(&'static Spec, Command)>, watc
     let has_scripts = queued.iter().any(|(spec, _)| spec.name.starts_with("eval"));
     let mut transaction = Exec::new(exec.requester()?, watched, has_scripts);
     for (spec, command) in queued {
-        let plan = plan_now(exec.session, spec, &command);
+        let plan = plan(exec.session, spec, &command);
         let is_writing_job = spec.class == Class::Write && matches!(plan, Ok(Plan::Sequential(_)));
         let key = |index| exec.session.database.key(command.get(index)).ok();
         let mut watched = spec.key_indexes(&command).filter_map(|index| {

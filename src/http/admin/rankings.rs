@@ -1,0 +1,198 @@
+//! The hottest and the largest keys, the largest prefixes and the slowest commands, for this node or the whole cluster.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::extract::{Query, State};
+use futures_util::future::join_all;
+use hyper::Uri;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::client::{PrefixUsage, SlowCommand};
+use crate::edge::HotKeys;
+use crate::http::shared::error::ApiError;
+use crate::http::shared::request::key_text;
+use crate::http::shared::state::HttpEdge;
+use crate::node::{Node, rfc3339};
+use crate::runtime::block_in_place;
+use crate::types::KeyText;
+
+const DEFAULT_LIMIT: usize = 20;
+const KEYS_MAX: usize = 100;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Params {
+    limit: Option<usize>,
+    /// The prefix to break down.
+    prefix: Option<String>,
+    /// Whether to rank keys across all members.
+    #[serde(default)]
+    cluster: bool,
+    /// Accepted but unused. The proxy has already handled `node=` by the time this handler runs.
+    #[serde(rename = "node")]
+    _node: Option<String>,
+}
+
+/// One entry in the list of hottest or largest keys.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Ranked {
+    key: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_encoding: Option<String>,
+    /// Requests per second. Set only for hot keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rate: Option<f64>,
+    bytes: usize,
+    /// For hot keys, the node that received the most requests for the key. For largest keys, a node that
+    /// stores the key.
+    node_id: String,
+}
+
+impl Ranked {
+    fn new(key: &[u8], bytes: usize, node: &Node) -> Ranked {
+        let (key, encoding) = key_text(key);
+        let (key, key_encoding) = (key.into(), encoding.map(String::from));
+        Ranked { key, key_encoding, rate: None, bytes, node_id: node.id().to_string() }
+    }
+}
+
+/// `GET /admin/hot-keys`
+pub(crate) async fn hot(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<Value>, ApiError> {
+    let params = parse_params(&uri, false)?;
+    let local = edge.hot_keys(KEYS_MAX).into_iter().map(|hot_key| Ranked {
+        rate: Some((hot_key.rate * 100.0).round() / 100.0),
+        ..Ranked::new(&hot_key.key, hot_key.value_bytes as usize, &edge.node)
+    });
+    let keys =
+        rank(&edge.node, uri.path(), &params, local.collect(), |key| key.rate.unwrap_or_default()).await;
+    let window = HotKeys::WINDOW_MS as f64 / 1000.0;
+    Ok(Json(json!({"keys": keys, "window_s": window, "timestamp": rfc3339(edge.node.clock.wall())})))
+}
+
+/// `GET /admin/largest-keys`: scans the entire store.
+pub(crate) async fn largest(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<Value>, ApiError> {
+    let params = parse_params(&uri, false)?;
+    let scanning = edge.tenants.operators.begin_scan().await?;
+    let local = edge
+        .node
+        .largest_keys(KEYS_MAX)
+        .into_iter()
+        .map(|(key, bytes)| Ranked::new(key.as_bytes(), bytes, &edge.node));
+    // Do not hold the lock while asking the other members, which may be waiting for this node in turn.
+    drop(scanning);
+    let keys = rank(&edge.node, uri.path(), &params, local.collect(), |key| key.bytes as f64).await;
+    Ok(Json(json!({"keys": keys, "timestamp": rfc3339(edge.node.clock.wall())})))
+}
+
+/// `GET /admin/largest-prefixes`: samples the store.
+pub(crate) async fn prefixes(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<Value>, ApiError> {
+    let params = parse_params(&uri, true)?;
+    let node = &edge.node;
+    let parent = params.prefix.as_deref().unwrap_or_default().as_bytes();
+    let scanning = edge.tenants.operators.begin_scan().await?;
+    let local = block_in_place(|| node.local.store.usage_by_prefix(parent, node.clock.uptime_ms()));
+    drop(scanning);
+    let local = local.into_iter().map(|(prefix, usage)| PrefixUsage {
+        prefix: KeyText(&prefix).to_string(),
+        bytes: usage.bytes as u64,
+        entries: usage.entries.round() as u64,
+    });
+    let mut prefixes = Vec::from_iter(local.chain(from_peers(node, uri.path(), &params, "prefixes").await));
+    prefixes.sort_by(|left, right| left.prefix.cmp(&right.prefix));
+    let total = |same: &[PrefixUsage]| PrefixUsage {
+        prefix: same[0].prefix.clone(),
+        bytes: same.iter().map(|usage| usage.bytes).sum(),
+        entries: same.iter().map(|usage| usage.entries).sum(),
+    };
+    let mut totals = Vec::from_iter(prefixes.chunk_by(|left, right| left.prefix == right.prefix).map(total));
+    totals.sort_by_key(|usage| Reverse(usage.bytes));
+    totals.truncate(params.limit.unwrap_or(DEFAULT_LIMIT));
+    Ok(Json(json!({"prefixes": totals, "timestamp": rfc3339(node.clock.wall())})))
+}
+
+/// `GET /admin/slow-commands`
+pub(crate) async fn slow(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<Value>, ApiError> {
+    let params = parse_params(&uri, false)?;
+    let local = edge.slow_commands().into_iter().map(|entry| SlowCommand {
+        node_id: edge.node.id().to_string(),
+        time: rfc3339(entry.at),
+        duration_us: entry.elapsed.as_micros() as u64,
+        protocol: entry.protocol.as_str().into(),
+        command: entry.command.into(),
+        calls: entry.calls,
+        key: KeyText(&entry.key).to_string(),
+        client: entry.address.to_string(),
+        client_name: entry.client_name,
+        api_key: entry.api_key.as_deref().map(String::from),
+    });
+    let mut commands =
+        Vec::from_iter(local.chain(from_peers(&edge.node, uri.path(), &params, "commands").await));
+    commands.sort_by_key(|command| Reverse(command.duration_us));
+    commands.truncate(params.limit.unwrap_or(DEFAULT_LIMIT));
+    Ok(Json(json!({"commands": commands, "timestamp": rfc3339(edge.node.clock.wall())})))
+}
+
+/// With `cluster=true`, returns the items in `field` of the other members' rankings. Skips members that do not respond.
+async fn from_peers<T: DeserializeOwned>(node: &Node, path: &str, params: &Params, field: &str) -> Vec<T> {
+    let prefix =
+        params.prefix.as_ref().map(|text| format!("&prefix={}", utf8_percent_encode(text, NON_ALPHANUMERIC)));
+    let target = format!("{path}?limit={KEYS_MAX}{}", prefix.unwrap_or_default());
+    let members = node.members();
+    let requests = members.peers().filter(|_| params.cluster).map(async |member| {
+        let (_, body) = node.admin_request(&member.node_id, &target).await.ok()?;
+        Vec::<T>::deserialize(serde_json::from_slice::<Value>(&body).ok()?.get(field)?).ok()
+    });
+    join_all(requests).await.into_iter().flatten().flatten().collect()
+}
+
+fn parse_params(uri: &Uri, takes_prefix: bool) -> Result<Params, ApiError> {
+    let invalid = |reason: &dyn std::fmt::Display| {
+        let prefix = if takes_prefix { ", prefix=TEXT" } else { "" };
+        ApiError::invalid(format!("{reason}; supported parameters: limit=NUMBER, cluster=true{prefix}"))
+    };
+    let Query(params) = Query::<Params>::try_from_uri(uri).map_err(|error| invalid(&error))?;
+    if params.prefix.is_some() && !takes_prefix {
+        return Err(invalid(&"unknown field `prefix`"));
+    }
+    match params.limit {
+        Some(limit) if !(1..=KEYS_MAX).contains(&limit) => {
+            Err(ApiError::invalid(format!("invalid limit {limit}: must be between 1 and {KEYS_MAX}")))
+        }
+        _ => Ok(params),
+    }
+}
+
+/// Returns the top keys by size or request rate. A cluster-wide ranking adds up the rates that the members
+/// report for each key. Members that do not respond are skipped.
+async fn rank(
+    node: &Node,
+    path: &str,
+    params: &Params,
+    local: Vec<Ranked>,
+    by: fn(&Ranked) -> f64,
+) -> Vec<Ranked> {
+    let others = from_peers(node, path, params, "keys").await;
+    let mut keys: BTreeMap<(String, bool), (Ranked, f64)> = BTreeMap::new();
+    for entry in local.into_iter().chain(others) {
+        let (score, name) = (by(&entry), (entry.key.clone(), entry.key_encoding.is_some()));
+        match keys.get_mut(&name) {
+            None => drop(keys.insert(name, (entry, score))),
+            Some((existing, best_score)) => {
+                let rate = existing.rate.zip(entry.rate).map(|(a, b)| a + b);
+                if score > *best_score {
+                    (*existing, *best_score) = (entry, score);
+                }
+                existing.rate = rate;
+            }
+        }
+    }
+    let mut keys: Vec<Ranked> = keys.into_values().map(|(key, _)| key).collect();
+    keys.sort_by(|a, b| by(b).total_cmp(&by(a)));
+    keys.truncate(params.limit.unwrap_or(DEFAULT_LIMIT));
+    keys
+}
