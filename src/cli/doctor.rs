@@ -1,10 +1,10 @@
 //! `shoal doctor`: collects diagnostics from every node, compares their settings, and suggests fixes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use super::{Failure, Target, output};
-use crate::client::{Diagnosis, Member, NodeClient};
+use crate::client::{Diagnosis, Member, NodeClient, Problem};
 use crate::security::RENEWAL_DAYS;
 
 /// Maximum tolerated clock skew. Write versions are based on wall clocks, so skew can let an earlier write
@@ -39,23 +39,101 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
     }
     findings.extend(find_problems(&nodes, jiff::Timestamp::now().as_millisecond() as u64));
     let names: Vec<_> = nodes.iter().map(|node| &*node.node_id).collect();
-    if findings.is_empty() {
-        // One zone is normal in development, so it does not count as a problem.
-        let is_single_zone = nodes.len() > 1 && nodes[0].zones == 1;
-        let note = if is_single_zone {
-            "\nnote: all nodes are in one zone, so its loss would lose every key"
-        } else {
-            ""
-        };
-        return output::line(&format!("no problems found on {}{note}", names.join(", "))).await;
-    }
-    let mut text = String::new();
+    let mut text = if findings.is_empty() {
+        format!("no problems found on {}\n", names.join(", "))
+    } else {
+        String::new()
+    };
     for Finding { problem, remedy } in &findings {
         // Writing to a `String` cannot fail.
-        let _ = writeln!(text, "{problem}\n  -> {remedy}");
+        let _ = writeln!(text, "{}\n  -> {remedy}", output::escaped(problem));
     }
+    text.extend(notes(&nodes).iter().map(|note| format!("note: {note}\n")));
     output::write(text).await?;
-    Err(Failure::Refused(format!("found {} problem(s) after checking {}", findings.len(), names.join(", "))))
+    if findings.is_empty() {
+        return Ok(());
+    }
+    let problems = output::count(findings.len() as u64, "problem");
+    Err(Failure::Refused(format!("found {problems} after checking {}", names.join(", "))))
+}
+
+/// Returns what is worth knowing, but is normal in development, passes by itself, or may have passed.
+fn notes(nodes: &[Diagnosis]) -> Vec<String> {
+    let mut notes = Vec::new();
+    if nodes.len() > 1 && nodes[0].zones == 1 {
+        notes.push("all nodes are in one zone, so its loss would lose every key".into());
+    }
+    for node in nodes.iter().filter(|node| node.joining.is_none()) {
+        let name = &node.node_id;
+        if !node.not_ready.is_empty() {
+            notes.push(format!("{name} is not ready, so stop no other node: {}", node.not_ready.join("; ")));
+        }
+        if node.dropped_entries > 0 {
+            let replicas = output::count(node.dropped_entries, "replica");
+            notes.push(format!(
+                "{name} has had no memory for {replicas}; free some, then POST /admin/cluster/rebalance"
+            ));
+        }
+    }
+    if let Some((name, us)) =
+        nodes.iter().filter_map(|node| node.slowest_command.as_ref()).max_by_key(|(_, us)| us)
+    {
+        let duration = output::duration(*us as f64 / 1e6);
+        notes.push(format!("{} has taken {duration}; see `shoal slowlog`", output::command("redis", name)));
+    }
+    notes
+}
+
+/// Returns one finding for each command and error code that clients have got.
+fn client_errors(nodes: &[Diagnosis]) -> Vec<Finding> {
+    let mut grouped: BTreeMap<_, Vec<(&str, &Problem)>> = BTreeMap::new();
+    for node in nodes {
+        for problem in &node.problems {
+            grouped.entry((&problem.code, &problem.command)).or_default().push((&node.node_id, problem));
+        }
+    }
+    let describe = |group: Vec<(&str, &Problem)>| {
+        let (_, latest) = group.iter().min_by_key(|(_, problem)| problem.age_ms)?;
+        let Problem { cause, command, code, message, client, api_key, age_ms, .. } = latest;
+        let command = if command == "other" { "a command".into() } else { output::command("redis", command) };
+        let what = match &**cause {
+            "closed" => "a client was disconnected".into(),
+            "failed" => format!("{command} failed with {code}"),
+            _ => format!("{command} was {cause} with {code}"),
+        };
+        let times = output::count(group.iter().map(|(_, problem)| problem.count).sum(), "time");
+        let names = Vec::from_iter(group.iter().map(|(name, _)| *name)).join(", ");
+        let client = client.as_ref().map(|address| format!(" for {address}")).unwrap_or_default();
+        let api_key = api_key.as_ref().map(|name| format!(" (API key {name})")).unwrap_or_default();
+        let problem =
+            format!("{what} {times} on {names}, last {} s ago{client}{api_key}: {message}", age_ms / 1000);
+        Some(Finding { problem, remedy: remedy_for_error(latest).into() })
+    };
+    grouped.into_values().filter_map(describe).collect()
+}
+
+fn remedy_for_error(problem: &Problem) -> &'static str {
+    match (&*problem.cause, &*problem.code) {
+        (_, "OOM" | "out_of_memory") => {
+            "keys without a TTL fill the memory (`shoal memory`); give them a TTL, add memory, or use --eviction-policy allkeys-lru"
+        }
+        (_, "TOOLARGE" | "too_large" | "too_many_flushes") => {
+            "send less at once, or raise the limit that the error names"
+        }
+        (_, "CROSSSLOT") => {
+            "give the keys of this script or transaction a common hash tag; see docs/redis.md"
+        }
+        ("refused", _) => {
+            "turn off the feature in the application, or keep it on Redis; docs/redis.md lists the commands"
+        }
+        ("denied", _) => "give the client a current API key with the rights and prefixes that it needs",
+        ("closed", _) => {
+            "if this recurs, raise the limit that the reason names, or find the client with CLIENT LIST"
+        }
+        _ => {
+            "if this recurs, fix the other problems first; then check `shoal slowlog` and the limit that the error names"
+        }
+    }
 }
 
 fn dead_member(member: &Member) -> Finding {
@@ -82,6 +160,12 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
             );
         } else if let Some(reason) = &node.alone {
             report(format!("{name} has no peers although --join is set: {reason}"), remedy_for(reason));
+        }
+        if let Some(error) = &node.reload_error {
+            report(
+                format!("{name} failed to reload its configuration, and cannot restart with it: {error}"),
+                "fix the file, then run `shoal reload`; until then, the node keeps its previous configuration",
+            );
         }
         if node.ring_members < node.quorum {
             report(
@@ -127,6 +211,12 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
             report(problem, "raise the memory limit of the container or systemd unit, or lower --max-memory");
         }
     }
+    for name in BTreeSet::from_iter(nodes.iter().flat_map(|node| &node.excluded)) {
+        report(
+            format!("{name} is excluded from the ring and owns no slots, because it is slow or unreachable"),
+            "check its CPU limit, its host's load and its network; it returns by itself once it responds in time",
+        );
+    }
     let members = nodes.iter().map(|node| node.ring_members).max().unwrap_or_default();
     if let Some(quorum) =
         nodes.iter().map(|node| node.quorum).find(|quorum| (1..=members / 2).contains(quorum))
@@ -158,6 +248,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
             report(format!("{problem}: {}", groups.collect::<Vec<_>>().join("; ")), remedy);
         }
     }
+    findings.extend(client_errors(nodes));
     findings
 }
 
@@ -226,6 +317,7 @@ mod tests {
             "node_id": name, "version": "1.0.0", "joining": null, "alone": null, "quorum": 0, "ring_members": 2, "ring": "00ff", "copies": 2, "max_value_size": 1,
             "secrets": ["a"], "open_to": "everyone", "certificate_expiry_ms": null, "clock_offsets_ms": {}, "faults": [], "open_files": {"wanted": 10, "max": 10},
             "memory": {"wanted": 10, "max": 10}, "zones": 2, "single_zone_slots": 0,
+            "excluded": [], "not_ready": [], "problems": [], "dropped_entries": 0,
         })
     }
 

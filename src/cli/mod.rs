@@ -19,6 +19,7 @@ mod init;
 mod key;
 mod leave;
 mod list;
+mod memory;
 mod node;
 mod nodes;
 mod output;
@@ -27,8 +28,11 @@ mod pubsub;
 mod put;
 mod reload;
 mod runtime;
+mod samples;
 mod secret;
 mod settings;
+mod slowlog;
+mod stats;
 mod systemd;
 mod target;
 #[cfg(feature = "top")]
@@ -114,13 +118,22 @@ enum Command {
     /// Show the most frequently requested keys
     #[command(after_help = "Examples:\n  shoal hot\n  shoal hot --limit 5 --node 127.0.0.1:8002")]
     Hot(hot::HotArgs),
+    /// Show the hit ratio, evictions, latency and errors by node, by command and by API key
+    #[command(after_help = "Examples:\n  shoal stats\n  shoal stats --interval 10s")]
+    Stats(stats::StatsArgs),
+    /// Show the slowest recent commands, with their keys and clients
+    #[command(after_help = "Examples:\n  shoal slowlog\n  shoal slowlog --limit 5")]
+    Slowlog(slowlog::SlowlogArgs),
+    /// Show the key prefixes that take the most memory
+    #[command(after_help = "Examples:\n  shoal memory\n  shoal memory session:")]
+    Memory(memory::MemoryArgs),
     /// Check a node's liveness or readiness; no API key required
     #[command(after_help = "Examples:\n  shoal health\n  shoal health --ready --node 127.0.0.1:8002")]
     Health(health::HealthArgs),
     /// Wait until a node is ready and a given number of nodes are serving
     #[command(after_help = "Example:\n  shoal wait --healthy 3 --timeout 30s")]
     Wait(wait::WaitArgs),
-    /// Check all nodes for network, clock, configuration and resource problems, and suggest fixes
+    /// Check all nodes for failing commands and for network, clock, configuration and resource problems, and suggest fixes
     #[command(after_help = "Example:\n  shoal doctor --node 127.0.0.1:8002")]
     Doctor(Target),
     /// Decommission a node: hand off its entries, leave the cluster and stop
@@ -149,7 +162,7 @@ enum Command {
     /// Stream cluster events, one per line
     #[command(after_help = "Example:\n  shoal watch --node 127.0.0.1:8002")]
     Watch(Target),
-    /// Show a live view of members, request rates, hot keys and events; press q to quit
+    /// Show a live view of members, hit ratios, latency, hot keys and events; press q to quit
     #[cfg(feature = "top")]
     #[command(after_help = "Example:\n  shoal top --node 127.0.0.1:8002")]
     Top(Target),
@@ -251,6 +264,9 @@ async fn run(command: Command, settings: &Settings) -> ExitCode {
         Command::Bench(args) => bench::run(&args).await,
         Command::Nodes(target) => nodes::run(&target).await,
         Command::Hot(args) => hot::run(&args).await,
+        Command::Stats(args) => stats::run(&args).await,
+        Command::Slowlog(args) => slowlog::run(&args).await,
+        Command::Memory(args) => memory::run(&args).await,
         Command::Watch(target) => watch::run(&target).await,
         #[cfg(feature = "top")]
         Command::Top(target) => top::run(&target).await,

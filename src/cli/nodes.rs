@@ -8,18 +8,9 @@ pub(super) async fn run(target: &Target) -> Result<(), Failure> {
 }
 
 fn render(cluster: &Cluster) -> String {
-    let header = ["NODE", "ADDRESS", "ZONE", "STATUS", "SLOTS", "RTT", "LAST SEEN"].map(str::to_string);
-    let rows: Vec<_> = std::iter::once(header).chain(cluster.cluster_status.nodes.iter().map(row)).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default();
-    let widths: Vec<_> = (0..rows[0].len()).map(width).collect();
-    let mut text = String::new();
-    for row in &rows {
-        let cells: Vec<_> = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}")).collect();
-        text.push_str(cells.join("  ").trim_end());
-        text.push('\n');
-    }
-    text.push_str(&format!("ring {}, as seen by {}\n", cluster.ring, cluster.current_node));
-    text
+    let header = ["NODE", "ADDRESS", "ZONE", "STATUS", "SLOTS", "RTT", "LAST SEEN"];
+    let table = output::table(header, cluster.cluster_status.nodes.iter().map(row));
+    format!("{table}ring {}, as seen by {}\n", cluster.ring, cluster.current_node)
 }
 
 fn row(member: &Member) -> [String; 7] {
@@ -30,7 +21,7 @@ fn row(member: &Member) -> [String; 7] {
         member.node_id.clone(),
         member.address.clone(),
         member.zone.clone(),
-        member.status.clone(),
+        output::status(&member.status, member.excluded).into(),
         member.slots.to_string(),
         rtt,
         seen,
@@ -53,9 +44,9 @@ mod tests {
         let table = render(&serde_json::from_value(cluster).unwrap());
         assert_eq!(
             table,
-            "NODE    ADDRESS       ZONE  STATUS     SLOTS  RTT      LAST SEEN\n\
-             a       127.0.0.1:1   east  healthy    16384  -        now\n\
-             node-b  127.0.0.1:22  west  unhealthy  0      1.23 ms  -\n\
+            "NODE    ADDRESS       ZONE  STATUS   SLOTS  RTT      LAST SEEN\n\
+             a       127.0.0.1:1   east  healthy  16384  -        now\n\
+             node-b  127.0.0.1:22  west  dead     0      1.23 ms  -\n\
              ring 00ff, as seen by a\n"
         );
     }

@@ -1,6 +1,5 @@
-//! `shoal top`: a live terminal view of members, request rates, hot keys and events.
+//! `shoal top`: a live terminal view of members, hit ratios, latency, hot keys and events.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use jiff::tz::TimeZone;
@@ -13,7 +12,8 @@ use ratatui::widgets::{Block, Borders, Paragraph, Row, Table, Wrap};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use super::{Failure, Target, watch};
+use super::samples::Samples;
+use super::{Failure, Target, output, watch};
 use crate::client::{Client, ClientError, Cluster, Event, EventStream, HotKey, Member};
 
 /// Interval between refreshes.
@@ -25,22 +25,16 @@ const HOT_KEYS: usize = 20;
 #[derive(Default)]
 struct View {
     cluster: Option<Cluster>,
-    stats: BTreeMap<String, NodeStats>,
+    /// The metrics of the last refresh.
+    totals: Option<Samples>,
+    /// The metrics between the last two refreshes, which were `elapsed` apart.
+    change: Samples,
+    elapsed: Duration,
     hot_keys: Vec<HotKey>,
     /// Recent events, newest first.
     events: Vec<String>,
     /// The error from the last refresh, if it failed.
     error: Option<String>,
-}
-
-/// The metrics of one node.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-struct NodeStats {
-    entries: f64,
-    bytes: f64,
-    requests: f64,
-    /// Requests per second since the last refresh.
-    rate: f64,
 }
 
 pub(super) async fn run(target: &Target) -> Result<(), Failure> {
@@ -65,6 +59,7 @@ async fn event_loop(
 ) -> std::io::Result<()> {
     let (mut keys, mut events) = (quit_key(), client.events().await.ok());
     let mut ticker = interval(REFRESH_INTERVAL);
+    ticker.reset();
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut refreshed_at = Instant::now();
     loop {
@@ -120,12 +115,10 @@ impl View {
             tokio::join!(client.cluster(), client.metrics(), client.hot_keys(HOT_KEYS));
         self.cluster = Some(cluster?);
         self.hot_keys = hot_keys?;
-        let mut stats = parse_stats(&metrics?);
-        for (node, now) in &mut stats {
-            let before = self.stats.get(node).map_or(now.requests, |before| before.requests);
-            now.rate = (now.requests - before).max(0.0) / elapsed.as_secs_f64();
-        }
-        self.stats = stats;
+        let totals = Samples::parse(&metrics?);
+        self.change = totals.clone().since(self.totals.as_ref().unwrap_or(&totals));
+        self.totals = Some(totals);
+        self.elapsed = elapsed;
         Ok(())
     }
 
@@ -138,24 +131,6 @@ impl View {
     }
 }
 
-/// Parses metrics in the Prometheus text format, and returns the values to display for each node.
-fn parse_stats(metrics: &str) -> BTreeMap<String, NodeStats> {
-    let mut stats: BTreeMap<String, NodeStats> = BTreeMap::new();
-    for line in metrics.lines().filter(|line| !line.starts_with('#')) {
-        let Some((name, value)) = line.rsplit_once(' ') else { continue };
-        let node = name.split("node=\"").nth(1).and_then(|rest| rest.split('"').next());
-        let (Some(node), Ok(value)) = (node, value.parse::<f64>()) else { continue };
-        let node = stats.entry(node.into()).or_default();
-        match name.split('{').next() {
-            Some("shoal_store_entries") => node.entries = value,
-            Some("shoal_store_bytes") => node.bytes = value,
-            Some("shoal_request_duration_seconds_count") => node.requests += value,
-            _ => {}
-        }
-    }
-    stats
-}
-
 fn draw(view: &View, frame: &mut Frame<'_>) {
     let Some(cluster) = &view.cluster else { return };
     let status = &cluster.cluster_status;
@@ -163,7 +138,7 @@ fn draw(view: &View, frame: &mut Frame<'_>) {
     let [head, table, below] =
         Layout::vertical([Constraint::Length(1), Constraint::Max(members.min(16)), Constraint::Fill(1)])
             .areas(frame.area());
-    let health = format!("{} of {} nodes are healthy", status.healthy_nodes, status.total_nodes);
+    let health = format!("healthy nodes: {} of {}", status.healthy_nodes, status.total_nodes);
     let color = if status.healthy_nodes == status.total_nodes { Color::Green } else { Color::Red };
     let text = match &view.error {
         Some(error) => Line::from(format!("shoal  {error}")).red(),
@@ -175,10 +150,10 @@ fn draw(view: &View, frame: &mut Frame<'_>) {
     };
     frame.render_widget(text, head);
     let id_width = status.nodes.iter().map(|member| member.node_id.len()).fold("NODE".len(), usize::max);
-    let others = [21, 9, 5, 8, 10, 6].map(Constraint::Length);
+    let others = [8, 8, 17, 6, 7, 7, 7].map(Constraint::Length);
     let widths = [Constraint::Max(id_width as u16)].into_iter().chain(others);
-    let names = ["NODE", "ADDRESS", "STATUS", "SHARE", "ENTRIES", "MEMORY", "REQ/S"];
-    let rows = status.nodes.iter().map(|member| row(member, view.stats.get(&member.node_id)));
+    let names = ["NODE", "STATUS", "ENTRIES", "MEMORY", "REQ/S", "HITS", "P99", "EVICT/S"];
+    let rows = status.nodes.iter().map(|member| row(member, view));
     frame.render_widget(Table::new(rows, widths).header(Row::new(names).bold()), table);
     let [events, keys] = Layout::horizontal([Constraint::Fill(3), Constraint::Fill(2)]).areas(below);
     let titled = |title: &'static str| Block::new().borders(Borders::TOP).title(title);
@@ -189,25 +164,28 @@ fn draw(view: &View, frame: &mut Frame<'_>) {
         .render_widget(Paragraph::new(hot.collect::<Vec<_>>()).block(titled("Hot keys (requests/s) ")), keys);
 }
 
-fn row<'a>(member: &'a Member, stats: Option<&NodeStats>) -> Row<'a> {
-    let color = match member.status.as_str() {
+fn row<'a>(member: &'a Member, view: &View) -> Row<'a> {
+    let status = output::status(&member.status, member.excluded);
+    let color = match status {
         "healthy" => Color::Reset,
-        "suspect" => Color::Yellow,
-        _ => Color::Red,
+        "dead" => Color::Red,
+        _ => Color::Yellow,
     };
-    let cell = |write: fn(&NodeStats) -> String| {
-        stats.filter(|_| member.status == "healthy").map_or_else(|| "-".into(), write)
-    };
-    Row::new([
-        member.node_id.clone(),
-        member.address.clone(),
-        member.status.clone(),
-        format!("{:.0} %", member.slots as f64 / 163.84),
-        cell(|stats| stats.entries.to_string()),
-        cell(|stats| format!("{:.1} MiB", stats.bytes / f64::from(1 << 20))),
-        cell(|stats| format!("{:.0}", stats.rate)),
-    ])
-    .style(Style::new().fg(color))
+    let selector = &[("node", &*member.node_id)];
+    let sum = |name| view.change.sum(name, selector);
+    let rate = |count: f64| format!("{:.0}", count / view.elapsed.as_secs_f64());
+    let limit = sum("shoal_store_max_bytes");
+    let cells = [
+        sum("shoal_store_entries").to_string(),
+        format!("{:.0}% of {}", 100.0 * sum("shoal_store_bytes") / limit, output::size(limit)),
+        rate(view.change.requests(selector)),
+        output::percent(view.change.hit_ratio(selector)),
+        output::duration(view.change.p99(selector)),
+        rate(sum("shoal_evictions_total")),
+    ];
+    // A member that has not responded has no metrics.
+    let cells = cells.map(|cell| if limit > 0.0 { cell } else { "-".into() });
+    Row::new([member.node_id.clone(), status.into()].into_iter().chain(cells)).style(Style::new().fg(color))
 }
 
 #[cfg(test)]
@@ -225,13 +203,19 @@ mod tests {
             {"node_id": "n1", "address": "127.0.0.1:8001", "status": "healthy", "slots": 16384},
             {"node_id": "3b8e66bb0f8e-8002", "address": "127.0.0.1:8002", "status": "unhealthy"},
         ]}});
-        let metrics = "# HELP x y\nshoal_store_entries{node=\"n1\"} 1234\nshoal_store_bytes{node=\"n1\"} 2097152\n\
-             shoal_request_duration_seconds_count{operation=\"get\",node=\"n1\"} 5\n";
-        let stats = parse_stats(metrics);
-        assert_eq!(stats["n1"], NodeStats { entries: 1234.0, bytes: 2_097_152.0, requests: 5.0, rate: 0.0 });
+        let metrics = r#"shoal_store_entries{node="n1"} 1234
+shoal_store_bytes{node="n1"} 2097152
+shoal_store_max_bytes{node="n1"} 4194304
+shoal_api_key_requests_total{node="n1"} 8
+shoal_command_lookups_total{result="hit",node="n1"} 1
+shoal_command_lookups_total{result="miss",node="n1"} 3
+shoal_command_duration_seconds_bucket{node="n1",le="0.001"} 8
+shoal_evictions_total{node="n1"} 6"#;
         let view = View {
             cluster: Some(serde_json::from_value(cluster).unwrap()),
-            stats,
+            totals: None,
+            change: Samples::parse(metrics),
+            elapsed: Duration::from_secs(2),
             events: vec!["12:00:00.000  n2 (127.0.0.1:8002) is dead".into()],
             hot_keys: vec![HotKey { key: "user:7".into(), rate: 12.5, bytes: 3, node_id: "n1".into() }],
             error: None,
@@ -240,11 +224,11 @@ mod tests {
         terminal.draw(|frame| draw(&view, frame)).unwrap();
         let screen = terminal.backend().to_string();
         for text in [
-            "1 of 2 nodes are healthy",
+            "healthy nodes: 1 of 2",
             "n1",
-            "3b8e66bb0f8e-80 127.0.0.1:8002        unhealthy",
+            "3b8e66bb0f8e- dead     -",
             "1234",
-            "2.0 MiB",
+            "50% of 4.0 MiB    4      25.0 %  0.99 ms 3",
             "n2 (127.0.0.1:8002) is dead",
             "12.5  user:7",
         ] {

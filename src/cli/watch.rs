@@ -121,12 +121,15 @@ pub(super) fn render(event: &Event, zone: &TimeZone) -> Vec<String> {
     // Older releases omit `node_id` from `sync_started` and `sync_done` events.
     let reporter = || data["node_id"].as_str().unwrap_or("the node");
     let detail = || data["detail"].as_str().map(|detail| format!(", {detail}")).unwrap_or_default();
+    let protocol = || text(data, "protocol").to_ascii_uppercase();
     let line = match event.kind.as_str() {
         "snapshot" => return snapshot(data, &time),
         "member_up" => format!("{} is up{}", member(), detail()),
         "member_suspect" => format!("{} is not responding and is suspect{}", member(), detail()),
         "member_down" => format!("{} is dead{}", member(), detail()),
         "member_left" => format!("{} has left{}", member(), detail()),
+        "member_unreachable" => format!("{} is unreachable over {}", member(), protocol()),
+        "member_reachable" => format!("{} is reachable over {} again", member(), protocol()),
         "ring_changed" => format!(
             "new ring {}: {}, {} changed primary",
             text(data, "ring"),
@@ -166,7 +169,7 @@ fn snapshot(data: &Value, time: &str) -> Vec<String> {
             "",
             text(member, "node_id"),
             text(member, "address"),
-            text(member, "status")
+            output::status(text(member, "status"), member["excluded"] == true)
         )
     }));
     lines
@@ -181,7 +184,7 @@ fn number(number: Option<u64>) -> String {
 }
 
 fn count(amount: Option<u64>, noun: &str) -> String {
-    format!("{} {noun}{}", number(amount), if amount == Some(1) { "" } else { "s" })
+    amount.map_or_else(|| format!("? {noun}s"), |amount| output::count(amount, noun))
 }
 
 fn local_time(rfc3339: &str, zone: &TimeZone) -> String {

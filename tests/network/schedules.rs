@@ -270,6 +270,23 @@ fn quorum_protects_counters_and_locks_during_a_partition() {
 }
 
 #[test]
+fn excluded_node_is_reported_by_the_log_the_cli_and_a_metric() {
+    if !is_in_private_network("schedules::excluded_node_is_reported_by_the_log_the_cli_and_a_metric") {
+        return;
+    }
+    let net = Net::start(3, NetOptions::default());
+    for peer in [1, 2] {
+        net.drop_packets(3, In, &["-p", "tcp"], peer);
+    }
+    assert!(net.cluster[1].log().wait_for("members excluded from the ring"));
+    for (command, expected) in [("nodes", " excluded "), ("doctor", "n3 is excluded from the ring")] {
+        let output = run(&[command, "--node", &net.address(1).to_string()]).stdout;
+        assert!(output.contains(expected), "{output}");
+    }
+    assert_eq!(net.cluster[1].metric("shoal_excluded_members"), 1);
+}
+
+#[test]
 fn mtu_black_hole_is_reported_by_the_log_and_by_doctor() {
     if !is_in_private_network("schedules::mtu_black_hole_is_reported_by_the_log_and_by_doctor") {
         return;

@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use shoal_kit::resp::Client;
+
 use crate::cluster::Cluster;
 use crate::files::{TempDir, secret};
 use crate::namespace;
@@ -126,4 +128,52 @@ fn doctor_does_not_blame_a_firewall_for_a_rejected_certificate() {
         found.contains("certificate: UnknownIssuer")
     });
     assert!(is_found && !found.contains("firewall"), "{found}");
+}
+
+#[test]
+fn doctor_and_the_log_name_refused_commands_and_a_full_memory() {
+    let flags = ["--eviction-policy=volatile-lru", "--max-memory=8MiB", "--max-value-size=64KiB"];
+    let cluster = Cluster::start_with(2, &flags);
+    let mut client = Client::connect(cluster[2].address);
+    client.pipeline(&[
+        "PING",
+        "BRPOP jobs 1",
+        "BRPOP jobs 1",
+        "CLIENT TRACKING on",
+        "EVAL redis.pcall('xadd','s') 0",
+    ]);
+    client.pipeline(&["WATCH a b", "MULTI", "SET a 1", "SET b 1", "EXEC"]);
+    client.pipeline(&[
+        "SET a 1",
+        "HGET a f",
+        "EVALSHA 0 0",
+        "CLIENT MAINT_NOTIFICATIONS on",
+        "CLUSTER SLOTS",
+    ]);
+    let value = "v".repeat(50_000);
+    assert!((0..400).any(|number| client.query(&format!("SET {number} {value}")).is_out_of_memory()));
+    let expected = [
+        ("BRPOP was refused with UNSUPPORTED 2 times on n2", "keep it on Redis"),
+        ("CLIENT TRACKING was refused with ERR 1 time", "turn off the feature"),
+        ("XADD was refused with UNSUPPORTED", "called from a script"),
+        ("EXEC was refused with CROSSSLOT", "hash tag"),
+        ("SET failed with OOM", "give them a TTL"),
+    ];
+    assert!(expected.iter().all(|(problem, remedy)| finds(cluster[1].address, problem, remedy)));
+    let problems = &cluster[2].get("/admin/diagnosis").expect(200)["problems"];
+    assert_eq!(problems.as_array().map(Vec::len), Some(expected.len()), "probes are no problems: {problems}");
+    assert!(cluster[2].log().wait_for("command failed"));
+    assert_eq!(cluster[2].log().with_message("command refused").len(), 4);
+}
+
+#[test]
+fn doctor_reports_a_failed_reload_until_one_succeeds() {
+    let dir = TempDir::new();
+    let node = Node::start("n1", &["--config", &dir.write("shoal.toml", "")]);
+    for (text, has_failed) in [("malformed", true), ("", false)] {
+        dir.write("shoal.toml", text);
+        run(&["reload", "--node", &node.address.to_string()]);
+        assert_eq!(finds(node.address, "n1 failed to reload its configuration", "fix the file"), has_failed);
+        assert_eq!(node.metric("shoal_reload_failed"), u64::from(has_failed));
+    }
 }

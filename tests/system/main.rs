@@ -46,6 +46,7 @@ mod sdk;
 mod secret;
 mod settings;
 mod shutdown;
+mod statistics;
 mod tls;
 mod traces;
 mod transactions;
