@@ -45,3 +45,11 @@ export function round(value) {
 export function milliseconds(seconds) {
   return Number.isFinite(seconds) ? `${round(seconds * 1000)} ms` : '–';
 }
+
+export function duration(seconds) {
+  if (!(seconds >= 1)) return milliseconds(seconds);
+  const [size, unit] = [[3600, 'h'], [60, 'min'], [1, 's']].find(([size]) => seconds >= size);
+  return `${round(seconds / size)} ${unit}`;
+}
+
+export const time = (at) => new Date(at).toLocaleTimeString('en-GB');

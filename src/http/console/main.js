@@ -3,7 +3,7 @@
 import { chart } from './chart.js';
 import { Cluster, HOME, HttpError, sleep } from './cluster.js';
 import { showDialog } from './dialog.js';
-import { $, bytes, h, milliseconds, round, show } from './dom.js';
+import { $, bytes, duration, h, round, show, time } from './dom.js';
 import { History, aggregate, parse, quantile } from './metrics.js';
 import { Key } from './key.js';
 import { health, table, warnings } from './members.js';
@@ -24,8 +24,10 @@ let chosen = null;
 /** When the current membership change was first observed, and how long the ring took to converge. */
 let change = { since: null, agreedAfter: null };
 let hottest = [];
+let slowest = [];
 /** Null until the user requests a scan. */
 let largest = null;
+let breakdown = null;
 /** When a member was first suspected. Reset once its replicas are repaired. */
 let suspected = null;
 
@@ -54,7 +56,8 @@ function onEvent(kind, data) {
   if (kind === 'ring_changed') change.since ??= now;
   recordEvent(kind, data, now);
   if (kind === 'sync_done' && suspected) {
-    events.unshift({ kind: 'repaired', data: { seconds: (now - suspected) / 1000 }, at: now });
+    const owners = events.find((event) => event.kind === 'ring_changed')?.data.members;
+    if (!members.some((member) => member.copies > owners)) events.unshift({ kind: 'repaired', data: { seconds: (now - suspected) / 1000 }, at: now });
     suspected = null;
   }
   while (events.length > EVENTS_MAX || events.at(-1)?.at < now - EVENT_RETENTION_MS) events.pop();
@@ -128,7 +131,7 @@ function drawMembers() {
   }
   if (members.length) showHealth(health(members));
   ring.draw(members, members.find((member) => member.node_id === chosen));
-  show($('members'), table(members, { chosen, choose, leave: leaveCluster, balance: rebalance }));
+  show($('members'), table(members, { chosen, choose, leave: leaveCluster }));
   $('agreement').textContent = members.length ? agreement() : '';
   show($('warnings'), warnings(members));
 }
@@ -147,7 +150,7 @@ function showHealth({ text, status }) {
 
 function drawEvents() {
   show($('events'), events.map(({ kind, data, at }) => h('li', {},
-    h('time', { datetime: new Date(at).toISOString() }, new Date(at).toLocaleTimeString('en-GB')),
+    h('time', { datetime: new Date(at).toISOString() }, time(at)),
     h('span', { 'data-status': { member_down: 'unhealthy', member_suspect: 'suspect', repaired: 'healthy' }[kind] }, describeEvent(kind, data)))));
 }
 
@@ -171,37 +174,72 @@ function drawCharts() {
   const percentile = (fraction) => (point) => quantile(point.buckets, fraction);
   show($('charts'),
     chart(t('requests'), points, [[t('reads'), (point) => point.reads], [t('writes'), (point) => point.writes]], round),
-    chart(t('time'), points, [['p50', percentile(0.5)], ['p99', percentile(0.99)]], milliseconds),
-    chart(t('hitRatio'), points, [['', (point) => 100 * point.hits / (point.hits + point.misses)]], (value) => Number.isFinite(value) ? `${round(value)} %` : '–'),
-    chart(t('memory'), points, [['', (point) => point.memory]], bytes),
-    chart(t('evictions'), points, [['', (point) => point.evictions]], round),
+    chart(t('time'), points, [['p50', percentile(0.5)], ['p99', percentile(0.99)]], duration),
+    chart(t('hitRatio'), points, [['', (point) => 100 * point.hits / (point.hits + point.misses)]], (value) => Number.isFinite(value) ? `${round(value)} %` : '–', 100),
+    chart(t('memory'), points, [[t('used'), (point) => point.memory], [t('limit'), (point) => point.limit]], bytes),
+    chart(t('removals'), points, [[t('evicted'), (point) => point.evictions], [t('expired'), (point) => point.expirations]], round),
+    chart(t('evictedAge'), points, [['', (point) => point.weightedAge / point.evictions]], duration),
+    chart(t('errors'), points, [['', (point) => point.errors]], round),
     chart(t('synced'), points, [['', (point) => point.moved]], (value) => Number.isFinite(value) ? `${bytes(value)}/s` : '–'));
 }
 
-/** A table of keys. Clicking a key looks it up. */
-function keyTable(keys, title, value) {
-  if (!keys.length) return h('p', {}, t('none'));
-  // The form accepts only text, so it would treat a binary key's base64 encoding as a different key.
-  const open = ({ key: name, key_encoding: encoding }) => (encoding ? `${name} (${encoding})`
-    : h('button', { class: 'plain', onclick: () => key.find(name), 'data-focus': `key ${name}` }, name));
+/** A table of `items`. A column is the name of its title, its class, and a function that reads an item's cell. */
+function ranking(items, ...columns) {
+  if (!items.length) return h('p', {}, t('none'));
   return h('table', {},
-    h('thead', {}, h('tr', {}, h('th', {}, t('keyName')), h('th', { class: 'number' }, title), h('th', { class: 'number' }, t('size')))),
-    h('tbody', {}, keys.map((one) => h('tr', {},
-      h('td', { class: 'long' }, open(one)), h('td', { class: 'number' }, value(one)), h('td', { class: 'number' }, bytes(one.bytes))))));
+    h('thead', {}, h('tr', {}, columns.map(([title, kind]) => h('th', { class: kind }, t(title))))),
+    h('tbody', {}, items.map((item) => h('tr', {}, columns.map(([, kind, read]) => h('td', { class: kind }, read(item)))))));
+}
+
+/** Clicking a key looks it up. The form accepts only text, so it would treat a base64 encoding as a different key. */
+function keyLink({ key: name, key_encoding: encoding }) {
+  return encoding ? `${name} (${encoding})` : h('button', { class: 'plain', onclick: () => key.find(name), 'data-focus': `key ${name}` }, name);
+}
+
+/** Clicking a prefix breaks it down. */
+function prefixLink({ prefix }) {
+  return prefix === breakdown.parent ? t('otherKeys', prefix)
+    : h('button', { class: 'plain', onclick: () => fetchPrefixes(prefix).catch(() => {}) }, prefix);
+}
+
+function commandName({ command, protocol, calls }) {
+  return `${command.toUpperCase().replace('|', ' ')}${protocol === 'http' ? ' (HTTP)' : ''}${calls > 1 ? ` × ${calls}` : ''}`;
 }
 
 async function fetchHotKeys() {
   hottest = (await cluster.json(`/admin/hot-keys?cluster=true&limit=${KEYS_SHOWN}`)).keys;
 }
 
-async function fetchLargestKeys() {
-  largest = (await cluster.json(`/admin/largest-keys?cluster=true&limit=${KEYS_SHOWN}`, { timeout: 10_000 })).keys;
-  drawKeys();
+async function fetchSlowCommands() {
+  slowest = (await cluster.json(`/admin/slow-commands?cluster=true&limit=${KEYS_SHOWN}`, { timeout: 3000 })).commands;
 }
 
-function drawKeys() {
-  show($('hot'), keyTable(hottest, t('rate'), (one) => round(one.rate)));
-  if (largest) show($('large'), keyTable(largest, t('node'), (one) => one.node_id));
+async function fetchLargestKeys() {
+  largest = (await cluster.json(`/admin/largest-keys?cluster=true&limit=${KEYS_SHOWN}`, { timeout: 10_000 })).keys;
+  drawRankings();
+}
+
+async function fetchPrefixes(parent) {
+  const path = `/admin/largest-prefixes?cluster=true&limit=${KEYS_SHOWN}&prefix=${encodeURIComponent(parent)}`;
+  breakdown = { parent, ...await cluster.json(path, { timeout: 10_000 }) };
+  drawRankings();
+}
+
+function drawRankings() {
+  const name = ['keyName', 'long', keyLink];
+  const size = ['size', 'number', (one) => bytes(one.bytes)];
+  const node = ['node', null, (one) => one.node_id];
+  show($('hot'), ranking(hottest, name, ['rate', 'number', (one) => round(one.rate)], size));
+  if (largest) show($('large'), ranking(largest, name, node, size));
+  if (breakdown) show($('prefixes'), ranking(breakdown.prefixes, ['prefix', 'long', prefixLink], ['entries', 'number', (one) => round(one.entries)], size));
+  show($('slow'), ranking(slowest,
+    ['duration', null, (one) => duration(one.duration_us / 1e6)],
+    ['command', null, commandName],
+    ['keyName', 'long', (one) => one.key],
+    ['client', 'long', (one) => `${one.client} ${one.client_name}`],
+    ['apiKey', null, (one) => one.api_key ?? '–'],
+    node,
+    ['at', null, (one) => time(one.time)]));
 }
 
 // --- user actions ---
@@ -242,7 +280,7 @@ function applyLanguage(toggle) {
   if (!members.length) showHealth({ text: t('connecting'), status: 'suspect' });
   draw();
   drawCharts();
-  drawKeys();
+  drawRankings();
 }
 
 cluster.addEventListener('locked', unlock);
@@ -255,17 +293,18 @@ cluster.addEventListener('moved', ({ detail }) => {
 });
 $('language').addEventListener('click', () => applyLanguage(true));
 $('shown').addEventListener('change', drawCharts);
-$('measure').addEventListener('click', () => fetchLargestKeys().catch(() => {}));
+$('measure').addEventListener('click', () => fetchPrefixes('').then(fetchLargestKeys).catch(() => {}));
+$('balance').addEventListener('click', rebalance);
 
 applyLanguage(false);
 cluster.follow(onEvent);
 for (;;) {
   try {
     if (members.length && !unlock.isPrompting) {
-      if (!document.hidden) await Promise.all([fetchMetrics(), fetchHotKeys()]);
+      if (!document.hidden) await Promise.all([fetchMetrics(), fetchHotKeys(), fetchSlowCommands()]);
       drawMembers();
       drawCharts();
-      drawKeys();
+      drawRankings();
     }
   } catch (error) {
     if (!(error instanceof HttpError)) showHealth({ text: t('noResponse'), status: 'unhealthy' });

@@ -3,26 +3,32 @@
 import { bytes, h, round } from './dom.js';
 import { sum } from './metrics.js';
 import { fingerprint } from './ring.js';
-import { t } from './texts.js';
+import { list, t } from './texts.js';
 
 const COLUMNS = ['node', 'zone', 'status', 'share', 'entries', 'memory', 'requests', 'ring'];
 const NUMBERS = ['share', 'entries', 'memory', 'requests'];
 
+const statusOf = ({ status, excluded }) => (excluded && status !== 'unhealthy' ? 'excluded' : status);
+
 /** Returns a summary of the cluster's health, and the status that determines its color. */
 export function health(members) {
-  const impaired = members.filter((member) => member.status !== 'healthy');
-  const names = impaired.map((member) => member.node_id).join(', ');
+  const impaired = members.filter((member) => statusOf(member) !== 'healthy');
   const healthy = members.length - impaired.length;
-  let text = healthy === 1 && !impaired.length ? t('oneHealthy') : t('allHealthy', healthy);
-  if (impaired.length) text = t(impaired.some((member) => member.status === 'suspect') ? 'someSuspect' : 'someDead', healthy, members.length, names);
+  const describe = ([status, text]) => {
+    const names = impaired.filter((member) => statusOf(member) === status).map((member) => member.node_id);
+    return names.length ? t(text, list(names), names.length) : '';
+  };
+  const details = Object.entries({ unhealthy: 'someDead', suspect: 'someSuspect', excluded: 'someExcluded' }).map(describe);
+  const text = impaired.length ? t('someHealthy', healthy, members.length) + details.join('')
+    : t({ 1: 'oneHealthy', 2: 'bothHealthy' }[healthy] ?? 'allHealthy', healthy);
   const repairs = members.some((member) => member.status === 'healthy' && member.metrics?.size
     && sum(member.metrics, 'shoal_under_replicated_slots') > 0);
   const status = impaired.some((member) => member.status === 'unhealthy') ? 'unhealthy' : impaired.length || repairs ? 'suspect' : 'healthy';
   return { text: repairs ? t('repairing', text) : text, status };
 }
 
-/** Returns the table's header and rows. `choose`, `leave` and `balance` are callbacks for user actions. */
-export function table(members, { chosen, choose, leave, balance }) {
+/** Returns the table's header and rows. `choose` and `leave` are callbacks for user actions. */
+export function table(members, { chosen, choose, leave }) {
   const head = (name) => h('th', { scope: 'col', class: NUMBERS.includes(name) && 'number' }, t(name));
   const row = (member) => {
     const name = member.node_id;
@@ -31,15 +37,17 @@ export function table(members, { chosen, choose, leave, balance }) {
       : h('button', { class: 'quiet', onclick: () => leave(name), 'aria-label': `${name}: ${t('leave')}`, 'data-focus': `leave ${name}` }, t('leave'))));
   };
   return [
-    h('thead', {}, h('tr', {}, COLUMNS.map(head),
-      h('td', {}, h('button', { class: 'quiet', onclick: balance, 'data-focus': 'balance' }, t('balance'))))),
+    h('thead', {}, h('tr', {}, COLUMNS.map(head), h('td'))),
     h('tbody', {}, members.map(row)),
   ];
 }
 
-function cells({ node_id: name, address, zone, status, slots, ring, metrics, rates }) {
+function cells(member) {
+  const { node_id: name, address, zone, slots, ring, metrics, rates } = member;
+  const status = statusOf(member);
   const isAlive = status !== 'unhealthy';
   const metric = (family) => (metrics?.size && isAlive ? sum(metrics, family) : NaN);
+  const limit = metric('shoal_store_max_bytes');
   const number = (text) => h('td', { class: 'number' }, text);
   return [
     h('td', {}, h('b', {}, name), ` ${address}`),
@@ -47,15 +55,22 @@ function cells({ node_id: name, address, zone, status, slots, ring, metrics, rat
     h('td', { 'data-status': status }, `● ${t(status)}`),
     number(`${round(slots / 163.84)} %`),
     number(round(metric('shoal_store_entries'))),
-    number(bytes(metric('shoal_store_bytes'))),
-    number(round(rates && isAlive ? rates.reads + rates.writes : NaN)),
+    number(limit ? t('memoryOf', bytes(metric('shoal_store_bytes')), bytes(limit)) : '–'),
+    number(round(rates && isAlive ? rates.requests : NaN)),
     h('td', {}, fingerprint(isAlive ? ring : null)),
   ];
 }
 
 /** Returns the warnings as list items. */
 export function warnings(members) {
-  return [...unevenZones(members), ...differingSettings(members)];
+  return [...missingReplicas(members), ...unevenZones(members), ...differingSettings(members)];
+}
+
+/** Warns if there are too few healthy members for all replicas. */
+function missingReplicas(members) {
+  const healthy = members.filter((member) => statusOf(member) === 'healthy');
+  const copies = healthy[0]?.copies;
+  return healthy.length < copies ? [h('li', {}, t('fewReplicas', healthy.length, copies))] : [];
 }
 
 function unevenZones(members) {

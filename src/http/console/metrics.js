@@ -32,7 +32,7 @@ export function label(name, wanted) {
 }
 
 function sample(series) {
-  const durations = 'shoal_request_duration_seconds';
+  const durations = 'shoal_command_duration_seconds';
   const buckets = {};
   for (const [name, value] of series) {
     if (name.startsWith(`${durations}_bucket`)) {
@@ -40,16 +40,19 @@ function sample(series) {
       buckets[bound] = (buckets[bound] ?? 0) + value;
     }
   }
-  const count = (operation) => sum(series, `${durations}_count`, `operation="${operation}"`);
   return {
-    reads: count('get'),
-    writes: count('put') + count('delete') + count('batch'),
-    hits: sum(series, 'shoal_reads_total', 'result="hit"'),
-    misses: sum(series, 'shoal_reads_total', 'result="miss"'),
+    requests: sum(series, 'shoal_api_key_requests_total'),
+    reads: sum(series, 'shoal_commands_total', 'access="read"'),
+    writes: sum(series, 'shoal_commands_total', 'access="write"'),
+    hits: sum(series, 'cache_hits_total'),
+    misses: sum(series, 'cache_misses_total'),
+    errors: sum(series, 'shoal_command_errors_total') - sum(series, 'shoal_command_errors_total', 'protocol="script"'),
+    expirations: sum(series, 'shoal_expirations_total'),
+    evictedAge: sum(series, 'shoal_evicted_age_seconds'),
+    limit: sum(series, 'shoal_store_max_bytes'),
     evictions: sum(series, 'shoal_evictions_total'),
     moved: sum(series, 'shoal_sync_bytes_total'),
     memory: sum(series, 'shoal_store_bytes'),
-    entries: sum(series, 'shoal_store_entries'),
     started: sum(series, 'process_start_time_seconds'),
     buckets,
   };
@@ -75,8 +78,10 @@ export class History {
     const buckets = Object.fromEntries(
       Object.entries(to.buckets).map(([bound, count]) => [bound, count - (from.buckets[bound] ?? 0)]),
     );
-    const names = ['reads', 'writes', 'hits', 'misses', 'evictions', 'moved'];
-    return { ...Object.fromEntries(names.map((name) => [name, rate(name)])), memory: to.memory, entries: to.entries, buckets };
+    const names = ['requests', 'reads', 'writes', 'hits', 'misses', 'errors', 'evictions', 'expirations', 'moved'];
+    // The age is weighted, so that the sum of several nodes can be divided by their evictions.
+    const gauges = { memory: to.memory, limit: to.limit, weightedAge: to.evictedAge * rate('evictions') };
+    return { ...Object.fromEntries(names.map((name) => [name, rate(name)])), ...gauges, buckets };
   }
 
   /** The rates between the two latest samples. */
@@ -107,8 +112,8 @@ export function aggregate(histories) {
 }
 
 function add(one, other) {
-  return Object.fromEntries(Object.keys(one).map((name) =>
-    [name, name === 'buckets' ? add(one.buckets, other.buckets) : one[name] + (other[name] ?? 0)]));
+  return Object.fromEntries(Object.keys({ ...one, ...other }).map((name) =>
+    [name, name === 'buckets' ? add(one.buckets, other.buckets) : (one[name] ?? 0) + (other[name] ?? 0)]));
 }
 
 /** Estimates a latency quantile in seconds by linear interpolation within its histogram bucket. */

@@ -1,6 +1,7 @@
 // Draws the ring. Each member's arc is proportional to its share of the slots.
 
 import { bytes, h, milliseconds, svg } from './dom.js';
+import { sum } from './metrics.js';
 import { t } from './texts.js';
 
 const SLOTS = 16384;
@@ -26,7 +27,7 @@ export class Ring {
       const length = Math.max(member.slots - GAP, 0);
       place(arcs.whole, start, length);
       // The member's under-replicated slots.
-      place(arcs.repair, start, Math.min(length, member.metrics?.get('shoal_under_replicated_slots') ?? 0));
+      place(arcs.repair, start, Math.min(length, sum(member.metrics ?? [], 'shoal_under_replicated_slots')));
       arcs.whole.dataset.status = member.status;
       arcs.whole.classList.toggle('dim', chosen != null && chosen.node_id !== member.node_id);
       start += member.slots;
@@ -61,7 +62,7 @@ export class Ring {
       line(36, member.node_id, 'large'),
       line(43, member.address, 'soft'),
       line(50, t('version', member.version ?? '–'), 'soft'),
-      line(57, t('memoryOf', bytes(metrics?.get('shoal_store_bytes')), bytes(metrics?.get('shoal_store_max_bytes'))), 'soft'),
+      line(57, t('memoryOf', bytes(metrics && sum(metrics, 'shoal_store_bytes')), bytes(metrics && sum(metrics, 'shoal_store_max_bytes'))), 'soft'),
       ...roundTrips.slice(0, 3).map(([name, seconds], index) =>
         line(64 + 5.5 * index, t('roundTrip', name.match(/member="([^"]*)"/)[1], milliseconds(seconds)), 'soft')),
     ];

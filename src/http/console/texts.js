@@ -10,20 +10,31 @@ const TEXTS = {
   keyName: ['Key', '键名'],
   find: ['Find', '查找'],
   hot: ['Hottest keys', '热点键'],
-  large: ['Largest keys', '最大的键'],
+  large: ['Largest prefixes and keys', '最大的前缀和键'],
+  prefix: ['Prefix', '前缀'],
+  otherKeys: ['{0}(other keys)', '{0}（其他键）'],
+  slow: ['Slowest commands', '最慢的命令'],
+  command: ['Command', '命令'],
+  duration: ['Duration', '耗时'],
+  client: ['Client', '客户端'],
+  at: ['Time', '时间'],
   measure: ['Scan', '扫描'],
 
   connecting: ['Connecting …', '连接中…'],
   allHealthy: ['All {0} nodes are healthy', '全部 {0} 个节点正常'],
   oneHealthy: ['The node is healthy', '节点正常'],
-  someSuspect: ['{0} of {1} nodes are healthy, {2} is not responding', '{1} 个节点中 {0} 个正常，{2} 没有响应'],
-  someDead: ['{0} of {1} nodes are healthy, {2} is dead', '{1} 个节点中 {0} 个正常，{2} 已失效'],
+  bothHealthy: ['Both nodes are healthy', '两个节点均正常'],
+  someHealthy: ['{0} of {1} {1:node|nodes} {0:is|are} healthy', '{1} 个节点中 {0} 个正常'],
+  someSuspect: ['; {0} {1:is|are} not responding', '；{0} 没有响应'],
+  someDead: ['; {0} {1:is|are} dead', '；{0} 已失效'],
+  someExcluded: ['; {0} {1:is|are} excluded from the ring', '；{0} 已被排除在环外'],
   repairing: ['{0}; repairing replicas', '{0}；正在修复副本'],
   noResponse: ['No node is responding. Retrying …', '没有节点响应，正在重试…'],
-  ringLabel: ['{0} of {1} nodes are healthy; see the table for details', '{1} 个节点中 {0} 个正常；详见表格'],
+  ringLabel: ['{0} of {1} {1:node|nodes} {0:is|are} healthy; see the table for details', '{1} 个节点中 {0} 个正常；详见表格'],
   healthy: ['healthy', '正常'],
   suspect: ['suspect', '可疑'],
   unhealthy: ['dead', '已失效'],
+  excluded: ['excluded', '已排除'],
   version: ['version {0}', '版本 {0}'],
   memoryOf: ['{0} of {1}', '{0} / {1}'],
   roundTrip: ['RTT to {0}: {1}', '到 {0} 的 RTT：{1}'],
@@ -42,7 +53,8 @@ const TEXTS = {
   agreedAfter: ['All nodes agree on key ownership, {0} s after the change started.', '变更开始 {0} 秒后，所有节点对键的归属一致。'],
   changing: ['A membership change is in progress.', '成员正在变更。'],
   differ: ['The nodes do not yet agree on key ownership.', '各节点对键的归属尚未一致。'],
-  singleZone: ['{0} slots have all replicas in one zone, because the zones are uneven.', '各区域的节点数不均，{0} 个槽的全部副本位于同一区域。'],
+  singleZone: ['{0} {0:slot has|slots have} all replicas in one zone, because the zones are uneven.', '各区域的节点数不均，{0} 个槽的全部副本位于同一区域。'],
+  fewReplicas: ['Each key has {0} {0:replica|replicas} instead of {1}, because too few nodes are healthy.', '正常节点不足，每个键只有 {0} 个副本，而不是 {1} 个。'],
   differing: ['{0} differs between nodes: {1}', '各节点的 {0} 不同：{1}'],
 
   snapshot: ['Connected to {0}', '已连接到 {0}'],
@@ -53,15 +65,21 @@ const TEXTS = {
   member_left: ['{0} has left', '{0} 已离开'],
   member_unreachable: ['{0} is unreachable over {1}', '无法通过 {1} 到达 {0}'],
   member_reachable: ['{0} is reachable over {1} again', '可再次通过 {1} 到达 {0}'],
-  ring_changed: ['New ring of {0} nodes', '新的环，共 {0} 个节点'],
-  sync_done: ['{0} synced {1} keys to other nodes', '{0} 向其他节点同步了 {1} 个键'],
+  ring_changed: ['New ring of {0} {0:node|nodes}', '新的环，共 {0} 个节点'],
+  sync_done: ['{0} synced {1} {1:key|keys} to other nodes', '{0} 向其他节点同步了 {1} 个键'],
   repaired: ['Repaired, {0} s after the first suspicion', '首次怀疑 {0} 秒后已修复'],
 
   reads: ['reads', '读'],
   writes: ['writes', '写'],
   hitRatio: ['Hit ratio', '命中率'],
   time: ['Latency', '延迟'],
-  evictions: ['Evictions/s', '淘汰/秒'],
+  errors: ['Errors/s', '错误/秒'],
+  used: ['used', '已用'],
+  limit: ['limit', '上限'],
+  removals: ['Entries/s', '条目/秒'],
+  evicted: ['evicted', '淘汰'],
+  expired: ['expired', '过期'],
+  evictedAge: ['Age of evicted entries', '被淘汰条目的闲置时间'],
   synced: ['Sync traffic', '同步流量'],
   since: ['{0} min', '{0} 分钟'],
 
@@ -110,10 +128,14 @@ const TEXTS = {
 const LANGUAGES = ['en', 'zh'];
 let language = Math.max(0, LANGUAGES.indexOf(navigator.language.slice(0, 2)));
 
-/** Returns the named string with its placeholders {0}, {1} … filled in. */
+/** Returns the named string with its placeholders {0}, {1} … filled in. {0:is|are} depends on whether value 0 is one. */
 export function t(name, ...values) {
-  return (TEXTS[name]?.[language] ?? name).replace(/\{(\d)\}/g, (_, index) => values[index]);
+  const fill = (_, index, singular, plural) => (values[index] === 1 ? singular : plural) ?? values[index];
+  return (TEXTS[name]?.[language] ?? name).replace(/\{(\d)(?::(.*?)\|(.*?))?\}/g, fill);
 }
+
+/** Joins names, as in "a, b, and c". */
+export const list = (names) => new Intl.ListFormat(LANGUAGES[language]).format(names);
 
 /** Translates the page's static elements. If `toggle` is set, switches the language first. */
 export function translate(toggle) {

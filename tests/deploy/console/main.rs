@@ -13,7 +13,8 @@ use browser::Browser;
 use shoal_kit::cluster::Cluster;
 use shoal_kit::files::TempDir;
 use shoal_kit::node::Node;
-use shoal_kit::process::run;
+use shoal_kit::process::{WAIT_TIMEOUT, poll, run};
+use shoal_kit::resp::Client;
 
 const WINDOW: (u32, u32) = (1280, 1400);
 
@@ -66,6 +67,45 @@ fn console_shows_zones_and_warns_if_they_are_uneven() {
     cluster.add(&["--zone=west"]);
     page.wait_for("#members", "west");
     page.wait_for("#warnings", "4096 slots have all replicas in one zone");
+}
+
+#[test]
+fn console_shows_hits_writes_slow_commands_and_prefixes() {
+    let cluster = Cluster::start_with(3, &["--slow-log-threshold=0s"]);
+    let mut client = Client::connect(cluster[2].address);
+    for (name, window) in [("wide", (1440, 1900)), ("narrow", (390, 3800))] {
+        let page = Browser::open(&format!("http://{}/", cluster[1].address), window);
+        page.wait_for("#members", " of ");
+        let is_drawn = r"const text = document.querySelector('#charts').textContent;
+            return /writes [1-9]/.test(text) && /Hit ratio2[4-6] %/.test(text) && /\d:\d\d:/.test(text)";
+        assert!(poll(WAIT_TIMEOUT, || {
+            client.pipeline(&["INCR rate:1", "GET rate:1", "HGETALL a", "GETEX b EX 1", "HMGET c f"]);
+            page.run(is_drawn) == true
+        }));
+        page.wait_for("#slow", "n2");
+        page.run("document.querySelector('#measure').click()");
+        page.wait_for("#prefixes", "rate:");
+        page.screenshot(&format!("10-statistics-{name}"));
+        assert_eq!(page.run("return document.documentElement.scrollWidth <= innerWidth"), true);
+        assert_eq!(page.accessibility_violations(), [""; 0]);
+        assert_eq!(page.console_errors(), [""; 0]);
+    }
+}
+
+#[test]
+fn last_node_is_described_in_the_singular_and_not_as_repaired() {
+    let mut cluster = Cluster::start(3);
+    let page = open(&cluster, 1);
+    cluster.kill(2);
+    cluster.kill(3);
+    page.wait_for("#health", "1 of 3 nodes is healthy; n2 and n3 are dead");
+    page.wait_for("#warnings", "Each key has 1 replica instead of 2");
+    page.wait_for("#events", "New ring of 1 node");
+    page.screenshot("11-last-node");
+    assert_eq!(
+        page.run("return /1 nodes|Repaired.*1 node/.test(document.querySelector('#events').textContent)"),
+        false
+    );
 }
 
 fn cluster_addresses(cluster: &Cluster) -> Vec<String> {
@@ -189,7 +229,6 @@ fn console_does_not_send_the_key_to_another_process_on_the_port() {
     page.wait_for("#dialog", "Send your API key to");
     assert_eq!(requests.try_iter().find(|request| request.contains(key.trim())), None);
     page.run("document.querySelector('#dialog button').click()");
-    let mut later =
-        std::iter::from_fn(|| requests.recv_timeout(shoal_kit::process::WAIT_TIMEOUT).ok()).take(100);
+    let mut later = std::iter::from_fn(|| requests.recv_timeout(WAIT_TIMEOUT).ok()).take(100);
     assert!(later.any(|request| request.contains(key.trim())), "the operator has confirmed");
 }
