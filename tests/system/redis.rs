@@ -519,6 +519,7 @@ fn redirect_covers_all_later_commands_of_a_slot_that_has_moved_and_no_other() {
     client.query("CLUSTER SLOTS");
     client.send(format!("EXPIRE {gone} 9\r\nEVAL return(1) 1 {gone}\r\nINCR {kept}\r\n").as_bytes());
     assert_eq!([(); 3].map(|()| client.reply()), [&moved, &moved, ":1"]);
+    client.expect(&[(&format!("DEL {kept} {gone}"), &moved)]);
     client.expect(&[("MULTI", "OK"), (&format!("INCR {gone}"), &moved), ("EXEC", "-EXECABORT…")]);
 
     pipelining.send(format!("INCR {gone}\r\nINCR {gone}\r\n").as_bytes());

@@ -238,8 +238,9 @@ pub(crate) fn moved(session: &mut Session<'_>, command: &Command, is_alone: bool
     }
     // Subscribers read their replies asynchronously, and do not follow redirects.
     let spec = Spec::find(command.get(0)).filter(|spec| !spec.is_pubsub() && !session.is_listening())?;
-    let first_key = spec.declared_keys().indexes(command.len(), |index| command.get(index)).next()?;
-    let slot = Slot::of(command.get(first_key));
+    let keys = spec.declared_keys().indexes(command.len(), |index| command.get(index));
+    let mut slots = keys.map(|index| Slot::of(command.get(index)));
+    let slot = slots.clone().find(|slot| session.redirects.slots.contains(*slot)).or_else(|| slots.next())?;
     let Some(address @ (host, port)) = table.other_master(slot) else {
         session.redirects.slots.remove(slot);
         return None;
