@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use parking_lot::RwLock;
@@ -57,6 +58,8 @@ pub(crate) struct Tenant {
     /// The name of the API key, if there is one.
     pub(crate) name: Option<Arc<str>>,
     pub(super) requests: Counter,
+    /// The number of Redis writes that were acknowledged although a replica lacked them.
+    pub(crate) degraded_writes: AtomicU64,
     pub(crate) slow_log: parking_lot::Mutex<SlowLog>,
     /// Requests that are being received or wait to be executed.
     pub(crate) bodies: BodyLimiter,
@@ -155,6 +158,7 @@ impl Resources {
         Arc::new(Tenant {
             name: (!name.is_empty()).then(|| name.into()),
             requests: metrics.requests_of(name),
+            degraded_writes: AtomicU64::default(),
             slow_log: parking_lot::Mutex::default(),
             bodies: BodyLimiter::new(limits.body_timeout, buffers, requests, metrics.clone()),
             responses,

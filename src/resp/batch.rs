@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::mem::replace;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
@@ -279,7 +280,11 @@ fn replies(
     operation: &Operation,
     done: Result<Done, NodeError>,
 ) -> Result<Replies, NodeError> {
-    Ok(smallvec![match done.map(|done| done.outcome) {
+    let outcome = done.map(|done| done.outcome);
+    if let Ok(Outcome::Stored { degraded: true, .. } | Outcome::Deleted { degraded: true, .. }) = outcome {
+        tenant.degraded_writes.fetch_add(1, Ordering::Relaxed);
+    }
+    Ok(smallvec![match outcome {
         Ok(Outcome::Ran { replies, tally, .. }) => {
             record_tally(edge, tenant, &tally);
             return Ok(replies);

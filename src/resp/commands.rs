@@ -326,6 +326,9 @@ pub(super) fn is_queued(session: &Session<'_>, spec: &Spec) -> bool {
 
 /// Returns how to execute a [valid](validate) command. `spec` is its row in the table.
 pub(super) fn plan(session: &mut Session<'_>, spec: &'static Spec, command: &Command) -> Planned {
+    if spec.is_write() {
+        session.begin_write();
+    }
     let plan = (spec.plan)(&mut Call { spec, command, session })?;
     // `EXEC` has checked each of its commands.
     if let (Plan::Keys(operations, _), false) = (&plan, spec.name == "exec") {

@@ -314,9 +314,11 @@ impl<'a> Connection<'a> {
         let spec = Spec::find(command.get(0));
         let name = spec.map_or("", Spec::name);
         let execution_bytes = commands::execution_bytes(&self.session, spec, &command);
-        if !self
-            .pipeline
-            .try_reserve(&self.wire.tenant, execution_bytes + command.len() * ARGUMENT_OVERHEAD_BYTES)
+        // `WAIT` reports on the earlier writes.
+        if name == "wait"
+            || !self
+                .pipeline
+                .try_reserve(&self.wire.tenant, execution_bytes + command.len() * ARGUMENT_OVERHEAD_BYTES)
         {
             Box::pin(self.flush_pipeline()).await?;
         }

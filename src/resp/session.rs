@@ -3,6 +3,7 @@
 //! Invariant: changes to the API key file also apply to clients that have already authenticated.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use tracing::warn;
 
@@ -39,6 +40,8 @@ pub(super) struct Session<'a> {
     /// The name of the master that the client has asked this sentinel for.
     pub(super) master_name: Option<String>,
     pub(super) redirects: Redirects,
+    /// The tenant's degraded writes before the first write that no `WAIT` has covered.
+    degraded_before: Option<u64>,
     /// Whether to close the connection after this command.
     pub(super) is_closing: bool,
 }
@@ -81,6 +84,7 @@ impl<'a> Session<'a> {
             subscriptions: None,
             master_name: None,
             redirects: Redirects::default(),
+            degraded_before: None,
             is_closing: false,
         }
     }
@@ -154,6 +158,19 @@ impl<'a> Session<'a> {
         self.requester
             .as_ref()
             .map_or(&self.shared.edge.tenants.unauthenticated, |requester| &requester.tenant)
+    }
+
+    /// Notes that a write is about to run, for [`Session::take_degraded`].
+    pub(super) fn begin_write(&mut self) {
+        if self.degraded_before.is_none() {
+            self.degraded_before = Some(self.tenant().degraded_writes.load(Ordering::Relaxed));
+        }
+    }
+
+    /// Returns whether a write since the previous call may have missed a replica.
+    pub(super) fn take_degraded(&mut self) -> bool {
+        let degraded = self.tenant().degraded_writes.load(Ordering::Relaxed);
+        self.degraded_before.take().is_some_and(|before| before != degraded)
     }
 
     /// The size limits for the next command.

@@ -549,6 +549,16 @@ fn redirect_covers_all_later_commands_of_a_slot_that_has_moved_and_no_other() {
 }
 
 #[test]
+fn wait_does_not_confirm_a_replica_that_has_missed_the_write() {
+    let mut cluster = Cluster::start(2);
+    let mut client = shoal_kit::resp::Client::connect(cluster[1].address);
+    assert_eq!(client.pipeline(&["INCR a", "WAIT 1 0"])[1].integer(), 1);
+    cluster.kill(2);
+    let replies = client.pipeline(&["SET a 2", "WAIT 1 0"]);
+    assert_eq!((replies[0].text(), replies[1].integer()), ("OK", 0));
+}
+
+#[test]
 fn probes_of_clients_find_one_server_with_a_replica() {
     let cluster = Cluster::start_with(3, &["--redis-cluster-listen", "127.0.0.1:0"]);
     let run_id = |address| shoal_kit::resp::Client::connect(address).info("run_id");

@@ -116,6 +116,9 @@ pub(super) fn time(call: &mut Call<'_, '_>) -> Planned {
 pub(super) fn wait(call: &mut Call<'_, '_>) -> Planned {
     call.integer(1)?;
     check_timeout(call, 2)?;
+    if call.session.take_degraded() {
+        return reply(Reply::Integer(0));
+    }
     let node = &call.session.shared.edge.node;
     let owners = node.ring().members().len().min(node.config.copies.get().into());
     reply(Reply::count(owners.saturating_sub(1)))
