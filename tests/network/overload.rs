@@ -103,6 +103,7 @@ impl Load {
             format!("SADD {{own:0}}short{}", members(1)),
             format!("SADD {{own:0}}long{}", members(2100)),
             format!("SDIFFSTORE {{own:0}}out {{own:0}}short{}", " {own:0}long".repeat(8000)),
+            format!("ZDIFFSTORE {{own:0}}out 8001 {{own:0}}short{}", " {own:0}long".repeat(8000)),
         ];
 
         let removal = [
@@ -112,7 +113,8 @@ impl Load {
 
         let pops = (0..6).map(|number| {
             let fill = split(format!("RPUSH list:{number}{}", " ".repeat(50_000)));
-            let pops = format!("RPOP list:{number} 1\r\n").repeat(30_000);
+            // A much longer transaction would be refused for its size, and never run.
+            let pops = format!("RPOP list:{number} 1\r\n").repeat(20_000);
             send(1, format!("DEL list:{number}\r\n{fill}MULTI\r\n{pops}EXEC\r\nQUIT\r\n"), usize::MAX)
         });
         vec![
@@ -120,7 +122,7 @@ impl Load {
             load("queued-arguments", queued),
             load("waiting-scripts", waiting),
             load("channel-patterns", matching),
-            load("set-difference", vec![send(1, difference.map(split).concat(), 3)]),
+            load("set-difference", vec![send(1, difference.map(split).concat(), 4)]),
             load("absent-members", vec![send(1, removal.map(split).concat(), 2)]),
             load("long-transactions", pops.collect()),
         ]
