@@ -54,7 +54,6 @@ impl Edge {
         // A longer key has been refused.
         let key = &key[..key.len().min(Key::STORED_BYTES_MAX)];
         let stats = self.node.metrics.commands.of(sender.protocol, command);
-        sender.tenant.requests.inc();
         stats.add_lookups(lookups.hits, lookups.misses);
         if !result.is_err_and(|failure| failure.is_rejected) {
             stats.add_calls(1, elapsed);

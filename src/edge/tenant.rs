@@ -57,7 +57,8 @@ struct Resources {
 pub(crate) struct Tenant {
     /// The name of the API key, if there is one.
     pub(crate) name: Option<Arc<str>>,
-    pub(super) requests: Counter,
+    /// The number of commands received.
+    pub(crate) requests: Counter,
     /// The number of Redis writes that were acknowledged although a replica lacked them.
     pub(crate) degraded_writes: AtomicU64,
     pub(crate) slow_log: parking_lot::Mutex<SlowLog>,

@@ -222,6 +222,11 @@ static TABLE: LazyLock<Vec<Spec>> = LazyLock::new(|| {
         .collect()
 });
 
+/// The rows of the table by their first letter, which is faster than hashing a name.
+static BY_INITIAL: LazyLock<Vec<Vec<&Spec>>> = LazyLock::new(|| {
+    ('a'..='z').map(|initial| TABLE.iter().filter(|spec| spec.name.starts_with(initial)).collect()).collect()
+});
+
 const OTHER_COMMANDS: &[Spec] = table! {
     "dbsize"       1 Read   NONE  keyspace::dbsize;
     "scan"        -2 Read   NONE  keyspace::scan;
@@ -403,10 +408,11 @@ fn unsupported(name: &[u8]) -> Option<&'static str> {
 }
 
 impl Spec {
-    /// Looks up a command by name, ignoring case. A linear scan is fast enough, because frequent commands
-    /// come first in the table and most comparisons fail on the length check.
+    /// Looks up a command by name, ignoring case.
     pub(super) fn find(name: &[u8]) -> Option<&'static Spec> {
-        TABLE.iter().find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
+        let candidates =
+            BY_INITIAL.get(usize::from(name.first()?.to_ascii_lowercase().checked_sub(b'a')?))?;
+        candidates.iter().copied().find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
     }
 
     /// The indexes of the arguments of `command` that are keys.
@@ -425,7 +431,10 @@ impl Spec {
 
     /// The index of the first argument of `command` that is a key, or one of the `KEYS` of a script.
     pub(super) fn first_key(&self, command: &Command) -> Option<usize> {
-        self.declared_keys().indexes(command.len(), |index| command.get(index)).next()
+        match self.keys.fixed {
+            [1, ..] => Some(1),
+            _ => self.declared_keys().indexes(command.len(), |index| command.get(index)).next(),
+        }
     }
 
     /// Whether planning the command is what executes it.

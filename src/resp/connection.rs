@@ -41,6 +41,8 @@ pub(super) struct Connection<'a> {
     pipeline: Pipeline,
     /// The number of commands processed so far.
     processed: usize,
+    /// How many of those count as requests of a tenant so far.
+    counted: usize,
     last_command: Option<&'static str>,
     /// The number of commands that may still start in this turn.
     turn_left: usize,
@@ -61,6 +63,7 @@ impl<'a> Connection<'a> {
             wire,
             pipeline: Pipeline::default(),
             processed: 0,
+            counted: 0,
             last_command: None,
             turn_left: 0,
         };
@@ -114,6 +117,7 @@ impl<'a> Connection<'a> {
     /// Applies the limits of the session's client to the connection.
     fn adopt_identity(&mut self) {
         if !Arc::ptr_eq(self.session.tenant(), &self.wire.tenant) {
+            self.count_requests();
             self.session.client.state.lock().user.clone_from(&self.session.tenant().name);
         }
         (self.wire.tenant, self.wire.limits) = (self.session.tenant().clone(), self.session.command_limits());
@@ -121,6 +125,12 @@ impl<'a> Connection<'a> {
         // reconnecting when a pooled connection has been closed.
         self.state
             .allow_idling(self.session.requester.as_ref().ok().map(|requester| requester.principal.clone()));
+    }
+
+    /// Counts a whole pipeline at once, because all connections of a tenant share the counter.
+    fn count_requests(&mut self) {
+        self.wire.tenant.requests.inc_by((self.processed - self.counted) as u64);
+        self.counted = self.processed;
     }
 
     /// Updates the connection's entry in `CLIENT LIST`, and returns the current time.
@@ -159,7 +169,9 @@ impl<'a> Connection<'a> {
                 Box::pin(subscriptions.send_messages(self.session.resp_version, &mut self.wire)).await?;
             }
             self.wire.read_rest()?;
-            self.process_all().await?;
+            let processed = self.process_all().await;
+            self.count_requests();
+            processed?;
             self.wire.has_new_input = false;
             self.flush_pipeline().await?;
             self.update_client();
@@ -371,7 +383,7 @@ impl<'a> Connection<'a> {
             Ok(spec) => spec,
             Err(error) => {
                 self.session.transaction.fail();
-                let mut received = Received::new(spec, &command);
+                let mut received = Received::new(spec, command);
                 received.is_rejected = true;
                 return (Err(error), Some(received));
             }
@@ -380,12 +392,11 @@ impl<'a> Connection<'a> {
             self.session.transaction.queue(spec, command, execution_bytes);
             return (Ok(Plan::Reply(Reply::status("QUEUED"))), None);
         }
-        let mut received = Received::new(Some(spec), &command);
-        if spec.name() == "exec" {
-            received.queued = self.session.transaction.received();
-        }
+        let queued = if spec.name() == "exec" { self.session.transaction.received() } else { Vec::new() };
         let started = spec.is_immediate().then(|| self.update_client());
         let plan = commands::plan(&mut self.session, spec, &command);
+        let mut received = Received::new(Some(spec), command);
+        received.queued = queued;
         received.elapsed = started.map(|started| self.now().since(started)).unwrap_or_default();
         (plan, Some(received))
     }
@@ -481,7 +492,10 @@ impl<'a> Connection<'a> {
         if !self.pipeline.is_empty() {
             Box::pin(self.flush_pipeline()).await?;
         }
-        mode.send(&self.session, reply, &mut self.wire).await
+        match &mode.finish(&self.session, &self.wire.tenant, reply) {
+            Some(reply) => self.wire.send(reply, mode.resp_version).await,
+            None => Ok(()),
+        }
     }
 
     async fn flush_pipeline(&mut self) -> io::Result<()> {

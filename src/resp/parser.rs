@@ -132,6 +132,14 @@ impl Command {
         self.bytes.slice_ref(self.get(index))
     }
 
+    /// Like `value`, but does not touch the buffer's reference count.
+    pub(super) fn into_value(mut self, index: usize) -> Bytes {
+        let range = self.arguments.get(index).cloned().unwrap_or_default();
+        self.bytes.truncate(range.end as usize);
+        self.bytes.advance(range.start as usize);
+        self.bytes
+    }
+
     /// Returns the approximate number of bytes that the parsed command occupies.
     pub(super) fn memory_bytes(&self) -> usize {
         self.bytes.len() + self.len() * ARGUMENT_OVERHEAD_BYTES

@@ -55,20 +55,20 @@ impl ReplyMode {
         }
     }
 
-    /// Records the command, and sends its reply.
-    pub(super) async fn send(
+    /// Records the command of `tenant`, and returns its reply unless that is muted.
+    pub(super) fn finish(
         &self,
         session: &Session<'_>,
+        tenant: &Tenant,
         result: CommandResult,
-        wire: &mut Wire,
-    ) -> io::Result<()> {
+    ) -> Option<Reply> {
         let reply = result.and_then(Reply::into_result).unwrap_or_else(|error| {
             Reply::Error(if self.is_in_transaction { error.non_retryable() } else { error })
         });
         if let Some(received) = &self.received {
-            received.record(session, &wire.tenant, &reply);
+            received.record(session, tenant, &reply);
         }
-        if self.is_muted { Ok(()) } else { wire.send(&reply, self.resp_version).await }
+        (!self.is_muted).then_some(reply)
     }
 }
 
@@ -212,7 +212,9 @@ impl Pipeline {
                     }
                 }
             };
-            mode.send(session, result, wire).await?;
+            if let Some(reply) = &mode.finish(session, &wire.tenant, result) {
+                wire.send(reply, mode.resp_version).await?;
+            }
         }
         if self.pending.capacity() > RETAINED_CAPACITY {
             self.pending = Vec::new();

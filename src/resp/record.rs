@@ -54,12 +54,12 @@ pub(super) struct Received {
 
 impl Received {
     /// `spec` is the command's row in the table.
-    pub(super) fn new(spec: Option<&Spec>, command: &Command) -> Received {
-        let key = spec.and_then(|spec| spec.first_key(command));
+    pub(super) fn new(spec: Option<&Spec>, command: Command) -> Received {
+        let key = spec.and_then(|spec| spec.first_key(&command));
         Received {
-            command: names::of(spec, command),
-            key: key.map(|index| command.value(index)).unwrap_or_default(),
+            command: names::of(spec, &command),
             arguments: command.len() as u32 - 1,
+            key: key.map(|index| command.into_value(index)).unwrap_or_default(),
             is_rejected: false,
             elapsed: Duration::ZERO,
             queued: Vec::new(),

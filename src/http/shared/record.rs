@@ -43,6 +43,7 @@ impl Requester<'_> {
         result: Result<Effect, &ApiError>,
     ) {
         let Requester { caller, tenant } = self;
+        tenant.requests.inc();
         let sender = Sender { protocol: Protocol::Http, address: caller.address, tenant, name: &String::new };
         let (lookups, _) = result.unwrap_or(OK);
         let result = result.map(|(_, status)| status).map_err(failure);

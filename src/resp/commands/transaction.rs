@@ -90,7 +90,7 @@ impl Transaction {
     /// Describes the queued commands.
     pub(crate) fn received(&self) -> Vec<Received> {
         let queued = self.queued.as_deref().unwrap_or_default();
-        queued.iter().map(|(spec, command)| Received::new(Some(spec), command)).collect()
+        queued.iter().map(|(spec, command)| Received::new(Some(spec), command.clone())).collect()
     }
 
     pub(crate) fn queue(&mut self, spec: &'static Spec, command: Command, execution_bytes: usize) {
