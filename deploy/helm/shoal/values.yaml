@@ -27,7 +27,7 @@ settings:
 terminationGracePeriodSeconds: 30
 
 # A Secret with the files that `shoal init` generates. By default, the first install generates one, and a second one for applications.
-# Required if the chart is rendered without access to the cluster (`helm template`, Argo CD): each run would generate new keys.
+# Required if the chart is rendered without access to the cluster (`helm template`, Argo CD); see README.md.
 existingSecret: ""
 
 service:

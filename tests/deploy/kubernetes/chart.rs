@@ -15,7 +15,7 @@ impl Rendered {
     #[track_caller]
     fn new(namespace: &Namespace, arguments: &str) -> Rendered {
         let printed = namespace.run(&format!(
-            "helm template {arguments} | kubectl create --dry-run=server --output json --filename -"
+            "helm template --dry-run=server {arguments} | kubectl create --dry-run=server --output json --filename -"
         ));
         let objects = serde_json::Deserializer::from_str(&printed).into_iter();
         Rendered(objects.map(|object| object.expect("kubectl output should be JSON")).collect())
@@ -175,6 +175,21 @@ fn the_network_policy_can_be_widened_or_turned_off() {
     );
     assert!(
         Rendered::with_values(&namespace, "networkPolicy: {enabled: false}").get("NetworkPolicy").is_null()
+    );
+}
+
+#[test]
+fn rendering_without_a_cluster_generates_no_credentials() {
+    let error = Namespace::new("offline").error_of("helm template shoal deploy/helm/shoal");
+    assert!(error.contains("existingSecret is required"), "{error}");
+}
+
+#[test]
+fn install_into_a_new_namespace_generates_credentials() {
+    Namespace::new("creator").run(
+        "helm install shoal deploy/helm/shoal --namespace created --create-namespace --set replicaCount=0
+         kubectl get secret shoal shoal-app --namespace created
+         kubectl delete namespace created --wait=false",
     );
 }
 

@@ -8,6 +8,8 @@ use shoal_kit::process::{binary, poll};
 use crate::clients::{Error, Redis};
 use crate::namespace::{Namespace, SMALL};
 
+const README: &str = include_str!("../../../deploy/helm/shoal/README.md");
+
 /// How long to wait for an updated Secret to reach a node. The commands in `docs/deploy.md` annotate the pods
 /// to make the kubelet deliver it immediately. Delivery otherwise takes a minute or more, so this timeout
 /// catches a missing annotation.
@@ -40,7 +42,7 @@ fn code_blocks(page: &'static str, section: &str, language: &str) -> Vec<&'stati
 
 /// Returns the first YAML block in a section of the chart's README.
 pub(crate) fn readme_yaml(section: &str) -> &'static str {
-    code_blocks(include_str!("../../../deploy/helm/shoal/README.md"), section, "yaml")[0]
+    code_blocks(README, section, "yaml")[0]
 }
 
 #[test]
@@ -76,6 +78,27 @@ fn the_plain_manifests_work_and_helm_can_take_over_their_secret() {
     let notes = namespace.run("helm install shoal deploy/helm/shoal --set replicaCount=0");
     assert!(!notes.contains("shoal-app"), "{notes}");
     assert_eq!(namespace.secret("shoal", "admin-key"), namespace.run("cat access/admin-key"));
+}
+
+#[test]
+fn repeated_syncs_keep_the_credentials() {
+    let namespace = Namespace::new("sync");
+    let create_secrets = code_blocks(README, "Argo CD", "sh")[0];
+    namespace.run(create_secrets);
+    let secrets = || namespace.run("kubectl get secret shoal shoal-app --output yaml");
+    let created = secrets();
+    for _ in 0..2 {
+        namespace.run(&format!(
+            "helm template shoal deploy/helm/shoal --skip-tests {SMALL} --set replicaCount=1,existingSecret=shoal |
+             kubectl apply --filename -"
+        ));
+    }
+    namespace.error_of(create_secrets);
+    assert_eq!(secrets(), created);
+    namespace.wait_for(1);
+    namespace.wait_for_service();
+    let url = namespace.secret("shoal-app", "url");
+    assert_eq!(namespace.run(&format!("redis-cli -u {url} set greeting hello")), "OK\n");
 }
 
 #[test]
