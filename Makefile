@@ -189,7 +189,7 @@ manifests: ## Render deploy/kubernetes from the Helm chart; needs micromamba
 	$(KUBERNETES) tools deploy/kubernetes/render.sh
 
 # The tests mostly wait for pods, so all of them run concurrently. They are compiled first, because the cluster has no route to a registry.
-test-kubernetes: ## Test the chart and manifests on a real Kubernetes cluster; needs root, Debian and micromamba. ONLY=locks selects tests
+test-kubernetes: ## Test the chart and manifests on a real Kubernetes cluster; needs root, Debian, micromamba and promtool. ONLY=locks selects tests
 	$(TEST) --test kubernetes --no-run
 	$(KUBERNETES) with env $(TEST) --test kubernetes -- --nocapture --test-threads=20 $(ONLY)
 

@@ -61,3 +61,15 @@ tests:
           - {labels: '{alertname="ShoalLogLinesDropped"}', value: 1}
           - {labels: '{alertname="ShoalCertificateExpires"}', value: 1}
       - {expr: 'count(ALERTS) or vector(0)', eval_time: 7m30s, exp_samples: [{labels: '{}', value: 0}]}
+
+  - name: each job is a cluster
+    interval: 5s
+    input_series:
+      - {series: 'shoal_ring_info{job="shoal/cache", node="a", ring="00ff"}', values: 1x60}
+      - {series: 'shoal_ring_info{job="shoal/sessions", node="a", ring="00ee"}', values: 1x60}
+      - {series: 'up{job="shoal/sessions", instance="b"}', values: 0x60}
+      - {series: 'up{job="shoal-exporter", instance="c"}', values: 0x60}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS)'
+        eval_time: 4m
+        exp_samples: [{labels: '{alertname="ShoalNodeDown", job="shoal/sessions"}', value: 1}]

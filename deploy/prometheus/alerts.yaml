@@ -1,4 +1,5 @@
-# Alerting rules for a shoal cluster. Each alert has a runbook section in docs/operations.md.
+# Alerting rules for shoal. Each alert has a runbook section in docs/operations.md.
+# Scrape each cluster as its own job, named `shoal` or `shoal/NAME`.
 #
 #   promtool check rules alerts.yaml
 #   promtool test rules alerts.test.yaml
@@ -6,7 +7,7 @@ groups:
   - name: shoal
     rules:
       - alert: ShoalNodeDown
-        expr: up{job="shoal"} == 0
+        expr: up{job=~"shoal(/.+)?"} == 0
         for: 15s
         labels: {severity: warning}
         annotations:
@@ -17,7 +18,7 @@ groups:
         for: 15s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} members are dead"
+          summary: "{{ $value }} members of {{ $labels.job }} are dead"
           runbook_url: docs/operations.md#shoalmemberdead
       - alert: ShoalNotJoined
         expr: shoal_joined == 0
@@ -31,7 +32,7 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "The nodes have {{ $value }} different rings"
+          summary: "The nodes of {{ $labels.job }} have {{ $value }} different rings"
           runbook_url: docs/operations.md#shoalringsdiffer
       - alert: ShoalBelowQuorum
         expr: shoal_below_quorum == 1 and shoal_joined == 1
@@ -76,7 +77,7 @@ groups:
           summary: "Clock skew between {{ $labels.node }} and {{ $labels.member }} is {{ $value }} s"
           runbook_url: docs/operations.md#shoalclockoffset
       - alert: ShoalFileDescriptorsHigh
-        expr: process_open_fds{job="shoal"} / process_max_fds > 0.8
+        expr: process_open_fds{job=~"shoal(/.+)?"} / process_max_fds > 0.8
         for: 30s
         labels: {severity: warning}
         annotations:

@@ -43,6 +43,9 @@ spec:
       interval: 15s
       authorization:
         credentials: {name: shoal, key: metrics-key}
-      # The dashboard and the alerts select this job.
+      # The dashboard and the alerts tell clusters apart by their job.
       relabelings:
-        - {action: replace, targetLabel: job, replacement: shoal}
+        - action: replace
+          sourceLabels: [__meta_kubernetes_namespace]
+          targetLabel: job
+          replacement: shoal/$1/shoal

@@ -66,6 +66,12 @@ fn queries(node: &str) -> Vec<String> {
 }
 
 #[test]
+fn alert_rules_pass_their_unit_tests() {
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/prometheus/alerts.test.yaml");
+    output("promtool", &["test", "rules", file]);
+}
+
+#[test]
 fn node_failure_alerts_until_recovery_and_every_panel_has_data() {
     output("sh", &["-c", MAKE_IMAGE, PROMETHEUS_IMAGE]);
     let compose = Compose::start(IMAGE, NODES);

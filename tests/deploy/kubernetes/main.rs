@@ -10,4 +10,5 @@ mod clients;
 mod guide;
 mod lifecycle;
 mod locks;
+mod monitoring;
 mod namespace;

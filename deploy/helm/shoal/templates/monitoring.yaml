@@ -27,9 +27,12 @@ spec:
       {{- end }}
       authorization:
         credentials: {name: {{ include "shoal.secretName" . }}, key: metrics-key}
-      # The dashboard and the alerts select this job.
+      # The dashboard and the alerts tell clusters apart by their job.
       relabelings:
-        - {action: replace, targetLabel: job, replacement: shoal}
+        - action: replace
+          sourceLabels: [__meta_kubernetes_namespace]
+          targetLabel: job
+          replacement: shoal/$1/{{ include "shoal.fullname" . }}
 {{- if .Values.networkPolicy.enabled }}
 ---
 # Allows traffic from Prometheus by namespace name, a label that tenants cannot set.

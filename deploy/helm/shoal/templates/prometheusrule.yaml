@@ -1,4 +1,8 @@
-{{- if .Values.monitoring.enabled -}}
+{{- if .Values.monitoring.enabled }}
+{{- /* Every selector is restricted to this release's job. Otherwise, each release would repeat the alerts of all others. */}}
+{{- $job := printf `job="shoal/%s/%s"` .Release.Namespace (include "shoal.fullname" .) }}
+{{- $rules := .Files.Get "alerts.yaml" | replace `job=~"shoal(/.+)?"` $job }}
+{{- $rules = regexReplaceAll `shoal_\w+` $rules (printf "${0}{%s}" $job) | replace `"}{` `", ` -}}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
@@ -9,5 +13,5 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  {{- .Files.Get "alerts.yaml" | nindent 2 }}
+  {{- $rules | nindent 2 }}
 {{- end }}
