@@ -12,7 +12,8 @@ use crate::security::{ApiKeys, FileError, Grant, Right};
 
 #[derive(Args, Debug)]
 pub(super) struct KeyArgs {
-    /// Client name: 1 to 64 characters from letters, digits, '.', '_' and '-'
+    /// Client name: 1 to 64 characters from letters, digits, '.', '_' and '-'. An existing client gets an
+    /// additional key
     name: String,
     /// Comma-separated rights to grant: read, write, metrics, operate
     #[arg(long, value_name = "RIGHTS", value_delimiter = ',', default_value = "read,write")]

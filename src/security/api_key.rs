@@ -36,8 +36,8 @@ pub enum ApiKeyError {
     /// A prefix is empty or contains whitespace. The API keys file cannot represent such a prefix.
     #[error("invalid prefix {0:?}: must be non-empty and contain no whitespace")]
     Prefix(String),
-    /// Two lines have the same client name or the same API key.
-    #[error("client {0} has the same name or API key as an earlier client")]
+    /// Two lines have the same API key.
+    #[error("client {0} has the same API key as an earlier line")]
     Duplicate(String),
     /// An error on the given line of the file.
     #[error("line {0}: {1}")]
@@ -221,12 +221,13 @@ fn check_name(name: &str) -> Result<(), ApiKeyError> {
 pub struct ApiKeys(BTreeMap<Hash, Arc<Grant>>);
 
 impl ApiKeys {
-    /// Parses an API keys file, which has one client per line: `NAME HASH RIGHTS [PREFIX]…`.
+    /// Parses an API keys file, which has one key per line: `NAME HASH RIGHTS [PREFIX]…`. A client can have
+    /// several keys, so that it can rotate them.
     ///
     /// # Errors
     /// Returns an error for the first invalid line.
     pub fn parse(text: &str) -> Result<ApiKeys, ApiKeyError> {
-        let (mut keys, mut names) = (BTreeMap::new(), BTreeSet::new());
+        let mut keys = BTreeMap::new();
         for (index, line) in text.lines().map(str::trim).enumerate() {
             if line.is_empty() || line.starts_with('#') {
                 continue;
@@ -234,7 +235,7 @@ impl ApiKeys {
             let at_line = |error| ApiKeyError::Line(index + 1, Box::new(error));
             let grant = line.parse::<Grant>().map_err(at_line)?;
             let name = grant.name.clone();
-            if !names.insert(name.clone()) || keys.insert(grant.hash, Arc::new(grant)).is_some() {
+            if keys.insert(grant.hash, Arc::new(grant)).is_some() {
                 return Err(at_line(ApiKeyError::Duplicate(name)));
             }
         }
@@ -350,10 +351,10 @@ mod tests {
                 "line 1: invalid hash: expected the key's SHA-256 as 64 hex digits",
             ),
             (line.replace("web", "w/b"), "line 1: invalid client name \"w/b\""),
-            (format!("{line}\n{line}"), "line 2: client web has the same name or API key"),
+            (format!("{line}\n{line}"), "line 2: client web has the same API key"),
             (
                 format!("{line}\n{}", line.replace("web", "other")),
-                "line 2: client other has the same name or API key as an earlier client",
+                "line 2: client other has the same API key as an earlier line",
             ),
         ] {
             let actual = ApiKeys::parse(&text).unwrap_err();

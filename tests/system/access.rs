@@ -47,13 +47,6 @@ fn api_key_allows_only_granted_operations() {
         !file.contains(web.rsplit('.').next().expect("key should have a secret part")),
         "key file should not contain the plaintext key"
     );
-    let result = run(&["key", "web", "--file", flags[3]]);
-    assert!(
-        result.code == 2 && result.stderr.contains("client web has the same name or API key"),
-        "{}",
-        result.stderr
-    );
-    assert_eq!(fs::read_to_string(flags[3]).expect("file should be readable"), file);
     let result = run(&["node", "--listen", "127.0.0.1:0", "--api-keys-file", flags[3]]);
     assert!(result.code == 2 && result.stderr.contains("--cluster-secret-file"), "{}", result.stderr);
     let mut cluster = Cluster::start(0);
@@ -330,6 +323,35 @@ fn node_without_api_keys_serves_only_local_clients() {
         "{}",
         result.stderr
     );
+}
+
+#[test]
+fn api_key_rotation_fails_no_request() {
+    let dir = TempDir::new();
+    let (old_line, old_key) = issue_key(&["app"]);
+    let file = dir.write("keys", &old_line);
+    let secret = dir.write("secret", &secret());
+    let node = Node::start("n1", &["--api-keys-file", &file, "--cluster-secret-file", &secret]);
+    let is_accepted =
+        |key: &str| node.request("GET", "/api/v1/stats", &[("x-api-key", key)], b"").status == 200;
+    let mut old = Client::login(node.address, &old_key);
+    assert_eq!(old.query("INCR requests").integer(), 1);
+
+    let added = run(&["key", "app", "--file", &file]);
+    assert_eq!(added.code, 0, "{}", added.stderr);
+    let new_key = added.stdout.trim();
+    node.signal(Signal::HUP);
+    assert!(poll(WAIT_TIMEOUT, || is_accepted(new_key)));
+    let mut new = Client::login(node.address, new_key);
+    assert_eq!(new.query("INCR requests").integer(), 2);
+    assert_eq!(old.query("INCR requests").integer(), 3);
+
+    let both = fs::read_to_string(&file).expect("file should be readable");
+    dir.write("keys", &both.replace(&old_line, ""));
+    node.signal(Signal::HUP);
+    assert!(poll(WAIT_TIMEOUT, || !is_accepted(&old_key)));
+    assert!(matches!(old.query("INCR requests"), Reply::Error(error) if error.starts_with("NOAUTH")));
+    assert_eq!(new.query("INCR requests").integer(), 4);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use shoal_kit::process::{binary, poll};
 
-use crate::clients::{Error, Redis};
+use crate::clients::{Clients, Error, Redis};
 use crate::namespace::{Namespace, SMALL};
 
 const README: &str = include_str!("../../../deploy/helm/shoal/README.md");
@@ -15,22 +15,23 @@ const README: &str = include_str!("../../../deploy/helm/shoal/README.md");
 /// catches a missing annotation.
 const KEY_DELIVERY: Duration = Duration::from_secs(45);
 
-/// The shell code blocks in the "Kubernetes" section of `docs/deploy.md`. This struct must have one field per
+/// The shell code blocks in the "Kubernetes" section of `docs/deploy.md`. This struct must hold every
 /// block, or the tests that use it will fail.
 struct Guide {
     install: &'static str,
     upgrade: &'static str,
     add_key: &'static str,
     revoke_key: &'static str,
+    rotate_key: [&'static str; 3],
     uninstall: &'static str,
     without_helm: &'static str,
 }
 
 fn guide() -> Guide {
     let blocks = code_blocks(include_str!("../../../docs/deploy.md"), "Kubernetes", "sh");
-    let [install, upgrade, add_key, revoke_key, uninstall, without_helm] =
-        blocks.try_into().expect("guide should have six command blocks");
-    Guide { install, upgrade, add_key, revoke_key, uninstall, without_helm }
+    let [install, upgrade, add_key, revoke_key, rotate_key @ .., uninstall, without_helm]: [_; 9] =
+        blocks.try_into().expect("guide should have nine command blocks");
+    Guide { install, upgrade, add_key, revoke_key, rotate_key, uninstall, without_helm }
 }
 
 /// Returns the `language` code blocks under the heading `## {section}` in a Markdown page.
@@ -150,6 +151,44 @@ fn revoke_and_roll_back(name: &str, mode: &str) {
     }
     let is_rejected = || matches!(Redis::connect(service, key), Err(Error::Refused(reason)) if reason.starts_with("WRONGPASS"));
     assert!(poll(KEY_DELIVERY, is_rejected), "the revoked key is still accepted");
+}
+
+#[test]
+fn rotating_the_key_of_the_applications_fails_no_request() {
+    let namespace = Namespace::new("rotate");
+    let [add, publish, revoke] = guide().rotate_key;
+    namespace.run(&format!("helm install shoal deploy/helm/shoal {SMALL} --wait"));
+    namespace.wait_for(3);
+    namespace.wait_for_service();
+    let service = namespace.service(8001);
+    let wait_for_reloads = |count: usize| {
+        let logs =
+            || namespace.run("kubectl logs --selector app.kubernetes.io/name=shoal --tail -1; sleep 1");
+        assert!(poll(KEY_DELIVERY, || logs().matches("configuration reloaded").count() >= count));
+    };
+    let stop = |clients: Clients| {
+        let tally = clients.take();
+        println!("key rotation: {} requests, {} errors", tally.requests, tally.errors.len());
+        assert!(tally.requests > 0 && tally.errors.is_empty(), "{:?}", tally.errors);
+    };
+
+    let old_key = namespace.password();
+    let clients = Clients::start(service, service, old_key.clone());
+    namespace.run(&format!("{add}declare -p key old_lines > variables"));
+    wait_for_reloads(3);
+    namespace.run(&format!("source ./variables{publish}"));
+    stop(clients);
+
+    // New clients expect an empty cache.
+    let url = namespace.secret("shoal-app", "url");
+    assert!(!url.contains(&old_key));
+    assert_eq!(namespace.run(&format!("redis-cli -u {url} flushall")), "OK\n");
+    let clients = Clients::start(service, service, namespace.password());
+    namespace.run(&format!("source ./variables{revoke}"));
+    wait_for_reloads(6);
+    let refused = Redis::connect(service, &old_key);
+    assert!(matches!(refused, Err(Error::Refused(reason)) if reason.starts_with("WRONGPASS")));
+    stop(clients);
 }
 
 #[test]
