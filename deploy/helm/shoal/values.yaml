@@ -1,6 +1,8 @@
 # Objects are named RELEASE-shoal, or RELEASE if that contains "shoal" and the chart is not a subchart.
 nameOverride: ""
 fullnameOverride: ""
+# Added to every object and pod.
+commonLabels: {}
 
 # Scale with this value, not with `kubectl scale`: with three or more replicas, the chart sets the quorum to a majority.
 replicaCount: 3
@@ -10,11 +12,19 @@ replicaCount: 3
 zone: "$(KUBERNETES_ZONE),$(MACHINE)"
 
 image:
+  # global.imageRegistry, if set, replaces the registry in this name, or is prepended to a name without one.
   repository: shoal-cache
   # Default: the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
+
+# The nodes do not call the Kubernetes API, and mount no token.
+serviceAccount:
+  create: false
+  # Default: the name of the other objects if `create` is true, and otherwise the namespace's default account.
+  name: ""
+  annotations: {}
 
 # The flags of `shoal node`, without the leading dashes. Running nodes reload log, access-log and quorum; any other change triggers a
 # rolling restart. copies and cluster cannot change after the install. If tls-cert is set, probes and URLs use TLS.
@@ -33,6 +43,8 @@ existingSecret: ""
 service:
   type: ClusterIP
   annotations: {}
+  # For the type LoadBalancer. The NetworkPolicy must admit these clients too.
+  loadBalancerSourceRanges: []
   # Both ports target the same node port, which serves both protocols.
   port: 8001
   redisPort: 6379
@@ -95,6 +107,7 @@ securityContext:
   capabilities: {drop: [ALL]}
 
 # Added to the pod and container specs. README.md has an example with a certificate from cert-manager.
+extraContainers: []
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []

@@ -28,9 +28,9 @@ kind: ServiceMonitor
 metadata:
   name: shoal
   labels:
-    app.kubernetes.io/name: "shoal"
-    app.kubernetes.io/instance: "shoal"
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/instance: shoal
+    app.kubernetes.io/name: shoal
+    app.kubernetes.io/version: 0.1.0
 spec:
   selector:
     matchLabels:

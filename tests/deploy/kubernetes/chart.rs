@@ -156,6 +156,40 @@ fn conventional_values_reach_the_pods() {
 }
 
 #[test]
+fn labels_account_sidecars_and_source_ranges_reach_their_objects() {
+    let namespace = Namespace::new("platform");
+    let values = json!({
+        "commonLabels": {"team": "web", "app.kubernetes.io/name": "ignored"},
+        "serviceAccount": {"create": true, "annotations": {"role": "cache"}},
+        "extraContainers": [{"name": "exporter", "image": "exporter:1"}],
+        "service": {"type": "LoadBalancer", "loadBalancerSourceRanges": ["10.0.0.0/8"]},
+    });
+    namespace.write("values.yaml", &values.to_string());
+    // A dry run creates no service account, so it would reject the test pod.
+    let rendered = Rendered::new(&namespace, "shoal deploy/helm/shoal --values values.yaml --skip-tests");
+    for object in rendered.0.iter().chain([rendered.pod()]) {
+        let labels = &object["metadata"]["labels"];
+        assert!(labels["team"] == "web" && labels["app.kubernetes.io/name"] == "shoal", "{object}");
+    }
+    let account = &rendered.get("ServiceAccount")["metadata"];
+    assert_eq!(account["annotations"]["role"], "cache");
+    assert_eq!(rendered.pod()["spec"]["serviceAccountName"], account["name"]);
+    assert_eq!(rendered.pod()["spec"]["containers"][1]["name"], "exporter");
+    assert_eq!(rendered.get("Service")["spec"]["loadBalancerSourceRanges"], json!(["10.0.0.0/8"]));
+}
+
+#[test]
+fn image_has_the_global_registry_and_a_numeric_tag() {
+    let namespace = Namespace::new("image");
+    for repository in ["team/cache", "registry.example:5000/team/cache"] {
+        let image = json!({"repository": repository, "tag": 20_261_231});
+        let values = json!({"global": {"imageRegistry": "mirror.example"}, "image": image});
+        let rendered = Rendered::with_values(&namespace, &values.to_string());
+        assert_eq!(rendered.pod()["spec"]["containers"][0]["image"], "mirror.example/team/cache:20261231");
+    }
+}
+
+#[test]
 fn openshift_can_assign_the_user_id() {
     let rendered = Rendered::with_values(&Namespace::new("openshift"), readme_yaml("OpenShift"));
     let expected = json!({"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"}});

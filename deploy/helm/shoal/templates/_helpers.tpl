@@ -22,6 +22,10 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | trunc 63 }}
+{{- /* The chart's own labels win, because selectors depend on them. */}}
+{{- with omit .Values.commonLabels "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component" "app.kubernetes.io/version" "app.kubernetes.io/managed-by" "helm.sh/chart" }}
+{{ toYaml . }}
+{{- end }}
 {{- end }}
 
 {{/* The component label keeps the `helm test` pod out of the Services. */}}
@@ -32,7 +36,17 @@ app.kubernetes.io/component: node
 {{- end }}
 
 {{- define "shoal.image" -}}
-{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- $repository := .Values.image.repository }}
+{{- with (.Values.global).imageRegistry }}
+{{- /* As in Docker, the first component is a registry if it has a dot or a port, or is localhost. */}}
+{{- $repository = printf "%s/%s" (trimSuffix "/" .) (regexReplaceAll "^([^/]*[.:][^/]*|localhost)/" $repository "") }}
+{{- end }}
+{{- /* A number from a values file is a float, which only `toJson` prints without an exponent. */}}
+{{- $repository }}:{{ .Values.image.tag | default .Chart.AppVersion | toJson | trimAll `"` }}
+{{- end }}
+
+{{- define "shoal.serviceAccountName" -}}
+{{ .Values.serviceAccount.name | default (.Values.serviceAccount.create | ternary (include "shoal.fullname" .) "") }}
 {{- end }}
 
 {{- define "shoal.secretName" -}}
@@ -77,6 +91,9 @@ redis-cluster: {{ .Values.redisCluster.port }}
 {{- define "shoal.podSpec" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
+{{- with include "shoal.serviceAccountName" . }}
+serviceAccountName: {{ quote . }}
+{{- end }}
 {{- range $field := list "imagePullSecrets" "priorityClassName" "nodeSelector" "tolerations" }}
 {{- with get $.Values $field }}
 {{ dict $field . | toYaml }}

@@ -8,10 +8,7 @@ kind: PrometheusRule
 metadata:
   name: {{ include "shoal.fullname" . }}
   labels:
-    {{- include "shoal.labels" . | nindent 4 }}
-    {{- with .Values.monitoring.labels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+    {{- merge (dict) .Values.monitoring.labels (include "shoal.labels" . | fromYaml) | toYaml | nindent 4 }}
 spec:
   {{- $rules | nindent 2 }}
 {{- end }}

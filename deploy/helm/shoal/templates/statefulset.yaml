@@ -17,7 +17,7 @@ spec:
   template:
     metadata:
       labels:
-        {{- merge (include "shoal.selectorLabels" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+        {{- merge (include "shoal.selectorLabels" . | fromYaml) .Values.podLabels .Values.commonLabels | toYaml | nindent 8 }}
       annotations:
         # Covers the settings that need a restart. The quorum is not among them, so scaling restarts no pod.
         checksum/settings: {{ omit .Values.settings "log" "access-log" "quorum" "join-timeout" | toJson | sha256sum | quote }}
@@ -108,6 +108,9 @@ spec:
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+        {{- with .Values.extraContainers }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       volumes:
         - name: settings
           configMap: {name: {{ include "shoal.fullname" . }}}
