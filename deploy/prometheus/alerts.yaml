@@ -12,86 +12,86 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is not responding"
-          runbook_url: docs/operations.md#shoalnodedown
+          runbook: docs/operations.md#shoalnodedown
       - alert: ShoalMemberDead
         expr: max by (job) (shoal_members{status="unhealthy"}) > 0
         for: 15s
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} members of {{ $labels.job }} are dead"
-          runbook_url: docs/operations.md#shoalmemberdead
+          runbook: docs/operations.md#shoalmemberdead
       - alert: ShoalNotJoined
         expr: shoal_joined == 0
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.node }} has not joined the cluster and is not serving requests"
-          runbook_url: docs/operations.md#shoalnotjoined
+          runbook: docs/operations.md#shoalnotjoined
       - alert: ShoalRingsDiffer
         expr: count by (job) (count by (job, ring) (shoal_ring_info)) > 1
         for: 15s
         labels: {severity: critical}
         annotations:
           summary: "The nodes of {{ $labels.job }} have {{ $value }} different rings"
-          runbook_url: docs/operations.md#shoalringsdiffer
+          runbook: docs/operations.md#shoalringsdiffer
       - alert: ShoalBelowQuorum
         expr: shoal_below_quorum == 1 and shoal_joined == 1
         for: 15s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.node }} is below quorum and rejects conditional writes, read-modify-writes and flushes"
-          runbook_url: docs/operations.md#shoalbelowquorum
+          runbook: docs/operations.md#shoalbelowquorum
       - alert: ShoalNodeIsolated
         expr: shoal_members{status="healthy"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.node }} sees no other healthy member, so no entry has a second replica"
-          runbook_url: docs/operations.md#shoalnodeisolated
+          runbook: docs/operations.md#shoalnodeisolated
       - alert: ShoalMemberUnreachable
         expr: shoal_unreachable_members > 0
         for: 15s
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} cannot reach {{ $value }} members over TCP or UDP"
-          runbook_url: docs/operations.md#shoalmemberunreachable
+          runbook: docs/operations.md#shoalmemberunreachable
       - alert: ShoalUnderReplicated
         expr: shoal_under_replicated_slots > 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} slots on {{ $labels.node }} are under-replicated"
-          runbook_url: docs/operations.md#shoalunderreplicated
+          runbook: docs/operations.md#shoalunderreplicated
       - alert: ShoalErrors
         expr: sum by (job, node, error) (rate(shoal_errors_total{error!="joining"}[1m])) > 0
         for: 15s
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} is failing requests with the error {{ $labels.error }}"
-          runbook_url: docs/operations.md#shoalerrors
+          runbook: docs/operations.md#shoalerrors
       - alert: ShoalClockOffset
         expr: abs(shoal_clock_offset_seconds) > 1
         for: 30s
         labels: {severity: warning}
         annotations:
           summary: "Clock skew between {{ $labels.node }} and {{ $labels.member }} is {{ $value }} s"
-          runbook_url: docs/operations.md#shoalclockoffset
+          runbook: docs/operations.md#shoalclockoffset
       - alert: ShoalFileDescriptorsHigh
         expr: process_open_fds{job=~"shoal(/.+)?"} / process_max_fds > 0.8
         for: 30s
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} is using {{ $value | humanizePercentage }} of its file descriptor limit"
-          runbook_url: docs/operations.md#shoalfiledescriptorshigh
+          runbook: docs/operations.md#shoalfiledescriptorshigh
       - alert: ShoalLogLinesDropped
         expr: increase(shoal_log_lines_dropped_total[5m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} is dropping log lines"
-          runbook_url: docs/operations.md#shoalloglinesdropped
+          runbook: docs/operations.md#shoalloglinesdropped
       - alert: ShoalCertificateExpires
         expr: (shoal_tls_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 24 * 3600
         labels: {severity: warning}
         annotations:
           summary: "The TLS certificate or CA certificate of {{ $labels.node }} expires in {{ $value | humanizeDuration }}"
-          runbook_url: docs/operations.md#shoalcertificateexpires
+          runbook: docs/operations.md#shoalcertificateexpires

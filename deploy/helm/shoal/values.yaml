@@ -78,6 +78,10 @@ monitoring:
   namespace: monitoring
   # The tlsConfig of the ServiceMonitor endpoint. Prometheus uses it to verify nodes that have certificates.
   tlsConfig: {}
+  # The URL of docs/operations.md. If it is set, each alert has a `runbook_url`; otherwise, `runbook` names the section.
+  runbookUrl: ""
+  # A ConfigMap for Grafana's dashboard sidecar. The dashboard can show any cluster, so enable it in one release only.
+  dashboard: false
 
 # Entries use up to 67% of the memory limit. Raise the CPU request with the load: a CPU-starved node is declared dead.
 resources:

@@ -48,3 +48,15 @@ fn each_release_alerts_only_on_its_own_cluster() {
         namespace.run("promtool test rules test.json");
     }
 }
+
+#[test]
+fn chart_has_the_dashboard_and_links_to_the_runbooks() {
+    let namespace = Namespace::new("dashboard");
+    let arguments = "shoal --set monitoring.dashboard=true,monitoring.runbookUrl=https://docs.example/shoal";
+    let dashboard = render(&namespace, "dashboard", arguments);
+    assert_eq!(dashboard["metadata"]["labels"]["grafana_dashboard"], "1");
+    assert_eq!(dashboard["data"]["shoal.json"], include_str!("../../../deploy/grafana/shoal.json"));
+    let rules = render(&namespace, "prometheusrule", arguments);
+    let annotations = &rules["spec"]["groups"][0]["rules"][0]["annotations"];
+    assert_eq!(annotations["runbook_url"], "https://docs.example/shoal#shoalnodedown");
+}
