@@ -105,6 +105,7 @@ fn repeated_syncs_keep_the_credentials() {
 #[test]
 fn install_notes_let_an_application_pod_set_a_key() {
     let namespace = Namespace::new("notes");
+    namespace.run("kubectl label namespace notes pod-security.kubernetes.io/enforce=restricted");
     let notes = namespace.run(&format!("helm install cache deploy/helm/shoal {SMALL}"));
     let commands: Vec<_> = notes.lines().filter(|line| line.starts_with("    ")).collect();
     let printed = namespace.run(&commands.join("\n"));
