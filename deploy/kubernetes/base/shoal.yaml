@@ -129,6 +129,7 @@ spec:
         app.kubernetes.io/instance: shoal
         app.kubernetes.io/name: shoal
       annotations:
+        kubectl.kubernetes.io/default-container: shoal
         # Covers the settings that need a restart. The quorum is not among them, so scaling restarts no pod.
         checksum/settings: "2b5d639f99abbbe61e7b37c91d98b83a4797d02753aafe4cbf1e35dcb960fbe2"
     spec:
@@ -162,10 +163,41 @@ spec:
               app.kubernetes.io/name: "shoal"
               app.kubernetes.io/instance: "shoal"
               app.kubernetes.io/component: node
+      # The kubelet reports a pod's address only after it has started a container. If that were the node, its first lookup of --join
+      # would find no address, and the cluster DNS would cache that for up to 30 s.
+      initContainers:
+        - name: publish-address
+          image: "shoal-cache:0.1.0"
+          imagePullPolicy: IfNotPresent
+          resources:
+            limits:
+              memory: 512Mi
+            requests:
+              cpu: 100m
+              memory: 512Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          args: [--version]
       containers:
         - name: shoal
           image: "shoal-cache:0.1.0"
           imagePullPolicy: IfNotPresent
+          resources:
+            limits:
+              memory: 512Mi
+            requests:
+              cpu: 100m
+              memory: 512Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
           args:
             - node
             - --config=/etc/shoal/shoal.toml
@@ -195,18 +227,6 @@ spec:
             httpGet: {path: /livez, port: shoal, scheme: HTTP}
             periodSeconds: 5
             failureThreshold: 6
-          resources:
-            limits:
-              memory: 512Mi
-            requests:
-              cpu: 100m
-              memory: 512Mi
-          securityContext:
-            allowPrivilegeEscalation: false
-            capabilities:
-              drop:
-              - ALL
-            readOnlyRootFilesystem: true
           volumeMounts:
             # Mount whole directories, because the kubelet does not update subPath mounts.
             - {name: settings, mountPath: /etc/shoal, readOnly: true}

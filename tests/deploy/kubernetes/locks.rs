@@ -1,7 +1,7 @@
 //! Checks that pods form a single cluster when they start together, despite stale DNS results.
 //!
-//! DNS results are cached for 30 s, so they are stale in two cases. Just after `helm install`, lookups still
-//! return NXDOMAIN. Just after all pods are deleted, lookups still return the old pods' addresses.
+//! DNS results are cached for 30 s, so they are stale in two cases. Just after `helm install`, lookups can
+//! miss some pods. Just after all pods are deleted, lookups still return the old pods' addresses.
 //!
 //! The `ROUNDS` environment variable sets the number of Helm releases to test, and `HELM_FLAGS` adds flags to
 //! `helm install`. To verify that the tests detect a split cluster, set

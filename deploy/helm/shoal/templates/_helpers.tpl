@@ -104,3 +104,14 @@ securityContext:
   {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
+
+{{/* The part of a container's spec that a node and its init container share. Equal resources preserve the pod's QoS class. */}}
+{{- define "shoal.container" -}}
+image: {{ include "shoal.image" . | quote }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- range $field := list "resources" "securityContext" }}
+{{- with get $.Values $field }}
+{{ dict $field . | toYaml }}
+{{- end }}
+{{- end }}
+{{- end }}

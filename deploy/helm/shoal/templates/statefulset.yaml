@@ -19,6 +19,7 @@ spec:
       labels:
         {{- merge (include "shoal.selectorLabels" . | fromYaml) .Values.podLabels .Values.commonLabels | toYaml | nindent 8 }}
       annotations:
+        kubectl.kubernetes.io/default-container: shoal
         # Covers the settings that need a restart. The quorum is not among them, so scaling restarts no pod.
         checksum/settings: {{ omit .Values.settings "log" "access-log" "quorum" "join-timeout" | toJson | sha256sum | quote }}
         {{- with .Values.podAnnotations }}
@@ -51,10 +52,15 @@ spec:
             matchLabels:
               {{- include "shoal.selectorLabels" . | nindent 14 }}
         {{- end }}
+      # The kubelet reports a pod's address only after it has started a container. If that were the node, its first lookup of --join
+      # would find no address, and the cluster DNS would cache that for up to 30 s.
+      initContainers:
+        - name: publish-address
+          {{- include "shoal.container" . | nindent 10 }}
+          args: [--version]
       containers:
         - name: shoal
-          image: {{ include "shoal.image" . | quote }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "shoal.container" . | nindent 10 }}
           args:
             - node
             - --config=/etc/shoal/shoal.toml
@@ -93,14 +99,6 @@ spec:
             httpGet: {path: /livez, port: shoal, scheme: {{ $scheme }}}
             periodSeconds: 5
             failureThreshold: 6
-          {{- with .Values.resources }}
-          resources:
-            {{- toYaml . | nindent 12 }}
-          {{- end }}
-          {{- with .Values.securityContext }}
-          securityContext:
-            {{- toYaml . | nindent 12 }}
-          {{- end }}
           volumeMounts:
             # Mount whole directories, because the kubelet does not update subPath mounts.
             - {name: settings, mountPath: /etc/shoal, readOnly: true}
