@@ -15,6 +15,10 @@ tests:
       - {series: 'shoal_unreachable_members{job="shoal", node="a"}', values: 0x60}
       - {series: 'shoal_under_replicated_slots{job="shoal", node="a"}', values: 0x60}
       - {series: 'shoal_errors_total{job="shoal", node="a", error="forward_failed"}', values: 7x60}
+      - {series: 'shoal_errors_total{job="shoal", node="a", error="out_of_memory"}', values: 4x60}
+      - {series: 'shoal_refused_commands_total{job="shoal", node="a"}', values: 2x60}
+      - {series: 'shoal_excluded{job="shoal", node="a"}', values: 0x60}
+      - {series: 'shoal_reload_failed{job="shoal", node="a"}', values: 0x60}
       - {series: 'shoal_clock_offset_seconds{job="shoal", node="a", member="b"}', values: 0.01x60}
       - {series: 'process_open_fds{job="shoal", node="a"}', values: 100x60}
       - {series: 'process_max_fds{job="shoal", node="a"}', values: 1000x60}
@@ -38,6 +42,10 @@ tests:
       - {series: 'shoal_unreachable_members{job="shoal", node="a"}', values: 0x11 1x24 0x60}
       - {series: 'shoal_under_replicated_slots{job="shoal", node="a"}', values: 0x11 9x24 0x60}
       - {series: 'shoal_errors_total{job="shoal", node="a", error="forward_failed"}', values: 0x11 1+1x24 25x60}
+      - {series: 'shoal_errors_total{job="shoal", node="a", error="out_of_memory"}', values: 0x11 1+1x24 25x60}
+      - {series: 'shoal_refused_commands_total{job="shoal", node="a"}', values: 0x11 1x84}
+      - {series: 'shoal_excluded{job="shoal", node="a"}', values: 0x11 1x24 0x60}
+      - {series: 'shoal_reload_failed{job="shoal", node="a"}', values: 0x11 1x24 0x60}
       - {series: 'shoal_clock_offset_seconds{job="shoal", node="a", member="b"}', values: 0x11 -20x24 0x60}
       - {series: 'process_open_fds{job="shoal", node="a"}', values: 100x11 900x24 100x60}
       - {series: 'process_max_fds{job="shoal", node="a"}', values: 1000x95}
@@ -56,6 +64,10 @@ tests:
           - {labels: '{alertname="ShoalMemberUnreachable"}', value: 1}
           - {labels: '{alertname="ShoalUnderReplicated"}', value: 1}
           - {labels: '{alertname="ShoalErrors"}', value: 1}
+          - {labels: '{alertname="ShoalOutOfMemory"}', value: 1}
+          - {labels: '{alertname="ShoalCommandsRefused"}', value: 1}
+          - {labels: '{alertname="ShoalNodeExcluded"}', value: 1}
+          - {labels: '{alertname="ShoalReloadFailed"}', value: 1}
           - {labels: '{alertname="ShoalClockOffset"}', value: 1}
           - {labels: '{alertname="ShoalFileDescriptorsHigh"}', value: 1}
           - {labels: '{alertname="ShoalLogLinesDropped"}', value: 1}

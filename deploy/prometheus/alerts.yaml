@@ -55,6 +55,13 @@ groups:
         annotations:
           summary: "{{ $labels.node }} cannot reach {{ $value }} members over TCP or UDP"
           runbook: docs/operations.md#shoalmemberunreachable
+      - alert: ShoalNodeExcluded
+        expr: shoal_excluded == 1
+        for: 15s
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} is excluded from the ring and owns no slots"
+          runbook: docs/operations.md#shoalnodeexcluded
       - alert: ShoalUnderReplicated
         expr: shoal_under_replicated_slots > 0
         for: 1m
@@ -63,12 +70,32 @@ groups:
           summary: "{{ $value }} slots on {{ $labels.node }} are under-replicated"
           runbook: docs/operations.md#shoalunderreplicated
       - alert: ShoalErrors
-        expr: sum by (job, node, error) (rate(shoal_errors_total{error!="joining"}[1m])) > 0
+        expr: sum by (job, node, error) (rate(shoal_errors_total{error!~"joining|out_of_memory"}[1m])) > 0
         for: 15s
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} is failing requests with the error {{ $labels.error }}"
           runbook: docs/operations.md#shoalerrors
+      - alert: ShoalOutOfMemory
+        expr: rate(shoal_errors_total{error="out_of_memory"}[1m]) > 0
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} is rejecting writes because the cache is out of memory"
+          runbook: docs/operations.md#shoaloutofmemory
+      - alert: ShoalCommandsRefused
+        expr: increase(shoal_refused_commands_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} is refusing commands that shoal does not support"
+          runbook: docs/operations.md#shoalcommandsrefused
+      - alert: ShoalReloadFailed
+        expr: shoal_reload_failed == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} failed to reload its configuration, and may be unable to restart"
+          runbook: docs/operations.md#shoalreloadfailed
       - alert: ShoalClockOffset
         expr: abs(shoal_clock_offset_seconds) > 1
         for: 30s
