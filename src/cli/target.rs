@@ -129,21 +129,25 @@ impl Target {
     }
 
     fn tls(&self, ca: &Path) -> Result<ClientTls, FileError> {
-        let ca_pem = security::read_public_file(ca)?;
-        let identity = self.tls_cert.as_deref().zip(self.tls_key.as_deref());
-        let read = |(cert, key)| {
-            Ok::<_, FileError>((security::read_public_file(cert)?, security::read_private_file(key)?))
-        };
-        let pems = identity.map(read).transpose()?;
-        let tls = ClientTls::from_pem(&ca_pem, pems.as_ref().map(|(cert, key)| (&**cert, &**key)));
-        let tls = tls.map_err(|error| match (&error, identity) {
-            (TlsError::Certificate(_), Some((cert, _))) => FileError::contents(cert, error),
-            (TlsError::Key(_), Some((_, key))) => FileError::contents(key, error),
-            _ => FileError::contents(ca, error),
-        })?;
+        let tls = read_tls(ca, self.tls_cert.as_deref().zip(self.tls_key.as_deref()))?;
         Ok(match &self.tls_server_name {
             Some(name) => tls.with_server_name(name.clone()),
             None => tls,
         })
     }
+}
+
+/// Reads the CA certificates, and the client certificate and private key in `identity`.
+pub(super) fn read_tls(ca: &Path, identity: Option<(&Path, &Path)>) -> Result<ClientTls, FileError> {
+    let ca_pem = security::read_public_file(ca)?;
+    let read = |(cert, key)| {
+        Ok::<_, FileError>((security::read_public_file(cert)?, security::read_private_file(key)?))
+    };
+    let pems = identity.map(read).transpose()?;
+    let tls = ClientTls::from_pem(&ca_pem, pems.as_ref().map(|(cert, key)| (&**cert, &**key)));
+    tls.map_err(|error| match (&error, identity) {
+        (TlsError::Certificate(_), Some((cert, _))) => FileError::contents(cert, error),
+        (TlsError::Key(_), Some((_, key))) => FileError::contents(key, error),
+        _ => FileError::contents(ca, error),
+    })
 }
