@@ -54,7 +54,7 @@ fmt: ## Check formatting
 	$(CARGO) fmt --all --check
 
 # Without jemalloc, whose C code takes minutes to build.
-FEATURES := --no-default-features --features manual,top,traces,fuzzing
+FEATURES := --no-default-features --features copy,manual,top,traces,fuzzing
 # `--all-targets` omits the tests that `make test` does not run.
 LINT := $(CARGO) clippy --locked --workspace $(FEATURES)
 lint: ## Run Clippy with all features, denying warnings
@@ -93,7 +93,7 @@ simulate: ## Simulate whole clusters. SEEDS=5000 runs that many new seeds; SEED=
 simulate-large: ## Simulate gossip and lease scheduling with 300 and 1000 members; takes a few minutes
 	$(OPTIMIZED) $(CARGO) test --locked --package shoal-gossip --lib large -- --ignored --nocapture
 
-test-release: dist unit-release ## Test the release-only features (traces, `shoal top`) and the timing and memory guarantees
+test-release: dist unit-release ## Test the release-only features (traces, `shoal top`, `shoal copy`) and the timing and memory guarantees
 	TEST_BINARY=$(TEST_BINARY) $(TEST) --test system -- --ignored --test-threads=1
 
 unit-release:
@@ -247,11 +247,16 @@ soak: ## Run the simulations and measurements that are too slow for CI; takes ho
 	$(MAKE) test-api
 	$(MAKE) test-apps ONLY=all
 	$(MAKE) bench-memory
+	$(MAKE) soak-copy
 	tests/deploy/containers/builder.sh
 	$(MAKE) image BUILDER=shoal-builder
 	$(TEST) --test containers -- image_is_small
 	$(MAKE) soak-kubernetes
 	$(MAKE) --jobs=1 check-macos release test-artifacts
+
+.PHONY: soak-copy
+soak-copy: dist ## Copy a million keys from Redis through two clusters and a file, and compare them; needs redis-server
+	$(NO_SKIPS) COPY_KEYS=1000000 TEST_BINARY=$(TEST_BINARY) $(TEST) --test system -- --ignored --nocapture copy::keys_survive
 
 FUZZ := gossip link batch request resp config
 

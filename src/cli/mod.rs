@@ -5,6 +5,8 @@
 
 mod bench;
 mod config;
+#[cfg(feature = "copy")]
+mod copy;
 mod delete;
 mod demo;
 mod doctor;
@@ -101,6 +103,12 @@ enum Command {
     /// List keys, one per line, in no particular order
     #[command(after_help = "Examples:\n  shoal list\n  shoal list user:")]
     List(list::ListArgs),
+    /// Copy keys with their TTLs between shoal, Redis and files
+    #[cfg(feature = "copy")]
+    #[command(after_help = "Examples:\n  shoal copy redis://:PASSWORD@old:6379 redis://:KEY@cache:8001\n  \
+        shoal copy redis://127.0.0.1:8001 sessions.keys --match 'session:*'\n  \
+        shoal copy sessions.keys rediss://cache:8001 --target-key-file app-key --tls-ca ca.pem")]
+    Copy(copy::CopyArgs),
     /// Publish a message, and print the number of its receivers
     #[command(after_help = "Example:\n  shoal publish news hello")]
     Publish(pubsub::PublishArgs),
@@ -259,6 +267,8 @@ async fn run(command: Command, settings: &Settings) -> ExitCode {
         Command::Delete(args) => delete::run(&args).await,
         Command::Flush(args) => flush::run(&args).await,
         Command::List(args) => list::run(&args).await,
+        #[cfg(feature = "copy")]
+        Command::Copy(args) => copy::run(args).await,
         Command::Publish(args) => pubsub::publish(args).await,
         Command::Subscribe(args) => pubsub::subscribe(&args).await,
         Command::Bench(args) => bench::run(&args).await,

@@ -10,6 +10,7 @@ mod collections;
 mod command_line;
 mod commands;
 mod conditional;
+mod copy;
 mod datagrams;
 mod doc_examples;
 mod doctor;

@@ -85,7 +85,7 @@ impl Server {
         self.process.id()
     }
 
-    fn start_with(program: &str, flags: &[&str]) -> Server {
+    pub fn start_with(program: &str, flags: &[&str]) -> Server {
         // Redis cannot pick a free port itself (`--port 0` disables TCP), so pick one here.
         let (address, directory) = (unused_address(), TempDir::new());
         let mut command = Command::new(program);

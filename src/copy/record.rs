@@ -1,0 +1,104 @@
+//! What a source sends to a target.
+//!
+//! Invariant: the pages of a value are consecutive, and are followed by a commit or an abort.
+
+use std::sync::LazyLock;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::{fmt, iter, slice};
+
+pub(crate) enum Record {
+    /// Whole keys of one database.
+    Batch(Vec<Entry>),
+    /// The next items of a large value.
+    Page(Entry),
+    /// The pages are complete. The entry has the expiration time, and no items.
+    Commit(Entry),
+    /// Discards the pages, if any. The source has reported their key.
+    Abort,
+}
+
+impl Record {
+    pub(crate) fn entries(&self) -> &[Entry] {
+        match self {
+            Record::Batch(entries) => entries,
+            Record::Page(entry) | Record::Commit(entry) => slice::from_ref(entry),
+            Record::Abort => &[],
+        }
+    }
+
+    /// Divides a batch into batches of at most `keys_max` keys.
+    pub(crate) fn split(self, keys_max: usize) -> Vec<Record> {
+        let Record::Batch(entries) = self else { return vec![self] };
+        let count = entries.len().div_ceil(keys_max);
+        let mut entries = entries.into_iter();
+        iter::repeat_with(|| Record::Batch(entries.by_ref().take(keys_max).collect())).take(count).collect()
+    }
+}
+
+pub(crate) struct Entry {
+    pub(crate) key: Key,
+    pub(crate) kind: Kind,
+    /// A time of [`now_ms`], so the clocks of the servers do not matter.
+    pub(crate) expires_at_ms: Option<u64>,
+    /// The arguments of [`Kind::add_command`].
+    pub(crate) items: Vec<Vec<u8>>,
+}
+
+impl Entry {
+    /// The remaining TTL, which is 0 if the key has expired.
+    pub(crate) fn ttl_ms(&self) -> Option<u64> {
+        self.expires_at_ms.map(|time| time.saturating_sub(now_ms()))
+    }
+}
+
+/// A key of the source. It is displayed with escapes, as `redis-cli` accepts it.
+#[derive(Clone, Debug)]
+pub struct Key {
+    pub(crate) database: u16,
+    pub(crate) name: Vec<u8>,
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "\"{}\" in database {}", self.name.escape_ascii(), self.database)
+    }
+}
+
+/// A data type. The numbers are part of the file format.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    String = 0,
+    List = 1,
+    Set = 2,
+    Hash = 3,
+    SortedSet = 4,
+}
+
+impl Kind {
+    pub(crate) const ALL: [Kind; 5] = [Kind::String, Kind::List, Kind::Set, Kind::Hash, Kind::SortedSet];
+
+    /// Parses the reply to `TYPE`.
+    pub(crate) fn from_name(name: &str) -> Option<Kind> {
+        Kind::ALL.into_iter().find(|kind| ["string", "list", "set", "hash", "zset"][*kind as usize] == name)
+    }
+
+    pub(crate) fn add_command(self) -> &'static str {
+        ["APPEND", "RPUSH", "SADD", "HSET", "ZADD"][self as usize]
+    }
+
+    pub(crate) fn length_command(self) -> &'static str {
+        ["STRLEN", "LLEN", "SCARD", "HLEN", "ZCARD"][self as usize]
+    }
+
+    pub(crate) fn page_command(self) -> &'static str {
+        ["GETRANGE", "LRANGE", "SSCAN", "HSCAN", "ZSCAN"][self as usize]
+    }
+}
+
+/// The Unix time in milliseconds. The wall clock is read once, so adjusting it during a copy changes no TTL.
+pub(crate) fn now_ms() -> u64 {
+    static START: LazyLock<(Duration, Instant)> =
+        LazyLock::new(|| (UNIX_EPOCH.elapsed().unwrap_or_default(), Instant::now()));
+    let (wall, monotonic) = *START;
+    (wall + monotonic.elapsed()).as_millis() as u64
+}

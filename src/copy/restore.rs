@@ -1,0 +1,272 @@
+//! Writes keys to a server. No command creates a collection only if it is absent, so a collection is built
+//! under a temporary key and then renamed. Both keys share a slot, which makes a transaction atomic on shoal.
+//!
+//! Invariant: outside a transaction, a temporary key has a TTL, so a killed copy leaves nothing for long.
+
+use std::sync::LazyLock;
+
+use redis::{Pipeline, Value, cmd};
+use shoal_types::{Database, Slot};
+
+use crate::connection::{Connection, multi};
+use crate::record::{Entry, Key, Kind, Record};
+use crate::{Error, Options, Outcome, Progress, Server, Target};
+
+pub(crate) const TEMPORARY_SUFFIX: &str = ".shoal-copy-partial";
+/// Each page renews this TTL.
+const TEMPORARY_TTL_MS: u64 = 120_000;
+/// How much of a key its temporary key repeats, so that both are within the limit on key length.
+const PREFIX_BYTES_MAX: usize = 512;
+
+pub(crate) struct Restorer<'a> {
+    connection: Connection<'a>,
+    replaces: bool,
+    progress: &'a dyn Progress,
+    /// How much of its key the temporary key of a transaction repeats. If the rights allow it, this is 0, so
+    /// that shoal keeps one tombstone per slot instead of one per collection.
+    prefix_bytes: usize,
+    evictions_before: u64,
+    upload: Option<Upload>,
+}
+
+/// A value that is arriving in pages.
+struct Upload {
+    temporary: Vec<u8>,
+    /// The number of bytes or members written so far.
+    length: usize,
+    /// Once this is known, further pages are ignored.
+    outcome: Option<Outcome>,
+}
+
+impl<'a> Restorer<'a> {
+    pub(crate) async fn open(
+        server: &'a Server,
+        options: &Options,
+        progress: &'a dyn Progress,
+    ) -> Result<Restorer<'a>, Error> {
+        let mut connection = Connection::open(server, options).await?;
+        if connection.info("cluster", "cluster_enabled").await? == 1 {
+            return Err(Error::Usage(
+                "the target must not be in cluster mode; for shoal, use its --listen port",
+            ));
+        }
+        // A server that refuses `MULTI` would run the commands after it one by one.
+        let reply = connection.exec(&mut multi()).await?;
+        connection.parse::<()>(reply)?;
+        let probe = connection.send(cmd("UNLINK").arg(TEMPORARY_SUFFIX)).await?;
+        let prefix_bytes = if matches!(probe, Value::Int(_)) { 0 } else { PREFIX_BYTES_MAX };
+        let evictions_before = connection.info("stats", "evicted_keys").await?;
+        Ok(Restorer {
+            connection,
+            replaces: options.replaces,
+            progress,
+            prefix_bytes,
+            evictions_before,
+            upload: None,
+        })
+    }
+
+    /// Writes a batch, and retries each failed key alone: one key can abort the transaction for all, and a
+    /// failover fails the writes in flight.
+    async fn write_batch(&mut self, entries: &[Entry]) -> Result<(), Error> {
+        for (entry, mut outcome) in entries.iter().zip(self.create(entries, None).await?) {
+            if matches!(outcome, Outcome::Failed(_)) {
+                outcome = self.create_one(entry, None).await?;
+            }
+            self.progress.report(&entry.key, outcome);
+        }
+        Ok(())
+    }
+
+    async fn write_page(&mut self, page: &Entry) -> Result<(), Error> {
+        let database = self.database(&page.key);
+        let start = || Upload {
+            temporary: temporary_key(database, &page.key.name, PREFIX_BYTES_MAX, rand::random()),
+            length: 0,
+            outcome: None,
+        };
+        let mut upload = self.upload.take().unwrap_or_else(start);
+        if upload.outcome.is_none()
+            && let Err(error) = self.append(&mut upload, page).await
+        {
+            upload.outcome = Some(error.into_outcome()?);
+        }
+        self.upload = Some(upload);
+        Ok(())
+    }
+
+    async fn append(&mut self, upload: &mut Upload, page: &Entry) -> Result<(), Error> {
+        self.connection.select(self.database(&page.key)).await?;
+        if upload.length == 0
+            && !self.replaces
+            && self.connection.query(cmd("EXISTS").arg(&page.key.name)).await?
+        {
+            upload.outcome = Some(Outcome::Exists);
+            return Ok(());
+        }
+        let mut commands = multi();
+        commands.cmd(page.kind.add_command()).arg(&upload.temporary).arg(&page.items);
+        commands.cmd("PEXPIRE").arg(&upload.temporary).arg(TEMPORARY_TTL_MS);
+        commands.cmd(page.kind.length_command()).arg(&upload.temporary);
+        let reply = self.connection.exec(&mut commands).await?;
+        let (added, (), length): (usize, (), usize) = self.connection.parse(reply)?;
+        upload.length += match page.kind {
+            Kind::String => page.items.iter().map(Vec::len).sum(),
+            Kind::List => page.items.len(),
+            // A scan can repeat members.
+            Kind::Set | Kind::Hash | Kind::SortedSet => added,
+        };
+        if length != upload.length {
+            return Err(self.connection.refused("value was evicted while it was being written"));
+        }
+        Ok(())
+    }
+
+    async fn commit(&mut self, entry: &Entry) -> Result<(), Error> {
+        let outcome = match &self.upload {
+            Some(Upload { outcome: Some(outcome), .. }) => outcome.clone(),
+            Some(upload) => self.create_one(entry, Some(&upload.temporary.clone())).await?,
+            None => Outcome::Failed("value is empty".into()),
+        };
+        self.progress.report(&entry.key, outcome);
+        self.discard_upload().await
+    }
+
+    async fn discard_upload(&mut self) -> Result<(), Error> {
+        if let Some(upload) = self.upload.take() {
+            self.connection.send(cmd("UNLINK").arg(upload.temporary)).await?;
+        }
+        Ok(())
+    }
+
+    async fn create_one(&mut self, entry: &Entry, uploaded: Option<&[u8]>) -> Result<Outcome, Error> {
+        Ok(self.create(std::slice::from_ref(entry), uploaded).await?.remove(0))
+    }
+
+    /// Creates keys in one transaction, and returns the outcome of each. `uploaded` is the temporary key that
+    /// already has the value.
+    async fn create(&mut self, entries: &[Entry], uploaded: Option<&[u8]>) -> Result<Vec<Outcome>, Error> {
+        let Some(first) = entries.first() else { return Ok(Vec::new()) };
+        let fail_all = |error: Error| Ok(vec![error.into_outcome()?; entries.len()]);
+        if let Err(error) = self.connection.select(self.database(&first.key)).await {
+            return fail_all(error);
+        }
+        let mut commands = multi();
+        let counts: Vec<_> = entries.iter().map(|entry| self.queue(&mut commands, entry, uploaded)).collect();
+        let mut replies = match self.connection.exec(&mut commands).await? {
+            Value::Array(replies) => replies.into_iter(),
+            other => return fail_all(self.connection.unexpected(&other)),
+        };
+        counts.into_iter().map(|count| self.outcome(replies.by_ref().take(count).collect())).collect()
+    }
+
+    /// Adds the commands that create a key, and returns their number.
+    fn queue(&self, commands: &mut Pipeline, entry: &Entry, uploaded: Option<&[u8]>) -> usize {
+        let before = commands.len();
+        let name = &entry.key.name;
+        match (entry.ttl_ms(), uploaded) {
+            (Some(0), _) => {}
+            (ttl_ms, Some(temporary)) => {
+                commands.cmd("PERSIST").arg(temporary);
+                self.queue_rename(commands, temporary, name, ttl_ms);
+            }
+            (ttl_ms, None) if entry.kind == Kind::String => {
+                commands.cmd("SET").arg(name).arg(&entry.items);
+                commands.arg(ttl_ms.map(|ttl_ms| ("PX", ttl_ms))).arg((!self.replaces).then_some("NX"));
+            }
+            (ttl_ms, None) => {
+                let temporary = temporary_key(self.database(&entry.key), name, self.prefix_bytes, 0);
+                commands.cmd(entry.kind.add_command()).arg(&temporary).arg(&entry.items);
+                self.queue_rename(commands, &temporary, name, ttl_ms);
+            }
+        }
+        commands.len() - before
+    }
+
+    fn queue_rename(&self, commands: &mut Pipeline, temporary: &[u8], name: &[u8], ttl_ms: Option<u64>) {
+        if let Some(ttl_ms) = ttl_ms {
+            commands.cmd("PEXPIRE").arg(temporary).arg(ttl_ms);
+        }
+        commands.cmd(if self.replaces { "RENAME" } else { "RENAMENX" }).arg(temporary).arg(name);
+        commands.cmd("UNLINK").arg(temporary);
+    }
+
+    /// Interprets the replies to the commands of [`Self::queue`].
+    fn outcome(&self, replies: Vec<Value>) -> Result<Outcome, Error> {
+        let outcome = match replies[..] {
+            [] => Outcome::Expired,
+            // From `SET NX` and `RENAMENX`.
+            [Value::Nil] | [.., Value::Int(0), _] => Outcome::Exists,
+            _ => Outcome::Copied,
+        };
+        self.connection.parse(Value::Array(replies)).map(|()| outcome).or_else(Error::into_outcome)
+    }
+
+    fn database(&self, key: &Key) -> u16 {
+        self.connection.server.database.unwrap_or(key.database)
+    }
+}
+
+impl Target for Restorer<'_> {
+    async fn write(&mut self, record: Record) -> Result<(), Error> {
+        match record {
+            Record::Batch(entries) => self.write_batch(&entries).await,
+            Record::Page(page) => self.write_page(&page).await,
+            Record::Commit(entry) => self.commit(&entry).await,
+            Record::Abort => self.discard_upload().await,
+        }
+    }
+
+    async fn finish(mut self) -> Result<(), Error> {
+        if self.connection.info("stats", "evicted_keys").await? > self.evictions_before {
+            self.progress.warn("the target evicted keys during the copy, so copied keys may be missing");
+        }
+        Ok(())
+    }
+}
+
+/// Returns a key in the slot of `name`. It starts like `name`, because rights are granted by prefix.
+fn temporary_key(database: u16, name: &[u8], prefix_bytes: usize, id: u64) -> Vec<u8> {
+    let database = u8::try_from(database).ok().and_then(Database::new).unwrap_or_default();
+    let slot_of = |name: &[u8]| Slot::of(&[database.prefix(), name].concat());
+    let slot = slot_of(name);
+    let suffix = format!("{{{}}}{id:x}{TEMPORARY_SUFFIX}", HASH_TAGS[slot.index()]);
+    let prefix = &name[..name.len().min(prefix_bytes)];
+    let mut key = [prefix, suffix.as_bytes()].concat();
+    // An unclosed or empty pair of braces hides the suffix's hash tag.
+    if let Some(brace) = prefix.iter().position(|byte| *byte == b'{')
+        && slot_of(&key) != slot
+    {
+        key.drain(brace..prefix.len());
+    }
+    key
+}
+
+/// A hash tag for each slot. The numbers below 110,000 hash to all of them.
+static HASH_TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
+    let mut tags = vec![0; Slot::COUNT.into()];
+    for tag in 0..110_000_u32 {
+        tags[Slot::of(tag.to_string().as_bytes()).index()] = tag;
+    }
+    tags
+});
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_slot_has_a_hash_tag() {
+        assert!(HASH_TAGS.iter().map(|tag| Slot::of(tag.to_string().as_bytes())).eq(Slot::all()));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn temporary_key_keeps_slot_and_prefix(name in "app:[a{}]{0,5}(x{1010})?[a{}]{0,5}", number in 0..3_u8) {
+            let key = temporary_key(number.into(), name.as_bytes(), PREFIX_BYTES_MAX, u64::MAX);
+            let slot_of = |name| Database::new(number).unwrap().key(name).unwrap().slot();
+            assert_eq!(slot_of(&key), slot_of(name.as_bytes()));
+            assert!(key.starts_with(b"app:"));
+        }
+    }
+}
