@@ -17,7 +17,7 @@ tests:
       - {series: 'shoal_errors_total{job="shoal", node="a", error="forward_failed"}', values: 7x60}
       - {series: 'shoal_errors_total{job="shoal", node="a", error="out_of_memory"}', values: 4x60}
       - {series: 'shoal_refused_commands_total{job="shoal", node="a"}', values: 2x60}
-      - {series: 'shoal_excluded{job="shoal", node="a"}', values: 0x60}
+      - {series: 'shoal_excluded_members{job="shoal", node="a"}', values: 0x60}
       - {series: 'shoal_reload_failed{job="shoal", node="a"}', values: 0x60}
       - {series: 'shoal_clock_offset_seconds{job="shoal", node="a", member="b"}', values: 0.01x60}
       - {series: 'process_open_fds{job="shoal", node="a"}', values: 100x60}
@@ -44,7 +44,7 @@ tests:
       - {series: 'shoal_errors_total{job="shoal", node="a", error="forward_failed"}', values: 0x11 1+1x24 25x60}
       - {series: 'shoal_errors_total{job="shoal", node="a", error="out_of_memory"}', values: 0x11 1+1x24 25x60}
       - {series: 'shoal_refused_commands_total{job="shoal", node="a"}', values: 0x11 1x84}
-      - {series: 'shoal_excluded{job="shoal", node="a"}', values: 0x11 1x24 0x60}
+      - {series: 'shoal_excluded_members{job="shoal", node="a"}', values: 0x11 1x24 0x60}
       - {series: 'shoal_reload_failed{job="shoal", node="a"}', values: 0x11 1x24 0x60}
       - {series: 'shoal_clock_offset_seconds{job="shoal", node="a", member="b"}', values: 0x11 -20x24 0x60}
       - {series: 'process_open_fds{job="shoal", node="a"}', values: 100x11 900x24 100x60}

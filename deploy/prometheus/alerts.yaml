@@ -56,11 +56,11 @@ groups:
           summary: "{{ $labels.node }} cannot reach {{ $value }} members over TCP or UDP"
           runbook: docs/operations.md#shoalmemberunreachable
       - alert: ShoalNodeExcluded
-        expr: shoal_excluded == 1
+        expr: max by (job) (shoal_excluded_members) > 0
         for: 15s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} is excluded from the ring and owns no slots"
+          summary: "A node of {{ $labels.job }} is excluded from the ring and owns no slots"
           runbook: docs/operations.md#shoalnodeexcluded
       - alert: ShoalUnderReplicated
         expr: shoal_under_replicated_slots > 0
@@ -87,7 +87,7 @@ groups:
         expr: increase(shoal_refused_commands_total[5m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} is refusing commands that shoal does not support"
+          summary: "{{ $labels.node }} is refusing commands that are unsupported or too large"
           runbook: docs/operations.md#shoalcommandsrefused
       - alert: ShoalReloadFailed
         expr: shoal_reload_failed == 1

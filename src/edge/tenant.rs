@@ -1,4 +1,4 @@
-//! Tenants, which share the node's memory and CPU. Each API key is one tenant. All anonymous clients together
+//! Tenants, which share the node's memory and CPU. The API keys of one name are one tenant. All anonymous clients together
 //! are another, and so are the connections that have yet to authenticate.
 //!
 //! Invariant: a tenant that exhausts its share delays only its own requests.
