@@ -364,7 +364,9 @@ impl<'a> Connection<'a> {
             Ok(Plan::Sequential(job)) if spec.is_some_and(Spec::is_read) => {
                 Box::pin(self.read_unless_gone(job, mode)).await
             }
-            Ok(Plan::Reply(reply @ (Reply::Array(_) | Reply::Text(_)))) => {
+            Ok(Plan::Reply(reply @ (Reply::Array(_) | Reply::Map(_) | Reply::Text(_))))
+                if name != "hello" =>
+            {
                 Box::pin(self.send_listing(reply, mode)).await
             }
             plan => self.dispatch(plan, mode).await,

@@ -119,7 +119,7 @@ impl Exec {
     pub(super) fn push(&mut self, plan: Result<Plan, Error>, effects: Effects) -> Result<(), Error> {
         match &plan {
             Ok(Plan::Sequential(_) | Plan::Eval(_)) => self.room.reserve(&self.requester, JOB_BYTES)?,
-            Ok(Plan::Reply(reply)) => self.room.reserve(&self.requester, reply.size().heap_bytes)?,
+            Ok(Plan::Reply(reply)) => self.room.reserve(&self.requester, reply.size().memory_bytes())?,
             _ => {}
         }
         match &mut self.deferred {

@@ -274,3 +274,12 @@ fn full_cache_shows_its_greedy_prefix_and_the_age_of_evicted_entries() {
     let row = stats.lines().nth(1).unwrap();
     assert!(row.contains(" MiB of ") && row.ends_with('s') && !row.ends_with(" 0.00 ms"), "{stats}");
 }
+
+#[test]
+fn slow_logs_in_a_transaction_count_toward_its_memory() {
+    let cluster = Cluster::start_with(1, &["--slow-log-threshold=0s", "--max-memory=256MiB"]);
+    let mut client = Client::connect(cluster[1].address);
+    (0..128).for_each(|number| drop(client.query(&format!("GET {number:01000}"))));
+    let replies = client.pipeline(&[&["MULTI"][..], &["SLOWLOG GET -1"; 250], &["EXEC"]].concat());
+    assert!(matches!(replies.last(), Some(Reply::Error(_))));
+}
