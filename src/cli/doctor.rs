@@ -11,6 +11,9 @@ use crate::security::RENEWAL_DAYS;
 /// win over a later one.
 const CLOCK_OFFSET_MS_MAX: i64 = 1000;
 
+/// Fewer denials of a command are taken for a mistyped password or a probe. They are only logged.
+const DENIALS_MIN: u64 = 5;
+
 /// A problem and its suggested fix.
 #[derive(Debug, PartialEq, Eq)]
 struct Finding {
@@ -101,7 +104,11 @@ fn client_errors(nodes: &[Diagnosis]) -> Vec<Finding> {
             "failed" => format!("{command} failed with {code}"),
             _ => format!("{command} was {cause} with {code}"),
         };
-        let times = output::count(group.iter().map(|(_, problem)| problem.count).sum(), "time");
+        let count = group.iter().map(|(_, problem)| problem.count).sum();
+        if cause == "denied" && count < DENIALS_MIN {
+            return None;
+        }
+        let times = output::count(count, "time");
         let names = Vec::from_iter(group.iter().map(|(name, _)| *name)).join(", ");
         let client = client.as_ref().map(|address| format!(" for {address}")).unwrap_or_default();
         let api_key = api_key.as_ref().map(|name| format!(" (API key {name})")).unwrap_or_default();
@@ -345,6 +352,12 @@ mod tests {
         assert_eq!([problems(3, 2), problems(2, 2), problems(4, 0)], ["", "", ""]);
         assert_eq!(problems(1, 2), "a is below quorum: its ring has 1 of the 2 required members");
         assert!(problems(4, 2).starts_with("both sides of a partition could reach the quorum of 2"));
+    }
+
+    #[test]
+    fn denials_are_a_problem_only_if_they_recur() {
+        let denied = |count| json!([{"cause": "denied", "command": "auth", "code": "WRONGPASS", "message": "", "count": count, "age_ms": 0}]);
+        assert_eq!([1, 5].map(|count| problems_with("problems", denied(count)).len()), [0, 1]);
     }
 
     #[test]

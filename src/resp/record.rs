@@ -3,6 +3,7 @@
 //! Commands count as in Redis: those of a transaction when `EXEC` runs them, and those of a script beside the script.
 //! Commands that run together, in a pipeline or a transaction, all take as long as the slowest.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -94,13 +95,15 @@ impl Received {
     fn failure<'a>(&self, error: &'a Error) -> Failure<'a> {
         let (code, cause) = classify(&error.code);
         let is_script = self.command.name.starts_with("eval");
+        // The codes that this node produces are constants.
+        let is_from_lua = matches!(error.code, Cow::Owned(_));
         let cause = match (code, self.command.name) {
             // Client libraries expect `ERR` for these.
             ("ERR", names::OTHER | "client|tracking") => Some(Cause::Refused),
             // Health checks, and the handshakes of some libraries, come without a password.
             ("NOAUTH", _) if self.key.is_empty() => None,
-            // The script's tally names the command.
-            (Error::UNSUPPORTED, _) if is_script => None,
+            // A script can raise any code. Its tally has the commands that really failed.
+            _ if is_script && is_from_lua => None,
             _ => cause,
         };
         // The error for an unknown command quotes its arguments, which can be values.

@@ -147,6 +147,7 @@ fn doctor_and_the_log_name_refused_commands_and_a_full_memory() {
         "SET a 1",
         "HGET a f",
         "EVALSHA 0 0",
+        "EVAL return{err='OOM'} 0",
         "CLIENT MAINT_NOTIFICATIONS on",
         "CLUSTER SLOTS",
     ]);
