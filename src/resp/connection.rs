@@ -236,6 +236,9 @@ impl<'a> Connection<'a> {
                 continue;
             }
             if self.turn_left == 0 && !self.wire.input.is_empty() {
+                if self.processed != first {
+                    self.update_client();
+                }
                 self.wire.turn().await;
                 self.turn_left = COMMANDS_PER_TURN;
             }
