@@ -22,7 +22,7 @@ pub(super) struct MemoryArgs {
 pub(super) async fn run(args: &MemoryArgs) -> Result<(), Failure> {
     let client = args.target.cluster()?;
     let prefixes = client.largest_prefixes(&args.prefix, args.limit.get()).await?;
-    let samples = Samples::parse(&client.metrics().await?);
+    let samples = Samples::fetch(&client).await?;
     let [used, limit] = ["shoal_store_bytes", "shoal_store_max_bytes"].map(|name| samples.sum(name, &[]));
     let row = |PrefixUsage { prefix, bytes, entries }| {
         let name = if prefix == args.prefix { format!("{prefix}(other keys)") } else { prefix };

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::{Failure, output};
+use crate::client::Client;
 use crate::telemetry::quantile;
 
 /// The value of each time series, by the name of its metric and by its labels.
@@ -13,6 +15,16 @@ type Labels = BTreeMap<String, String>;
 pub(super) type Selector<'a> = &'a [(&'a str, &'a str)];
 
 impl Samples {
+    /// Fetches the metrics of all members, and warns on stderr about those that do not respond.
+    pub(super) async fn fetch(client: &Client) -> Result<Samples, Failure> {
+        let samples = Samples::parse(&client.metrics().await?);
+        let responding = samples.values_of("shoal_store_bytes", &[], "node");
+        for member in samples.values_of("shoal_peer_silence_seconds", &[], "member").difference(&responding) {
+            output::stderr_line(&format!("warning: {member} did not respond, and is left out")).await?;
+        }
+        Ok(samples)
+    }
+
     /// Parses the Prometheus text format. No label value of shoal has a comma or a quote.
     pub(super) fn parse(text: &str) -> Samples {
         let mut samples = Samples::default();

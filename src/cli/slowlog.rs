@@ -2,6 +2,7 @@
 
 use clap::Args;
 
+use super::samples::Samples;
 use super::{Failure, Target, output};
 use crate::client::SlowCommand;
 use crate::config::Count;
@@ -16,7 +17,10 @@ pub(super) struct SlowlogArgs {
 }
 
 pub(super) async fn run(args: &SlowlogArgs) -> Result<(), Failure> {
-    let commands = args.target.cluster()?.slow_commands(args.limit.get()).await?;
+    let client = args.target.cluster()?;
+    let commands = client.slow_commands(args.limit.get()).await?;
+    // For its warning about members that do not respond.
+    Samples::fetch(&client).await?;
     if commands.is_empty() {
         return output::line("no command has taken as long as --slow-log-threshold").await;
     }

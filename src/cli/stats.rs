@@ -21,10 +21,10 @@ pub(super) struct StatsArgs {
 
 pub(super) async fn run(args: &StatsArgs) -> Result<(), Failure> {
     let client = args.target.cluster()?;
-    let mut samples = Samples::parse(&client.metrics().await?);
+    let mut samples = Samples::fetch(&client).await?;
     if let Some(interval) = args.interval {
         sleep(interval.duration()).await;
-        samples = Samples::parse(&client.metrics().await?).since(&samples);
+        samples = Samples::fetch(&client).await?.since(&samples);
     }
     output::write([nodes(&samples), commands(&samples), api_keys(&samples)].join("\n")).await
 }
