@@ -19,6 +19,8 @@ const SAMPLES: usize = 10_000;
 const SEPARATORS: [&[u8]; 2] = [b":/|", b"_-."];
 /// A longer part is probably an ID.
 const PART_BYTES_MAX: usize = 64;
+/// So is one that has this many hexadecimal digits, and nothing else.
+const ID_DIGITS_MIN: usize = 8;
 
 /// The estimated total of the entries that share a prefix.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -67,7 +69,10 @@ fn prefix<'a>(key: &'a [u8], parent: &[u8]) -> Option<&'a [u8]> {
         rest[skipped..].iter().take(PART_BYTES_MAX).position(|byte| separators.contains(byte))
     };
     let length = SEPARATORS.into_iter().find_map(end).map_or(0, |end| skipped + end + 1);
-    Some(&key[..parent.len() + length])
+    // A row for each UUID or hash would hide their total.
+    let is_id = length > ID_DIGITS_MIN
+        && rest[..length - 1].iter().all(|byte| byte.is_ascii_hexdigit() || *byte == b'-');
+    Some(&key[..parent.len() + if is_id { 0 } else { length }])
 }
 
 #[cfg(test)]
@@ -83,7 +88,8 @@ mod tests {
             ("user:7", "page:", None),
             ("my_app/a.png", "", Some("my_app/")),
             (":1:views.cache_page", "", Some(":1:views.")),
-            ("9f86d081", "", Some("")),
+            ("plain", "", Some("")),
+            ("9f86d081-884c-4d65", "", Some("")),
         ] {
             assert_eq!(prefix(key.as_bytes(), parent.as_bytes()), expected.map(str::as_bytes), "{key}");
         }
