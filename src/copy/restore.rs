@@ -219,7 +219,8 @@ impl Target for Restorer<'_> {
 
     async fn finish(mut self) -> Result<(), Error> {
         if self.connection.info("stats", "evicted_keys").await? > self.evictions_before {
-            self.progress.warn("the target evicted keys during the copy, so copied keys may be missing");
+            let reason = "the target evicted keys during the copy, so copied keys may be missing";
+            return Err(Error::Refused(reason.into()));
         }
         Ok(())
     }

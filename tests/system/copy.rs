@@ -185,7 +185,7 @@ fn eviction_and_cluster_mode_are_reported() {
     redis.client().retrying((0..2000).map(|key| format!("SETRANGE {key} 10000 v")));
     let node = Node::start("node", &["--max-memory", "8MiB", "--redis-cluster-listen", "127.0.0.1:0"]);
     let cluster_port = url(redis_port(&node, "cluster"));
-    copy(&[&url(redis.address), &url(node.address)], 0, "the target evicted keys");
+    copy(&[&url(redis.address), &url(node.address)], 1, "the target evicted keys");
     copy(&[&cluster_port, &url(redis.address)], 0, "copy from each primary");
     copy(&[&url(redis.address), &cluster_port], 2, "cluster mode");
 }
