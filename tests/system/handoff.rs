@@ -169,7 +169,7 @@ fn rebalance_waits_for_handoff_and_reports_moved_keys() {
     assert!(report["moved"]["keys"].as_u64() <= Some(strays.len() as u64), "{report}");
     for key in &strays {
         let on_owner = cluster[2].get(&format!("/internal/cache/{key}"));
-        assert_eq!((on_owner.status, &on_owner.json()["value"]), (200, &json!("astray")), "{key}");
+        assert_eq!((on_owner.status, &*on_owner.text()), (200, "astray"), "{key}");
     }
     let stats = cluster[1].get("/admin/metrics").expect(200)["migration_stats"].clone();
     assert_eq!(stats["MigratedKeys"], strays.len(), "{stats}");
