@@ -39,7 +39,7 @@ use crate::security::Right;
 use crate::types::{Key, UnixMs, integer};
 
 /// The memory that a command, and each of its keys, takes for its operation, result and reply.
-const OPERATION_OVERHEAD_BYTES: usize = 224;
+pub(super) const OPERATION_OVERHEAD_BYTES: usize = 224;
 
 /// How to execute a command.
 pub(super) enum Plan {

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::Resp;
 use super::clients::Activity;
 use super::commands::transaction::{Transaction, Watched};
-use super::commands::{self, Job, Plan, Spec, cluster, names};
+use super::commands::{self, Job, OPERATION_OVERHEAD_BYTES, Plan, Spec, cluster, names};
 use super::error::{CANCELED, CommandResult};
 use super::exec::Exec;
 use super::parser::{ARGUMENT_OVERHEAD_BYTES, Command, ParseError};
@@ -30,6 +30,7 @@ use crate::node::{NodeError, Operation};
 use crate::runtime::{Now, SMALL_VALUE_BYTES, run_to_completion};
 use crate::security::Right;
 use crate::telemetry::{CommandName, Limit};
+use crate::types::Key;
 
 /// The number of pipelined commands that a connection starts in one turn.
 const COMMANDS_PER_TURN: usize = 32;
@@ -252,9 +253,13 @@ impl<'a> Connection<'a> {
                     let is_alone = self.processed == first && self.wire.input.is_empty();
                     if let Some(moved) = cluster::moved(&mut self.session, &command, is_alone) {
                         Box::pin(self.refuse(names::find(command.get(0)), moved)).await?;
-                    } else if let Some(reply) = self.try_fast_get(&command) {
+                    } else if let Some(key) = self.plain_get(&command) {
                         self.last_command = Some("get");
-                        self.wire.send(&reply, self.session.resp_version).await?;
+                        if let Some(reply) = self.get_locally(&key, command.get(1)) {
+                            self.wire.send(&reply, self.session.resp_version).await?;
+                        } else {
+                            self.push_get(key, command);
+                        }
                     } else {
                         self.process(command).await?;
                     }
@@ -306,23 +311,29 @@ impl<'a> Connection<'a> {
     }
 
     /// The fast path for `GET`. It skips building an execution plan, which would cost more than the read
-    /// itself.
-    ///
-    /// Returns `None`, without recording metrics, if the command must take the normal path:
-    /// - The command is not a `GET`, or would fail.
-    /// - An earlier command is still pending.
-    /// - The read needs another node, or would have to wait for memory.
-    fn try_fast_get(&self, command: &Command) -> Option<Reply> {
+    /// itself. Returns the key if the command is a `GET` that is allowed, and for which the pipeline has room.
+    fn plain_get(&mut self, command: &Command) -> Option<Key> {
         let is_get = command.len() == 2 && command.get(0).eq_ignore_ascii_case(b"get");
-        if !(is_get && self.pipeline.is_empty() && self.session.is_plain()) {
+        if !is_get || !self.session.is_plain() || self.wire.is_disconnected {
             return None;
         }
-        let (requester, name) = (self.session.requester.as_ref().ok()?, command.get(1));
-        requester.principal.check_name(Right::Read, name).ok()?;
-        let started = self.now();
-        let value = requester.edge.try_get_local(self.session.database.key(name).ok()?, started)?;
+        self.session.requester.as_ref().ok()?.principal.check_name(Right::Read, command.get(1)).ok()?;
+        let key = self.session.database.key(command.get(1)).ok()?;
+        let bytes = 2 * (OPERATION_OVERHEAD_BYTES + ARGUMENT_OVERHEAD_BYTES);
+        (self.pipeline.can_batch_read() && self.pipeline.try_reserve(&self.wire.tenant, bytes)).then_some(key)
+    }
+
+    /// Returns `None` if an earlier command is pending, or if the read needs another node or would have to wait.
+    fn get_locally(&self, key: &Key, name: &[u8]) -> Option<Reply> {
+        let started = self.pipeline.is_empty().then(|| self.now())?;
+        let value = self.session.shared.edge.try_get_local(key.clone(), started)?;
         record_get(&self.session, name, value.is_some(), self.now().since(started));
         Some(value.into())
+    }
+
+    fn push_get(&mut self, key: Key, command: Command) {
+        let mode = self.session.next_reply_mode(Some(Received::get(command)));
+        self.pipeline.push_get(key, mode);
     }
 
     async fn process(&mut self, command: Command) -> io::Result<()> {
@@ -348,7 +359,9 @@ impl<'a> Connection<'a> {
         let database = self.session.database;
         let (plan, received) = self.plan(spec, command, execution_bytes);
         let mode = self.session.next_reply_mode(received);
-        if matches!(name, "auth" | "hello" | "reset" | "exec") {
+        let may_log_in = |name: &str| matches!(name, "auth" | "hello" | "reset");
+        let mut queued = mode.received.iter().flat_map(|received| &received.queued);
+        if may_log_in(name) || queued.any(|queued| may_log_in(queued.command.name)) {
             // The earlier commands run at the expense of the client that sent them.
             if !Arc::ptr_eq(self.session.tenant(), &self.wire.tenant) {
                 Box::pin(self.flush_pipeline()).await?;
@@ -357,6 +370,20 @@ impl<'a> Connection<'a> {
         }
         self.count_unauthenticated();
         match plan {
+            // The first two cases spare most pipelined commands the future of `dispatch`.
+            Ok(Plan::Reply(reply @ Reply::Status(_)))
+                if !self.pipeline.is_empty() && self.pipeline.can_batch(&[], false) =>
+            {
+                self.pipeline.push_reply(Ok(reply), mode);
+                Ok(())
+            }
+            Ok(Plan::Keys(operations, finish))
+                if !self.wire.is_disconnected
+                    && self.pipeline.can_batch(&operations, self.wire.input.is_empty()) =>
+            {
+                self.pipeline.push(&self.session.shared.edge, operations, finish, mode);
+                Ok(())
+            }
             Ok(Plan::Exec(exec)) => {
                 if !Box::pin(self.exec(*exec, mode)).await? {
                     self.session.database = database;

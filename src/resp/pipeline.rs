@@ -16,7 +16,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::batch::{Batch, Executed, Write, is_data_read, writes};
-use super::commands::{Finish, Operations};
+use super::commands::{self, Finish, Operations};
 use super::error::{CommandResult, ErrorExt};
 use super::record::Received;
 use super::reply::RespVersion;
@@ -28,7 +28,7 @@ use crate::edge::{Edge, Tenant};
 use crate::node::Operation;
 use crate::node::pubsub::Message;
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
-use crate::types::Condition;
+use crate::types::{Condition, Key};
 
 /// Maximum capacity, in commands, of a batch buffer that is kept for the next batch. Reuse saves time: the
 /// allocator returns freed pages to the OS immediately, which makes allocating them again slow.
@@ -80,6 +80,8 @@ pub(super) struct Pipeline {
     messages: Vec<Message>,
     /// Whether the batch has a write that is not a delete.
     has_updates: bool,
+    /// The number of commands in the previous batch, which the next one probably has too.
+    previous_length: usize,
     /// The memory that the commands take until their replies are sent, apart from their values.
     bytes: usize,
     memory: MemoryPermit,
@@ -121,7 +123,7 @@ impl Pipeline {
         // A batch that runs out of memory discards the values it has read, and reads them again later. A
         // write that returns data, such as `GETDEL`, cannot be repeated, so it runs in a batch by itself.
         let needs_own_batch = |operations: &[Operation]| {
-            operations.first().is_some_and(|first| first.is_write() && first.returns_data())
+            operations.first().is_some_and(|first| first.returns_data() && first.is_write())
         };
         (earlier.is_empty() || !needs_own_batch(new) && !needs_own_batch(earlier))
             && self.pending.len() < OPERATIONS_MAX
@@ -129,6 +131,17 @@ impl Pipeline {
             && !((self.has_updates || is_last && earlier.iter().any(Operation::is_write))
                 && new.iter().flat_map(writes).any(|write| write == Write::Delete))
             && !new.iter().filter(|operation| operation.is_write()).any(was_read)
+    }
+
+    /// Like `can_batch`, for a read of one key.
+    pub(super) fn can_batch_read(&self) -> bool {
+        self.batch.pushed() < OPERATIONS_MAX && self.can_batch(&[], false)
+    }
+
+    pub(super) fn push_get(&mut self, key: Key, mode: ReplyMode) {
+        let place = self.batch.pushed();
+        self.batch.push(Operation::Get(key));
+        self.pending.push((Pending::Keys(place..place + 1, Box::new(commands::first)), mode));
     }
 
     pub(super) fn push_reply(&mut self, result: CommandResult, mode: ReplyMode) {
@@ -149,6 +162,9 @@ impl Pipeline {
         };
         let is_mergeable = |operation: &Operation| !operation.returns_data() && !operation.has_several_keys();
         self.batch.reserve(operations.len());
+        if self.pending.is_empty() {
+            self.pending.reserve(self.previous_length);
+        }
         for operation in operations {
             self.has_updates = self.has_updates || writes(&operation).any(|write| write == Write::Update);
             let mut candidates = self.batch.operations[..earlier].iter().enumerate();
@@ -186,6 +202,7 @@ impl Pipeline {
             messages => Box::pin(wire.tenant.publish(&edge.node, &messages)).await.into_iter(),
         };
         let elapsed = edge.node.clock.now().since(started);
+        self.previous_length = self.pending.len();
         for (pending, mut mode) in self.pending.drain(..) {
             if !matches!(pending, Pending::Ready(_)) {
                 mode.add_time(elapsed);

@@ -67,6 +67,19 @@ impl Received {
         }
     }
 
+    /// Like `new`, for a valid `GET`.
+    pub(super) fn get(command: Command) -> Received {
+        let (is_rejected, elapsed, queued) = Default::default();
+        Received {
+            command: *names::GET,
+            key: command.into_value(1),
+            arguments: 1,
+            is_rejected,
+            elapsed,
+            queued,
+        }
+    }
+
     /// Describes a rejected command of which only the name is known.
     pub(super) fn rejected(command: &'static CommandName) -> Received {
         let (key, arguments, elapsed, queued) = Default::default();

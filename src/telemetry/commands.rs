@@ -60,6 +60,7 @@ impl Commands {
     }
 
     /// Returns the statistics of a command.
+    #[inline]
     pub fn of(&self, protocol: Protocol, command: &'static CommandName) -> &CommandStats {
         self.0[protocol as usize][command.index].get_or_init(|| {
             let (buckets, nanoseconds, hits, misses, rejected, errors) = Default::default();
@@ -114,6 +115,7 @@ impl Commands {
 
 impl CommandStats {
     /// Counts `calls` calls, each of which took `elapsed`.
+    #[inline]
     pub fn add_calls(&self, calls: u64, elapsed: Duration) {
         let nanoseconds = elapsed.as_nanos() as u64;
         let bucket = BOUNDS_US.iter().take_while(|bound| **bound * 1000 < nanoseconds).count();
@@ -122,6 +124,7 @@ impl CommandStats {
     }
 
     /// Counts lookups.
+    #[inline]
     pub fn add_lookups(&self, hits: u32, misses: u32) {
         add(&self.hits, hits.into());
         add(&self.misses, misses.into());

@@ -223,12 +223,15 @@ fn plan_all(exec: &mut Call<'_, '_>, queued: Vec<(&'static Spec, Command)>, watc
         let plan = plan(exec.session, spec, &command);
         let is_writing_job = spec.class == Class::Write && matches!(plan, Ok(Plan::Sequential(_)));
         let key = |index| exec.session.database.key(command.get(index)).ok();
+        if !is_writing_job {
+            transaction.push(plan, Effects::None)?;
+            continue;
+        }
         let mut watched = spec.key_indexes(&command).filter_map(|index| {
             key(index).filter(|key| transaction.is_watching(key)).map(|key| (key, index))
         });
         // A job cannot check watched keys. `MSETNX` need not, because it overwrites nothing.
         let effects = match spec.name {
-            _ if !is_writing_job => Effects::None,
             "msetnx" => {
                 Effects::Creates(watched.map(|(key, index)| (key, command.value(index + 1))).collect())
             }
