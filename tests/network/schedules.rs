@@ -226,7 +226,7 @@ fn quorum_protects_counters_and_locks_during_a_partition() {
     let contend = |node: &Node, counter: &str, lock: &str| {
         let (mut count, mut is_granted) = (1000, false);
         while Instant::now() < until {
-            let json = [("content-type", "application/json")];
+            let json = [("content-type", "application/json"), ("accept", "application/json")];
             let response = node.request("PATCH", &key_path(counter), &json, br#"{"op":"increment"}"#);
             if response.status == 200 {
                 count = count.max(
