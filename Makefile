@@ -12,10 +12,12 @@ build: ## Build an optimized binary, target/release/shoal
 
 # Tests and benchmarks run this binary. Override it to test another build, such as the previous commit's.
 TEST_BINARY ?= $(CURDIR)/target/dist/shoal
+# Packed relocations save 360 KB of the image. They need glibc 2.36, so `make release`, which targets 2.28, cannot use them.
+PACK_RELOCATIONS = $(shell grep -qs GLIBC_ABI_DT_RELR "$$($(CC) -print-file-name=libc.so.6)" && echo -C link-arg=-Wl,-z,pack-relative-relocs)
 # Luau needs little of the C++ library, so linking it statically makes the image smaller.
 dist: export CXXSTDLIB := $(if $(filter Linux,$(shell uname)),static:-bundle=stdc++,c++)
 dist: ## Build target/dist/shoal with LTO, as shipped in the package and the image; takes a few minutes longer
-	$(CARGO) build --profile dist --locked
+	$(CARGO) rustc --profile dist --locked --bin shoal -- $(PACK_RELOCATIONS)
 
 # A debug build without the release-only features, to keep the first build short.
 demo: ## Run three nodes locally and print example commands
@@ -94,7 +96,7 @@ simulate-large: ## Simulate gossip and lease scheduling with 300 and 1000 member
 	$(OPTIMIZED) $(CARGO) test --locked --package shoal-gossip --lib large -- --ignored --nocapture
 
 test-release: dist unit-release ## Test the release-only features (traces, `shoal top`, `shoal copy`) and the timing and memory guarantees
-	TEST_BINARY=$(TEST_BINARY) $(TEST) --test system -- --ignored --test-threads=1
+	TEST_BINARY=$(TEST_BINARY) $(TEST) --test system -- --ignored --test-threads=1 $(SKIP:%=--skip %)
 
 unit-release:
 	$(CARGO) test --locked --package shoal-cache --package shoal-telemetry $(FEATURES) --lib -- top:: traces::
@@ -104,7 +106,7 @@ unit-release:
 NETWORK = $(NO_SKIPS) TEST_BINARY=$(TEST_BINARY) $(TEST) --test network --
 test-net: dist ## Inject partial network faults in network namespaces and print a table; needs root, iptables and faketime. ONLY="pair udp" selects faults
 	$(NETWORK) --test-threads=3 clocks:: schedules::
-	$(NETWORK) --test-threads=1 --skip clocks:: --skip schedules:: --nocapture
+	$(NETWORK) --test-threads=1 --skip clocks:: --skip schedules:: --nocapture $(SKIP:%=--skip %)
 
 # Not part of `make test`, because it requires a browser.
 test-console: target/axe ## Test the console in a real browser, with screenshots of each step; needs chromium, chromedriver and pip
@@ -197,27 +199,15 @@ soak-kubernetes: ## Install ten times and delete all pods ten times, checking th
 	ROUNDS=10 $(MAKE) test-kubernetes ONLY=locks::
 
 # Injected bugs, as FIRST:STEP:NAME. The first seed and the step select a kind of schedule; see tests/simulation/schedule.rs.
-BUGS := 0:4:no-tombstones 0:4:early-drop 0:4:no-versions 0:4:restart-is-renewal 0:4:hasty-bootstrap \
-  2:4:no-wait 2:4:no-wake 2:4:refused-is-gone 5:16:silent-is-dead 6:12:rmw-twice 6:12:leases-without-flushes \
-  13:16:no-quorum 13:16:retry-with-old-version 3:16:no-low-water-mark 7:16:unshared-reads 15:16:transfer-is-use \
-  0:36:delta-without-base 12:36:delta-without-base 1:3:gap-is-ignored 1:3:message-twice \
-  14:32:zones-are-ignored 29975844963:16:forgotten-is-absent
-SCHEDULES := only_holder_has_left:undelegated past_a_flush:flush-without-hold past_a_flush:flush-without-all \
-  when_a_partition_heals:forget-at-heal clock_far_ahead_expires:forget-ahead before_it_reconnects:stall-is-silence \
-  delayed_write_arrives:late-write-is-fresh than_a_forgotten_write:late-write-is-fresh \
-  node_that_restarts_in_a_partition:forget-after-restart at_any_moment_of_a_transfer:commit-in-two-frames \
-  reverted_as_a_whole:repair-spreads-commit reverted_as_a_whole:commit-is-never-reverted \
-  grants_each_lock_once:script-writes-blindly has_a_forgotten_value:ignored-is-unseen \
-  survives_a_forgotten_delete:evicted-overwrite-is-unseen last_of_two_zones:own-overwrite-is-conflict \
-  read_during_a_failover:omitted-value-is-read flush_that_overtakes:later-flush-is-conflict \
-  keeps_its_tag:entry-before-tag overwritten_commit_still:overwrite-hides-conflict \
-  replica_responds_again:commit-waits-for-lease replica_can_restart:doubt-is-conflict \
-  only_peer_of_a_paused:idle-after-renewal other_half_resumes:stall-is-partition \
-  late_reply_of_an_excluded:late-reply-is-contact orphaned_slots_survive:orphans-wait \
-  crashed_replica_only_once:lease-from-grant after_its_exclusion:former-primary-is-ignored
+# The rules of replication have their switches in the model checker instead.
+BUGS := 5:16:merge-keeps-keys 0:4:hasty-bootstrap 5:16:silent-is-dead 7:16:unshared-reads \
+  15:16:transfer-is-use 1:3:gap-is-ignored 1:3:message-twice 14:32:zones-are-ignored
+SCENARIOS := grants_each_lock_once:script-writes-blindly keeps_its_tag:entry-before-tag \
+  only_peer_of_a_paused:idle-after-renewal after_many_expirations:chunk-keeps-keys
 
-model: ## Model-check leases and conditional writes, and find a counterexample for each disabled rule; takes over ten minutes
-	$(CARGO) test --locked --package shoal-model-checker -- --include-ignored
+# The `dist` profile, because these searches spend their time in small functions of several crates.
+model: ## Model-check replication in over five million schedules, and simulate it with up to 200 nodes; takes about an hour. SCHEDULES=1000 RESTARTS=4 is quicker
+	RESTARTS=$(or $(RESTARTS),200) SCHEDULES=$(or $(SCHEDULES),90000) $(CARGO) test --locked --profile dist --package shoal-replication-tests -- --include-ignored --nocapture --test-threads=1
 
 prove: model ## Inject a bug for each rule, in the model or the node, and check that the search detects it
 	@for entry in $(BUGS); do \
@@ -232,7 +222,7 @@ prove: model ## Inject a bug for each rule, in the model or the node, and check 
 	  if ! SEED=$$seed $(OPTIMIZED) $(TEST) --test simulation promises >target/prove-$$bug.log 2>&1; \
 	  then echo "  seed $$seed also fails without the injected bug"; exit 1; fi; \
 	done
-	@for entry in $(SCHEDULES); do \
+	@for entry in $(SCENARIOS); do \
 	  echo "$${entry#*:} (scripted scenario):"; \
 	  INJECTED_BUG=$${entry#*:} $(OPTIMIZED) $(TEST) --test simulation $${entry%%:*} 2>&1 | grep -aE '^seed .*(old|wrong)' || exit 1; \
 	done
@@ -247,6 +237,7 @@ soak: ## Run the simulations and measurements that are too slow for CI; takes ho
 	$(MAKE) test-api
 	$(MAKE) test-apps ONLY=all
 	$(MAKE) bench-memory
+	$(MAKE) soak-availability
 	$(MAKE) soak-copy
 	tests/deploy/containers/builder.sh
 	$(MAKE) image BUILDER=shoal-builder
@@ -254,7 +245,11 @@ soak: ## Run the simulations and measurements that are too slow for CI; takes ho
 	$(MAKE) soak-kubernetes
 	$(MAKE) --jobs=1 check-macos release test-artifacts
 
-.PHONY: soak-copy
+.PHONY: soak-availability soak-copy
+soak-availability: dist ## Test planned changes with 400 MiB a node, 20 kills, 20 pauses, stalls and network cuts; needs root and iptables
+	FULL_SIZE=1 TEST_BINARY=$(TEST_BINARY) $(TEST) --test system -- --ignored --test-threads=1 --nocapture availability::
+	FULL_SIZE=1 $(NETWORK) --test-threads=1 --nocapture cuts:: overload::stalls
+
 soak-copy: dist ## Copy a million keys from Redis through two clusters and a file, and compare them; needs redis-server
 	$(NO_SKIPS) COPY_KEYS=1000000 TEST_BINARY=$(TEST_BINARY) $(TEST) --test system -- --ignored --nocapture copy::keys_survive
 
@@ -269,7 +264,10 @@ fuzz: ## Fuzz each parser of untrusted input for ten minutes; needs nightly Rust
 doc: ## Build the API documentation, denying warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps --document-private-items $(FEATURES)
 
-BENCH = $(NO_SKIPS) TEST_BINARY=$(TEST_BINARY) $(CARGO) run --profile dist --locked --package shoal-benches --bin
+# The profile of the benchmark programs, not of the node. It matters most for `bench`, `bench-client` and `bench-memory`, which also
+# measure their own process.
+BENCH_PROFILE ?= dist
+BENCH = $(NO_SKIPS) TEST_BINARY=$(TEST_BINARY) $(CARGO) run --profile $(BENCH_PROFILE) --locked --package shoal-benches --bin
 
 bench: dist ## Measure the CPU cost of local and forwarded requests against a bare hyper server; needs wrk. FLAGS="--base BINARY" compares with another build
 	$(BENCH) forward -- $(FLAGS)
@@ -292,7 +290,7 @@ bench-memory: dist ## Measure resident memory per entry, and check that the memo
 bench-client: dist ## Measure the SDK's overhead against Redis, from a separate program; needs redis-server
 	$(BENCH) client
 
-bench-redis: dist ## Benchmark the Redis protocol: CPU against Redis, flushing ten million keys, abusive clients, and failover in six languages; needs root and redis-server
+bench-redis: dist ## Benchmark the Redis protocol: CPU against Redis in a full cache, flushing ten million keys, abusive clients, and failover in six languages; needs root and redis-server. FLAGS="commands --core" takes two minutes
 	ulimit -n 16384 && $(BENCH) redis -- $(FLAGS)
 	$(if $(FLAGS),,TEST_BINARY=$(TEST_BINARY) python3 -B tests/compat/redis/failures.py)
 

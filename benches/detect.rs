@@ -1,7 +1,7 @@
 //! Measures failure detection time: from `kill -9` of one node until every other node has reported it dead.
 //!
 //! Runs real processes on loopback and watches the event stream of every surviving node. Between trials,
-//! restarts the killed node and waits for the membership to converge. Flags: `--trials N`, `--nodes N` (run
+//! restarts the killed node and waits for the cluster to be ready. Flags: `--trials N`, `--nodes N` (run
 //! only this cluster size), `--detection PROFILE`.
 
 use std::io::{BufRead, BufReader, Write};
@@ -32,7 +32,7 @@ fn main() {
             first.add(after.min());
             all.add(after.max());
             cluster.restart(victim);
-            cluster.wait_until("every node sees all the others", WAIT_TIMEOUT, || cluster.is_converged());
+            cluster.wait_until("the cluster is ready", WAIT_TIMEOUT, || cluster.is_replicated());
         }
         println!(
             "{size:>6}{trials:>8}{:>8.2}{:>8.2}{:>8.2}{:>16.2}",

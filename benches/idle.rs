@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use shoal_kit::cluster::Cluster;
 use shoal_kit::measurements::{Measurements, flag};
 use shoal_kit::node::Node;
-use shoal_kit::process::{WAIT_TIMEOUT, binary, cpu_seconds};
+use shoal_kit::process::{binary, cpu_seconds};
 
 const SIZES: [usize; 3] = [3, 10, 40];
 /// How long to wait for startup activity to finish before measuring.
@@ -38,6 +38,16 @@ fn main() {
             let [median, min, max] = [shares.median(), shares.min(), shares.max()];
             println!("{size:>6}{build:>8}{median:>8.2}{min:>8.2}{max:>8.2}{:>12.1} s", starts.median());
         }
+        if let [(this, _), (base, _)] = &results[..] {
+            let ratios = this.divided_by(base);
+            println!(
+                "{size:>6}{:>8}{:>8.2}{:>8.2}{:>8.2}",
+                "ratio",
+                ratios.median(),
+                ratios.min(),
+                ratios.max()
+            );
+        }
     }
 }
 
@@ -46,7 +56,6 @@ fn main() {
 fn measure_idle(binary: &str, size: usize, time: Duration) -> (f64, Duration) {
     let starting = Instant::now();
     let cluster = Cluster::start_with_binary(binary, size, &[]);
-    cluster.wait_until("the cluster is fully replicated", 3 * WAIT_TIMEOUT, || cluster.is_replicated());
     let start = starting.elapsed();
     thread::sleep(SETTLE_TIME);
     let pids: Vec<u32> = cluster.running().map(Node::pid).collect();

@@ -18,8 +18,8 @@ use std::{env, fs};
 use bytes::Bytes;
 use serde_json::json;
 use shoal_kit::node::{Node, memory_limit_mib};
-use shoal_store::{Lookup, Source, Store, StoreConfig};
-use shoal_types::{Entry, Expiry, Key, Record, Tombstone, UptimeMs, Version};
+use shoal_store::{ShardGuard, Store, StoreConfig};
+use shoal_types::{Entry, Expiry, Key, UptimeMs, Version};
 
 const MIB: usize = 1 << 20;
 const BUDGET: usize = 128 * MIB;
@@ -34,10 +34,9 @@ type Outcome = Result<(), Box<dyn Error>>;
 /// A benchmark case: its command-line name and the function that runs it.
 type Case = (&'static str, fn() -> Outcome);
 
-const CASES: [Case; 12] = [
+const CASES: [Case; 11] = [
     ("million", million),
     ("million-ttl", million_with_ttl),
-    ("tombstones", tombstones),
     ("small", || bounded("16 B + 64 B", 4 * BUDGET, |_| 64)),
     ("mixed", || bounded("1 B to 16 KiB", 4 * BUDGET, |random| 1 + random % (16 << 10))),
     ("skewed", || {
@@ -86,12 +85,7 @@ fn million_entries(name: &str, ttl_ms: Option<u64>) -> Outcome {
     let start = Instant::now();
     for number in 0..ENTRIES {
         let expiry = |ttl_ms| Expiry { at: UptimeMs(ttl_ms + number as u64 / 100), unix_time: None };
-        store.put_if_newer(
-            &key(number)?,
-            &Record::Entry(Entry { expiry: ttl_ms.map(expiry), ..entry(number, 64) }),
-            Source::Replica,
-            UptimeMs(0),
-        )?;
+        put(&store, &key(number)?, &Entry { expiry: ttl_ms.map(expiry), ..entry(number, 64) });
     }
     let took = start.elapsed().as_nanos() as usize / ENTRIES;
     let per_entry = |bytes: usize| bytes as f64 / ENTRIES as f64;
@@ -103,29 +97,6 @@ fn million_entries(name: &str, ttl_ms: Option<u64>) -> Outcome {
     let start = Instant::now();
     let hits = (0..ENTRIES).filter(|number| hit(&store, number * 7919 % ENTRIES)).count();
     println!("  {} ns per random get, {hits} hits", start.elapsed().as_nanos() as usize / ENTRIES);
-    Ok(())
-}
-
-/// Writes far more tombstones than fit in the tombstone memory budget, so that old tombstones are continually
-/// evicted.
-fn tombstones() -> Outcome {
-    let store = Store::new(config(1024 * MIB));
-    let empty = resident("self")?;
-    for number in 0..1_000_000_u64 {
-        let (version, now) = (Version::new(number, 1), UptimeMs(number / 100));
-        let tombstone = Tombstone::for_delete(version);
-        // Scramble the key order with the Fibonacci hashing multiplier, 2^64 divided by the golden ratio
-        // (Knuth 1973).
-        let key = key(number.wrapping_mul(0x9e37_79b9_7f4a_7c15) as usize)?;
-        store.put_if_newer(&key, &Record::Tombstone(tombstone), Source::Replica, now)?;
-    }
-    let kept = store.tombstones();
-    let per_entry = |bytes: usize| bytes as f64 / kept as f64;
-    println!(
-        "{kept} tombstones with keys of 16 B: {:.1} B resident each, {:.1} counted",
-        per_entry(resident("self")? - empty),
-        per_entry(store.bytes()),
-    );
     Ok(())
 }
 
@@ -255,12 +226,7 @@ fn fill(store: &Store, first: usize, total: usize, size: fn(usize) -> usize) -> 
         random ^= random >> 7;
         random ^= random << 17;
         let bytes = size(random as usize >> 1);
-        store.put_if_newer(
-            &key(number)?,
-            &Record::Entry(entry(number, bytes)),
-            Source::Replica,
-            UptimeMs(0),
-        )?;
+        put(store, &key(number)?, &entry(number, bytes));
         filled += bytes + 16;
     }
     Ok(())
@@ -285,8 +251,20 @@ fn entry(number: usize, bytes: usize) -> Entry {
     }
 }
 
+fn shard<'a>(store: &'a Store, key: &Key) -> ShardGuard<'a> {
+    store.lock(store.shard_of(key.slot()))
+}
+
+fn put(store: &Store, key: &Key, entry: &Entry) {
+    let now = UptimeMs(0);
+    let mut shard = shard(store, key);
+    shard.put(key, entry, false, now.into(), now);
+    // The shard keeps the keys that it has evicted until they are taken.
+    shard.take_dropped(&mut Vec::new());
+}
+
 fn hit(store: &Store, number: usize) -> bool {
-    key(number).is_ok_and(|key| matches!(store.get(&key, UptimeMs(0)), Lookup::Hit(_)))
+    key(number).is_ok_and(|key| shard(store, &key).get(&key, UptimeMs(0)).is_some())
 }
 
 /// The peak resident memory of a process, in MiB.

@@ -12,7 +12,7 @@ use shoal_kit::measurements::Measurements;
 use shoal_kit::node::{Node, key_path};
 use shoal_kit::process::cpu_seconds;
 
-use super::{Checks, GETS_AND_PUTS, preloaded_cluster, wait_until_replicated};
+use super::{Checks, GETS_AND_PUTS, preloaded_cluster, repair, wait_until_replicated};
 
 const ROUNDS: usize = 5;
 const STEADY_PERIOD: Duration = Duration::from_secs(3);
@@ -27,7 +27,7 @@ pub(super) fn sync() -> Vec<String> {
     let (mut steady, mut syncing, mut bytes) = (Vec::new(), Vec::new(), 0);
     for _ in 0..ROUNDS {
         cluster.kill(3);
-        wait_until_replicated(&cluster);
+        repair(&cluster);
         sleep(Duration::from_secs(1));
         let from = load.now();
         sleep(STEADY_PERIOD);

@@ -1,5 +1,5 @@
 //! Measures the impact on clients when nodes crash, pause, leave, restart or join. Runs real processes under
-//! load, and verifies the responses.
+//! load, and verifies the responses: `GET` and `PUT` over HTTP, and `INCR` and a script over the Redis protocol.
 //!
 //! `make bench-failure` runs all scenarios, and `make bench-failure FLAGS="kill partition"` runs only the
 //! named ones. The run fails if a check fails. `partition` requires iproute2, iptables and permission to
@@ -16,12 +16,14 @@ mod partition;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::thread::sleep;
+use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use shoal_kit::cluster::Cluster;
 use shoal_kit::load::Kind::{self, Get, Put};
 use shoal_kit::load::{Keys, Load, Sample, latencies, name};
+use shoal_kit::measurements::has_flag;
+use shoal_kit::workload::{INCR, Job, SCRIPT, Workload};
 use shoal_kit::{full, namespace, node::Node};
 
 use background::Writer;
@@ -29,6 +31,7 @@ use background::Writer;
 const KEYS: usize = 100_000;
 const PER_SECOND: f64 = 5000.0;
 const GETS_AND_PUTS: &[Kind] = &[Put, Get, Get, Get, Get];
+const COUNTERS: &[Job] = &[INCR, SCRIPT];
 /// A generous timeout that is reached only if something is broken.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Duration of steady load before and after a fault.
@@ -42,13 +45,14 @@ const SLOWLORIS_P99_MS_MAX: f64 = 20.0;
 
 type Scenario = (&'static str, fn() -> Vec<String>);
 
-const SCENARIOS: [Scenario; 10] = [
+const SCENARIOS: [Scenario; 11] = [
     ("kill", || one_fault(Fault::Kill)),
     ("term", || one_fault(Fault::Term)),
     ("stop", || one_fault(Fault::Stop)),
     ("rolling", rolling),
     ("two", double_failure),
     ("join", join),
+    ("transfer", long_transfer),
     ("slowloris", slowloris),
     ("sync-cost", cost::sync),
     ("copies-cost", cost::copies),
@@ -114,6 +118,10 @@ impl Checks {
         self.check(steady.quantile(0.99) <= P99_MS_MAX, format!("p99 is at most {P99_MS_MAX} ms"));
     }
 
+    fn check_counters(&mut self, counters: &mut Workload) {
+        self.0.extend(counters.report("during the change"));
+    }
+
     /// Checks that every key has its latest value. Also checks that every 50th key has two replicas.
     fn check_keys(&mut self, cluster: &Cluster, keys: &Keys) {
         const STEP: usize = 50;
@@ -140,7 +148,7 @@ fn preloaded_cluster(nodes: usize, keys: usize) -> (Cluster, Arc<Keys>, Option<W
 }
 
 fn is_full() -> bool {
-    !std::env::args().any(|argument| argument == "--not-full")
+    !has_flag("--not-full")
 }
 
 /// Returns the `--max-memory` flag for each node. The scenario's keys must not be evicted, even after a node
@@ -157,9 +165,15 @@ fn wait_until_replicated(cluster: &Cluster) {
     cluster.wait_until("all keys are fully replicated", TIMEOUT, || cluster.is_replicated());
 }
 
-/// The addresses of all nodes except node `number`.
-fn others(cluster: &Cluster, number: usize) -> Vec<SocketAddr> {
-    cluster.addresses().into_iter().filter(|address| *address != cluster[number].address).collect()
+/// Restores the replicas of nodes that have exited, without waiting for the repair delay.
+fn repair(cluster: &Cluster) {
+    cluster.wait_until("the remaining nodes form a ring", TIMEOUT, || cluster.has_one_ring());
+    thread::scope(|scope| {
+        for node in cluster.running() {
+            scope.spawn(|| node.request("POST", "/admin/cluster/rebalance", &[], b"").expect(200));
+        }
+    });
+    wait_until_replicated(cluster);
 }
 
 /// Returns the IDs of the nodes that both own the key and currently store it.
@@ -183,33 +197,38 @@ fn one_fault(fault: Fault) -> Vec<String> {
     const VICTIM: usize = 3;
     let (mut cluster, keys, _writer) = preloaded_cluster(5, KEYS);
     let mut checks = Checks::default();
-    let load = Load::start(&keys, &others(&cluster, VICTIM), PER_SECOND, GETS_AND_PUTS);
+    let load = Load::start(&keys, &cluster.addresses_except(VICTIM), PER_SECOND, GETS_AND_PUTS);
     sleep(STEADY_PERIOD);
-    let (mut faults, injected_at) = (vec![load.now()], Instant::now());
-    match fault {
-        Fault::Stop => {
-            cluster.stop(VICTIM);
-            sleep(Duration::from_secs(10));
-            faults.push(load.now());
-            cluster.resume(VICTIM);
-            // Read from the resumed node immediately: it must not return stale values.
-            let reads = Load::start(&keys, &[cluster[VICTIM].address], 500.0, &[Get]);
-            sleep(STEADY_PERIOD);
-            checks.check_no_errors(&reads.stop(), "the resumed node returns no stale values");
+    let mut faults = Vec::new();
+    let mut counters = Workload::new("", COUNTERS);
+    counters.during(&cluster.addresses_except(VICTIM), || {
+        faults.push(load.now());
+        let injected_at = Instant::now();
+        match fault {
+            Fault::Stop => {
+                cluster.stop(VICTIM);
+                sleep(Duration::from_secs(10));
+                faults.push(load.now());
+                cluster.resume(VICTIM);
+                // Read from the resumed node immediately: it must not return stale values.
+                let reads = Load::start(&keys, &[cluster[VICTIM].address], 500.0, &[Get]);
+                sleep(STEADY_PERIOD);
+                checks.check_no_errors(&reads.stop(), "the resumed node returns no stale values");
+                return wait_until_replicated(&cluster);
+            }
+            Fault::Kill => cluster.kill(VICTIM),
+            Fault::Term => {
+                cluster.terminate(VICTIM);
+                println!("  exited after {:.2} s", injected_at.elapsed().as_secs_f64());
+            }
         }
-        Fault::Kill => cluster.kill(VICTIM),
-        Fault::Term => {
-            cluster.terminate(VICTIM);
-            println!("  exited after {:.2} s", injected_at.elapsed().as_secs_f64());
-        }
-    }
-    wait_until_replicated(&cluster);
-    if !matches!(fault, Fault::Stop) {
+        repair(&cluster);
         let took = injected_at.elapsed();
         println!("  fully replicated again after {:.2} s", took.as_secs_f64());
         checks.check(took <= REPLICATED_WITHIN, "fully replicated again within 10 s");
         sleep(STEADY_PERIOD);
-    }
+    });
+    checks.check_counters(&mut counters);
     checks.check_load(&load.stop(), &faults);
     checks.check_keys(&cluster, &keys);
     checks.0
@@ -222,18 +241,22 @@ fn rolling() -> Vec<String> {
     let load = Load::start(&keys, &cluster.addresses(), PER_SECOND, GETS_AND_PUTS);
     sleep(STEADY_PERIOD);
     let mut faults = Vec::new();
+    let mut counters = Workload::new("", COUNTERS);
     let started = Instant::now();
     for number in 1..=5 {
-        load.set_targets(&others(&cluster, number));
+        load.set_targets(&cluster.addresses_except(number));
         // Wait for the in-flight requests to this node to complete.
         sleep(Duration::from_millis(200));
-        faults.push(load.now());
-        cluster.terminate(number);
-        faults.push(load.now());
-        cluster.restart(number);
-        wait_until_replicated(&cluster);
+        counters.during(&cluster.addresses_except(number), || {
+            faults.push(load.now());
+            cluster.terminate(number);
+            faults.push(load.now());
+            cluster.restart(number);
+            wait_until_replicated(&cluster);
+        });
         load.set_targets(&cluster.addresses());
     }
+    checks.check_counters(&mut counters);
     println!("  five restarts took {:.1} s", started.elapsed().as_secs_f64());
     sleep(STEADY_PERIOD);
     checks.check_load(&load.stop(), &faults);
@@ -251,7 +274,7 @@ fn double_failure() -> Vec<String> {
     let expected_lost: Vec<usize> =
         (0..KEY_COUNT).filter(|key| holders(&cluster[1], *key) == victims).collect();
     [4, 2].into_iter().for_each(|number| cluster.kill(number));
-    wait_until_replicated(&cluster);
+    repair(&cluster);
     let lost = keys.stale_at(cluster[1].address);
     println!(
         "  {} of {KEY_COUNT} keys lost; {} had both replicas on the killed nodes",
@@ -273,15 +296,22 @@ fn join() -> Vec<String> {
     let before = owners(&cluster);
     let load = Load::start(&keys, &cluster.addresses(), PER_SECOND, GETS_AND_PUTS);
     sleep(STEADY_PERIOD);
-    let (fault, started) = (load.now(), Instant::now());
-    let new_node = cluster.add(&[&memory_flag(5, KEYS)]);
-    // Wait for the node to become healthy, as a load balancer would.
-    cluster.wait_until("the new node is healthy", TIMEOUT, || cluster[new_node].is_healthy());
-    load.set_targets(&cluster.addresses());
-    wait_until_replicated(&cluster);
-    println!("  joined and synced within {:.2} s", started.elapsed().as_secs_f64());
+    let mut faults = Vec::new();
+    let mut counters = Workload::new("", COUNTERS);
+    let new_node = counters.during(&cluster.addresses(), || {
+        faults.push(load.now());
+        let started = Instant::now();
+        let new_node = cluster.add(&[&memory_flag(5, KEYS)]);
+        // Wait for the node to become healthy, as a load balancer would.
+        cluster.wait_until("the new node is healthy", TIMEOUT, || cluster[new_node].is_healthy());
+        load.set_targets(&cluster.addresses());
+        wait_until_replicated(&cluster);
+        println!("  joined and synced within {:.2} s", started.elapsed().as_secs_f64());
+        new_node
+    });
+    checks.check_counters(&mut counters);
     sleep(STEADY_PERIOD);
-    checks.check_load(&load.stop(), &[fault]);
+    checks.check_load(&load.stop(), &faults);
     let after = owners(&cluster);
     let moved: usize =
         after.iter().zip(&before).map(|(after, before)| after.difference(before).count()).sum();
@@ -293,6 +323,32 @@ fn join() -> Vec<String> {
         moved as f64 / minimum
     );
     checks.check(moved as f64 <= 1.10 * minimum, "at most 1.10 times the minimum number of replicas move");
+    checks.check_keys(&cluster, &keys);
+    checks.0
+}
+
+/// Restarts one of two full nodes. At 64 MiB/s, its transfer takes five times as long as a request may.
+fn long_transfer() -> Vec<String> {
+    let mut cluster = Cluster::start_with(2, &["--max-memory=900MiB"]);
+    full::fill_with(&cluster, 20_000);
+    let survivor = cluster[1].address;
+    let keys = Keys::store(KEYS, survivor);
+    let _writer = Writer::start(survivor);
+    let mut checks = Checks::default();
+    let load = Load::start(&keys, &[survivor], PER_SECOND, GETS_AND_PUTS);
+    let mut faults = Vec::new();
+    let mut counters = Workload::new("", COUNTERS);
+    let took = counters.during(&[survivor], || {
+        faults.push(load.now());
+        cluster.terminate(2);
+        faults.push(load.now());
+        cluster.restart(2);
+        cluster.wait_until("the transfer has ended", 2 * TIMEOUT, || cluster.is_replicated())
+    });
+    println!("  moved {} MiB in {took:.1?}", cluster[2].metric("shoal_store_bytes") >> 20);
+    checks.check(took >= Duration::from_secs(10), "the transfer takes at least 10 s");
+    checks.check_counters(&mut counters);
+    checks.check_load(&load.stop(), &faults);
     checks.check_keys(&cluster, &keys);
     checks.0
 }

@@ -1,6 +1,7 @@
 //! Partitions four nodes into two pairs for twenty seconds, then heals the partition.
 //!
-//! Both sides receive writes throughout. The partition drops only the traffic between the two sides.
+//! Both sides receive writes throughout, each to its own keys. The partition drops only the traffic between
+//! the two sides.
 
 use std::collections::BTreeMap;
 use std::thread::sleep;
@@ -9,6 +10,7 @@ use std::time::{Duration, Instant};
 use shoal_kit::load::name;
 use shoal_kit::net::{Direction, Net, NetOptions, is_in_private_network};
 use shoal_kit::node::{Node, key_path};
+use shoal_types::Slot;
 
 use super::{Checks, TIMEOUT};
 
@@ -25,7 +27,7 @@ pub(super) fn run() -> Vec<String> {
     let net = Net::start(4, NetOptions { without_secret: true, ..NetOptions::default() });
     let cluster = &net.cluster;
     let mut checks = Checks::default();
-    // The version of each key's newest value.
+    // The version of each key's last write.
     let mut newest: BTreeMap<usize, String> = BTreeMap::new();
     let mut write = |node: usize, key: usize, value: &str| {
         // The first writes after the partition starts are slow, because they block until the node detects
@@ -33,10 +35,10 @@ pub(super) fn run() -> Vec<String> {
         let response = cluster[node].request("PUT", &key_path(&name(key)), &[], value.as_bytes());
         let version =
             response.header("etag").unwrap_or_else(|| panic!("{} {}", response.status, response.text()));
-        let known = newest.entry(key).or_default();
-        *known = version.to_string().max(std::mem::take(known));
+        newest.insert(key, version.to_string());
     };
     (0..KEYS).for_each(|key| write(1 + key % 4, key, "before"));
+    let may_miss = Vec::from_iter((0..KEYS).map(|key| may_lose(&net, key)));
 
     for (left, right) in SIDES[0].iter().flat_map(|left| SIDES[1].map(|right| (*left, right))) {
         net.drop_packets(left, Direction::Both, &[], right);
@@ -44,8 +46,9 @@ pub(super) fn run() -> Vec<String> {
     let until = Instant::now() + PARTITION_DURATION;
     let (mut written, mut iteration) = ([0, 0], 0);
     while Instant::now() < until {
-        let side = iteration % 2;
-        write(SIDES[side][iteration / 2 % 2], iteration * 7 % KEYS, &format!("{side} {iteration}"));
+        let key = iteration * 7 % KEYS;
+        let side = key % 2;
+        write(SIDES[side][iteration / 2 % 2], key, &format!("{side} {iteration}"));
         written[side] += 1;
         iteration += 1;
         sleep(Duration::from_millis(5));
@@ -57,12 +60,15 @@ pub(super) fn run() -> Vec<String> {
     let healed = Instant::now();
     cluster.wait_until("all nodes use the same ring", TIMEOUT, || cluster.is_converged());
     let one_ring = healed.elapsed();
-    cluster
-        .wait_until("all replicas have converged", TIMEOUT, || (0..KEYS).all(|key| has_converged(&net, key)));
+    cluster.wait_until("all replicas have converged", TIMEOUT, || {
+        cluster.is_replicated() && (0..KEYS).all(|key| has_converged(&net, key))
+    });
     let converged = healed.elapsed();
     let reads = (0..KEYS).flat_map(|key| cluster.running().map(move |node| (key, node)));
-    let is_stale =
-        |(key, node): &(usize, &Node)| etag(node, &key_path(&name(*key))).as_ref() != newest.get(key);
+    let is_stale = |(key, node): &(usize, &Node)| {
+        let response = node.get(&key_path(&name(*key)));
+        if response.status == 404 { !may_miss[*key] } else { response.header("etag") != Some(&newest[key]) }
+    };
     let stale = reads.filter(is_stale).count();
     println!(
         "  same ring {:.2} s after healing, replicas converged after {:.2} s; {stale} of {} reads were stale",
@@ -72,18 +78,28 @@ pub(super) fn run() -> Vec<String> {
     );
     checks.check(one_ring <= ONE_RING_WITHIN, "all nodes use the same ring within 5 s");
     checks.check(converged <= CONVERGED_WITHIN, "replicas converge within 15 s");
-    checks.check(stale == 0, "the newest version of each key wins");
+    checks.check(stale == 0, "each key has its last value, unless its side has lost the merge");
     checks.0
+}
+
+/// Returns whether the side that writes `key` can lose the merge of its slot: it has no replica, or the other
+/// side writes to the slot too.
+fn may_lose(net: &Net, key: usize) -> bool {
+    let side = key % 2;
+    let owners = net.cluster.owners_of(&name(key));
+    let slot = |key| Slot::of(name(key).as_bytes());
+    !SIDES[side].iter().any(|number| owners.contains(&net.cluster[*number].id))
+        || (0..KEYS).any(|other| other % 2 != side && slot(other) == slot(key))
 }
 
 fn etag(node: &Node, path: &str) -> Option<String> {
     node.get(path).header("etag").map(str::to_string)
 }
 
-/// Returns whether both owners of `key` store the same version of it.
+/// Returns whether both owners of `key` store the same version of it, or none.
 fn has_converged(net: &Net, key: usize) -> bool {
     let owners = net.cluster.owners_of(&name(key));
     let nodes = net.cluster.running().filter(|node| owners.contains(&node.id));
     let versions: Vec<_> = nodes.map(|node| etag(node, &format!("/internal/cache/{}", name(key)))).collect();
-    versions.len() == 2 && versions[0].is_some() && versions[0] == versions[1]
+    versions.len() == 2 && versions[0] == versions[1]
 }

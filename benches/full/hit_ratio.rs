@@ -12,6 +12,7 @@ use shoal_kit::baseline::Pair;
 use shoal_kit::cluster::Cluster;
 use shoal_kit::full::{keys, total, wait_until_replicated};
 use shoal_kit::measurements::flag;
+use shoal_kit::process::binary;
 use shoal_kit::resp::{Client, PIPELINE_DEPTH, Reply, redis_port, slot_table};
 use shoal_types::Slot;
 
@@ -36,7 +37,7 @@ pub(super) fn kill(report: &mut Report) {
         ("the cluster port", Application::at_cluster_port),
     ];
     for (name, connect) in setups {
-        let mut cluster = start(NODE_MIB);
+        let mut cluster = start();
         let (lost, ratios) = across_failure(connect(&cluster), || {
             cluster.kill(1);
             cluster.addresses()
@@ -81,7 +82,7 @@ fn across_failure(mut application: Application, fail: impl FnOnce() -> Vec<Socke
 /// to bring that node up to date.
 pub(super) fn pause(report: &mut Report) {
     const PAUSE: Duration = Duration::from_millis(2500);
-    let (mut cluster, mut zipf) = (start(NODE_MIB), Zipf::new());
+    let (mut cluster, mut zipf) = (start(), Zipf::new());
     let mut application = Application::new(&[cluster[1].address], VALUE_BYTES);
     application.replay(&zipf.sample(WARM_UP_READS));
     wait_until_replicated(&cluster);
@@ -120,31 +121,45 @@ pub(super) fn traces(report: &mut Report) {
         files.filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".trace.xz")?.to_owned()));
     let names: BTreeSet<String> = names.collect();
     assert!(!names.is_empty(), "no *.trace.xz files in {directory}");
+    let memory = format!("--max-memory={NODE_MIB}MiB");
+    let base = flag("--base", String::new());
+    let (other, limit) = if base.is_empty() { ("Redis", 2.0) } else { ("base", 1.0) };
     for name in names {
         let trace = read_trace(&Path::new(&directory).join(format!("{name}.trace.xz")));
-        let (cluster, redis) = (start(NODE_MIB), Pair::with_memory(3 * NODE_MIB * MIB));
-        let [own, baseline] = [cluster[1].address, redis.primary.address]
-            .map(|address| Application::new(&[address], VALUE_BYTES).replay(&trace));
+        let replay = |address| {
+            let hit_ratio = Application::new(&[address], VALUE_BYTES).replay(&trace);
+            (hit_ratio, Client::connect(address).query("DBSIZE").integer())
+        };
+        let replay_on = |binary: &str| replay(Cluster::start_with_binary(binary, 3, &[&memory])[1].address);
+        let (own, own_keys) = replay_on(&binary());
+        let (baseline, baseline_keys) = if base.is_empty() {
+            replay(Pair::with_memory(3 * NODE_MIB * MIB).primary.address)
+        } else {
+            replay_on(&base)
+        };
         let details = format!(
-            "{own:.1} % with {} entries against {baseline:.1} % with {}; {} reads",
-            total(&cluster, "shoal_store_entries") / 2,
-            redis.primary.client().query("DBSIZE").integer(),
+            "{own:.1} % with {own_keys} entries against {baseline:.1} % with {baseline_keys}; {} reads",
             trace.len(),
         );
-        report.at_most(&format!("{name}: points of hit ratio below Redis"), baseline - own, 2.0, &details);
+        report.at_most(
+            &format!("{name}: points of hit ratio below {other}"),
+            baseline - own,
+            limit,
+            &details,
+        );
     }
 }
 
 fn read_trace(path: &Path) -> Vec<String> {
-    const READS_MAX: usize = 500_000;
+    let reads = flag("--reads", 500_000);
     let output = Command::new("xz").arg("-dc").arg(path).output().expect("xz should be installed");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let (numbers, _) = output.stdout.as_chunks();
-    numbers.iter().take(READS_MAX).map(|bytes| format!("key:{}", u32::from_be_bytes(*bytes))).collect()
+    numbers.iter().take(reads).map(|bytes| format!("key:{}", u32::from_be_bytes(*bytes))).collect()
 }
 
-fn start(node_mib: usize) -> Cluster {
-    Cluster::start_with(3, &[&format!("--max-memory={node_mib}MiB"), "--redis-cluster-listen=127.0.0.1:0"])
+fn start() -> Cluster {
+    Cluster::start_with(3, &[&format!("--max-memory={NODE_MIB}MiB"), "--redis-cluster-listen=127.0.0.1:0"])
 }
 
 struct Application {

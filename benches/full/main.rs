@@ -4,8 +4,9 @@
 //! To run only some benchmarks, pass their names (see `ROWS` below). The run fails if a measurement exceeds
 //! its limit.
 //!
-//! - `--base BINARY`: the baseline binary for `hit`. Without it, `hit` is skipped.
+//! - `--base BINARY`: the baseline binary. Without it, `hit` is skipped, and `traces` compares with Redis.
 //! - `--traces DIR`: the `*.trace.xz` files that `traces` replays. Without it, `traces` is skipped.
+//! - `--reads N`: how many reads of each trace are replayed.
 //! - `--keys N`: the number of keys in `million`, `scan` and `join`. Lower it for a quick run.
 //! - `--rounds N`: the number of interleaved rounds of `misses`, `scan` and `hit`.
 

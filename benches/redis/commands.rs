@@ -1,7 +1,9 @@
 //! Compares the CPU time per command between three shoal nodes and a Redis primary with one asynchronous
 //! replica, in interleaved rounds. CPU time is summed over all servers. Clients connect to one node,
-//! except on the cluster port.
+//! except on the cluster port. Both caches are full, and have the same total memory.
 //!
+//! - `--core`: measures only the basic commands, and only on the plain port. This takes about two minutes.
+//! - `--not-full`: gives the servers more memory than the rows use. `--cluster` always does.
 //! - `--base BINARY`: compares with another build of shoal instead of with Redis.
 //! - `--cluster SERVER`: compares the cluster port with a cluster of six `redis-server` or `valkey-server`
 //!   processes. Select rows other than `MGET` and `EVAL`.
@@ -11,19 +13,57 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::SocketAddr;
+use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use shoal_kit::baseline::{Pair, Server};
 use shoal_kit::cluster::Cluster;
-use shoal_kit::measurements::{Measurements, flag};
+use shoal_kit::full::keys;
+use shoal_kit::measurements::{Measurements, flag, has_flag};
 use shoal_kit::node::Node;
+use shoal_kit::process::binary;
 use shoal_kit::resp::{Client, Reply, encode, redis_port, slot_table};
 use shoal_types::Slot;
 
 const ROUND: Duration = Duration::from_millis(700);
 /// The speed of a shared machine changes within a second. Resolving a few percent takes many short rounds.
 const SHORT_ROUND: Duration = Duration::from_millis(80);
-const FLAGS: &[&str] = &["--max-memory=512MiB", "--redis-cluster-listen=127.0.0.1:0"];
+
+/// The memory of each of the three nodes.
+#[derive(Clone, Copy, PartialEq)]
+struct Memory {
+    mib: usize,
+    /// The size of the values that fill it, if any do.
+    filler_bytes: Option<usize>,
+}
+
+const SMALL: Memory = Memory { mib: 16, filler_bytes: Some(100) };
+/// For the rows whose own values would not fit in `SMALL`.
+const LARGE: Memory = Memory { mib: 64, filler_bytes: Some(10_000) };
+const AMPLE: Memory = Memory { mib: 512, filler_bytes: None };
+
+impl Memory {
+    fn start(self, binary: &str) -> Cluster {
+        let memory = format!("--max-memory={}MiB", self.mib);
+        Cluster::start_with_binary(binary, 3, &[&memory, "--redis-cluster-listen=127.0.0.1:0"])
+    }
+
+    /// Writes new keys until they cause about as many evictions, so that every shard is full.
+    fn fill(self, address: SocketAddr) {
+        let Some(filler_bytes) = self.filler_bytes else { return };
+        let batch = (self.mib << 20) / filler_bytes / 32;
+        let value = format!("{} EX 600", "v".repeat(filler_bytes));
+        let mut client = Client::connect(address);
+        loop {
+            let before = client.query("DBSIZE").integer();
+            client.set_all(&keys("filler", unused_numbers(batch)), &value);
+            if client.query("DBSIZE").integer() - before < batch as i64 / 20 {
+                return;
+            }
+        }
+    }
+}
 
 /// One row of the table. In its commands, `#` stands for a key number, `HOT` for a key whose primary is
 /// another node, `SCRIPT` for a rate limiter, and `*N` for a value of `N` bytes.
@@ -35,6 +75,9 @@ struct Row {
     /// The commands that count as one, separated by commas.
     commands: &'static str,
     keys: usize,
+    /// Whether each command needs a key that no earlier one has used. A round ends early if it runs out of keys.
+    has_new_keys: bool,
+    memory: Memory,
     /// How many of those a pipeline has.
     depth: usize,
     clients: usize,
@@ -43,7 +86,17 @@ struct Row {
 }
 
 const fn row(name: &'static str, setup: &'static str, commands: &'static str) -> Row {
-    Row { name, setup, commands, keys: 20_000, depth: 1, clients: 50, limit: f64::INFINITY }
+    Row {
+        name,
+        setup,
+        commands,
+        keys: 20_000,
+        has_new_keys: false,
+        memory: SMALL,
+        depth: 1,
+        clients: 50,
+        limit: f64::INFINITY,
+    }
 }
 
 const STORE: &str = "SET key:# *100";
@@ -51,30 +104,25 @@ const LIMITER: &str = "MULTI,INCR rate:#,EXPIRE rate:# 600,EXEC";
 const SCRIPT: &str =
     "local\tn=redis.call('incr',KEYS[1])if(n==1)then\tredis.call('expire',KEYS[1],600)end\treturn(n)";
 
-const ROWS: [Row; 28] = [
-    row("GET", STORE, "GET key:#"),
-    row("GET miss", "", "GET none:#"),
+const CORE_ROWS: &[Row] = &[
+    Row { limit: 1.85, ..row("GET", STORE, "GET key:#") },
+    Row { limit: 2.0, ..row("GET miss", "", "GET none:#") },
+    Row { has_new_keys: true, limit: 2.8, ..row("SET EX, new key", "", "SET new:# *100 EX 600") },
+    Row { has_new_keys: true, limit: 3.4, ..row("SET NX EX, new key", "", "SET lock:# token NX EX 600") },
+    Row { has_new_keys: true, limit: 3.2, ..row("DEL", STORE, "DEL key:#") },
+    Row { keys: 2000, limit: 3.4, ..row("INCR, 2000 keys", "", "INCR count:#") },
+    Row { keys: 2000, depth: 16, limit: 4.5, ..row("INCR, 2000 keys × 16", "", "INCR count:#") },
+];
+
+const OTHER_ROWS: &[Row] = &[
     row("SET", "", STORE),
-    row("SET EX", "", "SET key:# *100 EX 600"),
-    row("SET NX EX", "DEL lock:#", "SET lock:# *100 NX EX 600"),
-    row("DEL", STORE, "DEL key:#"),
+    Row { clients: 1, ..row("SET, one client", "", STORE) },
     row("INCR, one key", "", "INCR HOT"),
-    row("INCR, many keys", "", "INCR count:#"),
     Row { limit: 5.0, ..row("MULTI INCR EXPIRE EXEC", "", LIMITER) },
     row("EVAL of a rate limit", "", "EVAL SCRIPT 1 rate:#"),
     Row { keys: 1000, ..row("ZADD, 1000 members", "", "ZADD {HOT}zset INCR 1 member:#") },
     Row { keys: 1000, ..row("HSET, 1000 fields", "", "HSET {HOT}hash field:# *20") },
     Row { keys: 1000, ..row("HGET, 1000 fields", "HSET {HOT}hash field:# *20", "HGET {HOT}hash field:#") },
-    Row {
-        keys: 1,
-        limit: 12.0,
-        ..row("APPEND to 100 KB, one key", "SET {HOT}log *100000", "APPEND {HOT}log *10")
-    },
-    Row {
-        keys: 100,
-        limit: 12.0,
-        ..row("APPEND to 100 KB, many keys", "SET log:# *100000", "APPEND log:# *10")
-    },
     row("MGET 100, hits", STORE, "MGET key:#"),
     row("MGET 100, misses", "", "MGET none:#"),
     Row { depth: 16, ..row("GET × 16", STORE, "GET key:#") },
@@ -82,12 +130,23 @@ const ROWS: [Row; 28] = [
     Row { depth: 16, ..row("SET × 16", "", STORE) },
     Row { depth: 16, limit: 6.0, ..row("INCR, one key × 16", "", "INCR HOT") },
     Row { depth: 16, ..row("MULTI … × 16", "", LIMITER) },
-    Row { keys: 1000, ..row("GET 10 KB", "SET big:# *10000", "GET big:#") },
-    Row { keys: 1000, ..row("SET 10 KB", "", "SET big:# *10000") },
-    Row { keys: 100, limit: 5.0, ..row("SET 100 KB", "", "SET big:# *100000") },
-    Row { keys: 20, clients: 8, ..row("GET 1 MiB", "SET big:# *1048576", "GET big:#") },
-    Row { keys: 20, clients: 8, ..row("SET 1 MiB", "", "SET big:# *1048576") },
-    Row { clients: 1, ..row("SET, one client", "", STORE) },
+    Row {
+        keys: 1,
+        limit: 12.0,
+        memory: LARGE,
+        ..row("APPEND to 100 KB, one key", "SET {HOT}log *100000", "APPEND {HOT}log *10")
+    },
+    Row {
+        keys: 100,
+        limit: 12.0,
+        memory: LARGE,
+        ..row("APPEND to 100 KB, many keys", "SET log:# *100000", "APPEND log:# *10")
+    },
+    Row { keys: 1000, memory: LARGE, ..row("GET 10 KB", "SET big:# *10000", "GET big:#") },
+    Row { keys: 1000, memory: LARGE, ..row("SET 10 KB", "", "SET big:# *10000") },
+    Row { keys: 100, limit: 5.0, memory: LARGE, ..row("SET 100 KB", "", "SET big:# *100000") },
+    Row { keys: 20, clients: 8, memory: LARGE, ..row("GET 1 MiB", "SET big:# *1048576", "GET big:#") },
+    Row { keys: 20, clients: 8, memory: LARGE, ..row("SET 1 MiB", "", "SET big:# *1048576") },
 ];
 
 /// A set of servers, and how clients use them.
@@ -129,32 +188,50 @@ struct Results {
 /// Prints a Markdown table. Returns whether all rows are within their limits.
 pub(super) fn run() -> bool {
     let [base, server] = ["--base", "--cluster"].map(|name| flag(name, String::new()));
-    if !base.is_empty() {
-        let clusters = [Cluster::start_with(3, FLAGS), Cluster::start_with_binary(&base, 3, FLAGS)];
-        compare(&clusters.each_ref().map(|cluster| (Target::plain_port(cluster), cluster.key_owned_by(2))));
-        return true;
+    let rows = selected_rows();
+    let groups = rows.chunk_by(|left, right| left.memory == right.memory);
+    if base.is_empty() && server.is_empty() {
+        println!(
+            "| Command | Redis, µs | With `WAIT 1` | shoal | Range | Limit | Cluster port | Rate \
+             | Redis p50 / p99, ms | shoal p50 / p99, ms |\n|{}",
+            " --- |".repeat(10)
+        );
+        return groups.filter(|rows| !compare_with_redis(rows)).count() == 0;
     }
-    if !server.is_empty() {
-        let (cluster, servers) = (Cluster::start_with(3, FLAGS), Server::start_cluster(&server));
-        let (routes, pids) = (slot_table(servers[0].address, 3), servers.iter().map(Server::pid).collect());
-        let targets = [Target::cluster_port(&cluster), Target { routes, pids, waits: false }];
-        compare(&targets.map(|target| (target, "hot".into())));
-        return true;
+    println!("| Command | shoal ÷ base | 95% interval |\n| --- | --- | --- |");
+    for rows in groups {
+        let cluster = rows[0].memory.start(&binary());
+        if base.is_empty() {
+            let servers = Server::start_cluster(&server);
+            let routes = slot_table(servers[0].address, 3);
+            let pids = servers.iter().map(Server::pid).collect();
+            let targets = [Target::cluster_port(&cluster), Target { routes, pids, waits: false }];
+            compare(rows, &targets.map(|target| (target, "hot".into())));
+        } else {
+            let clusters = [&cluster, &rows[0].memory.start(&base)];
+            compare(rows, &clusters.map(|cluster| (Target::plain_port(cluster), cluster.key_owned_by(2))));
+        }
     }
-    let (redis, cluster) = (Pair::start(), Cluster::start_with(3, FLAGS));
-    let (hot, mut passed) = (cluster.key_owned_by(2), true);
-    println!(
-        "| Command | Redis, µs | With `WAIT 1` | shoal | Range | Limit | Cluster port | Rate \
-         | Redis p50 / p99, ms | shoal p50 / p99, ms |\n|{}",
-        " --- |".repeat(10)
-    );
-    for row in selected_rows() {
+    true
+}
+
+/// Prints `rows`, which have the same memory. Returns whether they are within their limits.
+fn compare_with_redis(rows: &[Row]) -> bool {
+    let memory = rows[0].memory;
+    let redis = Pair::with_memory((3 * memory.mib) << 20);
+    let cluster = memory.start(&binary());
+    let hot = cluster.key_owned_by(2);
+    let has_all_columns = !has_flag("--core");
+    let mut passed = true;
+    for row in rows {
+        memory.fill(redis.primary.address);
+        memory.fill(cluster[1].address);
         let at_redis = || Target::at(redis.primary.address, redis.pids());
         let targets = [
             Some(at_redis()),
-            (!row.commands.contains("GET")).then(|| Target { waits: true, ..at_redis() }),
+            (has_all_columns && !row.commands.contains("GET")).then(|| Target { waits: true, ..at_redis() }),
             Some(Target::plain_port(&cluster)),
-            (!row.commands.contains("MGET") && !row.commands.contains("EVAL"))
+            (has_all_columns && !row.commands.contains("MGET") && !row.commands.contains("EVAL"))
                 .then(|| Target::cluster_port(&cluster)),
         ];
         let mut results: [Results; 4] = Default::default();
@@ -189,10 +266,10 @@ pub(super) fn run() -> bool {
 
 /// Prints the median ratio of each row's CPU time on two targets, with its 95% confidence interval from the sign
 /// test. Each target comes with its key for `HOT`.
-fn compare(targets: &[(Target, String); 2]) {
+fn compare(rows: &[Row], targets: &[(Target, String); 2]) {
     let rounds = flag("--rounds", 60);
-    println!("| Command | shoal ÷ base | 95% interval |\n| --- | --- | --- |");
-    for row in selected_rows() {
+    for row in rows {
+        targets.iter().for_each(|(target, hot)| row.memory.fill(target.address_for(hot)));
         let mut results: [Results; 2] = Default::default();
         for index in [0, 1, 1, 0].into_iter().cycle().take(2 * rounds) {
             let (target, hot) = &targets[index];
@@ -205,10 +282,21 @@ fn compare(targets: &[(Target, String); 2]) {
     }
 }
 
-fn selected_rows() -> impl Iterator<Item = &'static Row> {
+fn selected_rows() -> Vec<Row> {
     let selected = flag("--rows", String::new());
-    ROWS.iter()
-        .filter(move |row| row.name.contains(&selected) || selected.split(';').any(|name| name == row.name))
+    let mut rows = if has_flag("--core") { CORE_ROWS.to_vec() } else { [CORE_ROWS, OTHER_ROWS].concat() };
+    rows.retain(|row| row.name.contains(&selected) || selected.split(';').any(|name| name == row.name));
+    if has_flag("--not-full") || has_flag("--cluster") {
+        rows.iter_mut().for_each(|row| row.memory = AMPLE);
+    }
+    rows
+}
+
+/// Returns key numbers that no earlier call has returned, and that no row uses otherwise.
+fn unused_numbers(count: usize) -> Range<usize> {
+    static NEXT: AtomicUsize = AtomicUsize::new(1_000_000);
+    let first = NEXT.fetch_add(count, Ordering::Relaxed);
+    first..first + count
 }
 
 /// The CPU time of the running threads of these processes. The kernel reports that of a whole process only in
@@ -226,23 +314,28 @@ pub(super) fn cpu_seconds(pids: &[u32]) -> f64 {
 
 /// Keeps one pipeline in flight on each connection for one round, and adds the measurements to `results`.
 fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mut Results) {
+    let numbers = if row.has_new_keys { unused_numbers(row.keys) } else { 0..row.keys };
     if !row.setup.is_empty() {
         let mut setups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for number in 0..row.keys {
+        for number in numbers.clone() {
             let address = target.address_for(&first_key(row.setup, hot, number));
             setups.entry(address).or_default().push(expand(row.setup, hot, number));
         }
         setups.into_iter().for_each(|(address, commands)| _ = Client::connect(address).retrying(commands));
     }
-    let pipelines = pipelines(row, hot, target);
+    let pipelines = pipelines(row, numbers, hot, target);
+    let turns_max = match pipelines.values().map(Vec::len).min() {
+        Some(fewest) if row.has_new_keys => fewest / row.clients.div_ceil(pipelines.len()),
+        _ => usize::MAX,
+    };
     let mut next: Vec<_> = pipelines.values().map(|pipelines| pipelines.iter().cycle()).collect();
     let servers = pipelines.keys().enumerate().cycle().take(row.clients);
     let mut clients: Vec<_> =
         servers.map(|(server, address)| (server, Client::connect(*address), None)).collect();
     let replies = row.depth * row.commands.split(',').count() + usize::from(target.waits);
     let (started, before, mut commands) = (Instant::now(), cpu_seconds(&target.pids), 0.0);
-    loop {
-        let is_running = started.elapsed() < duration;
+    for turn in 0.. {
+        let is_running = turn < turns_max && started.elapsed() < duration;
         for (server, client, sent_at) in &mut clients {
             if let Some(sent_at) = Option::<Instant>::take(sent_at) {
                 for reply in (0..replies).map(|_| client.reply()) {
@@ -265,7 +358,12 @@ fn round(row: &Row, hot: &str, target: &Target, duration: Duration, results: &mu
 }
 
 /// Encodes the row's pipelines for each of the target's addresses.
-fn pipelines(row: &Row, hot: &str, target: &Target) -> BTreeMap<SocketAddr, Vec<Vec<u8>>> {
+fn pipelines(
+    row: &Row,
+    numbers: Range<usize>,
+    hot: &str,
+    target: &Target,
+) -> BTreeMap<SocketAddr, Vec<Vec<u8>>> {
     // An `MGET` repeats its argument for 100 consecutive keys.
     let width = if row.commands.starts_with("MGET") { 100 } else { 1 };
     let command = |text: &str, first: usize| {
@@ -273,7 +371,7 @@ fn pipelines(row: &Row, hot: &str, target: &Target) -> BTreeMap<SocketAddr, Vec<
         encode(&(expand(text, hot, first) + &more.collect::<String>()).split(' ').collect::<Vec<_>>())
     };
     let mut units: BTreeMap<_, Vec<Vec<u8>>> = BTreeMap::new();
-    for first in (0..row.keys).step_by(width) {
+    for first in numbers.step_by(width) {
         let unit = row.commands.split(',').flat_map(|text| command(text, first)).collect();
         units.entry(target.address_for(&first_key(row.commands, hot, first))).or_default().push(unit);
     }

@@ -62,7 +62,6 @@ tests:
           - {labels: '{alertname="ShoalBelowQuorum"}', value: 1}
           - {labels: '{alertname="ShoalNodeIsolated"}', value: 1}
           - {labels: '{alertname="ShoalMemberUnreachable"}', value: 1}
-          - {labels: '{alertname="ShoalUnderReplicated"}', value: 1}
           - {labels: '{alertname="ShoalErrors"}', value: 1}
           - {labels: '{alertname="ShoalOutOfMemory"}', value: 1}
           - {labels: '{alertname="ShoalCommandsRefused"}', value: 1}
@@ -73,6 +72,17 @@ tests:
           - {labels: '{alertname="ShoalLogLinesDropped"}', value: 1}
           - {labels: '{alertname="ShoalCertificateExpires"}', value: 1}
       - {expr: 'count(ALERTS) or vector(0)', eval_time: 7m30s, exp_samples: [{labels: '{}', value: 0}]}
+
+  - name: under-replication outlasts the repair delay
+    interval: 5s
+    input_series:
+      - {series: 'shoal_under_replicated_slots{job="shoal", node="a"}', values: 9x48 0x24}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 3m30s
+        exp_samples:
+          - {labels: '{alertname="ShoalUnderReplicated"}', value: 1}
+      - {expr: 'count(ALERTS) or vector(0)', eval_time: 5m, exp_samples: [{labels: '{}', value: 0}]}
 
   - name: each job is a cluster
     interval: 5s

@@ -39,7 +39,7 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node }} is below quorum and rejects conditional writes, read-modify-writes and flushes"
+          summary: "{{ $labels.node }} is below quorum and rejects all writes"
           runbook: docs/operations.md#shoalbelowquorum
       - alert: ShoalNodeIsolated
         expr: shoal_members{status="healthy"} == 1
@@ -64,7 +64,8 @@ groups:
           runbook: docs/operations.md#shoalnodeexcluded
       - alert: ShoalUnderReplicated
         expr: shoal_under_replicated_slots > 0
-        for: 1m
+        # The default --repair-delay, plus two minutes for the transfers.
+        for: 3m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} slots on {{ $labels.node }} are under-replicated"

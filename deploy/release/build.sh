@@ -109,7 +109,7 @@ image() {
 crates() {
   rm -f target/crates/package/*.crate
   CARGO_PROFILE_DEV_DEBUG=false cargo package --locked --target-dir target/crates \
-    --workspace --exclude shoal-kit --exclude shoal-model-checker --exclude shoal-benches
+    --workspace --exclude shoal-kit --exclude shoal-replication-tests --exclude shoal-benches
   cp target/crates/package/*.crate "$out"
 }
 

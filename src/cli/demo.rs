@@ -222,10 +222,10 @@ async fn wait_until_formed(args: &DemoArgs, nodes: &mut [Node], logs: &Logs) -> 
     Ok(())
 }
 
-/// Whether the node is healthy and sees `count` healthy members.
+/// Whether the node is ready and sees `count` healthy members.
 async fn is_up(client: &NodeClient, count: usize) -> bool {
     client.cluster().await.is_ok_and(|cluster| is_fully_formed(&cluster, count))
-        && client.health().await.is_ok_and(|health| health.status == "healthy")
+        && client.why_not_ready().await.is_ok_and(|reasons| reasons.is_empty())
 }
 
 fn is_fully_formed(cluster: &Cluster, count: usize) -> bool {

@@ -7,8 +7,7 @@ use super::{Failure, Target, output};
 use crate::client::{Diagnosis, Member, NodeClient, Problem};
 use crate::security::RENEWAL_DAYS;
 
-/// Maximum tolerated clock skew. Write versions are based on wall clocks, so skew can let an earlier write
-/// win over a later one.
+/// Maximum tolerated clock skew. Skew shifts absolute expiration times, and a large one makes signed requests fail.
 const CLOCK_OFFSET_MS_MAX: i64 = 1000;
 
 /// Fewer denials of a command are taken for a mistyped password or a probe. They are only logged.
@@ -71,12 +70,6 @@ fn notes(nodes: &[Diagnosis]) -> Vec<String> {
         if !node.not_ready.is_empty() {
             notes.push(format!("{name} is not ready, so stop no other node: {}", node.not_ready.join("; ")));
         }
-        if node.dropped_entries > 0 {
-            let replicas = output::count(node.dropped_entries, "replica");
-            notes.push(format!(
-                "{name} has had no memory for {replicas}; free some, then POST /admin/cluster/rebalance"
-            ));
-        }
     }
     if let Some((name, us)) =
         nodes.iter().filter_map(|node| node.slowest_command.as_ref()).max_by_key(|(_, us)| us)
@@ -124,9 +117,7 @@ fn remedy_for_error(problem: &Problem) -> &'static str {
         (_, "OOM" | "out_of_memory") => {
             "keys without a TTL fill the memory (`shoal memory`); give them a TTL, add memory, or use --eviction-policy allkeys-lru"
         }
-        (_, "TOOLARGE" | "too_large" | "too_many_flushes") => {
-            "send less at once, or raise the limit that the error names"
-        }
+        (_, "TOOLARGE" | "too_large") => "send less at once, or raise the limit that the error names",
         (_, "CROSSSLOT") => {
             "give the keys of this script or transaction a common hash tag; see docs/redis.md"
         }
@@ -149,6 +140,16 @@ fn dead_member(member: &Member) -> Finding {
         remedy: "restart the node; if it is already running, check its log and its connectivity to the other nodes"
             .into(),
     }
+}
+
+fn waiting_repair(node: &Diagnosis) -> Option<Finding> {
+    let slots = output::count(node.repair_waiting_slots, "slot");
+    (node.repair_waiting_slots > 0).then(|| Finding {
+        problem: format!("{} has no free memory to repair {slots}", node.node_id),
+        remedy: "restart the missing node or add one; otherwise, repair evicts entries after --repair-delay, or at \
+                 once after POST /admin/cluster/rebalance"
+            .into(),
+    })
 }
 
 /// Finds all problems in the diagnostics that the nodes reported.
@@ -255,6 +256,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
             report(format!("{problem}: {}", groups.collect::<Vec<_>>().join("; ")), remedy);
         }
     }
+    findings.extend(nodes.iter().filter_map(waiting_repair));
     findings.extend(client_errors(nodes));
     findings
 }
@@ -324,7 +326,7 @@ mod tests {
             "node_id": name, "version": "1.0.0", "joining": null, "alone": null, "quorum": 0, "ring_members": 2, "ring": "00ff", "copies": 2, "max_value_size": 1,
             "secrets": ["a"], "open_to": "everyone", "certificate_expiry_ms": null, "clock_offsets_ms": {}, "faults": [], "open_files": {"wanted": 10, "max": 10},
             "memory": {"wanted": 10, "max": 10}, "zones": 2, "single_zone_slots": 0,
-            "excluded": [], "not_ready": [], "problems": [], "dropped_entries": 0,
+            "excluded": [], "not_ready": [], "problems": [], "repair_waiting_slots": 0,
         })
     }
 
@@ -381,6 +383,7 @@ mod tests {
             ("joining", json!("duplicate node ID"), "b has not joined: duplicate node ID"),
             ("alone", json!("nothing listens"), "b has no peers although --join is set: nothing listens"),
             ("incompatible", json!("--copies"), "b is incompatible with a node listed in --join: --copies"),
+            ("repair_waiting_slots", json!(7), "b has no free memory to repair 7 slots"),
             ("quorum", json!(2), "quorum mismatch: 0 on a; 2 on b"),
         ] {
             assert_eq!(problems_with(field, value), [problem]);

@@ -15,7 +15,7 @@ use super::runtime::{self, NodeRuntime};
 use super::settings::Settings;
 use super::systemd;
 use crate::config::{Config, MemoryFlags, MemoryLimits, NodeArgs};
-use crate::node::Stop;
+use crate::membership::Stop;
 use crate::runtime::{AvailableMemory, NodeClock, Threads, critical, open_files_max};
 use crate::security::{OpenTo, Security};
 use crate::server;
@@ -58,7 +58,7 @@ async fn serve(
         Err(reason) => return fail(&reason),
     };
     if let Some(heap) = heap {
-        started.node().local.store.set_heap(heap);
+        started.node().store().set_heap(heap);
     }
     let stop = tokio::select! {
         stop = started.stop_requested() => stop,

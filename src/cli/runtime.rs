@@ -14,7 +14,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
 use super::EXIT_USAGE;
-use crate::runtime::Threads;
+use crate::runtime::{Standby, Threads};
 use crate::telemetry::log_fatal;
 
 /// An effectively infinite keep-alive time, so that idle threads never exit.
@@ -42,15 +42,13 @@ pub(super) fn for_node() -> Result<NodeRuntime, String> {
     // Reserve one extra thread for DNS lookups, and one for the control plane.
     let (allowed, error) = probe_thread_limit(wanted + 2);
     let workers = allowed.saturating_sub(2);
-    let mut builder = Builder::new_multi_thread();
     let shortage = match error {
         Some(error) if workers == 0 => return Err(spawn_error_message(&error)),
-        Some(error) => {
-            builder.worker_threads(workers);
-            Some(format!("started only {workers} of {wanted} worker threads: {error}; {HINT}"))
-        }
+        Some(error) => Some(format!("started only {workers} of {wanted} worker threads: {error}; {HINT}")),
         None => None,
     };
+    let mut builder = Builder::new_multi_thread();
+    Standby::install(&mut builder, workers);
     let runtime = build(builder)?;
     let threads = Threads::start(runtime.handle().clone()).map_err(|error| spawn_error_message(&error))?;
     Ok(NodeRuntime { runtime, threads, shortage })

@@ -12,7 +12,7 @@ use crate::node::Node;
 /// Waits for the node to join a cluster, then notifies systemd that the node is ready. If the systemd
 /// watchdog is enabled, also sends periodic pings; systemd restarts the process if they stop.
 pub(super) async fn notify_loop(node: &Node) -> Infallible {
-    node.lifecycle.joined().await;
+    node.lifecycle().joined().await;
     notify(&[NotifyState::Ready]);
     let Some(watchdog_timeout) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
     loop {

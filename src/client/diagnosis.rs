@@ -19,7 +19,7 @@ pub struct Diagnosis {
     pub alone: Option<String>,
     /// Why this node is incompatible with one of its `--join` nodes. `None` if no incompatibility was found.
     pub incompatible: Option<String>,
-    /// The node's `--quorum`, or 0 if it is not set. The node rejects conditional writes while its ring has
+    /// The node's `--quorum`, or 0 if it is not set. The node rejects writes while its ring has
     /// fewer members than this.
     pub quorum: usize,
     /// The number of members in the node's ring.
@@ -61,8 +61,8 @@ pub struct Diagnosis {
     pub problems: Vec<Problem>,
     /// The slowest command in the slow log, and its duration in microseconds.
     pub slowest_command: Option<(String, u64)>,
-    /// The number of replicas that the node has not stored, because keys without a TTL filled its memory.
-    pub dropped_entries: u64,
+    /// The number of slots that the node owns, but does not copy yet for lack of free memory.
+    pub repair_waiting_slots: u64,
 }
 
 /// The errors of one command that have the same code. The details are those of the latest.

@@ -127,8 +127,8 @@ impl NodeClient {
     ///
     /// A node is not ready in these cases:
     /// - It is joining or leaving.
-    /// - It may be missing entries.
-    /// - Another replica may be missing entries that this node holds.
+    /// - It does not serve all of the slots that it owns.
+    /// - It holds an under-replicated slot.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).
@@ -140,8 +140,8 @@ impl NodeClient {
         self.read("/readyz").await?.probe::<Readiness>().map(|readiness| readiness.reasons)
     }
 
-    /// Returns the number of under-replicated slots. In these slots, another replica may be missing entries
-    /// that this node holds.
+    /// Returns the number of under-replicated slots: those that this node holds, and whose in-sync replicas
+    /// differ from their owners in the ring.
     ///
     /// # Errors
     /// See [`ClientError`](super::ClientError).

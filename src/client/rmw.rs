@@ -115,8 +115,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// See [`ClientError`]. Fails with `too_many_flushes` if more than 1000 distinct prefixes are flushed
-    /// within a day.
+    /// See [`ClientError`]. A flush that times out may have removed some of the keys.
     pub async fn flush(&self, prefix: &str) -> Result<()> {
         let path = format!("/api/v1/flush?prefix={}", utf8_percent_encode(prefix, ESCAPED));
         let call = Call { is_idempotent: false, ..Call::new(Method::POST, path, JSON) };

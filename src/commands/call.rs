@@ -120,6 +120,17 @@ impl Call {
         Call { is_dependent: true, ..self }
     }
 
+    /// An upper bound on the encoded size without the arguments' data, or `None` with a script or operands.
+    #[must_use]
+    pub fn head_bytes_max(&self) -> Option<usize> {
+        // No length or flag takes more.
+        const FIELD_BYTES: usize = 5;
+        let fields = 6 + self.keys.len() + self.arguments.len();
+        let key_bytes: usize = self.keys.iter().map(|key| key.as_bytes().len()).sum();
+        (self.script.is_none() && self.operands.is_none())
+            .then_some(FIELD_BYTES * fields + self.spec.name.len() + key_bytes)
+    }
+
     /// The keys that are not in the slot of the first one.
     pub fn foreign_keys(&self) -> impl Iterator<Item = &Key> {
         self.keys.iter().filter(|key| key.slot() != self.key().slot())

@@ -487,8 +487,7 @@ mod tests {
                 b"\x0e\xf3\xdb\xe4Q\x01a@\x07\xff\xff\xff\xff\xff\xff\t@\x07\xff\xff\xff\xff\xff\xffa",
             ),
         ] {
-            let record = Keyspace::default().writes(line).remove(0).record;
-            let shoal_types::Record::Entry(entry) = record else { panic!("{line} should store an entry") };
+            let entry = Keyspace::default().writes(line).remove(0).entry.unwrap();
             assert_eq!(entry.value, Bytes::from(expected).into(), "{line}");
         }
     }

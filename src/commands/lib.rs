@@ -4,8 +4,8 @@
 //! fn strlen(txn: &mut Txn, call: &Call) -> Result<Reply, Error>
 //! ```
 //!
-//! A [`Call`] is a command with its arguments, and a [`Program`] is a list of calls that run atomically. An
-//! owner of the slot loads the keys into a [`Txn`], runs the program on it, and replicates the [`Write`]s.
+//! A [`Call`] is a command with its arguments, and a [`Program`] is a list of calls that run atomically. The
+//! primary of the slot loads the keys into a [`Txn`], runs the program on it, and replicates the [`Write`]s.
 //!
 //! Each data type is one file with its functions, its rows of the command table, and its tests. Replies and
 //! error messages are those of Redis 7.

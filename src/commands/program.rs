@@ -149,7 +149,7 @@ impl Program {
     }
 
     /// Runs the program on `txn`, which must hold all of its keys. As in Redis, a call that fails does not
-    /// stop the others. `id` is unique to this request, and determines the versions of its writes.
+    /// stop the others. `id` determines the versions of the writes, and its time must be above all loaded versions.
     ///
     /// # Errors
     /// See [`Abort`].

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use shoal_types::{Database, Elapsed, Key, Record, UnixMs, UptimeMs, Value, Version, packed};
+use shoal_types::{Database, Elapsed, Entry, Key, UnixMs, UptimeMs, Version, packed};
 
 use crate::{Abort, Allowance, Call, Context, Error, Program, Replies, Reply, Spec, Txn, Write};
 
@@ -38,7 +38,7 @@ pub(crate) fn call(line: &str) -> Result<Call, Error> {
 
 #[derive(Default)]
 pub(crate) struct Keyspace {
-    records: HashMap<Key, Record>,
+    entries: HashMap<Key, Entry>,
     last_writes: Vec<Write>,
     requests: u64,
     pub(crate) allowance: Option<Allowance>,
@@ -77,21 +77,20 @@ impl Keyspace {
         let context =
             Context { now: UptimeMs(5), seed: self.requests << 32, value_bytes_max, total_bytes_max, clock };
         let mut txn =
-            Txn::new(program.keys().map(|key| (key.clone(), self.records.get(key).cloned())), context);
+            Txn::new(program.keys().map(|key| (key.clone(), self.entries.get(key).cloned())), context);
         let replies = program.run(
             &mut txn,
             Version::new(self.requests, 1),
             self.allowance.unwrap_or(Allowance::UNLIMITED),
             &mut |_, _| unreachable!(),
         )?;
-        self.last_writes = txn.finish().0;
+        self.last_writes = txn.finish().0.into_vec();
         assert!(self.last_writes.is_empty() || !matches!(replies[..], [Reply::Error(_)]));
-        for Write { key, record, delta, .. } in &self.last_writes {
-            let before = match self.records.insert(key.clone(), record.clone()) {
-                Some(Record::Entry(entry)) => entry.value,
-                _ => Value::default(),
-            };
-            if let (Some(delta), Record::Entry(entry)) = (delta, record) {
+        for Write { key, entry, delta } in &self.last_writes {
+            let before = self.entries.remove(key).map(|entry| entry.value).unwrap_or_default();
+            let Some(entry) = entry else { continue };
+            self.entries.insert(key.clone(), entry.clone());
+            if let Some(delta) = delta {
                 assert_eq!(delta.apply(entry.kind, before, value_bytes_max).as_ref(), Some(&entry.value));
             }
         }

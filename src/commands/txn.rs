@@ -1,15 +1,15 @@
 //! The keys of one slot as commands see them: a private copy, with a log of changes.
 //!
-//! Several programs can run on one `Txn` in turn. Their changes are then committed as one group.
+//! A `Txn` serves one request.
 //!
-//! Invariant: each changed key has a version above the one that was loaded, and no two keys share a version.
+//! Invariant: the versions of the changed keys are distinct, and all have the time of the request's ID.
 
 use std::cmp::Ordering;
 
 use bytes::Bytes;
 use shoal_types::{
-    ContentType, Delta, Elapsed, Entry, Expiry, Key, Kind, NewValue, Record, Sequence, Splice, Tombstone,
-    UnixMs, UptimeMs, Value, Version, splitmix,
+    ContentType, Delta, Elapsed, Entry, Expiry, Key, Kind, NewValue, Sequence, Splice, UnixMs, UptimeMs,
+    Value, Version, splitmix,
 };
 use smallvec::SmallVec;
 
@@ -19,7 +19,7 @@ use crate::{Abort, Call, Error, Flags, Reply, ReplySize, Tally, tally};
 const WHOLE_BYTES_MAX: usize = 512;
 /// A value with more changes than this is replicated whole.
 const SPLICES_MAX: usize = 16_384;
-/// The limit on everything but values in a commit or a reply, each of which must fit in one frame.
+/// The limit on everything but values in a record or a reply, each of which must fit in one frame.
 const OVERHEAD_BYTES_MAX: usize = 2 << 20;
 /// The limit on [`Txn::work_bytes`]. It refuses a step that would take too long before that step starts, because the
 /// CPU time is checked only between steps.
@@ -32,8 +32,8 @@ const STEP_BYTES: usize = 512;
 const ELEMENT_WORK_BYTES: usize = 512;
 /// Moving rows within a warm buffer is about this many times faster than copying a value.
 const MOVE_DISCOUNT: usize = 8;
-/// Upper bounds on what a record and a splice add to a frame, apart from key, content type and value.
-const RECORD_BYTES: usize = 128;
+/// Upper bounds on what a write and a splice add to a frame, apart from key, content type and value.
+const WRITE_BYTES: usize = 128;
 const SPLICE_BYTES: usize = 16;
 
 /// What commands need to know about the node that runs them.
@@ -81,65 +81,46 @@ pub struct Txn {
     /// Sorted by key.
     rows: SmallVec<[Row; 1]>,
     context: Context,
-    /// The current request's ID and wall clock.
+    /// The request's ID and wall clock.
     id: Version,
     wall: UnixMs,
-    /// The number of keys that the current request has changed.
-    changed: u64,
+    /// The number of keys that the request has changed.
+    changed: u32,
     written: ReplySize,
     returned: ReplySize,
     work_bytes: usize,
-    /// The value of `work_bytes` at which the current request has used up its allowance.
+    /// The value of `work_bytes` at which the request has used up its allowance.
     allowed_bytes: usize,
     timer: Timer,
-    /// The statistics of the current request.
+    /// The statistics of the request.
     pub tally: Tally,
 }
 
 #[derive(Debug)]
 struct Row {
     key: Key,
-    /// The version of the record that was loaded.
-    base: Option<Version>,
-    /// The key's version, including that of a tombstone.
-    version: Option<Version>,
     entry: Option<Entry>,
-    /// The ID of the last request that changed the key.
-    changed_by: Option<Version>,
+    /// The key's new version, or `None` if the key is unchanged.
+    version: Option<Version>,
     /// The changes to the value so far, or `None` if they are not worth tracking.
     delta: Option<Delta>,
 }
 
-/// The new record of a key.
+/// The new state of a key.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Write {
     /// The key.
     pub key: Key,
-    /// The record, with the whole value.
-    pub record: Record,
-    /// The version of the record that this one replaces.
-    pub base: Option<Version>,
+    /// The entry, with the whole value. `None` deletes the key.
+    pub entry: Option<Entry>,
     /// A shorter way to send the value. If it is set, the value's buffer holds nothing else.
     pub delta: Option<Delta>,
 }
 
-impl Write {
-    /// The memory that the value takes in addition to the one that it replaces, roughly, in bytes.
-    #[must_use]
-    pub fn new_bytes(&self) -> usize {
-        match (&self.delta, &self.record) {
-            (Some(delta), Record::Entry(entry)) if delta.splices.is_empty() || entry.kind != Kind::String => {
-                delta.value_bytes()
-            }
-            _ => self.record.value_bytes(),
-        }
-    }
-}
-
 impl Txn {
-    /// Loads the records of some keys. An expired entry must be passed as a tombstone. A key may be repeated.
-    pub fn new(records: impl IntoIterator<Item = (Key, Option<Record>)>, context: Context) -> Txn {
-        let mut rows: SmallVec<[Row; 1]> = records.into_iter().map(Row::new).collect();
+    /// Loads the entries of some keys. An expired entry must be passed as `None`. A key may be repeated.
+    pub fn new(entries: impl IntoIterator<Item = (Key, Option<Entry>)>, context: Context) -> Txn {
+        let mut rows: SmallVec<[Row; 1]> = entries.into_iter().map(Row::new).collect();
         rows.sort_unstable_by(|left, right| order(&left.key, &right.key));
         rows.dedup_by(|left, right| left.key == right.key);
         let (written, returned, work_bytes) = Default::default();
@@ -158,11 +139,10 @@ impl Txn {
         }
     }
 
-    /// Starts the request `id`, whose clock shows `wall`.
+    /// Starts the request `id`, whose clock shows `wall`. The time of `id` must be above all loaded versions.
     pub fn begin(&mut self, id: Version, wall: UnixMs) {
-        (self.id, self.wall, self.changed) = (id, wall, 0);
-        self.tally.rows.clear();
-        self.allow(Allowance::UNLIMITED);
+        self.id = id;
+        self.wall = wall;
     }
 
     /// The work so far that the size of the requests does not bound, as the number of bytes that could be copied
@@ -172,11 +152,11 @@ impl Txn {
         self.work_bytes
     }
 
-    /// Adds a key with the record that `read` returns, unless the key is loaded.
+    /// Adds a key with the entry that `read` returns, unless the key is loaded.
     ///
     /// # Errors
     /// Same as [`Txn::check_size`].
-    pub fn load(&mut self, key: &Key, read: impl FnOnce() -> Option<Record>) -> Result<(), Abort> {
+    pub fn load(&mut self, key: &Key, read: impl FnOnce() -> Option<Entry>) -> Result<(), Abort> {
         if let Err(index) = self.rows.binary_search_by(|row| order(&row.key, key)) {
             self.work_bytes += size_of_val(&self.rows[index..]) / MOVE_DISCOUNT;
             self.rows.insert(index, Row::new((key.clone(), read())));
@@ -202,12 +182,6 @@ impl Txn {
         self.rows[self.index(key)].entry.as_ref()
     }
 
-    /// Returns a key's version, even if the key is deleted.
-    #[must_use]
-    pub fn version(&self, key: &Key) -> Option<Version> {
-        self.rows[self.index(key)].version
-    }
-
     /// Replaces a key's value and TTL.
     ///
     /// # Errors
@@ -225,13 +199,7 @@ impl Txn {
         exists
     }
 
-    /// The total number of keys that the current request has changed.
-    #[must_use]
-    pub fn changed_keys(&self) -> u64 {
-        self.changed
-    }
-
-    /// Checks that the writes fit in one commit, and the replies in one response, and that the work so far is
+    /// Checks that the writes fit in one record, and the replies in one response, and that the work so far is
     /// within its limit.
     ///
     /// # Errors
@@ -253,23 +221,23 @@ impl Txn {
         Ok(())
     }
 
-    /// Returns the changed keys with their new records, and the unchanged ones with their versions.
+    /// Returns the writes, and the keys that were loaded but not changed.
     #[must_use]
-    pub fn finish(self) -> (Vec<Write>, Vec<(Key, Option<Version>)>) {
-        let (mut writes, mut reads) = (Vec::new(), Vec::new());
-        for Row { key, base, version, entry, changed_by, delta } in self.rows {
-            let Some(version) = version.filter(|_| changed_by.is_some()) else {
-                reads.push((key, base));
+    pub fn finish(self) -> (SmallVec<[Write; 1]>, SmallVec<[Key; 1]>) {
+        let mut writes = SmallVec::new();
+        let mut unchanged = SmallVec::new();
+        for Row { key, entry, version, delta } in self.rows {
+            if version.is_none() {
+                unchanged.push(key);
                 continue;
-            };
-            let record = entry.map_or(Record::Tombstone(Tombstone::for_delete(version)), Record::Entry);
+            }
+            let value_bytes = entry.as_ref().map_or(0, |entry| entry.value.len());
             let is_shorter = |delta: &Delta| {
-                delta.value_bytes() + SPLICE_BYTES * delta.splices.len() + WHOLE_BYTES_MAX
-                    < record.value_bytes()
+                delta.value_bytes() + SPLICE_BYTES * delta.splices.len() + WHOLE_BYTES_MAX < value_bytes
             };
-            writes.push(Write { key, delta: delta.filter(is_shorter), record, base });
+            writes.push(Write { key, entry, delta: delta.filter(is_shorter) });
         }
-        (writes, reads)
+        (writes, unchanged)
     }
 
     pub(crate) fn execute(&mut self, call: &Call) -> Result<Reply, Error> {
@@ -277,7 +245,7 @@ impl Txn {
         (call.spec.run)(self, call)
     }
 
-    /// Limits the further work of the current request.
+    /// Limits the further work of the request.
     pub(crate) fn allow(&mut self, allowance: Allowance) {
         self.allowed_bytes = self.work_bytes.saturating_add(allowance.bytes);
         self.timer = Timer::new(allowance.time);
@@ -434,16 +402,15 @@ impl Txn {
         }
     }
 
-    /// Changes a row, and updates its version and the size of the commit.
+    /// Changes a row, and updates its version and the size of the record.
     fn change(&mut self, key: &Key, change: impl FnOnce(&mut Row)) {
         let index = self.index(key);
         let row = &mut self.rows[index];
         let before = row.size();
         change(row);
-        if row.changed_by.replace(self.id) != Some(self.id) {
-            let distinct = splitmix::mix(self.id.hash64() ^ self.changed) as u32;
-            let version = if self.changed == 0 { self.id } else { Version::new(self.id.time(), distinct) };
-            (row.version, self.changed) = (Some(version.above(row.version)), self.changed + 1);
+        if row.version.is_none() {
+            row.version = Some(Version::new(self.id.time(), self.id.tiebreaker().wrapping_add(self.changed)));
+            self.changed += 1;
         }
         if let Some((entry, version)) = row.entry.as_mut().zip(row.version) {
             entry.version = version;
@@ -474,11 +441,9 @@ impl Timer {
 }
 
 impl Row {
-    fn new((key, record): (Key, Option<Record>)) -> Row {
-        let base = record.as_ref().map(Record::version);
-        let entry = if let Some(Record::Entry(entry)) = record { Some(entry) } else { None };
+    fn new((key, entry): (Key, Option<Entry>)) -> Row {
         let delta = Some(Delta { base: entry.as_ref().map(|entry| entry.version), splices: Vec::new() });
-        Row { key, base, version: base, entry, changed_by: None, delta }
+        Row { key, entry, version: None, delta }
     }
 
     /// Adds to the delta, unless the value is better replicated whole.
@@ -492,13 +457,13 @@ impl Row {
         });
     }
 
-    /// An upper bound on the space that the row takes in a commit.
+    /// An upper bound on the space that the row takes in a record.
     fn size(&self) -> ReplySize {
-        if self.changed_by.is_none() {
+        if self.version.is_none() {
             return ReplySize::default();
         }
         let content_type = self.entry.as_ref().and_then(|entry| entry.content_type.as_ref());
-        let overhead_bytes = RECORD_BYTES
+        let overhead_bytes = WRITE_BYTES
             + self.key.as_bytes().len()
             + content_type.map_or(0, |text| ContentType::as_str(text).len())
             + self.delta.as_ref().map_or(0, |delta| SPLICE_BYTES * delta.splices.len());
@@ -542,6 +507,7 @@ mod tests {
     #[test]
     fn keys_of_one_request_get_distinct_versions() {
         let writes = Keyspace::default().writes("MSET a 1 b 2 a 3");
-        assert!(writes.len() == 2 && writes[0].record.version() != writes[1].record.version());
+        let versions: Vec<_> = writes.into_iter().map(|write| write.entry.unwrap().version).collect();
+        assert!(matches!(versions[..], [one, other] if one != other && one.time() == other.time()));
     }
 }

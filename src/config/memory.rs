@@ -7,8 +7,8 @@ use std::fmt;
 
 use super::units::Size;
 use super::{ConfigError, invalid_flag};
-use crate::node::script_memory_bytes;
 use crate::runtime::AvailableMemory;
+use crate::scripts::script_memory_bytes;
 use crate::store::BufferLimits;
 
 const MIB: usize = 1 << 20;
@@ -32,7 +32,7 @@ const CONNECTIONS_RANGE: [usize; 2] = [64, 8192];
 /// Frames from other nodes get half as much memory as `--max-body-memory`, but at most this much, which is what
 /// a link can queue.
 const TRANSFER_BYTES_MAX: usize = 64 * MIB;
-/// Fixed memory overhead of the process. It covers the 7 MiB that the process uses at startup, the
+/// Fixed memory overhead of the process. It covers the memory that the process uses at startup, the
 /// allocator's caches, and an allowance for connections.
 const PROCESS_OVERHEAD_BYTES: usize = 16 * MIB;
 

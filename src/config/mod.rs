@@ -51,6 +51,8 @@ type StopTime = Span<0, 3_600_000>;
 /// The replication factor. It is capped at 8 because each write waits for its replicas, so more replicas
 /// would make writes slow.
 type Copies = Count<1, 8>;
+/// The value of `--repair-delay`. The maximum is an hour, because slots can lack a replica for that long.
+type RepairDelay = Span<0, 3_600_000>;
 /// The value of `--quorum`. The maximum is the largest supported cluster size.
 type QuorumSize = Count<0, 65_535>;
 /// The value of `--join-timeout`. The minimum is 1 s, so that the node has time for one connection attempt.
@@ -95,7 +97,7 @@ pub struct NodeArgs {
     pub join_timeout: JoinTimeout,
     /// Minimum cluster size, for split-brain protection. Set this to a majority of the nodes, or to 0 to
     /// disable the protection. A new node becomes ready only after the cluster reaches this size. A node in a
-    /// smaller cluster rejects conditional writes, read-modify-writes and flushes
+    /// smaller cluster rejects all writes
     #[arg(long, value_name = "N", default_value = "0", env = "SHOAL_QUORUM")]
     pub quorum: QuorumSize,
     /// Cluster name. Nodes with a different cluster name are ignored
@@ -105,6 +107,10 @@ pub struct NodeArgs {
     /// failures, but use more memory and slow down writes
     #[arg(long, value_name = "N", default_value = "2", env = "SHOAL_COPIES")]
     pub copies: Copies,
+    /// Time to wait for a missing node before evicting entries to replace its replicas: 0s to 1h. Until then,
+    /// repair uses only free memory, so a restart evicts nothing. The shoal leave command skips the delay
+    #[arg(long, value_name = "DURATION", default_value = "60s", env = "SHOAL_REPAIR_DELAY")]
+    pub repair_delay: RepairDelay,
     /// Maximum memory for entries, for example 512MiB or 2GiB; at least 1MiB [default: 67% of the container's
     /// memory limit, or 256MiB if there is none]
     #[arg(long, value_name = "SIZE", env = "SHOAL_MAX_MEMORY")]
@@ -278,6 +284,8 @@ impl TryFrom<&NodeArgs> for Config {
                 join: seeds,
                 join_timeout: args.join_timeout.duration(),
                 quorum: args.quorum.get(),
+                repair_delay: args.repair_delay.duration(),
+                transfer_bytes_per_second: 64 << 20,
                 endpoints: None,
             },
             gossip: GossipConfig { cluster: args.cluster.as_str().into(), detection, seed },

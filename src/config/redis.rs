@@ -8,7 +8,7 @@ use clap::Args;
 
 use super::units::{ClusterName, HostName, HostPort, ValueError};
 use super::{ConfigError, Listen, invalid_flag};
-use crate::node::Endpoints;
+use crate::membership::Endpoints;
 
 /// Ports for Redis Sentinel and Redis Cluster clients.
 #[derive(Args, Clone, Debug)]

@@ -23,7 +23,7 @@ pub(crate) struct Restorer<'a> {
     replaces: bool,
     progress: &'a dyn Progress,
     /// How much of its key the temporary key of a transaction repeats. If the rights allow it, this is 0, so
-    /// that shoal keeps one tombstone per slot instead of one per collection.
+    /// that the temporary key is short.
     prefix_bytes: usize,
     evictions_before: u64,
     upload: Option<Upload>,

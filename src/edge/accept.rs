@@ -71,7 +71,7 @@ impl<P: Protocol> Connections<P> {
     fn add(&self, stream: TcpStream, address: SocketAddr) {
         let (edge, metrics) = (&self.edge, &self.edge.node.metrics);
         metrics.http_connections.inc();
-        let is_member = edge.node.is_member(address.ip().to_canonical());
+        let is_member = edge.node.membership.is_member(address.ip().to_canonical());
         let admission = match edge.connections.admit(address.ip(), is_member) {
             Ok(permit) => Admission::Admitted(permit),
             Err(rejection) => {

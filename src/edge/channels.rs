@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{Denial, Edge, Principal};
 use crate::node::NodeError;
-use crate::node::pubsub::{Broker, Message, NAME_BYTES_MAX, Namespace, PAYLOAD_BYTES_MAX, Subscriber};
+use crate::pubsub::{Broker, Message, NAME_BYTES_MAX, Namespace, PAYLOAD_BYTES_MAX, Subscriber};
 use crate::security::Right;
 use crate::types::glob;
 
@@ -53,7 +53,7 @@ impl Edge {
             )?;
             check_length(name)?;
         }
-        Ok(self.node.lifecycle.check_admitted_now()?)
+        Ok(self.node.lifecycle().check_admitted_now().map_err(NodeError::from)?)
     }
 
     /// Adds a subscriber to `broker`, at the expense of `principal`.

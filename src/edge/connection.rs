@@ -191,7 +191,7 @@ async fn accept_tls<P: Protocol>(
         _ => return None,
     }
     // A handshake takes a millisecond of CPU time. Links must not wait behind a flood of them.
-    if !edge.node.is_member(address.ip().to_canonical()) {
+    if !edge.node.membership.is_member(address.ip().to_canonical()) {
         edge.tenants.unauthenticated.turn(cpu).await;
     }
     match timeout(handshake_timeout, tls.accept(stream)).await {

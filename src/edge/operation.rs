@@ -5,7 +5,6 @@
 //! request without reading the body. Invariant: a response value larger than [`SMALL_VALUE_BYTES`] counts
 //! against the memory budget until the value is freed. The reservation for a write is made before the write.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
@@ -16,14 +15,14 @@ use super::{Caller, Principal, Tenant};
 use crate::node::{Done, NodeError, Operation, Outcome, ReadBudget};
 use crate::runtime::{MemoryPermit, Now, SMALL_VALUE_BYTES};
 use crate::telemetry::{Route, traces};
-use crate::types::{Entry, FlushQuota, Key, Kind, Scope};
+use crate::types::{Entry, Key, Kind, Scope};
 
 /// Where an operation is executed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Routing {
     /// The operation is routed to the node that owns the key.
     Cluster,
-    /// The operation runs only on this node's store.
+    /// The operation is addressed to this node; see [`crate::node::Node::apply_locally`].
     Local,
 }
 
@@ -37,7 +36,7 @@ pub(crate) struct Completed {
 }
 
 impl Edge {
-    /// Executes an operation. `started` is the request's arrival time.
+    /// Executes an operation.
     ///
     /// Reserves response memory for a large value that the operation reads. To skip the reservation, return
     /// `false` from `will_send`, meaning that the response will omit the value.
@@ -50,15 +49,16 @@ impl Edge {
         tenant: &Tenant,
         operation: &Operation,
         routing: Routing,
-        started: Now,
         will_send: impl Fn(&Entry) -> bool,
     ) -> Result<Completed, NodeError> {
         let in_flight = tenant.begin(1).await?;
-        let result = self.run(tenant, operation, routing, started).await;
+        let result = self.run(tenant, operation, routing).await;
         let mut at = self.node.clock.now();
-        self.record_key_access(operation, result.as_ref().ok().map(|(done, _)| &done.outcome));
-        traces::record_route(result.as_ref().map_or(Route::Local, |(_, route)| *route));
-        let (mut done, route) = result?;
+        self.record_key_access(operation, result.as_ref().ok().map(|done| &done.outcome));
+        let is_forwarded = result.as_ref().is_ok_and(|done| done.node_id != *self.node.id());
+        let route = if is_forwarded { Route::Forwarded } else { Route::Local };
+        traces::record_route(route);
+        let mut done = result?;
         self.node.metrics.record_operations(route, 1);
         if let Some(bytes) = large_value_bytes(&done, will_send).filter(|_| !operation.is_write()) {
             if let Some(held) = tenant.responses.try_reserve(bytes) {
@@ -76,15 +76,15 @@ impl Edge {
     ///
     /// Returns:
     /// - `Some(Some(value))` for a small string value.
-    /// - `Some(None)` for a deleted or expired key.
+    /// - `Some(None)` for an absent key.
     /// - `None` if the caller must fall back to [`Edge::perform`].
-    pub(crate) fn try_get_local(&self, key: Key, started: Now) -> Option<Option<Bytes>> {
+    pub(crate) fn try_get_local(&self, key: Key) -> Option<Option<Bytes>> {
         let operation = Operation::Get(key);
         let is_final = |found: &Outcome| match found {
             Outcome::Hit(entry) => entry.value.len() <= SMALL_VALUE_BYTES && entry.kind == Kind::String,
-            other => *other == Outcome::Gone,
+            other => *other == Outcome::Miss,
         };
-        let found = self.node.read_locally(&operation, started, is_final)?;
+        let found = self.node.read_locally(&operation).filter(is_final)?;
         self.record_key_access(&operation, Some(&found));
         self.node.metrics.record_operations(Route::Local, 1);
         Some(if let Outcome::Hit(entry) = found { Some(entry.value.into_bytes()) } else { None })
@@ -97,8 +97,8 @@ impl Edge {
     /// Returns the errors of [`crate::node::Node::perform_all`].
     pub(crate) async fn perform_all(
         &self,
-        operations: &Arc<Vec<Operation>>,
-        read: &Arc<ReadBudget>,
+        operations: &[Operation],
+        read: &ReadBudget,
     ) -> Result<Vec<Result<Done, NodeError>>, NodeError> {
         let results = self.node.perform_all(operations, read).await?;
         for (operation, result) in operations.iter().zip(&results) {
@@ -115,7 +115,7 @@ impl Edge {
     /// that the client has write permission for every scope.
     ///
     /// # Errors
-    /// Returns the errors of [`crate::node::Node::flush`], and [`NodeError::Overloaded`].
+    /// Returns the errors of [`crate::node::Keyspace::flush`], and [`NodeError::Overloaded`].
     pub(crate) async fn flush(
         &self,
         scopes: Vec<Scope>,
@@ -124,8 +124,7 @@ impl Edge {
     ) -> Result<(), NodeError> {
         let _in_flight = self.tenants.of(principal).begin(1).await?;
         let prefix = scopes.first().map(|scope| scope.prefix().escape_ascii().to_string());
-        let quota = FlushQuota { reserved: self.authorizer.prefixes(), own: principal.prefixes() };
-        self.node.flush(scopes, &quota).await?;
+        self.node.keyspace.flush(scopes).await?;
         let log_rate_limited = !self.has_access_log.load(Ordering::Relaxed);
         if !log_rate_limited || self.log_limiter.should_log(LogKind::Flush) {
             info!(
@@ -136,26 +135,20 @@ impl Edge {
         Ok(())
     }
 
-    async fn run(
-        &self,
-        tenant: &Tenant,
-        operation: &Operation,
-        routing: Routing,
-        started: Now,
-    ) -> Result<(Done, Route), NodeError> {
+    async fn run(&self, tenant: &Tenant, operation: &Operation, routing: Routing) -> Result<Done, NodeError> {
         match routing {
             Routing::Cluster => {
-                let error = match self.node.perform(operation, started).await {
+                let error = match self.node.perform(operation).await {
                     Err(error) => error,
                     done => return done,
                 };
                 // Boxed to keep the fast path's future small.
                 Box::pin(self.retry_refused(tenant, operation, error)).await
             }
-            Routing::Local => self
-                .node
-                .apply_locally(operation)
-                .map(|outcome| (Done { outcome, node_id: self.node.id().clone() }, Route::Local)),
+            Routing::Local => {
+                let outcome = Box::pin(self.node.apply_locally(operation)).await?;
+                Ok(Done { outcome, node_id: self.node.id().clone() })
+            }
         }
     }
 
@@ -165,11 +158,11 @@ impl Edge {
         tenant: &Tenant,
         operation: &Operation,
         error: NodeError,
-    ) -> Result<(Done, Route), NodeError> {
+    ) -> Result<Done, NodeError> {
         let memory = tenant.read_budget(&self.node);
-        let (done, route) = self.node.retry_refused(operation, error, &memory).await?;
+        let done = self.node.retry_refused(operation, error, &memory).await?;
         let held = memory.keep(done.outcome.memory_bytes());
-        Ok((attach_reservation(done, held), route))
+        Ok(attach_reservation(done, held))
     }
 
     /// Retries a read whose value did not fit in the response memory budget. Drops the value, waits for
@@ -184,9 +177,19 @@ impl Edge {
         let bytes = large_value_bytes(&done, |_| true).unwrap_or_default();
         drop(done);
         let mut held = tenant.responses.reserve(bytes).await?;
-        let (done, _) = self.run(tenant, operation, routing, self.node.clock.now()).await?;
+        let done = self.run(tenant, operation, routing).await?;
         tenant.responses.grow(&mut held, large_value_bytes(&done, |_| true).unwrap_or_default()).await?;
         Ok(attach_reservation(done, held))
+    }
+}
+
+/// Returns whether `outcome` is that of a write whose slot had fewer in-sync replicas than owners.
+pub(crate) fn is_degraded(outcome: &Outcome) -> bool {
+    match outcome {
+        Outcome::Stored { degraded, .. }
+        | Outcome::Deleted { degraded, .. }
+        | Outcome::Ran { degraded, .. } => *degraded,
+        Outcome::Hit(_) | Outcome::Miss => false,
     }
 }
 

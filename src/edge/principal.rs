@@ -3,7 +3,6 @@
 //! Each protocol implementation extracts the API key from the request. Invariant: a remote client without a
 //! valid API key is accepted only if the operator has explicitly enabled anonymous access.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -154,12 +153,6 @@ impl Authorizer {
     /// Returns `true` if the principal's API key has been removed, and not merely given other rights.
     pub(super) fn is_revoked(&self, principal: &Principal) -> bool {
         matches!((principal, &self.api_keys), (Principal::Client(grant), Some(keys)) if !keys.load().has_key_of(grant))
-    }
-
-    /// Returns the cache key prefixes of all API keys.
-    pub(super) fn prefixes(&self) -> BTreeSet<Vec<u8>> {
-        let keys = self.api_keys.as_ref().map(|keys| keys.load_full()).unwrap_or_default();
-        keys.grants().flat_map(Grant::prefixes).map(|prefix| prefix.clone().into_bytes()).collect()
     }
 
     /// Describes this node's client authentication settings. `shoal doctor` compares this text across nodes

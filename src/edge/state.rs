@@ -17,7 +17,8 @@ use super::principal::Authorizer;
 use super::problems::Problems;
 use super::sampler::HotKeySampler;
 use super::tenant::{Tenant, Tenants};
-use crate::node::{Node, NodeError, Operation, Outcome, Readiness};
+use crate::membership::Readiness;
+use crate::node::{Node, NodeError, Operation, Outcome};
 use crate::security::{Security, Session, Tls, TlsFailure};
 use crate::telemetry::{LogLimiter, NodeSnapshot};
 use crate::types::UnixMs;
@@ -120,7 +121,7 @@ impl Edge {
     /// Counts a rejected request in the `overloaded` metric. Rejections during joining or shutdown are not
     /// counted, because load is not their cause.
     pub(crate) fn count_unavailable(&self) {
-        if self.node.lifecycle.readiness() == Readiness::Serving {
+        if self.node.lifecycle().readiness() == Readiness::Serving {
             self.node.metrics.overloaded.inc();
         }
     }
@@ -138,10 +139,7 @@ impl Edge {
                 self.count_unavailable();
                 "overloaded"
             }
-            NodeError::TooLarge(_)
-            | NodeError::PreconditionFailed(_)
-            | NodeError::TooManyFlushes
-            | NodeError::CrossSlot => return,
+            NodeError::TooLarge(_) | NodeError::PreconditionFailed(_) | NodeError::CrossSlot => return,
         };
         self.node.metrics.record_error(name);
     }

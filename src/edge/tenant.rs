@@ -17,8 +17,8 @@ use super::cpu::{CpuMeter, CpuShare};
 use super::limits::Limits;
 use super::principal::Principal;
 use super::slow_log::SlowLog;
-use crate::node::pubsub::{self, Message, Window};
 use crate::node::{BATCH_OPERATIONS_MAX, Node, NodeError, ReadBudget, Turn};
+use crate::pubsub::{Message, Window};
 use crate::runtime::{Account, AccountRules, MemoryBudget, MemoryPermit, Overdraft};
 use crate::telemetry::{Counter, Limit, Metrics};
 
@@ -220,9 +220,10 @@ impl Tenant {
         acquired.ok().and_then(Result::ok).ok_or_else(|| NodeError::behind("scripts"))
     }
 
-    /// Publishes messages that have already been authorized; see [`pubsub::publish`].
+    /// Publishes messages that have already been authorized; see [`crate::pubsub::PubSub::publish`].
     pub(crate) async fn publish(&self, node: &Node, messages: &[Message]) -> Vec<Result<usize, NodeError>> {
-        pubsub::publish(node, &self.messages, messages).await
+        let results = node.pubsub.publish(&self.messages, messages).await;
+        results.into_iter().map(|result| result.map_err(NodeError::from)).collect()
     }
 
     /// The memory reserved for everything but responses, in bytes.

@@ -103,7 +103,7 @@ pub enum Change {
 #[derive(Clone, Debug)]
 pub struct Members {
     me: NodeId,
-    leaving: BTreeMap<NodeId, SocketAddr>,
+    leaving: BTreeMap<NodeId, ActiveMember>,
     members: BTreeMap<NodeId, Member>,
 }
 
@@ -149,7 +149,7 @@ impl Members {
     /// Returns the nodes that are handing off their records before they exit. These nodes no longer count as
     /// members.
     #[must_use]
-    pub fn leaving(&self) -> &BTreeMap<NodeId, SocketAddr> {
+    pub fn leaving(&self) -> &BTreeMap<NodeId, ActiveMember> {
         &self.leaving
     }
 
@@ -185,7 +185,7 @@ impl Members {
                 continue;
             }
             if peer.is_leaving {
-                self.leaving.insert(peer.node_id, peer.address);
+                self.leaving.insert(peer.node_id.clone(), peer);
                 continue;
             }
             if seen.get(&peer.node_id).is_none_or(|existing| peer.boot_id < existing.boot_id) {

@@ -42,7 +42,8 @@ use crate::edge::{
     Caller, ConnectionState, Edge, Limits, Principal, Protocol, Rejection, Routing, TimeoutStream,
 };
 use crate::link::LinkConfig;
-use crate::node::{PeerAdminRequest, Readiness};
+use crate::membership::Readiness;
+use crate::node::PeerAdminRequest;
 use crate::runtime::SMALL_VALUE_BYTES;
 use crate::security::{self, Security};
 use crate::telemetry::{Limit, traces};
@@ -179,7 +180,7 @@ impl Http {
             should_close = true;
         }
         should_close |=
-            caller.rejection.is_some() || self.edge.node.lifecycle.readiness() == Readiness::Stopping;
+            caller.rejection.is_some() || self.edge.node.lifecycle().readiness() == Readiness::Stopping;
         if caller.rejection.is_none()
             && let Some(mut response) = self.handle_console(caller, &request, console_origin.as_ref())
         {

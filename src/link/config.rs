@@ -34,7 +34,7 @@ pub const FRAME_HEADER: &str = "shoal-frame";
 
 /// Maximum total size of the values in one batch request or reply, in bytes.
 pub const BATCH_BYTES_MAX: usize = 32 << 20;
-/// Frames above this size use a separate connection, so that they do not delay small frames.
+/// Calls and replies above this size use a separate connection, so that they do not delay small frames.
 pub const BULK_BYTES: usize = 64 << 10;
 /// The frame size that every node accepts, regardless of its configuration. A frame of this size can hold a
 /// full batch.
@@ -111,10 +111,11 @@ impl LinkConfig {
         if lane == Lane::Control { FrameMemory::default() } else { self.frame_memory.clone() }
     }
 
-    /// Returns the maximum frame size that this node accepts: enough for the largest value plus a full batch.
+    /// Returns the maximum frame size that this node accepts: enough for one replication message with a write's
+    /// effects, its reply and a backlog.
     #[must_use]
     pub fn frame_bytes_max(&self) -> usize {
-        self.value_bytes_max + FRAME_BYTES_MIN
+        3 * self.value_bytes_max.max(BATCH_BYTES_MAX) + (8 << 20)
     }
 
     /// Parses a peer's maximum frame size from the value of its [`FRAME_HEADER`]. Falls back to this node's

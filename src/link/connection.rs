@@ -8,7 +8,7 @@ mod tasks;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
 use shoal_runtime::{NodeClock, spawn_critical};
@@ -16,7 +16,7 @@ use shoal_security::{KeyId, Session, Stream, Tls};
 use shoal_telemetry::{Metrics, traces};
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Duration, Instant, sleep};
+use tokio::time::{Duration, Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::buffers::{Inbox, Outbox};
@@ -33,6 +33,10 @@ use super::upgrade::Upgraded;
 /// total wait is long enough for every request to time out.
 const RETIRE_INTERVAL: Duration = Duration::from_secs(1);
 const RETIRE_ROUNDS_MAX: usize = 65;
+/// How long `Connection::retire` then waits for one-way requests to arrive.
+const RETIRE_FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
+/// A connection is congested while more than this many bytes wait for the writer task.
+const CONGESTED_BYTES: usize = 256 << 10;
 
 /// An open connection. When either side closes it, pending calls fail with [`LinkError::Broken`].
 pub(super) struct Connection<M: Message> {
@@ -46,9 +50,12 @@ pub(super) struct Connection<M: Message> {
     queue: Mutex<Queue<M>>,
     /// Notifies the writer task.
     writer_wakeup: Notify,
+    writer: OnceLock<Weak<tokio::sync::Mutex<tasks::Writer>>>,
+    /// Notified when the queue is emptied.
+    drained: Notify,
     closed: CancellationToken,
     liveness: Arc<Liveness>,
-    sent_bytes_max: usize,
+    peer_frame_bytes_max: usize,
     clock: NodeClock,
     memory: FrameMemory,
     /// The negotiated protocol version; see [`Protocols`](shoal_types::Protocols).
@@ -63,6 +70,7 @@ type Delivery<M> = (<M as Message>::Reply, Option<Reservation>);
 struct Queue<M: Message> {
     out: Outbox,
     last_id: u32,
+    has_sent_one_way: bool,
     outstanding: BTreeMap<u32, oneshot::Sender<Delivery<M>>>,
 }
 
@@ -75,8 +83,8 @@ impl<M: Message> Connection<M> {
         config: &LinkConfig,
         metrics: &Arc<Metrics>,
     ) -> Arc<Connection<M>> {
-        let sent_bytes_max = if lane == Lane::Requests { BULK_BYTES } else { upgraded.peer_frame_bytes_max };
-        let Upgraded { stream, buffered, session, authenticated, ciphers, protocol, .. } = upgraded;
+        let Upgraded { stream, buffered, session, authenticated, ciphers, protocol, peer_frame_bytes_max } =
+            upgraded;
         let (encryptor, decryptor) = ciphers.unzip();
         let out = Outbox::default();
         let connection = Arc::new(Connection {
@@ -84,11 +92,18 @@ impl<M: Message> Connection<M> {
             lane,
             authenticated,
             session,
-            queue: Mutex::new(Queue { out, last_id: 0, outstanding: BTreeMap::new() }),
+            queue: Mutex::new(Queue {
+                out,
+                last_id: 0,
+                has_sent_one_way: false,
+                outstanding: BTreeMap::new(),
+            }),
             writer_wakeup: Notify::new(),
+            writer: OnceLock::new(),
+            drained: Notify::new(),
             closed: CancellationToken::new(),
             liveness,
-            sent_bytes_max,
+            peer_frame_bytes_max,
             clock: config.clock.clone(),
             memory: config.frame_memory.clone(),
             protocol,
@@ -142,14 +157,33 @@ impl<M: Message> Connection<M> {
                 break;
             }
         }
+        self.flush(RETIRE_FLUSH_TIMEOUT).await;
         self.close();
     }
 
-    /// Waits until the connection is closed. Dropping the future closes the connection.
-    pub(super) async fn until_closed(&self) {
-        // On drop, the guard cancels the `closed` token. The reader task then fails the in-flight requests.
-        let _closing = self.closed.clone().drop_guard();
-        self.closed.cancelled().await;
+    /// Waits up to `limit` for the peer to receive the one-way requests that have been queued.
+    pub(super) async fn flush(&self, limit: Duration) {
+        if !self.queue.lock().has_sent_one_way {
+            return;
+        }
+        let deadline = Instant::now() + limit;
+        // The peer reads in order, so its reply to a probe confirms all earlier frames.
+        if let Ok(probe) = self.send(&M::probe(), deadline) {
+            // After a failure, there is nothing more to wait for.
+            let _ = timeout_at(deadline, probe.reply()).await;
+        }
+    }
+
+    pub(super) fn is_congested(&self) -> bool {
+        self.queue.lock().out.len() > CONGESTED_BYTES
+    }
+
+    /// If the connection is congested, waits until its queue is emptied or it closes.
+    pub(super) async fn until_drained(&self) {
+        let drained = self.drained.notified();
+        if self.is_congested() {
+            drained.await;
+        }
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -160,12 +194,20 @@ impl<M: Message> Connection<M> {
     pub(super) fn send(&self, request: &M, deadline: Instant) -> Result<Outstanding<'_, M>, LinkError> {
         let (reply_sender, reply) = oneshot::channel();
         let id = self.enqueue(request, Some(deadline), Some(reply_sender))?;
+        self.writer_wakeup.notify_one();
         Ok(Outstanding { connection: self, id, reply })
     }
 
     /// Sends a one-way request, which gets no reply.
-    pub(super) fn send_one_way(&self, request: &M) -> Result<(), LinkError> {
-        self.enqueue(request, None, None).map(drop)
+    pub(super) fn send_one_way(self: Arc<Self>, request: &M) -> Result<(), LinkError> {
+        self.enqueue(request, None, None)?;
+        // On the other lanes, the sender has batched its messages. Here, a heartbeat and a lease share one write.
+        if self.lane == Lane::Control {
+            self.writer_wakeup.notify_one();
+        } else {
+            self.flush_now();
+        }
+        Ok(())
     }
 
     /// Sends a liveness probe, unless the previous one is still pending.
@@ -175,6 +217,7 @@ impl<M: Message> Connection<M> {
             let (reply_sender, reply) = oneshot::channel();
             self.liveness.expect_response(self.lane);
             *probe = self.enqueue(&M::probe(), None, Some(reply_sender)).is_ok().then_some(reply);
+            self.writer_wakeup.notify_one();
         }
     }
 
@@ -204,18 +247,21 @@ impl<M: Message> Connection<M> {
         if self.closed.is_cancelled() {
             return Err(LinkError::Broken(self.address));
         }
-        if queue.outstanding.len() >= OUTSTANDING_MAX || queue.out.len() >= QUEUED_BYTES_MAX {
+        let is_call = reply_sender.is_some();
+        if (is_call && queue.outstanding.len() >= OUTSTANDING_MAX) || queue.out.len() >= QUEUED_BYTES_MAX {
             return Err(LinkError::Overloaded(self.address));
         }
-        let id = if reply_sender.is_some() { queue.free_id() } else { ONE_WAY_ID };
-        if !queue.out.push(Tag { id, deadline_ms, trace }, request, now, self.sent_bytes_max) {
+        let bytes_max =
+            if is_call && self.lane == Lane::Requests { BULK_BYTES } else { self.peer_frame_bytes_max };
+        let id = if is_call { queue.free_id() } else { ONE_WAY_ID };
+        if !queue.out.push(Tag { id, deadline_ms, trace }, request, now, bytes_max) {
             return Err(LinkError::TooLarge);
         }
         if let Some(reply_sender) = reply_sender {
             queue.outstanding.insert(id, reply_sender);
+        } else {
+            queue.has_sent_one_way = true;
         }
-        drop(queue);
-        self.writer_wakeup.notify_one();
         Ok(id)
     }
 
@@ -231,6 +277,7 @@ impl<M: Message> Connection<M> {
         queue.outstanding.clear();
         queue.out.clear(&self.memory);
         drop(queue);
+        self.drained.notify_waiters();
         self.writer_wakeup.notify_one();
     }
 }

@@ -4,14 +4,14 @@
 //! exponential backoff.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwapOption;
 use futures_util::FutureExt;
+use parking_lot::Mutex;
 use shoal_runtime::spawn;
 use shoal_telemetry::Metrics;
 use shoal_types::{NodeId, splitmix};
-use tokio::sync::Notify;
 use tokio::task::unconstrained;
 use tokio::time::{Duration, Instant, timeout};
 
@@ -31,8 +31,8 @@ const BACKOFF: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2
 pub(super) struct Connector<M: Message> {
     current: ArcSwapOption<Connection<M>>,
     backoff: tokio::sync::Mutex<Option<Backoff>>,
-    /// Signals that `current` has a new connection.
-    started: Notify,
+    /// The connection that was retired last. Its successor must not overtake its one-way requests.
+    retired: Mutex<Weak<Connection<M>>>,
 }
 
 struct Backoff {
@@ -46,7 +46,7 @@ impl<M: Message> Default for Connector<M> {
         Connector {
             current: ArcSwapOption::default(),
             backoff: tokio::sync::Mutex::default(),
-            started: Notify::new(),
+            retired: Mutex::default(),
         }
     }
 }
@@ -60,10 +60,18 @@ impl<M: Message> Connector<M> {
     /// connection, and the next request opens a new one.
     pub(super) fn retire_if(&self, is_outdated: impl Fn(&Connection<M>) -> bool) {
         if let Some(connection) = self.open().filter(|connection| is_outdated(connection)) {
+            *self.retired.lock() = Arc::downgrade(&connection);
             // Use compare-and-swap, because another task may have just installed a new connection. Clearing
             // `current` unconditionally would leak that connection.
             self.current.compare_and_swap(&connection, None);
             spawn(connection.retire());
+        }
+    }
+
+    async fn flush_retired(&self) {
+        let retired = std::mem::take(&mut *self.retired.lock());
+        if let Some(retired) = retired.upgrade() {
+            retired.flush(CONNECT_TIMEOUT).await;
         }
     }
 
@@ -82,7 +90,7 @@ impl<M: Message> Connector<M> {
     }
 
     /// Starts a new connection and makes it the current one.
-    pub(super) fn start(
+    fn start(
         &self,
         address: SocketAddr,
         lane: Lane,
@@ -97,7 +105,6 @@ impl<M: Message> Connector<M> {
             // no longer has this address.
             previous.close();
         }
-        self.started.notify_waiters();
         connection
     }
 
@@ -114,7 +121,6 @@ impl<M: Message> Connector<M> {
     ) -> Result<Arc<Connection<M>>, LinkError> {
         let target = Target { address, node_id: node_id.as_ref() };
         let mut backoff = self.backoff.lock().await;
-        let reversed = self.started.notified();
         if let Some(connection) = self.open().filter(|connection| connection.is_connected_to(target)) {
             return Ok(connection);
         }
@@ -123,14 +129,8 @@ impl<M: Message> Connector<M> {
             return Err(failed.error.clone());
         }
         let change = config.security_change();
-        let attempt = tokio::select! {
-            biased;
-            attempt = timeout(CONNECT_TIMEOUT, upgrade(target, lane.into(), &config)) => attempt,
-            // Once the peer has opened this lane, it is not silent, so nothing else would end the wait early.
-            Some(connection) = reversed.map(|()| self.open().filter(|open| open.is_connected_to(target))) => {
-                return Ok(connection);
-            }
-        };
+        let (attempt, ()) =
+            tokio::join!(timeout(CONNECT_TIMEOUT, upgrade(target, lane, &config)), self.flush_retired());
         let upgraded = match attempt {
             Ok(upgraded) => upgraded,
             Err(_) => Err(LinkError::unreachable(

@@ -17,8 +17,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shoal_security::NoiseError;
 use shoal_telemetry::TraceContext;
-use shoal_types::UptimeMs;
 use shoal_types::wire::{self, Values};
+use shoal_types::{Moment, UptimeMs};
 
 use super::config::BULK_BYTES;
 use super::transit::Transit;
@@ -30,6 +30,8 @@ pub(super) const HEADER_BYTES: usize = 20;
 const HEAD_BYTES_MAX: usize = 4 << 20;
 /// How many bytes of a large frame must arrive before memory is allocated for its full declared length.
 const TRUST_LENGTH_AFTER_BYTES: usize = 512 << 10;
+/// Memory for the full declared length is at most this multiple of the bytes that have arrived.
+const TRUST_RATIO_MAX: usize = 64;
 /// The capacity for the start of a frame whose length is not trusted yet.
 const UNTRUSTED_BYTES: usize = 2 * TRUST_LENGTH_AFTER_BYTES;
 /// The spare capacity that a buffer has before each socket read.
@@ -96,7 +98,7 @@ pub(super) fn lengths(message: &impl Serialize) -> (usize, usize) {
     (head_bytes.unwrap_or(usize::MAX), total(&values))
 }
 
-fn total(values: &Values) -> usize {
+pub(super) fn total(values: &Values) -> usize {
     values.iter().map(Bytes::len).sum()
 }
 
@@ -119,15 +121,12 @@ pub(super) fn encode<T: Serialize + DeserializeOwned>(
     }
     let head_start = out.len();
     let trace_bytes = head_start - start - HEADER_BYTES;
-    let encode = || bincode::serde::encode_into_std_write(message, &mut (&mut *out).writer(), CONFIG);
-    let (written, values) = wire::write(now, encode);
-    let value_bytes = total(&values);
-    let fits = |head_bytes: &usize| {
-        let is_decodable = || decode_head::<T>(&out[head_start..], None, now).is_ok();
-        trace_bytes + head_bytes + value_bytes <= bytes_max.min(u32::MAX as usize)
-            && (*head_bytes <= HEAD_BYTES_GUARANTEED || is_decodable())
-    };
-    let Some(head_bytes) = written.ok().filter(fits) else {
+    let values = append_head(out, message, now.into());
+    let head_bytes = out.len() - head_start;
+    let value_bytes = values.as_ref().map_or(0, total);
+    let fits = trace_bytes + head_bytes + value_bytes <= bytes_max.min(u32::MAX as usize)
+        && (head_bytes <= HEAD_BYTES_GUARANTEED || decode_head::<T>(&out[head_start..], None, now).is_ok());
+    let Some(values) = values.filter(|_| fits) else {
         out.truncate(start);
         return None;
     };
@@ -194,13 +193,15 @@ pub(super) fn peek(buffer: &[u8]) -> Option<(usize, u32)> {
 }
 
 /// Grows `buffer` to hold a frame of `bytes` bytes. A peer could forge the frame length to trigger a large
-/// allocation, so a large size is reserved only after [`TRUST_LENGTH_AFTER_BYTES`] bytes have arrived.
+/// allocation, so a large size is reserved only after enough of the frame has arrived.
 fn reserve(buffer: &mut BytesMut, bytes: usize) {
     // Without room for the last read, the buffer would be doubled and copied when the frame is almost complete.
     let whole = bytes + READ_BYTES_MIN;
     // A buffer at least doubles when it grows, so a smaller frame must get its size in one step.
-    let is_trusted = whole <= 2 * UNTRUSTED_BYTES || buffer.len() >= TRUST_LENGTH_AFTER_BYTES;
-    buffer.reserve(if is_trusted { whole } else { UNTRUSTED_BYTES } - buffer.len());
+    let is_trusted =
+        whole <= 2 * UNTRUSTED_BYTES || buffer.len() >= TRUST_LENGTH_AFTER_BYTES.max(bytes / TRUST_RATIO_MAX);
+    let capacity = if is_trusted { whole } else { UNTRUSTED_BYTES };
+    buffer.reserve(capacity.saturating_sub(buffer.len()));
 }
 
 /// Encodes a message without a frame header. Returns the bincode data (the head) and the byte strings that
@@ -210,6 +211,23 @@ pub(super) fn encode_head(message: &impl Serialize, now: UptimeMs) -> Option<(Ve
     Some((head.ok()?, values))
 }
 
+/// Like [`encode_head`], but appends the head to `out`.
+pub(super) fn append_head(out: &mut BytesMut, message: &impl Serialize, now: Moment) -> Option<Values> {
+    let (written, values) =
+        wire::write(now, || bincode::serde::encode_into_writer(message, Appender(out), CONFIG));
+    written.ok().map(|()| values)
+}
+
+struct Appender<'a>(&'a mut BytesMut);
+
+impl bincode::enc::write::Writer for Appender<'_> {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) -> Result<(), bincode::error::EncodeError> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+}
+
 /// Decodes a message from the `head` and `values` that [`encode_head`] produced. `sent_at` is the time when
 /// the message was sent. To check only that `head` is valid, pass `None` for `values`.
 pub(super) fn decode_head<T: DeserializeOwned>(
@@ -217,7 +235,17 @@ pub(super) fn decode_head<T: DeserializeOwned>(
     values: Option<Bytes>,
     sent_at: UptimeMs,
 ) -> Result<T, FrameError> {
-    let (decoded, rest) = wire::read(sent_at, values, || bincode::serde::decode_from_slice(head, CONFIG));
+    decode_limited::<T, HEAD_BYTES_MAX>(head, values, sent_at.into())
+}
+
+/// Like [`decode_head`], for a head that decodes to at most `BYTES_MAX` bytes.
+pub(super) fn decode_limited<T: DeserializeOwned, const BYTES_MAX: usize>(
+    head: &[u8],
+    values: Option<Bytes>,
+    sent_at: Moment,
+) -> Result<T, FrameError> {
+    let config = CONFIG.with_limit::<BYTES_MAX>();
+    let (decoded, rest) = wire::read(sent_at, values, || bincode::serde::decode_from_slice(head, config));
     let (message, used) = decoded?;
     let trailing = head.len() - used + rest;
     if trailing == 0 { Ok(message) } else { Err(FrameError::Trailing(trailing)) }
@@ -225,7 +253,7 @@ pub(super) fn decode_head<T: DeserializeOwned>(
 
 /// Encodes and decodes a message, simulating an instant transfer to a peer whose frame limit is `bytes_max`.
 /// Returns `None` if the message cannot be sent.
-#[cfg(feature = "testing")]
+#[cfg(any(test, feature = "testing"))]
 pub fn round_trip<T: Serialize + DeserializeOwned>(message: &T, bytes_max: usize) -> Option<T> {
     let mut sent = BytesMut::new();
     let now = UptimeMs::default();
@@ -321,8 +349,11 @@ mod tests {
         let mut buffer = BytesMut::new();
         buffer.put_u32_le(1 << 30);
         buffer.put_bytes(0, HEADER_BYTES - 4);
-        assert!(decode::<String>(&mut buffer, usize::MAX).unwrap().is_none());
-        assert!(buffer.capacity() < 4 << 20);
+        for received in [HEADER_BYTES, TRUST_LENGTH_AFTER_BYTES, UNTRUSTED_BYTES + 1] {
+            buffer.resize(received, 0);
+            assert!(decode::<String>(&mut buffer, usize::MAX).unwrap().is_none());
+            assert!(buffer.capacity() < 4 << 20);
+        }
     }
 
     #[test]

@@ -17,14 +17,16 @@ use super::config::LinkConfig;
 use super::frame::{self, Tag, round_trip};
 use super::handshake::respond;
 use super::identity::{self, PeerIdentity};
+use super::packet::Packet;
 use super::transit::Transit;
 use super::upgrade::header;
 
 const BYTES_MAX: usize = 1 << 16;
 
-/// Parses `bytes` as plaintext frames, as Noise messages and as the headers of an upgrade request.
+/// Parses `bytes` as plaintext frames and packets, as Noise messages and as the headers of an upgrade request.
 pub fn link(bytes: &[u8]) {
     frames::<String>(bytes).for_each(drop);
+    frames::<Packet>(bytes).for_each(|packet| drop(packet.decode::<String>()));
     noise_message(bytes);
     handshake(&String::from_utf8_lossy(bytes));
 }
@@ -106,5 +108,7 @@ fn handshake(head: &str) {
 /// Returns seed inputs for the fuzzer to mutate.
 pub fn corpus() -> Vec<Vec<u8>> {
     let upgrade = b"GET /internal/link HTTP/1.1\r\nshoal-cluster: fuzz\r\nshoal-protocols: 1\r\nshoal-key: 00ff00ff\r\n\r\n";
-    vec![frame(&"message".to_string()), upgrade.to_vec()]
+    let mut packet = Packet::new(UptimeMs::default());
+    packet.push(&"message");
+    vec![frame(&packet), frame(&"message".to_string()), upgrade.to_vec()]
 }

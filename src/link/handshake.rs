@@ -24,7 +24,7 @@ use tokio::time::timeout;
 
 use super::config::{CLUSTER_HEADER, FRAME_HEADER, LinkConfig, PATH, PROTOCOL, RING_HEADER, RING_MEMBER};
 use super::identity::{self, OwnNonce, PeerIdentity, Target};
-use super::message::ConnectionKind;
+use super::message::Lane;
 
 /// The header with the initiator's protocol versions in the request, and the chosen version in the response.
 const PROTOCOLS_HEADER: &str = "shoal-protocols";
@@ -44,7 +44,7 @@ const PROLOGUE_HEADERS: [&str; 8] = [
     RING_HEADER,
     FRAME_HEADER,
     PROTOCOLS_HEADER,
-    ConnectionKind::HEADER,
+    Lane::HEADER,
     FROM_HEADER,
     TO_HEADER,
     NONCE_HEADER,
@@ -151,7 +151,7 @@ impl<'a> Initiator<'a> {
     pub(super) fn new(
         config: &'a LinkConfig,
         target: Target<'a>,
-        kind: ConnectionKind,
+        lane: Lane,
         channel: Option<&Hash>,
     ) -> (Initiator<'a>, String) {
         let nonce = OwnNonce::new(&config.nonces);
@@ -163,7 +163,7 @@ impl<'a> Initiator<'a> {
             (RING_HEADER, config.ring.to_string()),
             (FRAME_HEADER, config.frame_bytes_max().to_string()),
             (PROTOCOLS_HEADER, config.protocols.to_string()),
-            (ConnectionKind::HEADER, kind.as_str().into()),
+            (Lane::HEADER, lane.as_str().into()),
             (FROM_HEADER, config.me.to_string()),
             (TO_HEADER, target.to_string()),
             (NONCE_HEADER, encode_hash(nonce.as_hash())),
@@ -262,9 +262,6 @@ pub struct Accepted {
     pub key: Option<KeyId>,
     /// See [`Ciphers`].
     pub ciphers: Ciphers,
-    /// The initiator's identity. It is unverified if the cluster has no secret.
-    pub(super) initiator: Option<PeerIdentity>,
-    pub(super) protocol: u8,
 }
 
 /// Validates the headers of an upgrade request and prepares the response. `channel` is the TLS channel
@@ -323,11 +320,7 @@ pub fn respond<'a>(
             Some(ciphers)
         }
     };
-    Ok(Responder {
-        headers,
-        unconfirmed: Accepted { key, ciphers, initiator, protocol },
-        has_tls: channel.is_some(),
-    })
+    Ok(Responder { headers, unconfirmed: Accepted { key, ciphers }, has_tls: channel.is_some() })
 }
 
 /// Checks what the two nodes need for a handshake, and returns their protocol version.

@@ -1,11 +1,14 @@
-//! Node-to-node links, which carry framed, multiplexed requests and replies. Each link has up to four TCP
+//! Node-to-node links, which carry framed, multiplexed requests and replies. Each link has up to five TCP
 //! connections, called lanes: the control lane for membership and leases, the request lane for small messages, the
-//! write lane for large forwarded writes, and the bulk lane for other large messages. The control lane runs on
+//! write lane for large forwarded writes, the replication lane for large records and transfers, and the bulk lane
+//! for other large messages. The control lane runs on
 //! the control thread at both ends.
 //!
 //! A connection starts as an HTTP upgrade on the peer's HTTP port, then carries frames in both directions.
 //! This crate sends any request type that implements [`Message`], and passes received requests to a
 //! [`Service`]. It does not depend on cluster membership or on the contents of a request.
+//!
+//! [`Pool::call`] waits for a reply. [`Pool::send`] sends an ordered stream of one-way requests.
 //!
 //! If a node cannot reach a peer directly, another member (a relay) can forward the node's requests.
 //! Invariant: a request passes through at most one relay.
@@ -26,10 +29,11 @@ mod identity;
 mod liveness;
 mod memory;
 mod message;
+mod one_way;
+mod packet;
 mod peer;
 mod pool;
 mod relay;
-mod reversed;
 mod server;
 #[cfg(test)]
 mod tests;
@@ -44,13 +48,14 @@ pub use self::config::{
 };
 pub use self::error::LinkError;
 
-#[cfg(feature = "testing")]
+#[cfg(any(test, feature = "testing"))]
 pub use self::frame::round_trip;
 pub use self::handshake::{
     Accepted, Ciphers, InitiatorAuthError, LinkRejection, Rejected, Responder, respond, until_revoked,
 };
 pub use self::identity::{Nonces, PeerIdentity, Target};
-pub use self::memory::{FanOut, FrameMemory};
-pub use self::message::{ConnectionKind, Lane, LinkReply, Message};
+pub use self::memory::FrameMemory;
+pub use self::message::{Carries, Lane, LinkReply, Message};
+pub use self::packet::{Packet, PacketError};
 pub use self::pool::Pool;
-pub use self::server::{Service, ServiceReply, serve};
+pub use self::server::{ReplySender, Service, ServiceReply, serve};

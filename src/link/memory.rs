@@ -7,10 +7,8 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
-use shoal_runtime::{SMALL_VALUE_BYTES, with_reservation};
+use shoal_runtime::SMALL_VALUE_BYTES;
 use shoal_types::is_injected;
-use tokio::sync::{Mutex, OnceCell};
 
 use super::config::BULK_BYTES;
 use super::message::Lane;
@@ -18,8 +16,6 @@ use super::window::{Ticket, Window};
 
 /// The approximate memory of a write in flight besides its frame.
 const WRITE_OVERHEAD_BYTES: usize = 2 << 10;
-/// How many large replies a [`FanOut`] usually gets.
-const REPLIES_PER_FAN_OUT: usize = 2;
 /// A node with smaller windows than this is short of memory.
 const SMALL_WINDOW_BYTES: usize = 4 << 20;
 
@@ -33,20 +29,10 @@ pub struct FrameMemory(Arc<Shared>);
 struct Shared {
     observer: OnceLock<Observer>,
     /// Indexed by [`Flow`].
-    windows: [Window; 3],
+    windows: [Window; 4],
     /// The total size of the [`SmallWrite`]s.
     small_write_bytes: AtomicUsize,
-    /// Locked by the next [`FanOut`] to be admitted, so that the others use a later estimate.
-    fan_out_queue: Mutex<()>,
-    fan_outs: Window,
-    /// A decaying maximum of the sizes of the large tracked values, or 0 before the first.
-    tracked_value_bytes: AtomicUsize,
 }
-
-/// A group of calls whose replies are all kept until the last has arrived. If they are large, the group waits for
-/// memory once, as a whole. Admitting the replies one by one would fill the memory with incomplete groups.
-#[derive(Default)]
-pub struct FanOut(OnceCell<Ticket>);
 
 /// A kind of frame with its own [`Window`]. A frame stays in its window while it waits for frames of the later kinds,
 /// so a shared window could deadlock.
@@ -55,6 +41,7 @@ pub(super) enum Flow {
     Writes,
     BulkRequests,
     BulkReplies,
+    Replication,
 }
 
 impl Flow {
@@ -62,6 +49,7 @@ impl Flow {
     pub(super) fn of_requests(lane: Lane) -> Option<Flow> {
         match lane {
             Lane::Control | Lane::Requests => None,
+            Lane::Replication => Some(Flow::Replication),
             Lane::Bulk => Some(Flow::BulkRequests),
             Lane::Writes => Some(Flow::Writes),
         }
@@ -74,10 +62,11 @@ impl Flow {
 }
 
 impl FrameMemory {
-    /// Makes large frames wait while those in flight take `bytes` bytes. One forwarded write, one other request and
-    /// one reply are always admitted, whatever their size.
+    /// Makes large frames wait while those in flight take `bytes` bytes. One frame of each
+    /// kind is always admitted, whatever its size.
     pub fn set_limit(&self, bytes: usize) {
-        self.0.windows.iter().for_each(|window| window.resize(bytes / self.0.windows.len()));
+        // Large read requests are too rare to set a share aside for them.
+        self.0.windows.iter().for_each(|window| window.resize(bytes / (self.0.windows.len() - 1)));
     }
 
     fn window_bytes(&self) -> usize {
@@ -89,47 +78,15 @@ impl FrameMemory {
         self.window_bytes() < SMALL_WINDOW_BYTES
     }
 
-    /// Like `set_limit`, for the replies that [`FanOut`]s hold.
-    pub fn set_fan_out_limit(&self, bytes: usize) {
-        self.0.fan_outs.resize(bytes);
-    }
-
-    /// Waits until `fan_out` may request large replies. Their size is estimated from [`FrameMemory::track`].
-    pub(super) async fn admit(&self, fan_out: &FanOut) {
-        let enter = async || {
-            let _first = self.0.fan_out_queue.lock().await;
-            let mut ticket = self.0.fan_outs.enter(match self.0.tracked_value_bytes.load(Relaxed) {
-                0 => usize::MAX,
-                bytes => bytes * REPLIES_PER_FAN_OUT,
-            });
-            ticket.admitted().await;
-            ticket
-        };
-        fan_out.0.get_or_init(enter).await;
-    }
-
     /// Calls `observer` with the old and the new size, in bytes, whenever the buffer of a frame changes. A buffer
     /// starts and ends at 0. Frames of up to [`SMALL_VALUE_BYTES`] and those of the control lane are not reported.
+    /// The observer must not block when a buffer shrinks, because a [`ReplySender`](super::ReplySender) may be used
+    /// under a lock.
     ///
     /// # Panics
     /// Panics if there is an observer already.
     pub fn observe(&self, observer: impl Fn(usize, usize) + Send + Sync + 'static) {
         assert!(self.0.observer.set(Box::new(observer)).is_ok(), "frame memory should have one observer");
-    }
-
-    /// Reports `value` until its last reference is dropped. Use this to keep part of a reply outside any budget.
-    #[must_use]
-    pub fn track(&self, value: Bytes) -> Bytes {
-        if value.len() <= SMALL_VALUE_BYTES {
-            return value;
-        }
-        if value.len() > BULK_BYTES {
-            let estimate = &self.0.tracked_value_bytes;
-            estimate.store(value.len().max(estimate.load(Relaxed) / 8 * 7), Relaxed);
-        }
-        let mut reservation = Reservation::new(self.clone());
-        reservation.resize(value.len());
-        with_reservation(value, reservation)
     }
 
     /// Counts a write of `bytes` bytes that has arrived on the request lane, where it cannot wait. Returns `None` if

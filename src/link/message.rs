@@ -14,54 +14,34 @@ pub enum Lane {
     Control,
     /// Requests and small values.
     Requests,
-    /// Large values, and transfers of cache records between nodes.
+    /// Large records, and transfers of slots. They are handled as they arrive, so no request can hold them up.
+    Replication,
+    /// Reads with a large request or reply.
     Bulk,
     /// Requests that are not idempotent (forwarded writes), if they are large or the receiver is busy. They wait for
     /// earlier writes to be replicated, so they must not block the lane that carries the replication.
     Writes,
 }
 
-/// The purpose of a connection: which messages it carries, and which end sends the requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ConnectionKind {
-    /// The messages that the connection carries.
-    pub lane: Lane,
-    /// Whether the client and server roles are swapped, so that the connecting node serves requests instead
-    /// of sending them. If node A cannot connect to node B, then B opens a reversed connection to A.
-    pub is_reversed: bool,
-}
-
-impl ConnectionKind {
-    /// The upgrade request header that carries the connection kind.
+impl Lane {
+    /// The upgrade request header that carries the lane.
     pub const HEADER: &str = "shoal-lane";
 
-    /// Parses the header value. Defaults to a non-reversed `Lane::Requests` connection if the value is
-    /// missing or unknown.
+    /// Parses the header value. Defaults to `Lane::Requests` if the value is missing or unknown.
     #[must_use]
-    pub fn parse(header: Option<&str>) -> ConnectionKind {
-        let kinds = [Lane::Control, Lane::Requests, Lane::Bulk, Lane::Writes]
-            .map(|lane| [false, true].map(|is_reversed| ConnectionKind { lane, is_reversed }));
-        let matching = kinds.into_iter().flatten().find(|kind| Some(kind.as_str()) == header);
-        matching.unwrap_or(Lane::Requests.into())
+    pub fn parse(header: Option<&str>) -> Lane {
+        let others = [Lane::Control, Lane::Replication, Lane::Bulk, Lane::Writes];
+        others.into_iter().find(|lane| Some(lane.as_str()) == header).unwrap_or(Lane::Requests)
     }
 
     pub(super) fn as_str(self) -> &'static str {
-        match (self.lane, self.is_reversed) {
-            (Lane::Control, false) => "control",
-            (Lane::Control, true) => "control-reversed",
-            (Lane::Requests, false) => "requests",
-            (Lane::Bulk, false) => "bulk",
-            (Lane::Requests, true) => "requests-reversed",
-            (Lane::Bulk, true) => "bulk-reversed",
-            (Lane::Writes, false) => "writes",
-            (Lane::Writes, true) => "writes-reversed",
+        match self {
+            Lane::Control => "control",
+            Lane::Requests => "requests",
+            Lane::Replication => "replication",
+            Lane::Bulk => "bulk",
+            Lane::Writes => "writes",
         }
-    }
-}
-
-impl From<Lane> for ConnectionKind {
-    fn from(lane: Lane) -> ConnectionKind {
-        ConnectionKind { lane, is_reversed: false }
     }
 }
 
@@ -72,7 +52,7 @@ pub trait Message: Serialize + DeserializeOwned + Send + Sync + 'static {
     type Reply: Serialize + DeserializeOwned + From<LinkReply> + Send + 'static;
 
     /// Returns which connection to send this request on. A large request uses `Lane::Bulk` or
-    /// `Lane::Writes` instead of `Lane::Requests`.
+    /// `Lane::Writes` instead of `Lane::Requests`, unless it is one-way.
     fn lane(&self) -> Lane;
 
     /// Returns whether the call keeps waiting for an unresponsive peer until the deadline. If `false`, the
@@ -90,6 +70,12 @@ pub trait Message: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// If an idempotent request on `Lane::Requests` produces a large reply, the peer discards the reply, and
     /// the caller repeats the request on `Lane::Bulk`. This keeps large replies from delaying small ones.
     fn is_idempotent(&self) -> bool;
+
+    /// Returns whether the request is sent with [`Pool::send`](super::Pool::send). A relay forwards such requests
+    /// in order, and waits for no reply.
+    fn is_one_way(&self) -> bool {
+        false
+    }
 
     /// Returns whether another node may relay the request.
     fn is_relayable(&self) -> bool;
@@ -109,6 +95,16 @@ pub trait Message: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Converts `reply` back to a `LinkReply` if it is one that the link layer handles itself:
     /// [`LinkReply::RetryOnBulk`] or [`LinkReply::NotRelayed`]. Returns `None` for any other reply.
     fn link_reply(reply: &Self::Reply) -> Option<LinkReply>;
+}
+
+/// A [`Message`] type that includes the requests and replies of one component. The component can thus share a
+/// pool with others, without depending on their messages.
+pub trait Carries<Request, Reply>: Message {
+    /// Converts the component's request to its wire format.
+    fn embed(request: Request) -> Self;
+
+    /// Returns the component's reply, or `None` if `reply` is of another kind.
+    fn extract(reply: Self::Reply) -> Option<Reply>;
 }
 
 /// A reply generated by the link itself rather than by the service.

@@ -4,26 +4,30 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use shoal_runtime::stalled_for;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use super::config::{SILENCE_TIMEOUT, STALL_THRESHOLD};
+use super::connection::Connection;
 use super::connector::Connector;
 use super::error::LinkError;
+use super::identity::Target;
 use super::liveness::Liveness;
 use super::message::{Lane, Message};
+use super::one_way::Backlog;
 
 /// The pool's state for one peer.
 pub(super) struct Peer<M: Message> {
     pub(super) address: SocketAddr,
     pub(super) liveness: Arc<Liveness>,
-    /// Ensures that at most one `Pool::serve_reversed` call runs for this peer.
-    pub(super) serving_reversed: tokio::sync::Mutex<()>,
     /// The connectors, indexed by [`Lane`].
-    pub(super) lanes: [Arc<Connector<M>>; 4],
+    pub(super) lanes: [Arc<Connector<M>>; 5],
+    /// The one-way requests that wait to be relayed to the peer, indexed by [`Lane`].
+    pub(super) backlogs: [Mutex<Backlog<M>>; 5],
     /// Notified to abort all calls that are waiting for a connection to the peer to open.
-    pub(super) abandoned: Notify,
+    abandoned: Notify,
 }
 
 impl<M: Message> Peer<M> {
@@ -31,8 +35,8 @@ impl<M: Message> Peer<M> {
         Peer {
             address,
             liveness: Arc::default(),
-            serving_reversed: tokio::sync::Mutex::default(),
             lanes: Default::default(),
+            backlogs: Default::default(),
             abandoned: Notify::new(),
         }
     }
@@ -75,6 +79,18 @@ impl<M: Message> Peer<M> {
             let probed = [Lane::Control, Lane::Requests].map(|lane| self.lanes[lane as usize].open());
             probed.into_iter().flatten().for_each(|connection| connection.probe());
         }
+    }
+
+    /// Returns the connection of `lane`, if it is open and leads to `target`.
+    pub(super) fn open(&self, lane: Lane, target: Target<'_>) -> Option<Arc<Connection<M>>> {
+        self.lanes[lane as usize].open().filter(|connection| connection.is_connected_to(target))
+    }
+
+    /// Waits for the next [`Peer::abandon`], and returns the error for a request that has not been sent.
+    pub(super) async fn until_abandoned(&self) -> LinkError {
+        self.abandoned.notified().await;
+        let reason = "connection attempt abandoned because requests to this peer now use a relay";
+        LinkError::unreachable(self.address, reason)
     }
 
     /// Fails all calls that are waiting for a connection or a reply. Does not close connections or cancel

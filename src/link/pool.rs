@@ -13,14 +13,14 @@ use shoal_telemetry::Metrics;
 use shoal_types::NodeId;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{Duration, Instant, timeout_at};
+use tokio::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::config::LinkConfig;
 use super::connection::Connection;
 use super::error::LinkError;
 use super::identity::Target;
-use super::memory::{FanOut, FrameMemory};
+use super::memory::FrameMemory;
 use super::message::{Lane, LinkReply, Message};
 use super::peer::Peer;
 use super::relay::Relays;
@@ -40,7 +40,7 @@ pub struct Pool<M: Message> {
     /// Gives peers more time to respond while the cluster is overloaded; see [`Pool::set_late_members`].
     timeout_multiplier: AtomicU32,
     /// Canceled when the node shuts down.
-    pub(super) stopped: CancellationToken,
+    stopped: CancellationToken,
 }
 
 impl<M: Message> Pool<M> {
@@ -78,23 +78,9 @@ impl<M: Message> Pool<M> {
         request: &M,
         deadline: Instant,
     ) -> impl Future<Output = Result<M::Reply, LinkError>> + Send {
-        self.call_in(None, target, request, deadline)
-    }
-
-    /// Like [`Pool::call`], but a large reply first waits until `fan_out`, if any, is admitted.
-    ///
-    /// # Errors
-    /// See [`LinkError`].
-    pub fn call_in<'a>(
-        &self,
-        fan_out: Option<&FanOut>,
-        target: impl Into<Target<'a>>,
-        request: &M,
-        deadline: Instant,
-    ) -> impl Future<Output = Result<M::Reply, LinkError>> + Send {
         let target = target.into();
         let relay = self.relays.load().get(&target.address).filter(|_| target.node_id.is_some()).cloned();
-        self.call_via(relay, fan_out, target, request, deadline)
+        self.call_via(relay, target, request, deadline)
     }
 
     /// Like [`Pool::call`], but never uses a relay.
@@ -107,13 +93,12 @@ impl<M: Message> Pool<M> {
         request: &M,
         deadline: Instant,
     ) -> impl Future<Output = Result<M::Reply, LinkError>> + Send {
-        self.call_via(None, None, target.into(), request, deadline)
+        self.call_via(None, target.into(), request, deadline)
     }
 
     pub(super) async fn call_via(
         &self,
         relay: Option<(NodeId, SocketAddr)>,
-        fan_out: Option<&FanOut>,
         target: Target<'_>,
         request: &M,
         deadline: Instant,
@@ -121,7 +106,7 @@ impl<M: Message> Pool<M> {
         if let Some(relay) = relay {
             // Box the future, because `call_via_relay` calls this function recursively. Relaying is rare, so
             // the allocation does not matter.
-            return Box::pin(self.call_via_relay(&relay, fan_out, target, request, deadline)).await;
+            return Box::pin(self.call_via_relay(&relay, target, request, deadline)).await;
         }
         let peer = self.peer(target.address);
         if request.lane() == Lane::Requests {
@@ -131,29 +116,12 @@ impl<M: Message> Pool<M> {
                 result => return result,
             }
         }
-        if let Some(fan_out) = fan_out {
-            // Boxed to keep the future of other calls small.
-            let admission = Box::pin(timeout_at(deadline, self.frame_memory().admit(fan_out)));
-            admission.await.map_err(|_| LinkError::DeadlineExceeded(target.address))?;
-        }
         let lane = match request.lane() {
             Lane::Requests if request.is_idempotent() => Lane::Bulk,
             Lane::Requests => Lane::Writes,
             lane => lane,
         };
         self.call_on_lane(&peer, target, lane, request, deadline).await
-    }
-
-    /// Sends a one-way request over an existing connection.
-    ///
-    /// # Errors
-    /// Fails without sending anything if no connection is open or the send queue is full.
-    pub fn send_one_way<'a>(&self, target: impl Into<Target<'a>>, request: &M) -> Result<(), LinkError> {
-        let target = target.into();
-        let open = self.peer(target.address).lanes[request.lane() as usize].open();
-        let connection = open.filter(|connection| connection.is_connected_to(target));
-        let connection = connection.ok_or(LinkError::Broken(target.address))?;
-        connection.send_one_way(request)
     }
 
     /// Keeps the request lane to `target` open and checks that it works, if the control lane is open. Call this on
@@ -208,7 +176,7 @@ impl<M: Message> Pool<M> {
     /// connections use the current certificates and the current secret, which is the first one in the
     /// keyring.
     ///
-    /// Run this for the lifetime of the node. When it ends or is canceled, all `serve_reversed` calls return.
+    /// Run this for the lifetime of the node. When it ends or is canceled, the pool counts as stopped.
     pub async fn watch_credentials(&self) {
         let _stopped = self.stopped.clone().drop_guard();
         tokio::join!(self.watch_keyring(), self.watch_tls());
@@ -357,16 +325,14 @@ impl<M: Message> Pool<M> {
         if !waits_for_deadline && peer.liveness.is_silent() {
             return Err(LinkError::unreachable(peer.address, "peer recently stopped responding"));
         }
-        let connection = match peer.lanes[lane as usize].open() {
-            Some(connection) if connection.is_connected_to(target) => connection,
-            _ => {
+        let connection = match peer.open(lane, target) {
+            Some(connection) => connection,
+            None => {
                 let connecting = self.connect(peer, target, lane);
                 let connected = tokio::select! {
                     biased;
                     connected = peer.wait_for(connecting, waits_for_deadline, deadline) => connected?,
-                    () = peer.abandoned.notified() => {
-                        return Err(LinkError::unreachable(peer.address, "connection attempt abandoned because requests to this peer now use a relay"));
-                    }
+                    error = peer.until_abandoned() => return Err(error),
                 };
                 connected.map_err(|_| LinkError::Broken(peer.address))??
             }
@@ -376,7 +342,7 @@ impl<M: Message> Pool<M> {
     }
 
     /// Connects in a separate task, so that the attempt continues for other callers if this one times out.
-    fn connect(
+    pub(super) fn connect(
         &self,
         peer: &Peer<M>,
         target: Target<'_>,

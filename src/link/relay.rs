@@ -20,7 +20,6 @@ use tokio::time::Instant;
 use super::error::LinkError;
 use super::frame;
 use super::identity::Target;
-use super::memory::FanOut;
 use super::message::{LinkReply, Message};
 use super::pool::Pool;
 
@@ -52,19 +51,12 @@ impl<M: Message> Pool<M> {
     pub(super) async fn call_via_relay(
         &self,
         (relay, relay_address): &(NodeId, SocketAddr),
-        fan_out: Option<&FanOut>,
         target: Target<'_>,
         request: &M,
         deadline: Instant,
     ) -> Result<M::Reply, LinkError> {
-        let encoded = frame::encode_head(request, self.config.clock.now().ms());
-        let (Some(to), Some((head, values))) = (target.node_id, encoded) else {
-            return Err(LinkError::TooLarge);
-        };
-        let values = if let [value] = &values[..] { value.clone() } else { values.concat().into() };
-        self.metrics.link_relayed.inc();
-        let request = request.relay(to, head, values);
-        match self.call_via(None, fan_out, (relay, *relay_address).into(), &request, deadline).await {
+        let request = self.wrap_for_relay(target, request)?;
+        match self.call_via(None, (relay, *relay_address).into(), &request, deadline).await {
             Ok(reply) => match M::link_reply(&reply) {
                 Some(LinkReply::NotRelayed { is_ambiguous: true }) => Err(LinkError::Silent(target.address)),
                 Some(LinkReply::NotRelayed { is_ambiguous: false }) => Err(LinkError::unreachable(
@@ -76,20 +68,27 @@ impl<M: Message> Pool<M> {
                     Ok(reply)
                 }
             },
-            Err(
-                error @ (LinkError::Refused(_)
-                | LinkError::Rejected { .. }
-                | LinkError::Foreign { .. }
-                | LinkError::SelfConnection(_)),
-            ) => Err(LinkError::unreachable(target.address, error.to_string())),
-            Err(error) => Err(error),
+            Err(error) => Err(relay_error(target.address, error)),
         }
+    }
+
+    /// Returns the message that asks a relay to forward `request` to `target`.
+    pub(super) fn wrap_for_relay(&self, target: Target<'_>, request: &M) -> Result<M, LinkError> {
+        let encoded = frame::encode_head(request, self.config.clock.now().ms());
+        let (Some(to), Some((head, values))) = (target.node_id, encoded) else {
+            return Err(LinkError::TooLarge);
+        };
+        let values = if let [value] = &values[..] { value.clone() } else { values.concat().into() };
+        self.metrics.link_relayed.inc();
+        Ok(request.relay(to, head, values))
     }
 
     /// Forwards an encoded request to `target`, on behalf of a node that cannot reach `target` directly.
     ///
     /// `sent_at` is when that node sent the request. Times in the request are encoded relative to it, so the
     /// target learns of delays on both hops.
+    ///
+    /// A one-way request is queued on the first poll, which keeps such requests in order. It has no deadline.
     pub async fn relay(
         &self,
         target: (&NodeId, SocketAddr),
@@ -98,14 +97,31 @@ impl<M: Message> Pool<M> {
         sent_at: UptimeMs,
         deadline: Instant,
     ) -> M::Reply {
+        let bytes = head.len() + values.len();
         let request = match frame::decode_head::<M>(head, Some(values), sent_at) {
             Ok(request) if request.is_relayable() => request,
             _ => return LinkReply::NotRelayable.into(),
         };
+        if request.is_one_way() {
+            self.forward(target.into(), request, bytes);
+            // The target does not respond, and the server discards this reply.
+            return LinkReply::NotRelayed { is_ambiguous: true }.into();
+        }
         match self.call_directly(target, &request, deadline).await {
             Ok(reply) => reply,
             Err(LinkError::Overloaded(_)) => LinkReply::Overloaded.into(),
             Err(error) => LinkReply::NotRelayed { is_ambiguous: error.is_ambiguous() }.into(),
         }
+    }
+}
+
+/// Converts an error of the link to a relay, so that it makes no claim about the process at `target`.
+pub(super) fn relay_error(target: SocketAddr, error: LinkError) -> LinkError {
+    match error {
+        LinkError::Refused(_)
+        | LinkError::Rejected { .. }
+        | LinkError::Foreign { .. }
+        | LinkError::SelfConnection(_) => LinkError::unreachable(target, error.to_string()),
+        error => error,
     }
 }

@@ -4,6 +4,7 @@
 //! are sent in a single write. The task stops reading while a write is blocked. This applies backpressure to
 //! a peer that does not read its replies.
 
+use std::fmt;
 use std::future::Future;
 use std::io::{self, ErrorKind};
 use std::pin::Pin;
@@ -24,7 +25,7 @@ use super::buffers::{Inbox, Outbox};
 use super::config::{BULK_BYTES, LinkConfig, ONE_WAY_ID, OUTSTANDING_MAX};
 use super::frame::{Frame, FrameError, Tag};
 use super::handshake::Ciphers;
-use super::memory::{Flow, FrameMemory, Reservation};
+use super::memory::{Flow, FrameMemory, Reservation, SmallWrite};
 use super::message::{Lane, LinkReply, Message};
 
 /// Maximum number of pending asynchronous replies per connection. Equals the peer's limit on in-flight
@@ -44,7 +45,7 @@ pub trait Service: Send + Sync + 'static {
 
 type ReplyOf<S> = <<S as Service>::Request as Message>::Reply;
 
-/// A reply that is either available immediately or produced by a future.
+/// A reply that is available immediately, produced by a future, or sent later.
 pub enum ServiceReply<R> {
     /// The request was served synchronously.
     Ready(R),
@@ -52,6 +53,46 @@ pub enum ServiceReply<R> {
     /// polls the future once before it dispatches the next request, so requests start in arrival order. This
     /// matters for writes to the same key.
     Deferred(Pin<Box<dyn Future<Output = R> + Send>>),
+    /// The request is served by the closure, which the server calls before it dispatches the next request. This
+    /// needs no task and no timer, so the service itself must drop the sender once the deadline has passed. If too
+    /// many requests are in flight, the closure is dropped instead.
+    Later(Box<dyn FnOnce(ReplySender<R>) + Send>),
+}
+
+/// Sends the reply to one request. The request counts as in flight until this is used or dropped. Dropping it
+/// sends no reply.
+pub struct ReplySender<R> {
+    info: RequestInfo,
+    /// `None` once the request has finished.
+    finished: Option<mpsc::Sender<Finished<R>>>,
+    _memory: (Option<Reservation>, Option<SmallWrite>),
+    _span: Option<traces::Span>,
+}
+
+impl<R> ReplySender<R> {
+    /// Queues the reply. This never blocks, and works on any thread.
+    pub fn send(mut self, reply: R) {
+        self.finish(Some(reply));
+    }
+
+    fn finish(&mut self, reply: Option<R>) {
+        if let Some(finished) = self.finished.take() {
+            // The channel has room for every request in flight, so this fails only if the connection has closed.
+            let _ = finished.try_send((self.info, reply));
+        }
+    }
+}
+
+impl<R> Drop for ReplySender<R> {
+    fn drop(&mut self) {
+        self.finish(None);
+    }
+}
+
+impl<R> fmt::Debug for ReplySender<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReplySender").field("id", &self.info.id).finish_non_exhaustive()
+    }
 }
 
 /// The request metadata needed to send a reply.
@@ -62,8 +103,7 @@ struct RequestInfo {
     is_idempotent: bool,
 }
 
-/// The result of a request that was served asynchronously. The reply is `None` if the deadline passed before
-/// the request completed.
+/// The result of a request that was served asynchronously. The reply is `None` if the request was abandoned.
 type Finished<R> = (RequestInfo, Option<R>);
 
 /// The reason a peer's connection was closed.
@@ -135,6 +175,10 @@ pub async fn serve<S: Service>(
             }
         }
         connection.flush(&mut stream, metrics).await?;
+        // A transfer or a burst of elections can keep the socket readable for seconds.
+        if lane != Lane::Requests && clock.now().ms() > connection.now {
+            tokio::task::yield_now().await;
+        }
         tokio::select! {
             biased;
             read = inbox.receive(&mut stream, &mut buffer) => match read {
@@ -199,7 +243,7 @@ impl<S: Service> ServerConnection<S> {
         let deadline =
             Instant::now() + Duration::from_millis(tag.deadline_ms.saturating_sub(delay_ms).into());
         let info = RequestInfo { id: tag.id, is_idempotent: message.is_idempotent() };
-        let is_small_write = self.lane == Lane::Requests && !info.is_idempotent;
+        let is_small_write = self.lane == Lane::Requests && !info.is_idempotent && tag.id != ONE_WAY_ID;
         let small_write = is_small_write.then(|| self.memory.admit_small_write(bytes));
         if let Some(None) = small_write {
             return self.send_reply(info, &LinkReply::RetryOnBulk.into());
@@ -211,16 +255,17 @@ impl<S: Service> ServerConnection<S> {
         }
         let span =
             tag.trace.zip(message.span()).and_then(|(trace, name)| traces::peer_request_span(trace, name));
-        let response = match span {
+        let response = match &span {
             None => self.service.call(message, deadline),
             Some(span) => match span.enter(|| self.service.call(message, deadline)) {
                 ServiceReply::Deferred(reply) => ServiceReply::Deferred(Box::pin(span.instrument(reply))),
                 response => response,
             },
         };
+        let memory = (memory, small_write.flatten());
         match response {
             ServiceReply::Ready(reply) => self.send_reply(info, &reply),
-            ServiceReply::Deferred(_) if self.deferred_count >= DEFERRED_MAX => {
+            ServiceReply::Deferred(_) | ServiceReply::Later(_) if self.deferred_count >= DEFERRED_MAX => {
                 self.send_reply(info, &LinkReply::Overloaded.into());
             }
             ServiceReply::Deferred(mut reply) => {
@@ -229,16 +274,31 @@ impl<S: Service> ServerConnection<S> {
                 if let Some(reply) = (&mut reply).now_or_never() {
                     return self.send_reply(info, &reply);
                 }
-                self.deferred_count += 1;
-                let deferred = self.deferred.clone();
+                let sender = self.defer(info, memory, None);
                 spawn_critical("link", async move {
-                    let response = timeout_at(deadline, reply).await.ok();
-                    drop((memory, small_write));
-                    // Sending fails only if the connection has closed, in which case the reply is not needed.
-                    let _ = deferred.send((info, response)).await;
+                    if let Ok(reply) = timeout_at(deadline, reply).await {
+                        sender.send(reply);
+                    }
                 });
             }
+            ServiceReply::Later(start) => {
+                let sender = self.defer(info, memory, span.clone());
+                match span {
+                    None => start(sender),
+                    Some(span) => span.enter(|| start(sender)),
+                }
+            }
         }
+    }
+
+    fn defer(
+        &mut self,
+        info: RequestInfo,
+        memory: (Option<Reservation>, Option<SmallWrite>),
+        span: Option<traces::Span>,
+    ) -> ReplySender<ReplyOf<S>> {
+        self.deferred_count += 1;
+        ReplySender { info, finished: Some(self.deferred.clone()), _memory: memory, _span: span }
     }
 
     fn finish(&mut self, (info, response): Finished<ReplyOf<S>>) {

@@ -4,8 +4,8 @@ mod authentication;
 mod calls;
 mod failures;
 mod message;
+mod one_way;
 mod relay;
-mod reversed;
 mod secrets;
 
 use std::net::SocketAddr;
@@ -108,7 +108,7 @@ async fn accept(stream: &mut TcpStream) -> bool {
 async fn accept_lane(stream: &mut TcpStream) -> Lane {
     let head = read_upgrade_request(stream).await;
     stream.write_all(b"HTTP/1.1 101 Switching Protocols\r\nshoal-protocols: 1\r\n\r\n").await.unwrap();
-    ConnectionKind::parse(head.lines().find_map(|line| line.strip_prefix("shoal-lane: "))).lane
+    Lane::parse(head.lines().find_map(|line| line.strip_prefix("shoal-lane: ")))
 }
 
 /// Starts a peer that serves `Echo`. Returns its address and its connection count per lane.

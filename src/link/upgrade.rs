@@ -16,7 +16,7 @@ use super::config::{CLUSTER_HEADER, FRAME_HEADER, LinkConfig, configure_socket};
 use super::error::LinkError;
 use super::handshake::{Ciphers, Established, Initiator};
 use super::identity::{PeerIdentity, Target};
-use super::message::{ConnectionKind, Lane};
+use super::message::Lane;
 
 /// Maximum size of the response to an upgrade request.
 const RESPONSE_BYTES_MAX: usize = 8 << 10;
@@ -41,14 +41,14 @@ pub(super) struct Upgraded {
 /// Connects to a peer and upgrades the connection to a link.
 pub(super) async fn upgrade(
     target: Target<'_>,
-    kind: ConnectionKind,
+    lane: Lane,
     config: &LinkConfig,
 ) -> Result<Upgraded, LinkError> {
     let address = target.address;
     let io_error = |error: io::Error| LinkError::unreachable(address, error.to_string());
-    let (mut stream, session) = connect(address, kind.lane, config).await?;
+    let (mut stream, session) = connect(address, lane, config).await?;
     let channel = session.as_ref().map(Session::channel_binding);
-    let (initiator, request) = Initiator::new(config, target, kind, channel);
+    let (initiator, request) = Initiator::new(config, target, lane, channel);
     stream.write_all(request.as_bytes()).await.map_err(io_error)?;
     stream.flush().await.map_err(io_error)?;
     let (head, buffered) = read_head(&mut stream, address).await?;

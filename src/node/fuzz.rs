@@ -1,15 +1,22 @@
 //! Fuzz targets for the messages that a node receives from its peers; see [`crate::fuzzing`].
 
 use super::Operation;
-use super::message::{JoinResult, Reply, Request, RequestContext};
+use super::message::{Execute, Item, JoinResult, Origin, Reply, Request};
 use crate::commands::{Call, Program};
 use crate::gossip::live_identities;
 use crate::link::fuzz::{frame, frames};
-use crate::types::{Condition, ContentType, Key, NewValue, UnixMs, UptimeMs, Version};
+use crate::link::{Lane, Packet};
+use crate::replicas::{ControlMessage, DataMessage, Envelope};
+use crate::replication::{Epoch, Instance};
+use crate::types::{Condition, ContentType, Key, NewValue, UnixMs, UptimeMs};
 
 /// Decodes the input as requests, as replies, and as a member list.
 pub(crate) fn messages(bytes: &[u8]) {
-    frames::<Request>(bytes).for_each(drop);
+    for request in frames::<Request>(bytes) {
+        if let Request::Replication(Envelope { packet, .. }) = request {
+            drop((packet.clone().decode::<ControlMessage>(), packet.decode::<DataMessage>()));
+        }
+    }
     frames::<Reply>(bytes).for_each(drop);
     // Decoding errors are expected; the fuzzer only looks for panics.
     let _ = live_identities(bytes);
@@ -17,27 +24,29 @@ pub(crate) fn messages(bytes: &[u8]) {
 
 /// Valid inputs that seed the fuzzer.
 pub(crate) fn corpus() -> Vec<Vec<u8>> {
-    let context = RequestContext {
-        failover: Some(UptimeMs(7)),
-        ..RequestContext::new(
-            "00000000000000ff".parse().expect("fingerprint should be valid"),
-            Version::new(9, 11),
-            UptimeMs(0),
-        )
+    let execute = |operations: &[Operation]| {
+        let item =
+            |operation: &Operation| Item { operation: operation.clone(), epoch: Epoch::default(), number: 9 };
+        let origin = Origin { coordinator: Instance(1), watermark: 7 };
+        Request::Execute(Execute { origin, items: operations.iter().map(item).collect() })
     };
+    let mut packet = Packet::new(UptimeMs(0));
     let key = |text: &str| Key::parse(text).expect("key should be valid");
     let new = NewValue::string("value".into(), Some(std::time::Duration::from_secs(1)));
     let new = NewValue { content_type: Some(ContentType::octets()), ..new };
     let append = Program::new(Call::new("append", key("key"), ["more".into()]), UnixMs(1));
     let get = Operation::Get(key("key"));
     let put = Operation::Put(key("{tag}key"), new, Condition::Always);
+    packet.push(&DataMessage::Used(key("key")));
     let requests = [
-        Request::Execute { first: get.clone(), more: Vec::new(), context },
-        Request::Execute {
-            first: get,
-            more: vec![put, append.expect("program should have one slot").into()],
-            context,
-        },
+        execute(std::slice::from_ref(&get)),
+        execute(&[get, put, append.expect("program should have one slot").into()]),
+        Request::Replication(Envelope {
+            from: Instance(1),
+            to: Instance(2),
+            lane: Lane::Replication,
+            packet,
+        }),
         Request::Members,
         Request::Ping,
     ];

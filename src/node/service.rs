@@ -6,110 +6,112 @@
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::Node;
-use super::members::join;
-use super::message::{Refusal, Reply, Request};
-use super::repair::{low_water, transfer};
-use super::replicas::replicate::Delivery;
-use super::request::{owner, scan};
-use crate::link::{Service, ServiceReply};
+use super::assembly::Node;
+use super::message::{Attempt, Attempts, Execute, Refusal, Reply, Request};
+use super::operation::FIELDS_BYTES;
+use crate::link::{BatchLimits, FrameBudget, ItemSize, Lane, Service, ServiceReply};
+use crate::replicas::{Envelope, Outcome, Peer};
+use crate::{membership, pubsub};
 
 impl Service for Node {
     type Request = Request;
 
     fn call(&self, request: Request, deadline: Instant) -> ServiceReply<Reply> {
-        ServiceReply::Ready(match request {
-            Request::Execute { first, more, context } => {
-                return owner::handle(self, (first, more), context, deadline);
+        let membership = |request| self.membership.handle(request, self);
+        match request {
+            Request::Execute(execute) => self.execute(execute, deadline),
+            Request::Replication(envelope) => {
+                self.receive(envelope);
+                ServiceReply::Ready(Reply::Ack)
             }
-            Request::Replicate(theirs, items) => self.handle_replicate(theirs, items, Delivery::Independent),
-            Request::Commit { primary, ring, items } => {
-                let now = self.clock.uptime_ms();
-                let is_one_slot = items.windows(2).all(|pair| pair[0].key.slot() == pair[1].key.slot());
-                let is_leased = self.ownership.inspect(|state| state.leases.is_active(&primary, ring, now));
-                match is_one_slot && is_leased {
-                    true => self.handle_replicate(Some(ring), items, Delivery::Atomic),
-                    false => Reply::Refused(Refusal::NotSynced),
-                }
+            Request::Slots(query) => {
+                self.defer(async |node| Reply::Slots(node.keyspace.handle(*query).await))
             }
-            Request::Scripts(request) => Reply::Scripts(self.script_cache.handle(request)),
-            Request::Publish(batch) => self.broker.receive(&batch),
-            Request::Subscriptions(census) => self.broker.census(&census),
-            Request::Totals(slots) => scan::totals(self, &slots),
-            Request::Peek { key, ring, is_use, omit } => {
-                Reply::Peeked(Box::new(self.peek_locally(&key, ring, is_use, &omit)))
+            Request::Holds(key) => ServiceReply::Ready(Reply::Holds(self.holds(&key))),
+            Request::Scripts(request) => ServiceReply::Ready(Reply::Scripts(self.scripts.handle(request))),
+            Request::Publish(batch) => {
+                ServiceReply::Ready(self.pubsub.handle(pubsub::Request::Publish(batch)).into())
             }
-            Request::HasSpace(key, value_bytes) => match self.local.store.has_space_for(&key, value_bytes) {
-                true => Reply::Ack,
-                false => Reply::Refused(Refusal::OutOfMemory),
-            },
-            Request::Holds { keys, current_in } => low_water::held(self, &keys, current_in),
-            Request::LowWaterMarks(marks) => {
-                return defer(self, async move |node| low_water::receive(&node, marks, deadline).await);
-            }
-            Request::Lease { sender, lease_request, lease_response, respond_now } => {
-                self.observe_sender(&sender);
-                if let Some(lease_response) = lease_response {
-                    self.handle_lease_response(&sender, lease_response);
-                }
-                self.handle_lease_request(&sender, lease_request, respond_now);
-                Reply::Ack
-            }
-            Request::Digests(theirs) => Reply::Differing(self.local.differing(&theirs)),
-            Request::Versions { offered, only_older } => transfer::wanted(self, offered, only_older),
-            Request::Delegate(delegated) => {
-                return defer(self, async move |node| node.accept_delegated(delegated).await);
+            Request::Subscriptions(census) => {
+                ServiceReply::Ready(self.pubsub.handle(pubsub::Request::Subscriptions(census)).into())
             }
             Request::Relay { route, request, values, sent_at } => {
-                let Some(address) = self.ownership.placement().addresses.get(&route.to).copied() else {
+                let Some(address) = self.membership.view().addresses.get(&route.to).copied() else {
                     return ServiceReply::Ready(Reply::NotRelayed { may_be_applied: false });
                 };
-                return defer(self, async move |node| {
+                self.defer(async move |node| {
                     node.links.relay((&route.to, address), &request, values, sent_at, deadline).await
-                });
+                })
             }
-            Request::Keys { filter, first, keys_max, is_primary } => {
-                return defer(self, async move |node| {
-                    scan::list(&node, &filter, first, keys_max, is_primary).await
-                });
+            Request::Admin { target } => self.defer(async |node| {
+                let (respond_to, response) = oneshot::channel();
+                // Sending fails only if the admin task has exited during shutdown.
+                let _ = node.admin_requests.send((target, respond_to)).await;
+                response.await.unwrap_or(Reply::Leaving)
+            }),
+            Request::Heartbeat(heartbeat) => {
+                self.pubsub.broker().observe(&heartbeat.node_id, heartbeat.boot_id, heartbeat.next_message);
+                membership(membership::Request::Heartbeat(heartbeat))
             }
-            Request::Count { scope, slots, is_primary } => scan::count(self, &scope, &slots, is_primary),
-            Request::Flush(theirs, round) => self.handle_flush_round(theirs, round),
-            Request::Admin { target } => {
-                return defer(self, async |node| {
-                    let (respond_to, response) = oneshot::channel();
-                    // Ignore the error. Sending fails only if the admin task has exited during shutdown. In
-                    // that case, the next line replies with `Leaving`.
-                    let _ = node.admin_requests.send((target, respond_to)).await;
-                    response.await.unwrap_or(Reply::Leaving)
-                });
-            }
-            Request::Ping => Reply::Pong { node_id: self.id.clone(), boot_id: self.boot_id },
-            Request::Members => {
-                return defer(self, async |node| Reply::Members(node.lifecycle.gossip.list().await.into()));
-            }
+            Request::Ping => membership(membership::Request::Ping),
+            Request::Members => membership(membership::Request::Members),
             Request::CallBack { node_id, address } => {
-                return defer(self, async move |node| join::call_back(&node, &node_id, address).await);
+                membership(membership::Request::CallBack { node_id, address })
             }
-            Request::UdpReceived { address } => {
-                return defer(self, async move |node| {
-                    let bytes = node.lifecycle.gossip.largest_challenge_from(address).await;
-                    Reply::UdpReceived { bytes: bytes.try_into().unwrap_or(u32::MAX), now: node.clock.wall() }
-                });
-            }
-            Request::Leave => {
-                self.lifecycle.request_leave();
-                Reply::Leaving
-            }
-        })
+            Request::UdpReceived { address } => membership(membership::Request::UdpReceived { address }),
+            Request::Leave => membership(membership::Request::Leave),
+        }
     }
 }
 
-/// Returns a deferred reply that resolves when the task completes.
-pub(crate) fn defer<T, F>(node: &Node, task: T) -> ServiceReply<Reply>
-where
-    T: FnOnce(Node) -> F,
-    F: Future<Output = Reply> + Send + 'static,
-{
-    ServiceReply::Deferred(Box::pin(task(node.clone())))
+impl Node {
+    /// A path that fails in one direction is closed in the other too, like a TCP connection. Otherwise, a member that
+    /// receives nothing would never become silent, and every step of an election would wait for its reply.
+    fn receive(&self, envelope: Envelope) {
+        let is_one_way = |peer: Peer| self.membership.is_one_way(&peer.id, peer.address);
+        if envelope.lane != Lane::Control || !self.replicas.peer(envelope.from).is_some_and(is_one_way) {
+            self.replicas.receive(envelope);
+        }
+    }
+
+    fn execute(&self, execute: Execute, deadline: Instant) -> ServiceReply<Reply> {
+        let executor = &self.coordinator.executor;
+        let operations = execute.items.iter().map(|item| &item.operation);
+        if operations.clone().all(|operation| !operation.is_write() && !operation.is_slow()) {
+            let attempts = operations.map(|operation| executor.read(operation));
+            return ServiceReply::Ready(Reply::Executed(fit_in_frame(attempts, executor.read_bytes_max)));
+        }
+        let executor = executor.clone();
+        ServiceReply::Later(Box::new(move |reply| {
+            executor.execute(execute, deadline, |attempts| reply.send(Reply::Executed(attempts)));
+        }))
+    }
+
+    fn defer<F: Future<Output = Reply> + Send + 'static>(
+        &self,
+        task: impl FnOnce(Node) -> F,
+    ) -> ServiceReply<Reply> {
+        ServiceReply::Deferred(Box::pin(task(self.clone())))
+    }
+}
+
+/// Refuses those reads of a batch that would make the reply exceed a frame, or its values `bytes_max`.
+pub(super) fn fit_in_frame(attempts: impl ExactSizeIterator<Item = Attempt>, bytes_max: usize) -> Attempts {
+    let is_batch = attempts.len() > 1;
+    let mut frame = FrameBudget::new(BatchLimits { items: usize::MAX, value_bytes: bytes_max });
+    let size = |attempt: &Attempt| match attempt {
+        Ok(Ok(Outcome::Hit(entry))) if entry.content_type.is_none() => {
+            ItemSize::at_most(FIELDS_BYTES, entry.value.len())
+        }
+        _ => ItemSize::of(attempt),
+    };
+    let too_large =
+        || Refusal::TooLarge(format!("batch too large: the responses exceed {bytes_max} bytes in total"));
+    attempts
+        .map(
+            |attempt| {
+                if !is_batch || frame.try_reserve(size(&attempt)) { attempt } else { Ok(Err(too_large())) }
+            },
+        )
+        .collect()
 }

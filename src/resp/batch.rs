@@ -17,15 +17,14 @@ use super::error::{CommandResult, ErrorExt};
 use super::record::record_tally;
 use super::requester::OPERATIONS_MAX;
 use crate::commands::{Call, Error, Flags, Program, Replies, Reply, ReplySize};
-use crate::edge::{Edge, Routing, Tenant};
+use crate::edge::{Edge, Routing, Tenant, is_degraded};
 use crate::node::{Done, NodeError, Operation, Outcome, ReadBudget};
 use crate::runtime::SMALL_VALUE_BYTES;
 use crate::types::{Condition, Entry, Kind, Slot, UnixMs};
 
 #[derive(Default)]
 pub(super) struct Batch {
-    /// The `Arc` lets concurrent tasks execute the operations without copying them.
-    pub(super) operations: Arc<Vec<Operation>>,
+    pub(super) operations: Vec<Operation>,
     /// Where each pushed operation went. A command has a range of these.
     places: Vec<Place>,
 }
@@ -41,7 +40,7 @@ pub(super) struct Executed {
     pub(super) results: SmallVec<[Result<Replies, NodeError>; 1]>,
     /// The memory reservation shared by the values in `results`. `None` for a single operation, whose values
     /// carry their own reservation.
-    pub(super) memory: Option<Arc<ReadBudget>>,
+    pub(super) memory: Option<Box<ReadBudget>>,
 }
 
 impl Batch {
@@ -52,12 +51,12 @@ impl Batch {
 
     pub(super) fn reserve(&mut self, operations: usize) {
         self.places.reserve(operations);
-        Arc::make_mut(&mut self.operations).reserve(operations);
+        self.operations.reserve(operations);
     }
 
     pub(super) fn push(&mut self, operation: Operation) {
         self.places.push(Place { operation: self.operations.len(), replies: 0..reply_count(&operation) });
-        Arc::make_mut(&mut self.operations).push(operation);
+        self.operations.push(operation);
     }
 
     /// Appends `operation` to the one at `index`, which must be in the same slot. `wall` is the current time.
@@ -88,13 +87,13 @@ impl Batch {
 
     /// Replaces the plain `Put` at `index` with a later one of the same key. Both get the later one's reply.
     pub(super) fn supersede(&mut self, index: usize, operation: Operation) {
-        Arc::make_mut(&mut self.operations)[index] = operation;
+        self.operations[index] = operation;
         self.places.push(Place { operation: index, replies: 0..1 });
     }
 
     /// Turns the operation at `index` into a program, if it is not one yet.
     pub(super) fn program_mut(&mut self, index: usize, wall: UnixMs) -> &mut Program {
-        let operation = &mut Arc::make_mut(&mut self.operations)[index];
+        let operation = &mut self.operations[index];
         if operation.program().is_none() {
             *operation = into_program(operation.clone(), wall).into();
         }
@@ -151,7 +150,7 @@ impl Batch {
         if self.operations.capacity().max(self.places.capacity()) > capacity {
             *self = Batch::default();
         }
-        Arc::make_mut(&mut self.operations).clear();
+        self.operations.clear();
         self.places.clear();
     }
 }
@@ -203,10 +202,9 @@ fn into_program(operation: Operation, wall: UnixMs) -> Program {
 
 impl Executed {
     /// Executes operations that have already been authorized.
-    pub(super) async fn execute(edge: &Edge, tenant: &Tenant, operations: &Arc<Vec<Operation>>) -> Executed {
-        if let [only] = &operations[..] {
-            let started = edge.node.clock.now();
-            let performed = edge.perform(tenant, only, Routing::Cluster, started, |_| true).await;
+    pub(super) async fn execute(edge: &Edge, tenant: &Tenant, operations: &[Operation]) -> Executed {
+        if let [only] = operations {
+            let performed = edge.perform(tenant, only, Routing::Cluster, |_| true).await;
             return Executed {
                 results: smallvec![replies(edge, tenant, only, performed.map(|performed| performed.done))],
                 memory: None,
@@ -224,21 +222,18 @@ impl Executed {
     pub(super) async fn admitted(
         edge: &Edge,
         tenant: &Tenant,
-        operations: &Arc<Vec<Operation>>,
+        operations: &[Operation],
         memory: ReadBudget,
     ) -> Executed {
-        let memory = Arc::new(memory);
         let mut results = SmallVec::with_capacity(operations.len());
         for chunk in operations.chunks(OPERATIONS_MAX.min(edge.limits.batch_operations)) {
-            let chunk =
-                if chunk.len() == operations.len() { operations.clone() } else { Arc::new(chunk.to_vec()) };
-            let done = edge.perform_all(&chunk, &memory).await;
+            let done = edge.perform_all(chunk, &memory).await;
             let done = done.unwrap_or_else(|error| vec![Err(error); chunk.len()]);
             results.extend(
                 chunk.iter().zip(done).map(|(operation, done)| replies(edge, tenant, operation, done)),
             );
         }
-        Executed { results, memory: Some(memory) }
+        Executed { results, memory: Some(Box::new(memory)) }
     }
 
     /// Tries to reserve memory for the small values in the results; large values already have a reservation.
@@ -273,6 +268,13 @@ pub(super) fn may_have_written(operation: &Operation, result: &Result<Replies, N
     operation.is_write() && result.as_ref().err().is_none_or(NodeError::may_be_applied)
 }
 
+/// Counts a degraded write, so that `WAIT` reports it.
+pub(super) fn count_if_degraded(tenant: &Tenant, outcome: &Outcome) {
+    if is_degraded(outcome) {
+        tenant.degraded_writes.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
 /// Converts the outcome of a `Get`, `Put` or `Delete` to the reply of `GET`, `SET` or `DEL`, and records a program's tally.
 fn replies(
     edge: &Edge,
@@ -280,10 +282,7 @@ fn replies(
     operation: &Operation,
     done: Result<Done, NodeError>,
 ) -> Result<Replies, NodeError> {
-    let outcome = done.map(|done| done.outcome);
-    if let Ok(Outcome::Stored { degraded: true, .. } | Outcome::Deleted { degraded: true, .. }) = outcome {
-        tenant.degraded_writes.fetch_add(1, Ordering::Relaxed);
-    }
+    let outcome = done.map(|done| done.outcome).inspect(|outcome| count_if_degraded(tenant, outcome));
     Ok(smallvec![match outcome {
         Ok(Outcome::Ran { replies, tally, .. }) => {
             record_tally(edge, tenant, &tally);
@@ -291,7 +290,7 @@ fn replies(
         }
         Ok(Outcome::Hit(Entry { value, kind: Kind::String, .. })) => Reply::Bulk(value.into_bytes()),
         Ok(Outcome::Hit(_)) => Reply::Error(Error::WRONG_TYPE),
-        Ok(Outcome::Miss(_) | Outcome::Gone) => Reply::Null,
+        Ok(Outcome::Miss) => Reply::Null,
         Ok(Outcome::Stored { .. }) => Reply::OK,
         Ok(Outcome::Deleted { found, .. }) => found.into(),
         Err(NodeError::PreconditionFailed(_)) if operation.program().is_none() => Reply::Null,

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::reply::RespVersion;
 use crate::edge::Caller;
-use crate::node::pubsub::Backlog;
+use crate::pubsub::Backlog;
 use crate::types::{Database, UptimeMs};
 
 /// The open connections.

@@ -33,8 +33,9 @@ use super::requester::Requester;
 use super::session::Session;
 use super::subscriptions::Change;
 use crate::commands::{self, Error, Flags, KeyPositions, Reply, accepts_arity, excerpt};
-use crate::node::pubsub::Message;
-use crate::node::{Operation, Readiness};
+use crate::membership::Readiness;
+use crate::node::Operation;
+use crate::pubsub::Message;
 use crate::security::Right;
 use crate::types::{Key, UnixMs, integer};
 
@@ -105,7 +106,7 @@ struct Call<'a, 'b> {
 
 impl<'a> Call<'a, '_> {
     fn readiness(&self) -> Readiness {
-        self.session.shared.edge.node.lifecycle.readiness()
+        self.session.shared.edge.node.lifecycle().readiness()
     }
 
     /// Returns the replication role to report to clients. Health checks and Sentinel clients expect `master`.

@@ -326,7 +326,7 @@ impl<'a> Connection<'a> {
     /// Returns `None` if an earlier command is pending, or if the read needs another node or would have to wait.
     fn get_locally(&self, key: &Key, name: &[u8]) -> Option<Reply> {
         let started = self.pipeline.is_empty().then(|| self.now())?;
-        let value = self.session.shared.edge.try_get_local(key.clone(), started)?;
+        let value = self.session.shared.edge.try_get_local(key.clone())?;
         record_get(&self.session, name, value.is_some(), self.now().since(started));
         Some(value.into())
     }

@@ -49,7 +49,7 @@ impl From<NodeError> for Error {
             NodeError::NeedsMemory(_) | NodeError::NeedsTurn => {
                 Error::with_code(TRY_AGAIN, error.to_string())
             }
-            NodeError::TooLarge(_) | NodeError::TooManyFlushes => Error::too_large(error.to_string()),
+            NodeError::TooLarge(_) => Error::too_large(error.to_string()),
             NodeError::CrossSlot => Program::CROSS_SLOT,
             NodeError::PreconditionFailed(_) => Error::with_code(
                 "CROSSSLOT",

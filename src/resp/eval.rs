@@ -30,12 +30,10 @@ use super::{Port, Shared};
 use crate::commands::{Call, Error, Flags, Invocation, Program, Reply, Usage};
 use crate::edge::Caller;
 use crate::lua::{Execution, Request, Step, TIME_MAX, ignores_delete_replies, sha1};
-use crate::node::pubsub::Message;
-use crate::node::scripts::atomic::PRESUMED_RECEIVERS;
-use crate::node::scripts::cache::{self, Script};
-use crate::node::scripts::engine::{Engine, JobError};
 use crate::node::{Node, NodeError, Operation, ReadBudget};
+use crate::pubsub::Message;
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
+use crate::scripts::{Engine, JobError, PRESUMED_RECEIVERS, Script};
 use crate::types::{Condition, Key, Version, is_injected, packed};
 
 /// The memory that a stepwise run waits for before it starts. Few scripts need more.
@@ -94,7 +92,7 @@ impl Eval {
 
     /// Returns `None` if the script leaves the operation's slot. It has then written nothing.
     async fn run_atomic(&self, operation: Operation) -> Option<CommandResult> {
-        let (Requester { edge, tenant, .. }, operations) = (&self.requester, Arc::new(vec![operation]));
+        let (Requester { edge, tenant, .. }, operations) = (&self.requester, [operation]);
         let Executed { results, .. } = Executed::execute(edge, tenant, &operations).await;
         if matches!(results[0], Err(NodeError::CrossSlot)) {
             return None;
@@ -108,7 +106,7 @@ impl Eval {
     fn guess_route(&mut self) -> Option<Operation> {
         let (node, invocation) = (&self.requester.edge.node, &self.invocation);
         // A script that touches none of its keys needs no quorum.
-        node.lifecycle.quorum.check(&node.ring()).ok()?;
+        node.lifecycle().quorum().check(&node.ring()).ok()?;
         let mut keys = invocation.keys.iter().map(|name| invocation.database.key(&name.0));
         let first = keys.next()?.ok().filter(|key| invocation.rights.covers(key))?;
         // Hashing a long script would hold up the worker.
@@ -119,7 +117,7 @@ impl Eval {
         }
         let sha = self.sha.clone().unwrap_or_else(|| sha1(&invocation.source));
         Arc::make_mut(&mut self.invocation).source =
-            node.script_cache.get(self.requester.tenant_name(), &sha)?.source;
+            node.scripts.cache().get(self.requester.tenant_name(), &sha)?.source;
         atomic_operation(node, &first, &self.invocation).ok()
     }
 
@@ -127,14 +125,14 @@ impl Eval {
     pub(super) async fn route(&mut self) -> Result<Route, Error> {
         let (node, is_new) = (&self.requester.edge.node, self.sha.is_none());
         if let Some(sha) = &self.sha {
-            let source = cache::find(node, self.requester.tenant_name(), sha).await.ok_or(NO_SCRIPT)?;
+            let source = node.scripts.find(self.requester.tenant_name(), sha).await.ok_or(NO_SCRIPT)?;
             Arc::make_mut(&mut self.invocation).source = source;
         }
         let (invocation, requester) = (self.invocation.clone(), self.requester.clone());
         on_script_thread(&self.requester, move |engine, tenant| {
             let (node, mut vm) = (&requester.edge.node, engine.vm(tenant));
             if is_new && vm.check(&invocation.source).is_ok() {
-                node.script_cache.insert(Script {
+                node.scripts.cache().insert(Script {
                     tenant: tenant.into(),
                     is_loaded: false,
                     source: invocation.source.clone(),
@@ -229,8 +227,8 @@ pub(super) async fn on_script_thread<T: Send + 'static>(
     work: impl FnOnce(&Engine, &str) -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
     let (node, own) = (&requester.edge.node, requester.clone());
-    let job = move || work(&own.edge.node.scripts, own.tenant_name());
-    match node.scripts.run(requester.tenant_name(), node.deadline(), |_| job).await {
+    let job = move || work(own.edge.node.scripts.engine(), own.tenant_name());
+    match node.scripts.engine().run(requester.tenant_name(), node.deadline(), job).await {
         Ok(result) => result,
         Err(JobError::Expired) => Err(NodeError::behind("scripts").into()),
         Err(JobError::Panicked) => {
@@ -242,7 +240,7 @@ pub(super) async fn on_script_thread<T: Send + 'static>(
 /// Runs a script until its next step, and reserves the memory of its final reply. Call this on a script thread.
 fn resume(requester: &Requester, execution: &mut Execution, reply: Reply) -> Result<Step, Error> {
     let node = &requester.edge.node;
-    execution.grant(TIME_MAX, node.reserve_times(1).take_us());
+    execution.grant(TIME_MAX, node.scripts.reserve_times(1).take_us());
     match execution.resume(reply).map_err(|limit| Error::too_large(limit.to_string()))? {
         Step::Done(Reply::Encoded(bytes)) => {
             let permit = requester
@@ -283,7 +281,7 @@ struct Stepwise<'a> {
     seen: HashMap<Key, Seen>,
     seen_bytes: usize,
     /// The reservation for the last reply, which the script may not have received yet.
-    reply_memory: Option<Arc<ReadBudget>>,
+    reply_memory: Option<Box<ReadBudget>>,
     /// Whether any write may have been applied.
     has_written: bool,
     /// Whether the script ignores the replies of its deletes.

@@ -15,7 +15,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
@@ -29,8 +28,8 @@ use super::error::{CANCELED, CommandResult, ErrorExt};
 use super::eval::{Route, finish_atomic};
 use super::requester::{OPERATIONS_MAX, Requester, receivers};
 use crate::commands::{Call, Error, Program, Replies, Reply, ReplySize};
-use crate::node::pubsub::Message;
 use crate::node::{NodeError, Operation};
+use crate::pubsub::Message;
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 use crate::types::{Key, Slot, UnixMs};
 
@@ -212,11 +211,10 @@ impl Exec {
         Ok(Plan::Exec(Box::new(self)))
     }
 
-    /// Below the quorum, plain writes would succeed while the others fail, so this rejects them all.
+    /// Below the quorum, rejects a transaction that writes before any of its parts runs.
     fn check_quorum(&self) -> Result<(), Error> {
         let needs_quorum = |part: &Part| {
-            let is_guarded = |operation: &Operation| operation.is_write() && !self.watched.is_empty();
-            part.batch.operations.iter().any(|operation| operation.is_conditional() || is_guarded(operation))
+            part.batch.operations.iter().any(Operation::is_write)
                 || part.job.as_ref().is_some_and(|(_, effects)| *effects != Effects::None)
         };
         if self.parts.iter().any(needs_quorum) {
@@ -368,7 +366,7 @@ impl Part {
     /// Plans a part that has one operation, so that it can join a pipeline like any command.
     fn into_plan(mut self) -> Plan {
         let counts: Vec<usize> = self.commands.iter().map(|command| self.reply_count(command)).collect();
-        let operation = Arc::make_mut(&mut self.batch.operations).remove(0);
+        let operation = self.batch.operations.remove(0);
         let finish = move |replies: &mut dyn Iterator<Item = Reply>| {
             let reply = |(command, count)| match command {
                 Command::Ready(result) => result,
@@ -445,7 +443,7 @@ impl Run {
                 phase.iter().for_each(|index| results[*index] = Some(Err(skipped(failure))));
                 continue;
             }
-            let chosen = Arc::new(phase.iter().map(|index| operations[*index].clone()).collect());
+            let chosen: Vec<_> = phase.iter().map(|index| operations[*index].clone()).collect();
             let memory = tenant.read_budget(&edge.node).starting_with(std::mem::take(&mut self.memory));
             let executed = Executed::admitted(&edge, &tenant, &chosen, memory).await;
             let fits = executed.fits_in_memory();

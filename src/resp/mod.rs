@@ -42,7 +42,7 @@ use self::commands::{cluster::Tables, info::Stats};
 use self::connection::Connection;
 use crate::commands::Error;
 use crate::edge::{Caller, ConnectionState, Edge, Protocol, Rejection, TimeoutStream, send_and_close};
-use crate::node::Endpoints;
+use crate::membership::Endpoints;
 use crate::telemetry::LogLimiter;
 
 /// The Redis mode that a port emulates: standalone, Sentinel or Cluster. Each mode needs its own port,

@@ -26,7 +26,7 @@ use super::wire::Wire;
 use crate::commands::{Replies, Reply};
 use crate::edge::{Edge, Tenant};
 use crate::node::Operation;
-use crate::node::pubsub::Message;
+use crate::pubsub::Message;
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 use crate::types::{Condition, Key};
 
@@ -80,6 +80,8 @@ pub(super) struct Pipeline {
     messages: Vec<Message>,
     /// Whether the batch has a write that is not a delete.
     has_updates: bool,
+    /// Whether it has a read of data.
+    has_reads: bool,
     /// The number of commands in the previous batch, which the next one probably has too.
     previous_length: usize,
     /// The memory that the commands take until their replies are sent, apart from their values.
@@ -118,8 +120,9 @@ impl Pipeline {
     /// the last command that has arrived.
     pub(super) fn can_batch(&self, new: &[Operation], is_last: bool) -> bool {
         let earlier = &self.batch.operations;
-        let was_read =
-            |write: &Operation| earlier.iter().any(|read| may_overlap(read, write) && is_data_read(read));
+        let was_read = |write: &Operation| {
+            self.has_reads && earlier.iter().any(|read| may_overlap(read, write) && is_data_read(read))
+        };
         // A batch that runs out of memory discards the values it has read, and reads them again later. A
         // write that returns data, such as `GETDEL`, cannot be repeated, so it runs in a batch by itself.
         let needs_own_batch = |operations: &[Operation]| {
@@ -140,6 +143,7 @@ impl Pipeline {
 
     pub(super) fn push_get(&mut self, key: Key, mode: ReplyMode) {
         let place = self.batch.pushed();
+        self.has_reads = true;
         self.batch.push(Operation::Get(key));
         self.pending.push((Pending::Keys(place..place + 1, Box::new(commands::first)), mode));
     }
@@ -160,6 +164,12 @@ impl Pipeline {
             let bytes_max = edge.node.config.store.value_bytes_max;
             matches!(operation, Operation::Put(_, new, Condition::Always) if new.value.len() <= bytes_max)
         };
+        let is_conditional = |operation: &Operation| match operation {
+            Operation::Put(.., condition) | Operation::Delete(_, condition) => {
+                *condition != Condition::Always
+            }
+            Operation::Get(_) | Operation::Run(_) => operation.is_write(),
+        };
         let is_mergeable = |operation: &Operation| !operation.returns_data() && !operation.has_several_keys();
         self.batch.reserve(operations.len());
         if self.pending.is_empty() {
@@ -167,11 +177,12 @@ impl Pipeline {
         }
         for operation in operations {
             self.has_updates = self.has_updates || writes(&operation).any(|write| write == Write::Update);
+            self.has_reads = self.has_reads || is_data_read(&operation);
             let mut candidates = self.batch.operations[..earlier].iter().enumerate();
             let previous = is_mergeable(&operation)
                 .then(|| candidates.rfind(|(_, other)| may_overlap(other, &operation)));
             match previous.flatten().filter(|(_, previous)| is_mergeable(previous)) {
-                Some((index, previous)) if previous.is_conditional() || operation.is_conditional() => {
+                Some((index, previous)) if is_conditional(previous) || is_conditional(&operation) => {
                     self.batch.merge(index, operation, edge.node.clock.wall());
                 }
                 Some((index, previous)) if is_plain_put(previous) && is_plain_put(&operation) => {
@@ -237,7 +248,7 @@ impl Pipeline {
             self.pending = Vec::new();
         }
         self.batch.clear(RETAINED_CAPACITY);
-        (self.has_updates, self.bytes, self.memory) = Default::default();
+        (self.has_updates, self.has_reads, self.bytes, self.memory) = Default::default();
         Ok(())
     }
 }

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use super::batch::{Executed, check_results};
+use super::batch::{Executed, check_results, count_if_degraded};
 use crate::commands::{Call, Error, Flags, Reply};
 use crate::edge::{Denial, Edge, Principal, Routing, Tenant};
-use crate::node::pubsub::Message;
 use crate::node::{NodeError, Operation, Outcome, ReadBudget};
+use crate::pubsub::Message;
 use crate::security::Right;
 use crate::telemetry::Limit;
 use crate::types::Key;
@@ -57,8 +57,8 @@ impl Requester {
 
     /// Fails if the cluster has fewer members than `--quorum`. Call this before the first of several writes.
     pub(super) fn check_quorum(&self) -> Result<(), Error> {
-        let checked = self.edge.node.lifecycle.quorum.check(&self.edge.node.ring());
-        Ok(checked.inspect_err(|error| self.edge.count_failure(error))?)
+        let checked = self.edge.node.lifecycle().quorum().check(&self.edge.node.ring());
+        Ok(checked.map_err(NodeError::from).inspect_err(|error| self.edge.count_failure(error))?)
     }
 
     /// Checks the client's permissions for `operations`, then executes them and returns their replies. Fails if
@@ -76,9 +76,8 @@ impl Requester {
     pub(super) async fn execute_reserved(
         &self,
         operations: Vec<Operation>,
-    ) -> Result<(Vec<Reply>, Option<Arc<ReadBudget>>), Error> {
+    ) -> Result<(Vec<Reply>, Option<Box<ReadBudget>>), Error> {
         operations.iter().try_for_each(|operation| self.check(operation))?;
-        let operations = Arc::new(operations);
         let Executed { results, memory } = Executed::execute(&self.edge, &self.tenant, &operations).await;
         check_results(&self.edge, operations.iter().zip(&results))?;
         Ok((
@@ -96,8 +95,9 @@ impl Requester {
     pub(super) async fn perform(&self, operation: &Operation) -> Result<Outcome, NodeError> {
         let performed = self
             .edge
-            .perform(&self.tenant, operation, Routing::Cluster, self.edge.node.clock.now(), |_| true)
-            .await;
+            .perform(&self.tenant, operation, Routing::Cluster, |_| true)
+            .await
+            .inspect(|performed| count_if_degraded(&self.tenant, &performed.done.outcome));
         performed.map(|performed| performed.done.outcome).inspect_err(|error| self.edge.count_failure(error))
     }
 }

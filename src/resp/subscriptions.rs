@@ -18,7 +18,8 @@ use super::requester::Requester;
 use super::session::Session;
 use super::wire::Wire;
 use crate::commands::{Error, Reply};
-use crate::node::pubsub::{Backlog, Broker, Namespace, Subscriber};
+use crate::node::NodeError;
+use crate::pubsub::{Backlog, Broker, Namespace, Subscriber};
 use crate::runtime::task;
 
 /// A `SUBSCRIBE` or `UNSUBSCRIBE` that the client has the right to.
@@ -57,7 +58,7 @@ impl Change {
 impl Subscriptions {
     fn new(session: &Session<'_>) -> Result<Box<Subscriptions>, Error> {
         let (requester, mut announcer) = (session.requester()?.clone(), JoinSet::new());
-        let mut broker = requester.edge.node.broker.clone();
+        let mut broker = requester.edge.node.pubsub.broker().clone();
         if session.port == Port::Sentinel {
             broker = Broker::new(requester.edge.node.clock.clone(), requester.edge.node.metrics.clone());
             announcer.spawn(task(sentinel::announce_failovers(session, broker.clone())));
@@ -153,7 +154,7 @@ impl Subscriptions {
             names.iter().for_each(|name| subscriber.unsubscribe(namespace, name));
             self.send_messages(resp_version, wire).await?;
         } else if let Err(error) = subscriber.subscribe(namespace, &names) {
-            return Ok(Err(error.into()));
+            return Ok(Err(NodeError::from(error).into()));
         }
         for name in names.iter().map(Some).chain(names.is_empty().then_some(None)) {
             if name.is_some_and(|name| changed.remove(name)) {

@@ -1,12 +1,11 @@
-//! Selects the members that a node polls on each heartbeat. A poll asks a member for a *lease*: a short-lived
-//! guarantee that the node has all of that member's writes, except in the slots that the lease lists.
+//! Schedules membership heartbeats: selects the members that a node polls for their health and reachability.
 //!
-//! A node needs leases only from its *co-owners* (the members that share a slot with it), so it polls them on
-//! every heartbeat. Even in a large cluster, a node has a limited number of co-owners, because it owns few
-//! slots. With a replication factor of 2, the maximum is about 115.
+//! A node replicates to its *co-owners* (the members that share a slot with it), so it polls them on every
+//! heartbeat. Even in a large cluster, a node has a limited number of co-owners, because it owns few slots.
+//! With a replication factor of 2, the maximum is about 115.
 //!
 //! The other members are polled in round-robin order, and also on demand: for example, while a member is
-//! suspect or unreachable, or may be missing writes. Invariant: an unanswered poll is repeated on every
+//! suspect or unreachable, or has another ring. Invariant: an unanswered poll is repeated on every
 //! heartbeat until the member responds.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,8 +29,8 @@ pub struct Heartbeat {
 impl Heartbeat {
     /// Creates the polling state for node `me`. In two cases, the node polls every member on every heartbeat:
     ///
-    /// - The replication factor is 1, so the node needs a lease from every member to serve reads.
-    /// - The node is not in the ring, so it may have to hand off its records to any member.
+    /// - The replication factor is 1, so the node has no co-owners.
+    /// - The node is not in the ring, so it may have to hand off its slots to any member.
     pub fn new(me: &NodeId, ring: &Ring) -> Heartbeat {
         let mut non_co_owners = BTreeMap::new();
         if ring.copies().get() > 1 && ring.has_member(me) {
@@ -52,15 +51,15 @@ impl Heartbeat {
 
     /// Starts a new heartbeat. Returns the members that do not need to be polled this time.
     ///
-    /// `granted_us(member)` returns the send time of the last poll that obtained a lease from `member`.
+    /// `answered_us(member)` returns the send time of the last poll that `member` has answered.
     /// Returning `None` forces a poll.
-    pub fn tick(&mut self, now_us: u64, granted_us: impl Fn(&NodeId) -> Option<u64>) -> BTreeSet<NodeId> {
+    pub fn tick(&mut self, now_us: u64, answered_us: impl Fn(&NodeId) -> Option<u64>) -> BTreeSet<NodeId> {
         self.turn = (self.turn + 1) % self.non_co_owners.len().max(ROUND_HEARTBEATS_MIN);
         let mut skipped = BTreeSet::new();
         for (index, (member, due_us)) in self.non_co_owners.iter_mut().enumerate() {
-            match granted_us(member).filter(|_| index != self.turn) {
+            match answered_us(member).filter(|_| index != self.turn) {
                 None => *due_us = now_us,
-                Some(granted_us) => skipped.extend((granted_us >= *due_us).then(|| member.clone())),
+                Some(answered_us) => skipped.extend((answered_us >= *due_us).then(|| member.clone())),
             }
         }
         skipped

@@ -93,7 +93,7 @@ impl Ring {
     pub fn single_zone_slot_count(&self) -> usize {
         let zone = |owner: &u16| self.zones[usize::from(*owner)];
         let is_single = |owners: &&[u16]| owners.iter().all(|owner| zone(owner) == zone(&owners[0]));
-        self.owners.chunks(self.width.max(1)).filter(is_single).count()
+        self.owners.chunks(self.width.max(1)).take(Slot::used()).filter(is_single).count()
     }
 
     /// All members, sorted.

@@ -44,10 +44,10 @@ pub(crate) fn assign(members: &[NodeId], zones: &[u16], width: usize) -> Vec<u16
     let has_zones = zones.iter().any(|zone| *zone != zones[0]) && !is_injected("zones-are-ignored");
     let zones = if has_zones { zones } else { &nodes };
     for rank in 0..width {
-        let replicas = (rank + 1) * SLOTS;
+        let replicas = (rank + 1) * Slot::used();
         let balanced = replicas.div_ceil(nodes.len()).max(replicas * 105 / (nodes.len() * 100));
-        let stretched = ((1 + 2 * rank) * SLOTS).div_ceil(nodes.len());
-        let mut slots = Slot::all().collect();
+        let stretched = ((1 + 2 * rank) * Slot::used()).div_ceil(nodes.len());
+        let mut slots = Slot::all().take(Slot::used()).collect();
         for (domains, slots_max) in
             [(zones, balanced), (zones, stretched), (&nodes, balanced), (&nodes, SLOTS)]
         {
@@ -75,7 +75,7 @@ impl Matching {
         let blocks = (1..=(SLOTS / BLOCK_SLOTS) as u64).map(splitmix::mix);
         let tokens: Vec<Vec<u64>> =
             blocks.map(|block| seeds.iter().map(|seed| splitmix::mix(seed ^ block)).collect()).collect();
-        let best = Slot::all().map(|slot| best_of(scores(&tokens, slot))).collect();
+        let best = Slot::all().take(Slot::used()).map(|slot| best_of(scores(&tokens, slot))).collect();
         Matching { tokens, best, loads: vec![0; members.len()], owners: vec![0; SLOTS * width], width }
     }
 
@@ -136,12 +136,11 @@ impl Score {
 }
 
 fn scores(tokens: &[Vec<u64>], slot: Slot) -> impl Iterator<Item = Score> + '_ {
-    let position = (slot.index() % BLOCK_SLOTS) as u64 * (u64::MAX / BLOCK_SLOTS as u64);
+    // A simulation spreads its few slots over the blocks.
+    let index = slot.index() * (SLOTS / Slot::used());
+    let position = (index % BLOCK_SLOTS) as u64 * (u64::MAX / BLOCK_SLOTS as u64);
     let distance = move |token: &u64| token.wrapping_sub(position).cast_signed().unsigned_abs();
-    tokens[slot.index() / BLOCK_SLOTS]
-        .iter()
-        .zip(0..)
-        .map(move |(token, node)| Score::new(distance(token), node))
+    tokens[index / BLOCK_SLOTS].iter().zip(0..).map(move |(token, node)| Score::new(distance(token), node))
 }
 
 /// Returns the top scores in descending order, padded with [`Score::NONE`] if there are too few.

@@ -248,8 +248,7 @@ proptest! {
     /// Checks that nearly every slot keeps at least one of its owners when a member joins or fails. A few
     /// slots may get entirely new owners, because the limit on slots per node changes too.
     ///
-    /// Such a slot is still safe as long as one old owner remains in the cluster. That node grants the new
-    /// owners no lease to serve the slot until all old owners have stopped serving it.
+    /// Such a slot is still safe, because its replicas serve it until the new owners have copied it.
     #[test]
     fn single_member_change_keeps_an_owner_for_nearly_every_slot(
         names in prop::collection::btree_set(any::<u32>(), 4..=21),

@@ -21,8 +21,7 @@ impl WallClock {
     /// Returns the system wall clock.
     #[must_use]
     pub fn system() -> WallClock {
-        // Use 0 if the system time is before 1970. Record versions come from a hybrid logical clock, so they still
-        // increase.
+        // Use 0 if the system time is before 1970. The versions of a slot still increase.
         WallClock(Arc::new(|| SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()))
     }
 

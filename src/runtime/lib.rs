@@ -14,6 +14,7 @@ mod resource_limits;
 #[cfg(feature = "testing")]
 mod simulated;
 mod stall;
+mod standby;
 mod threads;
 
 use std::any::Any;
@@ -46,6 +47,7 @@ use self::simulated::lookup_host;
 #[cfg(feature = "testing")]
 pub use self::simulated::{DatagramFaults, Process, Task, TcpListener, TcpStream, UdpSocket};
 pub use self::stall::{StallDetector, stalled_for};
+pub use self::standby::Standby;
 pub use self::threads::Threads;
 
 /// Timeout for DNS resolution.

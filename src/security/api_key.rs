@@ -276,11 +276,6 @@ impl ApiKeys {
         self.0.contains_key(&grant.hash)
     }
 
-    /// Returns the permissions of all API keys.
-    pub fn grants(&self) -> impl Iterator<Item = &Grant> {
-        self.0.values().map(Arc::as_ref)
-    }
-
     /// Returns a short hash of all API keys and their permissions, regardless of their order in the file.
     /// Used to check whether two sets of API keys are identical.
     #[must_use]

@@ -25,6 +25,7 @@ pub fn example<E: Debug>(example: impl AsyncFnOnce(String) -> Result<(), E>) {
         tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("runtime should start");
     runtime.block_on(async {
         let server = start_alone(Threads::default()).await;
+        server.node().moves.rebalance().await.expect("the node should take all slots");
         example(server.address().to_string()).await.expect("example should succeed");
     });
 }
@@ -38,6 +39,6 @@ pub(super) async fn start_alone(threads: Threads) -> Server {
     );
     let bound = bind(&config, threads).await.expect("a port should be free");
     let server = start(config, security, bound, NodeClock::system(), &mut rand::rng());
-    server.node().lifecycle.joined().await;
+    server.node().lifecycle().joined().await;
     server
 }

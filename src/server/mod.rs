@@ -27,7 +27,8 @@ use crate::edge::{Edge, ReloadResult};
 use crate::gossip::{self, GossipEncryption, Identity};
 use crate::http::Http;
 use crate::link::{FrameMemory, LinkConfig, PeerIdentity, Pool};
-use crate::node::{Node, Stop};
+use crate::membership::Stop;
+use crate::node::Node;
 use crate::resp::{Port, Resp};
 use crate::ring::RingSettings;
 use crate::runtime::{
@@ -201,7 +202,7 @@ pub fn start(
             &config.gossip,
             identity,
             encryption,
-            Node::liveness_check(&links),
+            crate::membership::liveness_check(&links),
             clock.clone(),
             metrics.clone(),
         )
@@ -296,7 +297,7 @@ impl Server {
 
     /// Applies new memory limits.
     pub fn set_memory(&self, MemoryLimits { entry_bytes, body_bytes, buffers }: MemoryLimits) {
-        let store = &self.edge.node.local.store;
+        let store = self.edge.node.store();
         store.set_bytes_max(StoreConfig::for_resident(entry_bytes, 0, 0).memory_bytes_max);
         self.edge.node.limit_buffers(buffers);
         self.edge.tenants.resize(body_bytes);
@@ -309,13 +310,13 @@ impl Server {
 
     /// Waits until the node needs to stop, because it was asked to leave the cluster or hit a fatal error.
     pub async fn stop_requested(&self) -> Stop {
-        self.edge.node.lifecycle.stop_requested().await
+        self.edge.node.lifecycle().stop_requested().await
     }
 
     /// Shuts down gracefully. The node keeps serving for `--stop-delay`. It then leaves the cluster,
     /// transfers its entries to their new owners, and finishes in-flight requests.
     pub async fn shutdown(mut self) {
-        self.edge.node.lifecycle.announce_stop();
+        self.edge.node.lifecycle().announce_stop();
         if !self.stop_delay.is_zero() {
             info!(
                 seconds = self.stop_delay.as_secs(),
@@ -324,7 +325,7 @@ impl Server {
             tokio::time::sleep(self.stop_delay).await;
         }
         info!("leaving the cluster");
-        self.edge.node.leave(self.drain_timeout).await;
+        self.edge.node.moves.leave(self.drain_timeout).await;
         self.edge.stopping.cancel();
         // Ignore the join error: a panic in the serving task has already been reported.
         let _ = self.serving.await;

@@ -14,10 +14,9 @@
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-use parking_lot::Mutex;
 use shoal_types::UptimeMs;
 
-use super::{Evicted, Store};
+use super::Store;
 
 /// Copies up to this size are not counted. Each thread makes only one at a time.
 const UNCOUNTED_COPY_BYTES: usize = 64 << 10;
@@ -55,7 +54,6 @@ pub(super) struct Buffers {
     /// By how much a full store would have exceeded the container's limit at the last check.
     shortage_bytes: AtomicUsize,
     shards: usize,
-    evicted: Mutex<Evicted>,
 }
 
 impl Buffers {
@@ -135,22 +133,15 @@ impl Store {
     /// Evicts what no longer fits after the memory outside the store has grown by `bytes`.
     fn displace_entries(&self, bytes: usize, now: UptimeMs) {
         if self.buffers.excess_bytes() > 0 {
-            let mut evicted = self.buffers.evicted.lock();
-            self.shards.iter().for_each(|shard| shard.lock().trim_entries(&mut evicted, now));
-            drop(evicted);
+            self.shards.iter().for_each(|shard| shard.lock().trim(now));
             self.defrag.record_growth(bytes);
             self.defragment();
         }
     }
 
-    /// Returns what buffers have evicted since the last call.
-    pub fn take_buffer_evictions(&self) -> Evicted {
-        std::mem::take(&mut self.buffers.evicted.lock())
-    }
-
     /// Makes room for a copy of `bytes` bytes. Drop the result after locking the shard that will store the copy,
-    /// so that other threads always find it counted.
-    pub(super) fn reserve_copy(&self, bytes: usize, now: UptimeMs) -> Option<ReservedCopy<'_>> {
+    /// so that other threads always find it counted. The caller must not hold a shard's lock.
+    pub fn reserve_copy(&self, bytes: usize, now: UptimeMs) -> Option<impl Drop> {
         (bytes > UNCOUNTED_COPY_BYTES).then(|| {
             self.resize_buffer(0, bytes, now);
             ReservedCopy { buffers: &self.buffers, bytes }
@@ -159,7 +150,7 @@ impl Store {
 }
 
 /// Counts as a buffer until it is dropped.
-pub(super) struct ReservedCopy<'a> {
+struct ReservedCopy<'a> {
     buffers: &'a Buffers,
     bytes: usize,
 }

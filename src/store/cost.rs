@@ -53,6 +53,9 @@ pub(super) const fn table(buckets: usize) -> usize {
     }
 }
 
+/// An item's share of a hash table that has just grown, and is therefore less than half full.
+pub(super) const TABLE_BYTES_PER_ITEM: usize = 48;
+
 #[cfg(test)]
 mod tests {
     use std::collections::HashMap;

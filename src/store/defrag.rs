@@ -6,7 +6,7 @@
 //! A background task could not keep up with fast writers. As with the assists of Go's garbage collector, a thread
 //! that allocates while the heap is too large moves items in proportion to what it has allocated.
 //!
-//! Invariant: moving an item changes neither its record nor its last-use time.
+//! Invariant: moving an item changes neither its entry nor its last-use time.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use parking_lot::Mutex;
 use shoal_types::Position;
 
-use super::shard::TOMBSTONES;
+use super::shard::TABLES;
 use super::{Heap, Store};
 
 /// Fragmentation may take the unused part of the budget, and another `1 / TOLERATED_SHARE` of the budget.
@@ -36,7 +36,6 @@ pub(super) struct Defrag {
     allocated_bytes: AtomicUsize,
     /// How much the heap could grow within its limit when it was last measured.
     headroom_bytes: AtomicUsize,
-    moved_bytes: AtomicUsize,
     /// Acquire this lock before any shard lock.
     cursor: Mutex<Cursor>,
 }
@@ -74,13 +73,8 @@ impl Store {
         self.heap.get_or_init(|| heap);
     }
 
-    /// Returns the size of the items that defragmentation has visited since the last call, in bytes.
-    pub fn take_defragmented_bytes(&self) -> usize {
-        self.defrag.moved_bytes.swap(0, Relaxed)
-    }
-
-    /// Does the work that is due for the recorded growth. The caller must not hold a shard's lock.
-    pub(super) fn defragment(&self) {
+    /// Does any defragmentation that is due for recent writes. The caller must not hold a shard's lock.
+    pub fn defragment(&self) {
         let defrag = &*self.defrag;
         let Some(heap) = self.heap.get().filter(|_| defrag.is_due()) else { return };
         let allocated = defrag.allocated_bytes.swap(0, Relaxed);
@@ -116,10 +110,10 @@ impl Store {
     fn move_items(&self, due: usize) -> usize {
         let mut cursor = self.defrag.cursor.lock();
         if cursor.ahead_bytes == 0 {
-            let mut shard = self.shards[cursor.table / TOMBSTONES.end % self.shards.len()].lock();
-            let table = &mut shard.tables[cursor.table % TOMBSTONES.end];
+            let mut shard = self.shards[cursor.table / TABLES % self.shards.len()].lock();
+            let table = &mut shard.tables[cursor.table % TABLES];
             let (moved, position) = table.reallocate(cursor.position.unwrap_or(Position::START), STEP_BYTES);
-            self.defrag.moved_bytes.fetch_add(moved, Relaxed);
+            shard.statistics.defragmented_bytes += moved;
             *cursor = Cursor {
                 table: cursor.table + usize::from(position.is_none()),
                 position,

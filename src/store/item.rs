@@ -1,4 +1,4 @@
-//! The compact in-memory layout of a key and its record.
+//! The compact in-memory layout of a key and its entry.
 //!
 //! An item is stored in its LRU list node, together with the fields that scans need: the slot, the expiration
 //! time and the time of the last use. A scan can therefore skip an item without reading more than its list
@@ -21,8 +21,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use shoal_types::{
-    Cause, ContentType, Entry, Expiry, Key, Kind, Moment, Position, Record, Sequence, Slot, Tombstone,
-    UnixMs, UptimeMs, Value, Version,
+    ContentType, Entry, Expiry, Key, Kind, Moment, Position, Sequence, Slot, UnixMs, UptimeMs, Value, Version,
 };
 
 use super::cost;
@@ -31,7 +30,7 @@ use super::cost;
 /// read never copies much data while it holds the shard's lock.
 const SMALL_VALUE_BYTES_MAX: usize = 4096;
 
-/// A key and its entry or tombstone.
+/// A key and its entry.
 pub(super) struct Item {
     data: Data,
     /// The expiration time, in milliseconds since this node started. [`UptimeMs::NEVER`] if the item has no
@@ -62,85 +61,61 @@ struct Large {
     entry: Entry,
 }
 
+/// How an entry's value is stored.
+enum Layout<'a> {
+    /// In one allocation with the key.
+    Small(&'a Bytes),
+    /// In its own buffer.
+    Buffer(&'a Bytes),
+    /// As the tree that it is.
+    Tree(&'a Arc<Sequence>),
+    /// As a tree that is built from this packed list.
+    NewTree(&'a Bytes),
+}
+
 // Field offsets and flag bits for the header of a packed item.
 const TIME: usize = 0;
-const NODE: usize = 8;
+const TIEBREAKER: usize = 8;
 const TAG: usize = 12;
 const HEADER: usize = 14;
 const KEY_LENGTH: u16 = 0x07ff;
 const UNIX_TIME: usize = 8;
 const HAS_CONTENT_TYPE: u16 = 0x0800;
 const HAS_UNIX_TIME: u16 = 0x1000;
-/// The bit offset of the three-bit index into [`STATES`].
-const STATE_SHIFT: u32 = 13;
-const STATES: [State; 8] = [
-    Ok(Kind::String),
-    Ok(Kind::Hash),
-    Ok(Kind::List),
-    Ok(Kind::Set),
-    Ok(Kind::SortedSet),
-    Err(Cause::Deleted),
-    Err(Cause::Expired),
-    Err(Cause::Evicted),
-];
-
-/// An entry's data type, or the reason for a tombstone.
-type State = Result<Kind, Cause>;
+/// The bit offset of the three-bit index into [`Kind::ALL`].
+const KIND_SHIFT: u32 = 13;
 
 const _: () = assert!(Key::STORED_BYTES_MAX <= KEY_LENGTH as usize);
 
 impl Item {
     /// Creates an item. The key and value are copied, so that a slice of a network buffer does not keep the
-    /// whole buffer alive.
-    pub(super) fn new(key: &Key, record: &Record, used_at: Moment) -> Item {
-        Item::build(key, record, used_at, |value| Bytes::copy_from_slice(value))
-    }
-
-    /// Like `new`, but shares a large value instead of copying it. Its buffer must hold nothing else.
-    pub(super) fn sharing(key: &Key, record: &Record, used_at: Moment) -> Item {
-        Item::build(key, record, used_at, Bytes::clone)
-    }
-
-    fn build(key: &Key, record: &Record, used_at: Moment, keep: impl Fn(&Bytes) -> Bytes) -> Item {
-        let (slot, key) = (key.slot(), key.as_bytes());
-        let entry = match record {
-            Record::Tombstone(tombstone) => return Item::tombstone(slot, key, *tombstone, used_at),
-            Record::Entry(entry) => entry,
-        };
-        let content_type_bytes = entry.content_type.as_ref().map_or(0, |text| text.as_str().len());
+    /// whole buffer alive. A large value is kept without a copy if it `is_unshared`: its buffer holds nothing else.
+    pub(super) fn new(key: &Key, entry: &Entry, is_unshared: bool, used_at: Moment) -> Item {
         let large = |value| {
-            Data::Large(Box::new(Large { key: key.into(), entry: Entry { value, ..entry.without_value() } }))
+            let entry = Entry { value, ..entry.without_value() };
+            Data::Large(Box::new(Large { key: key.as_bytes().into(), entry }))
         };
-        let data = match &entry.value {
-            Value::Tree(_) => large(entry.value.clone()),
-            Value::Flat(packed) if entry.kind != Kind::String && packed.len() > Sequence::LEAF_BYTES_MAX => {
-                large(Sequence::new(packed).into())
-            }
-            Value::Flat(value)
-                if value.len() <= SMALL_VALUE_BYTES_MAX && content_type_bytes <= u8::MAX.into() =>
-            {
-                Data::Small(pack(key, entry, value, Ok(entry.kind)))
-            }
-            Value::Flat(value) => large(keep(value).into()),
+        let data = match Layout::of(entry) {
+            Layout::Small(value) => Data::Small(pack(key.as_bytes(), entry, value)),
+            Layout::Buffer(value) if !is_unshared => large(Bytes::copy_from_slice(value).into()),
+            Layout::Buffer(_) | Layout::Tree(_) => large(entry.value.clone()),
+            Layout::NewTree(packed) => large(Sequence::new(packed).into()),
         };
         let expires_at = entry.expiry.map_or(UptimeMs::NEVER, |expiry| expiry.at.min(UptimeMs::NEVER - 1));
-        Item::of(data, expires_at, slot, used_at)
-    }
-
-    /// Returns a tombstone with this item's version and last-use time.
-    pub(super) fn to_tombstone(&self, cause: Cause) -> Item {
-        let tombstone = Tombstone { version: self.version(), cause };
-        Item::tombstone(self.slot(), self.key(), tombstone, self.used_at())
-    }
-
-    fn tombstone(slot: Slot, key: &[u8], Tombstone { version, cause }: Tombstone, used_at: Moment) -> Item {
-        let empty = Entry::empty(Kind::String, version);
-        Item::of(Data::Small(pack(key, &empty, &[], Err(cause))), UptimeMs::NEVER, slot, used_at)
-    }
-
-    fn of(data: Data, expires_at: UptimeMs, slot: Slot, used_at: Moment) -> Item {
-        let usage = used_at.as_ms() << USED_AT_SHIFT | i64::from(u16::from(slot)) << SLOT_SHIFT;
+        let usage = used_at.as_ms() << USED_AT_SHIFT | i64::from(u16::from(key.slot())) << SLOT_SHIFT;
         Item { data, expires_at, usage: Cell::new(usage) }
+    }
+
+    /// Returns the [`Item::cost`] of an entry without building its item.
+    pub(super) fn cost_of(key: &Key, entry: &Entry) -> usize {
+        let key = key.as_bytes();
+        LIST_NODE
+            + match Layout::of(entry) {
+                Layout::Small(_) => cost::allocated(packed_bytes(key, entry)),
+                Layout::Buffer(value) => Large::overhead(key, entry) + buffer_cost(value),
+                Layout::Tree(tree) => Large::overhead(key, entry) + tree.memory_bytes(),
+                Layout::NewTree(packed) => Large::overhead(key, entry) + Sequence::memory_bytes_of(packed),
+            }
     }
 
     /// Moves the parts of the item that are in slabs to new allocations; see [`super::defrag`].
@@ -176,16 +151,15 @@ impl Item {
         }
     }
 
-    /// Returns whether this entry may replace `older` even in a full shard, as a counter update does.
+    /// Returns whether `entry`, which has that `cost`, may replace this one even in a full shard, as a counter update does.
     ///
     /// Removing a TTL adds to the memory that eviction cannot free. Adding one takes a few bytes, but makes the
     /// entry evictable.
-    pub(super) fn fits_in_place_of(&self, older: &Item) -> bool {
-        match (older.has_ttl(), self.has_ttl()) {
-            _ if older.stored_cause().is_some() => false,
+    pub(super) fn has_room_for(&self, entry: &Entry, cost: usize) -> bool {
+        match (self.has_ttl(), entry.expiry.is_some()) {
             (true, false) => false,
-            (false, true) if self.value_bytes() <= older.value_bytes() => true,
-            _ => self.cost() <= older.cost(),
+            (false, true) if entry.value.len() <= self.value_bytes() => true,
+            _ => cost <= self.cost(),
         }
     }
 
@@ -239,11 +213,10 @@ impl Item {
         if let Value::Tree(tree) = &large.entry.value { Some(tree.clone()) } else { None }
     }
 
-    /// Returns an entry's data type, or `None` for a tombstone.
-    pub(super) fn kind(&self) -> Option<Kind> {
+    pub(super) fn kind(&self) -> Kind {
         match &self.data {
-            Data::Small(packed) => Packed(packed).state().ok(),
-            Data::Large(large) => Some(large.entry.kind),
+            Data::Small(packed) => Packed(packed).kind(),
+            Data::Large(large) => large.entry.kind,
         }
     }
 
@@ -266,24 +239,8 @@ impl Item {
         self.expires_at <= now
     }
 
-    /// Returns why the item is a tombstone (deleted, expired or evicted). Returns `None` if it is stored as
-    /// an entry, even if that entry has expired.
-    pub(super) fn stored_cause(&self) -> Option<Cause> {
-        let Data::Small(packed) = &self.data else { return None };
-        Packed(packed).state().err()
-    }
-
-    /// Returns why the key has no value, or `None` if the item is a live entry.
-    pub(super) fn cause(&self, now: UptimeMs) -> Option<Cause> {
-        if self.is_expired(now) { Some(Cause::Expired) } else { self.stored_cause() }
-    }
-
-    /// Returns the item's record. An expired entry is returned as a tombstone.
-    pub(super) fn to_record(&self, now: UptimeMs) -> Record {
-        match self.cause(now) {
-            Some(cause) => Record::Tombstone(Tombstone { version: self.version(), cause }),
-            None => Record::Entry(self.to_entry()),
-        }
+    pub(super) fn to_key(&self) -> Key {
+        Key::from_bytes(self.key()).expect("a stored key should be valid")
     }
 
     pub(super) fn to_entry(&self) -> Entry {
@@ -306,39 +263,65 @@ impl Item {
 /// The size in bytes of an LRU list node, which holds an item and two pointers.
 const LIST_NODE: usize = cost::allocated(size_of::<Item>() + 2 * size_of::<usize>());
 
-impl Large {
-    fn cost(&self) -> usize {
-        // Add the overhead of reference counting: three words for the value's `Bytes`, and two for the
-        // Content-Type's `Arc`.
-        let value = match &self.entry.value {
-            Value::Flat(bytes) => cost::allocated(bytes.len()) + cost::allocated(3 * size_of::<usize>()),
-            Value::Tree(tree) => tree.memory_bytes(),
-        };
-        let content_type = self
-            .entry
-            .content_type
-            .as_ref()
-            .map_or(0, |text| cost::allocated(text.as_str().len() + 2 * size_of::<usize>()));
-        cost::allocated(size_of::<Large>()) + cost::allocated(self.key.len()) + value + content_type
+impl Layout<'_> {
+    fn of(entry: &Entry) -> Layout<'_> {
+        let content_type_bytes = entry.content_type.as_ref().map_or(0, |text| text.as_str().len());
+        match &entry.value {
+            Value::Tree(tree) => Layout::Tree(tree),
+            Value::Flat(packed) if entry.kind != Kind::String && packed.len() > Sequence::LEAF_BYTES_MAX => {
+                Layout::NewTree(packed)
+            }
+            Value::Flat(value)
+                if value.len() <= SMALL_VALUE_BYTES_MAX && content_type_bytes <= u8::MAX.into() =>
+            {
+                Layout::Small(value)
+            }
+            Value::Flat(value) => Layout::Buffer(value),
+        }
     }
 }
 
-fn pack(key: &[u8], entry: &Entry, value: &[u8], state: State) -> Box<[u8]> {
+impl Large {
+    fn cost(&self) -> usize {
+        let value = match &self.entry.value {
+            Value::Flat(bytes) => buffer_cost(bytes),
+            Value::Tree(tree) => tree.memory_bytes(),
+        };
+        Large::overhead(&self.key, &self.entry) + value
+    }
+
+    /// Returns the cost of everything but the value. A Content-Type has two words of reference counts.
+    fn overhead(key: &[u8], entry: &Entry) -> usize {
+        let content_type =
+            entry.content_type.as_ref().map_or(0, |text| text.as_str().len() + 2 * size_of::<usize>());
+        cost::allocated(size_of::<Large>()) + cost::allocated(key.len()) + cost::allocated(content_type)
+    }
+}
+
+/// Returns the cost of a buffer, and of the three words with which it is shared.
+fn buffer_cost(bytes: &Bytes) -> usize {
+    cost::allocated(bytes.len()) + cost::allocated(3 * size_of::<usize>())
+}
+
+fn packed_bytes(key: &[u8], entry: &Entry) -> usize {
+    let unix_time = entry.unix_expiry().map_or(0, |_| UNIX_TIME);
+    let content_type = entry.content_type.as_ref().map_or(0, |text| 1 + text.as_str().len());
+    HEADER + unix_time + content_type + key.len() + entry.value.len()
+}
+
+fn pack(key: &[u8], entry: &Entry, value: &[u8]) -> Box<[u8]> {
     let content_type = entry.content_type.as_ref().map(ContentType::as_str);
-    let state = STATES.iter().position(|listed| *listed == state).expect("every state should be listed");
-    let mut tag = key.len() as u16 | (state as u16) << STATE_SHIFT;
-    let mut length = HEADER + key.len() + value.len();
+    let mut tag = key.len() as u16 | (entry.kind as u16) << KIND_SHIFT;
     if entry.unix_expiry().is_some() {
         tag |= HAS_UNIX_TIME;
-        length += UNIX_TIME;
     }
-    if let Some(text) = content_type {
+    if content_type.is_some() {
         tag |= HAS_CONTENT_TYPE;
-        length += 1 + text.len();
     }
+    let length = packed_bytes(key, entry);
     let mut packed = Vec::with_capacity(length);
     packed.extend_from_slice(&entry.version.time().to_le_bytes());
-    packed.extend_from_slice(&entry.version.node().to_le_bytes());
+    packed.extend_from_slice(&entry.version.tiebreaker().to_le_bytes());
     packed.extend_from_slice(&tag.to_le_bytes());
     if let Some(unix_time) = entry.unix_expiry() {
         packed.extend_from_slice(&unix_time.0.to_le_bytes());
@@ -369,12 +352,12 @@ impl<'a> Packed<'a> {
         u16::from_le_bytes(self.array(TAG))
     }
 
-    fn state(self) -> State {
-        STATES[usize::from(self.tag() >> STATE_SHIFT)]
+    fn kind(self) -> Kind {
+        Kind::ALL[usize::from(self.tag() >> KIND_SHIFT)]
     }
 
     fn version(self) -> Version {
-        Version::new(u64::from_le_bytes(self.array(TIME)), u32::from_le_bytes(self.array(NODE)))
+        Version::new(u64::from_le_bytes(self.array(TIME)), u32::from_le_bytes(self.array(TIEBREAKER)))
     }
 
     fn expiry(self, at: UptimeMs) -> Option<Expiry> {
@@ -405,7 +388,7 @@ impl<'a> Packed<'a> {
     fn to_entry(self, expires_at: UptimeMs) -> Entry {
         Entry {
             value: Bytes::copy_from_slice(self.key_and_value().1).into(),
-            kind: self.state().unwrap_or(Kind::String),
+            kind: self.kind(),
             content_type: self.content_type_and_rest().0.map(ContentType::from_stored),
             version: self.version(),
             expiry: self.expiry(expires_at),
@@ -445,7 +428,7 @@ mod tests {
         for expiry in [None, Some(Expiry { at: UptimeMs(5), unix_time: None })] {
             let version = Version::new(1, 1);
             let entry = Entry { value: vec![0; 64].into(), expiry, ..Entry::empty(Kind::String, version) };
-            assert_eq!(Item::new(&key, &Record::Entry(entry), Moment::EARLIEST).cost(), 96 + 48);
+            assert_eq!(Item::new(&key, &entry, false, Moment::EARLIEST).cost(), 96 + 48);
         }
     }
 
@@ -470,7 +453,7 @@ mod tests {
                 version: Version::new(version.0, version.1),
                 expiry,
             };
-            let item = Item::new(&key, &Record::Entry(entry.clone()), Moment::EARLIEST);
+            let item = Item::new(&key, &entry, false, Moment::EARLIEST);
             let used_at = Moment::from_ms(used_ms >> 22);
             item.set_reported_in(period);
             item.set_used_at(used_at);
@@ -478,6 +461,7 @@ mod tests {
             prop_assert_eq!(item.key(), key.as_bytes());
             prop_assert_eq!(item.version(), entry.version);
             prop_assert!(item.cost() > key.as_bytes().len() + entry.value.len());
+            prop_assert_eq!(item.cost(), Item::cost_of(&key, &entry));
             prop_assert_eq!(item.to_entry(), entry);
         }
     }

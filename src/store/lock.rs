@@ -12,7 +12,8 @@ use super::shard::Shard;
 
 pub(super) struct ShardLock(Mutex<Shard>);
 
-pub(super) struct ShardGuard<'a> {
+/// A locked [`Shard`].
+pub struct ShardGuard<'a> {
     shard: MutexGuard<'a, Shard>,
     /// Declared after `shard`, so that it is dropped after the lock is released.
     garbage: Vec<Arc<Sequence>>,

@@ -1,5 +1,4 @@
-//! Queues the keys that clients read, so that the node can report each key to its other owners. All owners
-//! then keep a similar LRU order and evict the same keys.
+//! Decides which reads the node reports to a key's other replicas, so that all of them keep a similar LRU order.
 //!
 //! To limit traffic, time is divided into *reporting periods*, and a key is reported at most once per period.
 //! The key's last-use time on other owners therefore lags by at most one period.
@@ -7,12 +6,9 @@
 //! A period ends once the bytes written add up to an eighth of the shard's capacity. An unused key is evicted
 //! when new writes have filled the whole shard, which takes about eight periods. A lag of one period
 //! therefore has little effect on eviction.
-//!
-//! Invariant: the queue is bounded. If it is full, the key is skipped, and its next read tries again.
 
-use shoal_types::{Key, UptimeMs, is_injected};
+use shoal_types::{UptimeMs, is_injected};
 
-use super::Summary;
 use super::item::Item;
 
 const PERIODS_PER_TURNOVER: usize = 8;
@@ -23,33 +19,19 @@ const PERIODS_PER_TURNOVER: usize = 8;
 /// evict entries to make room.
 const PERIOD_MS_MAX: u64 = 60_000;
 
+#[derive(Default)]
 pub(super) struct Reads {
     period: u8,
     started: UptimeMs,
     written_bytes: usize,
-    queue: Vec<Summary>,
-    queued_bytes: usize,
-    queued_bytes_max: usize,
 }
 
 impl Reads {
-    pub(super) fn new(queued_bytes_max: usize) -> Reads {
-        let (started, queue) = (UptimeMs::default(), Vec::new());
-        Reads { period: 0, started, written_bytes: 0, queue, queued_bytes: 0, queued_bytes_max }
-    }
-
-    /// Records that a client has read `item`.
-    pub(super) fn record_read(&mut self, key: &Key, item: &Item) {
-        if item.reported_in() == self.period
-            || self.queued_bytes >= self.queued_bytes_max
-            || is_injected("unshared-reads")
-        {
-            return;
-        }
+    /// Records that a client has read `item`. Returns whether to report the read.
+    pub(super) fn record_read(&self, item: &Item) -> bool {
+        let is_due = item.reported_in() != self.period;
         self.record_shared(item);
-        self.queued_bytes += size_of::<Summary>() + key.as_bytes().len();
-        let (version, used_at) = (item.version(), item.used_at());
-        self.queue.push(Summary { key: key.clone(), version, used_at, is_live: true });
+        is_due && !is_injected("unshared-reads")
     }
 
     /// Stops reporting reads of `item` until the next reporting period. Called when the other owners already
@@ -71,14 +53,5 @@ impl Reads {
         if self.written_bytes > capacity / PERIODS_PER_TURNOVER || now >= self.started + PERIOD_MS_MAX {
             (self.period, self.started, self.written_bytes) = (self.period.wrapping_add(1), now, 0);
         }
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.queue.is_empty()
-    }
-
-    pub(super) fn take(&mut self) -> Vec<Summary> {
-        self.queued_bytes = 0;
-        std::mem::take(&mut self.queue)
     }
 }

@@ -1,39 +1,35 @@
-//! One shard of the store: the entries and tombstones for a range of slots, kept within a memory budget. The
-//! caller is responsible for locking.
+//! One shard of the store: the entries of a range of slots, kept within a memory budget.
 //!
 //! Invariants:
 //!
-//! - A key has at most one record.
-//! - Lookups treat expired entries and flushed (prefix-deleted) records as tombstones, whether or not their
-//!   memory has been freed yet.
-//! - Removing a record counts as an eviction (see `Store::low_water_mark`). The exceptions are overwrites,
-//!   flushes and `Store::remove_version`.
+//! - A key has at most one entry.
+//! - Lookups hide expired and flushed entries, whether or not their memory has been freed.
+//! - Every entry that the shard drops by itself is reported by [`Shard::take_dropped`], unless it was flushed.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use shoal_types::{Cause, Flushes, Key, Moment, Position, Record, Sequence, UptimeMs, Version, is_injected};
+use shoal_types::{Entry, Key, Moment, Position, Sequence, Slot, UptimeMs, Version, is_injected};
 
 use super::buffers::Buffers;
 use super::defrag::Defrag;
+use super::dropped::DroppedQueue;
+use super::flush::Flushes;
 use super::item::Item;
 use super::reads::Reads;
 use super::slots::Slots;
 use super::table::{Sweep, Table};
-use super::{Current, Evicted, EvictionPolicy, Held, Lookup, Put, Source, Summary};
+use super::{Dropped, EvictionPolicy, Statistics, StoreConfig, StoreError};
 
-/// Each shard reserves `1 / TOMBSTONES_SHARE` of its budget for tombstones. With 16-byte keys, that is enough
-/// for about 300 tombstones per MiB of store memory.
-const TOMBSTONES_SHARE: usize = 32;
-/// Each shard reserves `1 / HEADROOM_SHARE` of its entry budget as headroom, which clients cannot fill with
-/// non-evictable entries. Other owners keep replicating writes until they learn that the shard is full, and
+/// Each shard reserves `1 / HEADROOM_SHARE` of its budget as headroom, which clients cannot fill with
+/// non-evictable entries. Primaries keep replicating writes until they learn that the shard is overfull, and
 /// the headroom leaves space for those writes.
 const HEADROOM_SHARE: usize = 16;
-/// When another node reports that it used a key at most this many milliseconds ago, the shard rounds the time
-/// up to now. These reports always arrive slightly late, so their exact times would put the LRU lists out of
-/// order and force frequent sorting.
+/// A last use that is at most this many milliseconds ago is rounded up to now. Transfers always arrive slightly
+/// late, so their exact times would put the LRU lists out of order and force frequent sorting.
 const RECENT_MS: u64 = 250;
-
+/// How long an expired entry waits for its primary's delete before a sweep drops it.
+const EXPIRY_GRACE_MS: u64 = 2000;
 /// How much a shard shrinks while it holds its lock once. Evicting this much takes about a millisecond.
 const SHRINK_STEP_BYTES: usize = 128 << 10;
 
@@ -41,463 +37,337 @@ const SHRINK_STEP_BYTES: usize = 128 << 10;
 const EVICTABLE: usize = 0;
 /// The table of non-evictable entries: under `volatile-lru`, the entries without a TTL.
 const PROTECTED: usize = 1;
-const DELETED: usize = 2;
-const EXPIRED: usize = 3;
-pub(super) const ENTRIES: Range<usize> = EVICTABLE..DELETED;
-pub(super) const TOMBSTONES: Range<usize> = DELETED..EXPIRED + 1;
+pub(super) const TABLES: usize = 2;
 
-pub(super) struct Shard {
-    pub(super) tables: [Table; 4],
+/// The entries of a range of slots; see [`Store::lock`](super::Store::lock). Every key, slot and position that is
+/// passed to a shard must be in that range.
+pub struct Shard {
+    pub(super) tables: [Table; TABLES],
     pub(super) slots: Slots,
-    pub(super) reads: Reads,
-    pub(super) flushes: Arc<Flushes>,
+    pub(super) flushes: Flushes,
+    reads: Reads,
+    dropped: DroppedQueue,
     buffers: Arc<Buffers>,
     defrag: Arc<Defrag>,
     policy: EvictionPolicy,
-    entries_budget: usize,
-    tombstones_budget: usize,
-    /// The highest version ever stored.
-    newest: Option<Version>,
-    /// The number of expired entries freed since the last `tick`, excluding those freed by `get`.
-    expirations: usize,
+    budget: usize,
+    value_bytes_max: usize,
+    pub(super) statistics: Statistics,
     /// The large collections that were removed since the shard was locked.
     pub(super) garbage: Vec<Arc<Sequence>>,
 }
 
 impl Shard {
+    /// Creates an empty shard. `config` has the shard's own budget and seed.
     pub(super) fn new(
-        slots: Slots,
-        reads: Reads,
+        slots: Range<usize>,
+        config: StoreConfig,
         buffers: Arc<Buffers>,
         defrag: Arc<Defrag>,
-        budget: usize,
-        policy: EvictionPolicy,
-        seed: u64,
     ) -> Shard {
         Shard {
-            tables: std::array::from_fn(|_| Table::new(seed)),
-            slots,
-            reads,
-            flushes: Arc::default(),
+            tables: std::array::from_fn(|_| Table::new(config.hash_seed)),
+            slots: Slots::new(slots),
+            flushes: Flushes::default(),
+            reads: Reads::default(),
+            dropped: DroppedQueue::default(),
             buffers,
             defrag,
-            policy,
-            entries_budget: budget - budget / TOMBSTONES_SHARE,
-            tombstones_budget: budget / TOMBSTONES_SHARE,
-            newest: None,
-            expirations: 0,
+            policy: config.policy,
+            budget: config.memory_bytes_max,
+            value_bytes_max: config.value_bytes_max,
+            statistics: Statistics::default(),
             garbage: Vec::new(),
         }
     }
 
-    /// Returns the memory cost of the largest item that fits in a shard with the given budget.
-    pub(super) fn item_bytes_max(budget: usize) -> usize {
-        Table::item_bytes_max(budget - budget / TOMBSTONES_SHARE)
-    }
-
-    /// Moves the shard's budget toward `budget`, and evicts what no longer fits. Returns whether it has changed.
-    pub(super) fn resize(&mut self, budget: usize, evicted: &mut Evicted, now: UptimeMs) -> bool {
-        let before = self.entries_budget + self.tombstones_budget;
-        if budget == before {
-            return false;
-        }
-        let budget = budget.max(before.saturating_sub(SHRINK_STEP_BYTES));
-        (self.entries_budget, self.tombstones_budget) =
-            (budget - budget / TOMBSTONES_SHARE, budget / TOMBSTONES_SHARE);
-        self.defrag.record_growth(before.saturating_sub(budget));
-        self.trim_entries(evicted, now);
-        self.trim_tombstones();
-        true
-    }
-
-    /// Evicts the entries that do not fit in the budget beside the [`Buffers`].
-    pub(super) fn trim_entries(&mut self, evicted: &mut Evicted, now: UptimeMs) {
-        let budget = self.buffers.remainder_of(self.entries_budget);
-        while self.bytes(ENTRIES) > budget && self.make_space(evicted, now) {}
-    }
-
-    pub(super) fn len(&self, tables: Range<usize>) -> usize {
-        self.tables[tables].iter().map(Table::len).sum()
-    }
-
-    pub(super) fn bytes(&self, tables: Range<usize>) -> usize {
-        self.tables[tables].iter().map(Table::bytes).sum()
-    }
-
-    /// Returns the highest version among the active flushes and all records ever stored in the shard.
-    pub(super) fn newest(&self) -> Option<Version> {
-        self.newest.max(self.flushes.newest())
-    }
-
-    pub(super) fn get(&mut self, key: &Key, now: UptimeMs) -> Lookup {
-        let found = self.tables[ENTRIES].iter_mut().find_map(|table| table.get(key, now));
-        match found.filter(|item| !self.flushes.hides(key.as_bytes(), item.version())) {
-            Some(item) if !item.is_expired(now) => {
-                self.reads.record_read(key, item);
-                Lookup::Hit(item.to_entry())
-            }
-            Some(_) => {
-                if let Some(item) = self.take(key) {
-                    self.insert_tombstone(key.position(), item.to_tombstone(Cause::Expired));
-                }
-                Lookup::Expired
-            }
-            None if !self.slots.evicted.contains(key.slot()) => Lookup::Absent,
-            None => {
-                let tombstone =
-                    |item: &Item| (!self.is_flushed(item)).then(|| (item.version(), item.stored_cause()));
-                match self.tables[TOMBSTONES].iter().find_map(|table| table.peek(key, tombstone)).flatten() {
-                    Some((version, Some(Cause::Evicted))) => Lookup::Miss(Some(version)),
-                    Some(_) => Lookup::Absent,
-                    None => {
-                        Lookup::Miss(self.flushes.tombstone(key.as_bytes(), None).map(|flush| flush.version))
-                    }
-                }
-            }
-        }
-    }
-
-    /// Reads the key's item, unless a flush hides it.
-    fn read<R>(&self, key: &Key, read: impl Fn(&Item) -> R) -> Option<R> {
-        let visible = |item: &Item| (!self.is_flushed(item)).then(|| read(item));
-        self.tables.iter().find_map(|table| table.peek(key, visible)).flatten()
-    }
-
-    pub(super) fn held(&self, key: &Key, now: UptimeMs) -> Held {
-        self.slots.prefetch(key);
-        self.read(key, |item| Held::Record(item.to_record(now), item.used_at())).unwrap_or_else(|| {
-            let flush = self.flushes.tombstone(key.as_bytes(), None).map(Record::Tombstone);
-            Held::Nothing { flush, low_water_mark: self.slots.get(key.slot()).low_water_mark() }
-        })
-    }
-
-    /// Returns the version and state of the key's stored record. Unlike `current`, this returns `None` for a
-    /// flushed key.
-    pub(super) fn own(&self, key: &Key, now: UptimeMs) -> Option<Current> {
-        self.read(key, |item| Current { version: item.version(), cause: item.cause(now) })
-    }
-
-    /// Returns a summary of the key's record, or of the flush that covers the key.
-    pub(super) fn current(&self, key: &Key, now: UptimeMs) -> Option<Current> {
-        self.own(key, now).or_else(|| {
-            let flush = self.flushes.tombstone(key.as_bytes(), None)?;
-            Some(Current { version: flush.version, cause: Some(flush.cause) })
-        })
-    }
-
-    pub(super) fn is_flushed(&self, item: &Item) -> bool {
-        self.flushes.hides(item.key(), item.version())
-    }
-
-    /// Returns whether the shard may have evicted or dropped a record of `key` that was written at or after
-    /// `since`.
-    pub(super) fn may_have_forgotten(&self, key: &Key, since: Moment, now: UptimeMs) -> bool {
-        self.slots.get(key.slot()).low_water_mark() >= Some(since) && self.own(key, now).is_none()
-    }
-
-    pub(super) fn may_have_evicted(&self, key: &Key, now: UptimeMs) -> bool {
-        self.slots.evicted.contains(key.slot())
-            && self.current(key, now).is_none_or(|current| current.cause == Some(Cause::Evicted))
-    }
-
-    /// Returns whether the shard rejects client writes that need more memory.
-    pub(super) fn is_full(&self) -> bool {
-        self.tables[PROTECTED].bytes() > self.protected_bytes_max()
-    }
-
-    /// Returns whether the shard has room for `bytes` more bytes of non-evictable entries. Half of the
-    /// reserved headroom (see `HEADROOM_SHARE`) counts as available.
-    pub(super) fn fits(&self, bytes: usize) -> bool {
-        self.tables[PROTECTED].bytes().saturating_add(bytes)
-            <= self.protected_budget() - self.protected_budget() / HEADROOM_SHARE / 2
-    }
-
-    fn protected_bytes_max(&self) -> usize {
-        self.protected_budget() - self.protected_budget() / HEADROOM_SHARE
-    }
-
-    fn protected_budget(&self) -> usize {
-        self.buffers.protected_part_of(self.entries_budget)
-    }
-
-    /// Returns whether the shard has room for a client's write of `item`.
+    /// Sets whether this node is the primary of `slot`, which at first it is not.
     ///
-    /// `reserved` is the memory that earlier writes of the same commit will take.
-    pub(super) fn has_space_for(
-        &self,
-        key: &Key,
-        item: &Item,
-        is_replica_full: bool,
-        reserved: usize,
-    ) -> bool {
-        if self.policy == EvictionPolicy::AllKeysLru && !is_replica_full || item.stored_cause().is_some() {
-            return true;
+    /// In a primary slot, lookups and sweeps drop the expired entries that they find. Elsewhere, those wait for the
+    /// primary's delete, and only a sweep that finds one two seconds after its expiration drops it.
+    pub fn set_primary(&mut self, slot: Slot, is_primary: bool) {
+        self.slots.set_primary(slot, is_primary);
+    }
+
+    /// Looks up a live entry for a client, and marks it as most recently used. Also returns whether to report
+    /// this use to the other replicas; see `store/reads.rs`.
+    pub fn get(&mut self, key: &Key, now: UptimeMs) -> Option<(Entry, bool)> {
+        let found = self.tables.iter_mut().find_map(|table| table.get(key, now));
+        let item = found.filter(|item| !self.flushes.hides(item))?;
+        if item.is_expired(now) {
+            self.expire(key, now);
+            return None;
         }
-        let kept =
-            self.tables[PROTECTED].bytes() - self.tables[PROTECTED].peek(key, Item::cost).unwrap_or_default();
-        self.tables[ENTRIES]
-            .iter()
-            .any(|table| table.peek(key, |older| item.fits_in_place_of(older)) == Some(true))
-            || !is_replica_full && kept + reserved + item.cost() <= self.protected_bytes_max()
+        Some((item.to_entry(), self.reads.record_read(item)))
     }
 
-    /// Returns the last-use time to store when another node reports `used_at`. A very recent time is rounded
-    /// up to `now`; see `RECENT_MS`.
-    pub(super) fn reported_use(used_at: Moment, now: UptimeMs) -> Moment {
-        if used_at.age_ms(now) <= RECENT_MS || is_injected("transfer-is-use") { now.into() } else { used_at }
+    /// Looks up a live entry without changing the LRU order.
+    pub fn peek(&mut self, key: &Key, now: UptimeMs) -> Option<Entry> {
+        self.read_live(key, now, Item::to_entry)
     }
 
-    /// Records that the key was used at `used_at`, unless the shard knows of a later use.
-    pub(super) fn touch(&mut self, key: &Key, used_at: Moment, now: UptimeMs) {
-        if used_at == now.into() {
-            if let Some(item) = self.tables.iter_mut().find_map(|table| table.get(key, now)) {
-                self.reads.record_shared(item);
+    /// Like [`Shard::peek`], but copies only the version.
+    pub fn version(&mut self, key: &Key, now: UptimeMs) -> Option<Version> {
+        self.read_live(key, now, Item::version)
+    }
+
+    /// Returns the entry to which a delta applies, even if it has expired by this node's clock.
+    pub fn base(&self, key: &Key) -> Option<Entry> {
+        self.read(key, Item::to_entry)
+    }
+
+    /// Returns the time since a live entry was last used, in milliseconds.
+    pub fn idle_ms(&self, key: &Key, now: UptimeMs) -> Option<u64> {
+        self.read(key, |item| (!item.is_expired(now)).then(|| item.used_at().age_ms(now)))?
+    }
+
+    /// Marks an entry as most recently used, because another replica has reported a read.
+    pub fn touch(&mut self, key: &Key, now: UptimeMs) {
+        if let Some(item) = self.tables.iter_mut().find_map(|table| table.get(key, now)) {
+            self.reads.record_shared(item);
+        }
+    }
+
+    /// Checks the writes of one client request before the primary orders them. Returns whether they add data.
+    /// Under `allkeys-lru`, every write does. Otherwise, one that fits in place of the key's entry does not.
+    ///
+    /// # Errors
+    /// - [`StoreError::TooLarge`] if an entry exceeds a size limit.
+    /// - [`StoreError::OutOfMemory`] if eviction cannot free enough space.
+    pub fn check<'a>(&self, writes: impl Iterator<Item = (&'a Key, &'a Entry)>) -> Result<bool, StoreError> {
+        let mut adds_data = false;
+        let mut has_space = true;
+        let mut total_bytes = self.tables[PROTECTED].bytes();
+        for (key, entry) in writes {
+            let cost = Item::cost_of(key, entry);
+            self.check_size(entry, cost)?;
+            total_bytes += cost;
+            if self.policy == EvictionPolicy::AllKeysLru {
+                adds_data = true;
+            } else if self.read(key, |older| older.has_room_for(entry, cost)) != Some(true) {
+                let replaced = self.tables[PROTECTED].peek(key, Item::cost).unwrap_or_default();
+                adds_data = true;
+                has_space &= total_bytes - replaced <= self.client_bytes_max();
             }
-        } else if self.read(key, |item| item.used_at() < used_at - RECENT_MS) == Some(true)
-            && let Some(item) = self.take(key)
-        {
-            item.set_used_at(used_at);
-            self.restore(key, item, now);
         }
+        if has_space { Ok(adds_data) } else { Err(StoreError::OutOfMemory) }
     }
 
-    /// Puts back an item that the shard has held before. The key must have no record.
-    pub(super) fn restore(&mut self, key: &Key, item: Item, now: UptimeMs) {
-        let used_at = item.used_at();
-        if !matches!(self.insert(key, item, true, now), Put::Stored { .. }) {
-            self.record_lost_entry(key, used_at);
-        }
-    }
-
-    /// Returns whether another node should send the record that `offered` describes; see `Store::consider`.
-    pub(super) fn consider(&mut self, offered: &Summary, only_older: bool, now: UptimeMs) -> bool {
-        let (key, used_at) = (&offered.key, Shard::reported_use(offered.used_at, now));
-        if let Some(own) = self.own(key, now) {
-            let restores = offered.is_live && own.cause == Some(Cause::Evicted) && !only_older;
-            if own.version == offered.version && own.is_live() {
-                self.touch(key, used_at, now);
-            }
-            return own.version < offered.version || restores && own.version == offered.version;
-        }
-        if only_older || self.flushes.hides(key.as_bytes(), offered.version) {
-            return false;
-        }
-        if !offered.is_live {
-            // A tombstone's only purpose is to make the shard reject older copies of its key. The shard
-            // already rejects copies that date from the slot's `low_water_mark` or earlier, so fetch the
-            // tombstone only if it is more recent than the mark.
-            return Some(offered.used_at) > self.slots.get(key.slot()).low_water_mark();
-        }
-        // `offered` does not include the entry's size or TTL, so an exact check for space is impossible.
-        // Decline the entry only if the shard is nearly full and would evict this entry first.
-        let is_nearly_full = self.bytes(ENTRIES) > self.entries_budget - self.entries_budget / 256;
-        let is_declined = self.policy == EvictionPolicy::AllKeysLru
-            && is_nearly_full
-            && self.tables[EVICTABLE].oldest() > Some(used_at);
-        if is_declined {
-            self.record_lost_entry(key, used_at);
-        }
-        !is_declined
-    }
-
-    /// Returns the record that a write of `record` would replace. An entry restores its own evicted version.
-    pub(super) fn replaced_by(&self, key: &Key, record: &Record, now: UptimeMs) -> Option<Current> {
+    /// Replaces the key's entry, whatever its version, and evicts others as needed. If nothing is left to evict,
+    /// the shard exceeds its budget.
+    ///
+    /// `is_unshared` says that the value's buffer holds nothing else, so that it can be kept without a copy.
+    /// `used_at` is `now`, except for a transferred entry.
+    ///
+    /// An entry that is too large, or a transferred one that would be the next to be evicted, is dropped at once.
+    pub fn put(&mut self, key: &Key, entry: &Entry, is_unshared: bool, used_at: Moment, now: UptimeMs) {
         self.slots.prefetch(key);
-        let evicted = Current { version: record.version(), cause: Some(Cause::Evicted) };
-        self.current(key, now).filter(|current| !(matches!(record, Record::Entry(_)) && *current == evicted))
-    }
-
-    /// Stores `item` unless `current`, the record that it would replace, is the same version or newer.
-    pub(super) fn put_if_newer(
-        &mut self,
-        key: &Key,
-        item: Item,
-        source: Source,
-        current: Option<Current>,
-        now: UptimeMs,
-    ) -> Put {
-        match current {
-            Some(current) if current.version >= item.version() => Put::Stale { held: current.version },
-            _ => self.put(key, item, source, current, now),
-        }
-    }
-
-    /// Stores `item` without comparing versions. The caller must check that `item` is newer than `current`,
-    /// the record being replaced. `current` is returned in `Put::Stored`.
-    pub(super) fn put(
-        &mut self,
-        key: &Key,
-        item: Item,
-        source: Source,
-        current: Option<Current>,
-        now: UptimeMs,
-    ) -> Put {
-        let (used_at, is_entry, mut is_lost) = (item.used_at(), item.cause(now).is_none(), true);
-        let mut is_doubtful = false;
-        if let Source::Transfer { current_at, .. } | Source::InUse { current_at } = source {
-            is_lost = matches!(source, Source::Transfer { .. });
-            is_doubtful = self.may_have_forgotten(key, current_at, now);
+        let item = Item::new(key, entry, is_unshared, rounded_use(used_at, now));
+        if used_at < now.into() {
             self.reads.record_unshared(&item);
         } else {
             self.reads.record_shared(&item);
         }
-        let put = if is_doubtful {
-            Put::Doubtful
+        if self.flushes.hides(&item) {
+            self.finish_flushes(key.slot());
+        }
+        let older = self.take(key);
+        self.defrag.record_growth(item.allocated_beside(older.as_ref()));
+        match older {
+            Some(older) => item.set_used_at(item.used_at().max(older.used_at())),
+            None => self.dropped.cancel(key),
+        }
+        if self.check_size(entry, item.cost()).is_ok() {
+            self.insert(key, item, now);
         } else {
-            self.newest = self.newest.max(Some(item.version()));
-            let older = self.take(key);
-            self.defrag.record_growth(item.allocated_beside(older.as_ref()));
-            let is_in_place = older.as_ref().is_some_and(|older| item.fits_in_place_of(older));
-            if let Some(older) = older {
-                item.set_used_at(used_at.max(older.used_at()));
-                is_lost = true;
-            }
-            self.insert(key, item, is_in_place, now)
-        };
-        if let Put::Stored { evicted, .. } = put {
-            return Put::Stored { evicted, replaced: current };
+            self.decline(key, &item, 0);
         }
-        if is_entry {
-            self.slots.evicted.insert(key.slot());
-        }
-        if is_lost {
-            self.slots.forget(key.slot(), used_at);
-        }
-        put
     }
 
-    /// Inserts the item for a key that has no record, and evicts other entries if necessary.
-    ///
-    /// An item that `is_in_place` of the key's previous entry is stored even if the non-evictable entries exceed
-    /// a reduced budget. If it has a TTL, it may be evicted at once.
-    fn insert(&mut self, key: &Key, item: Item, is_in_place: bool, now: UptimeMs) -> Put {
-        let mut evicted = Evicted::default();
-        if item.cause(now).is_some() {
-            if item.stored_cause() == Some(Cause::Evicted) {
-                self.slots.evicted.insert(key.slot());
-            }
-            self.insert_tombstone(
-                key.position(),
-                if item.is_expired(now) { item.to_tombstone(Cause::Expired) } else { item },
-            );
-            return Put::Stored { evicted, replaced: None };
+    /// Deletes the key's entry. An expired one counts as an expiration.
+    pub fn remove(&mut self, key: &Key, now: UptimeMs) {
+        if self.take(key).is_some_and(|item| item.is_expired(now) && !self.flushes.hides(&item)) {
+            self.statistics.expirations += 1;
         }
-        let is_protected = self.policy == EvictionPolicy::VolatileLru && !item.has_ttl();
-        let (table, cost, used_at) =
-            (if is_protected { PROTECTED } else { EVICTABLE }, item.cost(), item.used_at());
-        let needed = |shard: &Shard| cost + shard.tables[table].growth_at(key.position());
-        let total = if is_protected { self.protected_budget() } else { self.entries_budget };
-        let capacity = total.saturating_sub(self.tables[PROTECTED].bytes());
-        // Drop the entry if it would not fit even after evicting everything. Count hash table growth only for
-        // a non-evictable entry: the evictable table would be empty by then, so it would not need to grow.
-        if !is_in_place && capacity < if is_protected { needed(self) } else { cost } {
-            return Put::Dropped;
+    }
+
+    /// Like [`Shard::remove`], but a live entry counts as an eviction.
+    pub fn evict(&mut self, key: &Key, now: UptimeMs) {
+        if let Some(item) = self.take(key).filter(|item| !self.flushes.hides(item)) {
+            self.statistics.count(&item, now);
         }
-        let budget = self.buffers.remainder_of(self.entries_budget);
-        while self.bytes(ENTRIES) + needed(self) > budget {
-            if !is_protected && used_at < now.into() && self.tables[EVICTABLE].oldest() > Some(used_at) {
-                if evicted.entries == 0 {
-                    return Put::TooOld;
-                }
-                // There is still no room, and every entry older than the new one has been evicted. The new
-                // entry would be next, so treat it as stored and then immediately evicted.
-                self.record_lost_entry(key, used_at);
-                return Put::Stored { evicted, replaced: None };
+    }
+
+    /// Appends the entries that the shard has dropped by itself since the last call, except those whose key has
+    /// been put again. Buffers and resizing drop entries too, so call this regularly even for an idle shard.
+    #[inline]
+    pub fn take_dropped(&mut self, out: &mut Vec<Dropped>) {
+        self.dropped.drain_into(out);
+    }
+
+    /// Drops the expired entries of one LRU list; see [`Shard::set_primary`]. Returns the number of entries visited,
+    /// or `None` if no list needs a scan. `sweep` determines which lists need one.
+    pub fn sweep(&mut self, sweep: Sweep, now: UptimeMs) -> Option<usize> {
+        let due_at = |item: &Item| {
+            let is_waiting = item.is_expired(now) && !self.slots.is_primary(item.slot());
+            if is_waiting { item.expires_at() + EXPIRY_GRACE_MS } else { item.expires_at() }
+        };
+        let (expired, visited) = self.tables[EVICTABLE].take_expired(sweep, now, due_at)?;
+        for item in expired {
+            self.release(&item);
+            self.report(&item, now);
+        }
+        Some(visited)
+    }
+
+    /// Returns how many bytes can be put without evicting; see [`cost_of`](super::cost_of).
+    pub fn free_bytes(&self) -> usize {
+        self.buffers.remainder_of(self.budget).saturating_sub(self.bytes())
+    }
+
+    /// Returns whether non-evictable entries exceed the clients' limit by more than a quarter of the headroom.
+    pub fn is_overfull(&self) -> bool {
+        self.protected_room().is_none()
+    }
+
+    /// Returns how many bytes of non-evictable entries fit before the shard is overfull, or `None` if it is.
+    pub fn protected_room(&self) -> Option<usize> {
+        (self.client_bytes_max() + self.headroom_bytes() / 4).checked_sub(self.tables[PROTECTED].bytes())
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.tables.iter().map(Table::len).sum()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.tables.iter().map(Table::bytes).sum()
+    }
+
+    pub(super) fn tick(&mut self, now: UptimeMs) {
+        self.reads.advance(0, self.budget, now);
+    }
+
+    /// Moves the shard's budget toward `budget`, and evicts what no longer fits. Returns whether it has changed.
+    pub(super) fn resize(&mut self, budget: usize, now: UptimeMs) -> bool {
+        let before = self.budget;
+        if budget == before {
+            return false;
+        }
+        self.budget = budget.max(before.saturating_sub(SHRINK_STEP_BYTES));
+        self.defrag.record_growth(before.saturating_sub(self.budget));
+        self.trim(now);
+        true
+    }
+
+    /// Evicts the entries that do not fit in the budget beside the [`Buffers`].
+    pub(super) fn trim(&mut self, now: UptimeMs) {
+        let budget = self.buffers.remainder_of(self.budget);
+        while self.bytes() > budget && self.make_space(now) {}
+    }
+
+    /// Removes the flushed and the matching entries of the LRU lists that cover `position`. Returns their number.
+    pub(super) fn remove_where(&mut self, position: Position, matches: impl Fn(&Item) -> bool) -> usize {
+        let before = self.len();
+        for table in 0..TABLES {
+            for item in
+                self.tables[table].take_where(position, |item| self.flushes.hides(item) || matches(item))
+            {
+                self.release(&item);
             }
-            if !self.make_space(&mut evicted, now) {
+        }
+        before - self.len()
+    }
+
+    /// Returns the start position of the next LRU list after `position` in either table.
+    pub(super) fn list_after(&self, position: Position) -> Option<Position> {
+        self.tables.iter().filter_map(|table| table.list_after(position)).min()
+    }
+
+    /// Reads the key's item, unless a flush hides it.
+    fn read<R>(&self, key: &Key, read: impl Fn(&Item) -> R) -> Option<R> {
+        let visible = |item: &Item| (!self.flushes.hides(item)).then(|| read(item));
+        self.tables.iter().find_map(|table| table.peek(key, visible))?
+    }
+
+    fn read_live<R>(&mut self, key: &Key, now: UptimeMs, read: impl Fn(&Item) -> R) -> Option<R> {
+        let live = self.read(key, |item| (!item.is_expired(now)).then(|| read(item)))?;
+        if live.is_none() {
+            self.expire(key, now);
+        }
+        live
+    }
+
+    /// Drops an entry that a lookup has found expired, if this node is its primary.
+    fn expire(&mut self, key: &Key, now: UptimeMs) {
+        if self.slots.is_primary(key.slot())
+            && let Some(item) = self.take(key)
+        {
+            self.report(&item, now);
+        }
+    }
+
+    fn check_size(&self, entry: &Entry, cost: usize) -> Result<(), StoreError> {
+        let check = |bytes, bytes_max| {
+            if bytes > bytes_max { Err(StoreError::TooLarge { bytes, bytes_max }) } else { Ok(()) }
+        };
+        check(entry.value.len(), self.value_bytes_max)?;
+        check(cost, Table::item_bytes_max(self.budget))
+    }
+
+    /// Returns how much memory clients can fill with non-evictable entries.
+    fn client_bytes_max(&self) -> usize {
+        self.buffers.protected_part_of(self.budget) - self.headroom_bytes()
+    }
+
+    fn headroom_bytes(&self) -> usize {
+        self.buffers.protected_part_of(self.budget) / HEADROOM_SHARE
+    }
+
+    /// Inserts the item for a key that has no entry, and evicts other entries if necessary.
+    fn insert(&mut self, key: &Key, item: Item, now: UptimeMs) {
+        let is_evictable = self.policy == EvictionPolicy::AllKeysLru || item.has_ttl();
+        let table = if is_evictable { EVICTABLE } else { PROTECTED };
+        let cost = item.cost();
+        let used_at = item.used_at();
+        let budget = self.buffers.remainder_of(self.budget);
+        while self.bytes() + cost + self.tables[table].growth_at(key.position()) > budget {
+            if is_evictable && used_at < now.into() && self.tables[EVICTABLE].oldest() > Some(used_at) {
+                return self.decline(key, &item, reported_idle_ms(&item, now));
+            }
+            if !self.make_space(now) {
                 break;
             }
         }
         self.slots.add(&item);
         self.tables[table].insert(key.position(), item);
-        self.reads.advance(cost, capacity, now);
+        self.reads.advance(cost, self.budget.saturating_sub(self.tables[PROTECTED].bytes()), now);
         // Check the budget again, because a hash table may have grown unexpectedly. hashbrown marks the
         // buckets of removed items as deleted, and these markers can force a table to grow before it is full.
-        while self.bytes(ENTRIES) > self.entries_budget {
-            if !self.make_space(&mut evicted, now) {
+        while self.bytes() > self.budget {
+            let is_alone = is_evictable && self.tables[EVICTABLE].len() == 1;
+            if is_alone || !self.make_space(now) {
                 self.tables[table].compact(key.position());
                 break;
             }
         }
-        Put::Stored { evicted, replaced: None }
     }
 
-    /// Frees some expired entries if that is cheap, and otherwise evicts one entry. Returns `false` if there
-    /// is nothing to evict.
-    fn make_space(&mut self, evicted: &mut Evicted, now: UptimeMs) -> bool {
-        self.tables[EVICTABLE].is_between_evictions() && self.sweep(Sweep::Dense, now).is_some()
-            || self.evict(evicted, now)
+    /// Drops an item instead of inserting it.
+    fn decline(&mut self, key: &Key, item: &Item, idle_ms: u64) {
+        self.garbage.extend(item.tree());
+        self.dropped.push(key.clone(), item.version(), idle_ms);
     }
 
-    fn evict(&mut self, evicted: &mut Evicted, now: UptimeMs) -> bool {
+    /// Sweeps an LRU list if that is worthwhile, and otherwise evicts one entry. Returns `false` if there is
+    /// nothing to evict.
+    fn make_space(&mut self, now: UptimeMs) -> bool {
+        if self.tables[EVICTABLE].is_between_evictions() && self.sweep(Sweep::Dense, now).is_some() {
+            return true;
+        }
         let Some(item) = self.tables[EVICTABLE].take_oldest() else { return false };
         self.release(&item);
-        if !self.is_flushed(&item) {
-            self.slots.forget(item.slot(), item.used_at());
-        }
-        if item.is_expired(now) {
-            self.expirations += 1;
-        } else if !self.is_flushed(&item) {
-            self.slots.evicted.insert(item.slot());
-            evicted.entries += 1;
-            evicted.bytes += item.cost();
-            evicted.idle_ms = item.used_at().age_ms(now);
-        }
+        self.report(&item, now);
         true
-    }
-
-    /// Records that this shard has dropped or rejected an entry for `key`. Another owner may still have the
-    /// entry.
-    fn record_lost_entry(&mut self, key: &Key, used_at: Moment) {
-        self.slots.forget(key.slot(), used_at);
-        self.slots.evicted.insert(key.slot());
-    }
-
-    /// Inserts a tombstone, and drops the oldest tombstones if the tombstone budget is exceeded. The
-    /// `DELETED` and `EXPIRED` tables each get half of the budget, and can borrow each other's unused space.
-    fn insert_tombstone(&mut self, position: Position, item: Item) {
-        if is_injected("no-tombstones") {
-            return;
-        }
-        self.slots.add(&item);
-        let table = if item.stored_cause() == Some(Cause::Expired) { EXPIRED } else { DELETED };
-        self.tables[table].insert(position, item);
-        self.trim_tombstones();
-    }
-
-    fn trim_tombstones(&mut self) {
-        while self.bytes(TOMBSTONES) > self.tombstones_budget {
-            let is_over = self.tables[EXPIRED].bytes() > self.tombstones_budget / 2;
-            self.forget_tombstone(if is_over { EXPIRED } else { DELETED });
-        }
-    }
-
-    fn forget_tombstone(&mut self, table: usize) {
-        if let Some(item) = self.tables[table].take_oldest() {
-            self.release(&item);
-            self.slots.forget(item.slot(), item.used_at());
-        }
-    }
-
-    /// Removes up to `limit` tombstones from the `EXPIRED` table, and returns the number removed; see
-    /// [`Store::forget_expired`].
-    ///
-    /// [`Store::forget_expired`]: super::Store::forget_expired
-    pub(super) fn forget_expired(&mut self, before: Moment, clock: u64, limit: usize) -> usize {
-        let mut examined = 0;
-        while examined < limit
-            && self.tables[EXPIRED].oldest().is_some_and(|oldest| oldest < before)
-            && let Some(item) = self.tables[EXPIRED].take_oldest()
-        {
-            self.release(&item);
-            if item.version().time() > clock {
-                self.insert_tombstone(item.position(), item.to_tombstone(Cause::Deleted));
-            } else {
-                self.slots.forget(item.slot(), item.used_at());
-            }
-            examined += 1;
-        }
-        examined
     }
 
     fn take(&mut self, key: &Key) -> Option<Item> {
@@ -512,52 +382,21 @@ impl Shard {
         self.garbage.extend(item.tree());
     }
 
-    pub(super) fn remove_version(&mut self, key: &Key, version: Version) -> bool {
-        let held = self.tables.iter().find_map(|table| table.peek(key, Item::version));
-        held == Some(version) && self.take(key).is_some()
-    }
-
-    pub(super) fn discard(&mut self, key: &Key, version: Version) -> bool {
-        let used_at = self.read(key, Item::used_at).filter(|_| self.remove_version(key, version));
-        used_at.inspect(|used_at| self.record_lost_entry(key, *used_at)).is_some()
-    }
-
-    /// Frees the expired entries of one LRU list. Returns the number of entries visited, or `None` if no list
-    /// needs a scan. `sweep` determines which lists need one.
-    pub(super) fn sweep(&mut self, sweep: Sweep, now: UptimeMs) -> Option<usize> {
-        let (expired, visited) = self.tables[EVICTABLE].take_expired(sweep, now)?;
-        self.expirations += expired.len();
-        let mut oldest_first = expired;
-        oldest_first.sort_by_key(Item::used_at);
-        for item in oldest_first {
-            self.release(&item);
-            self.insert_tombstone(item.position(), item.to_tombstone(Cause::Expired));
+    /// Counts and reports an item that the shard has dropped by itself.
+    fn report(&mut self, item: &Item, now: UptimeMs) {
+        if !self.flushes.hides(item) {
+            self.statistics.count(item, now);
+            self.dropped.push(item.to_key(), item.version(), reported_idle_ms(item, now));
         }
-        Some(visited)
     }
+}
 
-    /// Runs the shard's periodic maintenance. Returns the number of expired entries freed since the last
-    /// call, excluding those freed by `get`.
-    pub(super) fn tick(&mut self, now: UptimeMs) -> usize {
-        self.reads.advance(0, self.entries_budget, now);
-        std::mem::take(&mut self.expirations)
-    }
+/// Returns the last-use time to store; see `RECENT_MS`.
+fn rounded_use(used_at: Moment, now: UptimeMs) -> Moment {
+    if used_at.age_ms(now) <= RECENT_MS || is_injected("transfer-is-use") { now.into() } else { used_at }
+}
 
-    /// Frees the flushed entries in the LRU lists that cover `position`. Returns the number of entries freed
-    /// and the position at which to continue.
-    pub(super) fn free_flushed(&mut self, position: Position) -> (usize, Option<Position>) {
-        let (mut freed, next) = (0, self.list_after(ENTRIES, position));
-        for table in ENTRIES {
-            let flushed = self.tables[table]
-                .take_where(position, |item| self.flushes.hides(item.key(), item.version()));
-            flushed.iter().for_each(|item| self.release(item));
-            freed += flushed.len();
-        }
-        (freed, next)
-    }
-
-    /// Returns the start position of the next LRU list after `position` in any of `tables`.
-    pub(super) fn list_after(&self, tables: Range<usize>, position: Position) -> Option<Position> {
-        self.tables[tables].iter().filter_map(|table| table.list_after(position)).min()
-    }
+/// Returns [`Dropped::idle_ms`].
+fn reported_idle_ms(item: &Item, now: UptimeMs) -> u64 {
+    if item.is_expired(now) { u64::MAX } else { item.used_at().age_ms(now) }
 }

@@ -11,7 +11,7 @@
 //! There is no index of expiration times. Instead, each list tracks its earliest few expiration times and
 //! uses them to decide when a scan for expired items is worthwhile.
 //!
-//! This module does not compare versions or enforce a budget. Invariant: any two adjacent lists hold more
+//! This module does not enforce a budget. Invariant: any two adjacent lists hold more
 //! than [`MERGED_MAX`] items in total.
 
 use std::collections::BinaryHeap;
@@ -124,6 +124,9 @@ impl Table {
 
     /// Finds an item and records that it was used at `now`.
     pub(super) fn get(&mut self, key: &Key, now: UptimeMs) -> Option<&Item> {
+        if self.len == 0 {
+            return None;
+        }
         let list = self.list_at(key.position());
         self.lists[list].get(key.as_bytes(), now.into())
     }
@@ -252,17 +255,26 @@ impl Table {
 
     /// Scans one list and removes its expired items. Returns those items and the number of items visited, or
     /// `None` if no list needs a scan. `sweep` determines which lists need one.
-    pub(super) fn take_expired(&mut self, sweep: Sweep, now: UptimeMs) -> Option<(Vec<Item>, usize)> {
+    ///
+    /// `due_at` returns an item's expiration time, or a later time to keep it, and not scan for it, until then.
+    pub(super) fn take_expired(
+        &mut self,
+        sweep: Sweep,
+        now: UptimeMs,
+        due_at: impl Fn(&Item) -> UptimeMs,
+    ) -> Option<(Vec<Item>, usize)> {
         let due = self.lists.iter().enumerate().filter(|(_, list)| list.is_due(sweep, now));
         let (list, _) = due.min_by_key(|(_, list)| list.first_expiry)?;
         let visited = self.lists[list].lru.len();
-        Some((self.take_where(self.starts[list], |item| item.is_expired(now)), visited))
+        let taken = self.lists[list].take_where(|item| due_at(item) <= now, &due_at);
+        self.account_removal(list, &taken);
+        Some((taken, visited))
     }
 
     /// Removes and returns the matching items of the list that covers `position`.
     pub(super) fn take_where(&mut self, position: Position, matches: impl Fn(&Item) -> bool) -> Vec<Item> {
         let list = self.list_at(position);
-        let taken = self.lists[list].take_where(matches);
+        let taken = self.lists[list].take_where(matches, Item::expires_at);
         self.account_removal(list, &taken);
         taken
     }
@@ -345,14 +357,19 @@ impl List {
         Some(item)
     }
 
-    fn take_where(&mut self, matches: impl Fn(&Item) -> bool) -> Vec<Item> {
+    /// Removes the matching items, and tracks `due_at` as the expiration times of the others.
+    fn take_where(
+        &mut self,
+        matches: impl Fn(&Item) -> bool,
+        due_at: impl Fn(&Item) -> UptimeMs,
+    ) -> Vec<Item> {
         let mut keys: Vec<Box<[u8]>> = Vec::new();
         let (mut expiries, mut first_expiry) = (BinaryHeap::new(), UptimeMs::NEVER);
         for item in self.iter() {
             if matches(item) {
                 keys.push(item.key().into());
             } else {
-                track(&mut expiries, &mut first_expiry, item.expires_at());
+                track(&mut expiries, &mut first_expiry, due_at(item));
             }
         }
         (self.expiries, self.first_expiry) = (expiries, first_expiry);
@@ -462,7 +479,7 @@ mod tests {
     use std::collections::HashMap;
 
     use super::*;
-    use shoal_types::{Entry, Record, Version};
+    use shoal_types::{Entry, Version};
 
     /// Checks `List::buckets` against the capacity of a standard `HashMap`, which grows by the same rules.
     /// The `HashMap` may report a lower capacity, because it does not count buckets that hold deletion
@@ -486,7 +503,7 @@ mod tests {
                     version: Version::new(1, 1),
                     expiry: None,
                 };
-                list.push(Item::new(&key, &Record::Entry(entry), Moment::EARLIEST));
+                list.push(Item::new(&key, &entry, false, Moment::EARLIEST));
                 reference.insert(key.as_bytes().into(), ());
             }
             let (tracked, real) = (capacity(list.buckets), reference.capacity());

@@ -1,16 +1,14 @@
-use shoal_types::{Database, Entry, Expiry, Filter, Flush, Listing, Position, Scope};
+use shoal_types::{Database, Expiry, Filter, Listing, Position, Scope, SlotSet, Version};
 
 use super::*;
 
 mod defrag;
 mod eviction;
+mod flush;
 mod properties;
-mod tombstones;
 
 /// The current time in these tests.
 const NOW: UptimeMs = UptimeMs(100_000_000);
-
-const CLIENT: Source = Source::Client { is_replica_full: false, delayed_since: None };
 
 fn config(memory_bytes_max: usize, value_bytes_max: usize) -> StoreConfig {
     StoreConfig { memory_bytes_max, value_bytes_max, hash_seed: 7, policy: EvictionPolicy::AllKeysLru }
@@ -22,6 +20,11 @@ fn store(memory_bytes_max: usize) -> Store {
 
 fn key(number: usize) -> Key {
     Key::parse(format!("key-{number}")).unwrap()
+}
+
+/// Returns one of many keys that share a slot.
+fn tagged(number: usize) -> Key {
+    Key::parse(format!("{{tag}}{number}")).unwrap()
 }
 
 fn entry(time: u64, bytes: usize) -> Entry {
@@ -39,184 +42,173 @@ fn until(at: UptimeMs, entry: Entry) -> Entry {
     Entry { expiry: Some(Expiry { at, unix_time: None }), ..entry }
 }
 
-fn put(store: &Store, number: usize, entry: Entry) -> Put {
-    put_at(store, number, entry, NOW)
+/// Makes the store the primary of all slots.
+fn primary(store: Store) -> Store {
+    Slot::all().for_each(|slot| store.lock(store.shard_of(slot)).set_primary(slot, true));
+    store
 }
 
-fn put_at(store: &Store, number: usize, entry: Entry, now: UptimeMs) -> Put {
-    store.put_if_newer(&key(number), &Record::Entry(entry), CLIENT, now).unwrap()
+fn shard<'a>(store: &'a Store, key: &Key) -> ShardGuard<'a> {
+    store.lock(store.shard_of(key.slot()))
 }
 
-fn delete(store: &Store, number: usize, now: UptimeMs) -> Put {
-    store.put_if_newer(&key(number), &tombstone(at(now)), CLIENT, now).unwrap()
+fn put(store: &Store, number: usize, entry: &Entry) {
+    put_at(store, number, entry, NOW);
 }
 
-/// Stores an entry copied from another node. The entry was last used at `used_at` and was still up to date at
-/// `current_at`.
-fn transfer(
-    store: &Store,
-    number: usize,
-    entry: Entry,
-    [used_at, current_at]: [UptimeMs; 2],
-    now: UptimeMs,
-) -> Put {
-    let source = Source::Transfer { used_at: used_at.into(), current_at: current_at.into() };
-    store.put_if_newer(&key(number), &Record::Entry(entry), source, now).unwrap()
+fn put_at(store: &Store, number: usize, entry: &Entry, now: UptimeMs) {
+    put_key(store, &key(number), entry, now);
 }
 
-/// Frees all expired entries and returns their number.
-fn sweep(store: &Store, now: UptimeMs) -> usize {
-    assert!(store.sweep(Sweep::All, usize::MAX, now));
-    store.tick(now)
+fn put_key(store: &Store, key: &Key, entry: &Entry, now: UptimeMs) {
+    shard(store, key).put(key, entry, false, now.into(), now);
+    store.defragment();
 }
 
-fn versions(store: &Store, slots: &SlotSet, now: UptimeMs) -> Vec<(Key, Version)> {
-    store.summaries(slots, now).into_iter().map(|summary| (summary.key, summary.version)).collect()
+/// Checks and puts a client's write. Returns whether it adds data.
+fn write(store: &Store, number: usize, entry: &Entry) -> Result<bool, StoreError> {
+    let adds_data = shard(store, &key(number)).check([(&key(number), entry)].into_iter())?;
+    put(store, number, entry);
+    Ok(adds_data)
+}
+
+fn delete(store: &Store, number: usize, now: UptimeMs) {
+    shard(store, &key(number)).remove(&key(number), now);
+}
+
+fn get(store: &Store, key: &Key, now: UptimeMs) -> Option<Entry> {
+    shard(store, key).get(key, now).map(|(entry, _)| entry)
 }
 
 fn peek(store: &Store, number: usize, now: UptimeMs) -> Option<Entry> {
-    match store.peek(&key(number), now) {
-        Some(Record::Entry(entry)) => Some(entry),
-        _ => None,
+    shard(store, &key(number)).peek(&key(number), now)
+}
+
+/// Sweeps until no list is due, and returns the number of expirations.
+fn sweep(store: &Store, sweep: Sweep, now: UptimeMs) -> usize {
+    for shard in 0..store.shards() {
+        while store.lock(shard).sweep(sweep, now).is_some() {}
     }
+    store.take_statistics().expirations
 }
 
-/// Returns a version whose timestamp is `now`.
-fn at(now: UptimeMs) -> Version {
-    Version::new(now.0 << 16, 1)
+fn dropped(store: &Store) -> Vec<(Key, u64)> {
+    let mut dropped = Vec::new();
+    (0..store.shards()).for_each(|shard| store.lock(shard).take_dropped(&mut dropped));
+    dropped.into_iter().map(|Dropped { key, idle_ms, .. }| (key, idle_ms)).collect()
 }
 
-fn tombstone(version: Version) -> Record {
-    Record::Tombstone(Tombstone::for_delete(version))
+/// Returns all pages of a slot.
+fn listed(store: &Store, slot: Slot, now: UptimeMs) -> Vec<Listed> {
+    let mut listed = Vec::new();
+    let mut at = Position::first_of(slot.index());
+    while let Some(from) = at {
+        let (page, next) = store.lock(store.shard_of(slot)).page(from, now);
+        listed.extend(page);
+        at = next;
+    }
+    listed
 }
-
-const STORED: Put = Put::Stored { evicted: Evicted { entries: 0, bytes: 0, idle_ms: 0 }, replaced: None };
 
 #[test]
 fn entry_is_readable_until_removed() {
     let store = store(1 << 20);
-    assert_eq!(put(&store, 1, entry(1, 100)), STORED);
-    assert_eq!(store.get(&key(1), NOW), Lookup::Hit(entry(1, 100)));
-    assert_eq!(store.get(&key(2), NOW), Lookup::Absent);
-    assert!(store.remove_version(&key(1), Version::new(1, 1)));
-    assert!(!store.remove_version(&key(1), Version::new(1, 1)));
-    assert_eq!((store.get(&key(1), NOW), store.len()), (Lookup::Absent, 0));
-    assert_eq!(store.bytes(), 0);
+    put(&store, 1, &entry(1, 100));
+    assert_eq!(get(&store, &key(1), NOW), Some(entry(1, 100)));
+    assert_eq!(get(&store, &key(2), NOW), None);
+    delete(&store, 1, NOW);
+    assert_eq!((get(&store, &key(1), NOW), store.len(), store.bytes()), (None, 0, 0));
 }
 
 #[test]
-fn an_older_or_equal_version_is_stale() {
+fn last_put_wins_whatever_its_version() {
     let store = store(1 << 20);
-    put(&store, 1, entry(5, 10));
-    let held = Version::new(5, 1);
-    assert_eq!(put(&store, 1, entry(5, 20)), Put::Stale { held });
-    assert_eq!(put(&store, 1, entry(4, 20)), Put::Stale { held });
-    assert!(matches!(put(&store, 1, entry(6, 20)), Put::Stored { replaced: Some(_), .. }));
-    assert_eq!(peek(&store, 1, NOW), Some(entry(6, 20)));
+    put(&store, 1, &entry(5, 10));
+    put(&store, 1, &entry(4, 20));
+    assert_eq!(shard(&store, &key(1)).version(&key(1), NOW), Some(Version::new(4, 1)));
 }
 
 #[test]
-fn remove_version_requires_exact_version() {
-    let store = store(1 << 20);
-    put(&store, 1, entry(5, 10));
-    assert!(!store.remove_version(&key(1), Version::new(4, 1)));
-    assert!(!store.remove_version(&key(1), Version::new(6, 1)));
-    assert!(store.remove_version(&key(1), Version::new(5, 1)));
-    assert!(store.is_empty());
+fn replicated_evictions_and_expirations_are_counted_but_not_reported() {
+    let store = store(64 << 10);
+    (0..3).for_each(|number| put(&store, number, &until(NOW + 10, entry(1, 10))));
+    delete(&store, 0, NOW);
+    delete(&store, 1, NOW + 10);
+    store.lock(0).evict(&key(2), NOW + 7);
+    let Statistics { evicted, expirations, .. } = store.take_statistics();
+    assert_eq!((evicted.entries, evicted.idle_ms, expirations), (1, 7, 1));
+    assert_eq!((dropped(&store), store.take_statistics()), Default::default());
 }
 
 #[test]
 fn expired_entry_is_removed_on_read() {
-    let store = store(1 << 20);
-    put(&store, 1, until(NOW + 10, entry(1, 10)));
-    assert!(matches!(store.get(&key(1), NOW + 9), Lookup::Hit(_)));
-    assert_eq!(peek(&store, 1, NOW + 10), None);
-    assert_eq!(store.get(&key(1), NOW + 10), Lookup::Expired);
-    assert_eq!((store.get(&key(1), NOW + 10), store.len()), (Lookup::Absent, 0));
+    let store = primary(store(64 << 10));
+    (0..2).for_each(|number| put(&store, number, &until(NOW + 10, entry(1, 10))));
+    assert!(get(&store, &key(0), NOW + 9).is_some());
+    assert_eq!((get(&store, &key(0), NOW + 10), peek(&store, 1, NOW + 10), store.len()), (None, None, 0));
+    assert_eq!(dropped(&store), [0, 1].map(|number| (key(number), u64::MAX)));
 }
 
 #[test]
-fn concurrent_conditional_writes_lose_no_updates() {
-    let store = store(1 << 20);
-    let count = |entry: &Entry| u64::from_le_bytes(entry.string().unwrap()[..].try_into().unwrap());
-    let add_one = || loop {
-        let seen = peek(&store, 1, NOW);
-        let next = seen.as_ref().map_or(0, count) + 1;
-        let expected = seen.map(|entry| entry.version);
-        let version = Version::new(next, 1);
-        let new = Entry { value: next.to_le_bytes().to_vec().into(), version, ..entry(0, 0) };
-        let precondition = |current: Option<Current>| {
-            let found = current.map(|current| current.version);
-            if found == expected { Ok(()) } else { Err(()) }
-        };
-        let written = store.put_if(&key(1), &Record::Entry(new), CLIENT, NOW, precondition);
-        if written.unwrap().is_ok() {
-            return;
-        }
-    };
-    std::thread::scope(|scope| {
-        for _ in 0..4 {
-            scope.spawn(|| (0..500).for_each(|_| add_one()));
-        }
-    });
-    assert_eq!(count(&peek(&store, 1, NOW).unwrap()), 2000);
+fn expired_entry_waits_for_its_primary_without_repeated_scans() {
+    let store = store(64 << 10);
+    put(&store, 1, &until(NOW, entry(1, 10)));
+    assert_eq!((get(&store, &key(1), NOW), peek(&store, 1, NOW)), (None, None));
+    let scans = (0..2000).filter_map(|ms| store.lock(0).sweep(Sweep::All, NOW + ms)).count();
+    assert_eq!((scans, store.lock(0).base(&key(1))), (1, Some(until(NOW, entry(1, 10)))));
+    assert_eq!(sweep(&store, Sweep::All, NOW + 2000), 1);
+    assert_eq!(dropped(&store), [(key(1), u64::MAX)]);
 }
 
 #[test]
-fn rejected_write_leaves_store_unchanged() {
+fn oversized_put_drops_the_key() {
     let store = store(1 << 20);
-    put(&store, 1, entry(5, 10));
-    let refused = store.put_if(&key(1), &tombstone(at(NOW)), CLIENT, NOW, |current| {
-        assert_eq!(current, Some(Current { version: Version::new(5, 1), cause: None }));
-        Err("no")
-    });
-    assert_eq!(refused, Ok(Err("no")));
-    assert_eq!(peek(&store, 1, NOW), Some(entry(5, 10)));
+    put(&store, 1, &entry(1, 10));
+    put_at(&store, 1, &entry(2, 17 << 10), NOW + 5);
+    assert_eq!((store.len(), dropped(&store)), (0, vec![(key(1), 0)]));
 }
 
 #[test]
 fn sweep_frees_only_expired_entries() {
-    let store = store(8 << 20);
+    let store = primary(store(8 << 20));
     for number in 0..1000 {
-        put(&store, number, until(NOW + 1 + number as u64, entry(1, 10)));
+        put(&store, number, &until(NOW + 1 + number as u64, entry(1, 10)));
     }
-    put(&store, 1000, entry(1, 10));
-    assert!(!store.sweep(Sweep::All, 200, NOW + 500));
-    assert!((1..500).contains(&store.tick(NOW + 500)), "the sweep should stop early");
-    sweep(&store, NOW + 500);
+    put(&store, 1000, &entry(1, 10));
+    sweep(&store, Sweep::All, NOW + 500);
     assert_eq!(store.len(), 501);
     assert!((500..=1000).all(|number| peek(&store, number, NOW).is_some()));
 }
 
 #[test]
 fn dense_sweep_skips_lists_with_few_expired_entries() {
-    let store = Store::new(config(8 << 20, 8 << 20));
+    let store = primary(Store::new(config(8 << 20, 8 << 20)));
     for number in 0..1000 {
-        put(&store, number, until(NOW + 1000 - number as u64, entry(1, 10)));
+        put(&store, number, &until(NOW + 1000 - number as u64, entry(1, 10)));
     }
-    let freed = |now| store.sweep(Sweep::Dense, usize::MAX, now).then(|| store.tick(now));
-    assert_eq!([freed(NOW + 10), freed(NOW + 100)], [Some(0), Some(100)]);
+    let freed = |now| sweep(&store, Sweep::Dense, now);
+    assert_eq!([freed(NOW + 10), freed(NOW + 100)], [0, 100]);
 }
 
 #[test]
 fn a_new_ttl_replaces_the_old() {
-    let store = store(1 << 20);
-    put(&store, 1, until(NOW + 10, entry(1, 10)));
-    put(&store, 1, until(NOW + 1000, entry(2, 10)));
-    put(&store, 2, until(NOW + 10, entry(1, 10)));
-    put(&store, 2, entry(2, 10));
-    assert_eq!(sweep(&store, NOW + 999), 0);
-    assert_eq!(sweep(&store, NOW + 1000), 1);
+    let store = primary(store(1 << 20));
+    put(&store, 1, &until(NOW + 10, entry(1, 10)));
+    put(&store, 1, &until(NOW + 1000, entry(2, 10)));
+    put(&store, 2, &until(NOW + 10, entry(1, 10)));
+    put(&store, 2, &entry(2, 10));
+    assert_eq!(sweep(&store, Sweep::All, NOW + 999), 0);
+    assert_eq!(sweep(&store, Sweep::All, NOW + 1000), 1);
     assert_eq!(store.len(), 1);
 }
 
 #[test]
 fn oversized_entry_is_rejected_without_changes() {
     let store = Store::new(config(8 << 10, 16 << 10));
-    put(&store, 1, entry(1, 100));
-    let refused = |bytes| store.put_if_newer(&key(1), &Record::Entry(entry(2, bytes)), CLIENT, NOW);
+    put(&store, 1, &entry(1, 100));
+    let refused = |bytes| write(&store, 1, &entry(2, bytes));
     assert_eq!(refused((16 << 10) + 1), Err(StoreError::TooLarge { bytes: 16385, bytes_max: 16384 }));
-    assert!(matches!(refused(8 << 10), Err(StoreError::TooLarge { bytes_max: 7776, .. })));
+    assert!(matches!(refused(8 << 10), Err(StoreError::TooLarge { bytes_max: 8032, .. })));
     assert_eq!(peek(&store, 1, NOW), Some(entry(1, 100)));
     assert!(refused(7 << 10).is_ok());
     assert_eq!(store.len(), 1);
@@ -225,7 +217,7 @@ fn oversized_entry_is_rejected_without_changes() {
 #[test]
 fn a_large_value_is_shared_with_its_readers() {
     let store = store(1 << 20);
-    put(&store, 1, entry(1, 16 << 10));
+    put(&store, 1, &entry(1, 16 << 10));
     let (Some(one), Some(other)) = (peek(&store, 1, NOW), peek(&store, 1, NOW)) else { panic!() };
     assert_eq!(one.string().unwrap().as_ptr(), other.string().unwrap().as_ptr());
 }
@@ -234,10 +226,10 @@ fn a_large_value_is_shared_with_its_readers() {
 fn live_keys_are_listed_by_slot_and_prefix() {
     let store = store(64 << 20);
     for number in 0..100 {
-        put(&store, number, entry(1, 10));
+        put(&store, number, &entry(1, 10));
     }
     delete(&store, 1, NOW);
-    put(&store, 2, until(NOW + 1, entry(2, 10)));
+    put(&store, 2, &until(NOW + 1, entry(2, 10)));
     let listed = |prefix: &str, slots: &SlotSet, now| {
         let (mut listing, mut at) = (Listing::new(Position::START, 1000), Some(Position::START));
         while let Some(position) = at {
@@ -266,7 +258,7 @@ fn listing_reads_bounded_number_of_keys_per_lock() {
     // Half of the keys share one slot.
     let key = |number| Key::parse(format!("{}{number}", ["", "{tag}"][number % 2])).unwrap();
     for number in 0..KEYS {
-        store.put_if_newer(&key(number), &Record::Entry(entry(1, 1)), CLIENT, NOW).unwrap();
+        put_key(&store, &key(number), &entry(1, 1), NOW);
     }
     let (mut at, mut listed) = (Some(Position::START), Vec::new());
     while let Some(position) = at {
@@ -275,7 +267,7 @@ fn listing_reads_bounded_number_of_keys_per_lock() {
         at = store.keys_at((position, None), &Scope::default().into(), NOW, visitor);
         assert!(listed.len() - before < 4000);
     }
-    let tagged = versions(&store, &[Slot::of(b"tag")].into_iter().collect(), NOW);
+    let tagged = self::listed(&store, Slot::of(b"tag"), NOW);
     let in_slot = (0..KEYS).filter(|number| key(*number).slot() == Slot::of(b"tag"));
     assert_eq!(tagged.len(), in_slot.count(), "a slot that spans many lists should be read completely");
     listed.sort_unstable_by(|one, other| one.as_bytes().cmp(other.as_bytes()));
@@ -293,15 +285,16 @@ fn entries_stay_readable_while_store_grows_and_shrinks() {
         // Alternate between phases of mostly writes and mostly removals.
         let (number, is_write) = (random % KEYS, (random >> 32) % 8 < [7, 1][step as usize / 50_000 % 2]);
         if is_write {
-            put(&store, number, entry(1, 10));
+            put(&store, number, &entry(1, 10));
         } else {
-            assert_eq!(store.remove_version(&key(number), Version::new(1, 1)), held[number]);
+            assert_eq!(peek(&store, number, NOW).is_some(), held[number]);
+            delete(&store, number, NOW);
         }
         held[number] = is_write;
     }
     assert_eq!(store.len(), held.iter().filter(|held| **held).count());
     for (number, held) in held.into_iter().enumerate() {
-        assert_eq!(store.peek(&key(number), NOW).is_some(), held, "{number}");
+        assert_eq!(peek(&store, number, NOW).is_some(), held, "{number}");
     }
 }
 
@@ -309,38 +302,27 @@ fn entries_stay_readable_while_store_grows_and_shrinks() {
 fn the_largest_entries_are_found_in_all_shards() {
     let store = store(64 << 20);
     for number in 0..100 {
-        put(&store, number, entry(1, 100 + 10 * number));
+        put(&store, number, &entry(1, 100 + 10 * number));
     }
-    put(&store, 200, until(NOW + 1, entry(2, 10_000)));
+    put(&store, 200, &until(NOW + 1, entry(2, 10_000)));
     let largest = store.largest(3, NOW + 1);
     assert_eq!(largest, [(key(99), 1090), (key(98), 1080), (key(97), 1070)]);
     assert_eq!(store.largest(1, NOW), [(key(200), 10_000)]);
 }
 
 #[test]
-fn versions_are_listed_by_slot_including_tombstones() {
+fn pages_list_the_live_entries_of_their_slot() {
     let store = store(64 << 20);
-    assert_eq!(store.shards(), 36);
-    for number in 0..900 {
-        put(&store, number, entry(1, 10));
+    (0..1000).for_each(|number| put(&store, number, &entry(1, 10)));
+    put(&store, 1000, &until(NOW, entry(1, 10)));
+    let mut count = 0;
+    for slot in Slot::all() {
+        assert!(store.slots_of(store.shard_of(slot)).contains(&slot.index()));
+        let listed = listed(&store, slot, NOW);
+        assert!(listed.iter().all(|listed| listed.key.slot() == slot));
+        count += listed.len();
     }
-    for number in 900..1000 {
-        delete(&store, number, NOW);
-    }
-    put(&store, 1000, until(NOW + 1, entry(1, 10)));
-    let even: SlotSet = Slot::all().filter(|slot| slot.index().is_multiple_of(2)).collect();
-    let listed = versions(&store, &even, NOW + 1);
-    assert_eq!(listed.len(), (0..=1000).filter(|number| even.contains(key(*number).slot())).count());
-    for (key, version) in &listed {
-        assert!(even.contains(key.slot()));
-        assert_eq!(store.peek(key, NOW).unwrap().version(), *version);
-    }
-    assert!(versions(&store, &SlotSet::empty(), NOW).is_empty());
-    let parts = store.parts(&even, 300);
-    assert_eq!(parts.len(), 2);
-    let in_parts: Vec<(Key, Version)> =
-        parts.iter().flat_map(|part| versions(&store, part, NOW + 1)).collect();
-    assert!(in_parts.len() == listed.len() && in_parts.iter().all(|head| listed.contains(head)));
+    assert_eq!(count, 1000);
 }
 
 #[test]
@@ -357,40 +339,23 @@ fn shard_count_depends_on_max_value_size() {
 fn large_entry_evicts_small_entries_and_shrinks_their_table() {
     let store = Store::new(config(1 << 20, 900 << 10));
     for number in 0..20_000 {
-        put(&store, number, entry(1, 1));
+        put(&store, number, &entry(1, 1));
     }
     assert!(store.len() > 5_000);
-    put(&store, 0, entry(2, 900 << 10));
-    assert!(store.peek(&key(0), NOW).is_some());
+    put(&store, 0, &entry(2, 900 << 10));
+    assert!(peek(&store, 0, NOW).is_some());
     assert!(store.bytes() <= 1 << 20);
 }
 
 #[test]
-fn flush_hides_records_immediately_and_frees_them_later() {
-    let store = store(64 << 20);
-    let other = Database::new(1).unwrap().key(b"key-1").unwrap();
-    store.put_if_newer(&other, &Record::Entry(entry(1, 10)), CLIENT, NOW).unwrap();
-    for number in 0..20_000 {
-        put(&store, number, entry(1, 10));
+fn entries_whose_cost_fits_in_the_free_memory_evict_nothing() {
+    let list = shoal_types::packed::from_iter([&[7; 100][..]; 6000]);
+    let list = Entry { kind: shoal_types::Kind::List, value: list.into(), ..entry(1, 0) };
+    for entry in [entry(1, 10), entry(1, 5000), list] {
+        let store = Store::new(config(4 << 20, 4 << 20));
+        let count = store.lock(0).free_bytes() / cost_of(&key(99_999), &entry);
+        (0..count).for_each(|number| put(&store, number, &entry));
+        assert_eq!(store.len(), count);
+        assert!(store.lock(0).free_bytes() < 1 << 20);
     }
-    put(&store, 0, entry(3, 10));
-    let version = Version::new(2, 1);
-    store.flush(&[Flush::new(Database::default().scope(b""), version, NOW)], NOW);
-    let check = || {
-        assert_eq!(store.get(&key(1), NOW), Lookup::Absent);
-        assert_eq!(
-            put(&store, 1, entry(1, 10)),
-            Put::Stale { held: version },
-            "a delayed replicated write should be rejected"
-        );
-        assert!([&key(0), &other].iter().all(|key| matches!(store.get(key, NOW), Lookup::Hit(_))));
-        assert_eq!(versions(&store, &SlotSet::full(), NOW).len(), 2);
-    };
-    let count = |database| Some(store.count(database, &SlotSet::full())?.into_iter().sum::<u32>());
-    check();
-    assert_eq!(count(Database::default()), None, "the counters still include flushed entries");
-    while store.free_flushed().is_some() {}
-    check();
-    assert_eq!([0, 1, 2].map(|number| count(Database::new(number).unwrap())), [Some(1), Some(1), Some(0)]);
-    assert!(store.len() == 2 && store.bytes() < 4096, "{} bytes are still in use", store.bytes());
 }

@@ -24,6 +24,7 @@ impl Traces {
 }
 
 /// A stub for a request span. This type is never instantiated.
+#[derive(Clone)]
 pub enum Span {}
 
 #[expect(missing_docs, reason = "documented in the `traces` module")]

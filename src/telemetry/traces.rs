@@ -158,6 +158,7 @@ pub fn in_current_span<F: Future>(future: F) -> impl Future<Output = F::Output> 
 }
 
 /// A request span. It ends when the last clone of its context is dropped.
+#[derive(Clone)]
 pub struct Span(Context);
 
 impl Span {

@@ -21,6 +21,13 @@ static CRC: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 #[serde(try_from = "u16", into = "u16")]
 pub struct Slot(u16);
 
+#[cfg(feature = "testing")]
+thread_local! {
+    static USED_SLOTS: std::cell::Cell<usize> = std::env::var("TEST_SLOTS")
+        .map_or(Slot::COUNT.into(), |count| count.parse::<usize>().expect("TEST_SLOTS should be a number"))
+        .into();
+}
+
 impl Slot {
     /// The number of slots, a power of two.
     pub const COUNT: u16 = 16384;
@@ -38,7 +45,23 @@ impl Slot {
     /// assert_eq!(Slot::of(b"{user1000}.following"), Slot::of(b"user1000"));
     /// ```
     pub fn of(key: &[u8]) -> Slot {
-        Slot(CRC.checksum(hash_tag(key)) % Slot::COUNT)
+        Slot(CRC.checksum(hash_tag(key)) % Slot::used() as u16)
+    }
+
+    /// Returns how many slots keys are hashed into: [`Slot::COUNT`], except in a test build, where
+    /// the `TEST_SLOTS` environment variable can set fewer.
+    #[inline]
+    pub fn used() -> usize {
+        #[cfg(feature = "testing")]
+        return USED_SLOTS.get();
+        #[cfg(not(feature = "testing"))]
+        Slot::COUNT.into()
+    }
+
+    /// Makes this thread use only the first `count` slots, so that a simulated cluster has fewer elections.
+    #[cfg(feature = "testing")]
+    pub fn set_used(count: usize) {
+        USED_SLOTS.set(count);
     }
 
     /// Returns the slot with this number, or `None` if it is out of range.
@@ -161,6 +184,19 @@ impl KeyBytes {
         let Some(used) = bytes.get_mut(..key.len()) else { return KeyBytes::Heap(key.into()) };
         used.copy_from_slice(key);
         KeyBytes::Inline { length: key.len() as u8, bytes }
+    }
+}
+
+/// The order of `SCAN`.
+impl Ord for Key {
+    fn cmp(&self, other: &Key) -> std::cmp::Ordering {
+        self.position.cmp(&other.position).then_with(|| self.as_bytes().cmp(other.as_bytes()))
+    }
+}
+
+impl PartialOrd for Key {
+    fn partial_cmp(&self, other: &Key) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
     }
 }
 

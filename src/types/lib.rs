@@ -1,4 +1,4 @@
-//! The data types shared by all shoal crates: keys, slots, node IDs, versions and records.
+//! The data types shared by all shoal crates: keys, slots, node IDs, versions and entries.
 //!
 //! This crate performs no I/O, reads no clock and generates no random numbers. Callers pass the time and
 //! seeds as arguments. Invariant: all functions are deterministic, except [`is_injected`], which reads an
@@ -10,7 +10,7 @@ mod address;
 mod condition;
 mod content_type;
 mod delta;
-mod flushes;
+mod entry;
 pub mod glob;
 mod injected;
 mod key;
@@ -18,7 +18,6 @@ mod listing;
 mod number;
 pub mod packed;
 mod protocols;
-mod record;
 mod scope;
 mod sequence;
 mod slot_set;
@@ -33,17 +32,16 @@ pub use address::host_port;
 pub use condition::Condition;
 pub use content_type::{ContentType, ContentTypeError};
 pub use delta::{Delta, Splice};
-pub use flushes::{Flush, FlushQuota, Flushes};
+pub use entry::{Entry, Expiry, Kind, NewValue};
 pub use injected::is_injected;
 pub use key::{Key, KeyError, KeyText, NodeId, NodeIdError, Slot};
 pub use listing::{Filter, Listing, Position, shard_of};
 pub use number::integer;
 pub use protocols::{ProtocolError, Protocols};
-pub use record::{Cause, Entry, Expiry, Kind, NewValue, Record, Tombstone, is_past};
 pub use scope::{Database, Scope};
 pub use sequence::Sequence;
 pub use slot_set::SlotSet;
 pub use time::{Elapsed, Moment, UnixMs, UptimeMs};
 pub use value::Value;
-pub use version::{Clock, Version, VersionError};
+pub use version::{Version, VersionError};
 pub use zone::{Zone, ZoneError};

@@ -56,7 +56,8 @@ impl Position {
     /// shard and the first position of the next shard.
     pub fn shard(self, shards: usize) -> (usize, Option<Position>) {
         let shard = shard_of(self.slot(), shards);
-        (shard, Position::first_of(((shard + 1) * SLOTS).div_ceil(shards)))
+        let next = Position::first_of(((shard + 1) * Slot::used()).div_ceil(shards));
+        (shard, next.filter(|_| shard + 1 < shards))
     }
 }
 
@@ -71,7 +72,7 @@ const SLOTS: usize = Slot::COUNT as usize;
 /// Returns the index of the store shard (lock stripe) that contains `slot`. The store has `shards` shards,
 /// and each holds a contiguous range of slots.
 pub fn shard_of(slot: usize, shards: usize) -> usize {
-    slot * shards / SLOTS
+    (slot * shards / Slot::used()).min(shards - 1)
 }
 
 /// Selects the keys to list or count.

@@ -67,7 +67,14 @@ impl Sequence {
 
     /// An upper bound on the heap memory, in bytes, with an allocator that rounds sizes up by at most a quarter.
     pub fn memory_bytes(&self) -> usize {
-        self.packed_bytes + self.packed_bytes / 4 + self.nodes * NODE_BYTES
+        memory_bytes(self.packed_bytes, self.nodes)
+    }
+
+    /// Returns the [`Sequence::memory_bytes`] of a packed list without building its sequence.
+    pub fn memory_bytes_of(packed: &[u8]) -> usize {
+        let parents = |nodes: &usize| (*nodes > 1).then(|| nodes.div_ceil(CHILDREN_MAX));
+        let levels = std::iter::successors(Some(leaf_contents(packed).count().max(1)), parents);
+        memory_bytes(packed.len(), levels.sum())
     }
 
     /// Returns all elements as one packed list.
@@ -260,14 +267,21 @@ fn leaf(packed: Bytes, len: usize) -> Sequence {
 }
 
 /// Copies a packed list into leaves of about equal size.
-fn leaves(mut packed: &[u8]) -> Siblings {
-    let next = || {
+fn leaves(packed: &[u8]) -> Siblings {
+    leaf_contents(packed).map(|(own, len)| leaf(Bytes::copy_from_slice(own), len)).collect()
+}
+
+/// Splits a packed list into the parts for [`leaves`], each with its number of elements.
+fn leaf_contents(mut packed: &[u8]) -> impl Iterator<Item = (&[u8], usize)> {
+    std::iter::from_fn(move || {
         let count = packed.len().div_ceil(Sequence::LEAF_BYTES_MAX);
         let (len, bytes) = measure(packed, packed.len().checked_div(count)?);
-        let own = packed.split_off(..bytes).filter(|_| len > 0)?;
-        Some(leaf(Bytes::copy_from_slice(own), len))
-    };
-    std::iter::from_fn(next).collect()
+        Some((packed.split_off(..bytes).filter(|_| len > 0)?, len))
+    })
+}
+
+fn memory_bytes(packed_bytes: usize, nodes: usize) -> usize {
+    packed_bytes + packed_bytes / 4 + nodes * NODE_BYTES
 }
 
 fn branch(mut children: Vec<Sequence>) -> Sequence {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// A monotonic timestamp in milliseconds since process start. Timestamps from different processes are not
 /// comparable.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct UptimeMs(pub u64);
 
 /// A wall-clock timestamp in Unix milliseconds. The wall clock can be adjusted, so do not use it to measure

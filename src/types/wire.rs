@@ -13,13 +13,14 @@ use std::cell::{Cell, RefCell};
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use crate::UptimeMs;
+use crate::Moment;
 
 /// The byte strings that are sent after one message (out of band). Most messages have at most one.
 pub type Values = SmallVec<[Bytes; 1]>;
 
 struct Message {
-    now: Cell<UptimeMs>,
+    /// The uptime at which the message is encoded. Negative if that was before this process started.
+    now_ms: Cell<i64>,
     /// The total size of the out-of-band values: bytes queued so far when encoding, or bytes left to read
     /// when decoding.
     bytes: Cell<usize>,
@@ -28,7 +29,7 @@ struct Message {
 
 thread_local! {
     static MESSAGE: Message = const {
-        Message { now: Cell::new(UptimeMs(0)), bytes: Cell::new(0), values: RefCell::new(SmallVec::new_const()) }
+        Message { now_ms: Cell::new(0), bytes: Cell::new(0), values: RefCell::new(SmallVec::new_const()) }
     };
 }
 
@@ -38,9 +39,9 @@ const ANY: usize = usize::MAX;
 
 /// Calls the `write` closure to encode a message at local time `now`. Returns the closure's result and the
 /// out-of-band values to send after the message.
-pub fn write<T>(now: UptimeMs, write: impl FnOnce() -> T) -> (T, Values) {
+pub fn write<T>(now: impl Into<Moment>, write: impl FnOnce() -> T) -> (T, Values) {
     MESSAGE.with(|message| {
-        message.now.set(now);
+        message.now_ms.set(now.into().as_ms());
         message.bytes.set(0);
         let written = write();
         let has_values = message.bytes.get() > 0;
@@ -54,9 +55,9 @@ pub fn write<T>(now: UptimeMs, write: impl FnOnce() -> T) -> (T, Values) {
 /// The argument `then` is the time at which the sender encoded the message, converted to this node's clock.
 /// `values` holds the bytes that follow the message. If it is `None`, only the message itself is validated,
 /// and every value decodes as empty.
-pub fn read<T>(then: UptimeMs, values: Option<Bytes>, read: impl FnOnce() -> T) -> (T, usize) {
+pub fn read<T>(then: impl Into<Moment>, values: Option<Bytes>, read: impl FnOnce() -> T) -> (T, usize) {
     MESSAGE.with(|message| {
-        message.now.set(then);
+        message.now_ms.set(then.into().as_ms());
         message.bytes.set(values.as_ref().map_or(ANY, Bytes::len));
         if let Some(values) = values.filter(|values| !values.is_empty()) {
             message.values.replace([values].into());
@@ -68,6 +69,10 @@ pub fn read<T>(then: UptimeMs, values: Option<Bytes>, read: impl FnOnce() -> T) 
         }
         (read, if left == ANY { 0 } else { left })
     })
+}
+
+fn now_ms() -> i64 {
+    MESSAGE.with(|message| message.now_ms.get())
 }
 
 /// A serde adapter for a value that is sent out of band, after its message.
@@ -83,8 +88,8 @@ pub mod value {
         (value.len() as u32).serialize(serializer)
     }
 
-    /// Queues a value, or the next part of one.
-    pub(crate) fn enqueue(value: &Bytes) {
+    /// Queues a value, or the next part of one. The caller serializes the total length as a `u32`.
+    pub fn enqueue(value: &Bytes) {
         if !value.is_empty() {
             MESSAGE.with(|message| {
                 message.bytes.set(message.bytes.get() + value.len());
@@ -122,15 +127,15 @@ pub mod value {
 pub(crate) mod time_left {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    use super::MESSAGE;
+    use super::now_ms;
     use crate::UptimeMs;
 
     pub(crate) fn serialize<S: Serializer>(at: &UptimeMs, serializer: S) -> Result<S::Ok, S::Error> {
-        at.since(MESSAGE.with(|message| message.now.get())).serialize(serializer)
+        at.0.saturating_add_signed(-now_ms()).serialize(serializer)
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<UptimeMs, D::Error> {
-        Ok(MESSAGE.with(|message| message.now.get()) + u64::deserialize(deserializer)?)
+        Ok(UptimeMs(u64::deserialize(deserializer)?.saturating_add_signed(now_ms())))
     }
 }
 
@@ -138,17 +143,35 @@ pub(crate) mod time_left {
 pub mod age {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    use super::MESSAGE;
+    use super::now_ms;
     use crate::UptimeMs;
 
     /// Serializes `at` as its age in milliseconds at the time the message is encoded.
     pub fn serialize<S: Serializer>(at: &UptimeMs, serializer: S) -> Result<S::Ok, S::Error> {
-        MESSAGE.with(|message| message.now.get()).since(*at).serialize(serializer)
+        UptimeMs(now_ms().max(0).unsigned_abs()).since(*at).serialize(serializer)
     }
 
     /// Deserializes an age and converts it to a time on this node's clock.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<UptimeMs, D::Error> {
-        Ok(MESSAGE.with(|message| message.now.get()) - u64::deserialize(deserializer)?)
+        Ok(UptimeMs(now_ms().max(0).unsigned_abs()) - u64::deserialize(deserializer)?)
+    }
+}
+
+/// Like [`age`], for a time that can be before the receiver started, or after the message's own time.
+pub mod moment {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::now_ms;
+    use crate::Moment;
+
+    /// Serializes `at` as its signed age in milliseconds.
+    pub fn serialize<S: Serializer>(at: &Moment, serializer: S) -> Result<S::Ok, S::Error> {
+        now_ms().saturating_sub(at.as_ms()).serialize(serializer)
+    }
+
+    /// Deserializes an age and converts it to a time on this node's clock.
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Moment, D::Error> {
+        Ok(Moment::from_ms(now_ms().saturating_sub(i64::deserialize(deserializer)?)))
     }
 }
 
@@ -157,6 +180,7 @@ mod tests {
     use serde::{Deserialize, Serialize};
 
     use super::*;
+    use crate::UptimeMs;
 
     #[derive(Serialize, Deserialize)]
     struct Message(#[serde(with = "value")] Bytes);

@@ -19,6 +19,7 @@ pub(crate) struct Fault {
     /// The nodes that the fault affects directly.
     pub(crate) affected: &'static [usize],
     /// Whether each affected node can still communicate with a majority of the cluster, counting itself.
+    /// That takes connections in both directions.
     pub(crate) reaches_majority: bool,
     pub(crate) steps: &'static [Step],
 }
@@ -85,9 +86,9 @@ pub(crate) const FAULTS: &[Fault] = &[
     node_fault("tcp-in", false, &[DropPackets(1, In, Tcp, OTHERS)]),
     node_fault("tcp-out", false, &[DropPackets(1, Out, Tcp, OTHERS)]),
     node_fault("new-connections", true, &[DropPackets(1, Both, Syn, OTHERS)]),
-    node_fault("calls-to-it", true, &[DropPackets(1, In, ToListener, OTHERS)]),
-    node_fault("calls-from-it", true, &[DropPackets(1, Out, ToListener, OTHERS)]),
-    node_fault("rst", true, &[Refuse(1, OTHERS)]),
+    node_fault("calls-to-it", false, &[DropPackets(1, In, ToListener, OTHERS)]),
+    node_fault("calls-from-it", false, &[DropPackets(1, Out, ToListener, OTHERS)]),
+    node_fault("rst", false, &[Refuse(1, OTHERS)]),
     node_fault("udp", true, &[DropPackets(1, Both, Udp, OTHERS)]),
     node_fault("udp-in", true, &[DropPackets(1, In, Udp, OTHERS)]),
     node_fault("udp-out", true, &[DropPackets(1, Out, Udp, OTHERS)]),
@@ -134,6 +135,11 @@ impl Fault {
             }
         }
         options
+    }
+
+    /// Returns whether the affected nodes can end up serving slots on their own, so that a merge follows.
+    pub(crate) fn is_partition(&self) -> bool {
+        !self.reaches_majority && !matches!(self.steps, [Stall(..)])
     }
 
     /// Injects the fault. It stays active until `heal` is called on the returned handle.

@@ -6,6 +6,7 @@
 //! `make test-net`.
 
 mod clocks;
+mod cuts;
 mod fault;
 mod memory;
 mod overload;

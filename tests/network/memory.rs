@@ -121,7 +121,7 @@ impl Workload<'_> {
         }
         let addresses: Vec<SocketAddr> = nodes.iter().map(|node| node.address).collect();
         let has_all = |node: &Node| node.view().is_some_and(|view| view.members.len() == self.nodes);
-        let formed = poll(WAIT_TIMEOUT, || nodes.iter().all(|node| node.is_healthy() && has_all(node)));
+        let formed = poll(WAIT_TIMEOUT, || nodes.iter().all(|node| has_all(node) && node.is_ready()));
         assert!(formed, "cluster should form");
         let refused = self.fill(&addresses);
         let estimate_mib = memory_limit_mib(&nodes[0].log().text());
@@ -236,9 +236,14 @@ fn default_config_fits_and_uses_the_container_memory_limit() {
             let Outcome { held_bytes, counted_mib, killed, refused, .. } = run(&workload);
             // Check that the store makes good use of the memory limit. Tiny entries are mostly overhead, so
             // use the store size that the node reports. For larger entries, sum the value sizes, and add one
-            // value because a full store can have almost that much space left.
-            let used =
-                if value_bytes < OVERHEAD_BYTES { counted_mib * MIB } else { held_bytes + value_bytes };
+            // value because a full store can have almost that much space left. In a cluster, an eviction at
+            // either owner frees a value at both, in each of the two shards.
+            let free_values = if nodes == 1 { 1 } else { 4 };
+            let used = if value_bytes < OVERHEAD_BYTES {
+                counted_mib * MIB
+            } else {
+                held_bytes + free_values * value_bytes
+            };
             if killed > 0 || used * 100 < LIMIT_MIB * MIB * MIN_USED_PERCENT || refused > MAX_REFUSED {
                 failures.push((nodes, value_bytes));
             }

@@ -1,5 +1,5 @@
-//! Sustained client load against three full nodes. No load may kill a node, change the ring, or fail a request
-//! of a client that has its own API key. `LOAD_SECONDS=60` sets how long each load runs, and
+//! Sustained client load against three full nodes. No load may kill a node, change the ring, cause an election,
+//! or fail a request of a client that has its own API key. `LOAD_SECONDS=60` sets how long each load runs, and
 //! `LOADS="scans padding"` selects loads.
 
 use std::net::SocketAddr;
@@ -9,18 +9,20 @@ use std::time::{Duration, Instant};
 
 use shoal_kit::cluster::Cluster;
 use shoal_kit::files::ApiKeys;
-use shoal_kit::full::keys;
+use shoal_kit::full::{self, keys, size, total};
 use shoal_kit::measurements::Measurements;
 use shoal_kit::needs::{Need, skip_if_missing};
 use shoal_kit::node::Node;
-use shoal_kit::process::{WAIT_TIMEOUT, poll};
+use shoal_kit::process::{Signal, WAIT_TIMEOUT, poll};
 use shoal_kit::resp::{Client, Reply, encode};
+use shoal_kit::workload::{CHURN, GET, INCR, LOCK, Workload};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 
 use crate::memory::Cgroup;
 
 const LIMIT_MIB: usize = 512;
+const ELECTIONS: &str = "shoal_elections_total";
 
 fn duration() -> Duration {
     Duration::from_secs(
@@ -252,6 +254,10 @@ fn no_load_affects_the_ring_or_another_api_key() {
     let api_keys = ApiKeys::new();
     let groups = Load::groups(&api_keys).map(|group| &*group.leak());
     let own_key = api_keys.issue(&["own"]);
+    let monitor = format!("Bearer {}", api_keys.issue(&["monitor", "--rights", "metrics"]));
+    let count_elections = |nodes: &[Node]| -> u64 {
+        nodes.iter().map(|node| node.metric_with(&[("authorization", &monitor)], ELECTIONS)).sum()
+    };
     let cgroups = [1, 2, 3].map(|number| Cgroup::new(&format!("overload-{number}"), Some(LIMIT_MIB << 20)));
     let mut nodes = vec![cgroups[0].start("n1", &api_keys.flags())];
     let (address, seed) = (nodes[0].address, nodes[0].address.to_string());
@@ -259,7 +265,7 @@ fn no_load_affects_the_ring_or_another_api_key() {
     nodes.extend([cgroups[1].start("n2", &flags), cgroups[2].start("n3", &flags)]);
     let has_all =
         |node: &Node| node.log().with_message("ring changed").last().is_some_and(|line| line["members"] == 3);
-    assert!(poll(WAIT_TIMEOUT, || nodes.iter().all(|node| node.is_healthy() && has_all(node))));
+    assert!(poll(WAIT_TIMEOUT, || nodes.iter().all(|node| has_all(node) && node.is_ready())));
 
     let mut client = Client::login(address, &own_key);
     client.set_all(&keys("filler", 0..60_000), &"v".repeat(9000));
@@ -268,7 +274,8 @@ fn no_load_affects_the_ring_or_another_api_key() {
         .set_all(&Vec::from_iter((0..1000).map(|number| format!("long/{number}{}", "a".repeat(1000)))), "v");
     assert_ne!(client.info("evicted_keys"), "0", "the nodes should be full");
 
-    println!("\n{:22} requests  errors  p50 ms  p99 ms  ring changes  peak MiB", "load");
+    println!("\n{:22} requests  errors  p50 ms  p99 ms  ring changes  elections  peak MiB", "load");
+    let elections_before = count_elections(&nodes);
     let (rings, mut failed) = (ring_changes(nodes.iter()), Vec::new());
     let rounds = |group: &'static [Load]| {
         let together = (group.len() > 1).then(|| group.iter().collect());
@@ -284,12 +291,17 @@ fn no_load_affects_the_ring_or_another_api_key() {
             cgroups.iter().map(Cgroup::peak_bytes).max().unwrap_or_default() >> 20,
         );
         let (requests, p50, p99) = (took_ms.len(), took_ms.median(), took_ms.quantile(0.99));
-        println!("{name:22}{requests:9}{:8}{p50:8.1}{p99:8.1}{changes:14}{peak_mib:10}", errors.len());
         assert!(
             nodes.iter_mut().all(|node| node.process().exit_status().is_none()),
             "{name}: a node was killed"
         );
-        failed.extend((changes > 0 || !errors.is_empty()).then(|| (name, errors.first().cloned())));
+        let elections = count_elections(&nodes) - elections_before;
+        println!(
+            "{name:22}{requests:9}{:8}{p50:8.1}{p99:8.1}{changes:14}{elections:11}{peak_mib:10}",
+            errors.len()
+        );
+        let has_failed = changes > 0 || elections > 0 || !errors.is_empty();
+        failed.extend(has_failed.then(|| (name, errors.first().cloned())));
     }
     assert!(
         failed.is_empty(),
@@ -312,6 +324,7 @@ fn ring_stays_while_one_client_fills_nodes_on_a_busy_machine() {
         took_ms.quantile(0.99)
     };
     let (before_ms, mut written, mut errors) = (p99_ms(), 0, 0);
+    let elections = total(&cluster, ELECTIONS);
     let until = Instant::now() + 2 * duration();
     thread::scope(|scope| {
         for _ in 0..busy_loops {
@@ -343,5 +356,35 @@ fn ring_stays_while_one_client_fills_nodes_on_a_busy_machine() {
         "{written} writes, {errors} errors, {changes} ring changes; p99 {before_ms:.1} ms before, {after_ms:.1} ms after"
     );
     assert_eq!(changes, 0, "{}", cluster.running().map(|node| node.log().tail(20)).collect::<String>());
+    assert_eq!(total(&cluster, ELECTIONS) - elections, 0, "elections");
     assert!(after_ms <= 50.0_f64.max(2.0 * before_ms));
+}
+
+/// A node that keeps stalling while the others do not is excluded from the ring after a few seconds, and its slots
+/// move. The fault `stalls` of [`crate::table`] covers that.
+#[test]
+fn stalls_shorter_than_a_lease_cause_no_election() {
+    const STALL: Duration = Duration::from_millis(300);
+    for stalled in [&[1, 2, 3][..], &[3]] {
+        let cluster = Cluster::start_with(3, &["--max-memory=4MiB"]);
+        full::fill(&cluster);
+        let signal = |signal| stalled.iter().for_each(|number| cluster[*number].signal(signal));
+        let elections_before = total(&cluster, ELECTIONS);
+        let mut workload = Workload::new("", &[GET, INCR, LOCK, CHURN]);
+        workload.during(&cluster.addresses(), || {
+            for count in 1..=size(2, 10) {
+                signal(Signal::STOP);
+                sleep(STALL);
+                signal(Signal::CONT);
+                sleep(Duration::from_secs(1) - STALL);
+                let elections = total(&cluster, ELECTIONS) - elections_before;
+                if stalled.len() == 1 && count > 2 && total(&cluster, "shoal_excluded_members") > 0 {
+                    println!("  the node is excluded from the ring after {count} stalls");
+                    break;
+                }
+                assert_eq!(elections, 0, "elections after {count} stalls of {stalled:?}");
+            }
+        });
+        workload.assert_exact(&format!("stalls of {stalled:?}"));
+    }
 }

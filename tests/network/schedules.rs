@@ -56,16 +56,14 @@ fn peers_sync_an_owner_that_a_leaving_node_could_not_reach() {
     if !is_in_private_network("schedules::peers_sync_an_owner_that_a_leaving_node_could_not_reach") {
         return;
     }
-    // Use a short drain timeout, so that n1 exits while it is still trying to hand off records to n2. Given
-    // more time, n1 would give up on n2 and send those records to n4 instead.
+    // With a short drain timeout, n1 cannot wait for its link to n2.
     let mut net = Net::start(4, NetOptions { flags: &["--drain-timeout", "1s"], ..NetOptions::default() });
     let keys = keys_owned_by_n1_n2(&net.cluster, 10);
     keys.iter().for_each(|key| put(&net.cluster[3], key, "former"));
     inject(&mut net, DropPackets(1, Both, Tcp, &[2]));
     keys.iter().for_each(|key| put(&net.cluster[3], key, "latter"));
     net.cluster.terminate(1);
-    // The remaining nodes keep waiting for n1 to report which writes they missed. Sleep until they give up.
-    sleep(Duration::from_secs(8));
+    net.cluster.wait_until("every slot is at its owners", WAIT_TIMEOUT, || net.cluster.is_replicated());
     let is_hidden = |key: &&String| (2..=4).any(|node| value(&net.cluster[node], key) != "latter");
     assert_no_violations(&keys.iter().filter(is_hidden).collect::<Vec<_>>(), &keys, "stale read");
 }
@@ -99,7 +97,7 @@ fn key_is_created_once_while_its_primary_drops_inbound_connections() {
     let mut net = Net::start(3, NetOptions::default());
     let keys = keys_owned_by_n1_n2(&net.cluster, 24);
     inject(&mut net, DropPackets(1, In, ToListener, &[2, 3]));
-    // This request never reaches n1. As a result, n3 marks n1 as unresponsive and sends later requests to n2.
+    // This request never reaches n1. n2 takes over its slots, while clients still reach n1.
     create(&net.cluster[3], "scheduled", "before");
     let cluster = &net.cluster;
     let mut attempts = 0;
@@ -130,11 +128,10 @@ fn key_is_created_once_while_its_primary_pauses_briefly() {
     let mut attempts = 0;
     let is_created_twice = |(key, other): &(&String, &String)| {
         attempts += 1;
-        assert!(poll(WAIT_TIMEOUT, || cluster.is_converged()), "{}", cluster[1].log().tail(5));
+        assert!(poll(WAIT_TIMEOUT, || cluster.is_replicated()), "{}", cluster[1].log().tail(5));
         cluster[1].signal(Signal::STOP);
         std::thread::scope(|scope| {
-            // n1 is paused, so this write stalls. n2 and n3 then mark n1 as unresponsive, and the next write
-            // bypasses it.
+            // n1 is paused, so this write stalls, and n3 finds n1 unresponsive before the next one.
             scope.spawn(|| create(&cluster[3], other, "before"));
             sleep(Duration::from_millis(230));
             let first = scope.spawn(|| create(&cluster[3], key, "first").status);
@@ -159,7 +156,7 @@ fn conditional_write_succeeds_when_the_primary_response_is_lost() {
     let is_refused = |key: &&String| {
         let mut etag = None;
         (0..3).any(|number| {
-            assert!(poll(WAIT_TIMEOUT, || net.cluster.is_converged()), "{}", net.cluster[1].log().tail(5));
+            assert!(poll(WAIT_TIMEOUT, || net.cluster.is_replicated()), "{}", net.cluster[1].log().tail(5));
             // n1 applies the write and replicates it to n2, but its response to n3 is dropped.
             inject(&mut net, DropPackets(1, Out, FromListener, &[3]));
             let condition = match &etag {
@@ -253,6 +250,9 @@ fn quorum_protects_counters_and_locks_during_a_partition() {
             .collect()
     });
     assert!(cluster[1].log().wait_for("quorum lost"), "{}", cluster[1].log().tail(10));
+    for lock in &locks[..3] {
+        assert_eq!(cluster[1].request("PUT", &key_path(lock), &[], b"overwritten").status, 503);
+    }
     net.clear_rules();
     cluster.wait_until("the partition has healed", WAIT_TIMEOUT, || cluster.is_replicated());
 

@@ -8,13 +8,13 @@
 mod order;
 mod recency;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::ops::AddAssign;
 
 use self::recency::{Recency, WrittenBytes};
-use crate::operation::{Action, EventTime, Operation, Outcome};
-use crate::schedule::{AllowedAnomalies, Anomaly, AnomalyCounts, Schedule, Verdict, allow_all};
+use crate::operation::{Action, EventTime, OpContext, Operation, Outcome};
+use crate::schedule::{AllowedAnomalies, AnomalyCounts, Schedule, Verdict};
 
 /// Maximum response time: the node's request deadline plus a margin for the network.
 pub(crate) const RESPONSE_MS_MAX: u64 = 2_500;
@@ -57,6 +57,8 @@ pub(crate) struct History {
     pub(crate) operations: Vec<Operation>,
     /// The running total of bytes written. Includes filler writes, which are not recorded in `operations`.
     pub(crate) written: WrittenBytes,
+    /// Each flush is also in `operations`, as a delete of every key that it covers.
+    pub(crate) flushes: Vec<OpContext>,
     events: u64,
 }
 
@@ -101,8 +103,15 @@ impl History {
         })
     }
 
-    fn operations_on(&self, key: usize) -> Vec<&Operation> {
-        self.operations.iter().filter(|operation| operation.key == key).collect()
+    /// Returns the rules for `key`, on which the clients have run `operations`.
+    pub(crate) fn allowed_anomalies<'a, 'b>(
+        &self,
+        schedule: &'a Schedule,
+        key: usize,
+        operations: impl Iterator<Item = &'b Operation> + Clone,
+    ) -> AllowedAnomalies<'a> {
+        let writes = operations.map(Operation::context).filter(|op| op.is_write);
+        schedule.allowed_anomalies(key).with_writes(writes.chain(self.flushes.iter().copied()))
     }
 
     fn operations_by_key(&self) -> BTreeMap<usize, Vec<&Operation>> {
@@ -115,7 +124,7 @@ impl History {
     pub(crate) fn check(&self, schedule: &Schedule, used: &mut AnomalyCounts) -> Vec<Violation> {
         let (mut consistency, mut availability) = (Vec::new(), Vec::new());
         for (key, operations) in self.operations_by_key() {
-            let anomalies = schedule.allowed_anomalies(key);
+            let anomalies = self.allowed_anomalies(schedule, key, operations.iter().copied());
             let recency = Recency::new(&operations, &self.written, schedule);
             consistency.extend(
                 order::check(&operations, &anomalies, &recency).into_iter().map(|verdict| (key, verdict)),
@@ -130,7 +139,7 @@ impl History {
     pub(crate) fn count(&self, schedule: &Schedule) -> OpCounts {
         let mut count = OpCounts { operations: self.operations.len(), ..OpCounts::default() };
         for (key, operations) in self.operations_by_key() {
-            let anomalies = schedule.allowed_anomalies(key);
+            let anomalies = self.allowed_anomalies(schedule, key, operations.iter().copied());
             let recency = Recency::new(&operations, &self.written, schedule);
             let writes: Vec<_> = operations.iter().filter(|op| op.is_write_of(key)).collect();
             for read in &operations {
@@ -141,40 +150,14 @@ impl History {
                     count.reads += 1;
                     let must_see = |write: &&&Operation| {
                         order::should_see(read, write)
-                            && anomalies.missed_write(write, read).is_none()
+                            && anomalies.missing_value(write.context(), read.context()).is_none()
                             && recency.evicted(write, read).is_none()
                     };
-                    count.strict_reads += usize::from(writes.iter().any(must_see));
+                    count.strict_reads += usize::from(writes.iter().rev().any(must_see));
                 }
             }
         }
         count
-    }
-
-    /// Returns [`Anomaly::Eviction`] if any replica of `key` may have been evicted by `now_ms`.
-    pub(crate) fn evicted(&self, key: usize, now_ms: u64, schedule: &Schedule) -> Option<Anomaly> {
-        Recency::new(&self.operations_on(key), &self.written, schedule).evicted_at(now_ms)
-    }
-
-    /// Checks that no acknowledged write to `key` is newer than `version`, the key's version at the end of
-    /// the run.
-    pub(crate) fn check_final_version(
-        &self,
-        key: usize,
-        version: &str,
-        now_ms: u64,
-        anomalies: &AllowedAnomalies<'_>,
-    ) -> Verdict {
-        let stored = self.operations.iter().filter(|operation| operation.key == key);
-        let stored = stored.filter_map(|op| Some((op.written_version()?, op.start.ms)));
-        let newer: BTreeSet<_> = stored.filter(|(written, _)| *written > version).collect();
-        allow_all(newer.into_iter().rev(), |(_, start_ms)| anomalies.lost_write(start_ms, now_ms)).map_err(
-            |(newest, _)| {
-                format!(
-                    "acknowledged version lost after recovery: k{key}: expected at least {newest}, found {version}"
-                )
-            },
-        )
     }
 }
 

@@ -2,6 +2,16 @@
 
 use std::fmt;
 
+use shoal::types::{Key, Slot};
+
+use crate::world::SLOTS;
+
+/// Returns the slot of the key with this number. Like a new world, it limits this thread to [`SLOTS`] slots.
+pub(crate) fn slot_of(key: usize) -> Slot {
+    Slot::set_used(SLOTS);
+    Key::parse(format!("k{key}")).expect("key should be valid").slot()
+}
+
 /// When an event happened. `order` is the event's sequence number among all events, and `ms` is the time in
 /// milliseconds since the workload started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -34,10 +44,6 @@ impl Action {
             Action::Get | Action::Delete => None,
         }
     }
-
-    pub(crate) fn is_conditional(&self) -> bool {
-        matches!(self, Action::Create(_) | Action::Replace(..))
-    }
 }
 
 /// The outcome of an operation.
@@ -68,8 +74,7 @@ pub(crate) struct OpContext {
     pub(crate) node: usize,
     pub(crate) start_ms: u64,
     pub(crate) end_ms: u64,
-    /// Whether the operation is a conditional write. Conditional writes require a quorum.
-    pub(crate) is_conditional: bool,
+    pub(crate) is_write: bool,
 }
 
 #[derive(Clone, Debug, Hash)]
@@ -119,19 +124,6 @@ impl Operation {
             && !matches!(self.outcome(), Some(Outcome::ConditionFailed | Outcome::NotSent | Outcome::Joining))
     }
 
-    /// Returns `true` if this is a conditional write that failed with "the write may have been applied". For
-    /// example, a retried put-if-absent finds a value, but cannot tell whether its first attempt wrote it.
-    pub(crate) fn is_ambiguous(&self) -> bool {
-        let has_marker = |text: &str| text.contains("the write may have been applied, but");
-        self.action.is_conditional()
-            && matches!(self.outcome(), Some(Outcome::Unknown(text)) if has_marker(text))
-    }
-
-    /// Whether the node responded with the HTTP error `undecided`.
-    pub(crate) fn is_undecided(&self) -> bool {
-        matches!(self.outcome(), Some(Outcome::Unknown(text)) if text.starts_with("503 \"undecided\""))
-    }
-
     /// Whether the node rejected the operation because its ring has fewer members than the quorum.
     pub(crate) fn is_quorum_error(&self) -> bool {
         matches!(self.outcome(), Some(Outcome::Unknown(text)) if text.contains("no quorum"))
@@ -167,7 +159,7 @@ impl Operation {
 
     pub(crate) fn context(&self) -> OpContext {
         let (start_ms, end_ms) = self.span();
-        OpContext { node: self.node, start_ms, end_ms, is_conditional: self.action.is_conditional() }
+        OpContext { node: self.node, start_ms, end_ms, is_write: self.action != Action::Get }
     }
 
     pub(crate) fn span(&self) -> (u64, u64) {

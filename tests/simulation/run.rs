@@ -2,7 +2,9 @@
 //! and checks the result.
 
 mod convergence;
+mod counters;
 mod full_cache;
+mod load;
 mod locks;
 mod messages;
 mod rmw;
@@ -19,17 +21,19 @@ use rustix::time::{ClockId, clock_gettime};
 use shoal::runtime::DatagramFaults;
 use tokio::time::{Duration, sleep};
 
-use crate::client::Client;
+use crate::client::{Client, redis_pipeline};
 use crate::history::{History, Violation};
 use crate::operation::{Action, Outcome};
-use crate::schedule::{AnomalyCounts, Event, Fault, Schedule, Traffic};
+use crate::schedule::{AnomalyCounts, Event, Fault, Load, RECOVERY_MS, Schedule, Traffic, Verdict};
 use crate::world::{Access, NetworkFaults, World};
 
-/// The duration of each phase, in simulated milliseconds.
+/// The time for the cluster to form, in simulated milliseconds.
 pub(crate) const FORM_MS: u64 = 4_000;
+/// The longest duration of the workload.
 pub(crate) const WORKLOAD_MS: u64 = 22_000;
-const QUIET_MS: u64 = 20_000;
-/// CPU time limit for one run. A run normally takes about a second. CPU time is used because, unlike wall
+/// The time after the workload in which its requests end and its TTLs elapse.
+const QUIET_MS: u64 = 4_000;
+/// CPU time limit for one run. A run normally takes a few seconds. CPU time is used because, unlike wall
 /// time, it is unaffected by other load on the machine.
 const CPU_SECONDS_MAX: i64 = 60;
 const CLIENTS: usize = 6;
@@ -82,11 +86,19 @@ pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> RunResult {
     if schedule.is_full_cache() {
         world.shrink_memory();
     }
+    if schedule.load == Load::SlowTransfers {
+        world.slow_down_transfers();
+    }
     // Half of the runs of each kind use a cluster secret. Runs with clock skew never do, because a node
     // rejects encrypted messages whose timestamp is too far from its own clock.
     let access = Access::new(seed, seed / 16 % 2 == 1 && !schedule.has_skew());
     world.set_secret(&access);
+    let healed_ms = schedule.events.iter().map(|event| event.end_ms).max().unwrap_or(0) + RECOVERY_MS;
+    // After a partition, few reads are strict before the cluster has recovered.
+    let until_ms = if schedule.has_partition() { WORKLOAD_MS } else { healed_ms.min(WORKLOAD_MS) };
     let workload = Rc::new(Workload {
+        until_ms,
+        recovered_ms: (until_ms + QUIET_MS).max(healed_ms + 1_000),
         nodes: RefCell::new(world.addresses()),
         access,
         log: rmw::Log::of(seed),
@@ -193,6 +205,10 @@ fn set_network<'a>(world: &mut World, schedule: &Schedule, active: impl Iterator
 
 /// The state shared by the simulated clients, including the history and failures that they record.
 struct Workload {
+    /// When the clients stop.
+    until_ms: u64,
+    /// When the final checks start.
+    recovered_ms: u64,
     /// The current addresses of the nodes.
     nodes: RefCell<Vec<SocketAddr>>,
     access: Access,
@@ -234,7 +250,11 @@ impl Workload {
             transferrers
                 .extend((4..6).map(|number| tokio::task::spawn_local(self.clone().transfer(random(number)))));
         }
-        let messages = (seed % 3 == 1).then(|| {
+        if self.schedule.load != Load::Light || self.schedule.is_planned() && !self.schedule.is_full_cache() {
+            let random = StdRng::seed_from_u64(seed ^ (1 << 58));
+            clients.push(tokio::task::spawn_local(self.clone().increment_counters(random)));
+        }
+        let messages = (seed % 3 == 1 || self.schedule.is_planned()).then(|| {
             tokio::task::spawn_local(self.clone().exchange_messages(StdRng::seed_from_u64(seed ^ (1 << 59))))
         });
         let locks = match self.schedule.is_protected_by_quorum() {
@@ -245,10 +265,11 @@ impl Workload {
         if self.schedule.is_full_cache() {
             keys.extend(self.use_full_cache(StdRng::seed_from_u64(seed ^ (1 << 60))).await);
         }
+        keys.extend(self.add_load(StdRng::seed_from_u64(seed ^ (1 << 61))).await);
         for client in clients {
             client.await?;
         }
-        sleep(Duration::from_millis((WORKLOAD_MS + QUIET_MS).saturating_sub(now_ms()))).await;
+        sleep_until(self.recovered_ms).await;
         if let Err(reason) = self.check_agreement(self.schedule.total_nodes()).await {
             self.fail(format!("membership did not converge: {reason}"));
         }
@@ -268,8 +289,7 @@ impl Workload {
         self.check_locks(&locks).await;
         let mut client = Client::new(self.access.clone());
         for key in keys {
-            let verdict = self.check_replicas(&mut client, key).await;
-            if let Err(reason) = self.anomalies.borrow_mut().record(verdict) {
+            if let Err(reason) = self.check_replicas(&mut client, key).await {
                 let history = self.history.borrow().format_key(key);
                 self.fail(format!("{reason}\nHistory of k{key}:\n{history}"));
             }
@@ -285,12 +305,19 @@ impl Workload {
         self.failures.borrow_mut().push(message);
     }
 
+    /// Counts the verdict's anomaly, or reports its violation for a `request` of the given kind.
+    fn record(&self, request: &str, verdict: Verdict) {
+        if let Err(violation) = self.anomalies.borrow_mut().record(verdict) {
+            self.fail(format!("{request} with {violation}"));
+        }
+    }
+
     /// Issues random reads and writes until the workload ends.
     async fn run_client(self: Rc<Workload>, number: usize, mut random: StdRng) {
         let mut client = Client::new(self.access.clone());
         let mut versions = BTreeMap::new();
         for sequence in 0.. {
-            if now_ms() >= WORKLOAD_MS {
+            if now_ms() >= self.until_ms {
                 return;
             }
             let node = random.random_range(0..self.schedule.total_nodes());
@@ -348,4 +375,28 @@ impl Workload {
         self.history.borrow_mut().end(operation, now_ms(), outcome.clone());
         outcome
     }
+
+    /// Sends commands for keys that are never read, and ignores the replies.
+    async fn send_unchecked(&self, commands: &[String], random: &mut StdRng) {
+        let _ = redis_pipeline(self.address(self.serving_node(random)), commands).await;
+    }
+
+    fn serving_node(&self, random: &mut StdRng) -> usize {
+        let serving: Vec<_> =
+            (0..self.schedule.total_nodes()).filter(|node| self.is_serving(*node)).collect();
+        if serving.is_empty() { 0 } else { serving[random.random_range(0..serving.len())] }
+    }
+
+    /// Whether `node` is serving requests now and will still be serving shortly. The workload prefers such
+    /// nodes, because a client that waits for a paused node generates no load.
+    fn is_serving(&self, node: usize) -> bool {
+        const LOOKAHEAD_MS: u64 = 30;
+        let now_ms = now_ms();
+        self.schedule.was_up(node, now_ms, now_ms + LOOKAHEAD_MS)
+            && !self.schedule.has_just_started(node, now_ms)
+    }
+}
+
+async fn sleep_until(ms: u64) {
+    sleep(Duration::from_millis(ms.saturating_sub(now_ms()))).await;
 }

@@ -13,6 +13,7 @@ use std::sync::OnceLock;
 
 use futures_util::future::{LocalBoxFuture, join_all};
 use serde_json::{Value, json};
+use shoal::types::Slot;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -23,6 +24,7 @@ use crate::schedule::{Direction, Event, Fault, LEAVE_MS, Schedule, Traffic};
 use crate::world::{Access, NetworkFaults, World};
 
 const HOUR_MS: i64 = 3_600_000;
+/// Their values fit on a small-memory node.
 const KEYS: Range<usize> = 0..24;
 /// Keys used to force eviction. Together, their values exceed the capacity of a small-memory node.
 const FILLERS: Range<usize> = 100..220;
@@ -38,13 +40,24 @@ fn write_is_visible_after_clock_rollback_restart_and_eviction() {
         cluster.restart(0);
         cluster.world.shrink_memory();
         cluster.restart(1);
-        // For one minute after a ring change, an evicted key leaves a tombstone. Wait until that minute is
-        // over, so that the evictions below leave nothing behind.
-        cluster.wait(65_000);
         cluster.put(1, FILLERS, "filler");
         cluster.put(1, KEYS, "new");
         cluster.assert_value(0..2, Some("new"));
     }
+}
+
+/// All other scenarios use few slots. With all of them, elections and transfers run in several batches.
+#[test]
+fn keys_survive_a_join_and_a_crash_with_all_slots_in_use() {
+    let mut cluster = Cluster::new(1, 3);
+    Slot::set_used(Slot::COUNT.into());
+    cluster.start(0..2);
+    cluster.put(0, KEYS, "kept");
+    cluster.start(2..3);
+    cluster.world.kill(0);
+    cluster.assert_value(1..3, Some("kept"));
+    cluster.put(1, KEYS, "new");
+    cluster.assert_value(1..3, Some("new"));
 }
 
 #[test]
@@ -79,13 +92,12 @@ fn quorum_protects_locks_and_counters_from_an_isolated_node() {
         let RunResult { history, failures, .. } = run_schedule(seed, schedule);
         assert!(failures.is_empty(), "seed {seed}: {}", failures[0]);
         let isolated = |op: &&Operation| op.node == 0 && (4_500..5_900).contains(&op.start.ms);
-        let isolated: Vec<_> =
-            history.operations.iter().filter(isolated).filter(|op| op.action != Action::Delete).collect();
+        let isolated: Vec<_> = history.operations.iter().filter(isolated).collect();
         assert!(isolated.len() > 10, "seed {seed}: {} operations", isolated.len());
         for op in isolated {
             let is_error = matches!(op.outcome(), Some(Outcome::Unknown(_)));
             assert!(
-                if op.action.is_conditional() { op.is_quorum_error() } else { !is_error },
+                if op.action == Action::Get { !is_error } else { op.is_quorum_error() },
                 "seed {seed}: {op}"
             );
         }
@@ -269,21 +281,6 @@ fn excluded_node_serves_immediately_after_restart_at_new_address() {
 }
 
 #[test]
-fn keys_evicted_by_a_small_new_owner_stay_readable() {
-    for seed in seeds() {
-        let mut cluster = Cluster::new(seed, 3);
-        cluster.start(0..2);
-        cluster.put(0, KEYS, "kept");
-        cluster.world.shrink_memory();
-        cluster.start(2..3);
-        // Just after a ring change, each eviction leaves a tombstone. Make node 2 evict so many keys that it
-        // must also drop tombstones. Reads must still find `KEYS` on the other owners.
-        cluster.put(0, 100..400, "x");
-        cluster.assert_value(0..3, Some("kept"));
-    }
-}
-
-#[test]
 fn conditional_write_commits_before_deadline_when_an_owner_loses_tcp() {
     // Start the fault at different points in the heartbeat interval.
     for (direction, after_ms) in [Direction::In, Direction::Out, Direction::Both]
@@ -306,7 +303,6 @@ fn conditional_write_commits_before_deadline_when_an_owner_loses_tcp() {
     }
 }
 
-/// The replica's last lease request can still be queued when it crashes, and is granted on the next heartbeat.
 #[test]
 fn writes_wait_for_the_lease_of_a_crashed_replica_only_once() {
     // The skew shifts the replica's heartbeats against the primary's.
@@ -384,8 +380,6 @@ fn a_degraded_write_is_visible_after_its_only_holder_has_left() {
         cluster.wait(200);
         cluster.world.kill(leaving);
         cluster.world.set_network_faults(blocked(&[leaving]));
-        // Wait before reading. An immediate read would query all owners and repair the key, so the test would
-        // not notice a stale replica on `lagging`.
         cluster.wait(3_000);
         let outcome = cluster.perform(lagging, 0, Action::Get);
         let is_new = matches!(&outcome, Outcome::Found { value, .. } if value == "new");

@@ -7,6 +7,7 @@
 
 mod anomalies;
 mod full_cache;
+mod load;
 mod nemesis;
 mod owners;
 mod random;
@@ -113,6 +114,19 @@ pub(crate) enum Memory {
     TurningOver,
 }
 
+/// What the clients do in addition to their random reads and writes, in a cache with ample memory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Load {
+    #[default]
+    Light,
+    /// They write so many entries that a transfer takes longer than `--request-timeout`.
+    SlowTransfers,
+    /// They delete 5000 absent keys per second around the faults, and take locks.
+    Deletes,
+    /// The same, with all deletes and locks in the slot of `key`.
+    DeletesInSlotOf { key: usize },
+}
+
 /// The faults of one simulation run, and the configuration of the cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Schedule {
@@ -129,6 +143,7 @@ pub(crate) struct Schedule {
     /// key is in transit to the node that will be paused.
     pub(crate) target_key: Option<usize>,
     pub(crate) memory: Memory,
+    pub(crate) load: Load,
     /// The node that receives the requests for the hot keys of the full-cache workload. `None` spreads the
     /// reads over all nodes.
     pub(crate) hot_reader: Option<usize>,
@@ -138,6 +153,11 @@ pub(crate) struct Schedule {
 }
 
 impl Fault {
+    /// Whether this is a planned change: a join or a graceful leave.
+    fn is_planned(&self) -> bool {
+        matches!(self, Fault::Join { .. } | Fault::Leave { .. })
+    }
+
     /// Returns the directed links on which the fault drops all traffic, in a cluster of `nodes` nodes.
     pub(crate) fn blocked_links(&self, nodes: usize) -> Vec<(usize, usize)> {
         match self {
@@ -188,8 +208,9 @@ impl Schedule {
     ///
     /// | `STEP` | `FIRST` | schedules |
     /// | --- | --- | --- |
-    /// | 4 | 0 | random faults, concurrent leaves and rolling restarts |
-    /// | 4 | 2 | faults aimed at the owners of a hot key |
+    /// | 16 | 0, 4, 12 | random faults, concurrent leaves and rolling restarts |
+    /// | 16 | 2, 6, 14 | faults aimed at the owners of a hot key |
+    /// | 16 | 8, 10 | slow transfers, heavy deletes |
     /// | 4 | 3 | all full-cache schedules |
     /// | 16 | 1, 5, 9, 13 | a short drain timeout, a TCP or UDP partition, a flapping primary, a quorum |
     /// | 16 | 3, 7, 11, 15 | a full cache with pauses, a crash, a join or a leave, a rolling restart |
@@ -198,7 +219,9 @@ impl Schedule {
         let generator: fn(&mut StdRng, u64) -> Schedule = match seed % 16 {
             _ if seed % 32 == 14 => |random, _| zones::outage(random, Memory::Ample),
             _ if seed % 32 == 23 => |random, _| zones::outage(random, Memory::TurningOver),
-            0 | 4 | 8 | 12 => random::generate,
+            0 | 4 | 12 => random::generate,
+            8 => load::slow_transfers,
+            10 => load::heavy_deletes,
             1 => nemesis::leave_with_short_drain,
             5 => nemesis::protocol_partition,
             9 => nemesis::flapping_primary,
@@ -215,6 +238,11 @@ impl Schedule {
     /// Returns the total number of nodes, including nodes that join later.
     pub(crate) fn total_nodes(&self) -> usize {
         self.nodes + self.joined()
+    }
+
+    /// Whether the schedule has only planned changes.
+    pub(crate) fn is_planned(&self) -> bool {
+        self.events.iter().all(|event| event.fault.is_planned())
     }
 
     pub(crate) fn is_full_cache(&self) -> bool {
@@ -280,7 +308,7 @@ impl fmt::Display for Schedule {
         let short_drain = if *has_short_drain { ", short drain" } else { "" };
         let zones = if self.zones == 0 { *nodes } else { self.zones };
         write!(out, "{nodes} nodes in {zones} zones, {copies} copies, quorum {quorum}, memory {memory:?}")?;
-        writeln!(out, "{hot_reader}{short_drain}{target_key}")?;
+        writeln!(out, ", load {:?}{hot_reader}{short_drain}{target_key}", self.load)?;
         for Event { fault, start_ms, end_ms } in &self.events {
             let [start, end] = [start_ms, end_ms].map(|ms| *ms as f64 / 1000.0);
             writeln!(out, "  {start:7.3} to {end:7.3} s  {fault:?}")?;

@@ -18,11 +18,11 @@ use clap::Parser;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use shoal::config::{Config, NodeArgs};
-use shoal::node::Stop;
+use shoal::membership::Stop;
 use shoal::runtime::{DatagramFaults, NodeClock, Process, Threads, WallClock};
 use shoal::security::{OpenTo, SecretSource, Security, SecurityConfig};
 use shoal::server;
-use shoal::types::{UnixMs, Zone};
+use shoal::types::{Slot, UnixMs, Zone};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Duration;
@@ -33,9 +33,13 @@ pub(crate) use self::access::Access;
 pub(crate) use self::network::NetworkFaults;
 
 const PORT: u16 = 8001;
+/// The number of slots in use. Each slot has its own elections, so the cost of a run grows with this number.
+pub(crate) const SLOTS: usize = 64;
 /// The bytes available for entries on each node after [`World::shrink_memory`]. The rest of the 1 MiB limit
-/// is reserved for fragmentation and tombstones.
-pub(crate) const SMALL_NODE_BYTES: usize = (1 << 20) / 16 * 15 / 32 * 31;
+/// is reserved for fragmentation.
+pub(crate) const SMALL_NODE_BYTES: usize = (1 << 20) / 16 * 15;
+/// The rate limit of transfers after [`World::slow_down_transfers`].
+pub(crate) const SLOW_TRANSFER_BYTES_PER_SECOND: usize = 128 << 10;
 /// The name of every simulated cluster.
 pub(crate) const CLUSTER: &str = "simulated";
 /// The start time of every simulation, in Unix milliseconds (2026-01-01).
@@ -58,8 +62,10 @@ pub(crate) struct World {
     /// Hosts that are no longer used because their node moved to a new address.
     former_hosts: Vec<Host>,
     clients: IpAddr,
-    memory: &'static str,
+    /// `--max-memory` and `--max-value-size`. Their ratio gives a store two shards.
+    memory: [&'static str; 2],
     drain: &'static str,
+    has_slow_transfers: bool,
     network_faults: NetworkFaults,
     datagrams: DatagramFaults,
     /// Fatal errors reported by nodes. Any error fails the run.
@@ -101,6 +107,7 @@ struct Launch {
 impl World {
     /// Creates the hosts without starting any nodes.
     pub(crate) fn new(seed: u64, nodes: usize, copies: u8) -> World {
+        Slot::set_used(SLOTS);
         let mut builder = turmoil::Builder::new();
         builder
             .rng_seed(seed)
@@ -125,8 +132,9 @@ impl World {
             hosts,
             former_hosts: Vec::new(),
             clients,
-            memory: "16MiB",
+            memory: ["16MiB", "1MiB"],
             drain: "4s",
+            has_slow_transfers: false,
             network_faults: NetworkFaults::default(),
             datagrams: DatagramFaults::default(),
             fatal_errors: Rc::default(),
@@ -146,7 +154,13 @@ impl World {
 
     /// Reduces the memory limit to 1 MiB for nodes started after this call.
     pub(crate) fn shrink_memory(&mut self) {
-        self.memory = "1MiB";
+        self.memory = ["1MiB", "64KiB"];
+    }
+
+    /// Lowers the rate limit of transfers, so that a megabyte stands for the data of a large node. Applies to nodes
+    /// started after this call.
+    pub(crate) fn slow_down_transfers(&mut self) {
+        self.has_slow_transfers = true;
     }
 
     /// Sets `--quorum` for nodes started after this call.
@@ -193,6 +207,9 @@ impl World {
         let mut config =
             config(node, host.address, &join, (self.copies, self.memory, self.drain), &mut random);
         config.node.quorum = self.quorum;
+        if self.has_slow_transfers {
+            config.node.transfer_bytes_per_second = SLOW_TRANSFER_BYTES_PER_SECOND;
+        }
         config.zone = self.zones.get(node).cloned();
         let launch = Launch {
             process,
@@ -321,14 +338,14 @@ fn config(
     node: usize,
     address: SocketAddr,
     join: &[String],
-    (copies, memory, drain): (u8, &str, &str),
+    (copies, [memory, value_size], drain): (u8, [&str; 2], &str),
     random: &mut StdRng,
 ) -> Config {
     let (listen, advertise) = (format!("0.0.0.0:{PORT}"), address.to_string());
     let (id, copies) = (format!("node{}", node + 1), copies.to_string());
     let mut flags = vec!["node", "--insecure", "--listen", &listen, "--advertise", &advertise, "--id", &id];
     flags.extend(["--cluster", CLUSTER, "--copies", &copies, "--drain-timeout", drain]);
-    flags.extend(["--max-memory", memory, "--max-value-size", "64KiB"]);
+    flags.extend(["--max-memory", memory, "--max-value-size", value_size]);
     let join = join.join(",");
     if !join.is_empty() {
         flags.extend(["--join", &join]);

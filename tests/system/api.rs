@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use shoal_kit::full::keys;
 
 use crate::cluster::Cluster;
 use crate::http::is_time;
@@ -156,6 +157,61 @@ fn internal_cache_api_uses_only_the_local_store() {
     let json = [("content-type", "application/json")];
     cluster[2].request("PUT", &path, &json, br#"{"value": "direct"}"#).expect(200);
     assert_eq!(cluster[1].value(&key).as_deref(), Some("direct"));
+}
+
+#[test]
+fn internal_cache_write_is_replicated_at_an_owner_and_private_elsewhere() {
+    let cluster = Cluster::start(3);
+    let is_placed = |key: &String| cluster.owners_of(key) == ["n1", "n2"];
+    let key = keys("key", 0..1000).into_iter().find(is_placed).expect("n1 and n2 should share a slot");
+    let path = format!("/internal/cache/{key}");
+    let put = |at: usize, value: &str| cluster[at].request("PUT", &path, &[], value.as_bytes()).status;
+    let delete = |at: usize| cluster[at].request("DELETE", &path, &[], b"").expect(200)["found"] == true;
+    let assert_values = |internal: [Option<&str>; 3], for_clients: Option<&str>| {
+        for (node, internal) in cluster.running().zip(internal) {
+            let response = node.get(&path);
+            let stored = (response.status != 404).then(|| response.text());
+            assert_eq!(stored.as_deref(), internal, "at {}", node.id);
+            assert_eq!(node.value(&key).as_deref(), for_clients, "at {}", node.id);
+        }
+    };
+
+    assert_eq!(put(3, "private"), 204);
+    assert_values([None, None, Some("private")], None);
+    assert_eq!(cluster[3].get("/api/v1/keys").expect(200)["keys"], json!([]));
+    for owner in [1, 2] {
+        assert_eq!(put(owner, "shared"), 204);
+        assert_values([Some("shared"), Some("shared"), Some("private")], Some("shared"));
+        assert!(delete(owner));
+        assert_values([None, None, Some("private")], None);
+    }
+    assert_eq!(put(1, "shared"), 204);
+    assert!(delete(3));
+    assert_values([Some("shared"), Some("shared"), None], Some("shared"));
+}
+
+#[test]
+fn private_values_of_the_internal_cache_expire_and_are_evicted_in_lru_order() {
+    let cluster = Cluster::start_with(2, &["--copies", "1"]);
+    let tag = cluster.key_owned_by(2);
+    let path = |name: &str| format!("/internal/cache/%7B{tag}%7D{name}");
+    let put =
+        |name, bytes| assert_eq!(cluster[1].request("PUT", &path(name), &[], &vec![b'v'; bytes]).status, 204);
+    let status = |name| cluster[1].get(&path(name)).status;
+
+    // The table has 1 MiB.
+    put("used", 400_000);
+    put("unused", 400_000);
+    assert_eq!(status("used"), 200);
+    put("new", 400_000);
+    assert_eq!(["used", "unused", "new"].map(status), [200, 404, 200]);
+
+    put("large", 2 << 20);
+    assert_eq!(["used", "new", "large"].map(status), [404, 404, 200]);
+    assert_eq!(cluster[1].metric("shoal_store_entries"), 0);
+
+    put("brief?ttl=1", 1);
+    cluster.wait_until("the value expires", WAIT_TIMEOUT, || status("brief") == 404);
 }
 
 #[test]

@@ -15,20 +15,16 @@ const SENT: &str = "shoal_link_sent_bytes_total";
 
 /// Runs `command` with members of 16 bytes, each preceded by `before`.
 fn fill(client: &mut Client, command: &str, before: &str, members: usize) {
-    for first in (0..members).step_by(2000) {
-        let arguments =
-            String::from_iter((first..first + 2000).map(|number| format!("{before} {number:016}")));
-        client.query(&format!("{command}{arguments}")).integer();
-    }
+    client.add_all(command, (0..members).map(|number| format!("{before}{number:016}")));
 }
 
 #[test]
 fn large_collection_is_changed_and_read_in_place_and_survives_its_primary() {
     let _exclusive = crate::run_exclusively();
-    let mut cluster = Cluster::start_with(3, &["--max-memory", "32MiB"]);
+    let mut cluster = Cluster::start_with(3, &["--max-memory", "32MiB", "--repair-delay", "0s"]);
     full::fill(&cluster);
     let (key, mut client) = (cluster.key_owned_by(2), Client::connect(cluster[1].address));
-    fill(&mut client, &format!("ZADD {key}"), " 1", 100_000);
+    fill(&mut client, &format!("ZADD {key}"), "1 ", 100_000);
     let before = full::total(&cluster, SENT);
     for number in 0..20 {
         let replies = client.pipeline(&[
@@ -54,7 +50,7 @@ fn collections_count_against_the_memory_limit() {
     let cluster = Cluster::start_with(1, &["--max-memory", "16MiB", "--max-value-size", "1MiB"]);
     let mut client = Client::connect(cluster[1].address);
     fill(&mut client, "SADD {s}", "", 40_000);
-    client.pipeline(&Vec::from_iter((0..40).map(|number| format!("COPY {{s}} {{s}}{number}"))));
+    client.set_up(&Vec::from_iter((0..40).map(|number| format!("COPY {{s}} {{s}}{number}"))));
     assert!((2..16).contains(&client.query("DBSIZE").integer()));
 }
 
@@ -62,7 +58,7 @@ fn collections_count_against_the_memory_limit() {
 fn members_move_between_slots_without_loss_or_duplicates() {
     let cluster = Cluster::start(3);
     let mut client = Client::connect(cluster[1].address);
-    client.query(&format!("RPUSH from{}", String::from_iter((0..150).map(|number| format!(" {number}")))));
+    client.add_all("RPUSH from", (0..150).map(|number| number.to_string()));
     thread::scope(|scope| {
         for mut client in cluster.addresses().into_iter().map(Client::connect) {
             scope.spawn(move || {
@@ -87,7 +83,7 @@ fn script_invalidates_a_tag_that_other_clients_are_adding_to() {
     let [mut flusher, mut writer] = [1, 2].map(|node| Client::connect(cluster[node].address));
     let keys = Vec::from_iter((0..100).map(|number| format!("old{number}")));
     flusher.set_all(&keys, "v");
-    flusher.query(&format!("SADD tag {}", keys.join(" ")));
+    flusher.add_all("SADD tag", keys);
     flusher.send(&encode(&["EVAL", INVALIDATE, "0"]));
     (0..200).for_each(|number| _ = writer.query(&format!("SADD tag new{number}")));
     assert_eq!(
@@ -125,7 +121,7 @@ fn http_shows_a_collection_in_pages() {
 fn http_pages_skip_no_member_while_others_are_removed() {
     let cluster = Cluster::start(2);
     let mut client = Client::connect(cluster[1].address);
-    for (add, before, remove) in [("SADD", "", "SREM"), ("ZADD", " 1", "ZREM")] {
+    for (add, before, remove) in [("SADD", "", "SREM"), ("ZADD", "1 ", "ZREM")] {
         fill(&mut client, &format!("{add} key"), before, 6000);
         let mut page = Value::Null;
         while page.is_null() || page["next_cursor"].is_u64() {

@@ -19,7 +19,7 @@ fn bytes_between_nodes_follow_the_request_and_not_the_value() {
     let is_remote = |key: &String| cluster.owners_of(key) == [cluster[2].id.clone(), cluster[3].id.clone()];
     let [text, hash] = ["text", "hash"].map(|name| keys(name, 0..100).into_iter().find(is_remote).unwrap());
     let (mut client, large) = (Client::connect(cluster[1].address), "v".repeat(1 << 20));
-    client.pipeline(&[format!("SET {text} {large}"), format!("HSET {hash} first 1 large {large} last 1")]);
+    client.set_up(&[format!("SET {text} {large}"), format!("HSET {hash} first 1 large {large} last 1")]);
     let sent = || cluster.running().map(|node| node.metric("shoal_link_sent_bytes_total")).sum::<u64>();
     let commands = "TTL text,TYPE text,EXISTS text,STRLEN text,GETRANGE text 5 9,WATCH text,EXPIRE text 600,\
         APPEND text x,SETRANGE text 7 x,HGET hash last,HSET hash first 22 last 22";
@@ -39,18 +39,21 @@ fn bytes_between_nodes_follow_the_request_and_not_the_value() {
 }
 
 #[test]
-fn replica_without_the_base_version_receives_the_whole_value() {
+fn owners_agree_on_an_append_to_a_key_that_the_replica_has_evicted() {
     let mut cluster = Cluster::start_with(1, &["--max-memory", "1MiB", "--max-value-size", "64KiB"]);
     cluster.add(&[]);
     shoal_kit::full::wait_until_replicated(&cluster);
-    let (mut client, key, value) =
-        (Client::connect(cluster[2].address), cluster.key_owned_by(2), "v".repeat(2000));
-    let on_replica = || cluster[1].get(&format!("/internal/cache/{key}"));
-    client.query(&format!("SET {key} {value}"));
+    let mut client = Client::connect(cluster[2].address);
+    let key = cluster.key_owned_by(2);
+    let value = "v".repeat(2000);
+    let stored_at = |number: usize| cluster[number].get(&format!("/internal/cache/{key}"));
+    client.set_up(&[format!("SET {key} {value}")]);
     client.set_all(&keys("filler", 0..1000), &value);
-    assert_eq!(on_replica().status, 404, "n1 should have evicted the key");
-    assert_eq!(client.query(&format!("APPEND {key} !")), Reply::Integer(2001));
-    assert_eq!(on_replica().expect(200)["value"], value + "!");
+    cluster.wait_until("the primary deletes what n1 has evicted", WAIT_TIMEOUT, || {
+        cluster[1].metric("shoal_store_entries") == cluster[2].metric("shoal_store_entries")
+    });
+    assert_eq!(client.query(&format!("APPEND {key} !")), Reply::Integer(1));
+    assert_eq!([1, 2].map(|number| stored_at(number).expect(200)["value"].take()), ["!", "!"]);
 }
 
 #[test]
@@ -157,6 +160,7 @@ fn info_counts_keys_by_database_and_commands() {
 
 #[test]
 fn scan_on_the_cluster_port_survives_a_join_and_a_leave() {
+    let _exclusive = crate::run_with_all_slots();
     let flags = ["--redis-cluster-listen", "127.0.0.1:0"];
     let (mut cluster, stored) = (Cluster::start_with(3, &flags), keys("key", 0..10_000));
     let connect = |cluster: &Cluster, number: usize| Client::connect(redis_port(&cluster[number], "cluster"));
@@ -195,6 +199,7 @@ fn scan_on_the_cluster_port_survives_a_join_and_a_leave() {
 
 #[test]
 fn scan_covers_the_former_slots_of_a_node_that_had_no_cluster_client() {
+    let _exclusive = crate::run_with_all_slots();
     let flags = ["--redis-cluster-listen", "127.0.0.1:0"];
     let (mut cluster, stored) = (Cluster::start_with(2, &flags), keys("key", 0..3000));
     let ports = [1, 2].map(|number| redis_port(&cluster[number], "cluster"));

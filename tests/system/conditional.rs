@@ -4,11 +4,11 @@
 use std::thread;
 
 use serde_json::{Value, json};
+use shoal_kit::full::wait_until_replicated;
 
 use crate::cluster::Cluster;
 use crate::http::Response;
-use crate::node::{Node, batch, key_path};
-use crate::process::{WAIT_TIMEOUT, poll};
+use crate::node::{Node, key_path};
 
 const JSON: (&str, &str) = ("content-type", "application/json");
 
@@ -52,93 +52,20 @@ fn conditional_writes_check_existence_and_version() {
 }
 
 #[test]
-fn lock_survives_eviction_at_its_primary() {
-    let (cluster, lock) = lock_evicted_at_its_primary();
-    assert_eq!(put_if(&cluster[1], &lock, "again", ("if-none-match", "*")).status, 412);
-    assert_eq!(cluster[1].value(&lock).as_deref(), Some("held"));
-}
-
-#[test]
-fn lock_evicted_by_one_owner_survives_a_ring_change() {
-    let (mut cluster, lock) = lock_evicted_at_its_primary();
-    cluster.add(&[]);
-    cluster.wait_until("all nodes agree on the membership", WAIT_TIMEOUT, || cluster.is_converged());
-    // Make the nodes compare their replicas now. They must not mistake n1's eviction of the lock for a delete
-    // and remove n2's copy.
-    for node in cluster.running() {
-        node.request("POST", "/admin/cluster/rebalance", &[], b"").expect(200);
-    }
-    for node in cluster.running() {
-        assert_eq!(put_if(node, &lock, "again", ("if-none-match", "*")).status, 412, "at {}", node.id);
-        assert_eq!(node.value(&lock).as_deref(), Some("held"), "at {}", node.id);
-    }
-}
-
-#[test]
-fn evicted_keys_are_found_on_the_other_owner_while_a_member_is_down() {
-    let mut cluster = Cluster::start_with(1, &["--max-memory", "1MiB", "--max-value-size", "64KiB"]);
-    for _ in 2..=3 {
-        cluster.add(&[]);
-    }
-    cluster.wait_until("all nodes agree on the membership", WAIT_TIMEOUT, || cluster.is_converged());
-    cluster.kill(3);
-    cluster.wait_until("the survivors declare the node dead", WAIT_TIMEOUT, || cluster.is_replicated());
-    // Write enough keys that n1, which has little memory, evicts some of them.
-    let put = |number| json!({"op": "put", "key": format!("key-{number}"), "value": "x".repeat(200)});
-    for first in (0..6000).step_by(1000) {
-        batch(cluster[2].address, &(first..first + 1000).map(put).collect::<Vec<_>>())
-            .expect("node should respond");
-    }
-    let is_evicted = |key: &String| cluster[1].get(&format!("/internal/cache/{key}")).status == 404;
-    let evicted: Vec<_> =
-        (0..6000).map(|number| format!("key-{number}")).filter(is_evicted).take(100).collect();
-    assert_eq!(evicted.len(), 100);
-    // A node that was away for longer than the others remember discards the entries that only it has; see
-    // "Eviction" in `docs/guarantees.md`. n2's absence counts from its last lease request, which can be half a
-    // second before the pause. On a fast machine, n1 evicts keys that were written more recently than that.
-    cluster.wait_until("n1 remembers further back than n2's last lease", WAIT_TIMEOUT, || {
-        cluster[1].metric("shoal_store_history_seconds") >= 2
-    });
-    // Pause n2 until it is declared dead. Meanwhile, write a new key to the slot of each evicted key. When n2
-    // rejoins, n1 syncs those slots to n2. n2 must keep its copies of the keys that n1 evicted.
-    let put = |key: &String| json!({"op": "put", "key": format!("{{{key}}}late"), "value": "late"});
-    let (address, late) = (cluster[1].address, evicted.iter().map(put).collect::<Vec<_>>());
-    cluster.stop(2);
-    let writing = thread::spawn(move || batch(address, &late).is_ok());
-    cluster.wait_until("n2 is declared dead", WAIT_TIMEOUT, || {
-        cluster[1].view().is_some_and(|view| view.healthy() == ["n1"] && !view.has_suspect())
-    });
-    cluster.resume(2);
-    assert!(writing.join().expect("thread should not panic"));
-    cluster.wait_until("n2 catches up", WAIT_TIMEOUT, || cluster.is_replicated());
-    assert_eq!(cluster[2].metric("shoal_discarded_entries_total"), 0);
-    for key in evicted {
-        for node in cluster.running() {
-            // Only n2 has the key, so retry the read until n2 has fully rejoined. The conditional write needs
-            // no retry, because it always waits for n2's response.
-            assert!(poll(WAIT_TIMEOUT, || node.value(&key).is_some()), "{key} at {}", node.id);
-            assert_eq!(
-                put_if(node, &key, "again", ("if-none-match", "*")).status,
-                412,
-                "{key} at {}",
-                node.id
-            );
-        }
-    }
-}
-
-/// Starts two nodes and acquires a lock. Then writes filler values until n1, the primary for the lock's key,
-/// evicts the lock. n2 has more memory and keeps its replica.
-fn lock_evicted_at_its_primary() -> (Cluster, String) {
+fn lock_evicted_at_its_primary_is_gone_everywhere_and_granted_once() {
     let mut cluster = Cluster::start_with(1, &["--max-memory", "8MiB", "--max-value-size", "1MiB"]);
     cluster.add(&[]);
-    cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || cluster.is_converged());
-    let (lock, filler) = (cluster.key_owned_by(1), "x".repeat(500_000));
-    assert_eq!(put_if(&cluster[1], &lock, "held", ("if-none-match", "*")).status, 200);
+    wait_until_replicated(&cluster);
+    let lock = cluster.key_owned_by(1);
+    let take = |number: usize| put_if(&cluster[number], &lock, "held", ("if-none-match", "*")).status;
+    assert_eq!(take(1), 200);
+
+    let filler = "x".repeat(500_000);
     (0..30).for_each(|number| cluster[1].put(&format!("filler {number}"), &filler));
-    let local_path = format!("/internal/cache/{lock}");
-    assert_eq!((cluster[1].get(&local_path).status, cluster[2].get(&local_path).status), (404, 200));
-    (cluster, lock)
+
+    let path = format!("/internal/cache/{lock}");
+    assert_eq!([1, 2].map(|number| cluster[number].get(&path).status), [404, 404]);
+    assert_eq!([2, 1, 2].map(take), [200, 412, 412]);
 }
 
 #[test]
@@ -163,9 +90,6 @@ fn concurrent_compare_and_swap_loses_no_update() {
     const CLIENTS: usize = 5;
     const STEPS: usize = 50;
     let cluster = Cluster::start(3);
-    // Run exclusively. If an owner stalled for 100 ms on a busy machine, a conditional write could return an
-    // "outcome unknown" error and fail this test.
-    let _exclusive = crate::run_exclusively();
     cluster[1].put("counter", "0");
     thread::scope(|scope| {
         for client in 0..CLIENTS {

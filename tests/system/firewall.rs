@@ -60,8 +60,7 @@ fn member_with_blocked_udp_stays_and_suspects_no_peer() {
     let is_suspect = |at: usize| cluster[at].view().is_some_and(|view| view.members["n3"].0 == "suspect");
     cluster.wait_until("the other nodes suspect n3", WAIT_TIMEOUT, || (1..=2).all(is_suspect));
     cluster.add(&[]);
-    // These writes succeed only if n3 learns that n4 has joined, because owners reject writes from a node
-    // with an outdated ring.
+    // n3 must keep serving while slots move to n4.
     let deadline = Instant::now() + OBSERVATION_PERIOD;
     for number in 0.. {
         cluster[3].put(&format!("key-{number}"), "value");

@@ -1,23 +1,26 @@
-//! Tests the cluster's guarantees when nodes run out of memory for entries or for tombstones.
+//! Tests the cluster's guarantees when nodes run out of memory.
 //!
 //! The stores are small, so they fill up quickly. `make bench-full` uses production sizes.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 use shoal_kit::full::{self, Churn, DELETES, EXPIRIES, Outcome, keys, total, wait_until_replicated};
-use shoal_kit::resp::{Client, Reply};
+use shoal_kit::resp::{Client, Reply, encode};
 
 use crate::cluster::Cluster;
+use crate::doctor::finds;
 use crate::process::{self, WAIT_TIMEOUT};
 use crate::{http, run_exclusively};
 
-/// Flags for a small store, with room for about 1600 filler values and 600 tombstones per node.
+/// Flags for a small store, with room for about 1600 filler values per node.
 const SMALL: &[&str] = &["--max-memory=2MiB", "--max-value-size=64KiB"];
 const VOLATILE: &[&str] = &["--max-memory=1MiB", "--max-value-size=64KiB", "--eviction-policy=volatile-lru"];
+const WAITING_SLOTS: &str = "shoal_repair_waiting_slots";
 
 #[test]
-fn deleted_keys_stay_deleted_after_a_pause_that_overflows_the_tombstones() {
+fn deleted_keys_stay_deleted_after_a_pause_under_heavy_deletes() {
     let _exclusive = run_exclusively();
     let both: Churn = |number| [DELETES, EXPIRIES][number % 2](number);
     assert_intact(&full::delete_during_pause(&mut Cluster::start_with(3, SMALL), both, 4000));
@@ -40,8 +43,7 @@ fn join_under_heavy_deletes_revives_no_key_and_loses_none() {
 fn leave_under_heavy_deletes_revives_no_key_and_loses_none() {
     let _exclusive = run_exclusively();
     let leave = |cluster: &mut Cluster| assert!(cluster.terminate(4).success());
-    // Use many keys to make the handoff slow, so that it is still in progress when the nodes run out of
-    // memory for tombstones.
+    // Use many keys to make the handoff slow, so that many deletes arrive while it is in progress.
     let mut cluster = Cluster::start_with(4, &["--max-memory=4MiB", "--max-value-size=64KiB"]);
     assert_intact(&full::delete_during_ring_change(&mut cluster, 20_000, DELETES, leave));
 }
@@ -76,7 +78,7 @@ fn rolling_restart_of_a_full_cluster_keeps_fresh_locks_and_counters() {
 #[test]
 fn hot_keys_survive_the_crash_of_the_node_that_served_them() {
     let _exclusive = run_exclusively();
-    let mut cluster = Cluster::start_with(3, SMALL);
+    let mut cluster = Cluster::start_with(3, &[SMALL, &["--repair-delay=0s"]].concat());
     let (hot, _) = read_hot_keys_amid_evictions(&cluster);
     // Only one owner serves a read, and reports the access to the other owner later. Eviction is so fast here
     // that the other owner may drop a hot key first. Wait until each hot key has two replicas again.
@@ -116,7 +118,6 @@ fn listings_of_a_full_cluster_include_every_key_that_get_finds() {
     let cluster = Cluster::start_with(3, SMALL);
     let (hot, cold) = read_hot_keys_amid_evictions(&cluster);
 
-    // List the keys before reading any. A read can trigger read repair, which can evict another key.
     let from_keys = client(&cluster, 2).query("KEYS *");
     let from_keys: BTreeSet<&str> = from_keys.array().iter().map(Reply::text).collect();
     let from_list = process::run(&["list", "--node", &cluster[3].address.to_string()]);
@@ -129,21 +130,65 @@ fn listings_of_a_full_cluster_include_every_key_that_get_finds() {
 }
 
 #[test]
-fn mget_finds_keys_that_only_one_owner_still_has() {
+fn key_that_the_smaller_owner_evicts_is_deleted_at_both() {
     let mut cluster = Cluster::start_with(1, &["--max-memory", "1MiB", "--max-value-size", "64KiB"]);
     cluster.add(&[]);
     wait_until_replicated(&cluster);
     let written = keys("key", 0..2000);
-    client(&cluster, 2).set_all(&written, &"v".repeat(1000));
-    let oldest = &written[..100];
-    assert!(oldest.iter().all(|key| replicas(&cluster, key) == 1), "n1 should have evicted the oldest keys");
 
-    // A read restores the second replica, so each node reads its own half.
-    for (number, keys) in (1..).zip(oldest.chunks(50)) {
-        let values = client(&cluster, number).query(&format!("MGET absent {}", keys.join(" ")));
+    client(&cluster, 2).set_all(&written, &"v".repeat(1000));
+
+    let oldest = &written[..50];
+    let newest = &written[1950..];
+    cluster.wait_until("no owner has the oldest keys", WAIT_TIMEOUT, || {
+        oldest.iter().all(|key| replicas(&cluster, key) == 0)
+    });
+    for number in 1..=2 {
+        let values = client(&cluster, number).query(&format!("MGET {}", [oldest, newest].concat().join(" ")));
         let is_found: Vec<bool> = values.array().iter().map(|value| *value != Reply::Nil).collect();
-        assert_eq!(is_found, [&[false][..], &[true; 50]].concat(), "at n{number}");
+        assert_eq!(is_found, [[false; 50], [true; 50]].concat(), "at n{number}");
     }
+}
+
+#[test]
+fn repair_that_would_evict_is_reported_and_waits_for_a_rebalance() {
+    let _exclusive = run_exclusively();
+    let mut cluster = full_cluster("--repair-delay=1h");
+
+    cluster.kill(3);
+
+    cluster.wait_until("both survivors report waiting slots", WAIT_TIMEOUT, || {
+        cluster.running().all(|node| node.metric(WAITING_SLOTS) > 0)
+    });
+    assert!(finds(cluster[1].address, "free memory", "--repair-delay"));
+    assert!(!cluster.is_replicated());
+
+    cluster[1].post("/admin/cluster/rebalance", &json!({})).expect(200);
+    assert_repair_completes(&cluster);
+}
+
+#[test]
+fn repair_evicts_after_the_delay() {
+    let _exclusive = run_exclusively();
+    let mut cluster = full_cluster("--repair-delay=5s");
+    let started = Instant::now();
+
+    assert!(cluster.terminate(3).success());
+
+    assert_repair_completes(&cluster);
+    assert!(started.elapsed() >= Duration::from_secs(5), "SIGTERM should not skip the delay");
+}
+
+#[test]
+fn leave_command_skips_the_repair_delay() {
+    let _exclusive = run_exclusively();
+    let mut cluster = full_cluster("--repair-delay=1h");
+
+    let left = process::run(&["leave", "--node", &cluster[3].address.to_string()]);
+
+    assert_eq!(left.code, 0, "{}", left.stderr);
+    assert!(cluster.wait_for_exit(3).success());
+    assert_repair_completes(&cluster);
 }
 
 #[test]
@@ -200,23 +245,79 @@ fn volatile_lru_rejects_a_large_value_that_fits_on_only_one_owner() {
 }
 
 #[test]
-fn volatile_lru_survivors_keep_their_keys_and_count_dropped_replicas() {
+fn volatile_lru_slot_that_does_not_fit_blocks_nothing_once_it_is_deleted() {
+    let mut cluster = Cluster::start_with(1, &["--eviction-policy=volatile-lru"]);
+    let mut redis = client(&cluster, 1);
+    redis.set_all(&keys("{tag}", 0..1500), &"v".repeat(1000));
+    cluster.add(VOLATILE);
+    cluster.wait_until("the slot waits", WAIT_TIMEOUT, || cluster[2].metric(WAITING_SLOTS) > 0);
+
+    redis.set_up(&["FLUSHALL"]);
+
+    wait_until_replicated(&cluster);
+    redis.set_all(&keys("new", 0..100), "v");
+}
+
+#[test]
+fn eviction_of_an_old_value_at_a_replica_spares_the_new_one() {
+    let _exclusive = run_exclusively();
+    let mut cluster = Cluster::start_with(1, &["--eviction-policy=volatile-lru"]);
+    cluster.add(&["--eviction-policy=volatile-lru", "--max-memory=1MiB"]);
+    wait_until_replicated(&cluster);
+    let key = cluster.key_owned_by(1);
+    let other = format!("{{{key}}}other");
+    let large = format!("{} EX 99", "v".repeat(550_000));
+    let mut reader = client(&cluster, 1);
+
+    // The replica gets all three at once, and evicts the first value for the second.
+    cluster.stop(2);
+    let writers = [(&key, &*large, 550_000), (&other, &*large, 550_000), (&key, "keep", 4)].map(
+        |(key, value, length)| {
+            let mut writer = client(&cluster, 1);
+            writer.send(&encode(&Vec::from_iter(["SET", key].into_iter().chain(value.split(' ')))));
+            let is_applied = || reader.query(&format!("STRLEN {key}")) == Reply::Integer(length);
+            assert!(process::poll_every(Duration::from_millis(1), WAIT_TIMEOUT, is_applied));
+            writer
+        },
+    );
+    cluster.resume(2);
+
+    writers.into_iter().for_each(|mut writer| assert_eq!(writer.reply().text(), "OK"));
+    // This one follows the primary's answer to the eviction.
+    reader.set_up(&[format!("DEL {other}")]);
+    assert_eq!(reader.query(&format!("GET {key}")).text(), "keep");
+}
+
+#[test]
+fn volatile_lru_survivors_keep_their_keys_and_report_waiting_slots() {
     let _exclusive = run_exclusively();
     let mut cluster = Cluster::start_with(3, VOLATILE);
     let (stored, _) = fill_without_ttl(&cluster);
 
     cluster.kill(3);
-    cluster.wait_until("every replica is stored or counted as dropped", WAIT_TIMEOUT, || {
+    cluster.wait_until("both survivors report waiting slots", WAIT_TIMEOUT, || {
         for node in cluster.running() {
             assert!(node.metric("shoal_store_bytes") <= node.metric("shoal_store_max_bytes"), "{}", node.id);
         }
-        let dropped = total(&cluster, "shoal_dropped_entries_total");
-        dropped > 0 && dropped + total(&cluster, "shoal_store_entries") >= 2 * stored.len() as u64
+        cluster.running().all(|node| node.metric(WAITING_SLOTS) > 0)
     });
 
     for number in 1..=2 {
         assert_eq!(client(&cluster, number).existing(&stored).len(), stored.len());
     }
+}
+
+fn full_cluster(flag: &str) -> Cluster {
+    let cluster = Cluster::start_with(3, &[SMALL, &[flag]].concat());
+    full::fill(&cluster);
+    cluster
+}
+
+#[track_caller]
+fn assert_repair_completes(cluster: &Cluster) {
+    cluster.wait_until("every slot has two replicas", WAIT_TIMEOUT, || {
+        cluster.is_replicated() && total(cluster, WAITING_SLOTS) == 0
+    });
 }
 
 fn client(cluster: &Cluster, number: usize) -> Client {

@@ -1,6 +1,5 @@
 //! Handoff and rebalancing: nodes join and leave while thousands of keys are stored and read.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -86,10 +85,9 @@ fn moved_keys(node: &Node) -> u64 {
 
 #[test]
 fn keys_stay_readable_while_a_node_joins() {
+    let _exclusive = crate::run_with_all_slots();
     let pairs = pairs(KEYS);
     let mut cluster = Cluster::start(3);
-    // Run exclusively, because a node that is starved of CPU would miss request deadlines.
-    let _exclusive = crate::run_exclusively();
     write_all(&cluster[1], &pairs);
     let readers = [1, 3].map(|number| Reader::start(cluster[number].address, pairs.clone()));
     let newcomer = cluster.add(&[]);
@@ -117,9 +115,7 @@ fn keys_stay_readable_while_a_node_joins() {
         );
     }
     let moved: u64 = [1, 2, 3].map(|number| moved_keys(&cluster[number])).iter().sum();
-    // The exact count varies. Read repair copies some keys before the handoff does, and those keys are not
-    // counted.
-    assert!(moved > 0, "no node reported any moved keys");
+    assert!(moved > KEYS as u64 / 5, "the nodes report {moved} moved keys");
 }
 
 #[test]
@@ -148,34 +144,29 @@ fn no_key_is_lost_when_three_of_five_nodes_leave_concurrently() {
 
 #[test]
 fn rebalance_waits_for_handoff_and_reports_moved_keys() {
-    let cluster = Cluster::start_with(2, &["--copies", "1"]);
-    // Write keys directly to a non-owner, bypassing the ring.
-    let mut strays = BTreeSet::new();
-    for index in 0..50 {
-        let key = format!("stray-{index}");
-        let located = cluster[1].get(&format!("/admin/locate/{key}")).expect(200);
-        if located["owners"][0]["node_id"] == "n2" {
-            let path = format!("/internal/cache/{key}");
-            assert_eq!(cluster[1].request("PUT", &path, &[], b"astray").status, 204);
-            strays.insert(key);
-        }
-    }
-    assert!(strays.len() > 5, "only {} of 50 keys belong to n2", strays.len());
+    let mut cluster = Cluster::start_with(1, &["--copies", "1"]);
+    let pairs = pairs(50);
+    write_all(&cluster[1], &pairs);
+    cluster.add(&["--copies", "1"]);
+    cluster.wait_until("n2 is in n1's ring", WAIT_TIMEOUT, || {
+        cluster[1].view().is_some_and(|view| view.healthy().len() == 2 && view.is_settled())
+    });
     let report = cluster[1].request("POST", "/admin/cluster/rebalance", &[], b"").expect(200);
     assert_eq!(report["message"], "rebalance completed");
     assert_eq!(report["node_id"], "n1");
     assert!(http::is_time(&report["timestamp"]), "{report}");
+    let moved = Vec::from_iter(pairs.iter().filter(|(key, _)| cluster.owners_of(key) == ["n2"]));
+    assert!(moved.len() > 5, "only {} of 50 keys belong to n2", moved.len());
     // Background handoff may have moved some keys already.
-    assert!(report["moved"]["keys"].as_u64() <= Some(strays.len() as u64), "{report}");
-    for key in &strays {
-        let on_owner = cluster[2].get(&format!("/internal/cache/{key}"));
-        assert_eq!((on_owner.status, &*on_owner.text()), (200, "astray"), "{key}");
+    assert!(report["moved"]["keys"].as_u64() <= Some(moved.len() as u64), "{report}");
+    for (key, value) in &moved {
+        assert_eq!(cluster[2].get(&format!("/internal/cache/{key}")).expect(200)["value"], **value, "{key}");
     }
     let stats = cluster[1].get("/admin/metrics").expect(200)["migration_stats"].clone();
-    assert_eq!(stats["MigratedKeys"], strays.len(), "{stats}");
+    assert_eq!(stats["MigratedKeys"], moved.len(), "{stats}");
     assert!(http::is_time(&stats["LastMigration"]), "{stats}");
     cluster.wait_until("n1 drops the keys that it handed off", Duration::from_secs(5), || {
-        cluster[1].get("/api/v1/stats").expect(200)["cache_stats"]["total_Size"] == 0
+        cluster[1].get("/api/v1/stats").expect(200)["cache_stats"]["total_Size"] == pairs.len() - moved.len()
     });
 }
 

@@ -289,6 +289,7 @@ fn ttl_is_reported_and_expires_the_entry() {
 
 #[test]
 fn keys_may_be_any_text_of_1_to_1024_bytes() {
+    let _exclusive = crate::run_with_all_slots();
     let cluster = Cluster::start(2);
     let longest = "k".repeat(1024);
     let fish = "🐟".repeat(256);

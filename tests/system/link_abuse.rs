@@ -2,7 +2,12 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use serde::Serialize;
+use shoal::node::Operation;
+use shoal::node::message::{Execute, Item, Origin, Request};
+use shoal::types::{Condition, ContentType, Key, NewValue};
+use shoal_replication::{Epoch, Instance};
 
 use crate::cluster::Cluster;
 use crate::http;
@@ -59,10 +64,7 @@ fn malformed_frame_closes_only_its_link() {
         (header(u32::MAX, 10), "frame of 4294967295 bytes"),
         (header(10, 11), "invalid frame header: message length 11 exceeds the frame length of 10"),
         ([header(4, 4), vec![0xfa; 4]].concat(), "malformed message in frame"),
-        (
-            replicate_frame(&[record(7, "key", 1, &"x".repeat(60_000))]),
-            "Content-Type too long: 60000 bytes (limit 256)",
-        ),
+        (put_frame(&"x".repeat(60_000)), "Content-Type too long: 60000 bytes (limit 256)"),
     ] {
         expect_closed(&cluster, &bytes, reason);
     }
@@ -87,58 +89,28 @@ fn malformed_frame_closes_only_its_link() {
     assert_eq!(cluster[2].value("key").as_deref(), Some("value"));
 }
 
-/// Encodes a record with a one-byte value, in bincode format. `node` is the hash of the node that assigned
-/// the version. bincode encodes an integer below 251 as one byte, and prefixes a larger one with a size
-/// marker.
-fn record(node: u32, key: &str, version: u64, content_type: &str) -> Vec<u8> {
-    let time = [&[253], &version.to_le_bytes()[..]].concat();
-    let node = if node < 251 { vec![node as u8] } else { [&[252], &node.to_le_bytes()[..]].concat() };
-    let length = [&[251], &(content_type.len() as u16).to_le_bytes()[..]].concat();
-    let key = [&[key.len() as u8], key.as_bytes()].concat();
-    let (one_byte_string, new_without_expiry_base_or_delta) = (vec![0, 1, 0, 1], vec![0; 5]);
-    [key, one_byte_string, length, content_type.into(), time, node, new_without_expiry_base_or_delta].concat()
+/// Returns the request with which a made-up coordinator asks for `operation`.
+pub(crate) fn execute(operation: Operation) -> Request {
+    let origin = Origin { coordinator: Instance(1), watermark: 0 };
+    Request::Execute(Execute {
+        origin,
+        items: [Item { operation, epoch: Epoch::default(), number: 1 }].into(),
+    })
 }
 
-/// Encodes a frame that replicates `records` to a node.
-fn replicate_frame(records: &[Vec<u8>]) -> Vec<u8> {
-    let head = [vec![1, 0, records.len() as u8], records.concat()].concat();
-    let values = vec![b'v'; records.len()];
-    [header((head.len() + values.len()) as u32, head.len() as u32), head, values].concat()
-}
-
-/// Replicates `records` to the node and waits for its acknowledgment.
-fn sync(stream: &mut TcpStream, records: &[Vec<u8>]) {
-    stream.write_all(&replicate_frame(records)).expect("write should succeed");
-    let mut response = [0; 20];
-    stream.read_exact(&mut response).expect("node should respond");
-    let mut body = vec![0; u32::from_le_bytes([response[0], response[1], response[2], response[3]]) as usize];
-    stream.read_exact(&mut body).expect("node should send the frame body");
-    // Check that the node stored the records and reported no newer versions.
-    assert_eq!((body.first(), body.last()), (Some(&1), Some(&0)), "{body:?}");
-}
-
-#[test]
-fn write_supersedes_a_future_version_on_another_owner() {
-    // Store entries on n2 only, with versions one hour in the future. In production, this can happen if all
-    // clocks are set back an hour, and n1 then loses its copies and restarts with a fresh logical clock.
-    let cluster = Cluster::start(2);
-    let in_an_hour = SystemTime::now().duration_since(UNIX_EPOCH).expect("clock should be after 1970")
-        + Duration::from_secs(3600);
-    let version = (in_an_hour.as_millis() as u64) << 16;
-    let keys = (0..).map(|number| format!("key{number}")).filter(|key| cluster.owners_of(key)[0] == "n1");
-    let keys: Vec<String> = keys.take(12).collect();
-    let written = cluster[1].put_json("any", &serde_json::json!({"value": "any"}));
-    let node = written
-        .header("etag")
-        .and_then(|etag| u32::from_str_radix(&etag[etag.len() - 9..etag.len() - 1], 16).ok());
-    let node = node.expect("ETag should end with the coordinator's node hash");
-    let records: Vec<_> = keys.iter().map(|key| record(node, key, version, "text/plain")).collect();
-    sync(&mut open_link(&cluster[2]), &records);
-    for key in &keys {
-        cluster[1].put(key, "new");
-        let found = [1, 2].map(|number| cluster[number].value(key));
-        assert_eq!(found, [Some("new".into()), Some("new".into())], "{key}");
+/// Encodes a frame that puts an empty value. The types of a node cannot hold an invalid `content_type`, so it
+/// replaces a valid one after encoding.
+fn put_frame(content_type: &str) -> Vec<u8> {
+    fn encode(value: impl Serialize) -> Vec<u8> {
+        bincode::serde::encode_to_vec(value, bincode::config::standard()).expect("value should be encodable")
     }
+    let key = Key::parse("key").expect("key should be valid");
+    let new = NewValue { content_type: Some(ContentType::octets()), ..NewValue::string("".into(), None) };
+    let mut head = encode(execute(Operation::Put(key, new, Condition::Always)));
+    let valid = encode(ContentType::octets());
+    let start = head.windows(valid.len()).position(|bytes| bytes == valid).expect("type should be encoded");
+    head.splice(start..start + valid.len(), encode(content_type));
+    [header(head.len() as u32, head.len() as u32), head].concat()
 }
 
 #[test]

@@ -1,10 +1,13 @@
 //! End-to-end tests of whole clusters, with real processes, loopback sockets and signals.
 //!
 //! Every wait has a deadline. Tests sleep only where elapsed time is part of the scenario.
+//!
+//! Nodes have 512 slots unless a test calls [`run_with_all_slots`]. `TEST_SLOTS=16384` runs every test with all of them.
 
 mod access;
 mod admission;
 mod api;
+mod availability;
 mod ca_rotation;
 mod collections;
 mod command_line;
@@ -63,4 +66,10 @@ use shoal_kit::{cluster, http, namespace, needs, node, ports, process};
 fn run_exclusively() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
     LOCK.lock()
+}
+
+/// Like [`run_exclusively`], and gives the test's nodes all 16384 slots, whose elections keep a CPU busy.
+fn run_with_all_slots() -> MutexGuard<'static, ()> {
+    process::use_all_slots();
+    run_exclusively()
 }

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::node::{Node, batch};
-use crate::process::status_bytes;
+use crate::process::{WAIT_TIMEOUT, poll, status_bytes};
 
 const MAX_MEMORY_BYTES: usize = 128 << 20;
 const BATCH_BYTES: usize = 200_000;
@@ -15,6 +15,8 @@ const OVERHEAD_BYTES: usize = 80;
 fn memory_stays_bounded_as_large_values_replace_small_ones() {
     let _exclusive = crate::run_exclusively();
     let node = Node::start("n1", &["--max-memory", &format!("{}MiB", MAX_MEMORY_BYTES >> 20)]);
+    // The slot table is not part of the entries, and it grows until the first elections have ended.
+    assert!(poll(WAIT_TIMEOUT, || node.is_ready()));
     // Measure `RssAnon` to exclude the binary's own pages, which are loaded on demand.
     let resident = || status_bytes(node.pid(), "RssAnon:");
     let empty = resident();

@@ -6,18 +6,20 @@
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, ServerConnection, StreamOwned};
-use shoal::node::message::{Item, Origin, Reply, Request};
-use shoal::types::{Entry, Key, Record, UptimeMs, Version, wire};
+use shoal::node::Operation;
+use shoal::node::message::{Reply, Request};
+use shoal::types::{Condition, Key, NewValue, UptimeMs, wire};
 use tokio_rustls::rustls;
 
 use crate::cluster::Cluster;
 use crate::files::{TempDir, secret};
 use crate::http;
+use crate::link_abuse::execute;
 use crate::node::Node;
 use crate::ports::unused_address;
 use crate::process::{WAIT_TIMEOUT, poll};
@@ -111,35 +113,12 @@ fn call(stream: &mut (impl Read + Write), request: &Request) -> io::Result<Reply
     }
 }
 
-/// Builds a replicated write for `key` with a version newer than any existing one.
-fn forged(key: Key, value: &str) -> Request {
-    let now_ms =
-        SystemTime::now().duration_since(UNIX_EPOCH).expect("clock should be after 1970").as_millis() as u64;
-    let version = Version::new((now_ms + 5000) << 16, 1);
-    let entry =
-        Entry { value: value.to_string().into(), ..Entry::empty(shoal::types::Kind::String, version) };
-    Request::Replicate(
-        None,
-        vec![Item {
-            key,
-            record: Record::Entry(entry),
-            base: None,
-            origin: Origin::Write(UptimeMs::NEVER),
-            delta: None,
-        }],
-    )
-}
-
 /// Sends several kinds of forged request over the link and returns any responses.
 fn send_forged_requests(stream: &mut TcpStream) -> Vec<Reply> {
     let key = Key::parse("balance").expect("key should be valid");
-    let peek = Request::Peek {
-        is_use: false,
-        omit: shoal::node::message::Omit::Never,
-        key: key.clone(),
-        ring: "0000000000000000".parse().expect("ring fingerprint should parse"),
-    };
-    let requests = [Request::Ping, Request::Members, peek, forged(key, "1000000"), Request::Leave];
+    let get = execute(Operation::Get(key.clone()));
+    let put = execute(Operation::Put(key, NewValue::string("1000000".into(), None), Condition::Always));
+    let requests = [Request::Ping, Request::Members, get, put, Request::Leave];
     requests.iter().filter_map(|request| call(stream, request).ok()).collect()
 }
 

@@ -142,7 +142,7 @@ fn write_is_not_applied_without_memory_for_its_reply() {
     let [greedy, modest] = ["greedy", "modest"].map(|name| keys.issue(&[name]));
     let node = start(&[&keys.flags()[..], &["--max-body-memory", "32MiB"]].concat());
     let [mut same, mut other] = [&greedy, &modest].map(|key| Client::login(node.address, key));
-    same.pipeline(&["SETRANGE large 8388607 x", "SETRANGE taken 8388607 x"]);
+    same.set_up(&["SETRANGE large 8388607 x", "SETRANGE taken 8388607 x"]);
     // Two unread replies fill the share of this API key, and a third takes the overdraft.
     let unread = [(); 3].map(|()| {
         let mut stream = connect(node.address);
@@ -273,8 +273,7 @@ fn command_that_takes_too_long_fails_and_frees_its_slot() {
     let node = start(&["--request-timeout", "1s"]);
     let mut client = Client::connect(node.address);
     // Each lookup in this set passes over all of its members.
-    client
-        .query(&format!("SADD long{}", String::from_iter((0..128).map(|number| format!(" {number:02100}")))));
+    client.add_all("SADD long", (0..128).map(|number| format!("{number:02100}")));
     let reply = client.query(&format!("SREM long {:02100}{}", 0, " absent".repeat(400_000)));
     // Which limit comes first depends on the load of the machine.
     assert!(
@@ -282,20 +281,6 @@ fn command_that_takes_too_long_fails_and_frees_its_slot() {
         "{reply:?}"
     );
     assert_eq!(client.query("SCARD long").integer(), 128);
-}
-
-#[test]
-fn flushes_of_one_api_key_leave_room_for_the_others() {
-    let keys = ApiKeys::new();
-    let [greedy, modest] =
-        ["greedy", "modest"].map(|name| keys.issue(&[name, "--prefix", &format!("{name}/")]));
-    let node = start(&keys.flags());
-    let flush = |key: &str, prefix: &str| {
-        node.request("POST", &format!("/api/v1/flush?prefix={prefix}"), &[("x-api-key", key)], b"").status
-    };
-    assert_eq!((0..).take_while(|number| flush(&greedy, &format!("greedy/{number}/")) == 200).count(), 500);
-    assert_eq!(flush(&modest, "modest/1/"), 200);
-    assert_eq!(Client::login(node.address, &modest).query("FLUSHALL").text(), "OK");
 }
 
 #[test]

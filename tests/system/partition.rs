@@ -4,7 +4,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crate::cluster::Cluster;
-use crate::node::Node;
+use crate::node::{Node, key_path};
 use crate::ports::unused_address;
 use crate::process::WAIT_TIMEOUT;
 use crate::proxy::Proxy;
@@ -21,7 +21,7 @@ fn proxied_pair() -> (Cluster, [Proxy; 2]) {
     };
     cluster.adopt(start(0, &[]));
     cluster.adopt(start(1, &["--join", &advertised[0]]));
-    cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || cluster.is_converged());
+    cluster.wait_until("the two nodes form a cluster", WAIT_TIMEOUT, || cluster.is_replicated());
     (cluster, proxies)
 }
 
@@ -33,7 +33,7 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring() {
     let (seed, advertised) = (cluster[1].address.to_string(), proxy.address.to_string());
     let flags = ["--join", &seed, "--advertise", &advertised];
     cluster.adopt(Node::start_at("n4", listen, &flags));
-    cluster.wait_until("n4 joins", WAIT_TIMEOUT, || cluster.is_converged());
+    cluster.wait_until("n4 joins", WAIT_TIMEOUT, || cluster.is_replicated());
     let keys: Vec<_> = (0..100).map(|index| format!("kept-{index}")).collect();
     keys.iter().for_each(|key| cluster[1].put(key, "before"));
 
@@ -56,8 +56,7 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring() {
             cluster[number].view().is_some_and(|view| view.members.contains_key("n5"))
         });
     }
-    // After n5 joins, each node asks every other member about missed writes. n4 is unreachable over TCP, so
-    // sleep until the requests to n4 time out.
+    // Give the nodes time to exclude n4, which none of them reaches over TCP.
     sleep(Duration::from_secs(3));
     keys.iter().for_each(|key| cluster[2].put(key, "after"));
     let exclusive = crate::run_exclusively();
@@ -77,7 +76,9 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring() {
 #[test]
 fn partitioned_pair_serves_on_both_sides_and_heals() {
     let (cluster, proxies) = proxied_pair();
-    cluster[1].put("before", "the split");
+    for key in ["before", "deleted", "contested"] {
+        cluster[1].put(key, "the split");
+    }
     assert_eq!(cluster[2].value("before").as_deref(), Some("the split"));
 
     proxies.iter().for_each(Proxy::partition);
@@ -91,11 +92,19 @@ fn partitioned_pair_serves_on_both_sides_and_heals() {
         let key = format!("written at {}", node.id);
         node.put(&key, "alone");
         assert_eq!(node.value(&key).as_deref(), Some("alone"));
+        node.put("contested", &node.id);
     }
+    cluster[2].request("DELETE", &key_path("deleted"), &[], b"").expect(200);
 
     let _exclusive = crate::run_exclusively();
     proxies.iter().for_each(Proxy::heal);
     cluster.wait_until("both nodes share one ring again", Duration::from_secs(5), || cluster.is_converged());
+    cluster.wait_until("the two sides have merged", WAIT_TIMEOUT, || cluster.is_replicated());
+    for node in cluster.running() {
+        let values = ["before", "deleted", "contested"].map(|key| node.value(key));
+        assert_eq!(values, [Some("the split".into()), None, None], "at {}", node.id);
+    }
+    // A side wins the merge of each slot to which only it has written.
     for key in ["written at n1", "written at n2"] {
         for node in cluster.running() {
             assert_eq!(node.value(key).as_deref(), Some("alone"), "{key:?}, read at {}", node.id);

@@ -86,21 +86,16 @@ fn oversized_content_type_is_rejected_on_every_endpoint() {
 #[test]
 fn value_too_large_for_a_peer_does_not_block_sync() {
     let mut cluster = Cluster::default();
-    cluster.add(&["--max-value-size", "64MiB", "--max-memory", "512MiB"]);
+    cluster.add(&[]);
     let keys = ordinary(500);
     write_all(&cluster[1], &keys);
-    // This value exceeds the maximum frame size that n2 will accept.
-    let long = vec![b'x'; 40 << 20];
+    // n2 cannot store this value, which counts as an eviction.
+    let long = vec![b'x'; 4 << 20];
     assert_eq!(cluster[1].request("PUT", &key_path("long"), &[], &long).status, 204);
     cluster.add(&["--max-value-size", "1MiB"]);
     cluster.wait_until("n2 is in sync", WAIT_TIMEOUT, || cluster.is_converged() && cluster.is_replicated());
     let status_on_n2 = |key: &str| cluster[2].get(&format!("/internal/cache/{}", http::encode(key))).status;
     assert!(keys.iter().all(|key| status_on_n2(key) == 200));
-    assert!(cluster[1].metric("shoal_sync_skipped_total") > 0);
-    let warning = "skipped an entry that a member cannot store";
-    cluster.wait_until("n1 logs the skipped entry", WAIT_TIMEOUT, || {
-        !cluster[1].log().with_message(warning).is_empty()
-    });
 
     // Overwrite a key with a value that is too large for n2. n2 must stop serving the old value.
     let key = cluster.key_owned_by(1);
@@ -117,7 +112,6 @@ fn value_too_large_for_a_peer_does_not_block_sync() {
     }
     assert_eq!(metrics("shoal_link_connects_total"), before);
     assert_eq!(metrics("shoal_link_rejected_total"), [0, 0]);
-    assert_eq!(cluster[1].log().with_message(warning).len(), 1);
 }
 
 #[test]

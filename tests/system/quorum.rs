@@ -24,19 +24,22 @@ fn node_is_not_ready_until_it_sees_a_quorum() {
     // cluster has three members.
     cluster.add(&["--quorum", "3"]);
     cluster.wait_until("the first node is ready", WAIT_TIMEOUT, || cluster[1].is_healthy());
-    cluster[1].put("key", "value");
-    cluster.wait_until("the second node is admitted", WAIT_TIMEOUT, || cluster[2].read("key").status == 200);
+    cluster.wait_until("the slots are at their owners", WAIT_TIMEOUT, || cluster[1].is_ready());
+    let key = cluster.key_owned_by(1);
+    cluster[1].put(&key, "1");
+    cluster.wait_until("the second node is admitted", WAIT_TIMEOUT, || cluster[2].read(&key).status == 200);
     assert!(!cluster[2].is_healthy());
-    let increment = format!("INCR {}", cluster.key_owned_by(1));
-    Redis::connect(cluster[2].address).expect(&[(&increment, "-TRYAGAIN no quorum…")]);
-    let increment = format!("INCR {}", cluster.key_owned_by(2));
-    Redis::connect(cluster[1].address).expect(&[(&increment, ":1")]);
+    // A write needs the quorum of both its coordinator and its primary.
+    let refused = "-TRYAGAIN no quorum…";
+    let [at_n1, at_n2] = [1, 2].map(|primary| format!("INCR {}", cluster.key_owned_by(primary)));
+    Redis::connect(cluster[2].address).expect(&[(&at_n1, refused)]);
+    Redis::connect(cluster[1].address).expect(&[(&at_n2, refused), (&at_n1, ":2")]);
     cluster.add(&["--quorum", "2"]);
     cluster.wait_until("all nodes are ready", WAIT_TIMEOUT, || cluster.is_converged());
 }
 
 #[test]
-fn below_quorum_only_plain_reads_and_writes_are_served_until_a_reload() {
+fn below_quorum_only_reads_are_served_until_a_reload() {
     let files = TempDir::new();
     let mut cluster = Cluster::start_with(2, &["--config", &files.write("shoal.toml", "quorum = 2\n")]);
     let mut redis = Redis::connect(cluster[1].address);
@@ -45,19 +48,26 @@ fn below_quorum_only_plain_reads_and_writes_are_served_until_a_reload() {
     let node = &cluster[1];
     cluster.wait_until("n1 is below quorum", WAIT_TIMEOUT, || node.metric("shoal_below_quorum") == 1);
 
-    let refused = "-TRYAGAIN no quorum: the ring has 1 of the 2 members required for conditional writes, read-modify-writes and flushes (--quorum)…";
-    redis.expect(
-        &["INCR counter", "SET lock me NX", "EXPIRE counter 1", "MSETNX a 1 b 2", "FLUSHALL"]
-            .map(|command| (command, refused)),
-    );
-    // Below quorum, `EXEC` fails if the transaction uses `WATCH` or contains one of the commands rejected
-    // above.
+    let refused = "-TRYAGAIN no quorum: the ring has 1 of the 2 members required for writes (--quorum)…";
+    for command in [
+        "SET plain 1",
+        "DEL counter",
+        "INCR counter",
+        "SET lock me NX",
+        "EXPIRE counter 1",
+        "MSET {plain}a 2 plain 2",
+        "MSETNX a 1 b 2",
+        "FLUSHALL",
+    ] {
+        redis.expect(&[(command, refused)]);
+    }
     let (multi, set) = (("MULTI", "OK"), ("SET plain 1", "QUEUED"));
     redis.expect(&[multi, set, ("INCR counter", "QUEUED"), ("EXEC", refused)]);
-    redis.expect(&[("WATCH plain", "OK"), multi, set, ("EXEC", refused), ("GET plain", "nil")]);
-    redis.expect(&[multi, set, ("GET counter", "QUEUED"), ("EXEC", "[OK 1]")]);
-    redis.expect(&[("MGET {plain}a plain", "[nil 1]"), ("MSET {plain}a 2 plain 2", refused)]);
-    redis.expect(&[("GET counter", "1"), ("SET key value", "OK"), ("DEL key", ":1"), ("PING", "PONG")]);
+    redis.expect(&[("WATCH plain", "OK"), multi, set, ("EXEC", refused)]);
+    redis.expect(&[multi, set, ("GET counter", "QUEUED"), ("EXEC", refused)]);
+    redis.expect(&[multi, ("GET counter", "QUEUED"), ("EXEC", "[1]")]);
+    redis.expect(&[("MGET {plain}a plain", "[nil nil]"), ("GET counter", "1"), ("PING", "PONG")]);
+    node.request("PUT", &key_path("plain"), &[], b"1").expect_error(503, "undecided");
     node.request("PUT", &key_path("lock"), &[("if-none-match", "*")], b"me").expect_error(503, "undecided");
     node.post("/api/v1/flush?prefix=", &json!({})).expect_error(503, "undecided");
     assert!(node.log().wait_for("quorum lost") && node.is_healthy());

@@ -283,19 +283,10 @@ fn owner_crash_neither_loses_nor_repeats_increments() {
     let mut cluster = Cluster::start(3);
     let (address, stop) = (cluster[1].address, AtomicBool::new(false));
     let count = |client: usize| {
-        let (mut redis, mut last, mut ambiguous) = (Redis::connect(address), 0, 0);
-        while !stop.load(Ordering::Relaxed) {
-            let reply = redis.query(&format!("INCR counter-{client}"));
-            match reply.strip_prefix(':').map(|sum| sum.parse::<u64>().unwrap()) {
-                Some(sum) => {
-                    assert!((last + 1..=last + 1 + ambiguous).contains(&sum), "{sum} after {last}");
-                    (last, ambiguous) = (sum, 0);
-                }
-                None if reply.starts_with("-AMBIGUOUS the write may have been applied") => ambiguous += 1,
-                None => assert!(reply.starts_with("-TRYAGAIN"), "{reply}"),
-            }
+        let mut redis = Redis::connect(address);
+        for sum in (1..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+            assert_eq!(redis.query(&format!("INCR counter-{client}")), format!(":{sum}"));
         }
-        assert_eq!(ambiguous, 0, "increments should succeed again after recovery");
     };
     thread::scope(|scope| {
         (0..8).for_each(|client| drop(scope.spawn(move || count(client))));
@@ -469,6 +460,7 @@ fn sentinel_reports_its_own_node_and_other_sentinels() {
 
 #[test]
 fn cluster_mode_lists_the_primaries() {
+    let _exclusive = crate::run_with_all_slots();
     let mut cluster = Cluster::start_with(3, &["--redis-cluster-listen", "127.0.0.1:0"]);
     let ports = [1, 2, 3].map(|number| redis_port(&cluster[number], "cluster"));
     let masters = |port| Redis::connect(port).query("CLUSTER NODES").lines().count();
@@ -491,6 +483,7 @@ fn cluster_mode_lists_the_primaries() {
 
 #[test]
 fn redirect_covers_all_later_commands_of_a_slot_that_has_moved_and_no_other() {
+    let _exclusive = crate::run_with_all_slots();
     let flags = ["--redis-cluster-listen", "127.0.0.1:0", "--stop-delay", "20s"];
     let mut cluster = Cluster::start_with(1, &flags);
     let old = redis_port(&cluster[1], "cluster");
@@ -560,6 +553,7 @@ fn wait_does_not_confirm_a_replica_that_has_missed_the_write() {
 
 #[test]
 fn probes_of_clients_find_one_server_with_a_replica() {
+    let _exclusive = crate::run_with_all_slots();
     let cluster = Cluster::start_with(3, &["--redis-cluster-listen", "127.0.0.1:0"]);
     let run_id = |address| shoal_kit::resp::Client::connect(address).info("run_id");
     assert_eq!(run_id(cluster[1].address), run_id(cluster[2].address));

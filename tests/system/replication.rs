@@ -200,67 +200,14 @@ fn restarted_node_is_refilled_and_misses_no_key() {
 }
 
 #[test]
-fn rebalance_repairs_and_counts_missing_replicas() {
+fn rebalance_of_a_balanced_cluster_moves_nothing() {
     let cluster = Cluster::start(2);
     fill(&cluster[1]);
-    cluster.wait_until("both nodes are in sync", WAIT_TIMEOUT, || cluster.is_replicated());
-    let rebalance = || {
-        let done = cluster[1].post("/admin/cluster/rebalance", &json!({})).expect(200);
-        assert_eq!(done["message"], "rebalance completed");
-        done["moved"]["keys"].as_u64().expect("value should be a number")
-    };
-    assert_eq!(rebalance(), 0);
-    // The internal API writes only to the local store, so the other owner misses these writes.
-    let write_locally = |number: usize, value: &str| {
-        let path = format!("/internal/cache/{}", key(number));
-        assert_eq!(cluster[1].request("PUT", &path, &[], value.as_bytes()).status, 204);
-    };
-    (0..20).for_each(|number| write_locally(number, "alone"));
-    assert_eq!(rebalance(), 20);
-    assert_eq!(cluster[2].value(&key(7)).as_deref(), Some("alone"));
-    // Run two rebalances concurrently. Each moved key must be counted by exactly one of them.
-    (0..500).for_each(|number| write_locally(number, "again"));
-    let moved: u64 = std::thread::scope(|scope| {
-        let both = [scope.spawn(rebalance), scope.spawn(rebalance)];
-        both.map(|handle| handle.join().expect("rebalance should succeed")).into_iter().sum()
-    });
-    assert_eq!(moved, 500);
-}
-
-#[test]
-fn scrub_repairs_an_undetected_stale_replica() {
-    let cluster = Cluster::start(2);
-    let path = |number: usize| format!("/internal/cache/{}", key(number));
-    let headers = [("content-type", "application/json")];
-    for number in 0..KEYS {
-        cluster[1].put(&key(number), "old");
-        // Update only the local store of n1.
-        let put = cluster[1].request("PUT", &path(number), &headers, br#"{"value": "new"}"#);
-        assert_eq!(put.status, 200);
-    }
-    let held = |node: usize, number| cluster[node].get(&path(number)).expect(200)["value"].clone();
-    assert_eq!((held(1, 0), held(2, 0)), (json!("new"), json!("old")));
-    // The scrub (anti-entropy repair) compares only some of the slots every five seconds. A full pass would
-    // take too long, so wait until any one key is repaired.
-    let is_found = || (0..KEYS).any(|number| held(2, number) == "new");
-    cluster.wait_until("n2 receives a newer version", WAIT_TIMEOUT, is_found);
-}
-
-#[test]
-fn foreign_records_are_handed_off_to_their_owners() {
-    let cluster = Cluster::start(4);
-    let is_foreign = |key: &String| !cluster.owners_of(key).contains(&"n1".to_owned());
-    let keys: Vec<_> = (0..40).map(key).filter(is_foreign).collect();
-    assert!(keys.len() > 5, "too few keys are not owned by n1");
-    let headers = [("content-type", "application/json")];
-    for key in &keys {
-        let path = format!("/internal/cache/{key}");
-        let body = json!({"value": "alone"}).to_string();
-        assert_eq!(cluster[1].request("PUT", &path, &headers, body.as_bytes()).status, 200);
-    }
-    cluster.wait_until("both owners hold every key", WAIT_TIMEOUT, || {
-        keys.iter().all(|key| holders(&cluster[1], key).len() == 2)
-    });
+    let elections = cluster[1].metric("shoal_elections_total");
+    let done = cluster[1].post("/admin/cluster/rebalance", &json!({})).expect(200);
+    assert_eq!(done["message"], "rebalance completed");
+    assert_eq!(done["moved"]["keys"], 0);
+    assert_eq!(cluster[1].metric("shoal_elections_total"), elections);
 }
 
 #[test]

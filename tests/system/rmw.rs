@@ -61,6 +61,7 @@ async fn client_supports_single_and_batch_read_modify_write() {
 
 #[test]
 fn flush_removes_a_prefix_on_all_nodes_and_frees_memory() {
+    let _exclusive = crate::run_with_all_slots();
     let cluster = Cluster::start(3);
     let puts: Vec<_> =
         (0..500).map(|user| json!({"op": "put", "key": format!("user:{user}"), "value": "v"})).collect();
@@ -82,19 +83,16 @@ fn flush_removes_a_prefix_on_all_nodes_and_frees_memory() {
 }
 
 #[test]
-fn flush_over_the_limit_is_rejected_and_earlier_flushes_persist() {
-    let node = Node::start("n1", &[]);
-    node.put("user:0:name", "old");
-    let flush_user = |user| flush(&node, &format!("?prefix=user:{user}:")).status;
-    assert!((0..990).all(|user| flush_user(user) == 200));
-    let concurrent_successes = std::thread::scope(|scope| {
-        let threads: Vec<_> = (990..1030).map(|user| scope.spawn(move || flush_user(user))).collect();
-        threads.into_iter().filter_map(|thread| thread.join().ok()).filter(|status| *status == 200).count()
+fn concurrent_flushes_each_remove_only_their_prefix() {
+    let cluster = Cluster::start(1);
+    let node = &cluster[1];
+    let name = |user| format!("user:{user}:name");
+    (0..8).for_each(|user| node.put(&name(user), "old"));
+    std::thread::scope(|scope| {
+        for user in 0..4 {
+            scope.spawn(move || flush(node, &format!("?prefix=user:{user}:")).expect(200));
+        }
     });
-    assert_eq!(concurrent_successes + (1030..1050).filter(|user| flush_user(*user) == 200).count(), 10);
-    node.put("page:1", "kept");
-    flush(&node, "?prefix=page:").expect_error(429, "too_many_flushes");
-    assert_eq!((node.value("user:0:name"), node.value("page:1")), (None, Some("kept".into())));
-    flush(&node, "?prefix=user:").expect(200);
-    flush(&node, "?prefix=page:").expect(200);
+    let kept = Vec::from_iter((0..8).filter(|user| node.value(&name(*user)).is_some()));
+    assert_eq!(kept, [4, 5, 6, 7]);
 }

@@ -86,7 +86,7 @@ fn scripts_share_a_busy_slot_with_commands_while_their_thread_is_busy() {
 fn script_that_derives_a_key_from_a_random_member_finds_it() {
     let cluster = Cluster::start(1);
     let mut client = Client::connect(cluster[1].address);
-    client.query(&format!("SADD {{t}}ids{}", String::from_iter((0..50_000).map(|id| format!(" {id}")))));
+    client.add_all("SADD {t}ids", (0..50_000).map(|id| id.to_string()));
     let script = "return redis.call('incr', '{t}' .. redis.call('spop', '{t}ids'))";
     (0..20).for_each(|_| assert_eq!(eval(&mut client, script), Reply::Integer(1)));
 }
@@ -198,7 +198,7 @@ fn cached_script_behaves_like_a_new_one_if_it_ignores_its_declared_key() {
 fn ring_change_while_a_script_runs_fails_no_script() {
     let (_exclusive, mut cluster) = (crate::run_exclusively(), Cluster::start(3));
     let (mut client, key) = (Client::connect(cluster[1].address), cluster.key_owned_by(3));
-    // The primary spends most of its time between the check of its leases and the commit.
+    // The primary spends most of its time in the script, so elections interrupt it.
     let script = format!("local count = redis.call('incr', '{key}') for i = 1, 5000 do end return count");
     let (running, stopped) = mpsc::channel::<()>();
     let load = thread::spawn(move || {

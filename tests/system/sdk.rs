@@ -102,6 +102,7 @@ async fn callers_share_a_single_connection_to_each_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_go_to_the_owner_of_their_key_once_the_ring_is_known() {
+    crate::process::use_all_slots();
     let cluster = Cluster::start(3);
     let client = Client::new([cluster[1].address.to_string()]);
     let forwarded = || -> Vec<String> {

@@ -159,10 +159,7 @@ fn clients_cannot_make_up_labels() {
 fn slow_command_is_found_from_any_node() {
     let cluster = Cluster::start_with(2, &["--slow-log-threshold=1ms"]);
     let mut client = Client::connect(cluster[2].address);
-    for start in (0..20_000).step_by(500) {
-        client
-            .query(&format!("ZADD z{}", String::from_iter((start..start + 500).map(|n| format!(" 1 {n}")))));
-    }
+    client.add_all("ZADD z", (0..20_000).map(|number| format!("1 {number}")));
     client.pipeline(&["SLOWLOG RESET", "CLIENT SETNAME report"]);
     let fast = keys("GET none", 0..200);
     client.pipeline(&[&["ZUNIONSTORE {z}out 1 z".into()], &fast[..]].concat());

@@ -142,8 +142,7 @@ pub(crate) fn start(nodes: usize, flags: &[String], config: &Arc<ClientConfig>) 
         started.push(Node::start(&format!("n{number}"), &flags));
     }
     let serves = |node: &Node| {
-        request(config, node.address, "GET", "/api/v1/health", b"")
-            .is_ok_and(|(response, _)| response.status == 200)
+        request(config, node.address, "GET", "/readyz", b"").is_ok_and(|(response, _)| response.status == 200)
     };
     let is_whole = || started.iter().all(|node| members(node, config) == Some(nodes as u64) && serves(node));
     let formed = poll(WAIT_TIMEOUT, is_whole);

@@ -24,7 +24,8 @@ fn protocols(node: &Node) -> Protocols {
 
 #[test]
 fn rolling_upgrade_under_load_fails_no_request() {
-    let (_exclusive, dir) = (crate::run_exclusively(), TempDir::new());
+    let _exclusive = crate::run_with_all_slots();
+    let dir = TempDir::new();
     let flags = ["--max-memory=4MiB", "--cluster-secret-file", &dir.write("secret", &secret())];
     let old = std::env::var("OLD_BINARY").unwrap_or_else(|_| binary());
     let mut cluster = Cluster::start_with_binary(&old, 3, &flags);

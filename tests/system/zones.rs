@@ -11,6 +11,7 @@ use crate::ports::unused_address;
 use crate::process::run;
 
 const MEMORY: &str = "--max-memory=4MiB";
+const REPAIR_AT_ONCE: &str = "--repair-delay=0s";
 
 /// Fills six nodes, and kills the last two under load.
 fn assert_survives_loss_of_last_zone(mut cluster: Cluster) {
@@ -35,7 +36,7 @@ fn loss_of_a_zone_fails_no_request_and_loses_no_value() {
     let (_exclusive, mut cluster) = (crate::run_exclusively(), Cluster::default());
     // The lists are what the chart passes with and without a Kubernetes zone.
     for zone in ["a", "a", "b", "b", "c,host", ",c"] {
-        cluster.add(&[MEMORY, "--zone", zone]);
+        cluster.add(&[MEMORY, REPAIR_AT_ONCE, "--zone", zone]);
     }
     assert_survives_loss_of_last_zone(cluster);
 }
@@ -43,17 +44,22 @@ fn loss_of_a_zone_fails_no_request_and_loses_no_value() {
 #[test]
 fn nodes_at_one_address_are_a_zone_by_default() {
     let (_exclusive, mut cluster) = (crate::run_exclusively(), Cluster::default());
-    cluster.add(&[MEMORY]);
+    cluster.add(&[MEMORY, REPAIR_AT_ONCE]);
     let seed = cluster[1].address.to_string();
     for number in 2..=6_u8 {
         let listen = SocketAddr::from(([127, 0, 0, number.div_ceil(2)], unused_address().port()));
-        cluster.adopt(Node::start_at(&format!("n{number}"), listen, &[MEMORY, "--join", &seed]));
+        cluster.adopt(Node::start_at(
+            &format!("n{number}"),
+            listen,
+            &[MEMORY, REPAIR_AT_ONCE, "--join", &seed],
+        ));
     }
     assert_survives_loss_of_last_zone(cluster);
 }
 
 #[test]
 fn uneven_zones_are_reported_until_a_node_restarts_in_the_smaller_one() {
+    let _exclusive = crate::run_with_all_slots();
     let mut cluster = Cluster::start_with(3, &["--zone=east"]);
     cluster.add(&["--zone=west"]);
     wait_until_replicated(&cluster);

@@ -12,6 +12,9 @@ use bincode::error::DecodeError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shoal::node::message::{Reply, Request};
+use shoal::replicas::{ControlMessage, DataMessage};
+use shoal::types::UptimeMs;
+use shoal_link::Packet;
 use shoal_link::fuzz::{frame, frames};
 
 const FRAME_HEADER_BYTES: usize = 20;
@@ -42,6 +45,29 @@ fn check_frames<T: Serialize + DeserializeOwned + PartialEq + Debug>(samples: &s
     assert_eq!(sampled, (0..).take_while(is_variant).collect(), "each variant needs a sample");
 }
 
+/// Checks samples that are each a frame with a packet of one replication message.
+fn check_packets<T: Serialize + DeserializeOwned + Debug>(samples: &str) {
+    check(samples, |bytes| {
+        let messages = frames::<Packet>(bytes).next().and_then(|packet| packet.decode::<T>().ok());
+        let Some([message]) = messages.as_deref() else { return "an invalid packet".into() };
+        let mut packet = Packet::new(UptimeMs::default());
+        packet.push(message);
+        assert_eq!(frame(&packet), bytes, "{message:?} is encoded differently");
+        format!("{message:?}")
+    });
+}
+
+/// Asserts that the samples name each variant of an enum within `T`. `path` is a `T` in JSON with `"?"` in the
+/// place of that enum, which makes serde list the variants that it expects.
+fn assert_variants_are_sampled<T: DeserializeOwned + Debug>(samples: &str, path: &str) {
+    let error = serde_json::from_str::<T>(path).expect_err("path should be invalid").to_string();
+    let expected = error.strip_prefix("unknown variant `?`").expect(&error);
+    let words = BTreeSet::from_iter(samples.split(|letter: char| !letter.is_alphanumeric()));
+    for variant in expected.split('`').skip(1).step_by(2) {
+        assert!(words.contains(variant), "{variant} needs a sample");
+    }
+}
+
 #[test]
 fn requests_keep_their_encoding() {
     check_frames::<Request>(include_str!("requests.txt"));
@@ -50,6 +76,29 @@ fn requests_keep_their_encoding() {
 #[test]
 fn replies_keep_their_encoding() {
     check_frames::<Reply>(include_str!("replies.txt"));
+}
+
+#[test]
+fn control_messages_keep_their_encoding() {
+    let samples = include_str!("control.txt");
+    check_packets::<ControlMessage>(samples);
+    for path in [r#""?""#, r#"{"Protocol": "?"}"#, r#"{"Protocol": {"Slot": [0, 0, "?"]}}"#] {
+        assert_variants_are_sampled::<ControlMessage>(samples, path);
+    }
+}
+
+#[test]
+fn data_messages_keep_their_encoding() {
+    let samples = include_str!("data.txt");
+    check_packets::<DataMessage>(samples);
+    for path in [
+        r#""?""#,
+        r#"{"Protocol": {"body": "?"}}"#,
+        r#"{"Protocol": {"body": {"Append": [{"change": "?"}]}}}"#,
+        r#"{"Protocol": {"body": {"Append": [{"change": {"Effects": "?"}}]}}}"#,
+    ] {
+        assert_variants_are_sampled::<DataMessage>(samples, path);
+    }
 }
 
 #[test]

@@ -1,7 +1,7 @@
-//! Large-cluster tests that measure gossip and lease traffic. A node needs leases from other members to serve
-//! reads locally, and its [`Heartbeat`] decides when to request them.
+//! Large-cluster tests that measure gossip and heartbeat traffic. A node's [`Heartbeat`] decides which members
+//! it polls.
 //!
-//! Lease messages are counted but not sent. The tests assume that a running member grants a lease immediately
+//! Heartbeats are counted but not sent. The tests assume that a running member responds immediately
 //! if both nodes have the same hash ring. Data transfers between replicas are not counted, because they
 //! depend on the stored data.
 //!
@@ -32,7 +32,7 @@ fn thousand_nodes_agree_on_deaths_with_bounded_traffic() {
 /// Starts `count` nodes, kills one, and then kills 10% of the nodes simultaneously. Checks that the average
 /// node sends at most `messages_max` messages per second, both before and after each failure.
 fn agree_on_deaths(count: u16, messages_max: u64) {
-    let mut cluster = Cluster { world: World::formed(count, 1), leases: BTreeMap::new(), frames: 0 };
+    let mut cluster = Cluster { world: World::formed(count, 1), exchanges: BTreeMap::new(), frames: 0 };
     cluster.expect_ring();
     cluster.run_heartbeat();
     for dead in [vec![5], (10..=count).step_by(10).collect()] {
@@ -43,7 +43,7 @@ fn agree_on_deaths(count: u16, messages_max: u64) {
         while !cluster.run_heartbeat() {
             assert!(cluster.world.now - killed_at < Duration::from_secs(3), "{} of {count}", dead.len());
         }
-        let (took, nodes) = (cluster.world.now - killed_at, cluster.leases.len() as u64);
+        let (took, nodes) = (cluster.world.now - killed_at, cluster.exchanges.len() as u64);
         let (meanwhile, after) = ((cluster.sent() - sent) / nodes, cluster.run_one_second());
         println!(
             "{} of {count} killed: ring converged after {took:?} and {meanwhile} messages per node; {before} messages/s before, {after} after",
@@ -60,11 +60,11 @@ fn agree_on_deaths(count: u16, messages_max: u64) {
 
 struct Cluster {
     world: World,
-    leases: BTreeMap<u16, Exchange>,
+    exchanges: BTreeMap<u16, Exchange>,
     frames: u64,
 }
 
-/// The state that one simulated node keeps to request leases from the other members.
+/// The state that one simulated node keeps to poll the other members.
 struct Exchange {
     heartbeat: Heartbeat,
     /// Replaces `heartbeat` as soon as this node's member list matches the running nodes.
@@ -81,16 +81,16 @@ impl Cluster {
     /// Builds the hash ring of the running nodes, and prepares each node's `Heartbeat` for that ring.
     ///
     /// A real node also builds intermediate rings as it learns of each death. A simulated node skips them,
-    /// and requests leases from all members until its member list is up to date.
+    /// and polls all members until its member list is up to date.
     fn expect_ring(&mut self) {
         let ring = Ring::build(self.world.hosts.keys().copied().map(name), NonZeroU8::new(2).unwrap());
-        self.leases.retain(|port, _| self.world.hosts.contains_key(port));
+        self.exchanges.retain(|port, _| self.world.hosts.contains_key(port));
         for port in self.world.hosts.keys() {
             let pull = (Duration::ZERO, HEARTBEAT_INTERVAL / 2);
             let new = || Heartbeat::new(&name(*port), &ring);
             let first =
                 || Exchange { heartbeat: new(), next: None, ring: 0, responded_us: BTreeMap::new(), pull };
-            let exchange = self.leases.entry(*port).or_insert_with(first);
+            let exchange = self.exchanges.entry(*port).or_insert_with(first);
             (exchange.next, exchange.pull) = (Some(new()), pull);
         }
     }
@@ -106,7 +106,7 @@ impl Cluster {
         let expected = hosts.keys().fold(0, |sum, port| sum ^ name(*port).hash64());
         let mut pulls = BTreeMap::new();
         for (port, Exchange { heartbeat, next, ring, responded_us, pull: (pull_at, backoff) }) in
-            &mut self.leases
+            &mut self.exchanges
         {
             if *ring != rings[port] {
                 responded_us.clear();
@@ -142,7 +142,7 @@ impl Cluster {
     fn run_one_second(&mut self) -> u64 {
         let before = self.sent();
         assert!((0..HEARTBEATS_PER_SECOND).all(|_| self.run_heartbeat()), "the ring changed in steady state");
-        (self.sent() - before) / self.leases.len() as u64
+        (self.sent() - before) / self.exchanges.len() as u64
     }
 
     fn sent(&self) -> u64 {

@@ -15,7 +15,7 @@ use crate::http::shared::error::ApiError;
 use crate::http::shared::request;
 use crate::http::shared::state::HttpEdge;
 use crate::http::shared::status::{cache_stats, cluster_stats, now};
-use crate::node::rfc3339;
+use crate::membership::rfc3339;
 
 /// `GET /admin/cluster`
 pub(crate) async fn cluster(State(edge): State<HttpEdge>) -> Json<Value> {
@@ -37,8 +37,8 @@ pub(crate) async fn nodes(
     let members = node.members();
     let profiles = profiles.fetch_all(node, &members).await;
     let describe = |member: &Member| {
-        let mut view = json!(node.describe(member));
-        view["reachable_from"] = json!(node.reachable_from(member));
+        let mut view = json!(node.membership.describe(member));
+        view["reachable_from"] = json!(node.membership.reachable_from(member));
         if let Some(profile) = profiles.get(&member.node_id) {
             profile.add_to(&mut view);
         }
@@ -51,7 +51,7 @@ pub(crate) async fn nodes(
 /// `GET /admin/metrics`
 pub(crate) async fn metrics(State(edge): State<HttpEdge>) -> Json<Value> {
     let node = &edge.node;
-    let (last_sync, counts) = (node.last_move(), node.members().counts());
+    let (last_sync, counts) = (node.moves.last(), node.members().counts());
     let mut body = json!({
         "node_id": node.id(),
         "cache_stats": cache_stats(node),
@@ -59,9 +59,8 @@ pub(crate) async fn metrics(State(edge): State<HttpEdge>) -> Json<Value> {
             "MigratedKeys": node.metrics.sync_keys.get(),
             "Duration": format!("{}ms", last_sync.map_or(0, |(_, took)| took.as_millis())),
             "LastMigration": last_sync.map(|(at, _)| rfc3339(node.clock.wall_at(at))),
-            "under_replicated_slots": node.under_replicated_slots(),
+            "under_replicated_slots": node.replicas.placement().moving,
             "bytes": node.metrics.sync_bytes.get(),
-            "failures": node.metrics.sync_failures.get(),
         },
         "cluster_stats": {
             "total_nodes": counts.total(),
@@ -79,9 +78,11 @@ pub(crate) async fn metrics(State(edge): State<HttpEdge>) -> Json<Value> {
 pub(crate) async fn leave(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<Value>, ApiError> {
     let target = proxy::node_param(&uri)?.unwrap_or_else(|| edge.node.id().clone());
     edge.node
+        .membership
         .remove(&target)
         .await
         .map_err(|error| ApiError::internal("remove_node_error", error.to_string()))?;
+    edge.node.replicas.repair_now();
     Ok(Json(json!({"message": "leaving", "node_id": target, "timestamp": now(&edge.node)})))
 }
 
@@ -94,7 +95,7 @@ pub(crate) async fn reload(State(edge): State<HttpEdge>) -> Result<Json<Value>, 
 /// `POST /admin/cluster/rebalance`
 pub(crate) async fn rebalance(State(edge): State<HttpEdge>) -> Result<Json<Value>, ApiError> {
     let _in_flight = edge.tenants.operators.begin(1).await?;
-    let report = edge.node.rebalance().await?;
+    let report = edge.node.moves.rebalance().await?;
     Ok(Json(json!({
         "message": "rebalance completed",
         "node_id": edge.node.id(),

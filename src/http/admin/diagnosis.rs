@@ -8,13 +8,14 @@ use axum::extract::State;
 use serde_json::{Value, json};
 
 use crate::http::shared::state::HttpEdge;
-use crate::node::rfc3339;
+use crate::membership::rfc3339;
 use crate::runtime::{AvailableMemory, open_files_max};
 
 pub(crate) async fn serve(State(edge): State<HttpEdge>) -> Json<Value> {
     let node = &edge.node;
-    let (members, faults) = (node.members(), node.path_faults().await);
-    let offsets = members.peers().map(|member| (&member.node_id, node.clock_offset_ms(&member.node_id)));
+    let (members, faults) = (node.members(), node.membership.path_faults().await);
+    let offsets =
+        members.peers().map(|member| (&member.node_id, node.membership.clock_offset_ms(&member.node_id)));
     let clocks: BTreeMap<_, _> = offsets.filter_map(|(member, offset)| Some((member, offset?))).collect();
     let secrets = edge.link.keyring.as_ref().map(|keyring| keyring.borrow().clone());
     let secrets: Vec<_> = secrets.iter().flat_map(|keyring| keyring.ids()).map(|id| id.to_string()).collect();
@@ -23,10 +24,10 @@ pub(crate) async fn serve(State(edge): State<HttpEdge>) -> Json<Value> {
     Json(json!({
         "node_id": node.id(),
         "version": env!("CARGO_PKG_VERSION"),
-        "joining": node.why_joining(),
-        "alone": node.lifecycle.why_alone(),
-        "incompatible": node.lifecycle.why_incompatible(),
-        "quorum": node.lifecycle.quorum.size(),
+        "joining": node.membership.why_joining(),
+        "alone": node.lifecycle().why_alone(),
+        "incompatible": node.lifecycle().why_incompatible(),
+        "quorum": node.lifecycle().quorum().size(),
         "ring_members": node.ring().members().len(),
         "ring": node.ring().fingerprint(),
         "zones": node.ring().zone_count(),
@@ -42,12 +43,12 @@ pub(crate) async fn serve(State(edge): State<HttpEdge>) -> Json<Value> {
         })).collect::<Vec<_>>(),
         "open_files": {"wanted": edge.limits.open_files(), "max": open_files_max()},
         "memory": {"wanted": edge.process_bytes_max, "max": memory.bytes},
-        "excluded": node.health.excluded(),
+        "excluded": node.membership.health().excluded(),
         "not_ready": node.why_not_ready(),
         "reload_error": *edge.reload_error.lock(),
         "problems": edge.problems.lock().recent(node.clock.uptime_ms()),
         "slowest_command": slowest.map(|slow| (slow.command, slow.elapsed.as_micros() as u64)),
-        "dropped_entries": node.metrics.dropped_entries.get(),
+        "repair_waiting_slots": node.readings().repair_waiting_slots,
         "timestamp": rfc3339(node.clock.wall()),
     }))
 }

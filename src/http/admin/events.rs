@@ -16,7 +16,7 @@ use crate::edge::Principal;
 use crate::http::shared::error::ApiError;
 use crate::http::shared::response::UNBUFFERED;
 use crate::http::shared::state::HttpEdge;
-use crate::node::Event;
+use crate::membership::Event;
 use crate::telemetry::Limit;
 
 /// Maximum interval between SSE keep-alive comments. Clients time out after three intervals without data.
@@ -30,7 +30,7 @@ pub(crate) async fn serve(
         edge.node.metrics.refuse(Limit::EventStreams);
         ApiError::overloaded("too many open event streams (--max-event-streams)")
     })?;
-    let (snapshot, updates) = edge.node.events();
+    let (snapshot, updates) = edge.node.membership.events();
     // Send keep-alives often enough that the server does not close the connection as idle.
     let keep_alive = KEEP_ALIVE.min(edge.limits.idle_timeout / 3);
     let stopping = edge.stopping.clone();

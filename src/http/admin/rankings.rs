@@ -17,7 +17,8 @@ use crate::edge::HotKeys;
 use crate::http::shared::error::ApiError;
 use crate::http::shared::request::key_text;
 use crate::http::shared::state::HttpEdge;
-use crate::node::{Node, rfc3339};
+use crate::membership::rfc3339;
+use crate::node::Node;
 use crate::runtime::block_in_place;
 use crate::types::KeyText;
 
@@ -95,7 +96,7 @@ pub(crate) async fn prefixes(State(edge): State<HttpEdge>, uri: Uri) -> Result<J
     let node = &edge.node;
     let parent = params.prefix.as_deref().unwrap_or_default().as_bytes();
     let scanning = edge.tenants.operators.begin_scan().await?;
-    let local = block_in_place(|| node.local.store.usage_by_prefix(parent, node.clock.uptime_ms()));
+    let local = block_in_place(|| node.store().usage_by_prefix(parent, node.clock.uptime_ms()));
     drop(scanning);
     let local = local.into_iter().map(|(prefix, usage)| PrefixUsage {
         prefix: KeyText(&prefix).to_string(),

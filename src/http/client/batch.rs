@@ -1,7 +1,6 @@
 //! `POST /api/v1/batch`: many operations in one request.
 
 use std::fmt;
-use std::sync::Arc;
 
 use axum::extract::{Extension, State};
 use axum::response::Response;
@@ -14,7 +13,7 @@ use super::rmw::{Delta, JsonRmw};
 use super::ttl::JsonTtl;
 use super::value::JsonValue;
 use super::{condition, json, reply, rmw};
-use crate::edge::{Caller, Principal};
+use crate::edge::{Caller, Principal, is_degraded};
 use crate::http::shared::error::{ApiError, excerpt};
 use crate::http::shared::record::{self, Requester};
 use crate::http::shared::state::HttpEdge;
@@ -217,7 +216,7 @@ pub(crate) async fn serve(
     for parsed_item in parsed {
         positions.push(parsed_item.map(|operation| operations.push(operation)));
     }
-    let (operations, budget) = (Arc::new(operations), Arc::new(tenant.read_budget(&edge.node)));
+    let budget = tenant.read_budget(&edge.node);
     let started = edge.node.clock.now();
     let done = edge.perform_all(&operations, &budget).await?;
     let elapsed = edge.node.clock.now().since(started);
@@ -228,6 +227,7 @@ pub(crate) async fn serve(
     let results = positions.into_iter().map(|position| {
         position.inspect_err(|error| requester.record(&edge, &record::OTHER, b"", elapsed, Err(error)))?;
         let (operation, done) = done.next().ok_or_else(missing_result)?;
+        let is_degraded = done.as_ref().is_ok_and(|done| is_degraded(&done.outcome));
         let done = done
             .inspect_err(|error| edge.count_failure(error))
             .map_err(ApiError::from)
@@ -240,30 +240,37 @@ pub(crate) async fn serve(
             elapsed,
             effect,
         );
-        Ok((operation, done?))
+        Ok(Served { operation, done: done?, is_degraded })
     });
-    let results: Vec<Result<(&Operation, Done), ApiError>> = results.collect();
+    let results: Vec<Result<Served<'_>, ApiError>> = results.collect();
     let body = response_body(&edge, results, &budget).await?;
     Ok(response::json(StatusCode::OK, body).map(Into::into))
+}
+
+/// An operation that has succeeded.
+struct Served<'a> {
+    operation: &'a Operation,
+    done: Done,
+    is_degraded: bool,
 }
 
 /// Reserves memory for the response body, then serializes the results into it.
 async fn response_body(
     edge: &HttpEdge,
-    results: Vec<Result<(&Operation, Done), ApiError>>,
+    results: Vec<Result<Served<'_>, ApiError>>,
     budget: &ReadBudget,
 ) -> Result<Bytes, ApiError> {
     // If there is no memory for the response, fail with `overloaded`, which clients retry. However, the
     // operations have already run, so a retry would apply a read-modify-write twice. If the batch contains
     // one, fail with `forward_failed` ("may have been applied") instead.
-    let has_rmw = results.iter().flatten().any(|(operation, _)| matches!(operation, Operation::Run(_)));
+    let has_rmw = results.iter().flatten().any(|served| matches!(served.operation, Operation::Run(_)));
     let out_of_memory = |error: NodeError| {
         let reason = format!("the operations were executed, but the response could not be built: {error}");
         ApiError::from(if has_rmw { NodeError::ForwardFailed(reason) } else { NodeError::Overloaded(reason) })
     };
     let (bytes_max, now) = (budget.bytes_max(), edge.node.clock.uptime_ms());
-    let body_bytes = |result: &Result<(&Operation, Done), ApiError>| match result {
-        Ok((operation, done)) => json::body_bytes(operation, done),
+    let body_bytes = |result: &Result<Served<'_>, ApiError>| match result {
+        Ok(Served { operation, done, .. }) => json::body_bytes(operation, done),
         Err(_) => ERROR_BYTES,
     };
     let bytes = results.iter().map(body_bytes).sum();
@@ -275,15 +282,17 @@ async fn response_body(
             out.push(b',');
         }
         match result {
-            Ok((Operation::Get(_), Done { outcome: Outcome::Hit(entry), .. }))
-                if !json::fits(&entry.value.clone().into_bytes(), bytes_max.saturating_sub(out.len())) =>
-            {
+            Ok(Served {
+                operation: Operation::Get(_),
+                done: Done { outcome: Outcome::Hit(entry), .. },
+                ..
+            }) if !json::fits(&entry.value.clone().into_bytes(), bytes_max.saturating_sub(out.len())) => {
                 let reason = format!("batch response exceeds {bytes_max} bytes");
                 write_error(&mut out, &ApiError::too_large(reason));
             }
-            Ok((operation, done)) => {
+            Ok(Served { operation, done, is_degraded }) => {
                 let status = reply::status(&done.outcome).as_u16();
-                json::write_body(&mut out, operation, &done, now, Some(status), None);
+                json::write_body(&mut out, operation, &done, is_degraded, now, Some(status), None);
             }
             Err(error) => write_error(&mut out, &error),
         }

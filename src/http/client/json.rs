@@ -65,6 +65,7 @@ pub(crate) fn write_body(
     out: &mut Vec<u8>,
     operation: &Operation,
     done: &Done,
+    is_degraded: bool,
     now: UptimeMs,
     status: Option<u16>,
     gap: Option<&mut usize>,
@@ -82,7 +83,7 @@ pub(crate) fn write_body(
                 object.field("ttl", &ceil_seconds(remaining));
             }
         }
-        (Outcome::Miss(_) | Outcome::Gone, _) => {
+        (Outcome::Miss, _) => {
             object.key(operation.key());
             object.found(false);
             object.field("message", "key not found");
@@ -110,7 +111,7 @@ pub(crate) fn write_body(
         }
     }
     object.node_id(&done.node_id);
-    if let Outcome::Stored { degraded: true, .. } | Outcome::Deleted { degraded: true, .. } = &done.outcome {
+    if is_degraded {
         object.field("degraded", &true);
     }
     if let Some(status) = status {

@@ -12,7 +12,7 @@ use super::condition::{ReadConditions, Verdict};
 use super::rmw::JsonRmw;
 use super::{condition, json, reply, rmw, value};
 use crate::commands::{Call, Page, Program};
-use crate::edge::{Denial, Principal, Routing, Tenant};
+use crate::edge::{Denial, Principal, Routing, Tenant, is_degraded};
 use crate::http::shared::error::{ApiError, excerpt};
 use crate::http::shared::negotiation::Choice;
 use crate::http::shared::paths::{INTERNAL_PREFIX, PREFIX};
@@ -22,7 +22,6 @@ use crate::http::shared::response::HttpResponse;
 use crate::http::shared::state::HttpEdge;
 use crate::http::shared::{bodies, negotiation, request, response};
 use crate::node::{Done, NodeError, Operation, Outcome};
-use crate::runtime::Now;
 use crate::security::Right;
 use crate::types::{ContentType, Entry, Key, Kind, UnixMs, UptimeMs};
 
@@ -51,9 +50,7 @@ where
     let mut effect = record::OK;
     let result = match &key {
         Ok(key) => match check_rights(principal, &head.method, key) {
-            Ok(()) => {
-                handle(edge, requester.tenant, reach, key.clone(), (head, body), started, &mut effect).await
-            }
+            Ok(()) => handle(edge, requester.tenant, reach, key.clone(), (head, body), &mut effect).await,
             Err(denial) => Err(denial.into()),
         },
         Err(error) => Err(error.clone()),
@@ -84,7 +81,6 @@ async fn handle<B>(
     reach: Routing,
     key: Key,
     request: (Parts, B),
-    started: Now,
     effect: &mut Effect,
 ) -> Result<HttpResponse, ApiError>
 where
@@ -94,7 +90,8 @@ where
     let conditions = conditions.as_deref();
     let is_wanted =
         |entry: &Entry| conditions.is_none_or(|expected| expected.evaluate(entry.version) == Verdict::Send);
-    let mut performed = edge.perform(tenant, &operation, reach, started, is_wanted).await?;
+    let mut performed = edge.perform(tenant, &operation, reach, is_wanted).await?;
+    let is_degraded = is_degraded(&performed.done.outcome);
     rmw::convert_to_read(&mut performed.done)?;
     *effect = record::effect(&operation, &performed.done.outcome);
     let (done, now) = (&performed.done, performed.at.ms());
@@ -110,18 +107,22 @@ where
                 accepted.as_deref(),
                 entry.content_type.as_ref().map(ContentType::as_str),
             ) {
-                Choice::Json => reply::to_response(&operation, done, now),
-                Choice::Raw => reply::raw(entry, now).map(response::buffered),
+                Choice::Json => reply::to_response(&operation, done, is_degraded, now),
+                Choice::Raw => {
+                    reply::mark_degraded(reply::raw(entry, now), is_degraded).map(response::buffered)
+                }
                 // The client accepts neither JSON nor the value's content type. Send JSON anyway: this PATCH
                 // has already been applied, and a 406 would suggest that it failed.
-                Choice::Neither if operation.is_write() => reply::to_response(&operation, done, now),
+                Choice::Neither if operation.is_write() => {
+                    reply::to_response(&operation, done, is_degraded, now)
+                }
                 Choice::Neither => return Err(not_acceptable(entry)),
             }
         }
-        (Outcome::Stored { version, degraded }, ResponseFormat::Raw) => {
-            reply::stored_raw(*version, *degraded).map(response::buffered)
+        (Outcome::Stored { version, .. }, ResponseFormat::Raw) => {
+            reply::mark_degraded(reply::stored_raw(*version), is_degraded).map(response::buffered)
         }
-        _ => reply::to_response(&operation, done, now),
+        _ => reply::to_response(&operation, done, is_degraded, now),
     })
 }
 
@@ -146,7 +147,7 @@ async fn page_response(
     let (encoded, mut body) = (entry.value.clone().into_bytes(), Vec::new());
     let (page, mut is_base64) = (Page::decode(&encoded), false);
     match choice {
-        Choice::Json => json::write_body(&mut body, operation, done, now, None, None),
+        Choice::Json => json::write_body(&mut body, operation, done, false, now, None, None),
         Choice::Raw => is_base64 = json::write_page(&mut body, entry.kind, page),
         Choice::Neither => {
             return Err(ApiError::not_acceptable(
@@ -239,8 +240,7 @@ where
                 None,
             ))
         }
-        // PATCH is a read-modify-write, which must run on the key's primary. `/internal/cache/` accesses only
-        // the local store, so it does not support PATCH.
+        // `/internal/cache/` does not support PATCH, because this node may not own the key.
         Method::PATCH if reach == Routing::Cluster => {
             check_query(head.uri.query())?;
             request::check_is_json(&head.headers)?;

@@ -27,7 +27,8 @@ use crate::http::shared::bodies;
 use crate::http::shared::error::{ApiError, excerpt};
 use crate::http::shared::response::UNBUFFERED;
 use crate::http::shared::state::HttpEdge;
-use crate::node::pubsub::{Closed, Delivery, Message, Namespace, Subscriber};
+use crate::node::NodeError;
+use crate::pubsub::{Closed, Delivery, Message, Namespace, Subscriber};
 use crate::security::Right;
 
 /// The maximum interval between comments on an idle stream.
@@ -58,10 +59,10 @@ pub(crate) async fn subscribe(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<impl IntoResponse, ApiError> {
-    let mut subscriber = edge.subscriber(&edge.node.broker, &principal);
+    let mut subscriber = edge.subscriber(edge.node.pubsub.broker(), &principal);
     for (namespace, name) in topics(&uri)? {
         edge.check_subscriptions::<ApiError>(&principal, namespace, std::slice::from_ref(&name))?;
-        subscriber.subscribe(namespace, &[name])?;
+        subscriber.subscribe(namespace, &[name]).map_err(NodeError::from)?;
     }
     let first = event("subscribed", &json!({"node_id": edge.node.id()}));
     let rest = stream::unfold(Some(Listener { edge, principal, caller, subscriber }), async |listener| {

@@ -29,17 +29,22 @@ thread_local! {
     };
 }
 
-/// The header that marks a write as degraded, which means that some of the key's owners have not received it
-/// yet. Only responses without a body use this header. JSON responses use `"degraded": true` instead.
+/// The header that marks a write as degraded: its slot has fewer in-sync replicas than owners. JSON responses use
+/// `"degraded": true` instead.
 const DEGRADED: HeaderName = HeaderName::from_static("shoal-degraded");
 
 /// Builds the JSON response for a single operation outside a batch.
-pub(crate) fn to_response(operation: &Operation, done: &Done, now: UptimeMs) -> HttpResponse {
+pub(crate) fn to_response(
+    operation: &Operation,
+    done: &Done,
+    is_degraded: bool,
+    now: UptimeMs,
+) -> HttpResponse {
     let value = value(operation, done).filter(|value| is_large(value));
     let mut gap = 0;
     let bytes = if value.is_some() { SMALL_VALUE_BYTES } else { body_bytes(operation, done) };
     let mut body = Vec::with_capacity(bytes);
-    write_body(&mut body, operation, done, now, None, value.map(|_| &mut gap));
+    write_body(&mut body, operation, done, is_degraded, now, None, value.map(|_| &mut gap));
     let response = match &done.outcome {
         Outcome::Hit(entry) => with_headers(body.into(), entry, now),
         outcome => {
@@ -72,11 +77,16 @@ pub(crate) fn raw(entry: &Entry, now: UptimeMs) -> Response<Bytes> {
 }
 
 /// Builds the response to a PUT of raw bytes.
-pub(crate) fn stored_raw(version: Version, degraded: bool) -> Response<Bytes> {
+pub(crate) fn stored_raw(version: Version) -> Response<Bytes> {
     let mut response = Response::new(Bytes::new());
     *response.status_mut() = StatusCode::NO_CONTENT;
     response.headers_mut().insert(ETAG, etag(version));
-    if degraded {
+    response
+}
+
+/// Adds the [`DEGRADED`] header to the raw response to a degraded write.
+pub(crate) fn mark_degraded(mut response: Response<Bytes>, is_degraded: bool) -> Response<Bytes> {
+    if is_degraded {
         response.headers_mut().insert(DEGRADED, HeaderValue::from_static("true"));
     }
     response
@@ -92,7 +102,7 @@ pub(crate) fn not_modified(entry: &Entry, now: UptimeMs) -> Response<Bytes> {
 
 pub(crate) fn status(outcome: &Outcome) -> StatusCode {
     match outcome {
-        Outcome::Miss(_) | Outcome::Gone => StatusCode::NOT_FOUND,
+        Outcome::Miss => StatusCode::NOT_FOUND,
         Outcome::Hit(_) | Outcome::Stored { .. } | Outcome::Deleted { .. } | Outcome::Ran { .. } => {
             StatusCode::OK
         }

@@ -39,7 +39,7 @@ pub(crate) async fn serve(
 ) -> Result<axum::response::Response, ApiError> {
     principal.check_any(Right::Read).or_else(|_| principal.check_any(Right::Write))?;
     let node = &edge.node;
-    if let Some(reason) = node.lifecycle.why_not_admitted() {
+    if let Some(reason) = node.lifecycle().why_not_admitted() {
         return Err(ApiError::joining(reason));
     }
     let deadline = Instant::now() + wait_duration(&headers);

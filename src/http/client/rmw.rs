@@ -99,6 +99,7 @@ impl JsonRmw {
 
 /// Converts the outcome of a read-modify-write to that of a read, so that it can be serialized like a GET
 /// response. A returned value becomes `Hit`, and a missing key becomes `Miss`. Other outcomes are unchanged.
+/// A read cannot be degraded, so call [`crate::edge::is_degraded`] first.
 ///
 /// # Errors
 /// `wrong_value` if the operation cannot be applied to the stored value.
@@ -112,7 +113,7 @@ pub(crate) fn convert_to_read(done: &mut Done) -> Result<(), ApiError> {
             Outcome::Hit(Entry { value: value.clone().into(), ..Entry::clone(entry) })
         }
         [.., Reply::Metadata(_)] => return Ok(()),
-        _ => Outcome::Miss(None),
+        _ => Outcome::Miss,
     };
     Ok(())
 }

@@ -52,7 +52,7 @@ pub(crate) async fn serve(
     let _scanning = tenant.begin_scan().await?;
     // Reserve memory for two full pages of keys: one for the members' responses, one for the merged result.
     let held = tenant.responses.reserve(2 * Listing::BYTES_MAX).await.map_err(NodeError::from)?;
-    let page = edge.node.scan(&Scope::new(prefix.as_bytes()).into(), first, limit).await?;
+    let page = edge.node.keyspace.scan(&Scope::new(prefix.as_bytes()).into(), first, limit).await?;
     let body = block_in_place(|| {
         // Clients expect `keys` to be a list of strings, so non-UTF-8 keys go in a separate list.
         let (texts, binary_keys): (Vec<_>, Vec<_>) =

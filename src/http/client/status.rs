@@ -20,7 +20,7 @@ pub(crate) async fn health(
     headers: HeaderMap,
 ) -> Response<Body> {
     let unhealthy_reason =
-        edge.node.why_joining().map(|reason| redact_unless_local(&caller, &headers, reason));
+        edge.node.membership.why_joining().map(|reason| redact_unless_local(&caller, &headers, reason));
     health_response(&edge.node, unhealthy_reason, json!({"uptime": edge.node.clock.uptime().as_secs()}))
         .map(Body::new)
 }

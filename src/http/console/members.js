@@ -63,7 +63,7 @@ function cells(member) {
 
 /** Returns the warnings as list items. */
 export function warnings(members) {
-  return [...missingReplicas(members), ...unevenZones(members), ...differingSettings(members)];
+  return [...missingReplicas(members), ...waitingRepairs(members), ...unevenZones(members), ...differingSettings(members)];
 }
 
 /** Warns if there are too few healthy members for all replicas. */
@@ -71,6 +71,12 @@ function missingReplicas(members) {
   const healthy = members.filter((member) => statusOf(member) === 'healthy');
   const copies = healthy[0]?.copies;
   return healthy.length < copies ? [h('li', {}, t('fewReplicas', healthy.length, copies))] : [];
+}
+
+function waitingRepairs(members) {
+  const known = members.filter((member) => member.status === 'healthy' && member.metrics?.size);
+  const slots = known.reduce((total, member) => total + sum(member.metrics, 'shoal_repair_waiting_slots'), 0);
+  return slots ? [h('li', {}, t('repairWaiting', slots))] : [];
 }
 
 function unevenZones(members) {

@@ -55,6 +55,10 @@ const TEXTS = {
   differ: ['The nodes do not yet agree on key ownership.', '各节点对键的归属尚未一致。'],
   singleZone: ['{0} {0:slot has|slots have} all replicas in one zone, because the zones are uneven.', '各区域的节点数不均，{0} 个槽的全部副本位于同一区域。'],
   fewReplicas: ['Each key has {0} {0:replica|replicas} instead of {1}, because too few nodes are healthy.', '正常节点不足，每个键只有 {0} 个副本，而不是 {1} 个。'],
+  repairWaiting: [
+    'There is no free memory to repair {0} {0:slot|slots}. Restart the missing node or add one. Otherwise, repair evicts entries after --repair-delay, or at once if you rebalance.',
+    '空闲内存不足，{0} 个槽正在等待修复。请重启缺失的节点或添加节点。否则，修复会在 --repair-delay 之后淘汰条目；重新平衡可立即开始修复。',
+  ],
   differing: ['{0} differs between nodes: {1}', '各节点的 {0} 不同：{1}'],
 
   snapshot: ['Connected to {0}', '已连接到 {0}'],
@@ -110,7 +114,7 @@ const TEXTS = {
   confirmRemove: ['This deletes {0} on all nodes. It cannot be undone.', '这会在所有节点上删除 {0}，无法撤销。'],
   confirmLeave: ['{0} will hand off its entries to the other nodes, leave the cluster, and exit.', '{0} 会把条目移交给其他节点，离开集群，然后进程结束。'],
   confirmLeaveLast: ['{0} is the only node. It will exit, and all entries will be lost.', '{0} 是唯一的节点。进程结束后，所有条目都会丢失。'],
-  confirmBalance: ['All nodes will compare their replicas and sync missing entries. The cluster keeps serving requests.', '所有节点会比对副本并补齐缺失部分，期间请求照常处理。'],
+  confirmBalance: ['All nodes will copy their missing replicas now, and evict entries if they need the memory. The cluster keeps serving requests.', '所有节点会立即补齐缺失的副本，内存不足时会淘汰条目，期间请求照常处理。'],
   yesRemove: ['Delete', '删除'],
   yesLeave: ['Leave cluster', '离开集群'],
   yesBalance: ['Rebalance', '重新平衡'],

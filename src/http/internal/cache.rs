@@ -1,5 +1,7 @@
-//! `/internal/cache/{key}`: GET, HEAD, PUT and DELETE on this node's own store, without routing to the key's
-//! owners.
+//! `/internal/cache/{key}`: GET, HEAD, PUT and DELETE at this node.
+//!
+//! At an owner of the key, PUT and DELETE are ordinary writes. Any other node keeps the value in a small table that
+//! only this API reads. Invariant: a read never asks another node.
 
 use std::fmt::Display;
 
@@ -13,7 +15,7 @@ use crate::http::shared::record::Requester;
 use crate::http::shared::response::HttpResponse;
 use crate::http::shared::state::HttpEdge;
 
-/// Serves the request with the client API's handler, restricted to the local store.
+/// Serves the request with the client API's handler, restricted to this node.
 pub(crate) async fn serve<B>(
     edge: &HttpEdge,
     caller: &Caller,

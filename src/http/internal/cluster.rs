@@ -60,7 +60,7 @@ pub(crate) async fn join(
         ))
     })?;
     edge.node
-        .lifecycle
+        .lifecycle()
         .meet(&node_id, resolved)
         .await
         .map_err(|error| ApiError::internal("add_node_error", error.to_string()))?;
@@ -76,9 +76,11 @@ pub(crate) async fn leave(
     let _in_flight = edge.tenants.operators.begin(1).await?;
     let node_id = parse_node_id(&node_id)?;
     edge.node
+        .membership
         .remove(&node_id)
         .await
         .map_err(|error| ApiError::internal("remove_node_error", error.to_string()))?;
+    edge.node.replicas.repair_now();
     Ok(Json(json!({"message": "leaving", "node_id": node_id, "timestamp": timestamp()})))
 }
 
@@ -91,7 +93,7 @@ pub(crate) async fn health(State(edge): State<HttpEdge>) -> Response {
         "unhealthy_nodes": counts.total() - counts.healthy,
         "ring": edge.node.ring().fingerprint(),
     });
-    status::health_response(&edge.node, edge.node.why_joining(), extra).map(Body::new)
+    status::health_response(&edge.node, edge.node.membership.why_joining(), extra).map(Body::new)
 }
 
 fn parse_node_id(text: &str) -> Result<NodeId, ApiError> {

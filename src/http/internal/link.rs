@@ -15,7 +15,7 @@ use crate::edge::Caller;
 use crate::http::shared::error::ApiError;
 use crate::http::shared::state::{HttpEdge, LogKind};
 use crate::http::shared::stream::HttpStream;
-use crate::link::{self, Accepted, ConnectionKind, Lane, LinkRejection, Rejected, Responder};
+use crate::link::{self, Accepted, Lane, LinkRejection, Rejected, Responder};
 use crate::runtime::spawn_critical;
 use crate::security::Stream;
 
@@ -48,11 +48,11 @@ fn try_upgrade(
         let reason = format!("this path requires a protocol upgrade (Upgrade: {})", link::PROTOCOL);
         return Err(ApiError::invalid(reason));
     }
-    let line = ConnectionKind::parse(header(headers, ConnectionKind::HEADER));
+    let lane = Lane::parse(header(headers, Lane::HEADER));
     let frame_bytes = edge.link.peer_frame_bytes_max(header(headers, link::FRAME_HEADER));
     let channel = caller.session.as_ref().map(|session| session.channel_binding());
     let handshake =
-        link::respond(&edge.link, channel, edge.node.lifecycle.is_admitted(), |name| header(headers, name));
+        link::respond(&edge.link, channel, edge.node.lifecycle().is_admitted(), |name| header(headers, name));
     let handshake = match handshake {
         Ok(handshake) => handshake,
         Err(rejected) => return rejection_response(&edge, &caller, &rejected),
@@ -64,7 +64,7 @@ fn try_upgrade(
     caller.exempt_from_eviction();
     spawn_critical(
         "link",
-        run_link(edge, caller, hyper::upgrade::on(request), (line, frame_bytes), handshake),
+        run_link(edge, caller, hyper::upgrade::on(request), (lane, frame_bytes), handshake),
     );
     Ok(response)
 }
@@ -112,7 +112,7 @@ async fn run_link(
     edge: HttpEdge,
     caller: Caller,
     upgrade: hyper::upgrade::OnUpgrade,
-    (line, frame_bytes): (ConnectionKind, usize),
+    (lane, frame_bytes): (Lane, usize),
     handshake: Responder,
 ) {
     // Recover the underlying stream from the HTTP wrappers.
@@ -123,7 +123,7 @@ async fn run_link(
     };
     let Some(mut stream) = parts.io.into_inner().into_inner() else { return };
     // Ignore the error: it means that the connection is already closed, so the first read will fail too.
-    let _ = link::configure_socket(stream.tcp(), line.lane, &edge.link);
+    let _ = link::configure_socket(stream.tcp(), lane, &edge.link);
     let mut buffered = BytesMut::from(&parts.read_buf[..]);
     let accepted = match handshake.authenticate(&mut stream, &mut buffered).await {
         Ok(accepted) => accepted,
@@ -131,43 +131,30 @@ async fn run_link(
             return log_rejected_link(&edge, &caller, LogKind::AuthFailed(discriminant(&reason)), &reason);
         }
     };
-    if line.lane == Lane::Control
+    if lane == Lane::Control
         && let Err(error) = edge.link.threads.move_to_control(stream.tcp_mut())
     {
         return log_rejected_link(&edge, &caller, LogKind::Upgrade, &error);
     }
-    let serving = serve_link(edge.clone(), caller, (stream, buffered), (line, frame_bytes), accepted);
-    edge.link.on_lane(line.lane, || spawn_critical("link", serving));
+    let serving = serve_link(edge.clone(), caller, (stream, buffered), (lane, frame_bytes), accepted);
+    edge.link.on_lane(lane, || spawn_critical("link", serving));
 }
 
 async fn serve_link(
     edge: HttpEdge,
     caller: Caller,
     (stream, buffered): (Stream, BytesMut),
-    (line, frame_bytes): (ConnectionKind, usize),
+    (lane, frame_bytes): (Lane, usize),
     accepted: Accepted,
 ) {
     let close = |reason: String| {
         edge.node.metrics.link_rejected.inc();
         warn!(peer = %caller.address, reason, "link closed");
     };
-    let (node, lane, key) = (&edge.node, (line.lane, frame_bytes), accepted.key);
-    let serving = async {
-        if line.is_reversed {
-            node.links.use_reversed(stream, buffered, lane, accepted).await;
-            return Ok(());
-        }
-        link::serve(
-            stream,
-            &buffered,
-            lane,
-            Arc::new(node.clone()),
-            accepted.ciphers,
-            &edge.link,
-            &node.metrics,
-        )
-        .await
-    };
+    let Accepted { key, ciphers } = accepted;
+    let service = Arc::new(edge.node.clone());
+    let serving =
+        link::serve(stream, &buffered, (lane, frame_bytes), service, ciphers, &edge.link, &edge.node.metrics);
     tokio::select! {
         biased;
         () = edge.stopping.cancelled() => {}

@@ -177,9 +177,6 @@ impl From<NodeError> for ApiError {
         match error {
             NodeError::TooLarge(_) => ApiError::too_large(message),
             NodeError::PreconditionFailed(_) | NodeError::CrossSlot => ApiError::precondition_failed(message),
-            NodeError::TooManyFlushes => {
-                ApiError::new(StatusCode::TOO_MANY_REQUESTS, "too_many_flushes", message)
-            }
             NodeError::OutOfMemory => {
                 ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "out_of_memory", message)
             }

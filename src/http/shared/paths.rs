@@ -14,8 +14,7 @@ pub(crate) const INTERNAL_PREFIX: &str = "/internal/cache/";
 pub(crate) const EVENTS: &str = "/admin/events";
 /// The endpoint that removes a member from the cluster.
 pub(crate) const LEAVE: &str = "/admin/cluster/leave";
-/// The endpoint that runs a rebalance: this node syncs each of its slots with the other nodes that own the
-/// slot.
+/// The endpoint that skips the repair delay, and waits until the slots are on their owners.
 pub(crate) const REBALANCE: &str = "/admin/cluster/rebalance";
 /// The endpoint that reloads the configuration and the files that the configuration refers to.
 pub(crate) const RELOAD: &str = "/admin/reload";

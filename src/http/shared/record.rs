@@ -91,7 +91,7 @@ pub(crate) fn effect(operation: &Operation, outcome: &Outcome) -> Effect {
     let is_lookup = !operation.is_write() || is_take();
     match outcome {
         Outcome::Hit(_) if is_lookup => (Lookups::of(1, 1), "hit"),
-        Outcome::Miss(_) | Outcome::Gone => (Lookups::of(is_lookup.into(), 0), "miss"),
+        Outcome::Miss => (Lookups::of(is_lookup.into(), 0), "miss"),
         Outcome::Deleted { .. } => (Lookups::default(), "deleted"),
         Outcome::Ran { is_written: false, .. } => (Lookups::default(), "unchanged"),
         Outcome::Hit(_) | Outcome::Stored { .. } | Outcome::Ran { .. } => (Lookups::default(), "stored"),

@@ -7,7 +7,8 @@ use hyper::{Response, StatusCode};
 use serde_json::{Value, json};
 
 use super::response;
-use crate::node::{Node, Readiness, rfc3339};
+use crate::membership::{Readiness, rfc3339};
+use crate::node::Node;
 
 /// Builds the health response: 200 while the node is serving, or 503 with the reason while it is joining or
 /// stopping.
@@ -16,7 +17,7 @@ pub(crate) fn health_response(
     unhealthy_reason: Option<String>,
     extra: Value,
 ) -> Response<Full<Bytes>> {
-    let readiness = node.lifecycle.readiness();
+    let readiness = node.lifecycle().readiness();
     let (code, status) = match readiness {
         Readiness::Joining => (StatusCode::SERVICE_UNAVAILABLE, "joining"),
         Readiness::Serving => (StatusCode::OK, "healthy"),
@@ -64,7 +65,7 @@ pub(crate) fn cluster_stats(node: &Node) -> Value {
         "total_nodes": counts.total(),
         "healthy_nodes": counts.healthy,
         "unhealthy_nodes": counts.total() - counts.healthy,
-        "nodes": members.iter().map(|member| node.describe(member)).collect::<Vec<_>>(),
+        "nodes": members.iter().map(|member| node.membership.describe(member)).collect::<Vec<_>>(),
         "last_update": rfc3339(node.clock.wall_at(last_update)),
     })
 }

@@ -5,10 +5,13 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use futures_util::FutureExt;
+use shoal_runtime::run_to_completion;
 use shoal_security::Encryptor;
 use shoal_telemetry::Metrics;
 use shoal_types::UptimeMs;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::Mutex;
 use tracing::debug;
 
 use super::Connection;
@@ -23,41 +26,65 @@ const COALESCE_ROUNDS_MAX: usize = 16;
 /// The reader yields to the scheduler after this many bytes.
 const READ_AHEAD_BYTES: usize = 1 << 20;
 
+/// The sending half of a connection. The writer task owns it, and lends it to [`Connection::flush_now`].
+pub(super) struct Writer {
+    stream: Box<dyn AsyncWrite + Send + Unpin>,
+    encryptor: Option<Encryptor>,
+    batch: Outbox,
+    metrics: Arc<Metrics>,
+}
+
 impl<M: Message> Connection<M> {
     pub(super) async fn write(
         self: Arc<Connection<M>>,
-        mut stream: impl AsyncWrite + Unpin,
-        mut encryptor: Option<Encryptor>,
+        stream: impl AsyncWrite + Send + Unpin + 'static,
+        encryptor: Option<Encryptor>,
         metrics: Arc<Metrics>,
     ) {
-        let mut batch = Outbox::default();
+        let writer = Writer { stream: Box::new(stream), encryptor, batch: Outbox::default(), metrics };
+        let writer = Arc::new(Mutex::new(writer));
+        self.writer.get_or_init(|| Arc::downgrade(&writer));
         while !self.closed.is_cancelled() {
             self.writer_wakeup.notified().await;
             self.coalesce().await;
-            while !self.closed.is_cancelled() {
-                batch.clear(&self.memory);
-                std::mem::swap(&mut batch, &mut self.queue.lock().out);
-                if batch.is_empty() {
-                    break;
-                }
-                metrics.link_sent_bytes.inc_by(batch.len() as u64);
-                // The write can block forever if the peer has stalled, so abort it when the connection is
-                // closed.
-                let written = tokio::select! {
-                    biased;
-                    written = batch.write_to(&mut stream, encryptor.as_mut()) => written,
-                    () = self.closed.cancelled() => return,
-                };
-                if let Err(error) = written {
-                    debug!(peer = %self.address, %error, "link write failed");
-                    return self.close();
-                }
+            self.write_queued(&mut *writer.lock().await).await;
+        }
+    }
+
+    /// Writes what is queued on the caller's task if it can, because waking a task often wakes another thread.
+    pub(super) fn flush_now(self: Arc<Connection<M>>) {
+        match self.writer.get().and_then(|writer| writer.upgrade()?.try_lock_owned().ok()) {
+            Some(mut writer) => {
+                _ = run_to_completion(async move { self.write_queued(&mut writer).await }).now_or_never();
+            }
+            None => self.writer_wakeup.notify_one(),
+        }
+    }
+
+    async fn write_queued(&self, Writer { stream, encryptor, batch, metrics }: &mut Writer) {
+        while !self.closed.is_cancelled() {
+            batch.clear(&self.memory);
+            std::mem::swap(batch, &mut self.queue.lock().out);
+            if batch.is_empty() {
+                return;
+            }
+            self.drained.notify_waiters();
+            metrics.link_sent_bytes.inc_by(batch.len() as u64);
+            // The write can block forever if the peer has stalled, so abort it when the connection is closed.
+            let written = tokio::select! {
+                biased;
+                written = batch.write_to(stream, encryptor.as_mut()) => written,
+                () = self.closed.cancelled() => return,
+            };
+            if let Err(error) = written {
+                debug!(peer = %self.address, %error, "link write failed");
+                return self.close();
             }
         }
     }
 
     /// Yields to the scheduler while requests keep arriving, so that they can be sent in one write. Does not
-    /// yield if all pending requests are one-way: those do not arrive in bursts, so waiting would gain
+    /// yield if all pending requests are one-way: their senders batch them, so waiting would gain
     /// nothing.
     async fn coalesce(&self) {
         let mut queued_bytes = {

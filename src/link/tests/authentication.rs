@@ -32,7 +32,7 @@ fn pair() -> [LinkConfig; 2] {
 }
 
 fn initiate<'a>(config: &'a LinkConfig, target: impl Into<Target<'a>>) -> (Initiator<'a>, String) {
-    Initiator::new(config, target.into(), Lane::Requests.into(), None)
+    Initiator::new(config, target.into(), Lane::Requests, None)
 }
 
 /// Returns the responder's state and its response.
@@ -159,7 +159,7 @@ fn handshake_is_bound_to_its_tls_channel() {
     let [ours, theirs] = pair();
     let [first, second]: [Option<&Hash>; 2] = [Some(&[1; 32]), Some(&[2; 32])];
     for (responder, initiator) in [(first, first), (first, second), (first, None), (None, first)] {
-        let (_, request) = Initiator::new(&ours, theirs.me.address.into(), Lane::Bulk.into(), initiator);
+        let (_, request) = Initiator::new(&ours, theirs.me.address.into(), Lane::Bulk, initiator);
         let responded = respond(&theirs, responder, true, |name| upgrade::header(&request, name));
         assert_eq!(responded.is_ok(), responder == initiator);
     }

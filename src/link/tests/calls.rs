@@ -217,9 +217,6 @@ async fn large_frames_are_reported_until_they_are_served() {
     let while_served = pool.call(peer, &request, test_deadline()).await.unwrap().value().len();
     assert!((BYTES..BYTES + 100).contains(&while_served), "{while_served}");
     assert!(peak.load(Ordering::SeqCst) > BYTES, "the reply should be reported too");
-    let part = pool.frame_memory().track(vec![7; BYTES].into()).slice(..1);
-    assert_eq!(received.load(Ordering::SeqCst), BYTES);
-    drop(part);
     assert_eq!([served, received].map(|bytes| bytes.load(Ordering::SeqCst)), [0, 0]);
 }
 
@@ -265,19 +262,34 @@ async fn writes_beyond_the_memory_limit_wait_without_blocking_replication() {
 }
 
 #[tokio::test]
-async fn large_replies_of_a_fan_out_wait_for_an_earlier_one() {
-    let ((peer, _), pool) = (echo_peer().await, Pool::new(config(), metrics()));
-    pool.frame_memory().set_fan_out_limit(BULK_BYTES);
-    let call = async |fan_out: &FanOut, text| {
-        pool.call_in(Some(fan_out), peer, &get(text), test_deadline()).await.unwrap()
-    };
-    let [first, second] = <[FanOut; 2]>::default();
-    call(&first, "long").await;
-    let mut waiting = std::pin::pin!(call(&second, "long"));
-    tokio::select! {
-        biased;
-        _ = &mut waiting => panic!("the second fan-out should wait"),
-        _ = async { [call(&second, "short").await, call(&first, "long").await] } => drop(first),
+async fn reply_sender_works_on_any_thread_and_frees_its_slot_on_drop() {
+    /// Replies to a `Ping` from another thread, and abandons all other requests.
+    struct Threaded;
+
+    impl Service for Threaded {
+        type Request = TestRequest;
+
+        fn call(&self, request: TestRequest, _deadline: Instant) -> ServiceReply<TestReply> {
+            ServiceReply::Later(Box::new(move |sender| {
+                if request == TestRequest::Ping {
+                    std::thread::spawn(move || sender.send(TestReply::Count(7)));
+                }
+            }))
+        }
     }
-    waiting.await;
+
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let peer = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        accept(&mut stream).await;
+        serve(stream, b"", lane(false), Arc::new(Threaded), None, &config(), &metrics()).await
+    });
+    let pool = Pool::new(config(), metrics());
+    for _ in 0..4 {
+        assert_eq!(pool.call(peer, &TestRequest::Ping, test_deadline()).await.unwrap(), TestReply::Count(7));
+        for _ in 0..config::OUTSTANDING_MAX / 2 {
+            pool.send_one_way(peer, &TestRequest::Notification).unwrap();
+        }
+    }
 }

@@ -17,6 +17,8 @@ pub(super) enum TestRequest {
     Ping,
     /// A one-way request, which gets no reply.
     Notification,
+    /// A numbered part of a one-way stream.
+    Part(usize, #[serde(with = "shoal_types::wire::value")] Bytes),
     /// Asks the receiver to forward the enclosed request to the node `to`.
     Relay {
         to: NodeId,
@@ -58,6 +60,10 @@ impl Message for TestRequest {
 
     fn is_idempotent(&self) -> bool {
         *self != TestRequest::Write
+    }
+
+    fn is_one_way(&self) -> bool {
+        matches!(self, TestRequest::Part(..))
     }
 
     fn is_relayable(&self) -> bool {

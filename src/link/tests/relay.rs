@@ -23,7 +23,7 @@ impl Service for RelayService {
 }
 
 /// Starts a peer that relays to `member`, and returns its address.
-async fn relay_to(member: SocketAddr) -> SocketAddr {
+pub(super) async fn relay_to(member: SocketAddr) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let service = Arc::new(RelayService { pool: Arc::new(Pool::new(config(), metrics())), member });

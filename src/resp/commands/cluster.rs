@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use super::{Call, Planned, Spec, keyspace, reply};
 use crate::commands::{Error, Reply};
 use crate::lua::sha1;
-use crate::node::Readiness;
+use crate::membership::Readiness;
 use crate::resp::parser::Command;
 use crate::resp::reply::{Output, RespVersion};
 use crate::resp::session::{Replies, Session};
@@ -100,7 +100,7 @@ impl Shared {
             Some(table) if table.version == version(&ring, &serving) => table,
             old => {
                 // Otherwise, the scans of a new cluster would repeat its keys because of the joins that formed it.
-                let old = old.filter(|_| !self.edge.node.local.store.is_empty());
+                let old = old.filter(|_| !self.edge.node.store().is_empty());
                 let given_up = old.iter().flat_map(|old| old.own_slots.iter());
                 self.tables.former.lock().extend(given_up.map(|slot| (slot, now)));
                 Arc::new(Table::new(&ring, &serving, self.endpoints.cluster.as_ref(), now))
@@ -125,7 +125,7 @@ impl Shared {
             serving.extend(endpoints.cluster.clone().map(|address| (member, address)));
         }
         // This node can forward requests even if it owns no slots.
-        if serving.is_empty() && node.lifecycle.readiness() == Readiness::Serving {
+        if serving.is_empty() && node.lifecycle().readiness() == Readiness::Serving {
             serving.extend(self.endpoints.cluster.clone().map(|address| (node.id().clone(), address)));
         }
         serving
@@ -257,7 +257,7 @@ fn needs_redirect(session: &Session<'_>, master: &Address) -> bool {
     let mut known = session.redirects.known.iter().flat_map(|table| &table.masters);
     if known.any(|known| known.address == *master) {
         // The client may have a reason to avoid that master. phpredis never reconnects to one that has failed.
-        session.shared.edge.node.lifecycle.readiness() == Readiness::Stopping
+        session.shared.edge.node.lifecycle().readiness() == Readiness::Stopping
     } else {
         // phpredis 5, which does not name itself, crashes on a redirect to an unknown master.
         !session.client.state.lock().library.is_empty()

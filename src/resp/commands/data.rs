@@ -1,7 +1,7 @@
 //! Plans the data commands of [`crate::commands`]. By default, a command runs as a program at an owner of its
 //! keys. The functions here are the exceptions:
 //!
-//! - `GET`, a plain `SET` and `DEL` are plain operations, which another owner serves if the primary is down.
+//! - `GET`, a plain `SET` and `DEL` are plain operations, which cost less than a program.
 //! - Some commands also work on keys in several slots, but are not atomic then; see also [`cross_slot`].
 
 use std::collections::BTreeMap;

@@ -12,8 +12,8 @@ use super::server::REDIS_VERSION;
 use super::{Call, Plan, Planned, cluster, keyspace, reply, sentinel, statistics};
 use crate::commands::Reply;
 use crate::lua::sha1;
-use crate::node::Readiness;
-use crate::node::pubsub::Namespace;
+use crate::membership::Readiness;
+use crate::pubsub::Namespace;
 use crate::resp::{Port, Shared};
 use crate::telemetry::{CommandStats, Limit, ProcessUsage};
 use crate::types::UptimeMs;
@@ -62,7 +62,7 @@ pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
     }
     let (node, slots) = (call.session.shared.edge.node.clone(), keyspace::slots(call));
     Plan::sequential(async move {
-        let databases = node.totals(&slots).await.into_iter().flatten().enumerate();
+        let databases = node.keyspace.totals(&slots).await.into_iter().flatten().enumerate();
         let line = |(number, [keys, expires]): (usize, [u64; 2])| {
             format!("db{number}:keys={keys},expires={expires},avg_ttl=0 ")
         };
@@ -110,7 +110,7 @@ fn run_id(call: &Call<'_, '_>) -> String {
 
 fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
     let (node, metrics, usage) = (&shared.edge.node, &shared.edge.node.metrics, ProcessUsage::read());
-    let (used, bytes_max) = (node.local.store.bytes(), node.local.store.bytes_max());
+    let (used, bytes_max) = (node.store().bytes(), node.store().bytes_max());
     let peak = shared.stats.peak_bytes.fetch_max(used, Ordering::Relaxed).max(used);
     let clients = format!(
         "connected_clients:{} maxclients:{} blocked_clients:0 tracking_clients:0",
@@ -128,7 +128,7 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
     let memory = format!(
         "{sizes} maxmemory_policy:{} mem_fragmentation_ratio:{fragmentation:.2} number_of_cached_scripts:{}",
         node.eviction_policy(),
-        node.script_cache.len(tenant)
+        node.scripts.cache().len(tenant)
     );
     let commands = statistics::of_redis(&metrics.commands).map(CommandStats::calls).sum();
     let stats = format!(
@@ -142,9 +142,9 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
         metrics.evictions.get(),
         metrics.commands.hits(),
         metrics.commands.misses(),
-        node.broker.len(Namespace::Channel, tenant),
-        node.broker.len(Namespace::Pattern, tenant),
-        node.broker.len(Namespace::Sharded, tenant),
+        node.pubsub.broker().len(Namespace::Channel, tenant),
+        node.pubsub.broker().len(Namespace::Pattern, tenant),
+        node.pubsub.broker().len(Namespace::Sharded, tenant),
         statistics::errors(&metrics.commands).values().sum::<u64>(),
     );
     let cpu = format!(

@@ -39,7 +39,8 @@ pub(super) fn count(call: &Call<'_, '_>, slots: SlotSet) -> Planned {
                 Some(_) => None,
                 None => Some(requester.tenant.begin_scan().await?),
             };
-            keys += requester.edge.node.count(scope, slots.clone()).await.map_err(Error::for_read)?;
+            keys +=
+                requester.edge.node.keyspace.count(scope, slots.clone()).await.map_err(Error::for_read)?;
         }
         Ok(Reply::Integer(keys as i64))
     })
@@ -232,7 +233,7 @@ impl Search {
         // result.
         let capacity = self.bytes + 2 * Listing::BYTES_MAX.min(keys_max * Key::STORED_BYTES_MAX);
         tenant.responses.grow(&mut self.held, capacity).await.map_err(NodeError::from)?;
-        let page = edge.node.scan(&self.filter, first, keys_max).await.map_err(Error::for_read)?;
+        let page = edge.node.keyspace.scan(&self.filter, first, keys_max).await.map_err(Error::for_read)?;
         for name in page.keys().filter_map(|key| key.strip_prefix(self.database.prefix())) {
             self.bytes += name.len() + KEY_OVERHEAD_BYTES;
             self.found.push(Bytes::copy_from_slice(name));

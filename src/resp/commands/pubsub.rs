@@ -4,7 +4,7 @@
 use super::{Call, Plan, Planned};
 use crate::commands::{Error, Layout, Reply};
 use crate::node::NodeError;
-use crate::node::pubsub::{Census, Message, NAME_BYTES_MAX, Namespace, count_subscribers};
+use crate::pubsub::{Census, Message, NAME_BYTES_MAX, Namespace};
 use crate::resp::Port;
 use crate::resp::subscriptions::Change;
 use crate::security::Right;
@@ -77,7 +77,8 @@ pub(super) fn pubsub(call: &mut Call<'_, '_>) -> Planned {
         Census { namespace, names: names.into(), is_glob, prefixes: requester.principal.prefixes().to_vec() };
     Plan::sequential(async move {
         let (_scanning, names) = (requester.tenant.begin_scan().await?, census.names.clone());
-        let counts = count_subscribers(&requester.edge.node, census, is_local).await?;
+        let counts = requester.edge.node.pubsub.count_subscribers(census, is_local).await;
+        let counts = counts.map_err(NodeError::from)?;
         let with_count = |name| {
             [Reply::Bulk(names.slice_ref(name)), Reply::count(counts.get(name).copied().unwrap_or_default())]
         };

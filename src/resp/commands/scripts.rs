@@ -7,9 +7,9 @@ use std::sync::Arc;
 use super::{Call, Plan, Planned, reply};
 use crate::commands::{Argument, Error, Invocation, Reply, Rights};
 use crate::lua::sha1;
-use crate::node::scripts::cache::{self, Script, ScriptRequest};
 use crate::resp::eval::{Eval, on_script_thread};
 use crate::resp::reply::RespVersion;
+use crate::scripts::{Script, ScriptRequest};
 use crate::security::Right;
 
 /// The maximum number of hashes in `SCRIPT EXISTS`. Each unknown one is a request to all members.
@@ -58,7 +58,7 @@ pub(super) fn script(call: &mut Call<'_, '_>) -> Planned {
                     checked.map(|()| sha1(&source))
                 });
                 let sha = sha.await?;
-                cache::broadcast(&node, ScriptRequest::Store(script)).await;
+                node.scripts.broadcast(ScriptRequest::Store(script)).await;
                 Ok(Reply::bulk(sha))
             })
         }
@@ -70,14 +70,14 @@ pub(super) fn script(call: &mut Call<'_, '_>) -> Planned {
             Plan::sequential(async move {
                 let (_admitted, mut found) = (requester.tenant.begin_script(&node).await?, Vec::new());
                 for sha in hashes {
-                    found.push(cache::find(&node, &tenant, &sha).await.is_some().into());
+                    found.push(node.scripts.find(&tenant, &sha).await.is_some().into());
                 }
                 Ok(Reply::Array(found))
             })
         }
         ("flush", 2, _) | ("flush", 3, "sync" | "async") => Plan::sequential(async move {
             let _admitted = requester.tenant.begin_script(&node).await?;
-            cache::broadcast(&node, ScriptRequest::Flush(tenant)).await;
+            node.scripts.broadcast(ScriptRequest::Flush(tenant)).await;
             Ok(Reply::OK)
         }),
         ("flush", ..) => Err(Error::new("SCRIPT FLUSH only support SYNC|ASYNC option")),

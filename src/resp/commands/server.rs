@@ -4,7 +4,7 @@ use super::client::name;
 use super::{Call, Class, Planned, Spec, TABLE, reply};
 use crate::commands::{Error, KeyPositions, Reply, accepts_arity, excerpt};
 use crate::edge::SlowLog;
-use crate::node::Readiness;
+use crate::membership::Readiness;
 use crate::resp::Port;
 use crate::resp::reply::RespVersion;
 use crate::types::{Database, glob};

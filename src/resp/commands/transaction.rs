@@ -152,7 +152,7 @@ impl Watched {
             (Ok(Outcome::Hit(entry)), Some(own)) if entry.string() == Some(own) => {
                 *version = Some(entry.version);
             }
-            (Ok(Outcome::Miss(_) | Outcome::Gone), None) => *version = None,
+            (Ok(Outcome::Miss), None) => *version = None,
             _ => {}
         }
     }

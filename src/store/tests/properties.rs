@@ -1,47 +1,154 @@
-//! Property tests that compare the store with simple reference models.
-
-use std::collections::HashMap;
+//! Property tests that compare the store with a simple reference model.
 
 use proptest::prelude::*;
 
 use super::*;
 
+const KEYS: usize = 40;
+
+/// An operation on a key, or on its slot or store.
 #[derive(Clone, Debug)]
 enum Step {
-    Put { number: usize, bytes: usize, ttl: Option<u64> },
-    Get(usize),
-    Peek(usize),
-    Remove(usize),
+    Put { time: u64, bytes: usize, ttl: Option<u64>, idle_ms: u64 },
+    Get,
+    Peek,
+    Remove,
+    Evict,
     Sweep,
     Wait(u64),
+    SetPrimary(bool),
+    Flush { time: u64, prefix_bytes: usize },
+    Clear,
+    FreeFlushed,
+    Retain { time: u64 },
+    Resize(usize),
+    Buffer(usize),
 }
 
-fn step() -> impl Strategy<Value = Step> {
-    let number = 0..60_usize;
-    let ttl = prop::option::weighted(0.3, 1..200_u64);
+/// The steps after which the store drops live entries only in LRU order.
+fn client_step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        6 => (number.clone(), 0..9000_usize, ttl)
-            .prop_map(|(number, bytes, ttl)| Step::Put { number, bytes, ttl }),
-        3 => number.clone().prop_map(Step::Get),
-        1 => number.clone().prop_map(Step::Peek),
-        1 => number.prop_map(Step::Remove),
+        8 => put_step(9000, 0),
+        3 => Just(Step::Get),
+        1 => Just(Step::Peek),
+        1 => prop_oneof![Just(Step::Remove), Just(Step::Evict)],
         1 => Just(Step::Sweep),
-        1 => (1..50_u64).prop_map(Step::Wait),
+        1 => prop_oneof![1..50_u64, 1..3000_u64].prop_map(Step::Wait),
+        1 => any::<bool>().prop_map(Step::SetPrimary),
     ]
 }
 
-/// A naive reference model: a list of entries, least recently used first.
-#[derive(Default)]
-struct Model(Vec<(usize, Entry)>);
+fn any_step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        30 => client_step(),
+        6 => put_step(18_000, 3000),
+        2 => (0..10_u64, 3..5_usize).prop_map(|(time, prefix_bytes)| Step::Flush { time, prefix_bytes }),
+        1 => prop_oneof![Just(Step::Clear), Just(Step::FreeFlushed)],
+        1 => (0..10_u64).prop_map(|time| Step::Retain { time }),
+        1 => (20_000..100_000_usize).prop_map(Step::Resize),
+        1 => (0..50_000_usize).prop_map(Step::Buffer),
+    ]
+}
 
-impl Model {
-    fn find(&self, number: usize) -> Option<&Entry> {
-        self.0.iter().find(|(other, _)| *other == number).map(|(_, entry)| entry)
+fn put_step(bytes_max: usize, idle_ms_max: u64) -> impl Strategy<Value = Step> {
+    (0..10_u64, 0..bytes_max, prop::option::of(0..200_u64), 0..=idle_ms_max)
+        .prop_map(|(time, bytes, ttl, idle_ms)| Step::Put { time, bytes, ttl, idle_ms })
+}
+
+/// Returns a key in one of three slots.
+fn key(number: usize) -> Key {
+    Key::parse(format!("{{{}}}{number}", number % 3)).unwrap()
+}
+
+/// A store with one shard, and a model that never drops an entry until the store reports it.
+struct Pair {
+    store: Store,
+    /// Least recently used first.
+    model: Vec<(Key, Entry)>,
+    now: UptimeMs,
+}
+
+impl Pair {
+    fn new(memory_bytes_max: usize, policy: EvictionPolicy) -> Pair {
+        let store = Store::new(StoreConfig { policy, ..config(memory_bytes_max, 16 << 10) });
+        assert_eq!(store.shards(), 1);
+        store.set_buffer_limits(BufferLimits::default());
+        Pair { store, model: Vec::new(), now: NOW }
     }
 
-    fn take(&mut self, number: usize) -> Option<Entry> {
-        let at = self.0.iter().position(|(other, _)| *other == number)?;
-        Some(self.0.remove(at).1)
+    fn run(&mut self, key: Key, step: &Step) {
+        // Advance the clock on every step, so that the LRU order has no ties.
+        self.now = self.now + 1;
+        let now = self.now;
+        let slot = key.slot();
+        let live = self.store.lock(0).base(&key).filter(|entry| !entry.is_expired(now));
+        match *step {
+            Step::Put { time, bytes, ttl, idle_ms } => {
+                let expiry = ttl.map(|ttl| Expiry { at: now + ttl, unix_time: None });
+                let entry = Entry { expiry, ..entry(time, bytes) };
+                self.store.lock(0).put(&key, &entry, false, (now - idle_ms).into(), now);
+                self.take(&key);
+                self.model.push((key, entry));
+            }
+            Step::Get => {
+                assert_eq!(get(&self.store, &key, now), live);
+                self.model.sort_by_key(|(other, _)| *other == key);
+            }
+            Step::Peek => assert_eq!(self.store.lock(0).peek(&key, now), live),
+            Step::Remove => {
+                self.store.lock(0).remove(&key, now);
+                self.take(&key);
+            }
+            Step::Evict => {
+                self.store.lock(0).evict(&key, now);
+                self.take(&key);
+            }
+            Step::Sweep => _ = sweep(&self.store, Sweep::All, now),
+            Step::Wait(ms) => self.now = now + ms,
+            Step::SetPrimary(is_primary) => self.store.lock(0).set_primary(slot, is_primary),
+            Step::Flush { time, prefix_bytes } => {
+                let scope = Scope::new(&key.as_bytes()[..prefix_bytes]);
+                self.model
+                    .retain(|(key, entry)| !scope.covers(key.as_bytes()) || entry.version.time() >= time);
+                self.store.lock(0).flush(slot, &[scope].into(), Version::new(time, 1));
+            }
+            Step::Clear => {
+                self.store.lock(0).clear(slot);
+                self.model.retain(|(key, _)| key.slot() != slot);
+            }
+            Step::FreeFlushed => _ = self.store.free_flushed(),
+            Step::Retain { time } => {
+                let from = key.position();
+                self.store.lock(0).retain(from, None, |_, version| version.time() < time);
+                self.model.retain(|(key, entry)| {
+                    key.slot() != slot || key.position() < from || entry.version.time() < time
+                });
+            }
+            Step::Resize(bytes) => {
+                self.store.set_bytes_max(bytes);
+                while self.store.resize(now) {}
+            }
+            Step::Buffer(bytes) => {
+                self.store.resize_buffer(0, bytes, now);
+                self.store.resize_buffer(bytes, 0, now);
+            }
+        }
+        assert!(
+            self.store.bytes() <= self.store.bytes_max()
+                || self.store.policy() == EvictionPolicy::VolatileLru
+        );
+    }
+
+    fn take(&mut self, key: &Key) -> Option<Entry> {
+        let index = self.model.iter().position(|(other, _)| other == key)?;
+        Some(self.model.remove(index).1)
+    }
+
+    fn assert_equal(&self) {
+        for key in (0..KEYS).map(key) {
+            let expected = self.model.iter().find(|(other, _)| *other == key).map(|(_, entry)| entry);
+            assert!(self.store.lock(0).base(&key).as_ref() == expected, "{key}");
+        }
     }
 }
 
@@ -49,165 +156,41 @@ proptest! {
     #[test]
     fn the_store_is_an_lru_list_that_never_exceeds_its_budget(
         memory_bytes_max in 20_000..100_000_usize,
-        steps in prop::collection::vec(step(), 1..400),
+        steps in prop::collection::vec((0..KEYS, client_step()), 1..400),
     ) {
-        let store = store(memory_bytes_max);
-        prop_assert_eq!(store.shards(), 1);
-        let (mut model, mut now) = (Model::default(), NOW);
-        for (turn, step) in (0..).zip(steps) {
-            // Advance the clock on every step, so that the LRU order has no ties.
-            now = now + 1;
-            model.0.retain(|(_, entry)| !entry.is_expired(now));
-            match step {
-                Step::Put { number, bytes, ttl } => {
-                    let expiry = ttl.map(|ttl| Expiry { at: now + ttl, unix_time: None });
-                    let entry = Entry { expiry, ..entry(turn, bytes) };
-                    let put = put_at(&store, number, entry.clone(), now);
-                    let Put::Stored { evicted, replaced } = put else { panic!("{put:?}") };
-                    prop_assert_eq!(replaced.is_some_and(Current::is_live), model.take(number).is_some());
-                    model.0.drain(..evicted.entries);
-                    model.0.push((number, entry));
-                }
-                Step::Get(number) => match (store.get(&key(number), now), model.take(number)) {
-                    (Lookup::Hit(hit), Some(entry)) => {
-                        prop_assert_eq!(&hit, &entry);
-                        model.0.push((number, entry));
-                    }
-                    (Lookup::Hit(_), None) | (_, Some(_)) => prop_assert!(false, "key {}", number),
-                    (_, None) => {}
-                },
-                Step::Peek(number) => prop_assert_eq!(peek(&store, number, now), model.find(number).cloned()),
-                Step::Remove(number) => {
-                    let removed = model.take(number).map(|entry| store.remove_version(&key(number), entry.version));
-                    prop_assert_ne!(removed, Some(false));
-                }
-                Step::Sweep => {
-                    sweep(&store, now);
-                    let counts = store.count(Database::default(), &SlotSet::full()).unwrap();
-                    prop_assert_eq!(counts.into_iter().sum::<u32>() as usize, model.0.len());
-                }
-                Step::Wait(ms) => now = now + ms,
+        let mut pair = Pair::new(memory_bytes_max, EvictionPolicy::AllKeysLru);
+        for (number, step) in steps {
+            pair.run(key(number), &step);
+            for (key, idle_ms) in dropped(&pair.store) {
+                let is_oldest = pair.model[0].0 == key;
+                let is_expired = pair.take(&key).unwrap().is_expired(pair.now);
+                prop_assert!(is_oldest || is_expired);
+                prop_assert_eq!(idle_ms == u64::MAX, is_expired);
             }
-            prop_assert!(store.bytes() <= memory_bytes_max);
-            let live = model.0.iter().rev().filter(|(_, entry)| !entry.is_expired(now));
-            let listed = store.summaries(&SlotSet::full(), now).into_iter().filter(|listed| listed.is_live);
-            prop_assert!(listed.map(|listed| listed.key).eq(live.map(|(number, _)| key(*number))));
+            pair.assert_equal();
         }
     }
 
-    /// The store ends up with the same record even if writes are reordered, duplicated, or interleaved with
-    /// gets and sweeps.
+    /// Several steps can pass between two calls of `take_dropped`, as in a transaction.
     #[test]
-    fn newest_record_wins_in_any_order(
-        writes in prop::collection::btree_map(0..100_u64, kind(), 1..=5),
-        wait in 0..60_u64,
-    ) {
-        let records: Vec<Record> = writes.iter().map(|(ms, kind)| record(*ms, *kind)).collect();
-        let newest = records.last().cloned();
-        let now = NOW + 100 + wait;
-        let visible = newest.map(|newest| match newest {
-            Record::Entry(entry) if entry.is_expired(now) => (entry.version, None),
-            Record::Entry(entry) => (entry.version, Some(entry)),
-            Record::Tombstone(tombstone) => (tombstone.version, None),
-        });
-        for order in permutations(records.len()) {
-            let (plain, disturbed) = (store(1 << 20), store(1 << 20));
-            for (turn, index) in order.iter().chain(&order).enumerate() {
-                let at = NOW + 100;
-                plain.put_if_newer(&key(1), &records[*index], CLIENT, at).unwrap();
-                disturbed.put_if_newer(&key(1), &records[*index], CLIENT, at).unwrap();
-                if turn % 2 == 0 {
-                    sweep(&disturbed, at);
-                } else {
-                    disturbed.get(&key(1), at);
-                }
-            }
-            disturbed.get(&key(1), now);
-            let digest = |store: &Store| store.slot_states(&[key(1).slot()].into_iter().collect())[0].1.digest;
-            prop_assert_eq!(digest(&plain), splitmix::hash(records[records.len() - 1].version().hash64(), b"key-1"));
-            prop_assert_eq!(digest(&plain), digest(&disturbed));
-            for store in [plain, disturbed] {
-                let version = store.peek(&key(1), now).map(|record| record.version());
-                prop_assert_eq!(version.map(|version| (version, peek(&store, 1, now))), visible.clone());
-                let listed = versions(&store, &SlotSet::full(), now);
-                prop_assert_eq!(listed.first().map(|(_, version)| *version), version);
-                prop_assert_eq!(store.len() + store.tombstones(), 1);
-            }
-        }
-    }
-
-    /// A key must never revert to an older version, even after its entry is evicted or its tombstone is
-    /// dropped. The test mixes new writes with stale copies from lagging nodes.
-    #[test]
-    fn transfers_never_bring_back_an_older_version(
+    fn every_entry_that_vanishes_by_itself_is_reported(
         memory_bytes_max in 20_000..100_000_usize,
-        is_volatile: bool,
-        steps in prop::collection::vec((0..40_usize, kind(), 0..8_u8, any::<prop::sample::Index>()), 1..400),
+        policy in prop::sample::select(&[EvictionPolicy::AllKeysLru, EvictionPolicy::VolatileLru][..]),
+        batches in prop::collection::vec(prop::collection::vec((0..KEYS, any_step()), 1..8), 1..100),
     ) {
-        let policy = if is_volatile { EvictionPolicy::VolatileLru } else { EvictionPolicy::AllKeysLru };
-        let store = Store::new(StoreConfig { policy, ..config(memory_bytes_max, 16 << 10) });
-        let mut history = HashMap::<usize, Vec<(UptimeMs, Record)>>::new();
-        for (ms, (number, kind, call, earlier)) in (0..).zip(steps) {
-            let (now, writes) = (NOW + ms, history.entry(number).or_default());
-            match call {
-                0 => _ = sweep(&store, now),
-                1 => _ = store.forget_expired(now.into(), u64::MAX, 5),
-                2 => _ = store.get(&key(number), now),
-                3 | 4 if !writes.is_empty() => {
-                    // Simulate a lagging node: it sends one of the key's past writes, and has missed all
-                    // later ones.
-                    let index = earlier.index(writes.len());
-                    let current_at = writes.get(index + 1).map_or(now, |(at, _)| *at).into();
-                    let source = Source::Transfer { used_at: writes[index].0.into(), current_at };
-                    store.put_if_newer(&key(number), &writes[index].1, source, now).unwrap();
-                }
-                _ => {
-                    writes.push((now, record(ms, kind)));
-                    store.put_if_newer(&key(number), &record(ms, kind), Source::Replica, now).unwrap();
-                }
+        let mut pair = Pair::new(memory_bytes_max, policy);
+        for batch in batches {
+            batch.iter().for_each(|(number, step)| pair.run(key(*number), step));
+            for (key, _) in dropped(&pair.store) {
+                // A later step of the batch may have removed the key from the model.
+                prop_assert!(pair.take(&key).is_some() || batch.len() > 1);
             }
-            prop_assert!(store.bytes() <= memory_bytes_max, "{} bytes", store.bytes());
-            for (number, writes) in &history {
-                let stored = store.peek(&key(*number), now).map(|record| record.version());
-                prop_assert!(stored.is_none() || stored == writes.last().map(|(_, record)| record.version()));
-            }
+            pair.assert_equal();
         }
+        while pair.store.free_flushed().is_some() {}
+        pair.assert_equal();
+        let with_ttl = pair.model.iter().filter(|(_, entry)| entry.expiry.is_some()).count();
+        let totals = pair.store.totals(&SlotSet::full()).unwrap();
+        prop_assert_eq!(totals[0], [pair.model.len() as u64, with_ttl as u64]);
     }
-}
-
-#[derive(Clone, Copy, Debug)]
-enum Kind {
-    Value,
-    Deleted,
-    /// An entry that expires this many milliseconds after the test starts. It may already be expired when it
-    /// is stored.
-    Until(u64),
-}
-
-fn kind() -> impl Strategy<Value = Kind> {
-    prop_oneof![Just(Kind::Value), Just(Kind::Deleted), (0..200_u64).prop_map(Kind::Until)]
-}
-
-/// Returns a record written `ms` milliseconds after the test starts. Values are up to 4 KB, large enough for
-/// the tests to fill the store.
-fn record(ms: u64, kind: Kind) -> Record {
-    let entry = Entry { version: at(NOW + ms), ..entry(ms, 40 * (ms as usize % 100)) };
-    match kind {
-        Kind::Value => Record::Entry(entry),
-        Kind::Deleted => tombstone(entry.version),
-        Kind::Until(end) => Record::Entry(until(NOW + end, entry)),
-    }
-}
-
-/// Returns all permutations of `0..count`.
-fn permutations(count: usize) -> Vec<Vec<usize>> {
-    let Some(last) = count.checked_sub(1) else { return vec![Vec::new()] };
-    let with_last = |order: Vec<usize>| {
-        (0..count).map(move |index| {
-            let mut order = order.clone();
-            order.insert(index, last);
-            order
-        })
-    };
-    permutations(last).into_iter().flat_map(with_last).collect()
 }

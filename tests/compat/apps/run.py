@@ -6,7 +6,7 @@
 
 An application reads the name of a round from stdin, runs its checks on keys with that name, and prints one line of JSON. It maps each
 check to what a user would see, or to {"error": text} if the application has raised or logged an error. Every round must show what it
-shows with Redis. An error is accepted only in a round that a kill overlaps.
+shows with Redis, even if a kill overlaps it.
 """
 
 import contextlib
@@ -36,8 +36,8 @@ QUICK = {
 ALL = {**QUICK, "rails": ["ruby", HERE / "rails.rb"]}
 # Symfony's tag-aware cache refuses a server that may evict its tags.
 POLICY = "volatile-lru"
-# How long after a kill a command that was in flight may still fail: the request timeout.
-IN_FLIGHT_S = 2
+# Long enough for a killed node to be declared dead.
+DOWN_S = 3
 
 
 def fetch():
@@ -51,15 +51,14 @@ def fetch():
 
 @contextlib.contextmanager
 def application(name, log):
-    """Yields a function that runs one round, and returns its start, its end and its results."""
+    """Yields a function that runs one round, and returns its results."""
     with subprocess.Popen(ALL[name], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True, cwd=WORK) as process:
 
         def run_round():
-            started = time.monotonic()
             print(f"r{time.monotonic_ns()}", file=process.stdin, flush=True)
             line = process.stdout.readline()
             assert line.startswith("{"), f"{name} has crashed: {line}{Path(log.name).read_text()[-2000:]}"
-            return started, time.monotonic(), json.loads(line)
+            return json.loads(line)
 
         yield run_round
 
@@ -74,20 +73,16 @@ def with_redis(name, log):
         stack.callback(redis.kill)
         while subprocess.run(["redis-cli", "-p", str(PORTS[0]), "ping"], capture_output=True).returncode:
             time.sleep(0.05)
-        return stack.enter_context(application(name, log))()[2]
+        return stack.enter_context(application(name, log))()
 
 
 def kill_in_turn(nodes):
-    """Returns the time of each kill."""
-    times = []
     for port in PORTS[1:3]:
         time.sleep(2)
-        times.append(time.monotonic())
         nodes.kill(port)
-        time.sleep(IN_FLIGHT_S + 1)
+        time.sleep(DOWN_S)
         nodes.start(port)
         nodes.wait(3)
-    return times
 
 
 def check(name):
@@ -99,15 +94,13 @@ def check(name):
             while not kills.done():
                 rounds.append(run_round())
             rounds.append(run_round())
-    errors = 0
-    for started, ended, results in rounds:
-        may_fail = any(kill <= ended and started <= kill + IN_FLIGHT_S for kill in kills.result())
-        errors += sum(map(is_error, results.values()))
+    kills.result()
+    for results in rounds:
         for title, wanted in expected.items():
             seen = results[title]
-            assert seen == wanted or may_fail and is_error(seen), f"{name}: {title}\n  shoal: {seen}\n  Redis: {wanted}"
+            assert seen == wanted, f"{name}: {title}\n  shoal: {seen}\n  Redis: {wanted}"
     lines = "".join(f"  {title}: {json.dumps(result)}\n" for title, result in expected.items())
-    print(f"{name}: {len(rounds)} rounds as with Redis, and {errors} errors during 2 kills\n{lines}", end="")
+    print(f"{name}: {len(rounds)} rounds as with Redis, through 2 kills\n{lines}", end="")
 
 
 def main():

@@ -11,11 +11,3 @@ def filter_case(context, case):
     steps = [operation.get("by") for operation in operations if isinstance(operation, dict)]
     is_rounded = any(isinstance(step, float) and abs(step) >= 1e14 for step in steps)
     return not (is_rounded or case.query and "ttl" in case.query and "ttl" in body)
-
-
-@schemathesis.hook
-def after_call(context, case, response):
-    """A conditional write has an ambiguous outcome if its owner stops responding (see docs/guarantees.md). That is not a bug in the
-    coordinator, so treat it as a failed precondition. The simulation tests when this outcome is allowed."""
-    if response.status_code == 500 and b"the write may have been applied, but it was not confirmed" in response.content:
-        response.status_code = 412

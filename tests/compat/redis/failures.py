@@ -2,7 +2,8 @@
 """Increments counters from clients in six languages while nodes are killed, stopped, restarted and added, and reports the impact.
 
 Each program in clients/ accepts a mode and ports, increments the key on each input line, and prints the new value or an error. Retries
-after a connection failure are disabled where the client allows it. The run fails if an increment is lost or applied twice.
+after a connection failure are disabled where the client allows it. The run fails if an increment is lost or applied twice, or if a
+client of the node that stays up sees an error.
 
 Requires the virtual environment from `make test-redis`, and Debian's php-cli, php-redis, php-predis, ruby-redis, libredis-perl, node-redis and
 golang-gopkg-redis.v5-dev.
@@ -65,6 +66,11 @@ class Caller(threading.Thread):
             self.calls.append((started, time.time(), None if reply.isdigit() else reply or "client exited"))
             time.sleep(PAUSE_S)
 
+    def has_failed(self):
+        # A client whose own node has stopped only has to recover.
+        must_succeed = self.calls if self.mode == "plain" else self.calls[-1:]
+        return self.twice or self.lost or not self.calls or any(error for *_, error in must_succeed)
+
     def impact(self, start, end):
         """Returns the error count in this interval, and the seconds until the last failed or slow call finished."""
         calls = [call for call in self.calls if start <= call[1] < end]
@@ -99,7 +105,7 @@ def main():
     for one in callers:
         for error in sorted({error[:160] for *_, error in one.calls if error}):
             print(f"{one.name}, {one.mode}: {error}")
-    sys.exit(any(one.twice or one.lost or not one.calls or one.calls[-1][2] for one in callers))
+    sys.exit(any(one.has_failed() for one in callers))
 
 
 main()

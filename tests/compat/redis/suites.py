@@ -121,7 +121,7 @@ def oracle(log):
 
 
 def kill_in_turn(nodes, ports, stop):
-    """Kills a node every ten seconds, and restarts it after the others have excluded it from the ring."""
+    """Kills a node about every ten seconds, and restarts it after the others have excluded it from the ring."""
     for port in ports * 100:
         if stop.wait(4):
             return
@@ -129,7 +129,7 @@ def kill_in_turn(nodes, ports, stop):
         print(f"killed the node at {port}", file=nodes.log, flush=True)
         stop.wait(3)
         nodes.start(port)
-        stop.wait(3)
+        nodes.wait(3)
 
 
 def run_suite(name, is_oracle):

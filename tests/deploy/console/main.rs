@@ -62,6 +62,7 @@ fn console_shows_node_failure_and_fails_over() {
 
 #[test]
 fn console_shows_zones_and_warns_if_they_are_uneven() {
+    shoal_kit::process::use_all_slots();
     let mut cluster = Cluster::start_with(3, &["--zone=east"]);
     let page = open(&cluster, 1);
     cluster.add(&["--zone=west"]);

@@ -127,7 +127,7 @@ pub(crate) fn address(container: &str) -> SocketAddr {
     SocketAddr::new(address.trim().parse().expect("container should have an IP address"), 8001)
 }
 
-/// Returns `true` if `node` is serving requests, sees `nodes` healthy members, and has no under-replicated
+/// Returns `true` if `node` is ready, sees `nodes` healthy members, and has no under-replicated
 /// slots.
 pub(crate) fn is_healthy(node: SocketAddr, nodes: usize) -> bool {
     let get_json = |path: &str| {
@@ -135,11 +135,13 @@ pub(crate) fn is_healthy(node: SocketAddr, nodes: usize) -> bool {
         (response.status == 200).then(|| response.json())
     };
     let health = get_json("/api/v1/health");
+    let readiness = http::request(node, "GET", "/readyz", &[], b"");
     let Some((cluster, metrics)) = get_json("/admin/cluster").zip(get_json("/admin/metrics")) else {
         return false;
     };
     let members = cluster["cluster_status"]["nodes"].as_array().cloned().unwrap_or_default();
     health.is_some()
+        && readiness.is_ok_and(|response| response.status == 200)
         && members.iter().filter(|member| member["status"] == "healthy").count() == nodes
         && metrics["migration_stats"]["under_replicated_slots"] == 0
 }

@@ -1,8 +1,7 @@
 //! End-to-end tests for the files in `deploy/`. Run with `make test-deploy`.
 //!
 //! Each test step disrupts one node or scales the cluster, while clients keep sending requests to the other
-//! nodes. A step fails if a value is lost or a request fails. One error is allowed: a conditional write may
-//! report an unknown outcome if the key's owner stops responding. See `docs/guarantees.md`.
+//! nodes. A step fails if a value is lost or a request fails.
 
 mod compose;
 mod machine;
@@ -24,8 +23,6 @@ const NODES: usize = 3;
 /// The number of values written before the first test step. They are read back after each step to detect data
 /// loss.
 const PRELOADED: usize = 2000;
-/// The error message for a conditional write with an ambiguous outcome.
-const AMBIGUOUS: &str = "the write may have been applied, but it was not confirmed";
 /// The number of keys that the load generator uses.
 const KEYS: usize = 300;
 const PER_SECOND: f64 = 40.0;
@@ -88,10 +85,8 @@ impl Report {
                 .expect("node should respond");
             assert_eq!(stored.status, 204, "{}", stored.text());
         }
-        println!(
-            "| step | duration | requests to other nodes | ambiguous | failed | stale | p99 | values lost |"
-        );
-        println!("| --- | --- | --- | --- | --- | --- | --- | --- |");
+        println!("| step | duration | requests to other nodes | failed | stale | p99 | values lost |");
+        println!("| --- | --- | --- | --- | --- | --- | --- |");
         Report(Vec::new())
     }
 
@@ -108,15 +103,12 @@ impl Report {
             samples.iter().filter_map(|sample| wanted(&sample.outcome)).collect()
         };
         let failed = reasons(|outcome| if let Outcome::Failed(why) = outcome { Some(why) } else { None });
-        let is_ambiguous = |why: &&String| why.starts_with("PUT if-match") && why.contains(AMBIGUOUS);
-        let (ambiguous, failed): (Vec<_>, Vec<_>) = failed.into_iter().partition(is_ambiguous);
         let stale = reasons(|outcome| if let Outcome::Stale(why) = outcome { Some(why) } else { None });
         let lost: usize = nodes.iter().map(|node| lost_at(*node) + keys.stale_at(*node).len()).sum();
         println!(
-            "| {name} | {:.1} s | {} | {} | {} | {} | {:.0} ms | {lost} |",
+            "| {name} | {:.1} s | {} | {} | {} | {:.0} ms | {lost} |",
             took.as_secs_f64(),
             samples.len(),
-            ambiguous.len(),
             failed.len(),
             stale.len(),
             latencies(&samples).quantile(0.99),

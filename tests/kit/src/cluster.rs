@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crate::http;
 use crate::node::{Node, View};
 use crate::ports::unused_address;
-use crate::process::{Signal, WAIT_TIMEOUT, binary, poll};
+use crate::process::{Signal, WAIT_TIMEOUT, binary, poll, poll_every};
 
 /// A group of nodes that form one cluster.
 #[derive(Default)]
@@ -29,7 +29,7 @@ impl std::ops::Index<usize> for Cluster {
 }
 
 impl Cluster {
-    /// Starts `nodes` nodes and waits for membership to converge.
+    /// Starts `nodes` nodes and waits until every slot is at its owners.
     pub fn start(nodes: usize) -> Cluster {
         Cluster::start_with(nodes, &[])
     }
@@ -48,7 +48,8 @@ impl Cluster {
         for _ in 0..nodes {
             self.add(flags);
         }
-        self.wait_until("membership converges", WAIT_TIMEOUT, || self.is_converged());
+        let timeout = WAIT_TIMEOUT * (1 + nodes as u32 / 20);
+        self.wait_until_replicated(timeout);
         self
     }
 
@@ -105,6 +106,11 @@ impl Cluster {
     /// Returns the addresses of the running nodes.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.running().map(|node| node.address).collect()
+    }
+
+    /// Returns the addresses of the running nodes other than node `number`.
+    pub fn addresses_except(&self, number: usize) -> Vec<SocketAddr> {
+        self.addresses().into_iter().filter(|address| *address != self[number].address).collect()
     }
 
     /// Kills a node with SIGKILL.
@@ -167,12 +173,16 @@ impl Cluster {
     /// Returns whether the running nodes form one ring and every entry is fully replicated. Dead members are
     /// ignored.
     pub fn is_replicated(&self) -> bool {
+        self.has_one_ring() && self.running().all(Node::is_ready)
+    }
+
+    /// Returns whether exactly the running nodes form one ring. Dead members are ignored.
+    pub fn has_one_ring(&self) -> bool {
         let mut running: Vec<&str> = self.running().map(|node| &*node.id).collect();
         running.sort_unstable();
         // Also wait until no member is suspected of having failed. Such a member still owns its slots, but
         // may be down.
         self.agrees(|view| view.healthy() == running && !view.has_suspect())
-            && self.running().all(|node| node.metric("shoal_under_replicated_slots") == 0)
     }
 
     fn agrees(&self, matches: impl Fn(&View) -> bool) -> bool {
@@ -201,6 +211,13 @@ impl Cluster {
             panic!("timed out after {timeout:?} waiting until: {description}\n{}", self.describe());
         }
         started.elapsed()
+    }
+
+    /// Waits for [`Cluster::is_replicated`].
+    #[track_caller]
+    pub fn wait_until_replicated(&self, timeout: Duration) {
+        let is_replicated = poll_every(Duration::from_millis(100), timeout, || self.is_replicated());
+        assert!(is_replicated, "not fully replicated after {timeout:?}\n{}", self.describe());
     }
 
     fn describe(&self) -> String {

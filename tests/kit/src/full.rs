@@ -1,5 +1,4 @@
-//! Helpers that fill a cluster to its memory limit, and fault scenarios for full clusters. The scenarios
-//! create more tombstones than the nodes can keep.
+//! Helpers that fill a cluster to its memory limit, and fault scenarios for full clusters.
 //!
 //! The system tests run the scenarios with small stores, and `make bench-full` runs them at production sizes.
 
@@ -11,6 +10,7 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use crate::cluster::Cluster;
+use crate::process::WAIT_TIMEOUT;
 use crate::resp::{Client, PIPELINE_DEPTH, Reply};
 
 /// A generous timeout for repair under load. It is reached only if something is broken.
@@ -24,7 +24,7 @@ const CHANGED_KEYS: usize = 300;
 /// The size of the values that [`fill`] writes.
 pub const FILLER_BYTES: usize = 1000;
 
-/// A background workload that creates tombstones. The function returns the workload's nth command.
+/// A background workload of deletes or expirations. The function returns the workload's nth command.
 pub type Churn = fn(usize) -> String;
 
 pub const DELETES: Churn = |number| format!("DEL absent:{number}");
@@ -44,6 +44,11 @@ pub struct Outcome {
     /// Throughput in commands per second. This measures the background workload (`Churn`) if the scenario has
     /// one, and the scenario's own writes otherwise.
     pub per_second: f64,
+}
+
+/// Chooses between the size of a test in CI and its full size, which `FULL_SIZE=1` selects.
+pub fn size<T>(small: T, full: T) -> T {
+    if std::env::var_os("FULL_SIZE").is_some() { full } else { small }
 }
 
 pub fn keys(prefix: &str, numbers: Range<usize>) -> Vec<String> {
@@ -68,13 +73,22 @@ pub fn filler() -> String {
 
 /// Fills the cluster until every node has to evict entries. All entries are written with a TTL.
 pub fn fill(cluster: &Cluster) {
-    Client::connect(cluster[1].address).set_all(&keys("filler", 0..capacity(cluster) * 5 / 4), &filler());
-    assert!(cluster.running().all(|node| node.metric("shoal_evictions_total") > 0), "cluster is not full");
+    fill_with(cluster, FILLER_BYTES);
+}
+
+/// Like [`fill`], but with values of the given size.
+pub fn fill_with(cluster: &Cluster, value_bytes: usize) {
+    let keys = keys("filler", 0..capacity(cluster) * FILLER_BYTES / value_bytes * 5 / 4);
+    Client::connect(cluster[1].address).set_all(&keys, &format!("{} EX 3600", "v".repeat(value_bytes)));
+    // A node updates this counter once in a heartbeat.
+    cluster.wait_until("the cluster is full", WAIT_TIMEOUT, || {
+        cluster.running().all(|node| node.metric("shoal_evictions_total") > 0)
+    });
 }
 
 #[track_caller]
 pub fn wait_until_replicated(cluster: &Cluster) {
-    cluster.wait_until("all keys are fully replicated", REPAIR_TIMEOUT, || cluster.is_replicated());
+    cluster.wait_until_replicated(REPAIR_TIMEOUT);
 }
 
 /// Pauses node 3, deletes some keys, and overwrites others with short-lived values. Then sends at least
@@ -89,14 +103,14 @@ pub fn delete_during_pause(cluster: &mut Cluster, churn: Churn, commands: usize)
         client.retrying(deleted.iter().map(|key| format!("DEL {key}")));
         client.set_all(overwritten, "new PX 300");
         let per_second = send_churn(address, churn, |_, next| next < commands);
-        // Wait for the periodic sweep, which turns the expired entries into tombstones.
+        // Wait for the periodic sweep, which deletes the expired entries.
         sleep(Duration::from_secs(1));
         per_second
     });
     Outcome { per_second, ..observe(cluster, &changed, &live) }
 }
 
-/// Creates tombstones by letting `expiries` short-lived keys expire. Then pauses node 3 and overwrites some
+/// Lets `expiries` short-lived keys expire. Then pauses node 3 and overwrites some
 /// other keys. Finally, writes enough filler data to evict the new values, and resumes node 3.
 pub fn evict_during_pause(cluster: &mut Cluster, expiries: usize) -> Outcome {
     let mut client = Client::connect(cluster[1].address);
@@ -155,7 +169,7 @@ pub fn delete_during_ring_change(
 
 /// Sets a stop flag on drop, so that scoped threads exit after a panic. The scope would otherwise wait for
 /// them forever.
-struct SetOnDrop<'a>(&'a AtomicBool);
+pub struct SetOnDrop<'a>(pub &'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {

@@ -21,3 +21,4 @@ pub mod node;
 pub mod ports;
 pub mod process;
 pub mod resp;
+pub mod workload;

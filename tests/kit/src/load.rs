@@ -98,6 +98,8 @@ struct Key {
     is_being_written: bool,
     /// Values that were sent but not acknowledged, or were acknowledged only by an isolated node.
     in_doubt: Vec<u32>,
+    /// Whether an isolated node was asked to write the key.
+    is_written_in_isolation: bool,
 }
 
 impl Key {
@@ -131,9 +133,23 @@ impl Keys {
 
     /// Returns the keys for which `node` returns a stale value or no value.
     pub fn stale_at(&self, node: SocketAddr) -> Vec<usize> {
+        self.wrong_at(node, |_| false)
+    }
+
+    /// Returns the keys that an isolated node was asked to write; see [`Load::isolate`].
+    pub fn written_in_isolation(&self) -> Vec<usize> {
+        let known = self.known.lock();
+        (0..known.len()).filter(|key| known[*key].is_written_in_isolation).collect()
+    }
+
+    /// Like `stale_at`, but accepts a miss for the keys that `may_miss` selects.
+    pub fn wrong_at(&self, node: SocketAddr, may_miss: impl Fn(usize) -> bool) -> Vec<usize> {
         let known = self.known.lock();
         let numbers: Vec<usize> = (0..known.len()).collect();
         let is_stale = |(key, result): (&usize, Value)| {
+            if result["status"] == 404 && may_miss(*key) {
+                return None;
+            }
             let found = result["value"].as_str().and_then(|value| value.parse().ok());
             (!known[*key].is_valid_read(found, known[*key].acknowledged)).then_some(*key)
         };
@@ -295,9 +311,11 @@ impl Shared {
         let response = self.exchange(node, "PUT", &name, condition, &value(new)).await;
         let key = &mut self.keys.known.lock()[number];
         key.is_being_written = false;
+        let is_isolated = self.isolated.lock().contains(&node);
+        key.is_written_in_isolation |= is_isolated;
         let failure = match response {
             Ok(response) if response.status == 204 => {
-                if self.isolated.lock().contains(&node) {
+                if is_isolated {
                     key.in_doubt.push(new);
                 } else {
                     key.acknowledged = new;

@@ -53,3 +53,8 @@ pub fn flag<T: std::str::FromStr>(name: &str, default: T) -> T {
         .next()
         .map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("invalid value {text:?} for {name}")))
 }
+
+/// Returns whether `name` is on the command line.
+pub fn has_flag(name: &str) -> bool {
+    std::env::args().any(|argument| argument == name)
+}

@@ -7,6 +7,7 @@
 use std::net::SocketAddr;
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::files::{TempDir, secret};
@@ -82,7 +83,7 @@ impl Net {
         for node in net.numbers() {
             net.add(node, &flags, options);
         }
-        net.cluster.wait_until("membership converges", WAIT_TIMEOUT, || net.cluster.is_converged());
+        net.cluster.wait_until("the cluster is ready", WAIT_TIMEOUT, || net.cluster.is_replicated());
         net
     }
 
@@ -155,6 +156,19 @@ impl Net {
         if !matches!(direction, Direction::In) {
             self.add_rule(node, "OUTPUT", peer, &[packets, &["-j", "DROP"]].concat());
         }
+    }
+
+    /// Drops all traffic between `node` and the other nodes for `duration`, and then clears the rules of `node`.
+    pub fn cut_off_for(&self, node: usize, duration: Duration) {
+        let peers = self.numbers().filter(|peer| *peer != node).map(|peer| self.host(peer));
+        let peers = Vec::from_iter(peers).join(",");
+        // A process for each peer would take long enough to prolong a short cut.
+        let script = format!(
+            "iptables -w -A INPUT -s {peers} -j DROP; sleep {} & \
+             iptables -w -A OUTPUT -d {peers} -j DROP; wait; iptables -w -F",
+            duration.as_secs_f64()
+        );
+        self.exec_in(node, &["sh", "-ec", &script]);
     }
 
     /// Sends a TCP reset in response to every packet from `peer` to the listening port of `node`. This also

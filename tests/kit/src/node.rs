@@ -207,10 +207,21 @@ impl Node {
         self.try_request("GET", "/api/v1/health", &[], b"").is_ok_and(|response| response.status == 200)
     }
 
+    /// Returns whether all slots of the node are at their owners.
+    pub fn is_ready(&self) -> bool {
+        self.try_request("GET", "/readyz", &[], b"").is_ok_and(|response| response.status == 200)
+    }
+
     /// Returns a metric from `/metrics`, summed over its labels.
     #[track_caller]
     pub fn metric(&self, name: &str) -> u64 {
-        let text = self.get("/metrics").text();
+        self.metric_with(&[], name)
+    }
+
+    /// Like `metric`, but with request headers, such as an API key.
+    #[track_caller]
+    pub fn metric_with(&self, headers: &[(&str, &str)], name: &str) -> u64 {
+        let text = self.request("GET", "/metrics", headers, b"").text();
         let is_match = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']));
         let values: Vec<u64> = text
             .lines()

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a process is killed when its handle is dropped, even if it is paused.
 
+use std::cell::Cell;
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -17,8 +18,24 @@ use serde_json::Value;
 /// The default timeout for waits in tests that do not check timing.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
+thread_local! {
+    /// The number of slots in the processes that this thread starts, unless `TEST_SLOTS` is set. Release builds
+    /// always have all 16384. Electing that many would take most of the CPU time of a test with debug builds.
+    static SLOTS: Cell<u16> = const { Cell::new(512) };
+}
+
+/// Gives this test's nodes all slots, because it depends on slot numbers or on the cost of elections.
+pub fn use_all_slots() {
+    SLOTS.set(16384);
+}
+
 /// Polls `condition` every 10 ms and returns whether it became true within `timeout`.
-pub fn poll(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
+pub fn poll(timeout: Duration, condition: impl FnMut() -> bool) -> bool {
+    poll_every(Duration::from_millis(10), timeout, condition)
+}
+
+/// Like `poll`, with a longer `pause` for a condition that would take CPU time from the nodes for which it waits.
+pub fn poll_every(pause: Duration, timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
     let started = Instant::now();
     loop {
         if condition() {
@@ -27,7 +44,7 @@ pub fn poll(timeout: Duration, mut condition: impl FnMut() -> bool) -> bool {
         if started.elapsed() > timeout {
             return false;
         }
-        std::thread::sleep(Duration::from_millis(10));
+        std::thread::sleep(pause);
     }
 }
 
@@ -70,6 +87,9 @@ impl Process {
 
     /// Spawns `command` and captures its stdout and stderr if they are piped.
     pub fn of(command: &mut Command) -> Process {
+        if std::env::var_os("TEST_SLOTS").is_none() {
+            command.env("TEST_SLOTS", SLOTS.get().to_string());
+        }
         let mut child = command
             .stdin(Stdio::null())
             .spawn()

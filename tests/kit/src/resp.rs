@@ -82,6 +82,24 @@ impl Client {
         replies
     }
 
+    /// Sends commands that set up a test, and asserts that none of them fails.
+    #[track_caller]
+    pub fn set_up(&mut self, commands: &[impl AsRef<str>]) {
+        for (command, reply) in commands.iter().zip(self.pipeline(commands)) {
+            assert!(!matches!(reply, Reply::Error(_)), "{:.60}: {reply:?}", command.as_ref());
+        }
+    }
+
+    /// Builds a large collection with a `command` such as `SADD key`. A node limits the time that one command
+    /// may take, so each gets few enough `members` to stay far below that limit on any machine.
+    #[track_caller]
+    pub fn add_all(&mut self, command: &str, members: impl IntoIterator<Item = String>) {
+        const MEMBERS_PER_COMMAND: usize = 500;
+        for members in Vec::from_iter(members).chunks(MEMBERS_PER_COMMAND) {
+            self.set_up(&[format!("{command} {}", members.join(" "))]);
+        }
+    }
+
     /// Like `pipeline`, but retries failed commands, because faults and overload can cause timeouts. `OOM`
     /// errors are not retried. The commands must be idempotent and independent of each other.
     #[track_caller]

@@ -46,7 +46,7 @@ pub(super) fn check(
                 check_value(operation, (version, value), &writes, anomalies, "lost update")
             }
             (Action::Create(_) | Action::Replace(..), Some(Outcome::ConditionFailed)) => {
-                check_rejection(operation, operations, &writes, anomalies, recency)
+                check_rejection(operation, &writes, anomalies, recency)
             }
             _ => Ok(None),
         };
@@ -64,50 +64,37 @@ pub(super) fn should_see(read: &Operation, write: &Operation) -> bool {
     write.acknowledged().is_some() && write.is_before(read) && !is_later()
 }
 
-/// Checks that each version has one value, and that each value is read with only one version. Every write
-/// uses a unique value, so a value with two versions means that one write was stored twice.
-///
-/// The response to a write may report a different version than a read of the same value. This is allowed,
-/// because a write is retried with a higher version if an owner already has a newer one.
+/// Checks that each version has one value, and each value one version. Every write uses a unique value, so a
+/// value with two versions means that one write was applied twice.
 fn check_unique_versions(
     operations: &[&Operation],
     writes: &[&Operation],
     anomalies: &AllowedAnomalies<'_>,
 ) -> Vec<Verdict> {
-    let (mut values, mut seen) = (BTreeMap::new(), BTreeMap::new());
+    let observed = || operations.iter().filter_map(|op| Some((*op, op.version()?)));
+    // The version that lasts is the acknowledged one, or else the one that was read last.
+    let acknowledged = observed().filter(|(op, _)| op.acknowledged().is_some());
+    let mut lasting = BTreeMap::new();
+    lasting.extend(observed().chain(acknowledged).map(|(_, (version, value))| (value, version)));
+    let mut values = BTreeMap::new();
     let mut verdicts = Vec::new();
-    for operation in operations {
-        let Some((version, value)) = operation.version() else { continue };
+    for (operation, (version, value)) in observed() {
         let other = *values.entry(version).or_insert(value);
         if other != value {
             verdicts.push(Err(format!(
                 "two values with the same version: {operation}\n  the other value is {other:?}"
             )));
         }
-        if matches!(operation.outcome(), Some(Outcome::Found { .. })) {
-            seen.entry(version).or_insert((value, *operation));
+        if lasting[value] != version
+            && let Some(write) = writes.iter().find(|write| write.action.value() == Some(value))
+        {
+            let anomaly = anomalies.discarded_attempt(write.context());
+            verdicts.push(
+                anomaly.map(Some).ok_or_else(|| format!("write applied twice: {write}\n  {operation}")),
+            );
         }
-    }
-    let mut last_by_value = BTreeMap::new();
-    for (index, (version, (value, later))) in seen.iter().enumerate() {
-        let Some((last, earlier)) = last_by_value.insert(value, (index, later)) else { continue };
-        let origin = writes.iter().find(|write| write.action.value() == Some(value));
-        if let Some(anomaly) = origin.and_then(|origin| anomalies.repeated_write(origin, writes)) {
-            verdicts.push(Ok(Some(anomaly)));
-            continue;
-        }
-        let is_between = last + 1 < index || operations.iter().any(|op| is_write_between(earlier, op, later));
-        let violation = if is_between { "write applied twice" } else { "write has two versions" };
-        verdicts.push(Err(format!("{violation}: {earlier}\n  also read as version {version}: {later}")));
     }
     verdicts
-}
-
-/// Whether the write `op` started after the read `earlier` ended, and was acknowledged before the read
-/// `later` started.
-fn is_write_between(earlier: &Operation, op: &Operation, later: &Operation) -> bool {
-    let is_after = earlier.end.as_ref().is_some_and(|(end, _)| *end < op.start);
-    is_after && op.precedes(later)
 }
 
 /// Checks that `write` has a higher version than every write that was acknowledged before `write` started.
@@ -115,7 +102,7 @@ fn check_own_version(write: &Operation, writes: &[&Operation], anomalies: &Allow
     let Some(version) = write.written_version() else { return Ok(None) };
     let greater =
         writes.iter().filter(|earlier| earlier.precedes(write) && earlier.written_version() >= Some(version));
-    allow_all(greater, |earlier| anomalies.hidden_write(earlier.context(), write.context()))
+    allow_all(greater, |earlier| anomalies.lower_version(earlier.context(), write.context()))
         .map_err(|earlier| format!("version regression: {write}\n  {earlier}"))
 }
 
@@ -137,21 +124,16 @@ fn check_value(
     if read.end.as_ref().is_some_and(|(end, _)| *end < origin.start) {
         return Err(format!("read from the future: {read}\n  {origin}"));
     }
-    let expired = origin.must_be_expired_at(read.start.ms).then_some(origin);
-    let expired = allow_all(expired.into_iter(), |origin| anomalies.expired_value(origin, read))
-        .map_err(|origin| format!("read of an expired value: {read}\n  {origin}"))?;
-    // A DELETE response has no version, so a DELETE counts as newer only if it started after `origin` was
-    // acknowledged.
+    if origin.must_be_expired_at(read.start.ms) {
+        return Err(format!("read of an expired value: {read}\n  {origin}"));
+    }
+    // Versions order only concurrent writes here. `check_own_version` compares them with real time.
     let is_newer = |write: &Operation| {
-        write.written_version().map_or_else(|| origin.precedes(write), |new| new > version)
-    };
-    let may_be_older = |write: &Operation| match write.written_version() {
-        Some(_) => None,
-        None => anomalies.hidden_write(origin.context(), write.context()),
+        origin.precedes(write) || write.written_version() > Some(version) && !write.precedes(origin)
     };
     let newer = writes.iter().filter(|write| should_see(read, write) && is_newer(write));
-    match allow_all(newer, |write| anomalies.missed_write(write, read).or_else(|| may_be_older(write))) {
-        Ok(stale) => Ok(stale.or(expired)),
+    match allow_all(newer, |write| anomalies.stale_value(write.context(), read.context())) {
+        Ok(stale) => Ok(stale),
         Err(newer) if newer.action == Action::Delete => {
             Err(format!("deleted value reappeared: {read}\n  {origin}\n  {newer}"))
         }
@@ -183,8 +165,7 @@ fn check_miss(
         .filter(|put| !is_gone(put) && should_see(read, put))
         .filter(|put| !removals.iter().rev().any(|removal| may_follow(removal, put)));
     let rule = |put: &&Operation| {
-        let reordered = || removals.iter().rev().find_map(|removal| anomalies.reordered_delete(removal, put));
-        recency.evicted(put, read).or_else(|| anomalies.missed_write(put, read)).or_else(reordered)
+        recency.evicted(put, read).or_else(|| anomalies.missing_value(put.context(), read.context()))
     };
     allow_all(lost, rule).map_err(|put| format!("{violation}: {read}\n  {put}"))
 }
@@ -192,7 +173,6 @@ fn check_miss(
 /// Checks that the condition of a rejected write could have been false at some point during the request.
 fn check_rejection(
     rejected: &Operation,
-    operations: &[&Operation],
     writes: &[&Operation],
     anomalies: &AllowedAnomalies<'_>,
     recency: &Recency<'_>,
@@ -209,11 +189,7 @@ fn check_rejection(
                 return Ok(None);
             }
             puts.find_map(|put| {
-                let rule = |removal: &Operation| {
-                    let missed = anomalies.hidden_write(removal.context(), rejected.context());
-                    let may_be_older = || anomalies.hidden_write(put.context(), removal.context());
-                    if std::ptr::eq(removal, *put) { missed } else { missed.or_else(may_be_older) }
-                };
+                let rule = |removal: &Operation| anomalies.stale_value(removal.context(), rejected.context());
                 allow_all(removals_before(put, rejected, writes), rule).ok().flatten()
             })
         }
@@ -225,42 +201,24 @@ fn check_rejection(
             let mut others = others.filter(|write| !std::ptr::eq(**write, *expected));
             if expected.may_be_expired_at(rejected.span().1)
                 || !expected.precedes(rejected)
-                || others.clone().any(|write| may_follow(write, expected))
+                || others.any(|write| may_follow(write, expected))
             {
                 return Ok(None);
             }
-            let hidden = || anomalies.hidden_write(expected.context(), rejected.context());
-            let reordered = || others.find_map(|write| anomalies.reordered_delete(write, expected));
-            recency.evicted(expected, rejected).or_else(hidden).or_else(reordered)
+            let missing = || anomalies.missing_value(expected.context(), rejected.context());
+            recency.evicted(expected, rejected).or_else(missing)
         }
         _ => return Ok(None),
     };
-    if anomaly.is_some() {
-        return Ok(anomaly);
-    }
-    // Report a more specific error if another operation saw the expected value under a different version.
-    let other = operations.iter().find(|op| is_rewritten(op, rejected, writes));
-    Err(other.map_or(format!("spurious condition failure: {rejected}"), |other| {
-        format!("write has two versions: {other}\n  {rejected}")
-    }))
+    anomaly.map(Some).ok_or_else(|| format!("spurious condition failure: {rejected}"))
 }
 
 /// Returns `true` if `write` may have taken effect after the write `acknowledged`.
 fn may_follow(write: &Operation, acknowledged: &Operation) -> bool {
     match write.written_version() {
-        Some(version) => acknowledged.written_version() < Some(version),
+        Some(version) => acknowledged.precedes(write) || acknowledged.written_version() < Some(version),
         None => !write.is_before(acknowledged),
     }
-}
-
-/// Returns `true` if `seen` shows that one write was stored under two versions. `rejected` is a failed
-/// replace that expected the first version, and `seen` observed the same value under a second version.
-fn is_rewritten(seen: &Operation, rejected: &Operation, writes: &[&Operation]) -> bool {
-    let Action::Replace(_, expected) = &rejected.action else { return false };
-    let write = writes.iter().find(|write| write.written_version() == Some(expected));
-    let value = write.and_then(|write| write.action.value());
-    value.is_some()
-        && seen.version().is_some_and(|(version, observed)| version != expected && Some(observed) == value)
 }
 
 /// Returns the writes that left the key absent between `put` and the start of `later`: deletes, and writes

@@ -65,8 +65,8 @@ impl<'a> Recency<'a> {
             let is_use = match outcome {
                 Outcome::Stored { .. } => true,
                 // A hit counts as a use only if all owners hold the key afterwards. Either they still hold it
-                // because it was recently used, or read repair restores it. Read repair is reliable only when
-                // no fault is starting or ending.
+                // because it was recently used, or the primary restores it. That is reliable only when no
+                // fault is starting or ending.
                 Outcome::Found { .. } => {
                     recency.is_recent(last_ms, end.ms) || schedule.is_steady(start.ms, end.ms + RESTORE_MS)
                 }
@@ -84,13 +84,6 @@ impl<'a> Recency<'a> {
         let earlier = &self.uses[..self.uses.partition_point(|(end, _)| *end < read.start)];
         let used_ms = earlier.last().map_or(0, |(_, start_ms)| *start_ms).max(put.start.ms);
         (!self.is_recent(used_ms, read.span().1)).then_some(Anomaly::Eviction)
-    }
-
-    /// Returns [`Anomaly::Eviction`] if the key may have been evicted by `now_ms`. All operations on the key
-    /// must have ended by then.
-    pub(super) fn evicted_at(&self, now_ms: u64) -> Option<Anomaly> {
-        let used_ms = self.uses.last().map_or(0, |(_, start_ms)| *start_ms);
-        (!self.is_recent(used_ms, now_ms)).then_some(Anomaly::Eviction)
     }
 
     fn is_recent(&self, used_ms: u64, now_ms: u64) -> bool {

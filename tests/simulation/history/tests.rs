@@ -1,5 +1,5 @@
 use super::*;
-use crate::schedule::{Direction, Event, Fault, Memory, Traffic};
+use crate::schedule::{Event, Fault, Memory, Traffic};
 
 /// An operation on a single key: `(start, end, action, outcome)`, with times in milliseconds.
 type Line = (u64, u64, Action, Outcome);
@@ -195,17 +195,10 @@ fn replace_must_not_skip_an_intervening_write() {
 }
 
 #[test]
-fn condition_may_miss_concurrent_write_only_with_broken_link_and_ring_change() {
+fn condition_must_see_a_concurrent_write_despite_a_broken_link_and_a_ring_change() {
     let broken_link = (Fault::Pair { from: 0, to: 1, drops: Traffic::Tcp, bidirectional: true }, 10, 20);
     let both = [broken_link, (Fault::Leave { node: 1 }, 12, 20)];
-    let history =
-        |between: Line, events: &[_]| check(&[put(1, 2, "a"), between, replace(13, 19, "a", "c")], events);
-    let lost = ["lost update"];
-    assert!(history(put(11, 18, "b"), &both).is_empty());
-    assert_eq!(history(put(11, 18, "b"), &both[..1]), lost);
-    assert_eq!(history(put(11, 18, "b"), &both[1..]), lost);
-    assert_eq!(history(put(11, 12, "b"), &both), lost, "the put was acknowledged before the replace started");
-    assert_eq!(history(replace(11, 18, "a", "b"), &both), lost, "both writes are conditional");
+    assert_eq!(check(&[put(1, 2, "a"), put(11, 18, "b"), replace(13, 19, "a", "c")], &both), ["lost update"]);
 }
 
 #[test]
@@ -221,35 +214,15 @@ fn versions_must_not_regress() {
 }
 
 #[test]
-fn one_value_has_one_version() {
-    let seen = |start, end, version: &str| {
-        (start, end, Action::Get, Outcome::Found { value: "a".into(), version: version.into() })
-    };
-    let history = |between: Line| {
-        let write = unknown(1, 9, Action::Put("a".into()));
-        check(&[write, seen(1, 2, "a"), between, seen(5, 6, "c")], &[])
-    };
-    let (twice, again) = (["write applied twice", ERROR[0]], ["write has two versions", ERROR[0]]);
-    assert_eq!(history(get(3, 4, "a")), again);
-    assert_eq!(history(put(3, 4, "b")), twice);
-    assert_eq!(history(delete(3, 4)), twice);
-    assert_eq!(history(delete(3, 6)), again, "the delete may have been applied after both reads");
-    assert_eq!(history(put(3, 9, "d")), again);
-    assert!(check(&[put(1, 9, "a"), seen(2, 3, "b")], &[]).is_empty(), "only one version was read");
-}
-
-#[test]
-fn write_may_be_reapplied_only_after_a_condition_missed_it() {
-    let pauses = [0, 1].map(|node| (Fault::Pause { node }, 10, 20));
-    let history = |between: Line, events: &[_]| {
-        let again = Outcome::Found { value: "a".into(), version: "c".into() };
-        let write = (11, 19, Action::Put("a".into()), Outcome::Stored { version: "c".into() });
-        check(&[write, get(12, 13, "a"), between, (17, 18, Action::Get, again)], events)
+fn one_failure_gives_no_value_a_second_version() {
+    let history = |read_ms, events: &[_]| {
+        let other = Outcome::Found { value: "a".into(), version: "b".into() };
+        check(&[put(11, 19, "a"), (read_ms, read_ms + 1, Action::Get, other)], events)
     };
     let twice = ["write applied twice"];
-    assert!(history(create(14, 15, "b"), &pauses).is_empty());
-    assert_eq!(history(create(14, 15, "b"), &pauses[..1]), twice);
-    assert_eq!(history(put(14, 15, "b"), &pauses), twice, "the intervening write is unconditional");
+    assert_eq!(history(12, &[CRASH_1]), twice);
+    assert_eq!(history(20, &[CRASH_1]), twice);
+    assert_eq!(history(12, &[(Fault::Leave { node: 1 }, 10, 20)]), twice);
 }
 
 #[test]
@@ -281,9 +254,6 @@ fn condition_must_not_fail_spuriously() {
     assert_eq!(check(&ambiguous, &[]), ERROR);
     let greater = [put(1, 2, "b"), put(3, 4, "a"), replace(5, 6)];
     assert_eq!(check(&greater, &[]), ["version regression"], "no other violation should be reported");
-    let again = Outcome::Found { value: "a".into(), version: "b".into() };
-    let again = [put(1, 2, "a"), replace(3, 4), (5, 6, Action::Get, again)];
-    assert_eq!(check(&again, &[]), ["write has two versions"]);
 }
 
 #[test]
@@ -297,32 +267,27 @@ fn replace_requires_the_current_version() {
 fn data_loss_is_allowed_after_two_crashes_but_not_one() {
     let history = [put(1, 2, "a"), put(3, 4, "b"), get(16, 17, "a"), get(18, 19, "")];
     assert_eq!(check(&history, &[CRASH_0]).len(), 2);
-    assert!(check(&history, &[CRASH_0, CRASH_1]).is_empty());
+    assert_eq!(check(&history, &[CRASH_0, CRASH_1]), ["stale read"]);
     let written_after = [put(16, 17, "a"), get(18, 19, "")];
     assert_eq!(check(&written_after, &[CRASH_0, CRASH_1]), ["lost write"]);
 }
 
 #[test]
 fn partition_allows_stale_reads_until_recovery() {
-    let stale = [put(1, 2, "a"), put(3, 4, "b"), get(15, 16, "a")];
-    assert!(check(&stale, &[PARTITION]).is_empty());
-    let later = [put(1, 2, "a"), put(3, 4, "b"), get(10_021, 10_022, "a")];
-    assert_eq!(check(&later, &[PARTITION]), ["stale read"]);
+    let history =
+        |write, read_ms| check(&[put(1, 2, "a"), write, get(read_ms, read_ms + 1, "a")], &[PARTITION]);
+    assert!(history(put(9, 12, "b"), 15).is_empty());
+    assert_eq!(history(put(9, 12, "b"), 10_021), ["stale read"]);
+    assert_eq!(history(put(3, 4, "b"), 15), ["stale read"], "every replica has the write");
 }
 
 #[test]
-fn earlier_delete_may_win_across_a_partition_with_clock_skew() {
-    // The put and the delete both go to node 0, but the test needs them on different sides of a partition.
-    // Drop only node 0's TCP traffic: the checker then assumes that its requests may run on either side.
-    let tcp_loss = (Fault::Filter { node: 0, drops: Traffic::Tcp, direction: Direction::Both }, 10, 20);
-    let skew = (Fault::Skew { node: 0, ms: 1 }, 10, 20);
-    let rejected = (10_021, 10_022, Action::Replace("b".into(), "a".into()), Outcome::ConditionFailed);
-    for (line, anomaly) in [(rejected, "spurious condition failure"), (get(10_021, 10_022, ""), "lost write")]
-    {
-        let history = [delete(11, 12), put(13, 14, "a"), line];
-        assert_eq!(check(&history, std::slice::from_ref(&tcp_loss)), [anomaly]);
-        assert!(check(&history, &[tcp_loss.clone(), skew.clone()]).is_empty());
-    }
+fn merge_may_delete_only_keys_that_were_written_in_the_partition() {
+    let miss_after = |write, fault| check(&[write, get(10_021, 10_022, "")], &[fault]);
+    assert!(miss_after(put(11, 12, "a"), PARTITION).is_empty());
+    assert_eq!(miss_after(put(1, 2, "a"), PARTITION), ["lost write"]);
+    assert_eq!(miss_after(put(9_000, 9_001, "a"), PARTITION), ["lost write"]);
+    assert_eq!(miss_after(put(11, 12, "a"), (Fault::Pause { node: 1 }, 10, 20)), ["lost write"]);
 }
 
 #[test]
@@ -340,15 +305,15 @@ fn anomaly_is_counted_only_if_it_prevents_a_violation() {
         assert!(check_and_count(&[put(1, 2, "a"), put(3, 4, "b"), last], events, &mut used).is_empty());
         let rows = used.to_string();
         let rows = rows.lines().skip(1).map(str::trim).filter(|row| !row.starts_with('0'));
-        rows.collect::<Vec<_>>().join(", ")
+        rows.filter_map(|row| row.split(" (").next()).collect::<Vec<_>>().join(", ")
     };
     assert_eq!(used(get(16, 17, "b"), &[PARTITION]), "");
     assert_eq!(used(get(16, 17, "b"), &[CRASH_0, CRASH_1]), "");
-    assert_eq!(used(get(16, 17, "a"), &[PARTITION]), "1  Stale reads in a partition");
-    assert_eq!(used(create(16, 17, "c"), &[PARTITION]), "1  Locks and counters without a quorum");
-    assert_eq!(used(get(16, 17, ""), &[CRASH_0, CRASH_1]), "1  Loss of all replicas");
-    assert_eq!(used(unknown(16, 17, Action::Get), &[PARTITION]), "1  Errors in a partition");
-    assert_eq!(used(unknown(16, 17, Action::Get), &[CRASH_0]), "1  Requests to a failed node");
+    assert_eq!(used(get(16, 17, ""), &[PARTITION]), "1  PartitionedRead");
+    assert_eq!(used(create(16, 17, "c"), &[PARTITION]), "1  PartitionedWrite");
+    assert_eq!(used(get(16, 17, ""), &[CRASH_0, CRASH_1]), "1  ReplicaLoss");
+    assert_eq!(used(unknown(16, 17, Action::Get), &[PARTITION]), "1  PartitionError");
+    assert_eq!(used(unknown(16, 17, Action::Get), &[CRASH_0]), "1  NodeDown");
 }
 
 #[test]

@@ -1,19 +1,13 @@
 //! Convergence checks that run after all faults have healed: all nodes agree on the membership, and all
-//! owners hold the same records.
-//!
-//! Invariants:
-//!
-//! - Reading an evicted key returns a miss, never an older value.
-//! - Every owner holds a key that was recently written or read.
+//! owners hold the same entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::{CLIENTS, Workload, now_ms};
+use super::{CLIENTS, Workload};
 use crate::client::{Client, HttpResponse};
 use crate::operation::{Action, Outcome};
-use crate::schedule::Verdict;
 
 impl Workload {
     /// Checks that the first `nodes` nodes all use the same ring, and that each reports exactly that many
@@ -35,14 +29,12 @@ impl Workload {
         Ok(())
     }
 
-    /// Checks that all owners of `key` hold the same record, that non-owners hold no record, and that every
-    /// node returns the owners' record on a read.
-    pub(super) async fn check_replicas(&self, client: &mut Client, key: usize) -> Verdict {
+    /// Checks that all owners of `key` hold the same entry, that non-owners hold no entry, and that every
+    /// node returns the owners' entry on a read.
+    pub(super) async fn check_replicas(&self, client: &mut Client, key: usize) -> Result<(), String> {
         let located = self.json(client, 0, &format!("/admin/locate/k{key}")).await?;
         let owners = located["owners"].as_array().cloned().unwrap_or_default();
         let owners: BTreeSet<&str> = owners.iter().filter_map(|owner| owner["node_id"].as_str()).collect();
-        // Check for a possible eviction first, because the reads below make the key count as recently used.
-        let eviction = self.history.borrow().evicted(key, now_ms(), &self.schedule);
         let mut replicas = BTreeMap::new();
         let mut reads = BTreeSet::new();
         for node in 0..self.schedule.total_nodes() {
@@ -58,12 +50,6 @@ impl Workload {
                 }
             }
         }
-        let schedule = self.injected.borrow().clone();
-        let anomalies = schedule.allowed_anomalies(key);
-        let mut used = None;
-        if eviction.is_some() && reads.len() > 1 && reads.remove(&None) {
-            used = eviction;
-        }
         if reads.len() != 1 {
             return Err(format!("reads diverge after recovery: k{key}: {reads:?}; replicas: {replicas:?}"));
         }
@@ -71,19 +57,14 @@ impl Workload {
         for (name, replica) in &replicas {
             let is_owner = owners.contains(name.as_str());
             let expected = if is_owner { &agreed } else { &None };
-            if replica == expected {
-                continue;
-            }
-            used = eviction.filter(|_| is_owner && (replica.is_none() || agreed.is_none()));
-            if used.is_none() {
+            if replica != expected {
                 let violation = if expected.is_none() { "extra replica" } else { "missing or stale replica" };
                 return Err(format!(
                     "{violation} after recovery: k{key} at {name}, owners {owners:?}: {replicas:?}"
                 ));
             }
         }
-        let Some((version, _)) = agreed else { return Ok(used) };
-        Ok(self.history.borrow().check_final_version(key, &version, now_ms(), &anomalies)?.or(used))
+        Ok(())
     }
 
     async fn json(&self, client: &mut Client, node: usize, path: &str) -> Result<Value, String> {

@@ -1,5 +1,4 @@
-//! The full-cache workload. It fills the cache, creates more tombstones than the nodes can keep, and reads a
-//! set of hot keys.
+//! The full-cache workload. It fills the cache, sends bursts of deletes, and reads a set of hot keys.
 //!
 //! Most writes go to *fillers*: keys that only take up memory and are never read. For these writes, the
 //! history records only the number of bytes. All other operations are recorded and checked as usual.
@@ -11,8 +10,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Duration, sleep};
 
-use super::{CLIENTS, WORKLOAD_MS, Workload, now_ms};
-use crate::client::{Client, redis_pipeline};
+use super::{CLIENTS, Workload, now_ms, sleep_until};
+use crate::client::Client;
 use crate::operation::Action;
 use crate::schedule::{Event, Memory};
 
@@ -30,8 +29,7 @@ const FILLERS_PER_BATCH: usize = 12;
 const FILLER_PAUSE_MS: u64 = 50;
 const SHORT_LIVED_PER_BATCH: usize = 8;
 
-/// Each fault starts a burst of deletes that lasts this long. At thousands of deletes per second, the burst
-/// creates far more tombstones than a node can keep, even before a short handoff ends.
+/// Each fault starts a burst of deletes that lasts this long.
 const DELETE_BURST_MS: u64 = 1_500;
 const DELETES_PER_BATCH: usize = 200;
 const DELETE_PAUSE_MS: u64 = 15;
@@ -83,7 +81,7 @@ impl Workload {
             self.write_fillers(&mut StdRng::seed_from_u64(seed), 0).await;
         }))
         .await;
-        while self.schedule.memory == Memory::TurningOver && now_ms() < WORKLOAD_MS {
+        while self.schedule.memory == Memory::TurningOver && now_ms() < self.until_ms {
             self.write_fillers(&mut random, SHORT_LIVED_PER_BATCH).await;
             sleep(Duration::from_millis(FILLER_PAUSE_MS)).await;
         }
@@ -115,7 +113,7 @@ impl Workload {
     async fn read_hot_set(&self, mut random: StdRng) {
         sleep_until(FILLED_MS).await;
         let mut client = Client::new(self.access.clone());
-        for (sequence, key) in HOT_SET.cycle().enumerate().take_while(|_| now_ms() < WORKLOAD_MS) {
+        for (sequence, key) in HOT_SET.cycle().enumerate().take_while(|_| now_ms() < self.until_ms) {
             let is_write = sequence < HOT_SET.len() || random.random_bool(HOT_REWRITE_FRACTION);
             let action = if is_write { Action::Put(format!("hot-{sequence}")) } else { Action::Get };
             let node = self.schedule.hot_reader.filter(|node| self.is_serving(*node));
@@ -164,28 +162,4 @@ impl Workload {
         };
         join_all(keys.map(|key| lifecycle(key, StdRng::seed_from_u64(random.random())))).await;
     }
-
-    /// Sends commands for keys that are never read, and ignores the replies.
-    async fn send_unchecked(&self, commands: &[String], random: &mut StdRng) {
-        let _ = redis_pipeline(self.address(self.serving_node(random)), commands).await;
-    }
-
-    fn serving_node(&self, random: &mut StdRng) -> usize {
-        let serving: Vec<_> =
-            (0..self.schedule.total_nodes()).filter(|node| self.is_serving(*node)).collect();
-        if serving.is_empty() { 0 } else { serving[random.random_range(0..serving.len())] }
-    }
-
-    /// Whether `node` is serving requests now and will still be serving shortly. The workload prefers such
-    /// nodes, because a client that waits for a paused node generates no load.
-    fn is_serving(&self, node: usize) -> bool {
-        const LOOKAHEAD_MS: u64 = 30;
-        let now_ms = now_ms();
-        self.schedule.was_up(node, now_ms, now_ms + LOOKAHEAD_MS)
-            && !self.schedule.has_just_started(node, now_ms)
-    }
-}
-
-async fn sleep_until(ms: u64) {
-    sleep(Duration::from_millis(ms.saturating_sub(now_ms()))).await;
 }

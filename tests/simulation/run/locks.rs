@@ -9,7 +9,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{Duration, sleep};
 
-use super::{WORKLOAD_MS, Workload};
+use super::Workload;
 use crate::client::{Client, redis};
 use crate::operation::{Action, Outcome};
 
@@ -37,7 +37,7 @@ impl Workload {
             let requests = join_all((0..self.schedule.nodes).map(start).collect::<Vec<_>>());
             async move { (key, requests.await.into_iter().flatten().collect()) }
         };
-        join_all((FIRST_KEY..).zip((0..WORKLOAD_MS).step_by(PERIOD_MS as usize)).map(contend)).await
+        join_all((FIRST_KEY..).zip((0..self.until_ms).step_by(PERIOD_MS as usize)).map(contend)).await
     }
 
     /// Checks that no lock was granted twice, and that each granted lock still contains its holder's token.

@@ -14,11 +14,10 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::{Duration, sleep, timeout};
 use turmoil::net::TcpStream;
 
-use super::{QUIET_MS, WORKLOAD_MS, Workload, now_ms};
+use super::{Workload, now_ms};
 use crate::client::redis;
 use crate::schedule::Verdict;
 
-const END_MS: u64 = WORKLOAD_MS + QUIET_MS;
 const PAUSE_MS: std::ops::Range<u64> = 20..200;
 /// A subscriber pings its node after this long without data, and gives up after as long again.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -70,7 +69,7 @@ impl Workload {
 
     /// Stops at a random time, so that no later message reveals the loss of the last ones.
     async fn publish(&self, node: usize, mut random: StdRng) -> Vec<Published> {
-        let (mut published, until_ms) = (Vec::new(), random.random_range(WORKLOAD_MS / 4..WORKLOAD_MS));
+        let (mut published, until_ms) = (Vec::new(), random.random_range(self.until_ms / 4..self.until_ms));
         while now_ms() < until_ms {
             let number = now_ms();
             if self.is_started(node)
@@ -87,13 +86,15 @@ impl Workload {
 
     async fn subscribe(&self, node: usize) -> Vec<Subscription> {
         let mut subscriptions = Vec::new();
-        while now_ms() < END_MS {
+        while now_ms() < self.recovered_ms {
             let mut subscription = Subscription { node, ..Subscription::default() };
             if self.is_started(node) {
-                subscription.is_open =
-                    timeout(Duration::from_millis(END_MS - now_ms()), self.listen(&mut subscription))
-                        .await
-                        .is_err();
+                subscription.is_open = timeout(
+                    Duration::from_millis(self.recovered_ms - now_ms()),
+                    self.listen(&mut subscription),
+                )
+                .await
+                .is_err();
             }
             subscriptions.extend(subscription.confirmed_ms.map(|_| subscription));
             sleep(Duration::from_millis(PAUSE_MS.end)).await;

@@ -17,7 +17,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{Duration, sleep};
 
-use super::{CLIENTS, WORKLOAD_MS, Workload, now_ms};
+use super::{CLIENTS, Workload, now_ms};
 use crate::client::{Client, Failure, redis_pipeline};
 use crate::history::check_availability;
 use crate::operation::{Action, Operation, Outcome};
@@ -88,7 +88,7 @@ impl Workload {
             (0..self.keys()).filter(|key| format!("k{key}").starts_with(FLUSH_PREFIX)).collect();
         loop {
             sleep(Duration::from_millis(random.random_range(FLUSH_PAUSE_MS))).await;
-            if now_ms() >= WORKLOAD_MS {
+            if now_ms() >= self.until_ms {
                 return;
             }
             let Some(node) = self.random_node(&mut random) else { continue };
@@ -97,15 +97,16 @@ impl Workload {
             };
             let deletes: Vec<usize> = covered.iter().map(begin).collect();
             let outcome = client.flush(self.address(node), FLUSH_PREFIX).await;
-            deletes
-                .into_iter()
-                .for_each(|delete| self.history.borrow_mut().end(delete, now_ms(), outcome.clone()));
+            let mut history = self.history.borrow_mut();
+            deletes.iter().for_each(|delete| history.end(*delete, now_ms(), outcome.clone()));
+            let flush = history.operations[deletes[0]].context();
+            history.flushes.push(flush);
         }
     }
 
     pub(super) async fn append(self: Rc<Workload>, number: usize, mut random: StdRng) -> Vec<Append> {
         let mut appends = Vec::new();
-        while now_ms() < WORKLOAD_MS {
+        while now_ms() < self.until_ms {
             if let Some(node) = self.random_node(&mut random) {
                 let tokens = (appends.len()..)
                     .take(random.random_range(1..3))
@@ -151,9 +152,12 @@ impl Workload {
         let survivors = appends.iter().map(|(append, _)| append).filter(|append| count(append) > 0);
         let survivors: Vec<_> = once(&read).chain(survivors).collect();
         let schedule = self.injected.borrow();
-        let anomalies = schedule.allowed_anomalies(APPEND_KEY);
+        let writes = appends.iter().map(|(append, _)| append);
+        let anomalies = self.history.borrow().allowed_anomalies(&schedule, APPEND_KEY, writes);
         for (append, is_applied) in appends {
-            let lost = || survivors.iter().find_map(|other| anomalies.lost_append(append, other));
+            let lost = || {
+                survivors.iter().find_map(|other| anomalies.lost_append(append.context(), other.context()))
+            };
             let durability = match (count(append), is_applied) {
                 (2.., _) => Err("append applied twice"),
                 (1, Some(false)) => Err("rejected append was applied"),

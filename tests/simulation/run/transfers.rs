@@ -10,7 +10,7 @@ use rand::rngs::StdRng;
 use tokio::time::{Duration, sleep};
 
 use super::rmw::to_outcome;
-use super::{WORKLOAD_MS, Workload, now_ms};
+use super::{Workload, now_ms};
 use crate::client::{NIL, redis_pipeline};
 use crate::history::check_availability;
 use crate::operation::{Action, Operation};
@@ -56,7 +56,7 @@ fn account(number: usize) -> String {
 impl Workload {
     pub(super) async fn transfer(self: Rc<Workload>, mut random: StdRng) -> Vec<Step> {
         let mut steps = Vec::new();
-        while now_ms() < WORKLOAD_MS {
+        while now_ms() < self.until_ms {
             if let Some(node) = self.random_node(&mut random) {
                 // A script is sent alone. In a pipeline, its request timeout would start only after the earlier commands.
                 let transfers =
@@ -82,16 +82,18 @@ impl Workload {
         };
         let step = |reply: Result<Vec<String>, _>| {
             let sum = reply.as_deref().ok().and_then(sum).filter(|_| is_read);
+            // The credit comes first, because a script can fail although the debit has succeeded.
+            let text = |reply: Vec<String>| reply.into_iter().rev().collect();
             let (outcome, _) =
-                to_outcome(reply.map(|reply| sum.map_or(reply.concat(), |sum| format!(":{sum}"))));
+                to_outcome(reply.map(|reply| sum.map_or(text(reply), |sum| format!(":{sum}"))));
             let end = Some((self.history.borrow_mut().next_time(now_ms()), outcome));
             (Operation { end, ..begun.clone() }, sum)
         };
         replies.into_iter().map(step).collect()
     }
 
-    /// Checks that every read, and a final one, saw a sum of zero. A wrong sum is allowed only after an anomaly
-    /// that can lose a transfer. Also checks that requests fail only when conditional writes may.
+    /// Checks that every read, and a final one, saw a sum of zero. A wrong sum is allowed only after a merge,
+    /// which can delete some of the accounts. Also checks that requests fail only when other writes may.
     pub(super) async fn check_transfers(&self, mut steps: Vec<Step>) {
         if steps.is_empty() {
             return;
@@ -99,22 +101,16 @@ impl Workload {
         steps.extend(self.send_transfers(0, Vec::new()).await);
         steps.sort_by_key(|(step, _)| step.start);
         let schedule = self.injected.borrow().clone();
-        let anomalies = schedule.allowed_anomalies(ACCOUNTS_KEY);
+        let writes = steps.iter().map(|(step, _)| step);
+        let anomalies = self.history.borrow().allowed_anomalies(&schedule, ACCOUNTS_KEY, writes);
         let mut verdicts: Vec<_> =
             steps.iter().map(|(step, _)| check_availability(step, &anomalies)).collect();
         if let Some((read, sum)) = steps.iter().find(|(_, sum)| sum.is_some_and(|sum| sum != 0)) {
-            let earlier =
-                || steps.iter().rev().map(|(step, _)| step).filter(|step| step.start.ms <= read.span().1);
-            let lost = earlier()
-                .find_map(|transfer| earlier().find_map(|other| anomalies.lost_append(transfer, other)));
+            let lost = anomalies.merge_delete(0, read.span().1);
             verdicts.push(
                 lost.map(Some).ok_or(format!("half a commit is visible: the sum is {sum:?} in {read}")),
             );
         }
-        for verdict in verdicts {
-            if let Err(violation) = self.anomalies.borrow_mut().record(verdict) {
-                self.fail(format!("transfer with {violation}"));
-            }
-        }
+        verdicts.into_iter().for_each(|verdict| self.record("transfer", verdict));
     }
 }

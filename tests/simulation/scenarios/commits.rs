@@ -1,4 +1,4 @@
-//! Scenarios for group commit and for commits of several keys.
+//! Scenarios for read-modify-writes, transactions and scripts.
 
 use std::cell::Cell;
 use std::iter::repeat_n;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::{Cluster, nodes_by_role, seeds};
 use crate::client::{redis, redis_pipeline};
 use crate::run::transfers::{ACCOUNTS_KEY, read_accounts, sum, transfer};
-use crate::schedule::{Direction, Fault, Schedule};
+use crate::schedule::{Direction, Schedule};
 use crate::world::{NetworkFaults, SMALL_NODE_BYTES, World};
 
 #[test]
@@ -77,7 +77,6 @@ fn commit_of_a_stalling_primary_is_confirmed_after_its_exclusion() {
     }
 }
 
-/// Waiting for the replica's lease to expire would leave three attempts, all of which a flapping replica can miss.
 #[test]
 fn commit_completes_as_soon_as_its_replica_responds_again() {
     for (seed, next) in seeds().flat_map(|seed| [(seed, "GET k0"), (seed, "SET k0 5")]) {
@@ -146,49 +145,6 @@ fn commit_that_waits_for_a_restarted_replica_survives_a_flush() {
         cluster.run(async move |_| redis(other, "FLUSHDB").await).expect("node should respond");
         let reply = cluster.run(async move |_| increment.await.expect("client should not panic"));
         assert_eq!(reply.ok().as_deref(), Some(":1"), "seed {seed}");
-    }
-}
-
-/// The replica accepts a write that the primary misses. An overwrite of the waiting commit must not hide that.
-#[test]
-fn overwritten_commit_still_conflicts_with_a_failover() {
-    for seed in seeds() {
-        let (mut cluster, [primary, replica, _]) = (Cluster::new(seed, 3), nodes_by_role());
-        cluster.start(0..3);
-        let [near, far] = [primary, replica].map(|node| cluster.world.addresses()[node]);
-        cluster.run(async move |_| redis(near, "INCR k0").await).expect("node should respond");
-        cluster.block_link(primary, replica);
-        let [_, increment, _] = [(far, "SET k0 10", 200), (near, "INCR k0", 20), (near, "DEL k0", 0)].map(
-            |(node, command, ms)| {
-                let reply = cluster.run(async move |_| Box::new(spawn_local(redis(node, command))));
-                cluster.wait(ms);
-                reply
-            },
-        );
-        let reply = cluster.run(async move |_| increment.await.expect("client should not panic"));
-        assert!(reply.is_ok_and(|reply| reply != ":2"), "seed {seed}: wrong sum");
-    }
-}
-
-/// The flush reaches the replica before the commit does, and the primary after the replica's response.
-#[test]
-fn commit_survives_a_flush_that_overtakes_it() {
-    for seed in seeds() {
-        let (mut cluster, [primary, replica, other]) = (Cluster::new(seed, 3), nodes_by_role());
-        cluster.start(0..3);
-        let [near, far] = [primary, other].map(|node| cluster.world.addresses()[node]);
-        cluster.run(async move |_| redis(far, "FLUSHDB").await).expect("node should respond");
-        cluster.run(async move |_| redis(near, "INCR k0").await).expect("node should respond");
-        cluster.world.set_latency(primary, 80);
-        cluster.world.set_latency(other, 20);
-        let both = join_all([redis(near, "INCR k0"), redis(far, "FLUSHDB")]);
-        let both = cluster.run(async move |_| Box::new(spawn_local(both)));
-        for (node, latency_ms) in [(primary, 80), (replica, 1)] {
-            cluster.wait(30);
-            cluster.world.set_latency(node, latency_ms);
-        }
-        let replies = cluster.run(async move |_| both.await.expect("client should not panic"));
-        assert!(replies.iter().flatten().eq([":2", "+OK"]), "seed {seed}: wrong replies: {replies:?}");
     }
 }
 
@@ -422,55 +378,6 @@ fn commit_in_the_last_of_two_zones_survives_an_overwrite() {
         cluster.run(async move |_| drop(spawn_local(redis(primary, overwrite))));
         let reply = cluster.run(async move |_| increment.await.expect("client should not panic"));
         assert!(reply.as_deref().is_ok_and(|reply| reply == ":1"), "seed {seed}: wrong reply: {reply:?}");
-    }
-}
-
-/// The replica resumes with a delete that the primary has applied after the commit, and has forgotten since.
-#[test]
-fn commit_that_waits_for_a_paused_replica_survives_a_forgotten_delete() {
-    for seed in seeds() {
-        let (mut cluster, [primary, replica, _]) = (Cluster::new(seed, 3), nodes_by_role());
-        cluster.world.shrink_memory();
-        cluster.start(0..3);
-        let primary = cluster.world.addresses()[primary];
-        cluster.world.pause(replica, true);
-        let increment = cluster.run(async move |_| Box::new(spawn_local(redis(primary, "INCR k0"))));
-        cluster.wait(20);
-        cluster.run(async move |_| drop(spawn_local(redis(primary, "DEL k0"))));
-        // Keep deleting keys that the paused node does not own, to push out the primary's tombstones.
-        let schedule = Schedule { nodes: 3, copies: 2, ..Schedule::default() };
-        let tags = Vec::from_iter((1..100).filter(|key| !schedule.owners(*key).contains(&replica)));
-        cluster.wait(600);
-        cluster.run(async move |_| {
-            let delete = |tag| {
-                format!("DEL{}", String::from_iter((0..150).map(|number| format!(" {{k{tag}}}{number}"))))
-            };
-            let deletes = Vec::from_iter(tags.iter().map(delete));
-            join_all(deletes.iter().map(|command| redis(primary, command))).await
-        });
-        cluster.world.pause(replica, false);
-        let reply = cluster.run(async move |_| increment.await.expect("client should not panic"));
-        assert!(reply.as_deref().is_ok_and(|reply| reply == ":1"), "seed {seed}: wrong reply: {reply:?}");
-    }
-}
-
-#[test]
-fn read_behind_an_undecided_transfer_fails_for_lack_of_a_quorum() {
-    for seed in seeds() {
-        let node = Schedule { nodes: 3, copies: 2, ..Schedule::default() }.owners(ACCOUNTS_KEY)[0];
-        let mut cluster = Cluster::new(seed, 3);
-        cluster.world.set_quorum(2);
-        cluster.start(0..3);
-        let primary = cluster.world.addresses()[node];
-        let pairs = Fault::Isolate { node }.blocked_links(3).into_iter().collect();
-        cluster.world.set_network_faults(NetworkFaults { pairs, ..NetworkFaults::default() });
-        cluster
-            .run(async move |_| redis_pipeline(primary, &transfer(0, 10)).await)
-            .expect("node should respond");
-        cluster.wait(3_000);
-        let replies = cluster.run(async move |_| redis_pipeline(primary, &[read_accounts()]).await);
-        let reply = replies.expect("node should respond").concat().concat();
-        assert!(reply.contains("no quorum"), "seed {seed}: {reply}");
     }
 }
 

@@ -1,20 +1,17 @@
-//! Scenarios in which the nodes evict entries, or have more tombstones than they can keep.
-//!
-//! Each node has 1 MiB of memory, which holds a few hundred tombstones, unless a scenario says otherwise.
+//! Scenarios in which the nodes evict entries, or delete and expire many keys. Each node has 1 MiB of memory.
 
 use std::ops::Range;
 
-use super::{Cluster, nodes_by_role, seeds};
-use crate::client::{Client, NIL, redis_pipeline};
-use crate::operation::{Action, Outcome};
+use super::{Cluster, seeds};
+use crate::client::{NIL, redis_pipeline};
 use crate::schedule::{ADMISSION_MS, Direction, Fault, LEAVE_MS, RECOVERY_MS, Schedule};
-use crate::world::{Access, NetworkFaults, SMALL_NODE_BYTES};
+use crate::world::{NetworkFaults, SMALL_NODE_BYTES};
 
 /// The keys whose values a scenario checks. Together, they take about 3% of a node's memory.
 const KEYS: Range<usize> = 0..150;
 /// A second set of keys that scenarios check. These keys are never deleted or overwritten.
 const UNTOUCHED: Range<usize> = 1_000..1_150;
-/// This many deletes or expirations create several times more tombstones than a node can keep.
+/// The number of deletes or expirations in a burst. They take more memory than a backlog has.
 const OVERFLOW: usize = 2_000;
 const FILLER_BYTES: usize = 2_000;
 /// The capacity of a three-node cluster with two replicas per key. Writing this many bytes replaces the
@@ -61,7 +58,7 @@ fn resumed_node_of_a_pair_reads_the_writes_that_it_missed() {
     }
 }
 
-/// The resumed replica still has the old values, which the primary has forgotten and counts as deleted.
+/// The resumed replica still has the old values, which the primary has deleted or evicted.
 #[test]
 fn create_succeeds_while_a_resumed_replica_has_a_forgotten_value() {
     let cases = [(70, true), (100, true), (70, false), (100, false)];
@@ -90,7 +87,6 @@ fn create_succeeds_while_a_resumed_replica_has_a_forgotten_value() {
 fn keys_stay_readable_while_the_other_half_resumes() {
     for (seed, after_ms) in seeds().flat_map(|seed| [160, 180, 200, 220].map(|ms| (seed, ms))) {
         let mut cluster = FullCluster::start(seed, 2);
-        // These drop tombstones between the last heartbeat and the pause.
         cluster.inner.wait(10);
         cluster.delete(KEYS);
         cluster.delete_absent_keys(OVERFLOW);
@@ -146,8 +142,8 @@ fn key_deleted_during_a_leave_stays_deleted_under_many_deletes() {
     }
 }
 
-/// Node 0 forwards writes over a blocked link, and then completes them on other owners. The original requests
-/// arrive when the link recovers. By then, the keys have been deleted and their tombstones dropped.
+/// Node 0 forwards writes over a blocked link, and then completes them through a relay. The original requests
+/// arrive when the link recovers. By then, the keys have been deleted.
 #[test]
 fn deleted_key_stays_deleted_when_a_delayed_write_arrives() {
     for seed in seeds() {
@@ -158,34 +154,6 @@ fn deleted_key_stays_deleted_when_a_delayed_write_arrives() {
         cluster.delete_absent_keys(OVERFLOW);
         cluster.heal();
         cluster.assert_values(0..3, KEYS, &[NIL]);
-    }
-}
-
-/// A write cannot reach the primary, and its coordinator is paused before it retries on the other owner.
-/// Meanwhile, the key is written and deleted, and the tombstone is dropped.
-#[test]
-fn retried_write_gets_a_newer_version_than_a_forgotten_write() {
-    for seed in seeds() {
-        let (mut cluster, [primary, other, coordinator]) = (FullCluster::start(seed, 3), nodes_by_role());
-        let inner = &mut cluster.inner;
-        inner.block_link(coordinator, primary);
-        let (address, mut client) =
-            (inner.world.addresses()[coordinator], Client::new(Access::new(seed, false)));
-        let put = async move { client.perform(address, 0, &Action::Put("retried".into())).await };
-        let put = inner.run(async move |_| Box::new(tokio::task::spawn_local(put)));
-        inner.wait(50);
-        inner.world.pause(coordinator, true);
-        let forgotten = inner.perform(other, 0, Action::Put("forgotten".into()));
-        assert_eq!(inner.perform(other, 0, Action::Delete), Outcome::Deleted);
-        let same_slot: Vec<_> = (0..OVERFLOW).map(|number| format!("{{k0}}{number}")).collect();
-        cluster.call(other, format!("DEL {}", same_slot.join(" ")));
-        cluster.inner.world.pause(coordinator, false);
-
-        let retried = cluster.inner.run(async move |_| put.await.expect("client should not panic"));
-
-        let is_newer = matches!((&retried, &forgotten),
-            (Outcome::Stored { version: retried }, Outcome::Stored { version: forgotten }) if retried > forgotten);
-        assert!(is_newer, "seed {seed}: wrong version order: {retried:?} after {forgotten:?}");
     }
 }
 
@@ -201,10 +169,7 @@ fn join_under_many_deletes_loses_no_live_key() {
     }
 }
 
-/// To stay balanced, the ring of the survivors gives a few slots two new owners. These drop tombstones long before
-/// the repair ends, and would then reject the former owner's entries.
-///
-/// The nodes have 16 MiB, so that the repair is long. The deletes fill only the shards of those slots.
+/// To stay balanced, the ring of the survivors gives a few slots two new owners.
 #[test]
 fn orphaned_slots_survive_the_loss_of_a_zone_under_many_deletes() {
     let schedule = Schedule { nodes: 6, copies: 2, zones: 3, ..Schedule::default() };
@@ -219,8 +184,6 @@ fn orphaned_slots_survive_the_loss_of_a_zone_under_many_deletes() {
         cluster.inner.world.set_zones((0..6).map(|node| schedule.zone_of(node)));
         cluster.inner.start(0..6);
         cluster.pipeline(0, keys.iter().map(|key| format!("SET k{key} kept")).collect());
-        // These are more recent, so they would be transferred first.
-        cluster.set_other_keys(30_000, "x");
         (0..6).for_each(|node| cluster.inner.world.set_latency(node, 20));
         [1, 4].into_iter().for_each(|node| cluster.inner.world.kill(node));
         // The client does not wait for replies, so that it keeps its rate during the failover.
@@ -261,47 +224,36 @@ fn delete_during_isolation(nodes: usize) {
     }
 }
 
-/// During a partition, node 1 writes some keys. Later, other keys in the same slots expire on node 0 and
-/// leave tombstones, which are newer than node 1's writes.
-///
-/// Node 0 must keep these tombstones until it has received node 1's writes. After dropping a tombstone, a
-/// node rejects older writes to the whole slot, because it no longer knows which key was deleted.
 #[test]
-fn writes_from_the_other_side_survive_expirations_when_a_partition_heals() {
-    // Heal the partition at different points in the expiry task's interval.
-    for (seed, phase_ms) in seeds().flat_map(|seed| (0..250).step_by(25).map(move |ms| (seed, ms))) {
+fn merge_keeps_the_writes_of_the_only_side_that_has_written() {
+    for (seed, writer) in seeds().flat_map(|seed| [(seed, 0), (seed, 1)]) {
         let mut cluster = FullCluster::start(seed, 2);
+        // These expire on both sides, which does not count as a write.
+        cluster.pipeline(0, KEYS.map(|key| format!("SET {{k{key}}}other x PX 3000")).collect());
         cluster.isolate(1, 2);
-        cluster.each(1, KEYS, "SET", "new");
-        cluster.pipeline(0, KEYS.map(|key| format!("SET {{k{key}}}other x PX 300")).collect());
-        cluster.inner.wait(3_000 + phase_ms);
+        cluster.each(writer, KEYS, "SET", "new");
         cluster.heal();
         cluster.assert_values(0..2, KEYS, &["new"]);
     }
 }
 
-/// The same, but node 1 restarts during the partition, and so does not know that node 2 exists.
 #[test]
-fn writes_from_the_other_side_survive_expirations_on_a_node_that_restarts_in_a_partition() {
+fn merge_deletes_the_keys_that_both_sides_have_written() {
     for seed in seeds() {
-        let mut cluster = FullCluster::start(seed, 3);
-        cluster.isolate(2, 3);
-        cluster.inner.world.kill(1);
-        cluster.inner.world.start(1, 3);
-        cluster.inner.wait(RECOVERY_MS);
-        cluster.each(2, KEYS, "SET", "new");
-        cluster.pipeline(0, KEYS.map(|key| format!("SET {{k{key}}}other x PX 300")).collect());
-        cluster.inner.wait(3_000);
+        let mut cluster = FullCluster::start(seed, 2);
+        cluster.set(KEYS, "old");
+        cluster.set(UNTOUCHED, "kept");
+        cluster.isolate(1, 2);
+        cluster.each(0, KEYS, "SET", "left");
+        cluster.each(1, KEYS, "SET", "right");
         cluster.heal();
-        cluster.assert_values(0..3, KEYS, &["new"]);
+        cluster.assert_values(0..2, KEYS, &[NIL]);
+        // A write set is a Bloom filter, and one of these keys is a false positive.
+        let kept = cluster.each(0, UNTOUCHED, "GET", "").iter().filter(|reply| *reply == "kept").count();
+        assert_eq!(kept, UNTOUCHED.len() - 1, "seed {seed}");
     }
 }
 
-/// Node 1 writes keys with a short TTL while its clock is ten minutes ahead. The keys expire and leave
-/// tombstones whose versions are ahead of node 0's clock.
-///
-/// A later `SET NX` on node 0 needs an even higher version, or it loses to node 1's tombstone. Node 0 cannot
-/// get such a version from its clock, so it must keep the tombstones and use their versions as a lower bound.
 #[test]
 fn create_succeeds_after_an_entry_from_a_clock_far_ahead_expires() {
     for seed in seeds() {
@@ -344,6 +296,21 @@ fn hot_keys_read_through_one_node_survive_its_crash() {
         cluster.inner.world.kill(0);
         cluster.inner.wait(3_000);
         cluster.assert_values(1..3, KEYS, &["hot"]);
+    }
+}
+
+/// The resumed node still has the keys, so its transfers omit them. For all it knows, they are its oldest entries.
+#[test]
+fn keys_read_during_a_pause_are_not_evicted_by_the_resumed_node() {
+    for seed in seeds() {
+        let mut cluster = FullCluster::start(seed, 2);
+        cluster.set(KEYS, "hot");
+        cluster.fill(SMALL_NODE_BYTES * 2 / 3);
+        cluster.pause(1);
+        cluster.assert_values(0..1, KEYS, &["hot"]);
+        cluster.resume(1);
+        cluster.fill(SMALL_NODE_BYTES / 2);
+        cluster.assert_values(0..2, KEYS, &["hot"]);
     }
 }
 
@@ -457,7 +424,7 @@ impl FullCluster {
     }
 
     /// Deletes `keys` in small batches during a ring change, and then waits for the handoff to end. After
-    /// each batch, also deletes many nonexistent keys to push the batch's tombstones out of memory.
+    /// each batch, also deletes many nonexistent keys.
     fn delete_among_absent_keys(&mut self, keys: Range<usize>) {
         const KEYS_PER_ROUND: usize = 5;
         let started_ms = self.inner.world.now_ms();
@@ -502,8 +469,7 @@ impl FullCluster {
         }
     }
 
-    /// Asserts that exactly two of `nodes` store each key. Unlike a regular read, this check does not trigger
-    /// read repair.
+    /// Asserts that exactly two of `nodes` store each key.
     fn assert_two_replicas(&mut self, nodes: Range<usize>, keys: Range<usize>) {
         for key in keys {
             let has_replica = |node: &usize| {

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use super::seeds;
 use crate::run::run_schedule;
-use crate::schedule::{Event, Fault, LEAVE_MS, Schedule, Traffic};
+use crate::schedule::{Event, Fault, LEAVE_MS, Load, Schedule, Traffic};
 
 const HOT_KEY: usize = 0;
 
@@ -18,22 +18,18 @@ fn resumed_sole_owner_serves_no_stale_value() {
 
 #[test]
 fn write_is_applied_once_when_its_primary_stalls() {
-    // Each stall lasts about as long as the coordinator waits before it retries on another owner. Both the
-    // primary and that owner therefore receive the write.
     let (schedule, owners) = cluster(3, 2);
     check(schedule, repeated(Fault::Pause { node: owners[0] }, &[85, 100, 115]));
 }
 
 #[test]
-fn conditional_write_sees_the_writes_of_a_failover() {
-    // The stalls are too short to change the ring, because the primary's 600 ms leases do not expire. The
-    // same node is therefore still the primary when it resumes.
+fn stalls_of_the_primary_shorter_than_a_lease_lose_no_update() {
     let (schedule, owners) = cluster(3, 2);
     check(schedule, repeated(Fault::Pause { node: owners[0] }, &[150, 300, 550]));
 }
 
 #[test]
-fn two_owners_that_apply_writes_concurrently_lose_no_update() {
+fn primary_that_is_briefly_unreachable_loses_no_update() {
     let (schedule, owners) = cluster(4, 2);
     check(schedule, repeated(Fault::Unreachable { node: owners[0] }, &[150, 250, 390]));
 }
@@ -61,6 +57,13 @@ fn restarted_node_finds_a_relay_immediately() {
 fn owner_that_refuses_connections_is_excluded_before_requests_time_out() {
     let (schedule, owners) = cluster(3, 2);
     check(schedule, [(Fault::Refuse { node: owners[0] }, 2_000..8_000)]);
+}
+
+/// Its own connections work, so the other nodes keep receiving its leases.
+#[test]
+fn owner_that_receives_nothing_is_replaced_before_requests_time_out() {
+    let (schedule, owners) = cluster(3, 2);
+    check(schedule, [(Fault::Unreachable { node: owners[0] }, 550..5_000)]);
 }
 
 #[test]
@@ -121,6 +124,44 @@ fn only_peer_of_a_paused_node_can_move_to_another_address() {
 fn owners_that_pause_together_serve_no_stale_value_after_they_resume() {
     let (schedule, owners) = cluster(4, 2);
     check(schedule, owners.into_iter().map(|node| (Fault::Pause { node }, 2_000..3_500)));
+}
+
+#[test]
+fn join_fails_no_request_while_its_transfer_outlasts_the_request_timeout() {
+    check(under(Load::SlowTransfers, 3), [(Fault::Join { node: 3 }, 3_000..8_000)]);
+}
+
+#[test]
+fn rolling_restart_with_slow_transfers_fails_no_request_and_loses_no_message() {
+    let restart = |node, at_ms| (Fault::Leave { node }, at_ms..at_ms + LEAVE_MS);
+    check(under(Load::SlowTransfers, 2), [restart(0, 2_000), restart(1, 12_000)]);
+}
+
+#[test]
+fn counts_stay_exact_while_a_crashed_node_is_slowly_refilled() {
+    check(under(Load::SlowTransfers, 3), [(Fault::Crash { node: 1 }, 3_000..3_100)]);
+}
+
+#[test]
+fn pause_of_one_of_two_nodes_loses_no_lock_under_heavy_deletes() {
+    for load in [Load::Deletes, Load::DeletesInSlotOf { key: HOT_KEY }] {
+        let schedule = under(load, 2);
+        let primary = schedule.owners(HOT_KEY)[0];
+        let distant = (Fault::Slow { node: primary, ms: 20 }, 2_000..5_000);
+        check(schedule, [distant, (Fault::Pause { node: primary }, 2_000..4_000)]);
+    }
+}
+
+#[test]
+fn slot_that_changes_all_of_its_owners_loses_no_lock_under_heavy_deletes() {
+    let schedule = Schedule { copies: 1, ..under(Load::DeletesInSlotOf { key: HOT_KEY }, 3) };
+    let owner = schedule.owners(HOT_KEY)[0];
+    let distant = (Fault::Slow { node: owner, ms: 20 }, 2_000..5_000);
+    check(schedule, [distant, (Fault::Leave { node: owner }, 2_000..2_000 + LEAVE_MS)]);
+}
+
+fn under(load: Load, nodes: usize) -> Schedule {
+    Schedule { nodes, copies: 2, load, ..Schedule::default() }
 }
 
 /// Creates a fault-free schedule that targets `HOT_KEY`. Returns the schedule and the key's owners, primary

@@ -10,10 +10,12 @@
 //! Terms:
 //!
 //! - A fault is *active* from its start until [`RECOVERY_MS`] after its end.
-//! - A node is *down* while it is crashed, paused, leaving or not accepting connections.
+//! - A node is *down* while it is crashed, paused, leaving or not accepting connections. Unless it is leaving,
+//!   it has *failed*. A join or a leave allows no anomaly at the other nodes.
 //! - A *partition* separates two groups of nodes. Dropping only UDP does not count as a partition.
 //! - A *broken link* separates two individual nodes.
-//! - A fault *hides* an acknowledged write if it keeps a later operation from seeing that write.
+//! - A fault *hides* an acknowledged write if a later operation finds no value, or an older one.
+//! - An older value is *stale*. Far fewer faults allow that than allow a miss.
 //!
 //! A fault *exceeds the cluster's fault tolerance* for a key if it may leave no replica of the key available.
 //! `Schedule::exceeds_tolerance` has the exact rule.
@@ -31,14 +33,8 @@ use crate::operation::{OpContext, Operation, Outcome};
 
 /// The default of `--join-timeout`.
 const JOIN_TIMEOUT_MS: u64 = 5_000;
-/// The default of `--request-timeout`.
-const REQUEST_TIMEOUT_MS: u64 = 2_000;
-/// Maximum time for a write to reach all owners in a healthy cluster.
-const IN_FLIGHT_MS: u64 = 100;
-/// A coordinator gives up when no more than this remains for another attempt.
-const LAST_RETRY_MS: u64 = 20;
-/// Maximum time from the failure of a node until the others have a ring without it.
-const RING_CHANGE_MS: u64 = 1_500;
+/// Maximum time from the end of a fault until the replicas that it has separated are merged.
+const MERGE_MS: u64 = 5_000;
 
 /// Declares [`Anomaly`] together with the list of its variants and their names.
 macro_rules! anomalies {
@@ -55,191 +51,133 @@ macro_rules! anomalies {
 }
 
 anomalies! {
-    /// A conditional write does not see a concurrent unconditional write. This is allowed only if two
-    /// different faults overlap, and both affect an owner of the key:
-    ///
-    /// - One fault changes the ring: a node goes down or joins.
-    /// - The other fault can keep the unconditional write from reaching the primary: a network fault, a
-    ///   pause, or a node that does not accept connections.
-    RacingPlainWrite = "Unconditional write racing a conditional write",
-    /// An unconditional write is applied twice, so reads see it with two different versions. This is allowed
-    /// only after the race in [`Anomaly::RacingPlainWrite`], and only if the conditional write may have been
-    /// applied.
-    WriteAppliedTwice = "Write applied twice",
-    /// A conditional write or a read-modify-write fails with "may have been applied". This is allowed while a
-    /// fault affects the key's primary, or may make another node the primary. Joins and graceful leaves do not
-    /// count as faults here.
-    AmbiguousWrite = "Ambiguous writes",
-
-    /// An acknowledged write is lost permanently. This is allowed if a node loses its data, and that node may
-    /// have held the last available replica. The loss must occur between the start of the write and the end
-    /// of the read that misses the write.
-    ReplicaLoss = "Loss of all replicas",
-    /// A key or one of its replicas is missing from a full cache. This is allowed only if the key was not
-    /// recently used; `history/recency.rs` has the rule. Eviction must never cause a read to return an older
-    /// value.
+    /// A key is missing from a full cache. This is allowed only if the key was not recently used;
+    /// `history/recency.rs` has the rule.
     Eviction = "Eviction",
-    /// A read misses a write because the key's owners are paused. This is allowed only if the write started
-    /// before the pause, and the pause may leave no replica available.
-    OwnersPaused = "All owners paused",
-    /// A read returns a value after its TTL has elapsed. This is allowed only if a fault could also have
-    /// hidden the write from this read.
-    LateExpiration = "Late expiration",
-    /// A subscriber misses an acknowledged message and stays connected. This is allowed only if one fault keeps the
-    /// message from being delivered, and a second one ends the publisher's process while the first is active.
+    /// An acknowledged write is missing for good. This is allowed if a node loses its data, and that node may
+    /// have held the last in-sync replica. The loss must occur between the start of the write and the end of the
+    /// read that misses the write.
+    ReplicaLoss = "Loss of all replicas",
+    /// A key is missing because its owners are paused. This is allowed only if the write started before the
+    /// pause, and the pause may leave no replica available.
+    OwnersPaused = "Loss of all replicas",
+    /// A subscriber misses an acknowledged message and stays connected. This is allowed only if a failure or a
+    /// network fault keeps the message from being delivered, and the publisher's process ends meanwhile.
     LostMessage = "Messages of a node that dies",
 
-    /// A read or an unconditional write misses an earlier write. This is allowed during a partition,
-    /// depending on when the earlier write ran:
+    /// A read misses an earlier write. This is allowed during a partition, depending on when the write ran:
     ///
     /// - Before the partition: if at least `--copies` nodes are down or on the other side, or if the
-    ///   receiving node started as the partition healed (see `may_join_either`).
+    ///   receiving node started as the partition healed (see `may_join_either`). The read must not be stale.
     /// - In flight when the partition started: always.
     /// - During the partition: if the two operations may have run on different sides.
     ///
-    /// The rule is stricter when `is_protected_by_quorum` holds. The majority side must then see its own
-    /// writes, all conditional writes, and all writes from before the partition.
+    /// If `is_protected_by_quorum` holds, only reads on the minority side can miss a write.
     PartitionedRead = "Stale reads in a partition",
-    /// A conditional write misses an earlier write because of a partition, and no quorum is configured. This
-    /// is allowed in the same cases as [`Anomaly::PartitionedRead`].
-    NoQuorum = "Locks and counters without a quorum",
-    /// Like [`Anomaly::NoQuorum`], but with a quorum configured. This is allowed in any of these cases:
-    ///
-    /// - The minority side holds all replicas of a key.
-    /// - Neither side has a quorum.
-    /// - A second fault occurs.
-    MinorityKeys = "Keys on the minority side",
-    /// A conditional write does not see an unconditional write that was made on the minority side of a
-    /// partition. This is allowed even with a quorum, because the quorum does not block unconditional writes.
-    MinorityWrites = "Unconditional writes on the minority side",
-    /// A delete, a flush, or a write with an unknown outcome wins over a later write. This is allowed if both
-    /// of these conditions hold:
-    ///
-    /// - Clock skew can give the earlier operation the higher version.
-    /// - A fault, such as a partition, can keep the later write from seeing the earlier operation.
-    SkewedDelete = "Deletes and flushes under clock skew",
     /// An operation does not see a write, or a request fails. This is allowed if the operation or the write
     /// runs during one of these combinations of faults:
     ///
     /// - A partition and a second network fault.
     /// - A partition and two pauses.
-    /// - One node not accepting connections and another node being down, at most [`RECOVERY_MS`] apart.
+    /// - One node not accepting connections and another node having failed, at most [`RECOVERY_MS`] apart.
     /// - A broken link, while some node cannot reach a majority of the cluster.
-    OverlappingFaults = "Overlapping network faults",
+    OverlappingFaults = "Stale reads in a partition",
+    /// A write misses an earlier write. This is allowed in the same cases as [`Anomaly::PartitionedRead`].
+    PartitionedWrite = "Locks and counters in a partition",
+    /// A key is missing after a fault that can give its slot two primaries; see `may_divide`. This is allowed only
+    /// if a client has tried to write the key, or has flushed any prefix, between the fault's start and the merge.
+    MergeDelete = "Keys written in a partition",
+    /// Like [`Anomaly::ReplicaLoss`] or [`Anomaly::OwnersPaused`], but the read is stale. This is allowed only if no
+    /// reachable node may know the slot's last epoch; see `may_hide_epoch`.
+    UnknownEpoch = "Stale reads after several failures",
 
     /// A request fails or misses its deadline. This is allowed if the receiving node was down or had not
     /// started at some point during the request. Missed deadlines are not allowed in any other case.
-    NodeDown = "Requests to a failed node",
+    NodeDown = "Requests to a failed or joining node",
     /// A node rejects a request with the `joining` error. This is allowed for [`ADMISSION_MS`] after the node
     /// starts, or for [`MOVE_ADMISSION_MS`] if it restarted at a new address. After the whole cluster has
     /// stopped, that time counts from when the last node starts, or from the end of [`JOIN_TIMEOUT_MS`].
-    NodeJoining = "Requests to a joining node",
-    /// A request fails while at least `--copies` nodes are down. If the only active faults are graceful
-    /// leaves and broken links, the failure is allowed only while all nodes are down.
-    TooManyDown = "Errors with too many nodes down",
-    /// A conditional write fails at its deadline, because it waits for two ring changes in a row. This is allowed
-    /// only if an owner of the key has just failed, and a node of another zone fails while the write is waiting
-    /// for the next ring; see `waits_for_two_rings`.
-    ConsecutiveFailures = "Conditional writes during consecutive failures",
+    NodeJoining = "Requests to a failed or joining node",
+    /// A request fails while nodes of at least `--copies` zones have failed, or while all nodes are down.
+    TooManyDown = "Errors at other nodes",
     /// A request fails during a partition. This is allowed if at least `--copies` nodes are down or cut off
     /// from the receiving node.
-    PartitionError = "Errors in a partition",
+    PartitionError = "Errors at other nodes",
     /// A request fails because the receiving node has a broken link, and no third node relays the request.
-    /// This is allowed within [`RELAY_MS`] of the link failure, or while any node is down.
-    BrokenLink = "Errors on a broken link",
-    /// A request fails with "no quorum". This is allowed if a partition leaves the receiving node on a side
+    /// This is allowed within [`RELAY_MS`] of the link failure, or while any node has failed.
+    BrokenLink = "Errors at other nodes",
+    /// A write fails with "no quorum". This is allowed if a partition leaves the receiving node on a side
     /// with fewer than `--quorum` nodes.
-    BelowQuorum = "Errors below the quorum",
+    BelowQuorum = "Errors at other nodes",
 }
 
 /// The rules that decide which anomalies a schedule allows for one key.
+///
+/// The lists are precomputed, because the checker needs them for every pair of a write and a read.
 pub(crate) struct AllowedAnomalies<'a> {
     schedule: &'a Schedule,
-    key: usize,
-    /// The faults that may destroy the last replica of the key or make it unreachable. The list is
-    /// precomputed because the checker needs it for every write/read pair.
+    /// The faults that may destroy the last replica of the key or make it unreachable.
     exceeds_tolerance: Vec<&'a Event>,
-    /// The faults that affect an owner of the key.
-    on_owners: Vec<&'a Event>,
+    /// The faults after which a merge may delete the key.
+    merges: Vec<&'a Event>,
 }
 
 impl AllowedAnomalies<'_> {
-    /// Returns the anomaly, if any, that allows `read` to miss the earlier write `write`. The `read` argument
-    /// may be a read or a conditional write.
-    pub(crate) fn missed_write(&self, write: &Operation, read: &Operation) -> Option<Anomaly> {
-        self.hidden_write(write.context(), read.context()).or_else(|| self.racing_write(write, read))
+    /// Allows merges to delete the key. `writes` are all attempts to write it, and all flushes.
+    pub(crate) fn with_writes(mut self, writes: impl Iterator<Item = OpContext>) -> Self {
+        let writes: Vec<_> = writes.collect();
+        let is_written = |event: &Event| writes.iter().any(|&write| event.is_unmerged_during(write));
+        let events = self.schedule.events.iter();
+        self.merges = events.filter(|event| self.may_divide(event) && is_written(event)).collect();
+        self
     }
 
-    /// Returns the anomaly, if any, that allows a later operation to miss an acknowledged write.
-    pub(crate) fn hidden_write(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
+    /// Returns the anomaly, if any, that allows `read` to find no value after the acknowledged `write`. Here and
+    /// below, `read` can also be a write that depends on the current value.
+    pub(crate) fn missing_value(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
+        self.lost_write(write.start_ms, read.end_ms)
+            .or_else(|| self.pauses().any(|pause| pause.hides(write, read)).then_some(Anomaly::OwnersPaused))
+            .or_else(|| self.partitioned(write, read))
+            .or_else(|| self.merge_delete(write.start_ms, read.end_ms))
+    }
+
+    /// Returns the anomaly, if any, that allows `read` to find a value that the acknowledged `write` has replaced.
+    pub(crate) fn stale_value(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
         let schedule = self.schedule;
-        // A paused owner may hold the only replica of a write, so `read` may miss that write. This does not
-        // apply to writes that start after the pause begins, because they go to a running node.
-        let is_paused = |pause: &Event| write.start_ms <= pause.start_ms && pause.affects(read);
-        if let Some(anomaly) = self.lost_write(write.start_ms, read.end_ms) {
-            Some(anomaly)
-        } else if self.pauses().any(is_paused) {
-            Some(Anomaly::OwnersPaused)
-        } else if schedule.has_overlapping_partitions(write) || schedule.has_overlapping_partitions(read) {
-            Some(Anomaly::OverlappingFaults)
-        } else if schedule.is_hidden_by_partition(write, read) {
-            Some(if read.is_conditional { self.partitioned_condition() } else { Anomaly::PartitionedRead })
-        } else {
-            None
-        }
+        // Every replica has a write that no fault has affected.
+        schedule.active_faults(write.start_ms, write.end_ms).find(|event| event.fault.is_failure())?;
+        let mut outages = self.losses().chain(self.pauses());
+        let is_unknown = outages.any(|event| event.hides(write, read) && schedule.may_hide_epoch(event));
+        self.partitioned(write, read).or(is_unknown.then_some(Anomaly::UnknownEpoch))
     }
 
     /// Returns the anomaly, if any, that allows a write that started at `from_ms` to be lost by `to_ms`.
     pub(crate) fn lost_write(&self, from_ms: u64, to_ms: u64) -> Option<Anomaly> {
-        let is_between = |loss: &Event| loss.start_ms <= to_ms && from_ms <= loss.data_at_risk_until_ms();
-        self.losses().any(is_between).then_some(Anomaly::ReplicaLoss)
+        self.losses().any(|loss| loss.loses_data_between(from_ms, to_ms)).then_some(Anomaly::ReplicaLoss)
     }
 
-    /// Returns the anomaly, if any, that allows `conditional` to miss the concurrent unconditional write
-    /// `plain`.
-    ///
-    /// After the race, either `conditional` has overwritten `plain`, or `plain` is applied again with a
-    /// higher version.
-    fn racing_write(&self, plain: &Operation, conditional: &Operation) -> Option<Anomaly> {
-        let is_allowed = conditional.action.is_conditional()
-            && !plain.action.is_conditional()
-            && !plain.precedes(conditional)
-            && plain.start.ms <= conditional.span().1
-            && self.blocks_write_during_ring_change(conditional.context());
-        is_allowed.then_some(Anomaly::RacingPlainWrite)
+    /// Returns the anomaly, if any, that allows a merge to delete the key in the interval.
+    pub(crate) fn merge_delete(&self, from_ms: u64, to_ms: u64) -> Option<Anomaly> {
+        let is_between = |event: &&Event| event.end_ms <= to_ms && from_ms <= event.end_ms + MERGE_MS;
+        self.merges.iter().any(is_between).then_some(Anomaly::MergeDelete)
     }
 
-    /// Returns the anomaly, if any, that allows different reads to report different versions for `write`.
-    /// `writes` lists all writes to the same key.
-    pub(crate) fn repeated_write(&self, write: &Operation, writes: &[&Operation]) -> Option<Anomaly> {
-        let mut applied = writes.iter().filter(|other| other.may_be_applied());
-        applied.find_map(|other| self.racing_write(write, other)).and(Some(Anomaly::WriteAppliedTwice))
+    /// Returns the anomaly, if any, that allows `later` to get a lower version than `earlier`. That takes a primary
+    /// whose clock is behind, and whose replica has never had `earlier`.
+    pub(crate) fn lower_version(&self, earlier: OpContext, later: OpContext) -> Option<Anomaly> {
+        self.missing_value(earlier, later).filter(|_| self.schedule.has_skew())
     }
 
-    /// Returns the anomaly, if any, that allows `read` to return the value of `write` after its TTL has
-    /// elapsed.
-    pub(crate) fn expired_value(&self, write: &Operation, read: &Operation) -> Option<Anomaly> {
-        self.hidden_write(write.context(), read.context()).and(Some(Anomaly::LateExpiration))
-    }
-
-    /// Returns the anomaly, if any, that allows the `earlier` write to win over the `later` write. Applies
-    /// only if the version of `earlier` is unknown. For example, the response to a delete has no version.
-    pub(crate) fn reordered_delete(&self, earlier: &Operation, later: &Operation) -> Option<Anomaly> {
-        let is_allowed = earlier.written_version().is_none()
-            && self.schedule.has_skew()
-            && self.hidden_write(earlier.context(), later.context()).is_some();
-        is_allowed.then_some(Anomaly::SkewedDelete)
+    /// Returns the anomaly, if any, that allows a reader to see an attempt of `write` that does not last. That takes a
+    /// fault that could also have hidden an acknowledged write from the retry.
+    pub(crate) fn discarded_attempt(&self, write: OpContext) -> Option<Anomaly> {
+        self.missing_value(write, write)
     }
 
     /// Returns the anomaly, if any, that allows `other` to miss or overwrite the acknowledged `append`.
     /// `other` is another append, or the final read.
-    pub(crate) fn lost_append(&self, append: &Operation, other: &Operation) -> Option<Anomaly> {
-        let (append, other) = (append.context(), other.context());
-        let missed = (append.start_ms <= other.end_ms).then(|| self.hidden_write(append, other)).flatten();
-        // `append` can also be lost if it ran after `other` but did not see it. Clock skew can then give
-        // `other` the higher version, so `other` wins.
-        let may_win = other.start_ms <= append.end_ms && self.schedule.has_skew();
-        missed.or_else(|| may_win.then(|| self.hidden_write(other, append)).flatten())
+    pub(crate) fn lost_append(&self, append: OpContext, other: OpContext) -> Option<Anomaly> {
+        (append.start_ms <= other.end_ms).then(|| self.missing_value(append, other)).flatten()
     }
 
     /// Returns the anomaly, if any, that allows `request` to get no response by `deadline_ms`.
@@ -255,37 +193,11 @@ impl AllowedAnomalies<'_> {
             Some(Anomaly::NodeDown)
         } else if is_joining && schedule.has_just_started(op.node, op.start_ms) {
             Some(Anomaly::NodeJoining)
-        } else if request.is_quorum_error() && schedule.may_lose_quorum(op) {
+        } else if op.is_write && request.is_quorum_error() && schedule.may_lose_quorum(op) {
             Some(Anomaly::BelowQuorum)
-        } else if request.is_ambiguous() && self.may_interrupt_commit(op) {
-            Some(Anomaly::AmbiguousWrite)
         } else {
-            let is_stuck = (request.is_ambiguous() || request.is_undecided()) && self.waits_for_two_rings(op);
-            self.any_error(op).or(is_stuck.then_some(Anomaly::ConsecutiveFailures))
+            self.any_error(op)
         }
-    }
-
-    /// Returns `true` if `op` meets the conditions of [`Anomaly::ConsecutiveFailures`].
-    fn waits_for_two_rings(&self, op: OpContext) -> bool {
-        let failed_zone = |event: &Event| {
-            let node = event.fault.down_node().filter(|_| !matches!(event.fault, Fault::Leave { .. }));
-            node.map(|node| self.schedule.zone_of(node))
-        };
-        // After an earlier second failure, the cluster has the time to replace both nodes before the deadline.
-        let too_late_ms = op.start_ms + REQUEST_TIMEOUT_MS - RING_CHANGE_MS;
-        let follows = |first: &Event, second: &Event| {
-            failed_zone(first).zip(failed_zone(second)).is_some_and(|(first, second)| first != second)
-                && first.start_ms <= op.start_ms + IN_FLIGHT_MS
-                && second.start_ms <= first.end_ms
-                && op.end_ms <= second.end_ms
-                && (too_late_ms..=first.start_ms + RING_CHANGE_MS).contains(&second.start_ms)
-        };
-        op.is_conditional
-            && op.end_ms >= op.start_ms + REQUEST_TIMEOUT_MS - LAST_RETRY_MS
-            && self
-                .on_owners
-                .iter()
-                .any(|first| self.schedule.events.iter().any(|second| follows(first, second)))
     }
 
     /// Returns the anomaly, if any, that allows `op` to fail with any kind of error. Assumes that the
@@ -294,7 +206,8 @@ impl AllowedAnomalies<'_> {
         let schedule = self.schedule;
         let active = || schedule.active_faults(op.start_ms, op.end_ms);
         let may_lack_relay = |link: &Event| {
-            op.start_ms <= link.start_ms + RELAY_MS || active().any(|event| event.fault.down_node().is_some())
+            op.start_ms <= link.start_ms + RELAY_MS
+                || active().any(|event| event.fault.failed_node().is_some())
         };
         if schedule.has_overlapping_partitions(op) {
             Some(Anomaly::OverlappingFaults)
@@ -311,47 +224,24 @@ impl AllowedAnomalies<'_> {
         }
     }
 
-    /// Returns `true` if the key's primary may have stopped responding or been replaced during `op`.
-    fn may_interrupt_commit(&self, op: OpContext) -> bool {
-        let is_planned = |fault: &Fault| matches!(fault, Fault::Join { .. } | Fault::Leave { .. });
-        let (schedule, nodes) = (self.schedule, self.schedule.total_nodes());
-        let faults = schedule.active_faults(op.start_ms, op.end_ms);
-        let affected: BTreeSet<usize> = faults.flat_map(|event| event.fault.affected_nodes(nodes)).collect();
-        let rings = schedule.possible_owners(self.key, &affected);
-        let is_primary_safe =
-            rings.iter().all(|owners| owners[0] == rings[0][0]) && !affected.contains(&rings[0][0]);
-        !is_primary_safe && self.on_owners.iter().any(|event| event.affects(op) && !is_planned(&event.fault))
-    }
-
-    /// Returns `true` if, during `op`, a ring change overlaps a second fault that can keep writes from
-    /// reaching the primary. This is the condition for `Anomaly::RacingPlainWrite`.
-    fn blocks_write_during_ring_change(&self, op: OpContext) -> bool {
-        let faults = || self.on_owners.iter().filter(|event| event.affects(op));
-        let changes_ring = |fault: &Fault| fault.down_node().is_some() || matches!(fault, Fault::Join { .. });
-        let blocks_write = |fault: &Fault| {
-            fault.is_network_fault() || fault.down_node().is_some() && fault.loses_memory().is_none()
-        };
-        // Add a margin, because the ring changes again when a node rejoins shortly after its fault ends.
-        let overlap = |a: &Event, b: &Event| {
-            a.overlaps(b.start_ms.saturating_sub(ADMISSION_MS), b.end_ms + ADMISSION_MS)
-        };
-        faults().filter(|first| changes_ring(&first.fault)).any(|first| {
-            faults().any(|other| {
-                other.fault != first.fault
-                    && !self.schedule.is_zone_outage(first, other)
-                    && blocks_write(&other.fault)
-                    && overlap(first, other)
-            })
-        })
-    }
-
-    /// Returns the anomaly to report when a conditional write misses an earlier write because of a partition.
-    fn partitioned_condition(&self) -> Anomaly {
-        match self.schedule.quorum {
-            0 => Anomaly::NoQuorum,
-            _ if self.schedule.is_protected_by_quorum() => Anomaly::MinorityWrites,
-            _ => Anomaly::MinorityKeys,
+    /// Returns the anomaly, if any, that allows `read` and `write` to run on different sides of a partition.
+    fn partitioned(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
+        let schedule = self.schedule;
+        if schedule.has_overlapping_partitions(write) || schedule.has_overlapping_partitions(read) {
+            Some(Anomaly::OverlappingFaults)
+        } else if schedule.is_hidden_by_partition(write, read) {
+            Some(if read.is_write { Anomaly::PartitionedWrite } else { Anomaly::PartitionedRead })
+        } else {
+            None
         }
+    }
+
+    /// Returns `true` if two replicas of the key may accept writes without each other because of `event`.
+    fn may_divide(&self, event: &Event) -> bool {
+        let during = OpContext { node: 0, start_ms: event.start_ms, end_ms: event.end_ms, is_write: true };
+        event.fault.is_partition() && self.schedule.quorum_side(event).is_none()
+            || self.pauses().any(|pause| pause == event)
+            || event.fault.is_failure() && self.schedule.has_overlapping_partitions(during)
     }
 
     /// Returns the faults that erase a node's data and exceed the cluster's fault tolerance.
@@ -408,7 +298,9 @@ impl fmt::Display for AnomalyCounts {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(out, "allowed anomalies used (see docs/guarantees.md):")?;
         let count = |anomaly| self.0.get(anomaly).unwrap_or(&0);
-        ANOMALIES.iter().try_for_each(|(anomaly, name)| writeln!(out, "{:10}  {name}", count(anomaly)))
+        ANOMALIES
+            .iter()
+            .try_for_each(|(anomaly, name)| writeln!(out, "{:10}  {anomaly:?} ({name})", count(anomaly)))
     }
 }
 
@@ -422,7 +314,7 @@ impl Schedule {
         let delays_until = |death: &Event, other: &Event| {
             other != death
                 && !self.is_zone_outage(death, other)
-                && !matches!(other.fault, Fault::Skew { .. })
+                && other.fault.is_failure()
                 && other.affects_interval(death.start_ms.max(start_ms), end_ms)
         };
         let mut deaths = self.events.iter().filter(ends_publisher);
@@ -434,7 +326,19 @@ impl Schedule {
     pub(crate) fn allowed_anomalies(&self, key: usize) -> AllowedAnomalies<'_> {
         let exceeds_tolerance =
             self.events.iter().filter(|event| self.exceeds_tolerance(event, key)).collect();
-        AllowedAnomalies { schedule: self, key, exceeds_tolerance, on_owners: self.faults_on_owners(key) }
+        AllowedAnomalies { schedule: self, exceeds_tolerance, merges: Vec::new() }
+    }
+
+    /// Returns `true` if the nodes that remain reachable in `outage` may all have missed an election. That takes a
+    /// partition, or the failure of at least half of the nodes, of which one keeps its old replicas.
+    fn may_hide_epoch(&self, outage: &Event) -> bool {
+        let faults = || {
+            let events = self.unrepaired_faults(outage.start_ms, outage.data_at_risk_until_ms(), SYNC_MS);
+            events.map(|event| &event.fault)
+        };
+        let down = BTreeSet::from_iter(faults().filter_map(Fault::down_node));
+        let keeps_replicas = |fault: &Fault| fault.is_failure() && fault.loses_memory().is_none();
+        faults().any(Fault::is_partition) || 2 * down.len() >= self.nodes && faults().any(keeps_replicas)
     }
 
     /// Returns `true` if `event` takes a node down and may leave no replica of `key` available.
@@ -471,14 +375,11 @@ impl Schedule {
     fn is_hidden_by_partition(&self, write: OpContext, read: OpContext) -> bool {
         let mut partitions = self.events.iter().filter(|event| event.fault.is_partition());
         partitions.any(|partition| {
-            if let Some(majority) = self.quorum_side(partition) {
-                // A conditional write commits on the majority side, regardless of which node received it.
-                let is_on_majority =
-                    |op: OpContext| op.is_conditional || partition.fault.side(op.node) == Some(majority);
-                let is_replicated = is_on_majority(write) || write.end_ms < partition.start_ms;
-                if is_replicated && is_on_majority(read) {
-                    return false;
-                }
+            // A write commits on the majority side, regardless of which node received it.
+            if let Some(majority) = self.quorum_side(partition)
+                && (read.is_write || partition.fault.side(read.node) == Some(majority))
+            {
+                return false;
             }
             // If the partition drops only TCP, a node that is cut off forwards requests to any member that it
             // can still reach. Assume that these requests may run on either side.
@@ -503,8 +404,7 @@ impl Schedule {
     /// Returns the side of `partition` that has both a quorum and a replica of every key, if any. Always
     /// returns `None` if no quorum is configured or the schedule has a second fault.
     ///
-    /// The returned side has every write from before the partition, and is the only side that commits
-    /// conditional writes.
+    /// The returned side has every write from before the partition, and is the only side that accepts writes.
     fn quorum_side(&self, partition: &Event) -> Option<bool> {
         if self.quorum == 0 || self.events.len() > 1 {
             return None;
@@ -522,7 +422,7 @@ impl Schedule {
     }
 
     /// Returns `true` if the node that received `op` is in a partition, and its side has fewer nodes than the
-    /// quorum. Such a node must reject conditional writes and flushes; see `docs/guarantees.md`.
+    /// quorum. Such a node must reject writes; see `docs/guarantees.md`.
     fn may_lose_quorum(&self, op: OpContext) -> bool {
         let mut partitions =
             self.active_faults(op.start_ms, op.end_ms).filter(|event| event.fault.is_partition());
@@ -592,12 +492,13 @@ impl Schedule {
             || has_no_majority(&staying, self.nodes.saturating_sub(leave.len()))
     }
 
-    /// Returns `true` if `event` blocks inbound connections to one node, and another node is down at about
+    /// Returns `true` if `event` blocks inbound connections to one node, and another node fails at about
     /// the same time (at most `RECOVERY_MS` before or after `event`).
     fn is_unreachable_with_another_down(&self, event: &Event) -> bool {
         let (from_ms, to_ms) = (event.start_ms.saturating_sub(RECOVERY_MS), event.end_ms + RECOVERY_MS);
-        let is_another =
-            |other: &Event| other.fault.down_node().is_some_and(|node| Some(node) != event.fault.down_node());
+        let is_another = |other: &Event| {
+            other.fault.failed_node().is_some_and(|node| Some(node) != event.fault.down_node())
+        };
         matches!(event.fault, Fault::Unreachable { .. } | Fault::Refuse { .. })
             && self.events.iter().any(|other| is_another(other) && other.overlaps(from_ms, to_ms))
     }
@@ -686,12 +587,11 @@ impl Schedule {
         })
     }
 
-    /// Whether nodes of at least `--copies` zones are unavailable. This counts the `unreachable` nodes, and the
-    /// nodes that are down at any time from `start_ms - outage_ms` to `end_ms`.
+    /// Whether nodes of at least `--copies` zones have failed, or all nodes are down. This counts the `unreachable`
+    /// nodes, and the nodes that are down at any time from `start_ms - outage_ms` to `end_ms`.
     ///
-    /// If the only faults are graceful leaves and broken links, returns whether all nodes are unavailable,
-    /// because a leaving node can hand off its records to any node. Even a node that has just rejoined can
-    /// take them, so `ADMISSION_MS` replaces `outage_ms`.
+    /// A leaving node can hand off its slots to any node, even to one that has just rejoined. Without a failure,
+    /// `ADMISSION_MS` therefore replaces `outage_ms`.
     fn has_too_many_down(
         &self,
         unreachable: impl Iterator<Item = usize>,
@@ -699,14 +599,13 @@ impl Schedule {
         end_ms: u64,
         outage_ms: u64,
     ) -> bool {
-        let all_leave = self
-            .unrepaired_faults(start_ms, end_ms, outage_ms)
-            .all(|event| matches!(event.fault, Fault::Leave { .. }) || event.fault.broken_link().is_some());
-        let (outage_ms, limit) =
-            if all_leave { (ADMISSION_MS, self.nodes) } else { (outage_ms, self.copies.into()) };
-        let down =
-            self.unrepaired_faults(start_ms, end_ms, outage_ms).filter_map(|event| event.fault.down_node());
-        unreachable.chain(down).map(|node| self.zone_of(node)).collect::<BTreeSet<_>>().len() >= limit
+        let faults =
+            |outage_ms| self.unrepaired_faults(start_ms, end_ms, outage_ms).map(|event| &event.fault);
+        let failed = BTreeSet::from_iter(faults(outage_ms).filter_map(Fault::failed_node).chain(unreachable));
+        let zones = BTreeSet::from_iter(failed.iter().map(|node| self.zone_of(*node)));
+        let outage_ms = if failed.is_empty() { ADMISSION_MS } else { outage_ms };
+        let down = BTreeSet::from_iter(faults(outage_ms).filter_map(Fault::down_node).chain(failed));
+        zones.len() >= self.copies.into() || down.len() >= self.nodes
     }
 }
 
@@ -722,6 +621,24 @@ impl Event {
 
     fn affects(&self, op: OpContext) -> bool {
         self.affects_interval(op.start_ms, op.end_ms)
+    }
+
+    /// Whether `op` runs between the start of the fault and the merge after it.
+    fn is_unmerged_during(&self, op: OpContext) -> bool {
+        self.overlaps(op.start_ms.saturating_sub(MERGE_MS), op.end_ms)
+    }
+
+    /// Whether this outage of the last replica keeps `read` from seeing `write`. A write that starts after a pause
+    /// begins goes to a running node.
+    fn hides(&self, write: OpContext, read: OpContext) -> bool {
+        match self.fault {
+            Fault::Pause { .. } => write.start_ms <= self.start_ms && self.affects(read),
+            _ => self.loses_data_between(write.start_ms, read.end_ms),
+        }
+    }
+
+    fn loses_data_between(&self, from_ms: u64, to_ms: u64) -> bool {
+        self.start_ms <= to_ms && from_ms <= self.data_at_risk_until_ms()
     }
 
     /// Returns the latest time at which the fault can cause a write to be lost or hidden. A leave or a pause
@@ -741,6 +658,16 @@ impl Fault {
             Fault::Pause { node } | Fault::Unreachable { node } | Fault::Refuse { node } => Some(*node),
             fault => fault.loses_memory(),
         }
+    }
+
+    /// Like [`Fault::down_node`], but a graceful leave does not count.
+    fn failed_node(&self) -> Option<usize> {
+        self.down_node().filter(|_| !self.is_planned())
+    }
+
+    /// Whether a node or the network fails.
+    fn is_failure(&self) -> bool {
+        self.failed_node().is_some() || self.is_network_fault()
     }
 
     /// Returns the nodes that the fault takes down, adds or disconnects, in a cluster of `nodes` nodes.

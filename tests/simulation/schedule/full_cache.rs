@@ -1,4 +1,4 @@
-//! Generates fault schedules for a full cache, in which nodes evict entries and drop tombstones.
+//! Generates fault schedules for a full cache, in which nodes evict entries.
 //!
 //! Invariant: the cluster is designed to tolerate every fault in these schedules. A stale read or the loss of
 //! a recently used key is therefore always a bug.

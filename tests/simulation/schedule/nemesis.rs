@@ -47,10 +47,7 @@ pub(super) fn partition_with_quorum(random: &mut StdRng, _end_ms: u64) -> Schedu
     schedule
 }
 
-/// Repeatedly makes the primary unreachable for a short time, so that two owners apply writes concurrently.
-///
-/// The primary does not notice the fault at first, and keeps applying writes from its own clients. Meanwhile,
-/// the other nodes time out on the primary and send their writes to another owner.
+/// Repeatedly makes the primary unreachable for a short time. It does not notice, and keeps serving its own clients.
 pub(super) fn flapping_primary(random: &mut StdRng, end_ms: u64) -> Schedule {
     let Target { mut schedule, owners, start_ms, .. } = Target::new(random);
     schedule.repeat(start_ms, end_ms - 2_000, || {
@@ -88,7 +85,7 @@ pub(super) fn fault_on_owners(random: &mut StdRng, end_ms: u64) -> Schedule {
         }
         9..11 => schedule.repeat(start_ms, end_ms - 2_000, || {
             // Test pauses that are too short for the owner's read leases to expire (600 ms). Half of them end
-            // just before the coordinator retries on another owner (100 ms), and half end after.
+            // just before the coordinator sends a read to another owner (100 ms), and half end after.
             let range = if random.random() { 80..100 } else { 100..590 };
             let fault = Fault::Pause { node: owners[0] };
             (fault, random.random_range(range), random.random_range(400..1_000))

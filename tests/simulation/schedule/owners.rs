@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU8;
 
 use shoal::ring::Ring;
-use shoal::types::{Key, NodeId};
+use shoal::types::NodeId;
 
-use super::{Event, Schedule};
+use super::Schedule;
+use crate::operation::slot_of;
 
 /// The index and zone of each member, and the replication factor.
 type RingInput = (Vec<(usize, usize)>, u8);
@@ -37,19 +38,11 @@ impl Schedule {
         memberships.map(|members| self.owners_among(&members, key)).collect()
     }
 
-    /// Returns the faults that affect any node that may own `key` at some point during the run.
-    pub(super) fn faults_on_owners(&self, key: usize) -> Vec<&Event> {
-        let affected = |event: &Event| event.fault.affected_nodes(self.total_nodes());
-        let absent = self.events.iter().flat_map(affected).collect();
-        let owners: BTreeSet<usize> = self.possible_owners(key, &absent).into_iter().flatten().collect();
-        self.events.iter().filter(|event| affected(event).iter().any(|node| owners.contains(node))).collect()
-    }
-
     /// Returns the owners of a key in the ring of `members`, primary first.
     pub(crate) fn owners_among(&self, members: &[usize], key: usize) -> Vec<usize> {
         let id = |node: usize| NodeId::parse(&format!("node{}", node + 1)).expect("ID should be valid");
         let copies = NonZeroU8::new(self.copies).unwrap_or(NonZeroU8::MIN);
-        let slot = Key::parse(format!("k{key}")).expect("key should be valid").slot();
+        let slot = slot_of(key);
         let zones = || members.iter().map(|node| (*node, self.zone_of(*node)));
         RINGS.with_borrow_mut(|rings| {
             let ring = rings.entry((zones().collect(), self.copies)).or_insert_with(|| {

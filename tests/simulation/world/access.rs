@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use shoal::security::{Keyring, Secret};
 
 /// Scenarios can pad values to a length in this range, so that a few writes are enough to cause evictions.
-const PADDED_BYTES: std::ops::Range<usize> = 20_000..60_000;
+const PADDED_BYTES: std::ops::Range<usize> = 10_000..20_000;
 
 /// Client settings for building requests. If `keyring` is set, requests to `/internal` must be signed with
 /// it.
@@ -29,7 +29,7 @@ impl Access {
     }
 
     /// Pads `value` with spaces if padding is enabled. Padded values vary in length, and are so large that
-    /// only a few fit on a node with a small memory limit.
+    /// only a few dozen fit on a node with a small memory limit.
     pub(crate) fn pad(&self, value: &str) -> String {
         if !self.pads_values {
             return value.to_string();

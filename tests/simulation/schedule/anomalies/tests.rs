@@ -18,12 +18,12 @@ fn exposed_key() -> usize {
 }
 
 fn op(node: usize, (start_ms, end_ms): (u64, u64)) -> OpContext {
-    OpContext { node, start_ms, end_ms, is_conditional: false }
+    OpContext { node, start_ms, end_ms, is_write: false }
 }
 
 impl AllowedAnomalies<'_> {
     fn must_see(&self, write: OpContext, read: OpContext) -> bool {
-        self.hidden_write(write, read).is_none()
+        self.missing_value(write, read).is_none()
     }
 
     fn may_recreate_key(&self) -> bool {
@@ -54,6 +54,7 @@ fn every_anomaly_is_an_entry_of_the_guarantees_page() {
     let page = include_str!("../../../../docs/guarantees.md");
     let (_, section) = page.split_once("\n## What is not promised\n").unwrap();
     let section = section.split("\n## ").next().unwrap();
+    assert!(section.matches("\n- ").count() <= 15, "the list should stay short");
     for (anomaly, name) in ANOMALIES {
         assert!(section.contains(&format!("\n- **{name}.** ")), "{anomaly:?} has no entry named {name:?}");
     }
@@ -109,41 +110,24 @@ fn rolling_restart_allows_no_anomaly() {
 }
 
 #[test]
-fn write_is_ambiguous_only_if_its_primary_fails() {
-    let may_be_ambiguous = |fault, owners| {
-        schedule(&[(fault, 1_000, 7_000)])
-            .allowed_anomalies(key_on(owners))
-            .may_interrupt_commit(op(3, (990, 1_100)))
-    };
-    assert!(may_be_ambiguous(CRASH_0, [0, 1]) && !may_be_ambiguous(CRASH_0, [1, 2]));
-    assert!(!may_be_ambiguous(CRASH_0, [1, 0]), "only the replica fails");
-    assert!(!may_be_ambiguous(Fault::Leave { node: 0 }, [0, 1]));
+fn planned_change_allows_no_error_and_no_lost_message() {
+    let leave = |node| (Fault::Leave { node }, 1_000, 7_000);
+    let planned = schedule(&[leave(0), leave(1), (Fault::Join { node: 4 }, 1_000, 2_000)]);
+    assert!(!planned.may_fail(op(3, (1_100, 1_200))) && planned.lost_message(0, 1_100, 1_200).is_none());
+    let with_crash = schedule(&[leave(0), (CRASH_1, 1_000, 2_000)]);
+    assert!(!with_crash.may_fail(op(3, (1_100, 1_200))) && with_crash.lost_message(1, 990, 1_000).is_none());
+    assert!(schedule(&[leave(0), (PAIR, 500, 9_000)]).lost_message(0, 1_100, 1_200).is_some());
 }
 
 #[test]
-fn conditional_write_may_time_out_only_if_a_second_failure_prolongs_its_wait() {
-    let write = OpContext { is_conditional: true, ..op(3, (1_050, 3_050)) };
-    let may_time_out = |second, second_ms, op| {
-        let schedule = schedule(&[(CRASH_1, 1_000, 7_000), (second, second_ms, 7_000)]);
-        schedule.allowed_anomalies(exposed_key()).waits_for_two_rings(op)
+fn lost_write_may_leave_a_stale_value_only_without_a_witness() {
+    let may_be_stale = |nodes, write| {
+        let schedule = Schedule { nodes, ..schedule(&[(PAUSE_1, 1_000, 4_000), (CRASH_0, 3_000, 9_000)]) };
+        let key = (0..).find(|key| schedule.owners(*key) == [0, 1]).unwrap();
+        schedule.allowed_anomalies(key).stale_value(op(0, write), op(1, (6_000, 6_100))).is_some()
     };
-    let second = || Fault::PowerLoss { node: 2 };
-    assert!(may_time_out(second(), 2_200, write));
-    assert!(!may_time_out(second(), 1_500, write), "both failures are detected in time");
-    assert!(!may_time_out(second(), 2_600, write), "the write commits before the second failure");
-    assert!(!may_time_out(Fault::Leave { node: 2 }, 2_200, write), "a leave needs no detection");
-    assert!(
-        !may_time_out(second(), 2_200, OpContext { end_ms: 2_500, ..write }),
-        "it fails before its deadline"
-    );
-    assert!(!may_time_out(second(), 2_200, OpContext { is_conditional: false, ..write }));
-    for (first_ms, second_end_ms) in
-        [((1_000, 1_100), 7_000), ((1_000, 7_000), 2_300), ((1_400, 7_000), 7_000)]
-    {
-        let schedule = schedule(&[(PAUSE_1, first_ms.0, first_ms.1), (second(), 2_200, second_end_ms)]);
-        let is_allowed = schedule.allowed_anomalies(exposed_key()).waits_for_two_rings(write);
-        assert!(!is_allowed, "the two failures do not block the write for its whole duration");
-    }
+    assert!(may_be_stale(2, (2_000, 2_100)) && !may_be_stale(5, (2_000, 2_100)));
+    assert!(!may_be_stale(2, (500, 600)), "both replicas have the write");
 }
 
 #[test]
@@ -151,7 +135,7 @@ fn concurrent_leaves_lose_nothing_if_one_node_remains() {
     let leave = |node| (Fault::Leave { node }, 1_000, 7_000);
     assert!(sees(&schedule(&[leave(0), leave(1), leave(2)]), (500, 600), (8_000, 8_100)));
     assert!(!sees(&schedule(&[leave(0), leave(1), leave(2), leave(3)]), (500, 600), (8_000, 8_100)));
-    assert!(!sees(&schedule(&[leave(0), leave(1), (CRASH_1, 9_000, 9_500)]), (500, 600), (9_200, 9_300)));
+    assert!(sees(&schedule(&[leave(0), leave(1), (CRASH_1, 9_000, 9_500)]), (500, 600), (9_200, 9_300)));
 }
 
 #[test]
@@ -292,32 +276,22 @@ fn request_to_node_without_tcp_may_run_on_either_side() {
 }
 
 #[test]
-fn with_a_quorum_a_partition_hides_nothing_between_conditional_writes() {
+fn with_a_quorum_a_partition_hides_writes_only_from_reads_of_the_minority() {
     let one_isolated = Schedule { quorum: 3, ..schedule(&[(Fault::Isolate { node: 0 }, 1_000, 5_000)]) };
-    let plain = |node, start_ms| op(node, (start_ms, start_ms + 100));
-    let conditional = |node, start_ms| OpContext { is_conditional: true, ..plain(node, start_ms) };
+    let read = |node, start_ms| op(node, (start_ms, start_ms + 100));
+    let write = |node, start_ms| OpContext { is_write: true, ..read(node, start_ms) };
     let must_see =
         |schedule: &Schedule, write, read| schedule.allowed_anomalies(exposed_key()).must_see(write, read);
-    assert!(must_see(&one_isolated, plain(0, 500), conditional(0, 3_000)));
-    assert!(must_see(&one_isolated, conditional(0, 2_000), conditional(1, 3_000)));
-    assert!(must_see(&one_isolated, conditional(1, 2_000), conditional(0, 3_000)));
-    assert!(
-        !must_see(&one_isolated, plain(0, 2_000), conditional(1, 3_000)),
-        "the minority still accepts unconditional writes"
-    );
-    assert!(
-        !must_see(&one_isolated, conditional(1, 2_000), plain(0, 3_000)),
-        "the minority still serves reads"
-    );
+    assert!(must_see(&one_isolated, write(0, 500), write(0, 3_000)));
+    assert!(must_see(&one_isolated, write(0, 2_000), write(1, 3_000)));
+    assert!(must_see(&one_isolated, write(1, 2_000), write(0, 3_000)));
+    assert!(!must_see(&one_isolated, write(1, 2_000), read(0, 3_000)), "the minority still serves reads");
 
     let halves = Fault::Partition { left: [0, 1].into(), drops: Traffic::All };
     let two_isolated = Schedule { nodes: 5, quorum: 3, ..schedule(&[(halves, 1_000, 5_000)]) };
-    assert!(
-        !must_see(&two_isolated, conditional(2, 500), conditional(2, 3_000)),
-        "both replicas may be cut off"
-    );
-    assert!(two_isolated.may_lose_quorum(plain(1, 3_000)) && !two_isolated.may_lose_quorum(plain(2, 3_000)));
-    assert!(!two_isolated.may_lose_quorum(plain(1, 500)), "before the partition");
+    assert!(!must_see(&two_isolated, write(2, 500), write(2, 3_000)), "both replicas may be cut off");
+    assert!(two_isolated.may_lose_quorum(read(1, 3_000)) && !two_isolated.may_lose_quorum(read(2, 3_000)));
+    assert!(!two_isolated.may_lose_quorum(read(1, 500)), "before the partition");
 }
 
 #[test]

@@ -1,0 +1,277 @@
+//! Heartbeats between members, over TCP. They measure reachability, round-trip times and clock offsets, spread each
+//! member's state, and admit a joining node. [`Schedule`] chooses which members get one.
+//!
+//! A heartbeat is a one-way message, which also echoes the last one from its receiver. Heartbeats are aligned to the
+//! wall clock, so that a node handles those of all members in one wake-up.
+//!
+//! Invariant: a slow or unresponsive member never delays the exchange with other members.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    Admission, Dependents, Endpoints, HEARTBEAT_PERIOD, Membership, Readiness, Reply, Request, SILENT_AFTER,
+    Unreachable, View,
+};
+use crate::gossip::{LivenessCheck, Status};
+use crate::link::{Carries, Message, Pool, SILENCE_TIMEOUT};
+use crate::ring::{Fingerprint, Heartbeat as Schedule};
+use crate::runtime::spawn;
+use crate::types::{NodeId, UnixMs, UptimeMs};
+
+/// How long a heartbeat or a probe may take. A process that has not run for as long has stalled.
+pub(super) const TIMEOUT: Duration = HEARTBEAT_PERIOD.saturating_mul(3);
+
+/// The state of a member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Heartbeat {
+    /// The sender's node ID.
+    pub node_id: NodeId,
+    /// The sender's boot ID.
+    pub boot_id: u64,
+    /// The sender's uptime, in microseconds.
+    pub sent_us: u64,
+    /// The sender's wall clock.
+    pub wall: UnixMs,
+    /// The fingerprint of the sender's ring.
+    pub ring: Fingerprint,
+    /// The sender's progress in joining the cluster.
+    pub admission: Admission,
+    /// Whether the sender is serving clients.
+    pub readiness: Readiness,
+    /// The members that the sender cannot reach directly, or recently could not.
+    pub unreachable: Vec<Unreachable>,
+    /// The sender's Redis endpoints, if any.
+    pub endpoints: Option<Arc<Endpoints>>,
+    /// The lowest number of a published message that the sender may still send to the receiver.
+    pub next_message: u64,
+    /// The response to the receiver's last heartbeat.
+    pub echo: Option<Echo>,
+    /// Whether the receiver should respond at once, instead of with its next heartbeat.
+    pub wants_reply: bool,
+}
+
+/// The response to a heartbeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Echo {
+    /// Its [`Heartbeat::boot_id`].
+    pub boot_id: u64,
+    /// Its [`Heartbeat::sent_us`].
+    pub sent_us: u64,
+    /// How long it has waited for this response, in microseconds.
+    pub queued_us: u64,
+}
+
+/// The state of the exchange with all members.
+#[derive(Default)]
+pub(super) struct Exchange {
+    /// The echo that each member is owed, and the uptime at which its heartbeat arrived, in microseconds.
+    owed: BTreeMap<NodeId, (Echo, u64)>,
+    /// When this node sent the last heartbeat that each member has echoed.
+    echoed_us: BTreeMap<NodeId, u64>,
+    /// How many heartbeats in a row have come from each member without an echo.
+    unechoed: BTreeMap<NodeId, usize>,
+    last_round: Option<UptimeMs>,
+    resumed_at: UptimeMs,
+}
+
+/// Returns a callback that tells gossip whether this node has recently heard from a member over TCP.
+#[must_use]
+pub fn liveness_check<M: Message>(links: &Arc<Pool<M>>) -> LivenessCheck {
+    let links = Arc::downgrade(links);
+    LivenessCheck::new(move |address| {
+        links.upgrade().is_some_and(|links| links.is_linked(address, SILENT_AFTER))
+    })
+}
+
+impl<M: Message> Membership<M> {
+    /// Returns the time at which this process last resumed from a stall, or zero if it has never stalled.
+    pub(super) fn resumed_at(&self) -> UptimeMs {
+        let now = self.clock.uptime_ms();
+        let mut exchange = self.exchange.lock();
+        if exchange.last_round.take_if(|last| Duration::from_millis(now.since(*last)) >= TIMEOUT).is_some() {
+            exchange.resumed_at = now;
+        }
+        exchange.resumed_at
+    }
+
+    /// Returns whether the path to a member works in one direction only: its heartbeats arrive, but it responds to
+    /// nothing. One heartbeat without an echo does not show that, because the member may have just resumed.
+    pub(crate) fn is_one_way(&self, member: &NodeId, address: SocketAddr) -> bool {
+        let unechoed = self.exchange.lock().unechoed.get(member).copied();
+        unechoed > Some(1) && self.is_silent(address)
+    }
+
+    /// Returns whether this process has run for [`SILENT_AFTER`] without a message from `address`.
+    pub(crate) fn is_silent(&self, address: SocketAddr) -> bool {
+        Duration::from_millis(self.clock.uptime_ms().since(self.resumed_at())) >= SILENT_AFTER
+            && !self.links.has_contact_within(address, SILENT_AFTER)
+    }
+}
+
+impl<M: Carries<Request, Reply>> Membership<M> {
+    /// Sends heartbeats until the node stops. Run this on the control thread.
+    pub(crate) async fn send_heartbeats(self: Arc<Self>, dependents: impl Dependents) {
+        let mut views = self.watch_view();
+        loop {
+            let view = self.view();
+            let since = self.clock.uptime_ms();
+            let mut schedule = Schedule::new(&self.id, &view.ring);
+            loop {
+                self.run_round(&view, since, &mut schedule, &dependents);
+                let period_us = HEARTBEAT_PERIOD.as_micros() as u64;
+                tokio::select! {
+                    biased;
+                    _ = views.changed() => break,
+                    () = sleep(Duration::from_micros(period_us - self.clock.wall_us() % period_us)) => {}
+                }
+            }
+        }
+    }
+
+    /// Handles a member's heartbeat.
+    pub(super) fn receive_heartbeat(&self, heartbeat: &Heartbeat, dependents: &impl Dependents) {
+        let member = &heartbeat.node_id;
+        let view = self.view();
+        self.reachability.lock().receive(member, &heartbeat.unreachable, self.clock.uptime_ms());
+        self.health.record_state(member, heartbeat.ring, heartbeat.readiness, heartbeat.endpoints.clone());
+        let has_same_ring = heartbeat.ring == view.ring.fingerprint();
+        if !has_same_ring {
+            self.health.record_ring_mismatch(member);
+        }
+        let echo = Echo { boot_id: heartbeat.boot_id, sent_us: heartbeat.sent_us, queued_us: 0 };
+        self.exchange.lock().owed.insert(member.clone(), (echo, self.clock.uptime_us()));
+        let Some(&address) = view.addresses.get(member) else { return };
+        // The backoff from before a restart would delay the next connection.
+        self.links.reset_backoff(address);
+        if let Some(echo) = heartbeat.echo.filter(|echo| echo.boot_id == self.boot_id) {
+            self.record_echo(heartbeat, address, echo);
+            if has_same_ring && heartbeat.admission == Admission::Admitted {
+                self.lifecycle.admit();
+            }
+        } else {
+            *self.exchange.lock().unechoed.entry(member.clone()).or_default() += 1;
+        }
+        if heartbeat.wants_reply {
+            self.send_heartbeat(&view, (member, address), false, dependents);
+        }
+    }
+
+    fn record_echo(&self, heartbeat: &Heartbeat, address: SocketAddr, echo: Echo) {
+        let member = &heartbeat.node_id;
+        let may_be_relayed = heartbeat.unreachable.iter().any(|entry| entry.member == self.id.hash64());
+        self.links.record_response(address, may_be_relayed);
+        let elapsed_us = self.clock.uptime_us().saturating_sub(echo.sent_us);
+        let round_trip = Duration::from_micros(elapsed_us.saturating_sub(echo.queued_us));
+        if round_trip >= SILENCE_TIMEOUT {
+            self.links.record_late_response(address);
+        }
+        self.exchange.lock().unechoed.remove(member);
+        self.exchange.lock().echoed_us.insert(member.clone(), echo.sent_us);
+        let sample = (heartbeat.admission, (heartbeat.wall, self.clock.wall()), round_trip);
+        if let Some(offset) = self.health.record_response(member, sample, self.clock.uptime_ms()) {
+            offset.log(member);
+        }
+    }
+
+    fn run_round(
+        self: &Arc<Self>,
+        view: &View,
+        since: UptimeMs,
+        schedule: &mut Schedule,
+        dependents: &impl Dependents,
+    ) {
+        let since = since.max(self.resumed_at());
+        self.exchange.lock().last_round = Some(self.clock.uptime_ms());
+        dependents.before_heartbeat();
+        let now_us = self.clock.uptime_us();
+        let echoed_us = |member: &NodeId| {
+            self.exchange.lock().echoed_us.get(member).copied().filter(|us| us / 1000 >= since.0)
+        };
+        let troubled = LazyCell::new(|| self.troubled_members(view));
+        let skipped =
+            schedule.tick(now_us, |member| echoed_us(member).filter(|_| !troubled.contains(member)));
+        for (member, address) in view.others().filter(|(member, _)| skipped.contains(*member)) {
+            self.record_skipped(member, address);
+        }
+        self.check_reachability(view, since, view.others().count() - skipped.len());
+        for (member, address) in view.others().filter(|(member, _)| !skipped.contains(*member)) {
+            let is_overdue =
+                echoed_us(member).is_none_or(|us| now_us >= us + SILENT_AFTER.as_micros() as u64);
+            self.links.maintain((member, address));
+            self.send_heartbeat(
+                view,
+                (member, address),
+                is_overdue || !schedule.is_mutual(member),
+                dependents,
+            );
+        }
+        let mut exchange = self.exchange.lock();
+        exchange.owed.retain(|member, _| self.health.is_tracked(member));
+        exchange.unechoed.retain(|member, _| view.addresses.contains_key(member));
+        if exchange.echoed_us.len() > view.addresses.len() {
+            exchange.echoed_us.retain(|member, _| view.addresses.contains_key(member));
+        }
+    }
+
+    /// Returns the members that get a heartbeat even if they share no slot with this node.
+    fn troubled_members(&self, view: &View) -> BTreeSet<NodeId> {
+        let members = self.members();
+        let is_troubled = |(member, address): &(&NodeId, SocketAddr)| {
+            members.get(member).is_none_or(|member| member.status != Status::Healthy)
+                || !self.links.is_linked(*address, SILENT_AFTER)
+                || self.links.late_streak(*address).is_some()
+                || self.health.contact(member).ring != Some(view.ring.fingerprint())
+        };
+        let mut troubled = self.reachability.lock().disputed(self.clock.uptime_ms());
+        troubled.extend(view.others().filter(is_troubled).map(|(member, _)| member.clone()));
+        troubled
+    }
+
+    /// Keeps a member that gets no heartbeat from looking unresponsive.
+    fn record_skipped(&self, member: &NodeId, address: SocketAddr) {
+        let now = self.clock.uptime_ms();
+        self.links.record_contact(address);
+        self.reachability.lock().receive(member, &[], now);
+        self.health.record_seen(member, now);
+    }
+
+    fn send_heartbeat(
+        &self,
+        view: &View,
+        (member, address): (&NodeId, SocketAddr),
+        wants_reply: bool,
+        dependents: &impl Dependents,
+    ) {
+        self.health.track(member);
+        let owed = self.exchange.lock().owed.remove(member);
+        let unreachable = self.reachability.lock().report().to_vec();
+        let sent_us = self.clock.uptime_us();
+        let request = M::embed(Request::Heartbeat(Heartbeat {
+            node_id: self.id.clone(),
+            boot_id: self.boot_id,
+            sent_us,
+            wall: self.clock.wall(),
+            ring: view.ring.fingerprint(),
+            admission: self.lifecycle.admission(),
+            readiness: self.lifecycle.readiness(),
+            unreachable,
+            endpoints: self.config.endpoints.clone(),
+            next_message: dependents.next_message(member),
+            echo: owed.map(|(echo, since_us)| Echo { queued_us: sent_us.saturating_sub(since_us), ..echo }),
+            wants_reply,
+        }));
+        if self.links.has_relay(address) || self.links.send_one_way((member, address), &request).is_err() {
+            let links = self.links.clone();
+            let member = member.clone();
+            // The response comes in a heartbeat of its own.
+            spawn(async move { links.call((&member, address), &request, Instant::now() + TIMEOUT).await });
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Tracks the node's lifecycle, from joining to leaving, and holds its view of the cluster membership.
+//!
+//! `Lifecycle` sends no requests to peers.
+//!
+//! Invariant: a node that has started to leave never rejoins.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::MembershipError;
+use super::admission::Progress;
+use super::quorum::Quorum;
+use crate::gossip::{Gossip, Members};
+use crate::types::NodeId;
+
+/// How long [`Lifecycle::meet`] waits for the other node to become a member.
+const MEET_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The reason a node requests a shutdown.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Stop {
+    /// The node received a request to leave the cluster.
+    Leave,
+    /// The node hit a fatal error. Holds the error message.
+    Fatal(String),
+}
+
+/// The node's membership and lifecycle state.
+pub struct Lifecycle {
+    pub(super) gossip: Gossip,
+    /// The membership view published by gossip.
+    pub(super) members: watch::Receiver<Arc<Members>>,
+    pub(super) admission: Progress,
+    /// The minimum number of members required for writes.
+    pub(super) quorum: Quorum,
+    leaving: AtomicBool,
+    /// Set when shutdown starts. The node keeps serving requests until it leaves the cluster.
+    pub(super) stopping: AtomicBool,
+    /// The reason for the shutdown, or `None` if no shutdown has been requested.
+    pub(super) stop: watch::Sender<Option<Stop>>,
+}
+
+impl Lifecycle {
+    pub(super) fn new(gossip: Gossip, quorum: usize) -> Lifecycle {
+        Lifecycle {
+            members: gossip.view(),
+            gossip,
+            admission: Progress::default(),
+            quorum: Quorum::new(quorum),
+            leaving: AtomicBool::new(false),
+            stopping: AtomicBool::new(false),
+            stop: watch::channel(None).0,
+        }
+    }
+
+    /// The minimum number of members required for writes.
+    #[must_use]
+    pub fn quorum(&self) -> &Quorum {
+        &self.quorum
+    }
+
+    pub(super) fn mark_leaving(&self) {
+        self.announce_stop();
+        self.leaving.store(true, Ordering::Release);
+    }
+
+    /// Whether the node is leaving the cluster.
+    #[must_use]
+    pub fn is_leaving(&self) -> bool {
+        self.leaving.load(Ordering::Acquire)
+    }
+
+    /// Requests a graceful shutdown, during which this node leaves the cluster.
+    pub fn request_leave(&self) {
+        self.stop.send_replace(Some(Stop::Leave));
+    }
+
+    /// Whether the node leaves at an operator's request, so that it is not expected back.
+    pub(crate) fn is_decommissioned(&self) -> bool {
+        *self.stop.borrow() == Some(Stop::Leave)
+    }
+
+    /// Waits until this node is asked to leave the cluster or hits a fatal error. Returns the reason for the
+    /// shutdown.
+    pub async fn stop_requested(&self) -> Stop {
+        let mut stop = self.stop.subscribe();
+        // `wait_for` fails only if the node has been dropped.
+        let requested = stop.wait_for(Option::is_some).await;
+        requested.ok().and_then(|stop| stop.clone()).unwrap_or(Stop::Leave)
+    }
+
+    /// Announces this node to the peer at `address`, and waits until the peer appears in the member list as
+    /// `node_id`.
+    ///
+    /// # Errors
+    /// [`MembershipError::NodeNotFound`] if the peer does not become a member within 5 s.
+    pub async fn meet(&self, node_id: &NodeId, address: SocketAddr) -> Result<(), MembershipError> {
+        let is_member = |members: &Members| {
+            members.live().any(|member| member.node_id == *node_id && member.address == address)
+        };
+        let mut view = self.members.clone();
+        let joined = timeout(MEET_TIMEOUT, async {
+            while !is_member(&view.borrow_and_update().clone()) {
+                self.gossip.announce(vec![address]).await;
+                let _ = timeout(Duration::from_millis(250), view.changed()).await;
+            }
+        });
+        joined.await.map_err(|_| {
+            let waited = MEET_TIMEOUT.as_secs();
+            MembershipError::NodeNotFound(format!(
+                "{node_id} at {address} did not become a member within {waited} s"
+            ))
+        })
+    }
+}

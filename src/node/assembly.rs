@@ -1,0 +1,378 @@
+//! Assembles the node's components, and offers them to the client protocols.
+//!
+//! Invariant: each component owns its state, and none refers to [`Node`].
+
+use std::num::NonZeroU8;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::batch::Batch;
+use super::coordinator::Coordinator;
+use super::error::NodeError;
+use super::executor::Executor;
+use super::keyspace::Keyspace;
+use super::local::LocalTable;
+use super::memory::{ReadBudget, read_bytes_max};
+use super::message::{Links, Reply, Request};
+use super::moves::Moves;
+use super::operation::{Done, Operation, first_page};
+use super::scan::Scanner;
+use super::throttle::{SHORT_TIME, Throttle, Turn};
+use crate::gossip::{Gossip, Members};
+use crate::link::LinkError;
+use crate::membership::{Dependents, Endpoints, Lifecycle, Membership, MembershipConfig, Peers};
+use crate::pubsub::{Broker, PubSub};
+use crate::replicas::{Envelope, Outcome, Peer, Replicas, ReplicasConfig, Transport};
+use crate::replication::{Instance, Status};
+use crate::ring::Ring;
+use crate::runtime::{Account, NodeClock, critical, critical_forever, task};
+use crate::scripts::{Engine, Scripts};
+use crate::store::{BufferLimits, Store, StoreConfig};
+use crate::telemetry::Metrics;
+use crate::types::NodeId;
+
+/// The configuration of a node.
+#[derive(Clone, Debug)]
+pub struct NodeConfig {
+    /// The replication factor: the number of nodes that own each slot.
+    pub copies: NonZeroU8,
+    /// The store's limits.
+    pub store: StoreConfig,
+    /// The total time allowed for one request.
+    pub request_timeout: Duration,
+    /// How long gossip tolerates an unresponsive member.
+    pub detection_timeout: Duration,
+    /// The seed for the random number generator. It must be different on each node, but does not have to be
+    /// secret.
+    pub random_seed: u64,
+    /// The addresses of the seed nodes, as `host:port`. They are resolved again on every join attempt.
+    pub join: Vec<String>,
+    /// How long the node tries to reach a seed before it starts a new cluster.
+    pub join_timeout: Duration,
+    /// The initial [`Quorum::size`](crate::membership::Quorum::size): the minimum number of members for writes, or 0 for no minimum.
+    pub quorum: usize,
+    /// How long after the ring has shrunk repair uses only free memory.
+    pub repair_delay: Duration,
+    /// The rate limit of transfers. Only the simulation changes it.
+    pub transfer_bytes_per_second: usize,
+    /// The node's Redis endpoints, if any.
+    pub endpoints: Option<Arc<Endpoints>>,
+}
+
+impl NodeConfig {
+    fn membership(&self) -> MembershipConfig {
+        MembershipConfig {
+            copies: self.copies,
+            quorum: self.quorum,
+            join: self.join.clone(),
+            join_timeout: self.join_timeout,
+            request_timeout: self.request_timeout,
+            detection_timeout: self.detection_timeout,
+            endpoints: self.endpoints.clone(),
+            random_seed: self.random_seed,
+        }
+    }
+}
+
+/// A handle to the node. Clones refer to the same node.
+#[derive(Clone)]
+pub struct Node(Arc<Components>);
+
+impl Deref for Node {
+    type Target = Components;
+
+    fn deref(&self) -> &Components {
+        &self.0
+    }
+}
+
+/// The components of a [`Node`]. Each one owns its state.
+pub struct Components {
+    pub(crate) config: NodeConfig,
+    /// The wall clock and the monotonic uptime.
+    pub clock: NodeClock,
+    /// The connections to other nodes, keyed by address. Includes nodes that are not members.
+    pub links: Arc<Links>,
+    /// The members of the cluster, and this node's place among them.
+    pub membership: Arc<Membership<Request>>,
+    /// The metrics for the node and its client APIs.
+    pub metrics: Arc<Metrics>,
+    /// Lists, counts and flushes keys.
+    pub keyspace: Keyspace,
+    /// Rebalances, and leaves the cluster.
+    pub moves: Arc<Moves>,
+    /// This node's replicas.
+    pub replicas: Arc<Replicas>,
+    pub(crate) scripts: Arc<Scripts<Request>>,
+    pub(crate) pubsub: Arc<PubSub<Request>>,
+    pub(super) coordinator: Arc<Coordinator>,
+    /// Delivers admin requests received from other members to the local HTTP API.
+    pub(super) admin_requests: mpsc::Sender<PeerAdminRequest>,
+    local: Mutex<LocalTable>,
+}
+
+/// Carries the replication protocol over the links.
+struct LinkTransport(Arc<Links>);
+
+/// An admin request from another member: the path and query, and the channel for the response.
+pub type PeerAdminRequest = (Box<str>, oneshot::Sender<Reply>);
+
+impl Node {
+    /// Starts the node and spawns its background tasks on the current runtime. The tasks stop when `tasks` is
+    /// dropped. The caller must receive and respond to the requests on the `admin_requests` channel.
+    pub fn start(
+        config: NodeConfig,
+        gossip: Gossip,
+        links: Arc<Links>,
+        clock: NodeClock,
+        metrics: Arc<Metrics>,
+        admin_requests: mpsc::Sender<PeerAdminRequest>,
+        tasks: &mut JoinSet<()>,
+    ) -> Node {
+        let identity = gossip.identity().clone();
+        let membership = Arc::new(Membership::new(
+            config.membership(),
+            gossip,
+            links.clone(),
+            clock.clone(),
+            metrics.clone(),
+        ));
+        let settings = ReplicasConfig {
+            me: Instance::new(&identity.node_id, identity.boot_id),
+            copies: config.copies,
+            repair_delay: config.repair_delay,
+            transfer_bytes_per_second: config.transfer_bytes_per_second,
+            store: config.store,
+        };
+        let transport = Arc::new(LinkTransport(links.clone()));
+        let replicas = Arc::new(Replicas::start(
+            settings,
+            transport,
+            links.threads(),
+            clock.clone(),
+            metrics.clone(),
+            tasks,
+        ));
+        let engine = Engine::new(links.threads().clone(), config.store.memory_bytes_max, SHORT_TIME);
+        let peers = || Peers::new(membership.clone());
+        let scripts = Arc::new(Scripts::new(engine, clock.clone(), peers()));
+        let executor = Arc::new(Executor {
+            replicas: replicas.clone(),
+            scripts: scripts.clone(),
+            throttle: Throttle::new(clock.clone(), config.request_timeout),
+            clock: clock.clone(),
+            read_bytes_max: read_bytes_max(&config.store),
+        });
+        let coordinator = Arc::new(Coordinator {
+            id: identity.node_id,
+            replicas: replicas.clone(),
+            executor,
+            links: links.clone(),
+            membership: membership.clone(),
+            metrics: metrics.clone(),
+        });
+        let node = Node(Arc::new(Components {
+            pubsub: Arc::new(PubSub::new(Broker::new(clock.clone(), metrics.clone()), peers())),
+            keyspace: Keyspace::new(coordinator.clone(), Scanner::new(clock.clone())),
+            moves: Arc::new(Moves::new(replicas.clone(), membership.clone(), metrics.clone(), clock.clone())),
+            local: Mutex::new(LocalTable::new(clock.clone())),
+            config,
+            clock,
+            links,
+            membership,
+            metrics,
+            replicas,
+            scripts,
+            coordinator,
+            admin_requests,
+        }));
+        node.replicas.set_quorum(node.config.quorum);
+        node.spawn_tasks(tasks);
+        node
+    }
+
+    fn spawn_tasks(&self, tasks: &mut JoinSet<()>) {
+        let membership = || self.membership.clone();
+        tasks.spawn(task(critical_forever("membership", membership().watch_members(self.clone()))));
+        tasks.spawn(task(critical_forever("membership", membership().watch_events())));
+        let heartbeats = critical_forever("heartbeats", membership().send_heartbeats(self.clone()));
+        self.links.threads().on_control(|| tasks.spawn(task(heartbeats)));
+        tasks.spawn(task(critical_forever("joining", membership().join())));
+        tasks.spawn(task(critical_forever("sync", self.moves.clone().announce())));
+        // This task returns once the channels for keyring and certificate updates have both closed.
+        let links = self.links.clone();
+        tasks.spawn(task(critical("links", async move { links.watch_credentials().await })));
+        let node = self.clone();
+        tasks.spawn(task(async move {
+            node.lifecycle().until_admitted().await;
+            node.replicas.join();
+            node.scripts.copy_after_join().await;
+        }));
+    }
+
+    /// Runs one operation.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub async fn perform(&self, operation: &Operation) -> Result<Done, NodeError> {
+        if let Some(outcome) = self.read_locally(operation) {
+            return Ok(Done { outcome, node_id: self.id().clone() });
+        }
+        // Boxed to keep the future of a local read small.
+        Box::pin(async {
+            let deadline = self.deadline();
+            self.membership.check_admitted(deadline).await?;
+            self.coordinator.run_one(operation, deadline).await
+        })
+        .await
+    }
+
+    /// Serves a cheap read from this node's replica. Returns `None` if that is not possible.
+    pub(crate) fn read_locally(&self, operation: &Operation) -> Option<Outcome> {
+        self.coordinator.read_locally(operation)
+    }
+
+    /// Runs a batch, and returns the results in request order. Operations on the same key run sequentially.
+    ///
+    /// # Errors
+    /// [`NodeError::Joining`] if this node has not joined the cluster yet. No operation was executed.
+    pub async fn perform_all(
+        &self,
+        operations: &[Operation],
+        budget: &ReadBudget,
+    ) -> Result<Vec<Result<Done, NodeError>>, NodeError> {
+        let deadline = self.deadline();
+        self.membership.check_admitted(deadline).await?;
+        Ok(Batch { coordinator: &self.coordinator, operations, budget, deadline }.run().await)
+    }
+
+    /// Retries a program that failed with [`NodeError::NeedsMemory`] or [`NodeError::NeedsTurn`], after obtaining
+    /// what it needs from `budget`.
+    ///
+    /// # Errors
+    /// Returns any other `error` as it is. See also [`NodeError`].
+    pub async fn retry_refused(
+        &self,
+        operation: &Operation,
+        error: NodeError,
+        budget: &ReadBudget,
+    ) -> Result<Done, NodeError> {
+        budget.retry_refused(&self.coordinator, operation, error).await
+    }
+
+    /// Runs an operation of `/internal/cache`. At an owner of the key, a write is an ordinary one, and a read returns
+    /// what the store has. Any other node uses a table of its own.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub async fn apply_locally(&self, operation: &Operation) -> Result<Outcome, NodeError> {
+        self.lifecycle().check_admitted_now()?;
+        let key = operation.key();
+        if !self.ring().owns(self.id(), key.slot()) {
+            return Ok(self.local.lock().apply(operation)?);
+        }
+        if operation.is_write() {
+            self.local.lock().remove(key);
+            return Ok(self.perform(operation).await?.outcome);
+        }
+        let peek = || self.replicas.lock(key.slot(), 0).peek(key);
+        Ok(self.read_locally(operation).unwrap_or_else(|| first_page(peek())))
+    }
+
+    /// Creates the read budget for one batch. Memory for the values that the batch reads is reserved from
+    /// `memory`, and its expensive programs wait for `turn`.
+    #[must_use]
+    pub fn read_budget(&self, memory: Account, turn: Turn) -> ReadBudget {
+        ReadBudget::new(memory, turn, self.batch_read_bytes_max())
+    }
+
+    /// The maximum total size of the values that a batch may read.
+    pub(crate) fn batch_read_bytes_max(&self) -> usize {
+        read_bytes_max(&self.config.store)
+    }
+
+    /// The store, for its statistics and limits.
+    #[must_use]
+    pub fn store(&self) -> &Store {
+        self.replicas.store()
+    }
+
+    /// Changes `--quorum`.
+    pub fn set_quorum(&self, size: usize) {
+        self.membership.set_quorum(size);
+        self.replicas.set_quorum(size);
+    }
+
+    /// Sets the memory for large incoming frames and for the store's copies. Further frames wait, and the store
+    /// evicts entries for any excess.
+    pub(crate) fn limit_buffers(&self, limits: BufferLimits) {
+        self.store().set_buffer_limits(limits);
+        self.links.frame_memory().set_limit(limits.allowance_bytes);
+    }
+
+    /// Reports the memory of large incoming frames to the store. Call this once.
+    pub(crate) fn count_frames(&self) {
+        // Weak, because the node owns the links, which own the observer.
+        let node = Arc::downgrade(&self.0);
+        self.links.frame_memory().observe(move |old_bytes, new_bytes| {
+            if let Some(node) = node.upgrade() {
+                node.replicas.store().resize_buffer(old_bytes, new_bytes, node.clock.uptime_ms());
+            }
+        });
+    }
+
+    /// The node's ID.
+    #[must_use]
+    pub fn id(&self) -> &NodeId {
+        &self.coordinator.id
+    }
+
+    /// Returns this node's current view of the cluster membership.
+    #[must_use]
+    pub fn members(&self) -> Arc<Members> {
+        self.membership.members()
+    }
+
+    /// The node's lifecycle state: admission to the cluster, readiness, quorum and shutdown.
+    #[must_use]
+    pub fn lifecycle(&self) -> &Lifecycle {
+        self.membership.lifecycle()
+    }
+
+    /// The current ring.
+    #[must_use]
+    pub fn ring(&self) -> Arc<Ring> {
+        self.membership.view().ring.clone()
+    }
+
+    pub(crate) fn deadline(&self) -> Instant {
+        self.membership.deadline()
+    }
+}
+
+impl Dependents for Node {
+    fn change_view(&self, nodes: Vec<(Peer, Status)>, ring: &Ring) {
+        self.replicas.set_view(nodes, ring);
+    }
+
+    fn before_heartbeat(&self) {
+        self.replicas.heartbeat();
+    }
+
+    fn next_message(&self, member: &NodeId) -> u64 {
+        self.pubsub.next_for(member)
+    }
+}
+
+impl Transport for LinkTransport {
+    fn send<'a>(&'a self, to: &'a Peer, envelope: Envelope) -> BoxFuture<'a, Result<(), LinkError>> {
+        Box::pin(async move { self.0.send((&to.id, to.address), &Request::Replication(envelope)).await })
+    }
+}

@@ -1,0 +1,131 @@
+//! Splits a client's batch into the operations that can run together, and those that must run one after the other.
+//!
+//! Invariants:
+//! - Operations on the same key run sequentially, in request order.
+//! - The total size of the values that a batch reads is limited. Otherwise a small request could produce a
+//!   huge response.
+
+use std::cmp::Ordering;
+use std::collections::BTreeSet;
+
+use futures_util::future::{join, join_all};
+use tokio::time::Instant;
+
+use super::coordinator::Coordinator;
+use super::error::NodeError;
+use super::memory::ReadBudget;
+use super::operation::{Done, Operation};
+use crate::types::{Slot, SlotSet};
+
+/// Some results, each with the index of its operation.
+type Indexed = Vec<(usize, Result<Done, NodeError>)>;
+
+pub(super) struct Batch<'a> {
+    pub(super) coordinator: &'a Coordinator,
+    pub(super) operations: &'a [Operation],
+    pub(super) budget: &'a ReadBudget,
+    pub(super) deadline: Instant,
+}
+
+impl Batch<'_> {
+    /// Returns the results in request order.
+    pub(super) async fn run(&self) -> Vec<Result<Done, NodeError>> {
+        // Unlike a command, a batch copies each value only once.
+        let bytes = self.operations.iter().map(Operation::value_bytes).sum::<usize>() / 3;
+        self.coordinator.replicas.store().make_room(bytes, self.coordinator.executor.clock.uptime_ms());
+        let mut results = vec![None; self.operations.len()];
+        let mut together = Vec::with_capacity(self.operations.len());
+        let (indexes, is_related) = by_key(self.operations);
+        let mut deferred = SlotSet::empty();
+        let mut chains = Vec::new();
+        for related in indexes.chunk_by(|left, next| is_related(*left, *next)) {
+            // A write that returns data gets its own request, because a batch's reply might have no room for it.
+            let runs_alone = |operation: &Operation| {
+                operation.is_write() && (related.len() > 1 || operation.returns_data())
+            };
+            if related.iter().any(|index| runs_alone(&self.operations[*index])) {
+                chains.push(self.run_in_order(related));
+                continue;
+            }
+            for &index in related {
+                let operation = &self.operations[index];
+                // A local read must not overtake an earlier one that this node has refused.
+                if !deferred.contains(operation.key().slot()) {
+                    results[index] = self.read_locally(operation);
+                }
+                if results[index].is_none() {
+                    deferred.insert(operation.key().slot());
+                    together.push(index);
+                }
+            }
+        }
+        drop(deferred);
+        let ((), chains) = Box::pin(join(self.run_together(&together, &mut results), join_all(chains))).await;
+        for (index, result) in chains.into_iter().flatten() {
+            results[index] = Some(result);
+        }
+        results.into_iter().map(|result| result.expect("each operation should have run")).collect()
+    }
+
+    fn read_locally(&self, operation: &Operation) -> Option<Result<Done, NodeError>> {
+        let outcome = self.coordinator.read_locally(operation)?;
+        let is_held = self.budget.try_hold(outcome.memory_bytes());
+        is_held.then(|| self.budget.count(Done { outcome, node_id: self.coordinator.id.clone() }))
+    }
+
+    async fn run_together(&self, indexes: &[usize], results: &mut [Option<Result<Done, NodeError>>]) {
+        let operations = Vec::from_iter(indexes.iter().map(|index| &self.operations[*index]));
+        let attempted = self.coordinator.run(&operations, Some(self.budget), self.deadline).await;
+        for (&index, result) in indexes.iter().zip(attempted) {
+            let operation = &self.operations[index];
+            let result = match result {
+                Ok(done) if !operation.is_write() => self.budget.count(done),
+                Err(NodeError::NeedsTurn) => {
+                    Box::pin(self.budget.bounded(
+                        self.coordinator,
+                        operation,
+                        self.coordinator.membership.deadline(),
+                    ))
+                    .await
+                }
+                result => result,
+            };
+            results[index] = Some(result);
+        }
+    }
+
+    async fn run_in_order(&self, indexes: &[usize]) -> Indexed {
+        let mut results = Vec::with_capacity(indexes.len());
+        for &index in indexes {
+            results.push((
+                index,
+                self.budget.bounded(self.coordinator, &self.operations[index], self.deadline).await,
+            ));
+        }
+        results
+    }
+}
+
+/// Returns the indexes of `operations`, and a function that says whether two operations must run in order. If
+/// the batch contains a write, the indexes are sorted so that such operations are adjacent and remain in
+/// request order.
+///
+/// Operations must run in order if they have the same key, or share a slot with an operation on several keys.
+fn by_key(operations: &[Operation]) -> (Vec<usize>, impl Fn(usize, usize) -> bool) {
+    let mut indexes: Vec<usize> = (0..operations.len()).collect();
+    let has_writes = operations.iter().any(Operation::is_write);
+    let joined = operations.iter().filter(|operation| has_writes && operation.has_several_keys());
+    let joined: BTreeSet<Slot> = joined.map(|operation| operation.key().slot()).collect();
+    let order = move |left: usize, right: usize| {
+        let (left, right) = (operations[left].key(), operations[right].key());
+        // Compare slots before keys, because slots are cheaper to compare and usually differ.
+        left.slot().cmp(&right.slot()).then_with(|| match joined.contains(&left.slot()) {
+            true => Ordering::Equal,
+            false => left.as_bytes().cmp(right.as_bytes()),
+        })
+    };
+    if has_writes {
+        indexes.sort_by(|left, right| order(*left, *right));
+    }
+    (indexes, move |left, right| has_writes && order(left, right).is_eq())
+}

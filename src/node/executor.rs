@@ -1,0 +1,285 @@
+//! Runs operations at a node that has their slot, and turns writes into effects.
+//!
+//! A write runs under its shard's lock. A script or an expensive program takes too long for that, so it *holds* its
+//! slot instead, and only that slot's writes wait.
+//!
+//! Invariant: a program holds a slot only while it has a thread.
+
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use smallvec::{SmallVec, smallvec};
+use tokio::time::Instant;
+
+use super::message::{Attempts, Execute, Request};
+use super::operation::{Operation, first_page};
+use super::throttle::Throttle;
+use crate::commands::{Context, Error, Flags, Program, Reply, ReplySize, RunScript, Txn, Write};
+use crate::replicas::{Answer, Attempt, Evaluated, Outcome, Refusal, Replicas, Retry, Shard, Sink};
+use crate::replication::streams;
+use crate::runtime::{NodeClock, SMALL_VALUE_BYTES, block_in_place, spawn};
+use crate::scripts::Scripts;
+use crate::types::{Condition, Entry, Key, Slot, UptimeMs, Version};
+
+/// An operation that has waited does not start this close to its deadline, so that its client learns that it has not run.
+const REPLY_TIME: Duration = Duration::from_millis(50);
+/// The version of a program that writes nothing.
+const UNUSED_VERSION: Version = Version::new(0, 0);
+
+pub(super) struct Executor {
+    pub(super) replicas: Arc<Replicas>,
+    pub(super) scripts: Arc<Scripts<Request>>,
+    pub(super) throttle: Throttle,
+    pub(super) clock: NodeClock,
+    /// The limit on the values that one batch or program returns.
+    pub(super) read_bytes_max: usize,
+}
+
+/// One attempt of one operation.
+struct Job {
+    operation: Operation,
+    request: streams::Request,
+    deadline: Instant,
+    answer: Answer,
+}
+
+/// Replies once every operation of a request has its result.
+struct Collector<F: FnOnce(Attempts)>(Mutex<Option<(Attempts, F)>>);
+
+/// Releases a held slot, also after a panic.
+struct Hold<'a> {
+    replicas: &'a Replicas,
+    slot: Slot,
+}
+
+impl Executor {
+    /// Starts the operations of a request. `reply` gets their results, possibly under a shard's lock.
+    pub(super) fn execute(
+        self: &Arc<Self>,
+        Execute { origin, items }: Execute,
+        deadline: Instant,
+        reply: impl FnOnce(Attempts) + Send + 'static,
+    ) {
+        let results = smallvec![Err(Retry::Interrupted); items.len()];
+        let sink = Arc::new(Collector(Mutex::new(Some((results, reply)))));
+        for (index, item) in items.into_iter().enumerate() {
+            let request = origin.request(item.operation.key().slot(), item.epoch, item.number);
+            let answer = Answer::new(sink.clone(), index);
+            let job = Job { operation: item.operation, request, deadline, answer };
+            if job.operation.is_slow() {
+                spawn(self.clone().run_slowly(job));
+            } else if job.operation.is_write() {
+                self.write(job);
+            } else {
+                job.answer.send(self.read(&job.operation));
+            }
+        }
+    }
+
+    /// Runs an operation that neither writes nor has a script.
+    pub(super) fn read(&self, operation: &Operation) -> Attempt {
+        let mut shard = self.replicas.lock(operation.key().slot(), 0);
+        let Some(program) = operation.program() else {
+            let entry = shard.read(operation.key())?;
+            drop(shard);
+            return Ok(Ok(first_page(entry)));
+        };
+        let entries = distinct_keys(program).map(|key| Ok((key.clone(), shard.read(key)?)));
+        let entries: SmallVec<[_; 1]> = entries.collect::<Result<_, Retry>>()?;
+        let txn = Txn::new(entries, self.context(shard.now()));
+        drop(shard);
+        Ok(
+            match self.run(program, txn, UNUSED_VERSION, &mut |_, _| unreachable!("a script is slow")).result
+            {
+                Err(Refusal::TooLarge(reason)) if !program.has_several_keys() && !program.is_watching() => {
+                    let replies = smallvec![Reply::Error(Error::too_large(reason)); program.calls().len()];
+                    Ok(Outcome::Ran { replies, is_written: false, degraded: false, tally: <_>::default() })
+                }
+                result => result,
+            },
+        )
+    }
+
+    fn write(self: &Arc<Self>, job: Job) {
+        let slot = job.request.slot;
+        let mut shard = self.replicas.lock(slot, job.operation.value_bytes());
+        if shard.is_held(slot) {
+            let this = self.clone();
+            let resume =
+                move || if job.is_late() { job.answer.send(Err(Retry::Busy)) } else { this.write(job) };
+            return shard.wait(slot, Box::new(resume));
+        }
+        let (permit, version) = match shard.admit(job.request) {
+            Ok(admitted) => admitted,
+            Err(retry) => return job.answer.send(Err(retry)),
+        };
+        let evaluated = match job.operation {
+            Operation::Put(key, new, condition) => {
+                let entry = new.into_entry(version, shard.now());
+                replace(&mut shard, key, Some(entry), &condition)
+            }
+            Operation::Delete(key, condition) => replace(&mut shard, key, None, &condition),
+            Operation::Run(program) => {
+                let txn = self.load(&mut shard, &program);
+                self.run(&program, txn, version, &mut |_, _| unreachable!("a script is slow"))
+            }
+            Operation::Get(_) => unreachable!("a read is not a write"),
+        };
+        shard.commit(permit, evaluated, job.answer);
+    }
+
+    /// Runs a script on a script thread, and any other slow program on a thread that may block.
+    async fn run_slowly(self: Arc<Self>, job: Job) {
+        let Operation::Run(program) = job.operation.clone() else { return };
+        let Some(tenant) = program.scripts().next().map(|script| script.rights.tenant.clone()) else {
+            if job.operation.is_write() {
+                return block_in_place(|| self.run_holding(&program, job));
+            }
+            return job.answer.send(block_in_place(|| self.read(&job.operation)));
+        };
+        let this = self.clone();
+        let start_by = job.deadline - REPLY_TIME;
+        job.answer.set_default(Retry::Busy);
+        // A job that gets no thread is dropped, which answers it.
+        let _ = self.scripts.engine().run(&tenant, start_by, move || this.run_holding(&program, job)).await;
+    }
+
+    fn run_holding(&self, program: &Program, job: Job) {
+        let slot = job.request.slot;
+        let bytes = job.operation.value_bytes();
+        let _hold = Hold::take(&self.replicas, slot);
+        if job.is_late() || self.throttle.is_suspended(program) {
+            return job.answer.send(Err(Retry::Busy));
+        }
+        let since = self.replicas.activations();
+        let mut shard = self.replicas.lock(slot, bytes);
+        let admitted = if job.operation.is_write() {
+            shard.admit(job.request).map(Some)
+        } else {
+            shard.validate(slot, since).map(|()| None)
+        };
+        let admitted = match admitted {
+            Ok(admitted) => admitted,
+            Err(retry) => return job.answer.send(Err(retry)),
+        };
+        let txn = self.load(&mut shard, program);
+        let started = shard.now();
+        drop(shard);
+
+        let read = &|key: &Key| self.replicas.lock(slot, 0).peek(key);
+        let mut scripts = self.scripts.begin(program, read);
+        let version = admitted.as_ref().map_or(UNUSED_VERSION, |(_, version)| *version);
+        let evaluated = self.run(program, txn, version, &mut |txn, script| scripts.run(txn, script));
+
+        let mut shard = self.replicas.lock(slot, bytes);
+        if shard.has_waiters(slot) {
+            self.throttle.charge(program, Duration::from_millis(shard.now().since(started)));
+        }
+        if let Some((permit, _)) = admitted {
+            job.answer.set_default(Retry::Interrupted);
+            shard.commit(permit, evaluated, job.answer);
+        } else {
+            evaluated.unchanged.iter().for_each(|key| shard.touch(key));
+            shard.barrier(slot, since, job.answer.holding(evaluated.result));
+        }
+    }
+
+    fn load(&self, shard: &mut Shard<'_>, program: &Program) -> Txn {
+        let context = self.context(shard.now());
+        Txn::new(distinct_keys(program).map(|key| (key.clone(), shard.peek(key))), context)
+    }
+
+    fn run(&self, program: &Program, mut txn: Txn, version: Version, run_script: RunScript<'_>) -> Evaluated {
+        let replies = match self.throttle.run(program, &mut txn, version, run_script) {
+            Ok(replies) => replies,
+            Err(refusal) => return refusal.into(),
+        };
+        // Once a write is committed, its coordinator can no longer refuse it for lack of memory.
+        if program.has(Flags::DATA) && program.has(Flags::WRITE) {
+            let bytes = ReplySize::of(&replies).memory_bytes();
+            if bytes > program.reserved_bytes.max(SMALL_VALUE_BYTES) {
+                return Refusal::NeedsMemory(bytes).into();
+            }
+        }
+        let tally = std::mem::take(&mut txn.tally);
+        let (writes, unchanged) = txn.finish();
+        let outcome = Outcome::Ran { replies, is_written: !writes.is_empty(), degraded: false, tally };
+        Evaluated { result: Ok(outcome), writes, unchanged }
+    }
+
+    fn context(&self, now: UptimeMs) -> Context {
+        let value_bytes_max = self.replicas.store().value_bytes_max();
+        Context {
+            now,
+            seed: self.clock.uptime().as_nanos() as u64,
+            value_bytes_max,
+            total_bytes_max: self.read_bytes_max.max(value_bytes_max),
+            clock: self.clock.work_clock(),
+        }
+    }
+}
+
+/// Evaluates a `Put`, or a `Delete` if there is no `entry`.
+fn replace(shard: &mut Shard<'_>, key: Key, entry: Option<Entry>, condition: &Condition) -> Evaluated {
+    let is_blind = entry.is_some() && *condition == Condition::Always;
+    let current = if is_blind { None } else { shard.version(&key) };
+    let result = condition.check(current).map_err(Refusal::PreconditionFailed).map(|()| match &entry {
+        Some(entry) => Outcome::Stored { version: entry.version, degraded: false },
+        None => Outcome::Deleted { found: current.is_some(), degraded: false },
+    });
+    if result.is_ok() && (entry.is_some() || current.is_some()) {
+        Evaluated { result, writes: smallvec![Write { key, entry, delta: None }], unchanged: SmallVec::new() }
+    } else {
+        Evaluated { result, writes: SmallVec::new(), unchanged: smallvec![key] }
+    }
+}
+
+fn distinct_keys(program: &Program) -> impl Iterator<Item = &Key> {
+    let mut keys: SmallVec<[&Key; 4]> = program.keys().collect();
+    keys.sort_unstable();
+    keys.dedup();
+    keys.into_iter()
+}
+
+impl Job {
+    fn is_late(&self) -> bool {
+        Instant::now() + REPLY_TIME >= self.deadline
+    }
+}
+
+impl<F: FnOnce(Attempts) + Send> Sink for Collector<F> {
+    fn set(&self, index: usize, result: Attempt) {
+        if let Some((results, _)) = &mut *self.0.lock() {
+            results[index] = result;
+        }
+    }
+}
+
+impl<F: FnOnce(Attempts)> Drop for Collector<F> {
+    fn drop(&mut self) {
+        if let Some((results, reply)) = self.0.get_mut().take() {
+            reply(results);
+        }
+    }
+}
+
+impl Hold<'_> {
+    /// Blocks this thread until it holds the slot.
+    fn take(replicas: &Arc<Replicas>, slot: Slot) -> Hold<'_> {
+        let (granted, grant) = mpsc::sync_channel(1);
+        replicas.when_free(slot, move |shard| {
+            shard.hold(slot);
+            // The receiver waits below.
+            let _ = granted.send(());
+        });
+        grant.recv().expect("a released slot should run the jobs that wait");
+        Hold { replicas, slot }
+    }
+}
+
+impl Drop for Hold<'_> {
+    fn drop(&mut self) {
+        self.replicas.lock(self.slot, 0).release(self.slot);
+    }
+}

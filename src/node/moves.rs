@@ -1,0 +1,213 @@
+//! Watches slots move to where the ring wants them: for the sync events, for a rebalance, and for a node that leaves.
+//!
+//! Invariant: nothing here moves a slot. The protocol does that by itself.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use tracing::{info, warn};
+
+use super::error::NodeError;
+use super::message::Request;
+use crate::membership::{EventPayload, Membership, SyncReport};
+use crate::replicas::{Placement, Replicas};
+use crate::runtime::NodeClock;
+use crate::telemetry::{LogLimiter, Metrics};
+use crate::types::UptimeMs;
+
+const POLL_PERIOD: Duration = Duration::from_millis(50);
+/// Each check visits every slot and holds up the elections meanwhile, and no request waits for an event.
+const ANNOUNCE_PERIOD: Duration = Duration::from_millis(200);
+/// A rebalance fails after this long without progress.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
+/// A leaving node stops waiting for replacements after this long without progress. They lack the free memory.
+const RESIGN_AFTER: Duration = Duration::from_secs(2);
+/// The part of the drain timeout that is left for resigning.
+const RESIGN_TIME: Duration = Duration::from_millis(500);
+
+/// The movement of one node's slots.
+pub struct Moves {
+    replicas: Arc<Replicas>,
+    membership: Arc<Membership<Request>>,
+    metrics: Arc<Metrics>,
+    clock: NodeClock,
+    moving_since: Mutex<Option<Instant>>,
+    last: Mutex<Option<(UptimeMs, Duration)>>,
+}
+
+/// What has moved since some point in time.
+struct Progress<'a> {
+    moves: &'a Moves,
+    started: Instant,
+    keys_before: u64,
+    bytes_before: u64,
+    /// The last observation, and since when it is unchanged.
+    last: ((u64, Placement), Instant),
+}
+
+impl Moves {
+    pub(super) fn new(
+        replicas: Arc<Replicas>,
+        membership: Arc<Membership<Request>>,
+        metrics: Arc<Metrics>,
+        clock: NodeClock,
+    ) -> Moves {
+        Moves { replicas, membership, metrics, clock, moving_since: Mutex::default(), last: Mutex::default() }
+    }
+
+    /// When this node's slots last finished moving, and how long that took.
+    pub fn last(&self) -> Option<(UptimeMs, Duration)> {
+        *self.last.lock()
+    }
+
+    /// Ends the repair delay at all nodes, and waits until this node's slots are where the ring wants them.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down, or if the slots stop moving.
+    pub async fn rebalance(&self) -> Result<SyncReport, NodeError> {
+        let mut progress = Progress::new(self);
+        loop {
+            if self.membership.lifecycle().is_leaving() {
+                return Err(NodeError::Overloaded("the node is shutting down".into()));
+            }
+            self.replicas.repair_now();
+            let slots = self.replicas.placement().unsettled();
+            if slots == 0 {
+                self.record_end();
+                return Ok(progress.report());
+            }
+            if progress.stalled_for() >= STALLED_AFTER {
+                return Err(NodeError::ForwardFailed(format!(
+                    "rebalance timed out after {} s without progress; sync will continue in the background ({slots} slots still need to be synced)",
+                    STALLED_AFTER.as_secs()
+                )));
+            }
+            sleep(POLL_PERIOD).await;
+        }
+    }
+
+    /// Leaves the cluster: announces the departure, and serves until the slots have moved, or for `timeout`.
+    pub async fn leave(&self, timeout: Duration) {
+        let entries = self.replicas.store().len();
+        self.membership.begin_leave().await;
+        let is_in_time =
+            tokio::time::timeout(timeout, self.drain(timeout.saturating_sub(RESIGN_TIME))).await.is_ok();
+        self.membership.finish_leave().await;
+        if !is_in_time {
+            let slots = self.replicas.placement().moving;
+            warn!(
+                seconds = timeout.as_secs(),
+                slots, "handoff timed out; stopping before all entries were transferred"
+            );
+        } else if !self.is_last() {
+            info!("handoff complete");
+        } else if entries == 0 {
+            info!("last member is leaving; nothing to hand off");
+        } else {
+            warn!(entries, "last member is leaving; its entries will be lost");
+        }
+    }
+
+    async fn drain(&self, resign_by: Duration) {
+        let mut progress = Progress::new(self);
+        let mut has_resigned = false;
+        let mut view = self.membership.watch_view();
+        while !(self.is_last() || self.has_left_ring() && self.replicas.is_drained()) {
+            // Repeated, because a member starts its delay only when it sees the new ring.
+            if self.membership.lifecycle().is_decommissioned() {
+                self.replicas.repair_now();
+            }
+            if !has_resigned
+                && (progress.stalled_for() >= RESIGN_AFTER || progress.started.elapsed() >= resign_by)
+            {
+                info!(
+                    slots = self.replicas.placement().moving,
+                    "leaving the remaining slots to their other replicas"
+                );
+                self.replicas.resign();
+                has_resigned = true;
+            }
+            // A new ring can end the wait at once.
+            let _ = tokio::time::timeout(POLL_PERIOD, view.changed()).await;
+        }
+    }
+
+    /// A rebalance can see the end before [`Moves::announce`] does, and its caller expects current statistics.
+    fn record_end(&self) {
+        if let Some(since) = self.moving_since.lock().take() {
+            *self.last.lock() = Some((self.clock.uptime_ms(), since.elapsed()));
+        }
+    }
+
+    fn has_left_ring(&self) -> bool {
+        let view = self.membership.view();
+        !view.is_member(&view.me)
+    }
+
+    fn is_last(&self) -> bool {
+        self.membership.view().ring.members().is_empty()
+    }
+
+    /// Publishes an event whenever slots start and finish moving.
+    pub(super) async fn announce(self: Arc<Self>) {
+        let log_limiter = LogLimiter::default();
+        let node_id = self.membership.view().me.clone();
+        self.membership.lifecycle().until_admitted().await;
+        loop {
+            let mut progress = Progress::new(&self);
+            self.replicas.changed().await;
+            progress.started = Instant::now();
+            let slots = self.replicas.placement().unsettled();
+            if slots == 0 {
+                sleep(POLL_PERIOD).await;
+                continue;
+            }
+            *self.moving_since.lock() = Some(progress.started);
+            let ring = self.membership.view().ring.fingerprint();
+            self.membership
+                .publish("sync_started", EventPayload::SyncStarted { node_id: node_id.clone(), ring, slots });
+            while self.replicas.placement().unsettled() > 0 {
+                tokio::join!(sleep(ANNOUNCE_PERIOD), self.replicas.changed());
+            }
+            let report = progress.report();
+            self.record_end();
+            // A flapping member causes many small syncs.
+            if report.keys >= 100 || report.keys > 0 && log_limiter.should_log(()) {
+                info!(
+                    keys = report.keys,
+                    bytes = report.bytes,
+                    duration_ms = report.duration_ms,
+                    "sync complete"
+                );
+            }
+            self.membership.publish("sync_done", EventPayload::SyncDone { node_id: node_id.clone(), report });
+        }
+    }
+}
+
+impl Progress<'_> {
+    fn new(moves: &Moves) -> Progress<'_> {
+        let started = Instant::now();
+        let keys_before = moves.metrics.sync_keys.get();
+        let bytes_before = moves.metrics.sync_bytes.get();
+        Progress { moves, started, keys_before, bytes_before, last: (Default::default(), started) }
+    }
+
+    fn stalled_for(&mut self) -> Duration {
+        let observed = (self.moves.metrics.sync_keys.get(), self.moves.replicas.placement());
+        if observed != self.last.0 {
+            self.last = (observed, Instant::now());
+        }
+        self.last.1.elapsed()
+    }
+
+    fn report(&self) -> SyncReport {
+        SyncReport {
+            keys: self.moves.metrics.sync_keys.get() - self.keys_before,
+            bytes: self.moves.metrics.sync_bytes.get() - self.bytes_before,
+            duration_ms: self.started.elapsed().as_millis() as u64,
+        }
+    }
+}

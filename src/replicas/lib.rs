@@ -1,0 +1,347 @@
+//! A node's replicas: the store, joined to the state machines of [`shoal_replication`] and to the other nodes.
+//!
+//! This crate is the protocol's *driver*. It carries messages, applies records and keeps time, but it decides
+//! nothing about who may read or write. Invariant: an entry changes only under its [`Shard`]'s lock, by a record, a
+//! chunk, or an eviction that the state machine is told about before the next read or write.
+//!
+//! | module | responsibility |
+//! | --- | --- |
+//! | `shard` | reads and writes under one lock, and the outputs of `Streams` |
+//! | `control` | runs `Control` on the control thread |
+//! | `outbox` | one ordered stream of packets for each peer and lane |
+//! | `transfer` | digests and chunks, and their rate limit |
+//! | `maintenance` | ticks, expiration, and freeing what is flushed or has moved |
+//! | `payload`, `outcome` | what records contain |
+
+#![forbid(unsafe_code)]
+
+mod context;
+mod control;
+mod maintenance;
+mod numbers;
+mod outbox;
+mod outcome;
+mod payload;
+mod shard;
+mod transfer;
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU8;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use shoal_link::Lane;
+use shoal_replication::control::Input;
+use shoal_replication::{Config, Instance, Routes, Row, Status, View};
+use shoal_ring::Ring;
+use shoal_runtime::{NodeClock, Threads, critical_forever, task};
+use shoal_store::{Store, StoreConfig, Sweep};
+use shoal_telemetry::Metrics;
+use shoal_types::{NodeId, Slot, SlotSet};
+use tokio::sync::Notify;
+use tokio::sync::mpsc::unbounded_channel;
+use tokio::task::JoinSet;
+use tracing::debug;
+
+use self::context::Context;
+use self::control::ControlPlane;
+pub use self::numbers::{Numbers, Reservation};
+use self::outbox::Outbox;
+pub use self::outbox::{Envelope, Peer, Transport};
+pub use self::outcome::{Answer, Attempt, Outcome, Refusal, Retry, Sink};
+pub use self::payload::{ControlMessage, DataMessage};
+use self::shard::Shards;
+pub use self::shard::{Evaluated, Shard};
+
+/// A shard's backlog may take `1 / BACKLOG_SHARE` of its memory, within this range.
+const BACKLOG_BYTES: [usize; 2] = [1 << 20, 2 << 20];
+const BACKLOG_SHARE: usize = 64;
+/// The maximum number of operations in a batch.
+pub const BATCH_OPERATIONS_MAX: usize = 1000;
+
+/// The settings of [`Replicas`].
+#[derive(Clone, Copy, Debug)]
+pub struct ReplicasConfig {
+    /// This node.
+    pub me: Instance,
+    /// `--copies`.
+    pub copies: NonZeroU8,
+    /// `--repair-delay`.
+    pub repair_delay: Duration,
+    /// The rate at which this node sends entries to learners, measured by the memory that they take.
+    pub transfer_bytes_per_second: usize,
+    /// The store's limits.
+    pub store: StoreConfig,
+}
+
+/// How far this node's slots are from where the ring wants them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Placement {
+    /// The number of slots that the ring gives to this node, but that it does not serve.
+    pub missing: usize,
+    /// The number of slots in whose ISR this node is, but whose ISR differs from the ring's owners.
+    pub moving: usize,
+}
+
+impl Placement {
+    /// The number of slots of either kind. A healthy node has none.
+    pub fn unsettled(self) -> usize {
+        self.missing + self.moving
+    }
+}
+
+/// The replicas of one node.
+pub struct Replicas {
+    context: Arc<Context>,
+    shards: Arc<Shards>,
+    control: Arc<ControlPlane>,
+    slots: SlotSet,
+}
+
+impl Replicas {
+    /// Creates empty replicas, and spawns their tasks. The node takes no part in the protocol before
+    /// [`Replicas::join`].
+    pub fn start(
+        ReplicasConfig { me, copies, repair_delay, transfer_bytes_per_second, store }: ReplicasConfig,
+        transport: Arc<dyn Transport>,
+        threads: &Threads,
+        clock: NodeClock,
+        metrics: Arc<Metrics>,
+        tasks: &mut JoinSet<()>,
+    ) -> Replicas {
+        let store = Store::new(store);
+        let config = Config {
+            backlog_bytes_max: (store.bytes_max() / store.shards() / BACKLOG_SHARE)
+                .clamp(BACKLOG_BYTES[0], BACKLOG_BYTES[1]),
+            batch_requests: BATCH_OPERATIONS_MAX as u64,
+            repair_delay_ms: repair_delay.as_millis() as u64,
+            ..Config::new(me, copies)
+        };
+        let (to_control, inputs) = unbounded_channel();
+        let (to_shards, commands) = unbounded_channel();
+        let (to_transfers, fetches) = unbounded_channel();
+        let context = Arc::new(Context {
+            config,
+            store,
+            routes: RwLock::new(Routes::new(config)),
+            view: Arc::new(View::new(Vec::new(), Vec::new(), 0)).into(),
+            changed: Notify::new(),
+            outbox: Outbox::new(me, transport, clock.clone()),
+            numbers: Numbers::default(),
+            to_control,
+            clock,
+            metrics,
+        });
+        let shards = Arc::new(Shards::new(context.clone(), to_transfers));
+        let control = Arc::new(ControlPlane::new(context.clone(), to_shards));
+        threads.on_control(|| tasks.spawn(task(critical_forever("elections", control.clone().run(inputs)))));
+        tasks.spawn(task(critical_forever("replication", shards.clone().obey(commands))));
+        let transfers = transfer::serve(shards.clone(), fetches, transfer_bytes_per_second);
+        tasks.spawn(task(critical_forever("transfers", transfers)));
+        let shared = context.clone();
+        tasks.spawn(task(critical_forever("replication", async move { shared.outbox.flush().await })));
+        let shared = context.clone();
+        tasks.spawn(task(critical_forever("replication", async move { shared.outbox.flush_late().await })));
+        tasks.spawn(task(critical_forever("expiry", maintenance::run(shards.clone()))));
+        Replicas { context, shards, control, slots: Slot::all().take(Slot::used()).collect() }
+    }
+
+    /// Starts to vote and to hold slots. The last view must have the nodes of the cluster that has admitted this one.
+    pub fn join(&self) {
+        self.control.start();
+    }
+
+    /// Reports the known nodes, in the order of their IDs, and the ring, which must be among them.
+    pub fn set_view(&self, nodes: Vec<(Peer, Status)>, ring: &Ring) {
+        let instances: BTreeMap<&NodeId, _> =
+            nodes.iter().map(|(peer, _)| (&peer.id, peer.instance)).collect();
+        let statuses = nodes.iter().map(|(peer, status)| (peer.instance, *status)).collect();
+        let view = Arc::new(View::of_ring(statuses, ring, |id| instances[id]));
+        self.context.outbox.set_peers(nodes.into_iter().map(|(peer, _)| peer));
+        if self.context.view.swap(view.clone()) != view {
+            self.context.changed.notify_one();
+            self.context.tell(Input::View(view));
+        }
+    }
+
+    /// Sets `--quorum`, which is 0 at first.
+    pub fn set_quorum(&self, quorum: usize) {
+        self.context.tell(Input::Quorum(quorum));
+    }
+
+    /// Renews the leases now, so that they share a write with another heartbeat. Call this on the control thread.
+    pub fn heartbeat(&self) {
+        self.control.heartbeat();
+    }
+
+    /// Ends the current repair delay at every node that receives the message.
+    pub fn repair_now(&self) {
+        self.context.tell(Input::RepairNow);
+        self.context.outbox.broadcast(Lane::Control, &ControlMessage::RepairNow);
+    }
+
+    /// Leaves every ISR that has another member.
+    pub fn resign(&self) {
+        self.context.tell(Input::Resign);
+    }
+
+    /// Handles a packet from another node. One of the control lane must be handled on the control thread.
+    pub fn receive(&self, Envelope { from, to, lane, packet }: Envelope) {
+        // It is for an earlier process at this address.
+        if to != self.me() {
+            return;
+        }
+        let bytes = packet.len();
+        let handled = if lane == Lane::Control {
+            packet
+                .decode()
+                .map(|messages| self.control.receive(from, messages))
+                .map_err(|error| error.to_string())
+        } else {
+            packet
+                .decode()
+                .map(|messages| self.shards.receive(from, messages, bytes))
+                .map_err(|error| error.to_string())
+        };
+        if let Err(error) = handled {
+            self.context.metrics.link_rejected.inc();
+            debug!(error, "invalid replication packet");
+        }
+    }
+
+    /// Locks the shard of `slot`. `bytes` is the size of the values that the caller may store.
+    pub fn lock(&self, slot: Slot, bytes: usize) -> Shard<'_> {
+        self.shards.lock_for(slot, bytes)
+    }
+
+    /// Runs `job` once no program [holds](Shard::hold) the slot, on this thread or on that of the program.
+    pub fn when_free(self: &Arc<Self>, slot: Slot, job: impl FnOnce(&mut Shard<'_>) + Send + 'static) {
+        let mut shard = self.lock(slot, 0);
+        if shard.is_held(slot) {
+            let this = self.clone();
+            shard.wait(slot, Box::new(move || this.when_free(slot, job)));
+        } else {
+            job(&mut shard);
+        }
+    }
+
+    /// Like [`Shard::validate`] for each of `slots`, but a slot succeeds only once all replicas have its present
+    /// state. The results go to `sink`, indexed by slot.
+    pub fn barrier(self: &Arc<Self>, slots: &SlotSet, since: u64, sink: &Arc<dyn Sink>) {
+        for slot in slots.iter() {
+            let answer = Answer::new(sink.clone(), slot.index());
+            self.when_free(slot, move |shard| shard.barrier(slot, since, answer));
+        }
+    }
+
+    /// Deletes the expired entries among about `visits_max`.
+    pub fn sweep(&self, visits_max: usize) {
+        maintenance::sweep(&self.shards, &mut 0, Sweep::All, visits_max);
+    }
+
+    /// Brings the metrics of evictions and expirations up to date. They otherwise lag by one tick.
+    pub fn record_statistics(&self) {
+        maintenance::record_statistics(&self.context);
+    }
+
+    /// Returns the slots that keys are hashed into.
+    pub fn slots(&self) -> &SlotSet {
+        &self.slots
+    }
+
+    /// This node.
+    pub fn me(&self) -> Instance {
+        self.context.config.me
+    }
+
+    /// The store, for its statistics and limits. Its entries are current only as a [`Shard`] says.
+    pub fn store(&self) -> &Store {
+        &self.context.store
+    }
+
+    /// The numbers of this node's requests.
+    pub fn numbers(&self) -> &Numbers {
+        &self.context.numbers
+    }
+
+    /// Returns a known node.
+    pub fn peer(&self, instance: Instance) -> Option<Peer> {
+        self.context.outbox.peer(instance)
+    }
+
+    /// Returns the last row of `slot` that this node has committed.
+    pub fn row(&self, slot: Slot) -> Option<Row> {
+        self.context.routes.read().row(slot).cloned()
+    }
+
+    /// Returns whether a read of `slot` at this node is worth trying.
+    pub fn is_serving(&self, slot: Slot) -> bool {
+        self.context.routes.read().is_serving(slot)
+    }
+
+    /// Returns whether `row` has fewer replicas than the ring wants.
+    pub fn is_degraded(&self, slot: Slot, row: &Row) -> bool {
+        // The first test saves most writes a cache miss.
+        row.isr.len() < self.context.config.copies.get().into()
+            && row.isr.len() < self.context.view.load().owners(slot).len()
+    }
+
+    /// Returns whether every member of `row` counts as dead.
+    pub fn is_lost(&self, row: &Row) -> bool {
+        let view = self.context.view.load();
+        row.isr.iter().all(|member| view.status(*member) == Some(Status::Dead))
+    }
+
+    /// Groups those of `slots` that have a row by their primaries.
+    pub fn by_primary(&self, slots: &SlotSet) -> BTreeMap<Instance, SlotSet> {
+        let routes = self.context.routes.read();
+        let mut groups = BTreeMap::<Instance, SlotSet>::new();
+        for (slot, row) in slots.iter().filter_map(|slot| Some((slot, routes.row(slot)?))) {
+            groups.entry(row.primary()).or_default().insert(slot);
+        }
+        groups
+    }
+
+    /// Returns those of `slots` in which this node has every acknowledged write.
+    pub fn current(&self, slots: &SlotSet) -> SlotSet {
+        let now = self.context.clock.uptime_ms();
+        let routes = self.context.routes.read();
+        slots.iter().filter(|slot| routes.is_current(now, *slot)).collect()
+    }
+
+    /// Returns how often this node has begun to serve a slot; see [`Shard::validate`].
+    pub fn activations(&self) -> u64 {
+        self.shards.activations.load(Relaxed)
+    }
+
+    /// Waits until [`Replicas::placement`] may have changed since the last call. Only one task may use this.
+    pub async fn changed(&self) {
+        self.context.changed.notified().await;
+    }
+
+    /// Compares the slot table with the ring. It visits every slot.
+    pub fn placement(&self) -> Placement {
+        let view = self.context.view.load();
+        let routes = self.context.routes.read();
+        let mut placement = Placement::default();
+        for slot in self.slots.iter() {
+            let owners = view.owners(slot);
+            let isr = routes.row(slot).map_or(&[][..], |row| &row.isr);
+            placement.missing += usize::from(owners.contains(&self.me()) && !routes.is_serving(slot));
+            placement.moving += usize::from(isr.contains(&self.me()) && isr != owners);
+        }
+        placement
+    }
+
+    /// Returns the number of missing slots that this node does not copy for lack of memory.
+    pub fn waiting_slots(&self) -> usize {
+        self.control.inspect(|control| control.waiting_slots().count()).unwrap_or(0)
+    }
+
+    /// Returns whether a leaving node can exit without loss.
+    pub fn is_drained(&self) -> bool {
+        self.control.inspect(shoal_replication::Control::is_drained).unwrap_or(true)
+    }
+}

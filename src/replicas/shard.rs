@@ -1,0 +1,596 @@
+//! One shard of the store together with its [`Streams`]: reads, writes, and what the state machine asks for.
+//!
+//! Invariant: between two calls on a [`Shard`], the store has every record, and `Streams` knows of every eviction.
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use parking_lot::{Mutex, MutexGuard};
+use shoal_commands::Write;
+use shoal_link::Lane;
+use shoal_replication::local::Command;
+use shoal_replication::streams::{self, Body, Change, Input, Output, Permit, Request, RequestId};
+use shoal_replication::{Instance, Keys, Streams, WriteSet, control};
+use shoal_store::{Dropped, ShardGuard, Store, Sweep};
+use shoal_types::{Entry, Key, Scope, Slot, SlotSet, UptimeMs, Value, Version, is_injected, splitmix};
+use smallvec::{SmallVec, smallvec};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
+
+use crate::context::{Context, ToShards};
+use crate::outcome::{Answer, Outcome, Refusal, Retry};
+use crate::payload::{Cache, DataMessage, Effect, Effects, Recorded, Victim, key_hash};
+use crate::transfer::{self, Fetch, MemoryState};
+
+/// The number of commands after which requests get their turn on a worker.
+const COMMANDS_PER_TURN: usize = 256;
+/// The number of consecutive messages for one shard that are handled without releasing its lock.
+const MESSAGES_PER_LOCK: usize = 16;
+/// The capacity that a shard keeps for outputs after a burst.
+const SPARE_OUTPUTS: usize = 32;
+
+/// All shards of a node.
+pub(crate) struct Shards {
+    pub(crate) context: Arc<Context>,
+    pub(crate) memory: MemoryState,
+    /// How often this node has begun to serve a slot.
+    pub(crate) activations: AtomicU64,
+    states: Box<[Mutex<State>]>,
+    to_transfers: UnboundedSender<Fetch>,
+}
+
+struct State {
+    streams: Streams<Cache>,
+    outputs: Vec<Output<Cache>>,
+    dropped: Vec<Dropped>,
+    /// The writes and barriers that wait for acknowledgments.
+    answers: BTreeMap<(RequestId, Slot), Answer>,
+    /// The slots that a program [holds](Shard::hold), each with what waits for it.
+    held: BTreeMap<Slot, Vec<Box<dyn FnOnce() + Send>>>,
+    /// The slots that may have entries, but no replica.
+    released: SlotSet,
+    /// For each slot, the value of [`Shards::activations`] when this node last began to serve it.
+    activated: Box<[u64]>,
+    first_slot: usize,
+    /// The latest [`Version::time`] of any slot.
+    version_time: u64,
+    last_barrier: u64,
+    /// The latest [`Shard::now`]. An entry that has expired for one holder of the lock must not be live for the next.
+    now: UptimeMs,
+}
+
+/// A locked shard. Its methods panic for the slots of other shards.
+pub struct Shard<'a> {
+    shards: &'a Shards,
+    now: UptimeMs,
+    /// The values that the deltas of the next record yield, if this node has computed them, last first.
+    computed: Vec<Value>,
+    /// Whether this turn only continues an eviction, so that its messages are not worth a packet of their own.
+    is_eviction: bool,
+    // The fields are dropped in this order, so slow work happens after both locks are released.
+    state: MutexGuard<'a, State>,
+    store: ShardGuard<'a>,
+    _defragment: Defragment<'a>,
+}
+
+struct Defragment<'a>(&'a Store);
+
+/// What running a write has produced. The store has not changed yet.
+pub struct Evaluated {
+    /// The result for the client.
+    pub result: Result<Outcome, Refusal>,
+    /// The keys that it changes.
+    pub writes: SmallVec<[Write; 1]>,
+    /// The other keys that it could have changed.
+    pub unchanged: SmallVec<[Key; 1]>,
+}
+
+impl Shards {
+    pub(crate) fn new(context: Arc<Context>, to_transfers: UnboundedSender<Fetch>) -> Shards {
+        let state = |number| {
+            let slots = context.store.slots_of(number);
+            Mutex::new(State {
+                activated: vec![0; slots.len()].into(),
+                first_slot: slots.start,
+                streams: Streams::new(context.config, slots),
+                outputs: Vec::new(),
+                dropped: Vec::new(),
+                answers: BTreeMap::new(),
+                held: BTreeMap::new(),
+                released: SlotSet::empty(),
+                version_time: 0,
+                last_barrier: 0,
+                now: UptimeMs::default(),
+            })
+        };
+        let states = (0..context.store.shards()).map(state).collect();
+        Shards {
+            memory: MemoryState::new(context.clone()),
+            activations: 0.into(),
+            context,
+            states,
+            to_transfers,
+        }
+    }
+
+    pub(crate) fn lock(&self, number: usize) -> Shard<'_> {
+        self.lock_at(number, self.context.clock.uptime_ms())
+    }
+
+    fn lock_at(&self, number: usize, now: UptimeMs) -> Shard<'_> {
+        let mut shard = Shard {
+            shards: self,
+            computed: Vec::new(),
+            is_eviction: false,
+            state: self.states[number].lock(),
+            store: self.context.store.lock(number),
+            now,
+            _defragment: Defragment(&self.context.store),
+        };
+        shard.now = now.max(shard.state.now);
+        shard.state.now = shard.now;
+        // Buffers evict without this lock.
+        shard.settle();
+        shard
+    }
+
+    /// Locks the shard of `slot`, after making room for a copy of `bytes` bytes.
+    pub(crate) fn lock_for(&self, slot: Slot, bytes: usize) -> Shard<'_> {
+        let Context { store, clock, .. } = &*self.context;
+        let now = clock.uptime_ms();
+        let _copy = store.reserve_copy(bytes, now);
+        self.lock_at(store.shard_of(slot), now)
+    }
+
+    /// Locks one shard after the other.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Shard<'_>> {
+        (0..self.states.len()).map(|number| self.lock(number))
+    }
+
+    /// Handles the messages of a packet of `bytes` bytes.
+    pub(crate) fn receive(&self, from: Instance, messages: Vec<DataMessage>, bytes: usize) {
+        let Context { store, clock, .. } = &*self.context;
+        let now = clock.uptime_ms();
+        drop(store.reserve_copy(bytes, now));
+        let shard_of = |message: &DataMessage| store.shard_of(message.slot());
+        let mut messages = messages.into_iter();
+        while let Some(number) = messages.as_slice().first().map(shard_of) {
+            let next = messages.as_slice().iter().take(MESSAGES_PER_LOCK);
+            let count = next.take_while(|message| shard_of(message) == number).count();
+            let mut shard = self.lock_at(number, now);
+            for message in messages.by_ref().take(count) {
+                match message {
+                    DataMessage::Protocol(message) => shard.receive(from, message),
+                    DataMessage::Used(key) => shard.store.touch(&key, now),
+                }
+            }
+        }
+    }
+
+    /// Passes the commands of the control thread to the shards.
+    pub(crate) async fn obey(self: Arc<Self>, mut commands: UnboundedReceiver<Vec<ToShards>>) {
+        while let Some(batch) = commands.recv().await {
+            for (count, command) in (1usize..).zip(batch) {
+                match command {
+                    ToShards::Command(slot, command) => self.lock_for(slot, 0).obey(slot, command),
+                    ToShards::Notice(notice) => {
+                        self.iter().for_each(|mut shard| shard.step(Input::Notice(notice.clone())));
+                    }
+                    ToShards::Considered(memory) => self.memory.set_considered(memory),
+                }
+                if count.is_multiple_of(COMMANDS_PER_TURN) {
+                    tokio::task::yield_now().await;
+                }
+            }
+        }
+    }
+}
+
+/// Requests.
+impl Shard<'_> {
+    /// The time at which the lock was requested, or later. It never decreases.
+    pub fn now(&self) -> UptimeMs {
+        self.now
+    }
+
+    /// Reads a key for a client, and marks it as used at all replicas.
+    ///
+    /// # Errors
+    /// [`Retry::NotServing`].
+    pub fn read(&mut self, key: &Key) -> Result<Option<Entry>, Retry> {
+        if self.state.streams.can_read(self.now, &self.shards.context.routes.read(), key.slot(), key) {
+            Ok(self.get(key))
+        } else {
+            Err(self.not_serving(key.slot()))
+        }
+    }
+
+    /// Marks a key as used at all replicas.
+    pub fn touch(&mut self, key: &Key) {
+        self.get(key);
+    }
+
+    /// Returns a key's entry whether or not it is current, and without marking it as used.
+    pub fn peek(&mut self, key: &Key) -> Option<Entry> {
+        let entry = self.store.peek(key, self.now);
+        self.settle();
+        entry
+    }
+
+    /// Like [`Shard::peek`], for the version alone.
+    pub fn version(&mut self, key: &Key) -> Option<Version> {
+        let version = self.store.version(key, self.now);
+        self.settle();
+        version
+    }
+
+    /// Checks that this node may run a write, and returns the version for its entries. [`Shard::peek`] is current
+    /// from then on, provided that [`Shard::commit`] accepts the permit.
+    ///
+    /// # Errors
+    /// Any [`Retry`] but `Interrupted`.
+    pub fn admit(&mut self, request: Request) -> Result<(Permit, Version), Retry> {
+        let Context { routes, clock, .. } = &*self.shards.context;
+        let permit = self.state.streams.admit(self.now, &routes.read(), request);
+        let permit = permit.map_err(|refusal| self.retry(request.slot, refusal))?;
+        let time = self.state.version_time.saturating_add(1).max(Version::first_at(clock.wall()).time());
+        self.state.version_time = time;
+        Ok((permit, Version::new(time, splitmix::mix(request.epoch.to_bits()) as u32)))
+    }
+
+    /// Appends a write to its slot's log. `answer` gets the result once all replicas have it.
+    ///
+    /// A refusal is recorded too. Otherwise, another attempt of the same request could succeed.
+    pub fn commit(
+        &mut self,
+        permit: Permit,
+        Evaluated { result, mut writes, unchanged }: Evaluated,
+        answer: Answer,
+    ) {
+        let entries = writes.iter().filter_map(|write| Some((&write.key, write.entry.as_ref()?)));
+        let adds_data = match self.store.check(entries) {
+            Ok(adds_data) => adds_data,
+            Err(error) => return self.commit(permit, Refusal::from(error).into(), answer),
+        };
+        unchanged.iter().for_each(|key| self.touch(key));
+        for Write { key, entry, delta } in writes.iter_mut().rev() {
+            // The base can be evicted or expire while a program runs without the lock.
+            delta.take_if(|delta| delta.base.is_some() && delta.base != self.version(key));
+            self.computed.extend(entry.iter().filter(|_| delta.is_some()).map(|entry| entry.value.clone()));
+        }
+        let keys = writes.iter().map(|write| &write.key).chain(&unchanged);
+        let keys = Keys::Hashes(keys.map(|key| key_hash(key.position())).collect());
+        let effects =
+            (!writes.is_empty()).then(|| Effects::Writes(writes.into_iter().map(Effect::from).collect()));
+        self.order(permit, streams::Write { keys, effects, adds_data, reply: Recorded(result) }, answer);
+    }
+
+    /// Deletes the keys of the request's slot that are in one of `scopes`.
+    pub fn flush(&mut self, request: Request, scopes: Arc<[Scope]>, answer: Answer) {
+        match self.admit(request) {
+            Ok((permit, version)) => {
+                let effects = Some(Effects::Flush(scopes, version));
+                let reply = Recorded(Ok(Outcome::Miss));
+                self.order(
+                    permit,
+                    streams::Write { keys: Keys::All, effects, adds_data: false, reply },
+                    answer,
+                );
+            }
+            Err(retry) => answer.send(Err(retry)),
+        }
+    }
+
+    /// Checks that this node has been the slot's primary since [`Replicas::activations`](crate::Replicas::activations)
+    /// returned `since`, and that it has the leases. What it has read in the meantime was then current.
+    ///
+    /// # Errors
+    /// [`Retry::NotServing`].
+    pub fn validate(&self, slot: Slot, since: u64) -> Result<(), Retry> {
+        let is_valid = self.state.streams.is_primary(slot)
+            && self.state.activated[slot.index() - self.state.first_slot] <= since
+            && self.shards.context.routes.read().is_current(self.now, slot);
+        if is_valid { Ok(()) } else { Err(self.not_serving(slot)) }
+    }
+
+    /// Like [`Shard::validate`], but answers only once all replicas have the slot's present state.
+    pub fn barrier(&mut self, slot: Slot, since: u64, answer: Answer) {
+        if let Err(retry) = self.validate(slot, since) {
+            return answer.send(Err(retry));
+        }
+        let state = &mut *self.state;
+        state.last_barrier += 1;
+        let id = RequestId { coordinator: Instance(0), number: state.last_barrier };
+        if state
+            .streams
+            .barrier(self.now, &self.shards.context.routes.read(), slot, id, &mut state.outputs)
+            .is_ok()
+        {
+            state.answers.insert((id, slot), answer);
+        }
+        self.settle();
+    }
+
+    /// Returns whether a program runs in the slot without the lock. Other writes must [wait](Shard::wait) for it.
+    pub fn is_held(&self, slot: Slot) -> bool {
+        self.state.held.contains_key(&slot)
+    }
+
+    /// Returns whether anything waits for a held slot.
+    pub fn has_waiters(&self, slot: Slot) -> bool {
+        self.state.held.get(&slot).is_some_and(|waiting| !waiting.is_empty())
+    }
+
+    /// Marks a slot as held.
+    pub fn hold(&mut self, slot: Slot) {
+        self.state.held.entry(slot).or_default();
+    }
+
+    /// Queues a job behind the program that holds the slot.
+    pub fn wait(&mut self, slot: Slot, job: Box<dyn FnOnce() + Send>) {
+        self.state.held.get_mut(&slot).expect("slot should be held").push(job);
+    }
+
+    /// Releases a held slot and the lock, and runs the jobs that have waited, in order.
+    pub fn release(mut self, slot: Slot) {
+        let waiting = self.state.held.remove(&slot);
+        drop(self);
+        waiting.into_iter().flatten().for_each(|job| job());
+    }
+
+    fn get(&mut self, key: &Key) -> Option<Entry> {
+        let Some((entry, is_news)) = self.store.get(key, self.now) else {
+            self.settle();
+            return None;
+        };
+        let Context { routes, outbox, config, .. } = &*self.shards.context;
+        if is_news && let Some(row) = { routes.read().row(key.slot()).cloned() } {
+            for member in row.isr.iter().filter(|member| **member != config.me) {
+                outbox.piggyback(*member, Lane::Requests, &DataMessage::Used(key.clone()));
+            }
+        }
+        Some(entry)
+    }
+
+    fn order(&mut self, permit: Permit, write: streams::Write<Cache>, answer: Answer) {
+        let Request { id, slot, .. } = *permit.request();
+        let State { streams, outputs, answers, .. } = &mut *self.state;
+        let ordered =
+            streams.write(self.now, &self.shards.context.routes.read(), permit.clone(), write, outputs);
+        match ordered {
+            Ok(()) => _ = answers.insert((id, slot), answer),
+            Err(streams::Refusal::Full) => self.commit(permit, Refusal::OutOfMemory.into(), answer),
+            Err(refusal) => answer.send(Err(self.retry(slot, refusal))),
+        }
+        self.settle();
+        self.computed.clear();
+    }
+
+    fn retry(&self, slot: Slot, refusal: streams::Refusal) -> Retry {
+        match refusal {
+            streams::Refusal::NotPrimary | streams::Refusal::Finished => self.not_serving(slot),
+            streams::Refusal::NoQuorum => Retry::NoQuorum,
+            streams::Refusal::Backlog | streams::Refusal::Full => Retry::Busy,
+        }
+    }
+
+    fn not_serving(&self, slot: Slot) -> Retry {
+        Retry::NotServing(self.shards.context.routes.read().row(slot).cloned())
+    }
+}
+
+/// The inputs and outputs of the state machine.
+impl Shard<'_> {
+    /// Deletes the expired entries of one LRU list. Returns how many entries it has visited, or `None` if there is
+    /// nothing to do now.
+    pub(crate) fn sweep(&mut self, sweep: Sweep) -> Option<usize> {
+        // Each delete is a record, and clients need room for theirs.
+        if self.state.streams.backlog_bytes() > self.shards.context.config.backlog_bytes_max / 8 {
+            return None;
+        }
+        let visited = self.store.sweep(sweep, self.now);
+        self.settle();
+        visited
+    }
+
+    /// Also frees the slots that have moved away. An owner keeps its entries to shorten its next transfer, unless
+    /// it is short of memory that it cannot evict.
+    pub(crate) fn tick(&mut self) {
+        if !self.state.streams.is_idle() {
+            self.step(Input::Tick);
+        }
+        let Context { view, config, .. } = &*self.shards.context;
+        for slot in mem::take(&mut self.state.released).iter() {
+            match (self.state.streams.has_replica(slot), view.load().owners(slot).contains(&config.me)) {
+                (true, _) => {}
+                (false, true) if !self.shards.memory.is_exhausted() => self.state.released.insert(slot),
+                (false, _) => self.store.clear(slot),
+            }
+        }
+        self.state.outputs.shrink_to(SPARE_OUTPUTS);
+        self.state.dropped.shrink_to(SPARE_OUTPUTS);
+    }
+
+    /// Sends the chunk that a learner has asked for, and returns the size of its entries.
+    pub(crate) fn send_chunk(&mut self, fetch: &Fetch) -> usize {
+        let mut chunk = transfer::read(&mut self.store, fetch, self.now);
+        chunk.entries.version_time = self.state.version_time;
+        let bytes: usize = chunk.entries.new.iter().map(|(_, entry, _)| entry.value.len()).sum();
+        self.shards.context.metrics.sync_keys.inc_by(chunk.entries.new.len() as u64);
+        self.shards.context.metrics.sync_bytes.inc_by(bytes as u64);
+        let cost = transfer::cost(&chunk);
+        self.step(Input::Chunk(fetch.slot, fetch.learner, chunk));
+        cost
+    }
+
+    fn receive(&mut self, from: Instance, message: streams::Message<Cache>) {
+        if let Body::Chunk(chunk, _) = &message.body
+            && !self.shards.memory.admits(chunk, &self.store, self.now)
+        {
+            return;
+        }
+        self.is_eviction = match &message.body {
+            Body::Append(record, _) => matches!(record.change, Change::Remove(_)),
+            body => matches!(body, Body::Evict(_)),
+        };
+        self.step(Input::Message(from, message));
+    }
+
+    fn obey(&mut self, slot: Slot, command: Command) {
+        if let Command::Activate = command {
+            let index = slot.index() - self.state.first_slot;
+            self.state.activated[index] = self.shards.activations.fetch_add(1, Relaxed) + 1;
+        }
+        self.step(Input::Command(slot, command));
+        self.store.set_primary(slot, self.state.streams.is_primary(slot));
+    }
+
+    fn step(&mut self, input: Input<Cache>) {
+        self.feed(input);
+        self.settle();
+    }
+
+    fn feed(&mut self, input: Input<Cache>) {
+        let state = &mut *self.state;
+        state.streams.step(input, &mut state.outputs);
+    }
+
+    /// Carries out the outputs, and reports the evictions that they cause, until there are no more of either.
+    fn settle(&mut self) {
+        loop {
+            while !self.state.outputs.is_empty() {
+                let mut outputs = mem::take(&mut self.state.outputs);
+                outputs.drain(..).for_each(|output| self.carry_out(output));
+                outputs.append(&mut self.state.outputs);
+                self.state.outputs = outputs;
+            }
+            let State { streams, outputs, dropped, .. } = &mut *self.state;
+            self.store.take_dropped(dropped);
+            if dropped.is_empty() {
+                return;
+            }
+            for Dropped { key, version, idle_ms } in dropped.drain(..) {
+                streams.step(Input::Evicted(key.slot(), Victim { key, version, idle_ms }), outputs);
+            }
+        }
+    }
+
+    fn carry_out(&mut self, output: Output<Cache>) {
+        let context = &*self.shards.context;
+        match output {
+            Output::Send(to, lane, message) => {
+                let lane = if lane == streams::Lane::Small { Lane::Requests } else { Lane::Replication };
+                if self.is_eviction || matches!(message.body, Body::Evict(_)) {
+                    context.outbox.piggyback(to, lane, &DataMessage::Protocol(message));
+                } else {
+                    context.outbox.send(to, lane, &DataMessage::Protocol(message));
+                }
+            }
+            Output::Event(slot, event) => context.tell(control::Input::Event(slot, event)),
+            Output::Apply(slot, record) => self.apply(slot, &record.change),
+            Output::Reply(slot, id, Recorded(result)) => self.answer(slot, id, result),
+            Output::Passed(slot, id) => self.answer(slot, id, Ok(Outcome::Miss)),
+            Output::Retry(slot, id) => _ = self.state.answers.remove(&(id, slot)),
+            Output::EvictionRequested(slot, victim) => self.consider_eviction(slot, victim),
+            Output::Digest(slot, cursor) => {
+                let digest = transfer::digest(&mut self.store, slot, cursor, self.now);
+                self.feed(Input::Digest(slot, cursor, digest));
+            }
+            Output::ReadChunk(slot, learner, cursor, digest) => {
+                // Sending fails only once the node has stopped.
+                let _ = self.shards.to_transfers.send(Fetch { slot, learner, cursor, digest });
+            }
+            Output::Install(slot, chunk) => {
+                self.observe(chunk.entries.version_time);
+                transfer::install(&mut self.store, slot, &chunk, self.now);
+                self.shards.memory.check_full(&self.store);
+            }
+            Output::Release(slot) => self.state.released.insert(slot),
+        }
+    }
+
+    fn answer(&mut self, slot: Slot, id: RequestId, result: Result<Outcome, Refusal>) {
+        if let Some(answer) = self.state.answers.remove(&(id, slot)) {
+            answer.send(Ok(result));
+        }
+    }
+
+    /// Replicas report their reads to each other, so they differ much only about a use that was still on its way.
+    fn consider_eviction(&mut self, slot: Slot, victim: Victim) {
+        let is_in_use = self.store.idle_ms(&victim.key, self.now).is_some_and(|ms| {
+            ms < victim.idle_ms / 2 || self.store.version(&victim.key, self.now) != Some(victim.version)
+        });
+        if !is_in_use {
+            return self.feed(Input::Remove(slot, victim));
+        }
+        self.shards.context.metrics.restored_entries.inc();
+        let effect = Effect { entry: self.store.peek(&victim.key, self.now), key: victim.key, delta: None };
+        self.feed(Input::Restore(slot, Effects::Writes(smallvec![effect])));
+    }
+
+    fn apply(&mut self, slot: Slot, change: &Change<Cache>) {
+        match change {
+            Change::None => {}
+            Change::Effects(Effects::Writes(effects)) => {
+                effects.iter().for_each(|effect| self.apply_effect(effect));
+                self.shards.memory.check_full(&self.store);
+            }
+            Change::Effects(Effects::Flush(scopes, version)) => {
+                self.observe(version.time());
+                self.store.flush(slot, scopes, *version);
+            }
+            Change::Remove(victim) => self.store.evict(&victim.key, self.now),
+            Change::Purge(_) if is_injected("merge-keeps-keys") => {}
+            Change::Purge(keys) if **keys == WriteSet::ALL => self.store.clear(slot),
+            Change::Purge(keys) => {
+                self.store
+                    .retain(transfer::start(slot, 0), None, |position, _| !keys.contains(key_hash(position)));
+            }
+        }
+    }
+
+    fn apply_effect(&mut self, Effect { key, entry, delta }: &Effect) {
+        let Some(entry) = entry else { return self.store.remove(key, self.now) };
+        self.observe(entry.version.time());
+        let Some(delta) = delta else { return self.store.put(key, entry, false, self.now.into(), self.now) };
+        let value = self.computed.pop().or_else(|| {
+            let base = match delta.base {
+                Some(version) => self.store.base(key).filter(|base| base.version == version)?.value,
+                None => Value::default(),
+            };
+            let value = delta.apply(entry.kind, base, self.shards.context.store.value_bytes_max());
+            // The value is too large for this node, which counts as an eviction.
+            self.state.dropped.extend(value.is_none().then(|| Dropped {
+                key: key.clone(),
+                version: entry.version,
+                idle_ms: 0,
+            }));
+            value
+        });
+        match value {
+            Some(value) => {
+                self.store.put(key, &Entry { value, ..entry.clone() }, true, self.now.into(), self.now);
+            }
+            None => self.store.remove(key, self.now),
+        }
+    }
+
+    /// Keeps the versions of a slot increasing if this node becomes its primary.
+    fn observe(&mut self, version_time: u64) {
+        self.state.version_time = self.state.version_time.max(version_time);
+    }
+}
+
+impl From<Refusal> for Evaluated {
+    fn from(refusal: Refusal) -> Evaluated {
+        Evaluated { result: Err(refusal), writes: SmallVec::new(), unchanged: SmallVec::new() }
+    }
+}
+
+impl Drop for Defragment<'_> {
+    fn drop(&mut self) {
+        self.0.defragment();
+    }
+}

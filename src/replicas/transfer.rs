@@ -1,0 +1,229 @@
+//! The contents of transfers (rule 8), their rate limit, and the state of the memory that they depend on (rule 9).
+//!
+//! Invariant: a chunk evicts nothing before `Control` knows that memory is short, and has kept its transfer.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use shoal_link::Lane;
+use shoal_replication::Instance;
+use shoal_replication::control::{Input, Memory};
+use shoal_replication::streams::{Chunk, Cursor};
+use shoal_store::{EvictionPolicy, Listed, ShardGuard, cost_of};
+use shoal_types::{Moment, Position, Slot, UptimeMs, is_injected};
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::context::Context;
+use crate::payload::{Cache, Digest, Entries, fingerprint};
+use crate::shard::Shards;
+
+/// A chunk of this size takes no further entry.
+const CHUNK_BYTES: usize = 256 << 10;
+/// If two replicas differ by less about an entry's last use, that is only the delay of messages.
+const MISSED_USE_MS: u64 = 250;
+/// How far a sender may be ahead of its rate limit, and how long it waits for a congested stream.
+const PAUSE: Duration = Duration::from_millis(2);
+/// The last `1 / RESERVED_SHARE` of the budget does not count as free. If repair took it, the next writes would evict,
+/// or fail under `volatile-lru`.
+const RESERVED_SHARE: usize = 8;
+/// A store has no free memory for this long after a chunk has not fit in its shard.
+const SHORTAGE_MS: u64 = 5000;
+
+/// A learner's request for a chunk.
+pub(crate) struct Fetch {
+    pub(crate) slot: Slot,
+    pub(crate) learner: Instance,
+    pub(crate) cursor: Cursor,
+    pub(crate) digest: Digest,
+}
+
+/// Answers requests for chunks. A slow learner does not hold up the others.
+pub(crate) async fn serve(
+    shards: Arc<Shards>,
+    mut fetches: UnboundedReceiver<Fetch>,
+    bytes_per_second: usize,
+) {
+    let has_room =
+        |fetch: &Fetch| shards.context.outbox.queued_bytes(fetch.learner, Lane::Replication) < CHUNK_BYTES;
+    let mut due = Instant::now();
+    let mut waiting = VecDeque::new();
+    while let Some(first) = fetches.recv().await {
+        waiting.push_back(first);
+        while !waiting.is_empty() {
+            if let Some(fetch) = waiting.iter().position(has_room).and_then(|index| waiting.remove(index)) {
+                let started = shards.context.clock.uptime_ms();
+                let bytes = shards.lock_for(fetch.slot, 0).send_chunk(&fetch);
+                due =
+                    due.max(Instant::now()) + Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
+                if shards.context.clock.uptime_ms() > started {
+                    tokio::task::yield_now().await;
+                }
+            } else {
+                sleep(PAUSE).await;
+            }
+            if due > Instant::now() + PAUSE {
+                sleep_until(due - PAUSE).await;
+            }
+            waiting.extend(std::iter::from_fn(|| fetches.try_recv().ok()));
+        }
+    }
+}
+
+/// Returns the position in `slot` for [`Cursor::from`].
+pub(crate) fn start(slot: Slot, from: u64) -> Position {
+    let within = Position::new(from).filter(|position| position.slot() == slot.index());
+    within.or(Position::first_of(slot.index())).expect("a slot should have a first position")
+}
+
+pub(crate) fn digest(store: &mut ShardGuard<'_>, slot: Slot, cursor: Cursor, now: UptimeMs) -> Digest {
+    let (listed, end) = store.page(start(slot, cursor.from), now);
+    let mut present =
+        Vec::from_iter(listed.iter().map(|entry| fingerprint(entry.key.position(), entry.version)));
+    present.sort_unstable();
+    Digest { present, end }
+}
+
+pub(crate) fn read(store: &mut ShardGuard<'_>, fetch: &Fetch, now: UptimeMs) -> Chunk<Cache> {
+    let (listed, end) = store.page(start(fetch.slot, fetch.cursor.from), now);
+    let mut end = end.into_iter().chain(fetch.digest.end).min();
+    let mut entries = Entries::default();
+    let mut bytes = 0;
+    for Listed { key, version, idle_ms } in listed {
+        let position = key.position();
+        if end.is_some_and(|end| position >= end) {
+            break;
+        }
+        // A cursor cannot point between two keys with the same position.
+        if bytes >= CHUNK_BYTES && entries.new.last().is_some_and(|(last, ..)| last.position() < position) {
+            end = Some(position);
+        } else if fetch.digest.present.binary_search(&fingerprint(position, version)).is_ok() {
+            entries.kept.push((fingerprint(position, version), idle_ms));
+        } else if let Some(entry) = store.peek(&key, now) {
+            bytes += cost_of(&key, &entry);
+            entries.new.push((key, entry, idle_ms));
+        }
+    }
+    entries.kept.sort_unstable();
+    Chunk { cursor: fetch.cursor, next: end.map(u64::from), entries }
+}
+
+pub(crate) fn install(store: &mut ShardGuard<'_>, slot: Slot, chunk: &Chunk<Cache>, now: UptimeMs) {
+    let first = start(slot, chunk.cursor.from);
+    let kept = &chunk.entries.kept;
+    let kept_idle_ms = |position, version| {
+        let index = kept.binary_search_by_key(&fingerprint(position, version), |(print, _)| *print).ok()?;
+        Some(kept[index].1)
+    };
+    store.retain(first, chunk.next.map(|next| start(slot, next)), |position, version| {
+        kept_idle_ms(position, version).is_some() || is_injected("chunk-keeps-keys")
+    });
+    // This node has missed the reads of the entries that it keeps, and would evict hot ones first.
+    for own in if kept.is_empty() { Vec::new() } else { store.page(first, now).0 } {
+        if let Some(idle_ms) = kept_idle_ms(own.key.position(), own.version)
+            && own.idle_ms.saturating_sub(idle_ms) > MISSED_USE_MS
+            && let Some(entry) = store.peek(&own.key, now)
+        {
+            store.put(&own.key, &entry, false, Moment::from(now) - idle_ms, now);
+        }
+    }
+    for (key, entry, idle_ms) in &chunk.entries.new {
+        store.put(key, entry, false, Moment::from(now) - *idle_ms, now);
+    }
+}
+
+/// Returns the memory that a chunk's entries take in a store.
+pub(crate) fn cost(chunk: &Chunk<Cache>) -> usize {
+    chunk.entries.new.iter().map(|(key, entry, _)| cost_of(key, entry)).sum()
+}
+
+/// Tells `Control` what it takes for this node to store more.
+pub(crate) struct MemoryState {
+    context: Arc<Context>,
+    state: Mutex<Reported>,
+}
+
+struct Reported {
+    memory: Memory,
+    /// Whether the shards have the commands that follow from `memory`.
+    is_considered: bool,
+    /// What the last chunk that did not fit has shown, and until when that counts.
+    shortage: (Memory, UptimeMs),
+}
+
+impl MemoryState {
+    pub(crate) fn new(context: Arc<Context>) -> MemoryState {
+        let state = Reported {
+            memory: Memory::Free,
+            is_considered: true,
+            shortage: (Memory::Free, UptimeMs::default()),
+        };
+        MemoryState { context, state: Mutex::new(state) }
+    }
+
+    /// Looks at all shards, so the caller must have locked none.
+    pub(crate) fn measure(&self) {
+        let Context { store, clock, .. } = &*self.context;
+        let is_full = store.is_overfull();
+        let is_short = store.bytes() > store.bytes_max() - store.bytes_max() / RESERVED_SHARE;
+        let mut state = self.state.lock();
+        let memory = if is_full {
+            Memory::Full
+        } else if clock.uptime_ms() < state.shortage.1 {
+            state.shortage.0
+        } else if is_short {
+            Memory::Evicting
+        } else {
+            Memory::Free
+        };
+        self.report(&mut state, memory);
+    }
+
+    /// Reports a full shard at once, because it has to take every record until the primaries know.
+    pub(crate) fn check_full(&self, store: &ShardGuard<'_>) {
+        if store.is_overfull() {
+            self.report(&mut self.state.lock(), Memory::Full);
+        }
+    }
+
+    /// Returns whether a shard may install a chunk. If not, it must ignore the chunk, which is then fetched again.
+    pub(crate) fn admits(&self, chunk: &Chunk<Cache>, shard: &ShardGuard<'_>, now: UptimeMs) -> bool {
+        let reserved = self.context.store.bytes_max() / self.context.store.shards() / RESERVED_SHARE;
+        let is_volatile = self.context.store.policy() == EvictionPolicy::VolatileLru;
+        let protected =
+            chunk.entries.new.iter().filter(|(_, entry, _)| is_volatile && entry.expiry.is_none());
+        let needed =
+            if Some(protected.map(|(key, entry, _)| cost_of(key, entry)).sum()) > shard.protected_room() {
+                Memory::Exhausted
+            } else if cost(chunk) > shard.free_bytes().saturating_sub(reserved) {
+                Memory::Evicting
+            } else {
+                return true;
+            };
+        let mut state = self.state.lock();
+        if let Memory::Free | Memory::Evicting = state.memory {
+            state.shortage = (needed, now + SHORTAGE_MS);
+            self.report(&mut state, needed);
+        }
+        state.memory == Memory::Evicting && state.is_considered
+    }
+
+    pub(crate) fn is_exhausted(&self) -> bool {
+        matches!(self.state.lock().memory, Memory::Exhausted | Memory::Full)
+    }
+
+    pub(crate) fn set_considered(&self, memory: Memory) {
+        let mut state = self.state.lock();
+        state.is_considered = state.memory == memory;
+    }
+
+    fn report(&self, state: &mut Reported, memory: Memory) {
+        if state.memory != memory {
+            state.memory = memory;
+            state.is_considered = false;
+            self.context.tell(Input::Memory(memory));
+        }
+    }
+}

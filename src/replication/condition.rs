@@ -1,0 +1,103 @@
+//! The switches of the protocol's conditions.
+//!
+//! Invariant: each has a schedule in `tests/replication/counterexamples` that fails if it is switched off.
+
+macro_rules! conditions {
+    ($($(#[$doc:meta])* $name:ident,)*) => {
+        /// A condition of the protocol, which the model checker can switch off. In a release, all are on.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+        pub enum Condition {
+            $($(#[$doc])* $name,)*
+        }
+
+        impl Condition {
+            /// Every condition, in the order of the rules.
+            pub const ALL: &[Condition] = &[$(Condition::$name,)*];
+        }
+    };
+}
+
+conditions! {
+    /// Rule 1: a reply waits until the whole ISR has the records before it.
+    AckFromAll,
+    /// Rule 1: a primary answers no read of a slot while only it may have a write.
+    NoDirtyRead,
+    /// Rules 1 and 8: a follower accepts a record or a chunk only at its own position.
+    InOrder,
+    /// Rule 2: a read needs a lease from every member, not only from the primary.
+    LeaseFromAll,
+    /// Rule 2: a lease carries the promises that its grantor has made.
+    LeaseRevokes,
+    /// Rule 2: a node that has stalled serves nothing until a new election.
+    StallFences,
+    /// Rule 2: a node does not count its own stall as the silence of others.
+    StallIsNoSilence,
+    /// Rule 3: a retry gets the recorded result.
+    Results,
+    /// Rule 3: a request is valid only in the epoch that it names.
+    RequestEpoch,
+    /// Rule 3: a request below its coordinator's watermark is refused.
+    Watermark,
+    /// Rule 4: a node that has promised an epoch takes no part in older ones.
+    PromiseFences,
+    /// Rule 4: no two proposers use one epoch.
+    UniqueEpoch,
+    /// Rule 4: a starting node votes only once it has the rows of all others.
+    TableAtJoin,
+    /// Rule 4: a node gives its rows only to a node that it counts as a voter.
+    KnownAtJoin,
+    /// Rule 4: a leaving node exits only once all others have its rows.
+    TableAtLeave,
+    /// Rule 5: without a majority, a proposer gives up only on nodes that are gone.
+    Majority,
+    /// Rule 5: a proposer does not skip a node that may hold a complete replica.
+    SkipOnlyWitnesses,
+    /// Rule 5: only a member that was serving skips witnesses.
+    SkipNeedsServing,
+    /// Rule 5: a reported row that is in no member's history empties the slot.
+    GapEmpties,
+    /// Rule 5: a row that is not in the proposer's history is replaced only if its members promise or are gone.
+    ForeignRowWaits,
+    /// Rule 6: only the holder of the best replica completes an election.
+    BestReplica,
+    /// Rule 6: a replica joins the ISR only if its log is a prefix of the best one.
+    PrefixJoins,
+    /// Rule 7: the whole new ISR starts an epoch before any node commits it.
+    StartBeforeCommit,
+    /// Rule 7: an epoch is committed before it is activated.
+    CommitBeforeActivate,
+    /// Rule 7: a node whose promise was not counted commits only a descendant of what it has.
+    LateCommit,
+    /// Rule 8: a learner ignores the messages of its earlier transfers.
+    TransferId,
+    /// Rule 9: a primary replicates its evictions, including those from before it was the primary.
+    EvictionIsWrite,
+    /// Rule 9: a replica does not answer for a key that it has evicted on its own.
+    PendingIsNoMiss,
+    /// Rule 10: the winner deletes the keys that the other members may have written.
+    MergeDeletes,
+    /// Rule 10: a write that changes nothing, and a retry, are in the write set too.
+    NoOpCounts,
+    /// Rule 10: a write set is trusted only by a history that has its base epochs.
+    Bases,
+    /// Rule 10: the winner answers for the losers' writes in later merges.
+    WinnerInherits,
+    /// Rule 10: a replica that was emptied for a gap loses to one that has the gap's data.
+    EmptiedLoses,
+    /// Rule 11: a client write needs a quorum.
+    Quorum,
+    /// Progress: no election is repeated that the same broken link would undo.
+    ElectConnected,
+    /// Trigger: another member is silent or lags.
+    ElectOnFailure,
+    /// Trigger: a member does not serve, and no proposer is at work.
+    ElectWhenFenced,
+    /// Trigger: no member is left.
+    ElectWhenOrphaned,
+    /// Trigger: a node has a row or a promise that the primary cannot replace.
+    ElectOnConflict,
+    /// Trigger: the epoch lacks a quorum that the cluster has.
+    ElectForQuorum,
+    /// Trigger: the ISR can get closer to the ring's owners.
+    ElectToMove,
+}

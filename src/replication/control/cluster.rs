@@ -1,0 +1,324 @@
+//! This node's contact with the others: the view, heartbeats, failure detection and outgoing messages.
+//!
+//! It knows nothing about elections. Invariant: a peer from which a message is due gets a lease in every
+//! heartbeat until it is gone, so a peer that can be reached does not become silent.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use shoal_types::{Slot, UptimeMs};
+
+use super::message::{Lease, Message, NodeState, Output, Step};
+use super::peer::Peer;
+use super::table::Table;
+use crate::local::{Command, Notice};
+use crate::timing::{FORGET_MS, HEARTBEAT_MS, LEASE_MS, RING_SETTLE_MS};
+use crate::{Condition, Config, Epoch, Instance, Update, View};
+
+#[derive(Clone, Debug, Hash)]
+pub(super) struct Cluster {
+    pub(super) config: Config,
+    /// The time of the current step.
+    pub(super) now: UptimeMs,
+    pub(super) view: Arc<View>,
+    pub(super) state: NodeState,
+    pub(super) outputs: Vec<Output>,
+    /// This node's messages to itself, which are handled before the step ends.
+    pub(super) loopback: VecDeque<(Slot, Epoch, Step)>,
+    peers: BTreeMap<Instance, Peer>,
+    /// The node that the last heartbeat polled for the hash of its table.
+    polled: Instance,
+    is_polling: bool,
+    last_heartbeat: Option<UptimeMs>,
+    next_tick: UptimeMs,
+    next_sweep: UptimeMs,
+    ring_settles: UptimeMs,
+    growth_settles: UptimeMs,
+}
+
+impl Cluster {
+    pub(super) fn new(config: Config, now: UptimeMs, view: Arc<View>) -> Cluster {
+        Cluster {
+            config,
+            now,
+            view,
+            state: NodeState::default(),
+            outputs: Vec::new(),
+            loopback: VecDeque::new(),
+            peers: BTreeMap::new(),
+            polled: config.me,
+            is_polling: false,
+            last_heartbeat: None,
+            next_tick: now,
+            next_sweep: now + FORGET_MS,
+            ring_settles: now,
+            growth_settles: now,
+        }
+    }
+
+    pub(super) fn me(&self) -> Instance {
+        self.config.me
+    }
+
+    pub(super) fn set_view(&mut self, view: &Arc<View>) {
+        let old = std::mem::replace(&mut self.view, view.clone());
+        let now = self.now;
+        // Check a death at once, so that a later election need not wait for the silence.
+        for node in old.nodes().chain(view.nodes()).filter(|node| !view.is_running(*node)) {
+            self.expect(node);
+        }
+        for node in view.running().filter(|node| !old.is_running(*node)) {
+            self.peers.entry(node).and_modify(|peer| peer.restart_silence(now));
+        }
+        if view.fingerprint() != old.fingerprint() {
+            self.ring_settles = now + RING_SETTLE_MS;
+        }
+        if view.nodes().count() > old.nodes().count() {
+            self.growth_settles = now + RING_SETTLE_MS;
+        }
+        self.state.ring = view.fingerprint();
+        self.publish(Update::Quorum(self.has_quorum()));
+    }
+
+    pub(super) fn has_stable_ring(&self) -> bool {
+        self.now >= self.ring_settles
+    }
+
+    /// Returns whether nodes have just joined. They count toward a majority, but may not vote yet.
+    pub(super) fn is_growing(&self) -> bool {
+        self.now < self.growth_settles
+    }
+
+    pub(super) fn has_quorum(&self) -> bool {
+        self.view.ring_size() >= self.config.quorum
+    }
+
+    pub(super) fn send(&mut self, to: Instance, slot: Slot, epoch: Epoch, step: Step) {
+        if to == self.me() {
+            self.loopback.push_back((slot, epoch, step));
+        } else {
+            self.outputs.push(Output::Send(to, Message::Slot(slot, epoch, step)));
+        }
+    }
+
+    /// Asks a node for the rows in which it differs from `table`, starting at a block.
+    pub(super) fn compare(&mut self, node: Instance, table: &Table, from: usize) {
+        self.outputs.push(Output::Send(node, Message::Compare { from, hashes: table.block_hashes().into() }));
+    }
+
+    pub(super) fn command(&mut self, slot: Slot, command: Command) {
+        self.outputs.push(Output::Command(slot, command));
+    }
+
+    pub(super) fn publish(&mut self, update: Update) {
+        self.outputs.push(Output::Publish(update));
+    }
+
+    pub(super) fn peer(&mut self, node: Instance) -> &mut Peer {
+        self.peers.entry(node).or_default()
+    }
+
+    /// Notes that a message from `node` is due.
+    pub(super) fn expect(&mut self, node: Instance) {
+        if node != self.me() {
+            self.peers.entry(node).or_default().expect(self.now);
+        }
+    }
+
+    pub(super) fn exclude(&mut self, node: Instance) {
+        if node != self.me() {
+            self.peers.entry(node).or_default().exclude(self.now);
+        }
+    }
+
+    pub(super) fn is_silent(&self, node: Instance) -> bool {
+        self.peers.get(&node).is_some_and(Peer::is_silent)
+    }
+
+    /// Returns whether a node is *gone*: it is silent, and gossip does not say that it runs.
+    pub(super) fn is_gone(&self, node: Instance) -> bool {
+        self.is_silent(node) && !self.view.is_running(node)
+    }
+
+    /// Returns those of `nodes` that are not gone, and starts to check the ones that gossip does not vouch for.
+    pub(super) fn remaining(&mut self, nodes: &Arc<[Instance]>) -> Arc<[Instance]> {
+        if nodes.iter().all(|node| self.view.is_running(*node)) {
+            return nodes.clone();
+        }
+        nodes.iter().for_each(|node| self.expect(*node));
+        nodes.iter().copied().filter(|node| !self.is_gone(*node)).collect()
+    }
+
+    pub(super) fn is_excluded(&self, node: Instance) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.is_excluded(self.now))
+    }
+
+    /// Returns whether a node is silent, or has recently lagged.
+    pub(super) fn has_failed(&self, node: Instance) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.is_silent() || peer.is_excluded(self.now))
+    }
+
+    /// Returns whether a node that runs according to gossip cannot be reached, in either direction. It is polled,
+    /// so the answer stays current.
+    pub(super) fn is_cut_off(&mut self, node: Instance) -> bool {
+        self.expect(node);
+        let is_detached =
+            self.peers.get(&node).is_some_and(|peer| peer.is_silent() || peer.state().is_detached);
+        is_detached && self.view.is_running(node) && self.config.has(Condition::ElectConnected)
+    }
+
+    pub(super) fn reaches_quorum(&mut self) -> bool {
+        let quorum = self.config.quorum;
+        self.view.clone().running().filter(|node| !self.is_cut_off(*node)).take(quorum).count() == quorum
+    }
+
+    pub(super) fn has_same_ring(&self, node: Instance) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.state().ring == self.state.ring)
+    }
+
+    /// Returns whether a node has started and knows a row, or `None` before its first lease.
+    pub(super) fn has_rows(&self, node: Instance) -> Option<bool> {
+        let state = self.peers.get(&node).filter(|peer| peer.has_sent_lease())?.state();
+        Some(!state.is_detached && state.table_hash != 0)
+    }
+
+    pub(super) fn all_have_same_table(&self) -> bool {
+        let mut others = self.view.nodes().filter(|node| *node != self.me() && !self.is_gone(*node));
+        others.all(|node| {
+            self.peers.get(&node).is_some_and(|peer| peer.state().table_hash == self.state.table_hash)
+        })
+    }
+
+    pub(super) fn knows(&self, node: Instance) -> bool {
+        self.view.status(node).is_some() || !self.config.has(Condition::KnownAtJoin)
+    }
+
+    /// Returns whether this is the first lease from the node that the last heartbeat polled.
+    pub(super) fn answers_poll(&mut self, node: Instance) -> bool {
+        node == self.polled && std::mem::take(&mut self.is_polling)
+    }
+
+    pub(super) fn next_tick(&self) -> UptimeMs {
+        self.next_tick
+    }
+
+    /// Returns whether `time` has come. If not, there will be a tick by then.
+    pub(super) fn has_reached(&mut self, time: UptimeMs) -> bool {
+        if time > self.now {
+            self.next_tick = self.next_tick.min(time);
+        }
+        time <= self.now
+    }
+
+    pub(super) fn tick_soon(&mut self) {
+        self.next_tick = self.now;
+    }
+
+    /// Starts a tick, and returns whether a peer has become silent.
+    pub(super) fn check_silence(&mut self) -> bool {
+        let last = self.last_heartbeat.filter(|_| self.config.has(Condition::StallIsNoSilence));
+        let stalled_ms = last.map_or(0, |last| self.now.since(last + HEARTBEAT_MS));
+        let mut has_changed = false;
+        self.next_tick = self.now + HEARTBEAT_MS;
+        for peer in self.peers.values_mut() {
+            has_changed |= peer.check_silence(self.now, stalled_ms);
+            self.next_tick = self.next_tick.min(peer.deadline());
+        }
+        has_changed
+    }
+
+    pub(super) fn restart_silence(&mut self) {
+        self.peers.values_mut().for_each(|peer| peer.restart_silence(self.now));
+    }
+
+    /// Returns whether this node's lease to itself has ended, so that others may have given up on it.
+    pub(super) fn has_stalled(&self) -> bool {
+        self.last_heartbeat.is_some_and(|last| self.now >= last + LEASE_MS)
+    }
+
+    pub(super) fn is_heartbeat_due(&mut self) -> bool {
+        self.last_heartbeat.is_none_or(|last| self.has_reached(last + HEARTBEAT_MS))
+    }
+
+    /// Renews all leases, including the one to this node, and polls the next node in round-robin order.
+    pub(super) fn heartbeat(&mut self) {
+        self.last_heartbeat = Some(self.now);
+        self.publish(Update::Lease(self.me(), self.now + LEASE_MS));
+        let others = self.view.running().filter(|node| *node != self.me());
+        let next = others.clone().filter(|node| *node > self.polled).chain(others).next();
+        self.polled = next.unwrap_or(self.me());
+        self.is_polling = true;
+        self.expect(self.polled);
+        if self.view.is_leaving(self.me()) {
+            // It waits for all tables to equal its own.
+            self.view.clone().running().for_each(|node| self.expect(node));
+        }
+        self.send_leases();
+        if self.now >= self.next_sweep {
+            self.sweep();
+        }
+    }
+
+    pub(super) fn send_leases(&mut self) {
+        for (node, peer) in &mut self.peers {
+            if peer.due_since().is_some() && (!peer.is_silent() || self.view.is_running(*node)) {
+                let lease = peer.grant(self.now, self.state, !peer.renews_unasked(self.now));
+                self.outputs.push(Output::Send(*node, Message::Lease(lease)));
+            }
+        }
+    }
+
+    pub(super) fn send_lease(&mut self, to: Instance, wants_reply: bool) {
+        let lease = self.peers.entry(to).or_default().grant(self.now, self.state, wants_reply);
+        self.outputs.push(Output::Send(to, Message::Lease(lease)));
+    }
+
+    /// Accepts a lease whose revocations have taken effect.
+    pub(super) fn accept_lease(&mut self, from: Instance, lease: &Lease) {
+        let peer = self.peers.entry(from).or_default();
+        let old = peer.state();
+        peer.accept(lease);
+        let new = peer.state();
+        self.outputs.push(Output::Publish(Update::Lease(from, peer.held_until())));
+        self.announce(from, old, new);
+        if lease.wants_reply {
+            self.send_lease(from, false);
+        }
+    }
+
+    pub(super) fn set_state(&mut self, new: NodeState) {
+        let old = std::mem::replace(&mut self.state, new);
+        self.announce(self.me(), old, new);
+        if new.is_full != old.is_full {
+            self.send_leases();
+        }
+    }
+
+    /// Tells the request path what has changed at a node.
+    fn announce(&mut self, node: Instance, old: NodeState, new: NodeState) {
+        if new.is_full != old.is_full {
+            self.publish(Update::Full(node, new.is_full));
+        }
+        if new.watermark > old.watermark {
+            self.outputs.push(Output::Notify(Notice::Watermark(node, new.watermark)));
+        }
+    }
+
+    /// Frees the state of nodes that have been gone for a long time. If one still runs, it has long since
+    /// stopped serving the slots that it shared, so it does not need its revocations.
+    fn sweep(&mut self) {
+        self.next_sweep = self.now + FORGET_MS;
+        self.peers.retain(|node, peer| {
+            if self.view.status(*node).is_some() || peer.shares_slots() {
+                return true;
+            }
+            peer.expect(self.now);
+            let is_forgotten = peer.due_since().is_some_and(|since| self.now >= since + FORGET_MS);
+            if is_forgotten {
+                self.outputs.push(Output::Publish(Update::Forget(*node)));
+            }
+            !is_forgotten
+        });
+        self.outputs.push(Output::Notify(Notice::Known(self.view.nodes().collect())));
+    }
+}

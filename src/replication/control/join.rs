@@ -1,0 +1,77 @@
+//! Rule 4: a starting node fetches the slot table before it votes, because it may replace a node that did.
+//!
+//! Invariant: when the fetch ends, every known node has sent all of its differing rows, or is gone.
+
+use std::collections::BTreeMap;
+
+use shoal_types::UptimeMs;
+
+use super::cluster::Cluster;
+use super::table::Table;
+use crate::Instance;
+use crate::timing::SILENCE_MS;
+
+#[derive(Clone, Debug, Default, Hash)]
+pub(super) struct Join {
+    /// The next block to fetch from each node that has answered, or `None` after its last piece.
+    cursors: BTreeMap<Instance, Option<usize>>,
+    is_parallel: bool,
+    /// The earliest time at which to ask again for a further piece. A busy node would otherwise send each many times.
+    repeat_at: UptimeMs,
+}
+
+impl Join {
+    /// Asks for the missing pieces. One node at a time sends its table until every slot has a row, so that the
+    /// others send only what differs.
+    pub(super) fn fetch(&self, cluster: &mut Cluster, table: &Table) {
+        let mut missing: Vec<(Instance, usize)> = self.missing(cluster).collect();
+        missing.iter().for_each(|(node, _)| cluster.expect(*node));
+        missing.retain(|(node, _)| !cluster.is_silent(*node));
+        if !self.is_parallel {
+            missing.sort_by_key(|(node, block)| {
+                (!cluster.view.is_running(*node), *block == 0, cluster.has_rows(*node) != Some(true))
+            });
+            missing.truncate(1);
+        }
+        missing.retain(|(_, block)| *block == 0 || cluster.now >= self.repeat_at);
+        missing.into_iter().for_each(|(node, block)| cluster.compare(node, table, block));
+    }
+
+    /// Notes that a piece is in the table.
+    pub(super) fn receive(
+        &mut self,
+        cluster: &mut Cluster,
+        table: &Table,
+        node: Instance,
+        from: usize,
+        next: Option<usize>,
+    ) {
+        if self.cursor(node) != Some(from) {
+            return;
+        }
+        self.cursors.insert(node, next);
+        self.repeat_at = cluster.now + SILENCE_MS;
+        match next {
+            Some(block) => cluster.compare(node, table, block),
+            None if self.is_parallel => {}
+            None => {
+                self.is_parallel = table.is_complete()
+                    || self.missing(cluster).all(|(node, _)| cluster.has_rows(node) == Some(false));
+                self.fetch(cluster, table);
+            }
+        }
+    }
+
+    pub(super) fn is_complete(&self, cluster: &Cluster) -> bool {
+        self.missing(cluster).next().is_none()
+    }
+
+    fn missing(&self, cluster: &Cluster) -> impl Iterator<Item = (Instance, usize)> {
+        let others = cluster.view.nodes().filter(|node| *node != cluster.me() && !cluster.is_gone(*node));
+        others.filter_map(|node| Some((node, self.cursor(node)?)))
+    }
+
+    fn cursor(&self, node: Instance) -> Option<usize> {
+        self.cursors.get(&node).copied().unwrap_or(Some(0))
+    }
+}

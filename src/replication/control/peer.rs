@@ -1,0 +1,131 @@
+//! What a node knows about one other node: the leases between them (rule 2), and whether it is silent.
+//!
+//! One lease covers all shared slots, so renewing it takes constant time. Invariant: after a promise in a shared
+//! slot, every lease carries that promise until the peer has echoed one of them.
+
+use shoal_types::{Slot, UptimeMs};
+
+use super::message::{Lease, NodeState};
+use crate::Epoch;
+use crate::timing::{EXCLUSION_MS, HEARTBEAT_MS, LEASE_MS, SILENCE_MS};
+
+#[derive(Clone, Debug, Default, Hash)]
+pub(super) struct Peer {
+    /// The number of slots in which this node's replica has the peer in its ISR.
+    shared_slots: usize,
+    /// Since when a message has been due. One always is from a node that shares a slot.
+    due_since: Option<UptimeMs>,
+    is_silent: bool,
+    excluded_until: UptimeMs,
+    /// The latest timestamp from the peer, on its clock.
+    stamp: Option<UptimeMs>,
+    held_until: UptimeMs,
+    /// The promises that the peer may not know, and when each was made.
+    revoked: Vec<(Slot, Epoch, UptimeMs)>,
+    state: NodeState,
+}
+
+impl Peer {
+    /// Counts a shared slot, and returns whether it is the first.
+    pub(super) fn share(&mut self) -> bool {
+        self.shared_slots += 1;
+        self.shared_slots == 1
+    }
+
+    pub(super) fn unshare(&mut self) {
+        self.shared_slots -= 1;
+    }
+
+    pub(super) fn shares_slots(&self) -> bool {
+        self.shared_slots > 0
+    }
+
+    pub(super) fn expect(&mut self, now: UptimeMs) {
+        self.due_since.get_or_insert(now);
+    }
+
+    pub(super) fn hear(&mut self, now: UptimeMs) {
+        self.due_since = self.shares_slots().then_some(now);
+        self.is_silent = false;
+    }
+
+    pub(super) fn restart_silence(&mut self, now: UptimeMs) {
+        self.due_since = self.due_since.and(Some(now));
+        self.is_silent = false;
+    }
+
+    pub(super) fn due_since(&self) -> Option<UptimeMs> {
+        self.due_since
+    }
+
+    /// Returns when the peer will become silent, unless it is heard first.
+    pub(super) fn deadline(&self) -> UptimeMs {
+        self.due_since.filter(|_| !self.is_silent).map_or(UptimeMs::NEVER, |since| since + SILENCE_MS)
+    }
+
+    /// Returns whether the peer has just become silent. The time for which this node has not run does not count.
+    pub(super) fn check_silence(&mut self, now: UptimeMs, stalled_ms: u64) -> bool {
+        self.due_since = self.due_since.map(|since| now.min(since + stalled_ms));
+        let is_late = now >= self.deadline();
+        self.is_silent |= is_late;
+        is_late
+    }
+
+    pub(super) fn is_silent(&self) -> bool {
+        self.is_silent
+    }
+
+    pub(super) fn exclude(&mut self, now: UptimeMs) {
+        self.excluded_until = now + EXCLUSION_MS;
+    }
+
+    pub(super) fn is_excluded(&self, now: UptimeMs) -> bool {
+        now < self.excluded_until
+    }
+
+    pub(super) fn revoke(&mut self, now: UptimeMs, slot: Slot, promised: Epoch) {
+        self.revoked.push((slot, promised, now));
+    }
+
+    /// Returns whether the peer's own heartbeats renew its lease in time, so that a reply would be wasted. If both
+    /// nodes send at the same moment, a lease has slightly less than one heartbeat left by then.
+    pub(super) fn renews_unasked(&self, now: UptimeMs) -> bool {
+        // A peer that has removed this node sends no heartbeats, and must be asked before it counts as silent.
+        let is_sending = self.due_since.is_some_and(|heard_at| now.since(heard_at) < HEARTBEAT_MS * 3 / 2);
+        self.shares_slots() && is_sending && self.held_until > now + HEARTBEAT_MS * 9 / 10
+    }
+
+    pub(super) fn grant(&mut self, now: UptimeMs, state: NodeState, wants_reply: bool) -> Lease {
+        if wants_reply {
+            self.expect(now);
+        }
+        let revoked = self.revoked.iter().map(|(slot, epoch, _)| (*slot, *epoch)).collect();
+        let state = NodeState { is_detached: state.is_detached || self.is_silent, ..state };
+        Lease { sent: now, echo: self.stamp, revoked, wants_reply, state }
+    }
+
+    pub(super) fn accept(&mut self, lease: &Lease) {
+        if Some(lease.sent) >= self.stamp {
+            self.stamp = Some(lease.sent);
+            self.state = lease.state;
+        }
+        if let Some(echo) = lease.echo {
+            self.held_until = self.held_until.max(echo + LEASE_MS);
+            // A lease from the same millisecond may have left before the promise.
+            self.revoked.retain(|(_, _, promised_at)| *promised_at >= echo);
+            self.revoked.shrink_to(2 * self.revoked.len());
+        }
+    }
+
+    pub(super) fn has_sent_lease(&self) -> bool {
+        self.stamp.is_some()
+    }
+
+    pub(super) fn held_until(&self) -> UptimeMs {
+        self.held_until
+    }
+
+    pub(super) fn state(&self) -> NodeState {
+        self.state
+    }
+}

@@ -1,0 +1,111 @@
+use std::num::NonZeroU8;
+
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+use crate::Instance;
+
+fn config() -> Config {
+    Config::new(Instance(0), NonZeroU8::MIN)
+}
+
+fn elect(lineage: &Lineage, proposer: u64) -> Lineage {
+    let last = lineage.history.0.first().copied().unwrap_or_default();
+    lineage.clone().succeed(last.next(Instance(proposer)), &[], &[], &config())
+}
+
+#[test]
+fn replica_is_replaced_for_free_until_its_epoch_leaves_the_history() {
+    let mut paused = elect(&Lineage::default(), 1);
+    paused.record(&Keys::All);
+    let current = (1..History::EPOCHS_MAX).fold(paused.clone(), |lineage, _| elect(&lineage, 1));
+    assert!(current.cost(&[&paused], &config()).is_empty());
+    assert_eq!(elect(&current, 1).cost(&[&paused], &config()), WriteSet::ALL);
+}
+
+#[test]
+fn merge_of_full_histories_keeps_the_newest_epochs_of_both() {
+    let branch =
+        |proposer, length| (0..length).fold(Lineage::default(), |lineage, _| elect(&lineage, proposer));
+    let winner = branch(1, 100);
+    let loser = branch(2, 40);
+    let epoch = winner.history.0[0].next(Instance(1));
+    let merged = winner.history.merge(epoch, &[&loser], History::EPOCHS_MAX);
+    assert_eq!(merged.0.len(), History::EPOCHS_MAX);
+    for branch in [winner, loser] {
+        assert!(branch.history.0[..15].iter().all(|epoch| merged.contains(*epoch)));
+    }
+}
+
+#[test]
+fn write_set_matches_one_in_1024_hashes_for_each_key() {
+    for hash in [0, 63, 64, 1023, 1024, u16::MAX] {
+        let mut set = WriteSet::default();
+        set.insert(hash);
+        assert!((0..=u16::MAX).all(|other| set.contains(other) == (other % 1024 == hash % 1024)));
+    }
+}
+
+/// The last state of one epoch. Values are the times of their writes.
+#[derive(Clone, Default)]
+struct Branch {
+    lineage: Lineage,
+    values: [Option<u32>; 3],
+    /// The last write to each key in any epoch that this one has replaced.
+    latest: [Option<u32>; 3],
+    is_fenced: bool,
+}
+
+/// The model checker rarely gets beyond three branches. Here, any epochs can meet, and any of them can win.
+#[test]
+fn no_order_of_merges_keeps_an_overwritten_value() {
+    for seed in 0..20_000 {
+        let mut random = SmallRng::seed_from_u64(seed);
+        let config = Config { history_epochs: [2, 3, 5, 32][random.random_range(0..4)], ..config() };
+        let mut branches = vec![Branch { lineage: elect(&Lineage::default(), 1), ..Branch::default() }];
+        for time in 0..40 {
+            let recent = random.random_range(branches.len().saturating_sub(4)..branches.len());
+            if random.random() {
+                let winner = merge(&mut random, &mut branches, &config);
+                let is_current =
+                    |key: usize| winner.values[key].is_none() || winner.values[key] == winner.latest[key];
+                assert!((0..3).all(is_current), "seed {seed}");
+                branches.push(winner);
+            } else if !branches[recent].is_fenced {
+                let key = random.random_range(0..3);
+                branches[recent].lineage.record(&Keys::one(key as u16));
+                branches[recent].values[key] = Some(time);
+                branches[recent].latest[key] = Some(time);
+            }
+        }
+    }
+}
+
+/// Holds an election in which some branches have a member, and others are only reported as rows.
+fn merge(random: &mut SmallRng, branches: &mut [Branch], config: &Config) -> Branch {
+    let mut pick = |counts: &[usize]| -> Vec<usize> {
+        let count = counts[random.random_range(0..counts.len())];
+        (0..count).map(|_| random.random_range(0..branches.len())).collect()
+    };
+    let members = pick(&[0, 1, 1, 1, 2, 2, 2, 3]);
+    let rows = pick(&[0, 0, 0, 0, 1, 2]);
+    members.iter().for_each(|member| branches[*member].is_fenced = true);
+    let epoch_of = |index: &usize| branches[*index].lineage.history.0[0];
+    let others: Vec<&Lineage> = members.iter().map(|member| &branches[*member].lineage).collect();
+    let mut gaps: Vec<Epoch> = rows.iter().map(epoch_of).collect();
+    gaps.retain(|epoch| !others.iter().any(|other| other.history.contains(*epoch)));
+
+    let mut winner = members.first().map(|member| branches[*member].clone()).unwrap_or_default();
+    let purge = if gaps.is_empty() { winner.lineage.cost(&others, config) } else { WriteSet::ALL };
+    for key in 0..3 {
+        winner.values[key].take_if(|_| purge.contains(key as u16));
+        winner.latest[key] =
+            members.iter().chain(&rows).filter_map(|index| branches[*index].latest[key]).max();
+    }
+    if random.random_ratio(1, 3) {
+        winner.lineage.rebase();
+    }
+    let epoch = epoch_of(&(branches.len() - 1)).next(Instance(1));
+    Branch { lineage: winner.lineage.succeed(epoch, &others, &gaps, config), is_fenced: false, ..winner }
+}

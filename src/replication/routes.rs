@@ -1,0 +1,130 @@
+//! What the request path needs from [`Control`](crate::Control): where each slot is, and whether this node may
+//! serve it (rules 2 and 11).
+//!
+//! Invariant: updates take effect in the order of `Control`'s outputs, and before any later output.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use shoal_types::{Slot, UptimeMs, splitmix};
+
+use crate::streams::Refusal;
+use crate::{Condition, Config, Instance, Row};
+
+/// [`Routes::recent`] has one place for this many slots. A cluster of 40 has 1560 distinct ISRs.
+const SLOTS_PER_RECENT: usize = 4;
+
+/// What this node may do with a slot, provided that it has the leases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Access {
+    /// Nothing. It is not a member of an active epoch.
+    None,
+    /// Serve reads. The epoch lacks a quorum.
+    Read,
+    /// Serve reads and, if it is the primary, writes.
+    Write,
+}
+
+/// A change of the [`Routes`].
+#[derive(Clone, Debug, Hash)]
+pub enum Update {
+    /// A slot has a new row. Its primary serves a round trip later, and does not announce that, so a
+    /// coordinator also needs a timer for its retries.
+    Row(Slot, Row),
+    /// This node starts or stops serving a slot.
+    Access(Slot, Access),
+    /// The lease from a node, which may be this one, lasts until the given time.
+    Lease(Instance, UptimeMs),
+    /// Whether a node is unable to free memory.
+    Full(Instance, bool),
+    /// Whether the ring has at least `--quorum` nodes.
+    Quorum(bool),
+    /// A node is forgotten.
+    Forget(Instance),
+}
+
+/// The copy of the slot table and the leases that the threads of the request path share.
+#[derive(Clone, Debug, Hash)]
+pub struct Routes {
+    config: Config,
+    slots: Vec<(Option<Row>, Access)>,
+    /// A direct-mapped cache of ISRs.
+    recent: Vec<Option<Arc<[Instance]>>>,
+    leases: BTreeMap<Instance, UptimeMs>,
+    full: Vec<Instance>,
+    has_quorum: bool,
+}
+
+impl Routes {
+    /// Creates the routes of a node that knows no row.
+    pub fn new(config: Config) -> Routes {
+        let slots = vec![(None, Access::None); config.slots];
+        let recent = vec![None; config.slots / SLOTS_PER_RECENT];
+        Routes { config, slots, recent, leases: BTreeMap::new(), full: Vec::new(), has_quorum: false }
+    }
+
+    /// Applies an update from [`Output::Publish`](crate::control::Output::Publish).
+    pub fn apply(&mut self, update: Update) {
+        match update {
+            Update::Row(slot, row) => self.slots[slot.index()].0 = Some(self.intern(row)),
+            Update::Access(slot, access) => self.slots[slot.index()].1 = access,
+            Update::Lease(node, until) => _ = self.leases.insert(node, until),
+            Update::Full(node, true) => self.full.push(node),
+            Update::Full(node, false) => self.full.retain(|other| *other != node),
+            Update::Quorum(has_quorum) => self.has_quorum = has_quorum,
+            Update::Forget(node) => {
+                self.leases.remove(&node);
+                self.recent.fill(None);
+                self.apply(Update::Full(node, false));
+            }
+        }
+    }
+
+    /// Returns the last row that this node has committed. Writes go to its primary, and reads to any member.
+    pub fn row(&self, slot: Slot) -> Option<&Row> {
+        self.slots[slot.index()].0.as_ref()
+    }
+
+    /// Returns whether this node is a member of the slot's active epoch, with or without the leases.
+    pub fn is_serving(&self, slot: Slot) -> bool {
+        self.slots[slot.index()].1 != Access::None
+    }
+
+    /// Returns whether this node's replica has every acknowledged write. To read a key, use
+    /// [`Streams::can_read`](crate::Streams::can_read), which also knows about the log and evictions.
+    pub fn is_current(&self, now: UptimeMs, slot: Slot) -> bool {
+        let (Some(row), Access::Read | Access::Write) = &self.slots[slot.index()] else { return false };
+        let needs_all = self.config.has(Condition::LeaseFromAll) || row.primary() == self.config.me;
+        let grantors = if needs_all { &row.isr[..] } else { &row.isr[..1] };
+        grantors.iter().all(|node| self.has_lease(now, *node))
+    }
+
+    /// A write needs no lease from the other members, because it waits for their acknowledgments.
+    pub(crate) fn check_write(&self, now: UptimeMs, slot: Slot) -> Result<(), Refusal> {
+        let access = self.slots[slot.index()].1;
+        if access == Access::None || !self.has_lease(now, self.config.me) {
+            return Err(Refusal::NotPrimary);
+        }
+        if self.config.has(Condition::Quorum) && (access == Access::Read || !self.has_quorum) {
+            return Err(Refusal::NoQuorum);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn has_full_member(&self, slot: Slot) -> bool {
+        self.full.iter().any(|node| self.row(slot).is_some_and(|row| row.isr.contains(node)))
+    }
+
+    /// Lets slots share equal ISRs, so that requests find them in the CPU's cache.
+    fn intern(&mut self, row: Row) -> Row {
+        let hash = row.isr.iter().fold(0, |hash, node| splitmix::mix(hash ^ node.0));
+        let Some(place) = (hash as usize).checked_rem(self.recent.len()) else { return row };
+        self.recent[place].take_if(|other| *other != row.isr);
+        Row { epoch: row.epoch, isr: self.recent[place].get_or_insert(row.isr).clone() }
+    }
+
+    fn has_lease(&self, now: UptimeMs, node: Instance) -> bool {
+        self.leases.get(&node).is_some_and(|until| now < *until)
+    }
+}

@@ -1,0 +1,101 @@
+//! The end of a slot's log: its position, and the *backlog* of records that another replica may still lack.
+//!
+//! Invariant: the backlog holds consecutive records, and ends at the position.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use smallvec::SmallVec;
+
+use super::message::{Change, Lane, Payload, Record};
+use crate::{Position, WriteSet};
+
+/// A larger record travels on the bulk lane.
+const SMALL_RECORD_BYTES_MAX: usize = 64 << 10;
+/// The capacity, in records, that an empty backlog may keep.
+const SPARE_RECORDS_MAX: usize = 256;
+
+#[derive(Clone, Debug, Hash)]
+pub(super) struct Log<P: Payload> {
+    /// The position just before the backlog.
+    trimmed: Position,
+    backlog: VecDeque<Arc<Record<P>>>,
+    /// The sequence number of the last large record.
+    last_large: u64,
+}
+
+impl<P: Payload> Log<P> {
+    pub(super) fn at(position: Position) -> Self {
+        Log { trimmed: position, backlog: VecDeque::new(), last_large: 0 }
+    }
+
+    pub(super) fn position(&self) -> Position {
+        self.backlog.back().map_or(self.trimmed, |record| record.position)
+    }
+
+    pub(super) fn end(&self) -> u64 {
+        self.position().sequence
+    }
+
+    pub(super) fn trimmed(&self) -> u64 {
+        self.trimmed.sequence
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.backlog.is_empty()
+    }
+
+    /// Appends a record, and returns the memory that it takes.
+    pub(super) fn push(&mut self, record: Arc<Record<P>>) -> usize {
+        let bytes = bytes(&record);
+        if bytes > SMALL_RECORD_BYTES_MAX {
+            self.last_large = record.position.sequence;
+        }
+        self.backlog.push_back(record);
+        bytes
+    }
+
+    /// Drops the records up to a sequence number, and returns the memory that they took.
+    pub(super) fn trim(&mut self, sequence: u64) -> usize {
+        let mut freed = 0;
+        while let Some(oldest) = self.backlog.front().filter(|oldest| oldest.position.sequence <= sequence) {
+            freed += bytes(oldest);
+            self.trimmed = oldest.position;
+            self.backlog.pop_front();
+        }
+        if self.is_empty() && self.backlog.capacity() > SPARE_RECORDS_MAX {
+            self.backlog = VecDeque::new();
+        }
+        freed
+    }
+
+    /// Returns the backlog's records after the sequence number `after`, up to and including `last`.
+    pub(super) fn between(&self, after: u64, last: u64) -> impl Iterator<Item = &Arc<Record<P>>> {
+        let later = self.backlog.iter().skip(after.saturating_sub(self.trimmed()) as usize);
+        later.take_while(move |record| record.position.sequence <= last)
+    }
+
+    /// Returns the lane for a member that has the log up to `sequence`.
+    pub(super) fn lane(&self, sequence: u64) -> Lane {
+        if sequence < self.last_large { Lane::Bulk } else { Lane::Small }
+    }
+
+    pub(super) fn epoch_ends(&self) -> SmallVec<[Position; 2]> {
+        let mut ends = SmallVec::<[Position; 2]>::from_slice(&[self.trimmed]);
+        for record in &self.backlog {
+            ends.retain(|end| end.epoch != record.position.epoch);
+            ends.push(record.position);
+        }
+        ends
+    }
+}
+
+fn bytes<P: Payload>(record: &Record<P>) -> usize {
+    let change = match &record.change {
+        Change::None => 0,
+        Change::Effects(effects) => P::effects_bytes(effects),
+        Change::Remove(key) => P::key_bytes(key),
+        Change::Purge(_) => size_of::<WriteSet>(),
+    };
+    size_of::<Record<P>>() + change + record.completion.as_ref().map_or(0, |done| P::reply_bytes(&done.reply))
+}

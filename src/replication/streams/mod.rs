@@ -1,0 +1,349 @@
+//! The data plane of one shard of the store: the logs of its slots, their results, and transfers.
+//!
+//! This file admits requests, and passes each input to the replica of its slot. Invariant: the entries of a
+//! replica change only by the outputs of this machine, or by an eviction that it is told about.
+
+mod learner;
+mod log;
+mod message;
+mod primary;
+mod replica;
+mod results;
+mod shard;
+
+use std::borrow::Borrow;
+use std::ops::Range;
+use std::sync::Arc;
+
+use shoal_types::{Slot, UptimeMs};
+
+pub use self::message::{
+    Body, Change, Chunk, Completion, Cursor, Input, Lane, Message, Output, Payload, Record, Refusal, Request,
+    RequestId, Wire, Write,
+};
+use self::replica::Replica;
+use self::results::Results;
+use self::shard::{Progress, Shard, Turn};
+use crate::local::{Command, Event, Notice};
+use crate::{Condition, Config, Epoch, Instance, Routes};
+
+/// The data plane of one shard of the store. It runs under that shard's lock, on any thread.
+#[derive(Clone, Debug, Hash)]
+pub struct Streams<P: Payload> {
+    shard: Shard<P>,
+    first_slot: usize,
+    replicas: Vec<Option<Box<Replica<P>>>>,
+    /// The slots that have been busy since the last tick.
+    watched: Vec<Slot>,
+    activity: Vec<Activity>,
+}
+
+/// Kept apart from the replica, so that reads and ticks avoid a cache miss for it.
+#[derive(Clone, Copy, Debug, Default, Hash)]
+struct Activity {
+    /// Whether the replica has a backlog, a transfer or pending keys.
+    is_busy: bool,
+    is_watched: bool,
+}
+
+/// The permission to run a request, from [`Streams::admit`].
+#[derive(Clone, Debug, Hash)]
+pub struct Permit(Request);
+
+impl Permit {
+    /// Returns the request that may run.
+    pub fn request(&self) -> &Request {
+        &self.0
+    }
+}
+
+impl<P: Payload> Streams<P> {
+    /// Creates the machine for the slots with the given numbers. Its methods panic for any other slot.
+    pub fn new(config: Config, slots: Range<usize>) -> Self {
+        Streams {
+            shard: Shard {
+                config,
+                results: Results::new(),
+                backlog_bytes: 0,
+                last_transfer: 0,
+                progress: Progress::default(),
+            },
+            first_slot: slots.start,
+            replicas: vec![None; slots.len()],
+            watched: Vec::new(),
+            activity: vec![Activity::default(); slots.len()],
+        }
+    }
+
+    /// Returns whether the store's answer for `key`, a hit or a miss, may go to a client (rules 1, 2 and 9). If not,
+    /// another member may be able to answer.
+    pub fn can_read<K: Ord>(&self, now: UptimeMs, routes: &Routes, slot: Slot, key: &K) -> bool
+    where
+        P::Key: Borrow<K>,
+    {
+        let config = &self.shard.config;
+        let is_in_doubt = |replica: &Replica<P>| {
+            (replica.is_dirty() && config.has(Condition::NoDirtyRead))
+                || (replica.is_pending(key) && config.has(Condition::PendingIsNoMiss))
+        };
+        let is_busy = self.activity[slot.index() - self.first_slot].is_busy;
+        routes.is_current(now, slot)
+            && self.replica(slot).is_some_and(|replica| !(is_busy && is_in_doubt(replica)))
+    }
+
+    /// Checks that this node may run a write now. The caller then runs it without changing the store, and passes
+    /// the outcome to [`Streams::write`]. It may release the lock in between, if it keeps other writes and
+    /// barriers away from the slot, and sends no delta to an entry that has been evicted since.
+    ///
+    /// # Errors
+    ///
+    /// Any [`Refusal`] but `Full`.
+    pub fn admit(&mut self, now: UptimeMs, routes: &Routes, request: Request) -> Result<Permit, Refusal> {
+        let has_backlog = self.check_request(now, routes, &request)?.has_backlog();
+        // A coordinator's oldest request must not wait for memory: finishing it is what frees the results.
+        let is_oldest = request.id.number == request.watermark;
+        let is_in_oldest_batch =
+            request.id.number.saturating_sub(request.watermark) < self.shard.config.batch_requests;
+        let bytes_max =
+            self.shard.config.backlog_bytes_max.saturating_mul(if is_in_oldest_batch { 2 } else { 1 });
+        let has_room = self.shard.backlog_bytes < bytes_max
+            && self.shard.results.has_room(request.id.coordinator, bytes_max);
+        if (self.shard.is_crowded() && has_backlog) || !(has_room || is_oldest) {
+            return Err(Refusal::Backlog);
+        }
+        Ok(Permit(request))
+    }
+
+    /// Orders a write (rules 1 and 3). [`Output::Reply`] or [`Output::Retry`] follows, now or in a later step.
+    /// If the request is already in the log, `write` is discarded, and the reply is the recorded one.
+    ///
+    /// # Errors
+    ///
+    /// Any [`Refusal`] but `Backlog`.
+    pub fn write(
+        &mut self,
+        now: UptimeMs,
+        routes: &Routes,
+        Permit(request): Permit,
+        write: Write<P>,
+        outputs: &mut Vec<Output<P>>,
+    ) -> Result<(), Refusal> {
+        self.check_request(now, routes, &request)?;
+        let Request { slot, id, watermark, .. } = request;
+        let recorded = self.shard.results.get(slot, id).filter(|_| self.shard.config.has(Condition::Results));
+        let (change, completion) = match recorded {
+            Some(completion) => (Change::None, completion.clone()),
+            None if write.adds_data && routes.has_full_member(slot) => return Err(Refusal::Full),
+            None => {
+                let change = write.effects.map_or(Change::None, Change::Effects);
+                (change, Completion { id, watermark, keys: write.keys, reply: write.reply })
+            }
+        };
+        self.with_replica(slot, outputs, |replica, turn| replica.order(turn, change, Some(completion)));
+        Ok(())
+    }
+
+    /// Waits until every member has the slot's state as of now, so that no failover can bring back a key that a
+    /// scan has not seen (rule 9). [`Output::Passed`] or [`Output::Retry`] follows, now or in a later step.
+    ///
+    /// # Errors
+    ///
+    /// [`Refusal::NotPrimary`], also if the primary lacks a lease.
+    pub fn barrier(
+        &mut self,
+        now: UptimeMs,
+        routes: &Routes,
+        slot: Slot,
+        id: RequestId,
+        outputs: &mut Vec<Output<P>>,
+    ) -> Result<(), Refusal> {
+        if !routes.is_current(now, slot) || !self.is_primary(slot) {
+            return Err(Refusal::NotPrimary);
+        }
+        self.with_replica(slot, outputs, |replica, turn| replica.barrier(turn, id));
+        Ok(())
+    }
+
+    /// Handles one input, and appends what the driver must do to `outputs`.
+    pub fn step(&mut self, input: Input<P>, outputs: &mut Vec<Output<P>>) {
+        match input {
+            Input::Tick => self.tick(outputs),
+            Input::Message(from, message) => self.receive(from, message, outputs),
+            Input::Command(slot, command) => self.obey(slot, command, outputs),
+            Input::Notice(Notice::Watermark(node, number)) => {
+                _ = self.shard.results.raise_watermark(node, number);
+            }
+            Input::Notice(Notice::Known(nodes)) => self.shard.results.sweep(&nodes),
+            Input::Evicted(slot, key) => {
+                self.with_replica(slot, outputs, |replica, turn| replica.evicted(turn, key));
+            }
+            Input::Remove(slot, key) => self.maintain(slot, Change::Remove(key), outputs),
+            Input::Restore(slot, effects) => self.maintain(slot, Change::Effects(effects), outputs),
+            Input::Digest(slot, cursor, digest) => self.with_replica(slot, outputs, |replica, turn| {
+                turn.send_on(Lane::Bulk, replica.row().primary(), Body::Fetch(cursor, digest));
+            }),
+            Input::Chunk(slot, to, chunk) => {
+                self.with_replica(slot, outputs, |replica, turn| replica.send_chunk(turn, to, chunk));
+            }
+        }
+    }
+
+    /// Returns whether this node orders the slot's writes.
+    pub fn is_primary(&self, slot: Slot) -> bool {
+        self.replica(slot).is_some_and(Replica::is_primary)
+    }
+
+    /// Returns whether this node is a member or a learner of the slot.
+    pub fn has_replica(&self, slot: Slot) -> bool {
+        self.replica(slot).is_some()
+    }
+
+    /// Returns whether a tick has nothing to do.
+    pub fn is_idle(&self) -> bool {
+        self.watched.is_empty()
+    }
+
+    /// Returns the memory that counts against [`Config::backlog_bytes_max`].
+    pub fn backlog_bytes(&self) -> usize {
+        self.shard.backlog_bytes
+    }
+
+    /// Returns the memory of all backlogs, results and keys pending eviction.
+    pub fn bytes(&self) -> usize {
+        self.shard.backlog_bytes + self.shard.results.bytes()
+    }
+
+    fn check_request(
+        &mut self,
+        now: UptimeMs,
+        routes: &Routes,
+        request: &Request,
+    ) -> Result<&Replica<P>, Refusal> {
+        let watermark = self.shard.results.raise_watermark(request.id.coordinator, request.watermark);
+        let config = &self.shard.config;
+        if request.id.number < watermark && config.has(Condition::Watermark) {
+            return Err(Refusal::Finished);
+        }
+        let replica =
+            self.replica(request.slot).filter(|replica| replica.is_primary()).ok_or(Refusal::NotPrimary)?;
+        if request.epoch != replica.row().epoch && config.has(Condition::RequestEpoch) {
+            return Err(Refusal::NotPrimary);
+        }
+        routes.check_write(now, request.slot)?;
+        Ok(replica)
+    }
+
+    fn maintain(&mut self, slot: Slot, change: Change<P>, outputs: &mut Vec<Output<P>>) {
+        self.with_replica(slot, outputs, |replica, turn| replica.order(turn, change, None));
+    }
+
+    fn tick(&mut self, outputs: &mut Vec<Output<P>>) {
+        self.shard.progress.tick(self.shard.config.lag_ms);
+        let due = self.watched.len();
+        for index in 0..due {
+            let slot = self.watched[index];
+            if std::mem::take(&mut self.activity[slot.index() - self.first_slot]).is_busy {
+                self.with_replica(slot, outputs, Replica::tick);
+            }
+        }
+        self.watched.drain(..due);
+    }
+
+    fn receive(
+        &mut self,
+        from: Instance,
+        Message { slot, epoch, body }: Message<P>,
+        outputs: &mut Vec<Output<P>>,
+    ) {
+        let own = self.replica(slot).map(|replica| replica.row().epoch);
+        match body {
+            Body::Start(plan, ..) if own.is_none() => {
+                outputs.push(Output::Event(slot, Event::NotStarted(plan)));
+            }
+            Body::Start(plan, after, records) => {
+                self.with_replica(slot, outputs, |replica, turn| replica.start(turn, plan, after, &records));
+            }
+            Body::Append(..) | Body::Probe(_) if own.is_none() => {
+                Turn { slot, epoch, shard: &mut self.shard, outputs }.send(from, Body::Unsubscribe);
+            }
+            body if own == Some(epoch) => {
+                self.with_replica(slot, outputs, |replica, turn| replica.receive(turn, from, body));
+            }
+            _ => {}
+        }
+    }
+
+    fn obey(&mut self, slot: Slot, command: Command, outputs: &mut Vec<Output<P>>) {
+        let replica = self.replica(slot);
+        match command {
+            Command::Fence(epoch, proposer) => {
+                if let Some(proposer) = proposer {
+                    let summary = replica.and_then(Replica::summary).map(Arc::new);
+                    outputs.push(Output::Event(slot, Event::Fenced(epoch, proposer, summary)));
+                }
+                self.with_replica(slot, outputs, |replica, turn| replica.fence(turn, epoch));
+            }
+            Command::Start(plan, ..) if plan.position.is_none() => {
+                self.create(slot, plan.row.epoch, outputs, |turn| Replica::founder(turn, plan));
+            }
+            Command::Start(plan, to, after) => {
+                self.with_replica(slot, outputs, |replica, turn| replica.send_start(turn, plan, to, after));
+            }
+            Command::Activate => self.with_replica(slot, outputs, Replica::activate),
+            Command::Retire(epoch) if replica.is_some_and(|replica| replica.row().epoch < epoch) => {
+                self.with_replica(slot, outputs, |replica, turn| replica.fence(turn, epoch));
+                self.remove(slot, outputs);
+            }
+            Command::Learn(row) if replica.is_none() => {
+                self.create(slot, row.epoch, outputs, |turn| Replica::learner(turn, row));
+            }
+            Command::StopLearning if replica.is_some_and(Replica::is_learner) => self.remove(slot, outputs),
+            // `Start` has changed the replica, and `Control` did not know that yet.
+            Command::Retire(_) | Command::Learn(_) | Command::StopLearning => {}
+        }
+    }
+
+    fn create(
+        &mut self,
+        slot: Slot,
+        epoch: Epoch,
+        outputs: &mut Vec<Output<P>>,
+        new: impl FnOnce(&mut Turn<P>) -> Replica<P>,
+    ) {
+        self.with_replica(slot, outputs, Replica::clear);
+        let replica = new(&mut Turn { slot, epoch, shard: &mut self.shard, outputs });
+        self.replicas[slot.index() - self.first_slot] = Some(Box::new(replica));
+        self.set_busy(slot, true);
+    }
+
+    fn remove(&mut self, slot: Slot, outputs: &mut Vec<Output<P>>) {
+        self.with_replica(slot, outputs, Replica::clear);
+        self.replicas[slot.index() - self.first_slot] = None;
+        outputs.push(Output::Release(slot));
+    }
+
+    fn replica(&self, slot: Slot) -> Option<&Replica<P>> {
+        self.replicas[slot.index() - self.first_slot].as_deref()
+    }
+
+    fn with_replica(
+        &mut self,
+        slot: Slot,
+        outputs: &mut Vec<Output<P>>,
+        step: impl FnOnce(&mut Replica<P>, &mut Turn<P>),
+    ) {
+        let Some(replica) = &mut self.replicas[slot.index() - self.first_slot] else { return };
+        let epoch = replica.row().epoch;
+        step(replica, &mut Turn { slot, epoch, shard: &mut self.shard, outputs });
+        let is_busy = replica.needs_ticks();
+        self.set_busy(slot, is_busy);
+    }
+
+    fn set_busy(&mut self, slot: Slot, is_busy: bool) {
+        let activity = &mut self.activity[slot.index() - self.first_slot];
+        activity.is_busy = is_busy;
+        if is_busy && !std::mem::replace(&mut activity.is_watched, true) {
+            self.watched.push(slot);
+        }
+    }
+}

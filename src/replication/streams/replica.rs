@@ -1,0 +1,323 @@
+//! One node's replica of one slot: its role, the records that it applies, and its evictions (rule 9).
+//!
+//! Invariant: the entries of a complete replica are the result of its log, except for the keys pending eviction.
+
+use std::borrow::Borrow;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::learner::Learner;
+use super::log::Log;
+use super::message::{Body, Change, Chunk, Completion, Lane, Output, Payload, Record, RequestId};
+use super::primary::Primary;
+use super::shard::Turn;
+use crate::lineage::Lineage;
+use crate::local::{Event, Plan, Summary};
+use crate::{Condition, Epoch, Instance, Position, Row};
+
+#[derive(Clone, Debug, Hash)]
+pub(super) struct Replica<P: Payload> {
+    row: Row,
+    /// The first node of the ISR. This copy saves each record a cache miss.
+    primary: Instance,
+    promised: Epoch,
+    role: Role,
+    log: Log<P>,
+    /// The sequence number at which the members have started the epoch.
+    started_at: u64,
+    /// A learner's has no meaning. `Start` replaces it.
+    lineage: Lineage,
+    /// The keys that this node has evicted, but that the primary may still have.
+    pending: BTreeSet<P::Key>,
+}
+
+#[derive(Clone, Debug, Hash)]
+enum Role {
+    /// Nothing waits for its acknowledgments, so a promise does not have to stop it.
+    Learner(Learner),
+    /// Any member that does not order writes.
+    Member,
+    Primary(Primary),
+}
+
+impl<P: Payload> Replica<P> {
+    /// Creates a learner of the primary of `row`.
+    pub(super) fn learner(turn: &mut Turn<P>, row: Row) -> Self {
+        let learner = Learner::begin(turn, row.primary());
+        Replica::new(row, Role::Learner(learner))
+    }
+
+    /// Creates the first member of a slot that has no other.
+    pub(super) fn founder(turn: &mut Turn<P>, plan: Arc<Plan>) -> Self {
+        let mut replica = Replica::new(plan.row.clone(), Role::Member);
+        replica.adopt(turn, plan);
+        replica
+    }
+
+    fn new(row: Row, role: Role) -> Self {
+        let log = Log::at(Position::default());
+        Replica {
+            primary: row.primary(),
+            promised: row.epoch,
+            row,
+            role,
+            log,
+            started_at: 0,
+            lineage: Lineage::default(),
+            pending: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn row(&self) -> &Row {
+        &self.row
+    }
+
+    pub(super) fn is_primary(&self) -> bool {
+        matches!(self.role, Role::Primary(_))
+    }
+
+    pub(super) fn is_learner(&self) -> bool {
+        matches!(self.role, Role::Learner(_))
+    }
+
+    pub(super) fn is_pending<K: Ord>(&self, key: &K) -> bool
+    where
+        P::Key: Borrow<K>,
+    {
+        self.pending.contains(key)
+    }
+
+    pub(super) fn is_dirty(&self) -> bool {
+        matches!(&self.role, Role::Primary(primary) if primary.has_uncommitted_write(&self.log))
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        !self.log.is_empty()
+    }
+
+    pub(super) fn needs_ticks(&self) -> bool {
+        self.has_backlog() || self.is_learner() || !self.pending.is_empty()
+    }
+
+    /// Appends a record and replicates it, if this is the primary.
+    pub(super) fn order(&mut self, turn: &mut Turn<P>, change: Change<P>, completion: Option<Completion<P>>) {
+        if !self.is_primary() {
+            return;
+        }
+        let record = self.next_record(change, completion);
+        self.apply(turn, record.clone());
+        if let Role::Primary(primary) = &mut self.role {
+            primary.replicate(turn, &mut self.log, &record);
+        }
+    }
+
+    pub(super) fn barrier(&mut self, turn: &mut Turn<P>, id: RequestId) {
+        if let Role::Primary(primary) = &mut self.role {
+            primary.barrier(turn, &mut self.log, id);
+        }
+    }
+
+    pub(super) fn send_chunk(&mut self, turn: &mut Turn<P>, to: Instance, chunk: Chunk<P>) {
+        if let Role::Primary(primary) = &mut self.role {
+            primary.send_chunk(turn, &self.log, to, chunk);
+        }
+    }
+
+    pub(super) fn evicted(&mut self, turn: &mut Turn<P>, key: P::Key) {
+        if self.is_primary() {
+            if turn.shard.config.has(Condition::EvictionIsWrite) {
+                self.order(turn, Change::Remove(key), None);
+            }
+        } else if self.pending.insert(key.clone()) {
+            turn.shard.backlog_bytes += P::key_bytes(&key);
+            if self.is_following(turn) {
+                turn.send(self.primary, Body::Evict(key));
+            }
+        }
+    }
+
+    /// Handles a message of the replica's epoch.
+    pub(super) fn receive(&mut self, turn: &mut Turn<P>, from: Instance, body: Body<P>) {
+        let is_following = self.is_following(turn);
+        let end = self.log.end();
+        let is_at =
+            |sequence| sequence == end || (sequence > end && !turn.shard.config.has(Condition::InOrder));
+        match (&mut self.role, body) {
+            (Role::Primary(primary), body) => primary.receive(turn, &mut self.log, from, body),
+            (Role::Learner(learner), Body::Subscribed(transfer, position, results))
+                if learner.awaits(transfer) =>
+            {
+                learner.fetch_first(turn);
+                self.clear(turn);
+                self.log = Log::at(position);
+                results.iter().for_each(|completion| turn.shard.results.insert(turn.slot, completion));
+            }
+            _ if !is_following => {}
+            (Role::Learner(learner), Body::Unsubscribed) => *learner = Learner::begin(turn, from),
+            (Role::Learner(learner), Body::Chunk(chunk, sequence)) if is_at(sequence) => {
+                learner.install(turn, chunk);
+            }
+            (_, Body::Append(record, others_have)) => {
+                let sequence = record.position.sequence;
+                if is_at(sequence - 1) {
+                    self.apply(turn, record);
+                    self.trim(turn, others_have);
+                }
+                self.acknowledge(turn, sequence);
+            }
+            (_, Body::Probe(sequence) | Body::Chunk(_, sequence)) => self.acknowledge(turn, sequence),
+            (_, Body::Trim(sequence)) => self.trim(turn, sequence),
+            _ => {}
+        }
+    }
+
+    pub(super) fn tick(&mut self, turn: &mut Turn<P>) {
+        match &mut self.role {
+            Role::Primary(primary) => primary.tick(turn, &mut self.log),
+            Role::Learner(learner) => learner.tick(turn),
+            Role::Member => {}
+        }
+        if self.is_following(turn) {
+            self.pending.iter().for_each(|key| turn.send(self.primary, Body::Evict(key.clone())));
+            if self.has_backlog() {
+                self.acknowledge(turn, self.log.end());
+            }
+        }
+    }
+
+    pub(super) fn fence(&mut self, turn: &mut Turn<P>, epoch: Epoch) {
+        self.promised = self.promised.max(epoch);
+        if let Role::Primary(primary) = &self.role
+            && epoch > self.row.epoch
+        {
+            primary.step_down(turn.slot, &self.log, turn.outputs);
+            self.role = Role::Member;
+        }
+    }
+
+    pub(super) fn summary(&self) -> Option<Summary> {
+        self.is_complete().then(|| Summary {
+            row: self.row.clone(),
+            lineage: if self.is_learner() { None } else { Some(self.lineage.clone()) },
+            position: self.log.position(),
+            trimmed: self.log.trimmed(),
+            epoch_ends: self.log.epoch_ends(),
+        })
+    }
+
+    /// Sends a plan that continues this replica to a node that has the log up to `after`.
+    pub(super) fn send_start(&mut self, turn: &mut Turn<P>, plan: Arc<Plan>, to: Instance, after: Position) {
+        if to == turn.shard.config.me {
+            return self.start(turn, plan, after, &[]);
+        }
+        let last = plan.position.unwrap_or_default().sequence;
+        let records: Vec<_> = self.log.between(after.sequence, last).cloned().collect();
+        let lane = if records.is_empty() { Lane::Small } else { self.log.lane(after.sequence) };
+        turn.epoch = plan.row.epoch;
+        turn.send_on(lane, to, Body::Start(plan, after, records));
+    }
+
+    /// Catches up with the proposer's log, and becomes a member of the plan's ISR.
+    pub(super) fn start(
+        &mut self,
+        turn: &mut Turn<P>,
+        plan: Arc<Plan>,
+        after: Position,
+        records: &[Arc<Record<P>>],
+    ) {
+        if self.row.epoch == plan.row.epoch {
+            return turn.tell(Event::Started(plan));
+        }
+        // A learner may have moved on since its promise.
+        let mut positions = [after].into_iter().chain(records.iter().map(|record| record.position));
+        match positions.position(|position| position == self.log.position()) {
+            Some(applied) if self.promised == plan.row.epoch && self.is_complete() => {
+                records[applied..].iter().for_each(|record| self.apply(turn, record.clone()));
+                self.adopt(turn, plan);
+            }
+            _ => turn.tell(Event::NotStarted(plan)),
+        }
+    }
+
+    pub(super) fn activate(&mut self, turn: &mut Turn<P>) {
+        self.trim(turn, self.started_at);
+        if self.primary == turn.shard.config.me {
+            self.role = Role::Primary(Primary::new(&self.row, self.started_at));
+            self.pending.clone().into_iter().for_each(|key| self.evicted(turn, key));
+        }
+    }
+
+    /// Frees everything that counts against the shard's bound.
+    pub(super) fn clear(&mut self, turn: &mut Turn<P>) {
+        self.trim(turn, u64::MAX);
+        turn.shard.backlog_bytes -= self.pending.iter().map(P::key_bytes).sum::<usize>();
+        self.pending.clear();
+        turn.shard.results.remove_slot(turn.slot);
+    }
+
+    fn adopt(&mut self, turn: &mut Turn<P>, plan: Arc<Plan>) {
+        self.row = plan.row.clone();
+        self.primary = plan.row.primary();
+        self.role = Role::Member;
+        self.lineage = plan.lineage.clone();
+        if !plan.purge.is_empty() {
+            self.apply(turn, self.next_record(Change::Purge(Box::new(plan.purge.clone())), None));
+        }
+        self.started_at = self.log.end();
+        turn.tell(Event::Started(plan));
+    }
+
+    fn next_record(&self, change: Change<P>, completion: Option<Completion<P>>) -> Arc<Record<P>> {
+        let position = Position { epoch: self.row.epoch, sequence: self.log.end() + 1 };
+        Arc::new(Record { position, change, completion })
+    }
+
+    fn apply(&mut self, turn: &mut Turn<P>, record: Arc<Record<P>>) {
+        if let Some(completion) = &record.completion {
+            turn.shard.results.insert(turn.slot, completion);
+            if !matches!(record.change, Change::None) || turn.shard.config.has(Condition::NoOpCounts) {
+                self.lineage.record(&completion.keys);
+            }
+        }
+        match &record.change {
+            Change::Remove(key) => self.resolve(turn, key),
+            Change::Effects(effects) if !self.pending.is_empty() => {
+                P::replaced_keys(effects).for_each(|key| self.resolve(turn, &key));
+            }
+            _ => {}
+        }
+        turn.shard.backlog_bytes += self.log.push(record.clone());
+        turn.outputs.push(Output::Apply(turn.slot, record));
+    }
+
+    /// Notes that the entry of `key` agrees with the log again.
+    fn resolve(&mut self, turn: &mut Turn<P>, key: &P::Key) {
+        if self.pending.remove(key) {
+            turn.shard.backlog_bytes -= P::key_bytes(key);
+        }
+    }
+
+    /// Reports the position to a primary that has sent the log up to `sent`.
+    fn acknowledge(&self, turn: &mut Turn<P>, sent: u64) {
+        let end = self.log.end();
+        turn.send(self.primary, if end < sent { Body::Resend(end) } else { Body::Ack(end) });
+    }
+
+    fn trim(&mut self, turn: &mut Turn<P>, sequence: u64) {
+        turn.shard.backlog_bytes -= self.log.trim(sequence);
+    }
+
+    /// Returns whether this replica takes records from another node.
+    fn is_following(&self, turn: &Turn<P>) -> bool {
+        let config = &turn.shard.config;
+        match &self.role {
+            Role::Learner(learner) => learner.is_subscribed(),
+            _ if self.primary == config.me => false,
+            _ => self.promised == self.row.epoch || !config.has(Condition::PromiseFences),
+        }
+    }
+
+    fn is_complete(&self) -> bool {
+        !matches!(&self.role, Role::Learner(learner) if !learner.is_complete())
+    }
+}

@@ -1,0 +1,122 @@
+//! Keeps a load that one worker can carry on one worker.
+//!
+//! tokio wakes an idle worker whenever two tasks are ready. Under a moderate load, that moves tasks between CPUs and
+//! splits the batches that go to other nodes, and gains nothing. It wakes none while another is still looking for
+//! work, so one worker that *stands by* instead of parking lets all idle ones sleep.
+//!
+//! Invariant: a worker stands by only without tasks, and only if another one is left to poll the sockets.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use rustix::time::ClockId;
+use tokio::runtime::{Builder, Handle};
+
+use crate::clock;
+
+/// The load, in CPUs, at which a worker stands by. Below it, the checks would cost more than they save.
+const MODERATE_LOAD: Range<f64> = 0.1..0.85;
+/// The period over which the load is measured. Other tasks wait at most two periods behind a long one.
+const PERIOD: Duration = Duration::from_millis(20);
+/// The longest that an idle runtime overlooks a task that another thread has woken.
+const CHECK_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The state that the workers of one runtime share.
+pub struct Standby {
+    running: AtomicUsize,
+    /// Whether all workers have been out of work at once since the load was measured.
+    has_idled: AtomicBool,
+    /// The worker that stands by holds this lock.
+    load: Mutex<Load>,
+}
+
+struct Load {
+    measured_at: Instant,
+    cpu_time: Duration,
+    is_moderate: bool,
+}
+
+impl Standby {
+    /// Gives a multi-threaded runtime `workers` workers, and replaces its park and unpark hooks.
+    pub fn install(builder: &mut Builder, workers: usize) {
+        let load = Load { measured_at: Instant::now(), cpu_time: Duration::ZERO, is_moderate: false };
+        let standby =
+            Arc::new(Standby { running: workers.into(), has_idled: false.into(), load: Mutex::new(load) });
+        let shared = standby.clone();
+        builder
+            .worker_threads(workers)
+            .on_thread_park(move || standby.before_park())
+            .on_thread_unpark(move || _ = shared.running.fetch_add(1, SeqCst));
+    }
+
+    fn before_park(&self) {
+        if self.running.fetch_sub(1, SeqCst) == 1 {
+            return self.has_idled.store(true, SeqCst);
+        }
+        let Some(mut load) = self.load.try_lock() else { return };
+        while self.is_moderate(&mut load) {
+            thread::sleep(CHECK_INTERVAL);
+            // Scripts and elections wake tasks from outside, and one such task is usually followed by more.
+            if self.running.load(SeqCst) == 0 && Handle::current().metrics().global_queue_depth() > 0 {
+                load.is_moderate = false;
+                return;
+            }
+        }
+    }
+
+    fn is_moderate(&self, load: &mut Load) -> bool {
+        let elapsed = load.measured_at.elapsed();
+        if elapsed >= PERIOD {
+            let cpu_time = clock::read(ClockId::ProcessCPUTime);
+            let cpus = cpu_time.saturating_sub(load.cpu_time).div_duration_f64(elapsed);
+            // On a busy machine, a worker can be overloaded although it gets little CPU time.
+            let is_moderate = self.has_idled.swap(false, SeqCst) && MODERATE_LOAD.contains(&cpus);
+            *load = Load { measured_at: load.measured_at + elapsed, cpu_time, is_moderate };
+        }
+        load.is_moderate
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the state of two workers, under a moderate load that is not measured again for a minute.
+    fn moderate(running: usize) -> Standby {
+        let measured_at = Instant::now() + Duration::from_secs(60);
+        let load = Load { measured_at, cpu_time: Duration::ZERO, is_moderate: true };
+        Standby { running: running.into(), has_idled: false.into(), load: Mutex::new(load) }
+    }
+
+    #[test]
+    fn worker_stands_by_until_a_task_waits_for_sleeping_workers() {
+        let runtime = Builder::new_current_thread().build().unwrap();
+        let standby = moderate(2);
+        let started = Instant::now();
+        thread::scope(|scope| {
+            let first = scope.spawn(|| {
+                let _entered = runtime.enter();
+                standby.before_park();
+            });
+            while !standby.load.is_locked() {
+                assert!(!first.is_finished());
+                thread::yield_now();
+            }
+            standby.before_park();
+            runtime.spawn(async {});
+        });
+        assert!(started.elapsed() < Duration::from_secs(30));
+    }
+
+    #[test]
+    fn last_worker_parks_at_once() {
+        let started = Instant::now();
+        moderate(1).before_park();
+        assert!(started.elapsed() < Duration::from_secs(30));
+    }
+}

@@ -1,0 +1,245 @@
+//! The threads and the Lua states on which scripts run.
+//!
+//! Invariants:
+//! - A script never runs on a worker or on the control thread, except in a simulation.
+//! - A tenant uses one thread at a time, and never gets a state that another tenant has used.
+//! - A job never outlives the wait of its caller, which holds the memory reserved for it, unless the caller is canceled
+//!   while the job runs.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+use tracing::info;
+
+use super::cache;
+use crate::lua::{TIME_MAX, Vm};
+use crate::runtime::Threads;
+use crate::telemetry::LogLimiter;
+
+/// With two threads, one tenant's slow scripts do not delay those of the others.
+const THREADS_MAX: usize = 2;
+/// The number of idle states that are kept. Each takes at most 1 MiB.
+const IDLE_VMS_MAX: usize = 4;
+/// A script's heap may take an eighth of the store's memory, within this range.
+const HEAP_BYTES: [usize; 2] = [2 << 20, 16 << 20];
+
+type Job = Box<dyn FnOnce() + Send>;
+
+/// Runs the scripts of all tenants.
+pub(crate) struct Engine {
+    threads: Threads,
+    heap_bytes_max: usize,
+    /// The CPU time that a script may take without having waited for its turn.
+    short_time: Duration,
+    queues: Arc<Mutex<Queues>>,
+    /// With their tenants, the most recently used one last.
+    idle: Mutex<VecDeque<(String, Vm)>>,
+    log_limiter: LogLimiter<()>,
+}
+
+/// Whether a job has a thread.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Start {
+    AtOnce,
+    /// It has to wait for other jobs.
+    Later,
+}
+
+/// Why a job has no result.
+pub(crate) enum JobError {
+    /// It did not start before its deadline.
+    Expired,
+    Panicked,
+}
+
+#[derive(Default)]
+struct Queues {
+    /// For each tenant that has a job waiting or running, the waiting ones by their number in arrival order.
+    jobs: BTreeMap<String, BTreeMap<u64, Job>>,
+    last_number: u64,
+    /// The tenants that wait for a thread.
+    ready: VecDeque<String>,
+    threads: usize,
+}
+
+/// A job's place in its queue, which it leaves on drop.
+struct Place<'a> {
+    queues: &'a Mutex<Queues>,
+    tenant: &'a str,
+    number: u64,
+}
+
+/// Returns the memory that running and cached scripts may take on a node whose store has `store_bytes`.
+#[must_use]
+pub fn script_memory_bytes(store_bytes: usize) -> usize {
+    THREADS_MAX * heap_bytes_max(store_bytes) + (IDLE_VMS_MAX << 20) + cache::BYTES_MAX
+}
+
+fn heap_bytes_max(store_bytes: usize) -> usize {
+    (store_bytes / 8).clamp(HEAP_BYTES[0], HEAP_BYTES[1])
+}
+
+impl Engine {
+    pub(crate) fn new(threads: Threads, store_bytes: usize, short_time: Duration) -> Engine {
+        let (queues, idle, log_limiter) = Default::default();
+        Engine { threads, heap_bytes_max: heap_bytes_max(store_bytes), short_time, queues, idle, log_limiter }
+    }
+
+    /// Runs `work` on a script thread. A job that has a thread is awaited even after `deadline`.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        tenant: &str,
+        deadline: Instant,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, JobError> {
+        let (sender, mut result) = oneshot::channel();
+        let (start, number) = {
+            let mut queues = self.queues.lock();
+            let start = queues.start(tenant);
+            // Sending fails only if the caller was canceled.
+            (start, queues.push(tenant, Box::new(move || _ = sender.send(work()))))
+        };
+        let place = Place { queues: &self.queues, tenant, number };
+        if start == Start::AtOnce {
+            let queues = self.queues.clone();
+            self.threads.spawn_blocking(move || drain(&queues));
+        }
+        let result = match timeout_at(deadline, &mut result).await {
+            Ok(result) => result,
+            Err(_) if start == Start::Later && place.leave().is_some() => return Err(JobError::Expired),
+            Err(_) => result.await,
+        };
+        result.map_err(|_| JobError::Panicked)
+    }
+
+    /// Returns a state for `tenant`. Call this on a script thread.
+    pub(crate) fn vm(&self, tenant: &str) -> Vm {
+        let mut idle = self.idle.lock();
+        let found = idle.iter().rposition(|(owner, _)| owner == tenant).and_then(|index| idle.remove(index));
+        drop(idle);
+        found.map_or_else(|| Vm::new(self.heap_bytes_max), |(_, vm)| vm)
+    }
+
+    /// Takes back a state whose script has ended, and logs what the script has logged.
+    pub(crate) fn release(&self, tenant: &str, mut vm: Vm) {
+        if let Some(text) = vm.take_log().filter(|_| self.log_limiter.should_log(())) {
+            info!(key = tenant, text, log_rate_limited = true, "script called redis.log");
+        }
+        if vm.is_reusable() {
+            let mut idle = self.idle.lock();
+            if idle.len() == IDLE_VMS_MAX {
+                idle.pop_front();
+            }
+            idle.push_back((tenant.into(), vm));
+        }
+    }
+
+    /// The CPU time that a script may use while it holds a slot. A simulation must not depend on how fast the
+    /// machine is, so it has no short limit.
+    pub(super) fn commit_time(&self, has_turn: bool) -> Duration {
+        if has_turn || self.threads.is_inline() { TIME_MAX } else { self.short_time }
+    }
+}
+
+/// Runs jobs until no tenant is ready.
+fn drain(queues: &Mutex<Queues>) {
+    let mut previous = None;
+    loop {
+        let Some((tenant, job)) = queues.lock().next(previous) else { return };
+        // The panic hook has logged a panic, and the job's caller sees that there is no result.
+        let _ = catch_unwind(AssertUnwindSafe(job));
+        previous = Some(tenant);
+    }
+}
+
+impl Place<'_> {
+    /// Removes and returns the job, unless it has started.
+    fn leave(&self) -> Option<Job> {
+        self.queues.lock().jobs.get_mut(self.tenant)?.remove(&self.number)
+    }
+}
+
+impl Drop for Place<'_> {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
+
+impl Queues {
+    /// When a further job of `tenant` would start.
+    fn start(&self, tenant: &str) -> Start {
+        if self.threads < THREADS_MAX && !self.jobs.contains_key(tenant) {
+            Start::AtOnce
+        } else {
+            Start::Later
+        }
+    }
+
+    /// Queues a job, and returns its number. If it can [start](Queues::start) at once, the caller must start a thread.
+    fn push(&mut self, tenant: &str, job: Job) -> u64 {
+        self.threads += usize::from(self.start(tenant) == Start::AtOnce);
+        self.last_number += 1;
+        if let Some(jobs) = self.jobs.get_mut(tenant) {
+            jobs.insert(self.last_number, job);
+        } else {
+            self.jobs.insert(tenant.into(), [(self.last_number, job)].into());
+            self.ready.push_back(tenant.into());
+        }
+        self.last_number
+    }
+
+    /// Returns the next job for a thread that has finished one of `previous`. The thread ends after `None`.
+    fn next(&mut self, previous: Option<String>) -> Option<(String, Job)> {
+        self.ready.extend(previous);
+        while let Some(tenant) = self.ready.pop_front() {
+            match self.jobs.get_mut(&tenant).and_then(BTreeMap::pop_first) {
+                Some((_, job)) => return Some((tenant, job)),
+                None => _ = self.jobs.remove(&tenant),
+            }
+        }
+        self.threads -= 1;
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tenants_take_turns_and_use_one_thread_each() {
+        let mut queues = Queues::default();
+        let started = ["a", "a", "a", "b", "c"].map(|tenant| {
+            let start = queues.start(tenant);
+            queues.push(tenant, Box::new(|| {}));
+            start == Start::AtOnce
+        });
+        assert_eq!(started, [true, false, false, true, false]);
+        let next = |previous: Option<&str>| {
+            queues.next(previous.map(String::from)).map_or("-".into(), |(tenant, _)| tenant)
+        };
+        let served = [None, None, Some("a"), Some("b"), Some("c"), Some("a"), Some("a")].map(next);
+        assert_eq!(served, ["a", "b", "c", "a", "-", "a", "-"]);
+        assert!(queues.jobs.is_empty() && queues.threads == 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn queued_job_is_dropped_at_its_deadline_or_with_its_caller() {
+        let engine = Engine::new(Threads::default(), 0, TIME_MAX);
+        // No thread ever takes this job, so the tenant stays busy.
+        engine.queues.lock().push("a", Box::new(|| {}));
+        let (arguments, timeout) = (Arc::new(()), Duration::from_secs(2));
+        let run = || {
+            let arguments = arguments.clone();
+            engine.run("a", Instant::now() + timeout, move || drop(arguments))
+        };
+        assert!(matches!(run().await, Err(JobError::Expired)));
+        assert!(tokio::time::timeout(timeout / 2, run()).await.is_err());
+        assert_eq!(Arc::strong_count(&arguments), 1);
+    }
+}

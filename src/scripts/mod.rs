@@ -1,0 +1,113 @@
+//! Lua scripts: the threads that run them, their atomic run at the primary, and the cache of their texts.
+//! [`crate::lua`] is the sandbox.
+//!
+//! Invariant: this module never writes to the store. A script's effects go into a transaction, which the caller
+//! commits.
+
+mod atomic;
+mod cache;
+mod engine;
+mod time;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+
+pub(crate) use self::atomic::{AtomicRun, PRESUMED_RECEIVERS};
+use self::cache::Cache;
+pub use self::cache::{Script, ScriptRequest};
+pub use self::engine::script_memory_bytes;
+pub(crate) use self::engine::{Engine, JobError};
+use self::time::ScriptClock;
+pub(crate) use self::time::Times;
+use crate::commands::Program;
+use crate::link::{Carries, Message};
+use crate::membership::Peers;
+use crate::runtime::NodeClock;
+use crate::types::{Entry, Key};
+
+/// The number of members from which a joining node copies the scripts.
+const SOURCES: usize = 2;
+
+/// One node's script threads and cached scripts. `M` is the message type of the links.
+pub(crate) struct Scripts<M: Message> {
+    engine: Engine,
+    cache: Cache,
+    times: ScriptClock,
+    clock: NodeClock,
+    peers: Peers<M>,
+}
+
+impl<M: Carries<ScriptRequest, Vec<Script>>> Scripts<M> {
+    pub(crate) fn new(engine: Engine, clock: NodeClock, peers: Peers<M>) -> Scripts<M> {
+        Scripts { engine, cache: Cache::default(), times: ScriptClock::default(), clock, peers }
+    }
+
+    pub(crate) fn engine(&self) -> &Engine {
+        &self.engine
+    }
+
+    /// The scripts on this node.
+    pub(crate) fn cache(&self) -> &Cache {
+        &self.cache
+    }
+
+    /// Serves a request from another node.
+    pub(crate) fn handle(&self, request: ScriptRequest) -> Vec<Script> {
+        self.cache.handle(request)
+    }
+
+    /// Prepares to run the scripts of `program`. `read` returns the entry of any key in its slot.
+    pub(crate) fn begin<'a>(
+        &'a self,
+        program: &'a Program,
+        read: &'a dyn Fn(&Key) -> Option<Entry>,
+    ) -> AtomicRun<'a> {
+        let times = self.reserve_times(program.scripts().count());
+        let cpu_time = self.engine.commit_time(program.turn.is_some());
+        AtomicRun { engine: &self.engine, program, read, times, cpu_time }
+    }
+
+    /// Reserves the times of `count` scripts.
+    pub(crate) fn reserve_times(&self, count: usize) -> Times {
+        let view = self.peers.view();
+        let members = view.ring.members();
+        let index = members.iter().position(|member| member == self.peers.id()).unwrap_or_default();
+        self.times.reserve(self.clock.wall_us(), index, members.len(), count)
+    }
+
+    /// Applies a `Store` or a `Flush` on all members that respond.
+    pub(crate) async fn broadcast(&self, request: ScriptRequest) {
+        self.cache.handle(request.clone());
+        self.ask(usize::MAX, request).await;
+    }
+
+    /// Returns the text of a script that this node or any responding member has.
+    pub(crate) async fn find(&self, tenant: &str, sha: &str) -> Option<Bytes> {
+        let local = || self.cache.get(tenant, sha).map(|script| script.source);
+        if let Some(source) = local() {
+            return Some(source);
+        }
+        Box::pin(self.ask(usize::MAX, ScriptRequest::Find(tenant.into(), sha.into()))).await;
+        local()
+    }
+
+    /// Copies the loaded scripts, so that they outlast a rolling restart. Call this once the node has joined.
+    pub(crate) async fn copy_after_join(&self) {
+        self.ask(SOURCES, ScriptRequest::Loaded).await;
+    }
+
+    /// Sends `request` to at most `count` other members, and stores the scripts that they return.
+    async fn ask(&self, count: usize, request: ScriptRequest) {
+        let ring = self.peers.view().ring.clone();
+        let deadline = self.peers.deadline();
+        let others = ring.members().iter().filter(|member| *member != self.peers.id()).take(count);
+        let mut replies: FuturesUnordered<_> =
+            others.map(|member| self.peers.call(member, request.clone(), deadline)).collect();
+        while let Some(reply) = replies.next().await {
+            if let Some(scripts) = reply {
+                scripts.into_iter().for_each(|script| self.cache.insert(script));
+            }
+        }
+    }
+}

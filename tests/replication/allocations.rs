@@ -1,0 +1,183 @@
+//! In the steady state, a write allocates only its record, on the primary and the replicas together.
+
+use std::collections::VecDeque;
+use std::num::NonZeroU8;
+use std::sync::Arc;
+
+use shoal_replication::streams::{Request, RequestId, Write};
+use shoal_replication::timing::HEARTBEAT_MS;
+use shoal_replication::{
+    Config, Control, Instance, Keys, Payload, Routes, Status, Streams, View, control, streams,
+};
+use shoal_types::{Slot, UptimeMs};
+
+const SLOTS: u16 = 4;
+/// The number of writes in flight at a time.
+const PIPELINE: u64 = 32;
+const ROUNDS: u64 = 1000;
+
+#[test]
+fn write_allocates_only_its_record() {
+    for copies in (1..=3).filter_map(NonZeroU8::new) {
+        let mut cluster = Cluster::new(copies);
+        cluster.elect();
+        // The queues grow to their working size.
+        (0..2).for_each(|_| cluster.write_pipeline());
+
+        let allocations = allocation_counter::measure(|| (0..ROUNDS).for_each(|_| cluster.write_pipeline()));
+        assert_eq!(allocations.count_total, ROUNDS * PIPELINE, "with {copies} copies");
+        assert_eq!(allocations.bytes_current, 0, "with {copies} copies");
+    }
+}
+
+/// Nodes that all hold every slot, with node 0 as the primary. Messages take no time.
+struct Cluster {
+    now: UptimeMs,
+    nodes: Vec<Node>,
+    inputs: VecDeque<(Instance, Input)>,
+    control_outputs: Vec<control::Output>,
+    shard_outputs: Vec<streams::Output<Empty>>,
+    replies: u64,
+}
+
+struct Node {
+    control: Control,
+    routes: Routes,
+    shard: Streams<Empty>,
+}
+
+enum Input {
+    Control(control::Input),
+    Shard(streams::Input<Empty>),
+}
+
+impl Cluster {
+    fn new(copies: NonZeroU8) -> Cluster {
+        let owners: Vec<Instance> = (0..copies.get().into()).map(Instance).collect();
+        let known = owners.iter().map(|node| (*node, Status::Alive)).collect();
+        let view = Arc::new(View::new(known, owners.repeat(SLOTS.into()), owners.len()));
+        let mut cluster = Cluster {
+            now: UptimeMs(0),
+            nodes: Vec::new(),
+            inputs: VecDeque::new(),
+            control_outputs: Vec::new(),
+            shard_outputs: Vec::new(),
+            replies: 0,
+        };
+        for me in owners {
+            let config = Config { slots: SLOTS.into(), ..Config::new(me, copies) };
+            let control = Control::new(config, cluster.now, view.clone(), &mut cluster.control_outputs);
+            let shard = Streams::new(config, 0..config.slots);
+            cluster.nodes.push(Node { control, routes: Routes::new(config), shard });
+            cluster.flush_control(me);
+        }
+        cluster
+    }
+
+    /// Runs until every node is in every ISR.
+    fn elect(&mut self) {
+        while !self.nodes.iter().all(|node| node.control.is_idle()) {
+            assert!(self.now < UptimeMs(5000), "deadline exceeded");
+            self.now = self.now + HEARTBEAT_MS;
+            for node in (0..self.nodes.len() as u64).map(Instance) {
+                self.inputs.push_back((node, Input::Control(control::Input::Tick)));
+                self.inputs.push_back((node, Input::Shard(streams::Input::Tick)));
+            }
+            self.deliver();
+        }
+    }
+
+    fn write_pipeline(&mut self) {
+        let watermark = self.replies;
+        let Node { routes, shard, .. } = &mut self.nodes[0];
+        for number in watermark..watermark + PIPELINE {
+            let slot = Slot::new(number as u16 % SLOTS).expect("a slot");
+            let epoch = routes.row(slot).expect("a row").epoch;
+            let id = RequestId { coordinator: Instance(0), number };
+            let permit =
+                shard.admit(self.now, routes, Request { slot, epoch, id, watermark }).expect("a permit");
+            let write =
+                Write { keys: Keys::one(number as u16), effects: Some(()), adds_data: true, reply: () };
+            shard.write(self.now, routes, permit, write, &mut self.shard_outputs).expect("no refusal");
+        }
+        self.flush_shard(Instance(0));
+        self.inputs.push_back((Instance(0), Input::Shard(streams::Input::Tick)));
+        self.deliver();
+        assert_eq!(self.replies, watermark + PIPELINE);
+    }
+
+    fn deliver(&mut self) {
+        while let Some((me, input)) = self.inputs.pop_front() {
+            let node = &mut self.nodes[me.0 as usize];
+            match input {
+                Input::Control(input) => node.control.step(self.now, input, &mut self.control_outputs),
+                Input::Shard(input) => node.shard.step(input, &mut self.shard_outputs),
+            }
+            self.flush_control(me);
+            self.flush_shard(me);
+        }
+    }
+
+    fn flush_control(&mut self, me: Instance) {
+        use control::Output;
+        let mut send = |to, input| self.inputs.push_back((to, input));
+        for output in self.control_outputs.drain(..) {
+            match output {
+                Output::Send(to, message) => send(to, Input::Control(control::Input::Message(me, message))),
+                Output::Command(slot, command) => {
+                    send(me, Input::Shard(streams::Input::Command(slot, command)));
+                }
+                Output::Notify(notice) => send(me, Input::Shard(streams::Input::Notice(notice))),
+                Output::Publish(update) => self.nodes[me.0 as usize].routes.apply(update),
+            }
+        }
+    }
+
+    fn flush_shard(&mut self, me: Instance) {
+        use streams::Output;
+        let mut send = |to, input| self.inputs.push_back((to, input));
+        for output in self.shard_outputs.drain(..) {
+            match output {
+                Output::Send(to, _, message) => send(to, Input::Shard(streams::Input::Message(me, message))),
+                Output::Event(slot, event) => send(me, Input::Control(control::Input::Event(slot, event))),
+                Output::Digest(slot, cursor) => {
+                    send(me, Input::Shard(streams::Input::Digest(slot, cursor, ())));
+                }
+                Output::ReadChunk(slot, learner, cursor, ()) => {
+                    let chunk = streams::Chunk { cursor, next: None, entries: () };
+                    send(me, Input::Shard(streams::Input::Chunk(slot, learner, chunk)));
+                }
+                Output::Reply(..) => self.replies += 1,
+                _ => {}
+            }
+        }
+    }
+}
+
+/// A payload that allocates nothing itself.
+#[derive(Clone, Debug, Hash)]
+struct Empty;
+
+impl Payload for Empty {
+    type Key = ();
+    type Effects = ();
+    type Reply = ();
+    type Digest = ();
+    type Entries = ();
+
+    fn replaced_keys((): &()) -> impl Iterator<Item = ()> {
+        std::iter::empty()
+    }
+
+    fn key_bytes((): &()) -> usize {
+        0
+    }
+
+    fn effects_bytes((): &()) -> usize {
+        0
+    }
+
+    fn reply_bytes((): &()) -> usize {
+        0
+    }
+}

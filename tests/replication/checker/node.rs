@@ -1,0 +1,208 @@
+//! One node: the real machines, a store, and the smallest driver that keeps their contract. It has no rule.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use shoal_replication::streams::{self, Permit, Request, Write};
+use shoal_replication::{Config, Control, Instance, Routes, Streams, View, control};
+use shoal_types::{Slot, UptimeMs};
+
+use crate::data::{INITIAL, Reply, Store, slot_of};
+use crate::packet::{Content, Packet};
+
+#[derive(Clone, Hash)]
+pub(crate) struct Node {
+    pub(crate) me: Instance,
+    pub(crate) view: Arc<View>,
+    pub(crate) control: Control,
+    pub(crate) routes: Routes,
+    pub(crate) shards: Vec<Streams<Store>>,
+    pub(crate) store: Store,
+    /// What each scan that waits for its barrier has seen, oldest first.
+    scans: Vec<(u64, Reply)>,
+    /// The accepted attempts that have neither a reply nor a retry yet.
+    unanswered: usize,
+}
+
+/// The clock of a step, and what the step sends. The other buffers only save allocations.
+#[derive(Clone, Default)]
+pub(crate) struct Io {
+    pub(crate) now: UptimeMs,
+    pub(crate) sent: VecDeque<Packet>,
+    control: Vec<control::Output>,
+    streams: Vec<streams::Output<Store>>,
+}
+
+impl Node {
+    pub(crate) fn start(io: &mut Io, config: Config, shards: usize, view: Arc<View>) -> Node {
+        let width = config.slots / shards;
+        let mut node = Node {
+            me: config.me,
+            control: Control::new(config, io.now, view.clone(), &mut io.control),
+            view,
+            routes: Routes::new(config),
+            shards: (0..shards)
+                .map(|shard| Streams::new(config, shard * width..(shard + 1) * width))
+                .collect(),
+            store: Store::default(),
+            scans: Vec::new(),
+            unanswered: 0,
+        };
+        node.step_control(io, control::Input::Tick);
+        node
+    }
+
+    pub(crate) fn can_read(&self, now: UptimeMs, key: u8) -> bool {
+        self.shards[self.shard_of(slot_of(key))].can_read(now, &self.routes, slot_of(key), &key)
+    }
+
+    pub(crate) fn is_primary(&self, slot: Slot) -> bool {
+        self.routes.row(slot).is_some_and(|row| row.primary() == self.me)
+    }
+
+    /// Returns whether it has no work left, and holds no record or result.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.control.is_idle() && self.unanswered == 0 && self.shards.iter().all(|shard| shard.bytes() == 0)
+    }
+
+    pub(crate) fn tick(&mut self, io: &mut Io) {
+        self.step_control(io, control::Input::Tick);
+        for shard in 0..self.shards.len() {
+            if !self.shards[shard].is_idle() {
+                self.step_shard(io, shard, streams::Input::Tick);
+            }
+        }
+    }
+
+    pub(crate) fn receive(&mut self, io: &mut Io, from: Instance, content: Content) {
+        match content {
+            Content::Control(message) => self.step_control(io, control::Input::Message(from, message)),
+            Content::Event(slot, event) => self.step_control(io, control::Input::Event(slot, event)),
+            Content::Stream(message) => {
+                self.step_slot(io, message.slot, streams::Input::Message(from, message));
+            }
+            Content::Command(slot, command) => {
+                self.step_slot(io, slot, streams::Input::Command(slot, command));
+            }
+            Content::Notice(notice) => {
+                (0..self.shards.len())
+                    .for_each(|shard| self.step_shard(io, shard, streams::Input::Notice(notice.clone())));
+            }
+            Content::ReadChunk(slot, to, cursor, digest) => {
+                self.step_slot(
+                    io,
+                    slot,
+                    streams::Input::Chunk(slot, to, self.store.chunk(slot, cursor, digest)),
+                );
+            }
+            Content::Request(..) | Content::Script(..) | Content::Reply(..) => {
+                unreachable!("the world handles clients")
+            }
+        }
+    }
+
+    pub(crate) fn admit(&mut self, io: &Io, request: Request) -> Option<Permit> {
+        let shard = self.shard_of(request.slot);
+        self.shards[shard].admit(io.now, &self.routes, request).ok()
+    }
+
+    pub(crate) fn write(&mut self, io: &mut Io, slot: Slot, permit: Permit, write: Write<Store>) {
+        let shard = self.shard_of(slot);
+        if self.shards[shard].write(io.now, &self.routes, permit, write, &mut io.streams).is_ok() {
+            self.unanswered += 1;
+            self.drain_shard(io, shard);
+        }
+    }
+
+    /// Runs a write in one step, and returns whether it was admitted.
+    pub(crate) fn execute(&mut self, io: &mut Io, request: Request, write: Write<Store>) -> bool {
+        self.admit(io, request).map(|permit| self.write(io, request.slot, permit, write)).is_some()
+    }
+
+    pub(crate) fn scan(&mut self, io: &mut Io, request: Request, seen: Reply) {
+        let shard = self.shard_of(request.slot);
+        if self.shards[shard].barrier(io.now, &self.routes, request.slot, request.id, &mut io.streams).is_ok()
+        {
+            self.unanswered += 1;
+            self.scans.push((request.id.number, seen));
+            self.drain_shard(io, shard);
+        }
+    }
+
+    pub(crate) fn evict(&mut self, io: &mut Io, key: u8) {
+        self.store.evict(key);
+        self.step_slot(io, slot_of(key), streams::Input::Evicted(slot_of(key), key));
+    }
+
+    /// The entry's time is up on this node's clock, though perhaps not on the primary's.
+    pub(crate) fn expire(&mut self, io: &mut Io, key: u8) {
+        self.step_slot(io, slot_of(key), streams::Input::Remove(slot_of(key), key));
+    }
+
+    pub(crate) fn step_control(&mut self, io: &mut Io, input: control::Input) {
+        self.control.step(io.now, input, &mut io.control);
+        while self.control.next_tick() <= io.now {
+            self.control.step(io.now, control::Input::Tick, &mut io.control);
+        }
+        for output in io.control.drain(..) {
+            let mut send = |to, content| io.sent.push_back(Packet { from: self.me, to, content });
+            match output {
+                control::Output::Send(to, message) => send(to, Content::Control(message)),
+                control::Output::Command(slot, command) => send(self.me, Content::Command(slot, command)),
+                control::Output::Notify(notice) => send(self.me, Content::Notice(notice)),
+                control::Output::Publish(update) => self.routes.apply(update),
+            }
+        }
+    }
+
+    fn step_slot(&mut self, io: &mut Io, slot: Slot, input: streams::Input<Store>) {
+        self.step_shard(io, self.shard_of(slot), input);
+    }
+
+    fn step_shard(&mut self, io: &mut Io, shard: usize, input: streams::Input<Store>) {
+        self.shards[shard].step(input, &mut io.streams);
+        self.drain_shard(io, shard);
+    }
+
+    fn drain_shard(&mut self, io: &mut Io, shard: usize) {
+        use streams::{Input, Output};
+        let me = self.me;
+        let mut answers = Vec::new();
+        for output in io.streams.drain(..) {
+            self.unanswered -=
+                usize::from(matches!(output, Output::Reply(..) | Output::Passed(..) | Output::Retry(..)));
+            let mut send = |to, content| io.sent.push_back(Packet { from: me, to, content });
+            match output {
+                Output::Send(to, _, message) => send(to, Content::Stream(message)),
+                Output::Event(slot, event) => send(me, Content::Event(slot, event)),
+                Output::Apply(slot, record) => self.store.apply(slot, &record),
+                Output::Reply(_, id, _) if id.number >= INITIAL.into() => {}
+                Output::Reply(_, id, reply) => send(me, Content::Reply(id.number as u8, reply)),
+                Output::Passed(_, id) => {
+                    let oldest =
+                        self.scans.iter().position(|(number, _)| *number == id.number).expect("a scan waits");
+                    send(me, Content::Reply(id.number as u8, self.scans.remove(oldest).1));
+                }
+                Output::Retry(_, id) => self.scans.retain(|(number, _)| *number != id.number),
+                Output::EvictionRequested(slot, key) => answers.push(match self.store.restore(key) {
+                    Some(effects) => Input::Restore(slot, effects),
+                    None => Input::Remove(slot, key),
+                }),
+                Output::Digest(slot, cursor) => {
+                    answers.push(Input::Digest(slot, cursor, self.store.digest(slot, cursor)));
+                }
+                Output::ReadChunk(slot, to, cursor, digest) => {
+                    send(me, Content::ReadChunk(slot, to, cursor, digest));
+                }
+                Output::Install(slot, chunk) => self.store.install(slot, &chunk),
+                // Stale entries stay, so that a transfer has to remove them.
+                Output::Release(_) => {}
+            }
+        }
+        answers.into_iter().for_each(|answer| self.step_shard(io, shard, answer));
+    }
+
+    fn shard_of(&self, slot: Slot) -> usize {
+        slot.index() % self.shards.len()
+    }
+}

@@ -1,0 +1,169 @@
+//! The invariants: what clients have been told, and what any node that answers a read may therefore return.
+
+use std::fmt;
+
+use shoal_replication::Row;
+use shoal_types::UptimeMs;
+
+use crate::data::{INITIAL, KEYS, Op, Reply, Value, slot_of};
+use crate::node::Node;
+use crate::scenario::Scenario;
+use crate::set::Set;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Violation {
+    Stale,
+    Repeated,
+    Invisible,
+    RolledBack,
+    Lost,
+    Diverged,
+    Granted,
+    Stuck,
+    Restless,
+    Unavailable,
+}
+
+impl Violation {
+    pub(crate) fn is_liveness(self) -> bool {
+        matches!(self, Violation::Stuck | Violation::Restless | Violation::Unavailable)
+    }
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Violation::Stale => "a deleted or overwritten value is read",
+            Violation::Repeated => "a write is applied twice",
+            Violation::Invisible => "an acknowledged write is not visible",
+            Violation::RolledBack => "a write that was read is no longer visible",
+            Violation::Lost => "a key is lost",
+            Violation::Diverged => "a replica differs from its primary",
+            Violation::Granted => "a lock or a count is given out twice",
+            Violation::Restless => "elections continue for as long as the fault lasts",
+            Violation::Unavailable => "no primary serves for as long as the fault lasts",
+            Violation::Stuck => "the cluster does not recover",
+        })
+    }
+}
+
+pub(crate) type Verdict = Result<(), Violation>;
+
+#[derive(Clone, Default, Hash)]
+pub(crate) struct Oracle {
+    pub(crate) begun: Set,
+    pub(crate) done: Set,
+    /// For each operation, those that were done when it began.
+    predecessors: [Set; INITIAL as usize],
+    replies: [Reply; INITIAL as usize],
+    /// For each key, the writes whose values must not be read again.
+    superseded: [Set; KEYS],
+    /// For each key, the acknowledged writes that have changed it.
+    acknowledged: [Set; KEYS],
+    /// For each key, the writes that a client may have read; see [`Oracle::observe`].
+    observed: [Set; KEYS],
+    /// The keys that an operation has named.
+    used: Set,
+    /// The slots in which stale reads are allowed: from when a node takes another for dead that is only cut off,
+    /// until the network has healed and all nodes have the same row.
+    pub(crate) split: Set,
+    pub(crate) was_split: bool,
+}
+
+impl Oracle {
+    pub(crate) fn begin(&mut self, number: u8, op: Op) {
+        if !self.begun.has(number) {
+            self.begun.insert(number);
+            self.predecessors[usize::from(number)] = self.done.union(Set::of(INITIAL));
+            self.used = self.used.union(op.keys());
+        }
+    }
+
+    pub(crate) fn finish(&mut self, scenario: &Scenario, number: u8, reply: Reply) -> Verdict {
+        if self.done.has(number) {
+            return Ok(());
+        }
+        if reply.is_stale {
+            return Err(Violation::Stale);
+        }
+        let op = scenario.ops[usize::from(number)];
+        if reply.has_changed && scenario.only_counts_up(op) && !self.may_lose(scenario) {
+            let same = self.done.iter().map(usize::from).filter(|other| scenario.ops[*other] == op);
+            if same
+                .map(|other| self.replies[other])
+                .any(|other| other.has_changed && other.count == reply.count)
+            {
+                return Err(Violation::Granted);
+            }
+        }
+        for key in op.keys().iter().map(usize::from) {
+            if reply.has_changed || reply.count == 0 {
+                self.superseded[key] = self.superseded[key].union(self.predecessors[usize::from(number)]);
+            }
+            if reply.has_changed {
+                self.acknowledged[key].insert(number);
+            }
+        }
+        self.done.insert(number);
+        self.replies[usize::from(number)] = reply;
+        Ok(())
+    }
+
+    /// Notes the writes that a node would show to a reader. A follower among three members does not count, because
+    /// it can be ahead of the other follower.
+    pub(crate) fn observe(&mut self, scenario: &Scenario, now: UptimeMs, node: &Node) {
+        for key in 0..scenario.keys() {
+            let observed = &mut self.observed[usize::from(key)];
+            let writes = observed.union(node.store.entry(key).writes);
+            let counts = |row: &Row| row.primary() == node.me || row.isr.len() == 2;
+            if writes != *observed
+                && node.can_read(now, key)
+                && node.routes.row(slot_of(key)).is_some_and(counts)
+            {
+                *observed = writes;
+            }
+        }
+    }
+
+    /// Checks the answer of a node for every key that it would read.
+    pub(crate) fn check(&self, scenario: &Scenario, now: UptimeMs, node: &Node) -> Verdict {
+        for key in 0..scenario.keys() {
+            // Most entries are right, and finding that out is cheaper than checking the leases.
+            if let Err(violation) = self.check_entry(scenario, node, key)
+                && node.can_read(now, key)
+            {
+                return Err(violation);
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn check_entry(&self, scenario: &Scenario, node: &Node, key: u8) -> Verdict {
+        let entry = node.store.entry(key);
+        let may_lose = self.may_lose(scenario);
+        // A merge may lose the keys that a client has written, but no others.
+        let may_lose_key = scenario.may_lose || (may_lose && self.used.has(key));
+        match entry.value {
+            _ if entry.has_repeat => Err(Violation::Repeated),
+            value if value != entry.expected && !node.is_primary(slot_of(key)) => Err(Violation::Diverged),
+            _ if self.split.has(slot_of(key).index() as u8) => Ok(()),
+            Value::Present { writer, .. } if self.superseded[usize::from(key)].has(writer) => {
+                Err(Violation::Stale)
+            }
+            Value::Lost if !may_lose_key => Err(Violation::Lost),
+            _ if !may_lose && entry.writes.union(self.acknowledged[usize::from(key)]) != entry.writes => {
+                Err(Violation::Invisible)
+            }
+            // A merge accounts only for acknowledged writes (rule 10).
+            _ if may_lose || self.was_split => Ok(()),
+            _ if entry.writes.union(self.observed[usize::from(key)]) != entry.writes => {
+                Err(Violation::RolledBack)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn may_lose(&self, scenario: &Scenario) -> bool {
+        scenario.may_lose || (self.was_split && scenario.quorum == 0)
+    }
+}

@@ -1,0 +1,349 @@
+//! The state of a whole cluster, and what each action does to it.
+//!
+//! The network delays, reorders, duplicates and loses packets without limit. Invariant:
+//! the oracle checks a node after each of its steps, and all nodes whenever a client learns something.
+
+mod clients;
+mod faults;
+mod phases;
+
+use std::hash::{Hash, Hasher};
+use std::rc::Rc;
+
+use shoal_replication::Instance;
+use shoal_replication::control::{self};
+use shoal_replication::timing::HEARTBEAT_MS;
+use shoal_types::UptimeMs;
+
+use crate::action::{Action, Label};
+use crate::data::{Op, slot_of};
+use crate::node::{Io, Node};
+use crate::oracle::{Oracle, Verdict, Violation};
+use crate::packet::{Content, Packet, node_of};
+use crate::scenario::{Budget, NODES_MAX, Scenario};
+use crate::set::Set;
+use crate::topology::Topology;
+
+/// The coordinator of all operations, and that of the initial writes. They never fail.
+const CLIENT: Instance = Instance(1);
+const LOADER: Instance = Instance(2);
+/// The time that a cluster has to recover, including the time for gossip.
+const RECOVERY_MS: u64 = 6000;
+/// More packets than this in one instant are an endless exchange.
+const SETTLE_PACKETS_MAX: usize = 10_000;
+
+#[derive(Clone)]
+pub(crate) struct World<'a> {
+    pub(crate) scenario: &'a Scenario,
+    pub(crate) oracle: Oracle,
+    /// In the order of sending.
+    pub(crate) network: Vec<Packet>,
+    topology: Topology,
+    nodes: [Option<Rc<Node>>; NODES_MAX],
+    /// The nodes whose threads do not get each other's messages at once.
+    slow: Set,
+    budget: Budget,
+    io: Io,
+}
+
+impl<'a> World<'a> {
+    /// Starts a cluster, and fills it.
+    pub(crate) fn new(scenario: &'a Scenario) -> World<'a> {
+        let mut world = World {
+            scenario,
+            oracle: Oracle::default(),
+            network: Vec::new(),
+            topology: Topology::new(),
+            nodes: Default::default(),
+            slow: Set::default(),
+            budget: scenario.budget,
+            io: Io::default(),
+        };
+        world.form().and_then(|()| world.fill()).expect("a new cluster should be correct");
+        world
+    }
+
+    pub(crate) fn now(&self) -> UptimeMs {
+        self.io.now
+    }
+
+    pub(crate) fn node(&self, node: u8) -> &Node {
+        self.nodes[usize::from(node)].as_ref().expect("the node runs")
+    }
+
+    pub(crate) fn awake(&self) -> impl Iterator<Item = &Node> {
+        self.topology.awake.iter().map(|node| self.node(node))
+    }
+
+    pub(crate) fn label(&self, index: usize) -> Label {
+        let packet = &self.network[index];
+        let label = Label {
+            from: node_of(packet.from),
+            to: node_of(packet.to),
+            name: packet.content.name(),
+            skip: 0,
+        };
+        Label { skip: self.matches(label).take_while(|other| *other < index).count(), ..label }
+    }
+
+    pub(crate) fn is_deliverable(&self, index: usize) -> bool {
+        let Packet { from, to, content } = &self.network[index];
+        let is_ahead =
+            |earlier: &Packet| earlier.to == *to && content.follows(&earlier.content, self.scenario.shards);
+        self.topology.reaches(node_of(*from), node_of(*to))
+            && !(content.is_local() && self.network[..index].iter().any(is_ahead))
+    }
+
+    pub(crate) fn allows(&self, action: Action) -> bool {
+        let Topology { running, awake, leaving, .. } = self.topology;
+        let mut budget = self.budget;
+        if budget.account(self.scenario, action).is_some_and(|left| *left == 0) {
+            return false;
+        }
+        match action {
+            Action::Deliver(label) => self.find(label).is_some_and(|index| self.is_deliverable(index)),
+            Action::Lose(label) | Action::Duplicate(label) => {
+                self.find(label).is_some_and(|index| !self.network[index].content.is_local())
+            }
+            Action::Settle(_)
+            | Action::Wait(_)
+            | Action::Run(_)
+            | Action::Gossip(_)
+            | Action::Stabilize
+            | Action::Endure
+            | Action::Recover => true,
+            Action::Submit { op, node }
+            | Action::Call { op, node }
+            | Action::Admit { op, node }
+            | Action::Delay { op, node } => self.may_submit(op, node),
+            Action::Elect(node) | Action::Memory(node, _) | Action::Pause(node) => awake.has(node),
+            Action::Prefer(node) => node != self.topology.preferred(),
+            Action::Rumor { node, about } | Action::News { node, about } => awake.has(node) && node != about,
+            Action::Slow(node) => !self.slow.has(node),
+            Action::Evict { node, key } | Action::Expire { node, key } => {
+                awake.has(node) && self.node(node).store.entry(key).value.count() > 0
+            }
+            Action::Start(node) => !running.has(node) && awake.len() > 0,
+            Action::Leave(node) => {
+                awake.has(node) && !leaving.has(node) && running.len() - leaving.len() > self.scenario.copies
+            }
+            Action::Resign(node) => awake.has(node) && leaving.has(node),
+            Action::Exit(node) => awake.has(node) && leaving.has(node) && self.may_exit(node),
+            Action::Crash(node) => awake.has(node) && running.len() - leaving.len() > 1,
+            Action::Resume(node) => running.has(node) && !awake.has(node),
+            Action::Break(one, other) => one < other && self.may_cut(),
+            Action::Block(from, to) => from != to && self.may_cut(),
+            Action::CutOff(_) => self.may_cut(),
+            Action::Reconnect(one, other) => one < other && self.topology.is_cut(one, other),
+            Action::Heal => self.topology.has_cut(),
+        }
+    }
+
+    /// Takes an action that the world [allows](World::allows).
+    pub(crate) fn step(&mut self, action: Action) -> Verdict {
+        if let Some(left) = self.budget.account(self.scenario, action) {
+            *left -= 1;
+        }
+        self.perform(action)?;
+        if self.scenario.is_exhaustive {
+            self.take_shortcuts(0)?;
+            crate::search::normalize(&mut self.network);
+        }
+        self.end_split()
+    }
+
+    fn perform(&mut self, action: Action) -> Verdict {
+        let now = self.now();
+        match action {
+            Action::Deliver(label) => self.deliver(self.find(label).expect("it is allowed"))?,
+            Action::Lose(label) => _ = self.network.remove(self.find(label).expect("it is allowed")),
+            Action::Duplicate(label) => {
+                self.network.push(self.network[self.find(label).expect("it is allowed")].clone());
+            }
+            Action::Settle(nodes) => {
+                self.settle(0, |packet| nodes.has(node_of(packet.from)) && nodes.has(node_of(packet.to)))?;
+            }
+            Action::Wait(beats) => {
+                (0..beats).try_for_each(|_| self.beat(|packet| packet.content.is_lease()))?;
+            }
+            Action::Run(beats) => (0..beats).try_for_each(|_| self.beat(|_| true))?,
+            Action::Submit { op, node } => {
+                self.submit(op, node);
+                self.deliver(self.network.len() - 1)?;
+            }
+            Action::Admit { op, node } => self.admit(op, node)?,
+            Action::Call { op, node } => self.call(op, node)?,
+            Action::Delay { op, node } => self.submit(op, node),
+            Action::Elect(node) => self
+                .scenario
+                .all_slots()
+                .try_for_each(|slot| self.input(node, control::Input::Elect(slot)))?,
+            Action::Prefer(node) => self.topology.prefer(node),
+            Action::Gossip(nodes) => nodes.iter().try_for_each(|node| self.gossip(node, self.dead(node)))?,
+            Action::Rumor { node, about } => self.gossip(node, self.dead(node).union(Set::of(about)))?,
+            Action::News { node, about } => self.revise(node, about)?,
+            Action::Slow(node) => self.slow.insert(node),
+            Action::Evict { node, key } => self.with_node(node, |node, io| node.evict(io, key))?,
+            Action::Expire { node, key } => self.with_node(node, |node, io| node.expire(io, key))?,
+            Action::Memory(node, memory) => self.input(node, control::Input::Memory(memory))?,
+            Action::Start(node) => self.boot(node)?,
+            Action::Leave(node) => {
+                self.topology.leaving.insert(node);
+                self.gossip(node, self.dead(node))?;
+            }
+            Action::Resign(node) => self.input(node, control::Input::Resign)?,
+            Action::Exit(node) => {
+                self.topology.known.remove(node);
+                self.stop(node);
+            }
+            Action::Crash(node) => self.stop(node),
+            Action::Pause(node) => self.topology.pause(now, node),
+            Action::Resume(node) => {
+                self.topology.awake.insert(node);
+                self.check_all()?;
+            }
+            Action::Break(one, other) => {
+                self.cut(|from, to| [from, to] == [one, other] || [to, from] == [one, other]);
+            }
+            Action::Block(one, other) => self.cut(|from, to| [from, to] == [one, other]),
+            Action::CutOff(side) => {
+                self.topology.heal();
+                self.cut(|from, to| side.has(from) != side.has(to));
+            }
+            Action::Stabilize => {
+                self.perform(Action::Run(3))?;
+                self.spread_gossip()?;
+                self.perform(Action::Run(3))?;
+            }
+            Action::Reconnect(one, other) => self.topology.reconnect(one, other),
+            Action::Heal => self.topology.heal(),
+            Action::Endure => self.endure()?,
+            Action::Recover => self.recover()?,
+        }
+        Ok(())
+    }
+
+    /// Lets a heartbeat pass, and delivers those of the new packets that are `wanted`.
+    fn beat(&mut self, wanted: fn(&Packet) -> bool) -> Verdict {
+        self.io.now = self.io.now + HEARTBEAT_MS;
+        for node in self.topology.awake.iter() {
+            let old = self.network.len();
+            self.with_node(node, Node::tick)?;
+            self.settle(old, wanted)?;
+        }
+        Ok(())
+    }
+
+    /// Delivers the `wanted` packets from the given place in the network on, including those that they cause.
+    fn settle(&mut self, mut index: usize, wanted: impl Fn(&Packet) -> bool) -> Verdict {
+        for _ in 0..SETTLE_PACKETS_MAX {
+            match self.network.get(index) {
+                None => return Ok(()),
+                Some(packet) if wanted(packet) && self.is_deliverable(index) => self.deliver(index)?,
+                Some(_) => index += 1,
+            }
+        }
+        Err(Violation::Stuck)
+    }
+
+    fn deliver(&mut self, index: usize) -> Verdict {
+        let Packet { from, to, content } = self.network.remove(index);
+        match content {
+            Content::Reply(op, reply) => {
+                self.oracle.finish(self.scenario, op, reply).and_then(|()| self.check_all())
+            }
+            Content::Request(op, request) => match self.run(op, node_of(to)) {
+                (Op::Scan(_), seen) => {
+                    self.with_node(node_of(to), |node, io| node.scan(io, request, seen.reply))
+                }
+                (_, write) => self.with_node(node_of(to), |node, io| _ = node.execute(io, request, write)),
+            },
+            Content::Script(op, permit) => {
+                let (op, write) = self.run(op, node_of(to));
+                self.with_node(node_of(to), |node, io| node.write(io, slot_of(op.key()), permit, write))
+            }
+            content => self.with_node(node_of(to), |node, io| node.receive(io, from, content)),
+        }
+    }
+
+    fn input(&mut self, node: u8, input: control::Input) -> Verdict {
+        self.with_node(node, |node, io| node.step_control(io, input))
+    }
+
+    fn with_node(&mut self, node: u8, step: impl FnOnce(&mut Node, &mut Io)) -> Verdict {
+        let state = Rc::make_mut(self.nodes[usize::from(node)].as_mut().expect("the node runs"));
+        let old = self.network.len();
+        step(state, &mut self.io);
+        while let Some(packet) = self.io.sent.pop_front() {
+            let to = node_of(packet.to);
+            if packet.content.is_local() && !self.slow.has(node) {
+                state.receive(&mut self.io, packet.from, packet.content);
+            } else if self.topology.running.has(to) && self.topology.instance(to) == packet.to {
+                self.network.push(packet);
+            }
+        }
+        self.oracle.check(self.scenario, self.io.now, state)?;
+        self.oracle.observe(self.scenario, self.io.now, state);
+        if self.scenario.is_exhaustive { self.take_shortcuts(old) } else { Ok(()) }
+    }
+
+    /// Keeps an exhaustive search small: a packet that is obsolete, or of a kind that the scenario does not delay,
+    /// arrives at once, or is lost if it cannot.
+    fn take_shortcuts(&mut self, mut index: usize) -> Verdict {
+        while let Some(packet) = self.network.get(index) {
+            let is_delayed =
+                self.scenario.delayed.contains(&packet.content.name()) && !self.is_obsolete(packet);
+            if is_delayed || packet.content.is_local() {
+                index += 1;
+            } else if self.is_deliverable(index) {
+                self.deliver(index)?;
+            } else {
+                self.network.remove(index);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether both ends have promised a later epoch than the packet's.
+    fn is_obsolete(&self, packet: &Packet) -> bool {
+        let (slot, epoch) = match &packet.content {
+            Content::Control(control::Message::Slot(slot, epoch, _)) => (*slot, *epoch),
+            Content::Stream(message) => (message.slot, message.epoch),
+            _ => return false,
+        };
+        let mut ends = self.running().filter(|node| [packet.from, packet.to].contains(&node.me));
+        ends.all(|node| node.control.promised(slot) > epoch)
+    }
+
+    fn running(&self) -> impl Iterator<Item = &Rc<Node>> {
+        self.nodes.iter().flatten()
+    }
+
+    fn check_all(&self) -> Verdict {
+        self.awake().try_for_each(|node| self.oracle.check(self.scenario, self.now(), node))
+    }
+
+    fn find(&self, label: Label) -> Option<usize> {
+        self.matches(label).nth(label.skip)
+    }
+
+    fn matches(&self, label: Label) -> impl Iterator<Item = usize> {
+        let is_match = move |packet: &Packet| {
+            node_of(packet.from) == label.from
+                && node_of(packet.to) == label.to
+                && packet.content.name() == label.name
+        };
+        (0..self.network.len()).filter(move |index| is_match(&self.network[*index]))
+    }
+}
+
+impl Hash for World<'_> {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        (&self.oracle, &self.network, &self.topology, &self.nodes, self.slow, self.budget, self.now())
+            .hash(hasher);
+    }
+}
+
+fn all_equal<T: PartialEq>(mut items: impl Iterator<Item = T>) -> bool {
+    items.next().is_none_or(|first| items.all(|item| item == first))
+}
