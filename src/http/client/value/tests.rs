@@ -69,6 +69,7 @@ async fn invalid_body_error_states_what_was_expected() {
         (r#"{"value":"v","ttl":-1}"#, "invalid ttl -1: "),
         (r#"{"value":"v","ttl":"1"}"#, "invalid ttl \"1\": "),
         (r#"{"value":"v","ttl":1e300}"#, "invalid ttl 1e+300: "),
+        (r#"{"value":"v","ttl":1000000000.0000001}"#, "invalid ttl 1000000000.0000001: "),
         (r#"{"value":"?","encoding":"base64"}"#, "\"value\" is not valid base64: "),
         (
             r#"{"value":"v","encoding":"hex"}"#,
