@@ -203,7 +203,7 @@ soak-kubernetes: ## Install ten times and delete all pods ten times, checking th
 BUGS := 5:16:merge-keeps-keys 0:4:hasty-bootstrap 5:16:silent-is-dead 7:16:unshared-reads \
   15:16:transfer-is-use 1:3:gap-is-ignored 1:3:message-twice 14:32:zones-are-ignored
 SCENARIOS := grants_each_lock_once:script-writes-blindly keeps_its_tag:entry-before-tag \
-  only_peer_of_a_paused:idle-after-renewal after_many_expirations:chunk-keeps-keys
+  only_peer_of_a_paused:idle-after-renewal after_many_expirations:chunk-keeps-keys two_nodes_that_receives:tie-without-suspect
 
 # The `dist` profile, because these searches spend their time in small functions of several crates.
 model: ## Model-check replication in over five million schedules, and simulate it with up to 200 nodes; takes about an hour. SCHEDULES=1000 RESTARTS=4 is quicker
@@ -224,7 +224,7 @@ prove: model ## Inject a bug for each rule, in the model or the node, and check 
 	done
 	@for entry in $(SCENARIOS); do \
 	  echo "$${entry#*:} (scripted scenario):"; \
-	  INJECTED_BUG=$${entry#*:} $(OPTIMIZED) $(TEST) --test simulation $${entry%%:*} 2>&1 | grep -aE '^seed .*(old|wrong)' || exit 1; \
+	  INJECTED_BUG=$${entry#*:} $(OPTIMIZED) $(TEST) --test simulation $${entry%%:*} 2>&1 | grep -aE '^seed .*(old|wrong|lost)' || exit 1; \
 	done
 
 # Runs sequentially, even with `make -j`, because some steps are timing-sensitive.

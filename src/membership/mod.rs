@@ -108,8 +108,8 @@ pub(crate) struct MembershipConfig {
 
 /// The components that depend on [`Membership`].
 pub(crate) trait Dependents {
-    /// Reports the known nodes, in the order of their IDs, and the ring. They may be unchanged.
-    fn change_view(&self, nodes: Vec<(Peer, Status)>, ring: &Ring);
+    /// Reports the known nodes, in the order of their IDs, the ring, and whether gossip suspects a member.
+    fn change_view(&self, nodes: Vec<(Peer, Status)>, ring: &Ring, has_suspect: bool);
 
     /// Called on the control thread just before heartbeats are sent.
     fn before_heartbeat(&self);

@@ -30,19 +30,28 @@ const DEBOUNCE_FACTOR: u32 = 10;
 /// would delay the next rebuild by 50 s.
 const DEBOUNCE_MAX: Duration = Duration::from_secs(1);
 
+/// What [`Dependents::change_view`] last got. That call visits every slot, and an overloaded cluster has a stream of
+/// suspicions that change nothing for it.
+#[derive(Default, PartialEq)]
+struct Reported {
+    nodes: Vec<(Peer, replication::Status)>,
+    has_suspect: bool,
+}
+
 impl<M: Carries<Request, Reply>> Membership<M> {
     /// Builds the first ring at once, and rebuilds it whenever the member list changes.
     pub(crate) fn watch_members(self: Arc<Self>, dependents: impl Dependents) -> impl Future<Output = ()> {
-        self.apply_members(&self.members(), &dependents);
-        self.member_loop(dependents)
+        let mut reported = Reported::default();
+        self.apply_members(&self.members(), &dependents, &mut reported);
+        self.member_loop(dependents, reported)
     }
 
-    async fn member_loop(self: Arc<Self>, dependents: impl Dependents) {
+    async fn member_loop(self: Arc<Self>, dependents: impl Dependents, mut reported: Reported) {
         let (mut gossiped, mut excluded) = (self.lifecycle.members.clone(), self.health.excluded.subscribe());
         loop {
             let (started, members) = (Instant::now(), gossiped.borrow_and_update().clone());
             excluded.mark_unchanged();
-            self.apply_members(&members, &dependents);
+            self.apply_members(&members, &dependents, &mut reported);
             self.update_member_metrics(&members);
             self.observe_quorum();
             // The earliest time for the next rebuild. The interval counts from the end of this rebuild, so time
@@ -61,7 +70,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         }
     }
 
-    fn apply_members(&self, members: &Members, dependents: &impl Dependents) {
+    fn apply_members(&self, members: &Members, dependents: &impl Dependents, reported: &mut Reported) {
         let (excluded, previous) = (self.health.excluded(), self.view());
         let address = |member: &Member| (member.node_id.clone(), member.address);
         let staying =
@@ -85,7 +94,12 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         } else {
             Arc::new(Ring::with_zones(&zones, self.config.copies))
         };
-        dependents.change_view(self.known_nodes(members, &ring), &ring);
+        let has_suspect = members.peers().any(|member| member.status == Status::Suspect);
+        let current = Reported { nodes: self.known_nodes(members, &ring), has_suspect };
+        if current != *reported || !Arc::ptr_eq(&ring, &previous.ring) {
+            dependents.change_view(current.nodes.clone(), &ring, has_suspect);
+            *reported = current;
+        }
         let addresses: Addresses = owners.into_iter().chain(departed).collect();
         if !Arc::ptr_eq(&ring, &previous.ring) || addresses != previous.addresses {
             self.install(&previous, View { me: self.id.clone(), ring, addresses });

@@ -358,8 +358,8 @@ impl Node {
 }
 
 impl Dependents for Node {
-    fn change_view(&self, nodes: Vec<(Peer, Status)>, ring: &Ring) {
-        self.replicas.set_view(nodes, ring);
+    fn change_view(&self, nodes: Vec<(Peer, Status)>, ring: &Ring, has_suspect: bool) {
+        self.replicas.set_view(nodes, ring, has_suspect);
     }
 
     fn before_heartbeat(&self) {

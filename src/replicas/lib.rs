@@ -39,7 +39,7 @@ use shoal_ring::Ring;
 use shoal_runtime::{NodeClock, Threads, critical_forever, task};
 use shoal_store::{Store, StoreConfig, Sweep};
 use shoal_telemetry::Metrics;
-use shoal_types::{NodeId, Slot, SlotSet};
+use shoal_types::{NodeId, Slot, SlotSet, is_injected};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::task::JoinSet;
@@ -153,12 +153,18 @@ impl Replicas {
         self.control.start();
     }
 
-    /// Reports the known nodes, in the order of their IDs, and the ring, which must be among them.
-    pub fn set_view(&self, nodes: Vec<(Peer, Status)>, ring: &Ring) {
+    /// Reports the known nodes, in the order of their IDs, the ring, which must be among them, and whether gossip
+    /// suspects any.
+    pub fn set_view(&self, nodes: Vec<(Peer, Status)>, ring: &Ring, has_suspect: bool) {
         let instances: BTreeMap<&NodeId, _> =
             nodes.iter().map(|(peer, _)| (&peer.id, peer.instance)).collect();
         let statuses = nodes.iter().map(|(peer, status)| (peer.instance, *status)).collect();
-        let view = Arc::new(View::of_ring(statuses, ring, |id| instances[id]));
+        let view = View::of_ring(statuses, ring, |id| instances[id]);
+        let view = Arc::new(if has_suspect || is_injected("tie-without-suspect") {
+            view
+        } else {
+            view.without_suspects()
+        });
         self.context.outbox.set_peers(nodes.into_iter().map(|(peer, _)| peer));
         if self.context.view.swap(view.clone()) != view {
             self.context.changed.notify_one();

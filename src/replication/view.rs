@@ -55,6 +55,16 @@ impl View {
         View::new(nodes, owners, width)
     }
 
+    /// States that gossip suspects no node. Neither of two healthy nodes is then a majority: if only TCP fails, and only
+    /// toward the first, the second declares it dead, and both would serve.
+    #[must_use]
+    pub fn without_suspects(mut self) -> View {
+        if matches!(self.nodes[..], [(_, Status::Alive), (_, Status::Alive)]) {
+            self.tiebreaker = None;
+        }
+        self
+    }
+
     /// Returns the nodes that should hold `slot`, preferred primary first.
     pub fn owners(&self, slot: Slot) -> &[Instance] {
         &self.owners[slot.index() * self.width..][..self.width]

@@ -66,6 +66,15 @@ fn owner_that_receives_nothing_is_replaced_before_requests_time_out() {
     check(schedule, [(Fault::Unreachable { node: owners[0] }, 550..5_000)]);
 }
 
+/// The first node has the casting vote.
+#[test]
+fn either_of_two_nodes_that_receives_nothing_does_not_serve_alone() {
+    for node in [0, 1] {
+        let (schedule, _) = cluster(2, 2);
+        check(schedule, [(Fault::Unreachable { node }, 2_000..6_000)]);
+    }
+}
+
 #[test]
 fn one_way_delay_is_not_mistaken_for_clock_skew() {
     let (schedule, owners) = cluster(3, 2);
