@@ -35,11 +35,17 @@ pub const BACKOFF_MS_MAX: u64 = 640;
 /// How long the ring must be unchanged before a healthy slot follows it.
 pub const RING_SETTLE_MS: u64 = 1000;
 
+/// How many rows a node fetches in a millisecond, on average, to compare tables. They differ whenever elections run.
+pub const COMPARED_ROWS_PER_MS: u64 = 4;
+
 /// The ticks without an answer after which a stream suspects a lost message. The first tick can come at once.
 pub const RESEND_TICKS: u32 = 2;
 
 /// The same for a request for a chunk, which is expensive to repeat and may wait for a rate limit.
 pub const REFETCH_TICKS: u32 = 5;
+
+/// The longest interval between two repetitions of a learner's request.
+pub const REPEAT_TICKS_MAX: u32 = 14;
 
 /// The ticks without an acknowledgment after which a primary drops a learner even if the backlog has room.
 pub const LEARNER_TICKS: u32 = 15;
@@ -62,5 +68,7 @@ const _: () = {
     assert!(LAG_MS + HEARTBEAT_MS < DEFERRAL_MS && LAG_MS + HEARTBEAT_MS < EXCLUSION_MS);
     // A proposer that was refused tries again before the nodes that defer to it do.
     assert!(2 * BACKOFF_MS_MAX < DEFERRAL_MS);
-    assert!(RESEND_TICKS < REFETCH_TICKS && REFETCH_TICKS < LEARNER_TICKS);
+    assert!(
+        RESEND_TICKS < REFETCH_TICKS && REFETCH_TICKS < REPEAT_TICKS_MAX && REPEAT_TICKS_MAX < LEARNER_TICKS
+    );
 };

@@ -14,7 +14,7 @@ use crate::proxy::Proxy;
 /// A node starts a new cluster if none of its seeds responds within this time.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Every slot moves by an election among all forty nodes, which is 2.6 million messages on one machine.
+/// Every slot has two elections among all forty nodes, which is five million messages on one machine.
 #[test]
 #[ignore = "timing requires a release build; run make test-release"]
 fn forty_concurrent_joins_finish_within_a_minute() {

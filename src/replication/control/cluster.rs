@@ -12,7 +12,7 @@ use super::message::{Lease, Message, NodeState, Output, Step};
 use super::peer::Peer;
 use super::table::Table;
 use crate::local::{Command, Notice};
-use crate::timing::{FORGET_MS, HEARTBEAT_MS, LEASE_MS, RING_SETTLE_MS};
+use crate::timing::{COMPARED_ROWS_PER_MS, FORGET_MS, HEARTBEAT_MS, LEASE_MS, RING_SETTLE_MS};
 use crate::{Condition, Config, Epoch, Instance, Update, View};
 
 #[derive(Clone, Debug, Hash)]
@@ -29,6 +29,7 @@ pub(super) struct Cluster {
     /// The node that the last heartbeat polled for the hash of its table.
     polled: Instance,
     is_polling: bool,
+    next_comparison: UptimeMs,
     last_heartbeat: Option<UptimeMs>,
     next_tick: UptimeMs,
     next_sweep: UptimeMs,
@@ -48,6 +49,7 @@ impl Cluster {
             peers: BTreeMap::new(),
             polled: config.me,
             is_polling: false,
+            next_comparison: UptimeMs::default(),
             last_heartbeat: None,
             next_tick: now,
             next_sweep: now + FORGET_MS,
@@ -69,6 +71,7 @@ impl Cluster {
         }
         for node in view.running().filter(|node| !old.is_running(*node)) {
             self.peers.entry(node).and_modify(|peer| peer.restart_silence(now));
+            self.next_comparison = UptimeMs::default();
         }
         if view.fingerprint() != old.fingerprint() {
             self.ring_settles = now + RING_SETTLE_MS;
@@ -135,6 +138,12 @@ impl Cluster {
         self.peers.get(&node).is_some_and(Peer::is_silent)
     }
 
+    /// Returns whether a node has echoed a lease that was sent at `time` or later. An earlier request without an answer
+    /// is then probably lost. Until then, it may only be queued, and repeating it would lengthen the queue.
+    pub(super) fn has_echoed(&self, node: Instance, time: UptimeMs) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.held_until() >= time + LEASE_MS)
+    }
+
     /// Returns whether a node is *gone*: it is silent, and gossip does not say that it runs.
     pub(super) fn is_gone(&self, node: Instance) -> bool {
         self.is_silent(node) && !self.view.is_running(node)
@@ -193,9 +202,14 @@ impl Cluster {
         self.view.status(node).is_some() || !self.config.has(Condition::KnownAtJoin)
     }
 
-    /// Returns whether this is the first lease from the node that the last heartbeat polled.
+    /// Returns whether this is the first lease from the node that the last heartbeat polled, and tables may be compared.
     pub(super) fn answers_poll(&mut self, node: Instance) -> bool {
-        node == self.polled && std::mem::take(&mut self.is_polling)
+        node == self.polled && std::mem::take(&mut self.is_polling) && self.now >= self.next_comparison
+    }
+
+    /// Delays the next comparison of tables, after this many rows have arrived.
+    pub(super) fn count_compared(&mut self, rows: usize) {
+        self.next_comparison = self.next_comparison.max(self.now) + rows as u64 / COMPARED_ROWS_PER_MS;
     }
 
     pub(super) fn next_tick(&self) -> UptimeMs {

@@ -127,11 +127,11 @@ impl Election {
     }
 
     pub(super) fn retransmit(&self, cluster: &mut Cluster) {
-        if cluster.now >= self.round.began + HEARTBEAT_MS {
-            for node in &self.round.waiting {
-                if *node != cluster.me() && !cluster.is_silent(*node) {
-                    self.send(cluster, *node);
-                }
+        let is_due = cluster.now >= self.round.began + HEARTBEAT_MS;
+        for node in self.round.waiting.iter().copied() {
+            cluster.expect(node);
+            if is_due && !cluster.is_silent(node) && cluster.has_echoed(node, self.round.began) {
+                self.send(cluster, node);
             }
         }
     }

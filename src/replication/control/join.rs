@@ -9,21 +9,20 @@ use shoal_types::UptimeMs;
 use super::cluster::Cluster;
 use super::table::Table;
 use crate::Instance;
-use crate::timing::SILENCE_MS;
 
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Join {
     /// The next block to fetch from each node that has answered, or `None` after its last piece.
     cursors: BTreeMap<Instance, Option<usize>>,
     is_parallel: bool,
-    /// The earliest time at which to ask again for a further piece. A busy node would otherwise send each many times.
-    repeat_at: UptimeMs,
+    /// When each node was last asked for a piece.
+    asked: BTreeMap<Instance, UptimeMs>,
 }
 
 impl Join {
-    /// Asks for the missing pieces. One node at a time sends its table until every slot has a row, so that the
+    /// Asks for the missing pieces. One node at a time sends its table until a started node has, so that the
     /// others send only what differs.
-    pub(super) fn fetch(&self, cluster: &mut Cluster, table: &Table) {
+    pub(super) fn fetch(&mut self, cluster: &mut Cluster, table: &Table) {
         let mut missing: Vec<(Instance, usize)> = self.missing(cluster).collect();
         missing.iter().for_each(|(node, _)| cluster.expect(*node));
         missing.retain(|(node, _)| !cluster.is_silent(*node));
@@ -33,8 +32,8 @@ impl Join {
             });
             missing.truncate(1);
         }
-        missing.retain(|(_, block)| *block == 0 || cluster.now >= self.repeat_at);
-        missing.into_iter().for_each(|(node, block)| cluster.compare(node, table, block));
+        missing.retain(|(node, _)| self.asked.get(node).is_none_or(|time| cluster.has_echoed(*node, *time)));
+        missing.into_iter().for_each(|(node, block)| self.ask(cluster, table, node, block));
     }
 
     /// Notes that a piece is in the table.
@@ -50,12 +49,11 @@ impl Join {
             return;
         }
         self.cursors.insert(node, next);
-        self.repeat_at = cluster.now + SILENCE_MS;
         match next {
-            Some(block) => cluster.compare(node, table, block),
+            Some(block) => self.ask(cluster, table, node, block),
             None if self.is_parallel => {}
             None => {
-                self.is_parallel = table.is_complete()
+                self.is_parallel = cluster.has_rows(node) == Some(true)
                     || self.missing(cluster).all(|(node, _)| cluster.has_rows(node) == Some(false));
                 self.fetch(cluster, table);
             }
@@ -64,6 +62,11 @@ impl Join {
 
     pub(super) fn is_complete(&self, cluster: &Cluster) -> bool {
         self.missing(cluster).next().is_none()
+    }
+
+    fn ask(&mut self, cluster: &mut Cluster, table: &Table, node: Instance, block: usize) {
+        self.asked.insert(node, cluster.now);
+        cluster.compare(node, table, block);
     }
 
     fn missing(&self, cluster: &Cluster) -> impl Iterator<Item = (Instance, usize)> {

@@ -228,7 +228,7 @@ impl Control {
             self.transfers.start_queued(&mut self.cluster);
         }
         if is_heartbeat {
-            self.join.iter().for_each(|join| join.fetch(&mut self.cluster, self.acceptor.table()));
+            self.join.iter_mut().for_each(|join| join.fetch(&mut self.cluster, self.acceptor.table()));
             self.elections.values().for_each(|election| election.retransmit(&mut self.cluster));
             self.cluster.heartbeat();
         }
@@ -343,7 +343,11 @@ impl Control {
                 self.cluster.outputs.push(Output::Send(sender, Message::Rows { from, next, rows }));
             }
             Message::Rows { from, next, rows } => self.on_rows(sender, from, next, rows),
-            Message::Slot(slot, epoch, Step::Prepare | Step::Commit(..)) => {
+            Message::Slot(slot, epoch, Step::Prepare) => {
+                self.cluster.send(sender, slot, epoch, Step::Abstain)
+            }
+            Message::Slot(slot, epoch, Step::Commit(isr, _)) => {
+                self.adopt_row(slot, Row { epoch, isr });
                 self.cluster.send(sender, slot, epoch, Step::Abstain);
             }
             Message::Slot(..) | Message::Compare { .. } => {}
@@ -370,12 +374,13 @@ impl Control {
 
     /// A starting node adopts the later rows. Any other node asks their primaries, which know the histories.
     fn on_rows(&mut self, sender: Instance, from: usize, next: Option<usize>, rows: Vec<(Slot, Row)>) {
+        if self.join.is_none() {
+            self.cluster.count_compared(rows.len());
+        }
         for (slot, row) in rows {
             let own = self.acceptor.table().committed(slot);
             if self.join.is_some() {
-                if row.epoch > own {
-                    self.acceptor.commit(&mut self.cluster, slot, row);
-                }
+                self.adopt_row(slot, row);
             } else if row.epoch > own && triggers::must_adopt(&mut self.cluster, slot, Some(&row)) {
                 self.schedule(slot).owe(row.epoch);
             } else if row.epoch != own {
@@ -389,6 +394,13 @@ impl Control {
             }
         } else if let Some(block) = next {
             self.cluster.compare(sender, self.acceptor.table(), block);
+        }
+    }
+
+    /// Copies a row from the table of another node, while this one starts.
+    fn adopt_row(&mut self, slot: Slot, row: Row) {
+        if row.epoch > self.acceptor.table().committed(slot) {
+            self.acceptor.commit(&mut self.cluster, slot, row);
         }
     }
 

@@ -50,10 +50,6 @@ impl Table {
         self.slots[slot.index()].1 = Some(row);
     }
 
-    pub(super) fn is_complete(&self) -> bool {
-        self.slots.iter().all(|(_, row)| row.is_some())
-    }
-
     pub(super) fn hash(&self) -> u64 {
         self.hash
     }

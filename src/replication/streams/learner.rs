@@ -5,7 +5,7 @@
 use super::message::{Body, Chunk, Cursor, Output, Payload};
 use super::shard::Turn;
 use crate::local::Event;
-use crate::timing::REFETCH_TICKS;
+use crate::timing::{REFETCH_TICKS, REPEAT_TICKS_MAX};
 use crate::{Condition, Instance};
 
 #[derive(Clone, Debug, Hash)]
@@ -14,6 +14,8 @@ pub(super) struct Learner {
     transfer: u64,
     stage: Stage,
     waited_ticks: u32,
+    /// It doubles with each repetition, because a busy primary can have thousands of learners.
+    timeout_ticks: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -31,6 +33,7 @@ impl Learner {
             transfer: turn.shard.last_transfer,
             stage: Stage::Subscribing,
             waited_ticks: 0,
+            timeout_ticks: 0,
         };
         learner.request(turn);
         learner
@@ -68,13 +71,19 @@ impl Learner {
 
     pub(super) fn tick<P: Payload>(&mut self, turn: &mut Turn<P>) {
         self.waited_ticks += 1;
-        // A primary ignores a subscription that arrives before `Activate`, so that one is repeated sooner.
-        if !self.is_subscribed() || self.waited_ticks >= REFETCH_TICKS {
-            self.request(turn);
+        if self.waited_ticks >= self.timeout_ticks {
+            self.timeout_ticks = REPEAT_TICKS_MAX.min(2 * self.timeout_ticks);
+            self.send(turn);
         }
     }
 
     fn request<P: Payload>(&mut self, turn: &mut Turn<P>) {
+        // A primary ignores a subscription that arrives before `Activate`, so that one is repeated sooner.
+        self.timeout_ticks = if self.is_subscribed() { REFETCH_TICKS } else { 1 };
+        self.send(turn);
+    }
+
+    fn send<P: Payload>(&mut self, turn: &mut Turn<P>) {
         self.waited_ticks = 0;
         match self.stage {
             Stage::Subscribing => turn.send(self.primary, Body::Subscribe(self.transfer)),
