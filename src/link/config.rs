@@ -54,6 +54,9 @@ pub const SILENCE_TIMEOUT: Duration = Duration::from_millis(100);
 pub(super) const REQUEST_LANE_GRACE: Duration = Duration::from_millis(400);
 /// How often an idle request lane is probed. The probes also keep the peer's estimate of transit delays exact.
 pub(super) const IDLE_PROBE_PERIOD: Duration = Duration::from_secs(1);
+/// See [`LinkConfig::frame_bytes_max`].
+const VALUES_PER_FRAME: usize = 3;
+const FRAME_SPARE_BYTES: usize = 8 << 20;
 /// After a peer exceeds `SILENCE_TIMEOUT`, requests to it fail fast for this long, or until it sends data
 /// again. Some requests are exempt; see [`Message::waits_for_deadline`](super::Message::waits_for_deadline).
 pub(super) const SILENT_BACKOFF: Duration = Duration::from_secs(1);
@@ -115,7 +118,12 @@ impl LinkConfig {
     /// effects, its reply and a backlog.
     #[must_use]
     pub fn frame_bytes_max(&self) -> usize {
-        3 * self.value_bytes_max.max(BATCH_BYTES_MAX) + (8 << 20)
+        VALUES_PER_FRAME * self.value_bytes_max.max(BATCH_BYTES_MAX) + FRAME_SPARE_BYTES
+    }
+
+    /// The inverse of [`LinkConfig::frame_bytes_max`].
+    pub(super) fn value_bytes_within(frame_bytes_max: usize) -> usize {
+        frame_bytes_max.saturating_sub(FRAME_SPARE_BYTES) / VALUES_PER_FRAME
     }
 
     /// Parses a peer's maximum frame size from the value of its [`FRAME_HEADER`]. Falls back to this node's

@@ -55,7 +55,7 @@ pub(super) struct Connection<M: Message> {
     drained: Notify,
     closed: CancellationToken,
     liveness: Arc<Liveness>,
-    peer_frame_bytes_max: usize,
+    pub(super) peer_frame_bytes_max: usize,
     clock: NodeClock,
     memory: FrameMemory,
     /// The negotiated protocol version; see [`Protocols`](shoal_types::Protocols).

@@ -296,6 +296,13 @@ impl<M: Message> Pool<M> {
             && self.scale_silence(peer.liveness.last_direct_contact().elapsed()) < within
     }
 
+    /// Returns the size of the largest value that the frames to `address` can carry, or `None` without a connection.
+    /// It is at least [`BATCH_BYTES_MAX`](crate::BATCH_BYTES_MAX).
+    pub fn value_bytes_max(&self, address: SocketAddr) -> Option<usize> {
+        let connection = self.peer(address).lanes[Lane::Control as usize].open()?;
+        Some(LinkConfig::value_bytes_within(connection.peer_frame_bytes_max))
+    }
+
     pub(super) fn peer(&self, address: SocketAddr) -> Arc<Peer<M>> {
         if let Some(peer) = self.peers.read().get(&address) {
             return peer.clone();

@@ -375,4 +375,8 @@ impl Transport for LinkTransport {
     fn send<'a>(&'a self, to: &'a Peer, envelope: Envelope) -> BoxFuture<'a, Result<(), LinkError>> {
         Box::pin(async move { self.0.send((&to.id, to.address), &Request::Replication(envelope)).await })
     }
+
+    fn value_bytes_max(&self, to: &Peer) -> Option<usize> {
+        self.0.value_bytes_max(to.address)
+    }
 }

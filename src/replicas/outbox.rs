@@ -15,7 +15,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use shoal_link::{Lane, LinkError, Packet};
+use shoal_link::{BATCH_BYTES_MAX, Lane, LinkError, Packet};
 use shoal_replication::Instance;
 use shoal_runtime::{NodeClock, run_to_completion, spawn_critical};
 use shoal_types::NodeId;
@@ -59,6 +59,9 @@ pub struct Envelope {
 pub trait Transport: Send + Sync + 'static {
     /// Queues an envelope on the connection of its lane, once that has room.
     fn send<'a>(&'a self, to: &'a Peer, envelope: Envelope) -> BoxFuture<'a, Result<(), LinkError>>;
+
+    /// Returns the size of the largest value that can be sent to a peer, if that is known.
+    fn value_bytes_max(&self, to: &Peer) -> Option<usize>;
 }
 
 pub(crate) struct Outbox {
@@ -117,6 +120,12 @@ impl Outbox {
 
     pub(crate) fn peer(&self, instance: Instance) -> Option<Peer> {
         Some(self.streams.load().get(&instance)?[0].to.clone())
+    }
+
+    /// Returns whether a value of `bytes` bytes would block the stream to a node with a lower `--max-value-size`.
+    pub(crate) fn is_too_large(&self, to: Instance, bytes: usize) -> bool {
+        let limit = || self.transport.value_bytes_max(&self.peer(to)?);
+        bytes > BATCH_BYTES_MAX && to != self.me && limit().is_some_and(|limit| bytes > limit)
     }
 
     pub(crate) fn send(&self, to: Instance, lane: Lane, message: &impl Serialize) {

@@ -103,7 +103,7 @@ pub enum Refusal {
     /// The key, value or request is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// The value is too large for its primary, or the response is too large for a frame.
+    /// The value is too large for a replica, or the response is too large for a frame.
     #[error("{0}")]
     TooLarge(String),
     /// The precondition of a conditional write was not met.

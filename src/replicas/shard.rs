@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use parking_lot::{Mutex, MutexGuard};
 use shoal_commands::Write;
-use shoal_link::Lane;
+use shoal_link::{BATCH_BYTES_MAX, Lane};
 use shoal_replication::local::Command;
 use shoal_replication::streams::{self, Body, Change, Input, Output, Permit, Request, RequestId};
 use shoal_replication::{Instance, Keys, Streams, WriteSet, control};
@@ -249,10 +249,9 @@ impl Shard<'_> {
         Evaluated { result, mut writes, unchanged }: Evaluated,
         answer: Answer,
     ) {
-        let entries = writes.iter().filter_map(|write| Some((&write.key, write.entry.as_ref()?)));
-        let adds_data = match self.store.check(entries) {
+        let adds_data = match self.check(permit.request().slot, &writes) {
             Ok(adds_data) => adds_data,
-            Err(error) => return self.commit(permit, Refusal::from(error).into(), answer),
+            Err(refusal) => return self.commit(permit, refusal.into(), answer),
         };
         unchanged.iter().for_each(|key| self.touch(key));
         for Write { key, entry, delta } in writes.iter_mut().rev() {
@@ -354,6 +353,23 @@ impl Shard<'_> {
         Some(entry)
     }
 
+    /// Checks that the entries fit in the store and in the frames to each member. Returns whether they add data.
+    fn check(&mut self, slot: Slot, writes: &[Write]) -> Result<bool, Refusal> {
+        let entries = writes.iter().filter_map(|write| Some((&write.key, write.entry.as_ref()?)));
+        let bytes = entries.clone().map(|(_, entry)| entry.value.len()).max().unwrap_or(0);
+        let adds_data = self.store.check(entries)?;
+        let Context { routes, outbox, .. } = &*self.shards.context;
+        if bytes > BATCH_BYTES_MAX
+            && let Some(row) = { routes.read().row(slot).cloned() }
+            && row.isr.iter().any(|member| outbox.is_too_large(*member, bytes))
+        {
+            return Err(Refusal::TooLarge(format!(
+                "value of {bytes} bytes exceeds the --max-value-size of a replica"
+            )));
+        }
+        Ok(adds_data)
+    }
+
     fn order(&mut self, permit: Permit, write: streams::Write<Cache>, answer: Answer) {
         let Request { id, slot, .. } = *permit.request();
         let State { streams, outputs, answers, .. } = &mut *self.state;
@@ -416,6 +432,15 @@ impl Shard<'_> {
     /// Sends the chunk that a learner has asked for, and returns the size of its entries.
     pub(crate) fn send_chunk(&mut self, fetch: &Fetch) -> usize {
         let mut chunk = transfer::read(&mut self.store, fetch, self.now);
+        let outbox = &self.shards.context.outbox;
+        // The learner would evict such an entry at once.
+        let too_large = chunk
+            .entries
+            .new
+            .extract_if(.., |(_, entry, _)| outbox.is_too_large(fetch.learner, entry.value.len()));
+        for (key, entry, idle_ms) in too_large {
+            self.step(Input::Remove(fetch.slot, Victim { key, version: entry.version, idle_ms }));
+        }
         chunk.entries.version_time = self.state.version_time;
         let bytes: usize = chunk.entries.new.iter().map(|(_, entry, _)| entry.value.len()).sum();
         self.shards.context.metrics.sync_keys.inc_by(chunk.entries.new.len() as u64);

@@ -86,22 +86,26 @@ fn oversized_content_type_is_rejected_on_every_endpoint() {
 #[test]
 fn value_too_large_for_a_peer_does_not_block_sync() {
     let mut cluster = Cluster::default();
-    cluster.add(&[]);
+    cluster.add(&["--max-value-size", "64MiB", "--max-memory", "512MiB"]);
     let keys = ordinary(500);
     write_all(&cluster[1], &keys);
-    // n2 cannot store this value, which counts as an eviction.
-    let long = vec![b'x'; 4 << 20];
+    // The frames that n2 accepts have no room for every message with this value.
+    let long = vec![b'x'; 40 << 20];
     assert_eq!(cluster[1].request("PUT", &key_path("long"), &[], &long).status, 204);
     cluster.add(&["--max-value-size", "1MiB"]);
     cluster.wait_until("n2 is in sync", WAIT_TIMEOUT, || cluster.is_converged() && cluster.is_replicated());
     let status_on_n2 = |key: &str| cluster[2].get(&format!("/internal/cache/{}", http::encode(key))).status;
     assert!(keys.iter().all(|key| status_on_n2(key) == 200));
+    assert!(cluster[1].metric("shoal_sync_bytes_total") < long.len() as u64);
 
     // Overwrite a key with a value that is too large for n2. n2 must stop serving the old value.
     let key = cluster.key_owned_by(1);
     cluster[1].put(&key, "old");
     cluster.wait_until("both owners have the key", WAIT_TIMEOUT, || status_on_n2(&key) == 200);
-    assert_eq!(cluster[1].request("PUT", &key_path(&key), &[], &long).status, 204);
+    assert_eq!(cluster[1].request("PUT", &key_path(&key), &[], &long).status, 413);
+    assert_eq!(cluster[2].value(&key).as_deref(), Some("old"));
+    // This one fits in a frame, and n2 evicts it.
+    assert_eq!(cluster[1].request("PUT", &key_path(&key), &[], &long[..4 << 20]).status, 204);
     cluster.wait_until("n2 is in sync", WAIT_TIMEOUT, || cluster.is_converged() && cluster.is_replicated());
     assert_eq!(status_on_n2(&key), 404);
     assert_ne!(cluster[2].read(&key).status, 200);
