@@ -75,8 +75,6 @@ pub(super) struct Exchange {
     owed: BTreeMap<NodeId, (Echo, u64)>,
     /// When this node sent the last heartbeat that each member has echoed.
     echoed_us: BTreeMap<NodeId, u64>,
-    /// How many heartbeats in a row have come from each member without an echo.
-    unechoed: BTreeMap<NodeId, usize>,
     last_round: Option<UptimeMs>,
     resumed_at: UptimeMs,
 }
@@ -99,13 +97,6 @@ impl<M: Message> Membership<M> {
             exchange.resumed_at = now;
         }
         exchange.resumed_at
-    }
-
-    /// Returns whether the path to a member works in one direction only: its heartbeats arrive, but it responds to
-    /// nothing. One heartbeat without an echo does not show that, because the member may have just resumed.
-    pub(crate) fn is_one_way(&self, member: &NodeId, address: SocketAddr) -> bool {
-        let unechoed = self.exchange.lock().unechoed.get(member).copied();
-        unechoed > Some(1) && self.is_silent(address)
     }
 
     /// Returns whether this process has run for [`SILENT_AFTER`] without a message from `address`.
@@ -155,8 +146,6 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             if has_same_ring && heartbeat.admission == Admission::Admitted {
                 self.lifecycle.admit();
             }
-        } else {
-            *self.exchange.lock().unechoed.entry(member.clone()).or_default() += 1;
         }
         if heartbeat.wants_reply {
             self.send_heartbeat(&view, (member, address), false, dependents);
@@ -172,7 +161,6 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         if round_trip >= SILENCE_TIMEOUT {
             self.links.record_late_response(address);
         }
-        self.exchange.lock().unechoed.remove(member);
         self.exchange.lock().echoed_us.insert(member.clone(), echo.sent_us);
         let sample = (heartbeat.admission, (heartbeat.wall, self.clock.wall()), round_trip);
         if let Some(offset) = self.health.record_response(member, sample, self.clock.uptime_ms()) {
@@ -214,7 +202,6 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         }
         let mut exchange = self.exchange.lock();
         exchange.owed.retain(|member, _| self.health.is_tracked(member));
-        exchange.unechoed.retain(|member, _| view.addresses.contains_key(member));
         if exchange.echoed_us.len() > view.addresses.len() {
             exchange.echoed_us.retain(|member, _| view.addresses.contains_key(member));
         }

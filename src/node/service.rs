@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use super::assembly::Node;
 use super::message::{Attempt, Attempts, Execute, Refusal, Reply, Request};
 use super::operation::FIELDS_BYTES;
-use crate::link::{BatchLimits, FrameBudget, ItemSize, Lane, Service, ServiceReply};
-use crate::replicas::{Envelope, Outcome, Peer};
+use crate::link::{BatchLimits, FrameBudget, ItemSize, Service, ServiceReply};
+use crate::replicas::Outcome;
 use crate::{membership, pubsub};
 
 impl Service for Node {
@@ -21,7 +21,7 @@ impl Service for Node {
         match request {
             Request::Execute(execute) => self.execute(execute, deadline),
             Request::Replication(envelope) => {
-                self.receive(envelope);
+                self.replicas.receive(envelope);
                 ServiceReply::Ready(Reply::Ack)
             }
             Request::Slots(query) => {
@@ -65,15 +65,6 @@ impl Service for Node {
 }
 
 impl Node {
-    /// A path that fails in one direction is closed in the other too, like a TCP connection. Otherwise, a member that
-    /// receives nothing would never become silent, and every step of an election would wait for its reply.
-    fn receive(&self, envelope: Envelope) {
-        let is_one_way = |peer: Peer| self.membership.is_one_way(&peer.id, peer.address);
-        if envelope.lane != Lane::Control || !self.replicas.peer(envelope.from).is_some_and(is_one_way) {
-            self.replicas.receive(envelope);
-        }
-    }
-
     fn execute(&self, execute: Execute, deadline: Instant) -> ServiceReply<Reply> {
         let executor = &self.coordinator.executor;
         let operations = execute.items.iter().map(|item| &item.operation);

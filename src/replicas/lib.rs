@@ -331,11 +331,13 @@ impl Replicas {
     pub fn placement(&self) -> Placement {
         let view = self.context.view.load();
         let routes = self.context.routes.read();
+        let has_stalled = routes.has_stalled(self.context.clock.uptime_ms());
         let mut placement = Placement::default();
         for slot in self.slots.iter() {
             let owners = view.owners(slot);
             let isr = routes.row(slot).map_or(&[][..], |row| &row.isr);
-            placement.missing += usize::from(owners.contains(&self.me()) && !routes.is_serving(slot));
+            placement.missing +=
+                usize::from(owners.contains(&self.me()) && (has_stalled || !routes.is_serving(slot)));
             placement.moving += usize::from(isr.contains(&self.me()) && isr != owners);
         }
         placement

@@ -32,6 +32,8 @@ conditions! {
     StallFences,
     /// Rule 2: a node does not count its own stall as the silence of others.
     StallIsNoSilence,
+    /// Rule 2: a node sends only probes to one that is silent.
+    SilenceIsMutual,
     /// Rule 3: a retry gets the recorded result.
     Results,
     /// Rule 3: a request is valid only in the epoch that it names.

@@ -100,10 +100,15 @@ impl Routes {
         grantors.iter().all(|node| self.has_lease(now, *node))
     }
 
+    /// Returns whether this node's lease to itself has ended, so that it is about to fence all of its slots.
+    pub fn has_stalled(&self, now: UptimeMs) -> bool {
+        !self.has_lease(now, self.config.me)
+    }
+
     /// A write needs no lease from the other members, because it waits for their acknowledgments.
     pub(crate) fn check_write(&self, now: UptimeMs, slot: Slot) -> Result<(), Refusal> {
         let access = self.slots[slot.index()].1;
-        if access == Access::None || !self.has_lease(now, self.config.me) {
+        if access == Access::None || self.has_stalled(now) {
             return Err(Refusal::NotPrimary);
         }
         if self.config.has(Condition::Quorum) && (access == Access::Read || !self.has_quorum) {

@@ -88,6 +88,7 @@ pub(crate) const FAULTS: &[Fault] = &[
     node_fault("new-connections", true, &[DropPackets(1, Both, Syn, OTHERS)]),
     node_fault("calls-to-it", false, &[DropPackets(1, In, ToListener, OTHERS)]),
     node_fault("calls-from-it", false, &[DropPackets(1, Out, ToListener, OTHERS)]),
+    node_fault("firewall", false, &[DropPackets(1, In, ToListener, OTHERS), DropPackets(1, In, Udp, OTHERS)]),
     node_fault("rst", false, &[Refuse(1, OTHERS)]),
     node_fault("udp", true, &[DropPackets(1, Both, Udp, OTHERS)]),
     node_fault("udp-in", true, &[DropPackets(1, In, Udp, OTHERS)]),

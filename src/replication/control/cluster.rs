@@ -1,6 +1,6 @@
 //! This node's contact with the others: the view, heartbeats, failure detection and outgoing messages.
 //!
-//! It knows nothing about elections. Invariant: a peer from which a message is due gets a lease in every
+//! It knows nothing about elections. Invariant: a peer from which a message is due gets a lease or a probe in every
 //! heartbeat until it is gone, so a peer that can be reached does not become silent.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -99,7 +99,7 @@ impl Cluster {
     pub(super) fn send(&mut self, to: Instance, slot: Slot, epoch: Epoch, step: Step) {
         if to == self.me() {
             self.loopback.push_back((slot, epoch, step));
-        } else {
+        } else if !(self.is_silent(to) && self.config.has(Condition::SilenceIsMutual)) {
             self.outputs.push(Output::Send(to, Message::Slot(slot, epoch, step)));
         }
     }
@@ -167,13 +167,13 @@ impl Cluster {
         self.peers.get(&node).is_some_and(|peer| peer.is_silent() || peer.is_excluded(self.now))
     }
 
-    /// Returns whether a node that runs according to gossip cannot be reached, in either direction. It is polled,
+    /// Returns whether a node that runs according to gossip is silent or still starting. It is polled,
     /// so the answer stays current.
     pub(super) fn is_cut_off(&mut self, node: Instance) -> bool {
         self.expect(node);
-        let is_detached =
-            self.peers.get(&node).is_some_and(|peer| peer.is_silent() || peer.state().is_detached);
-        is_detached && self.view.is_running(node) && self.config.has(Condition::ElectConnected)
+        let is_absent =
+            self.peers.get(&node).is_some_and(|peer| peer.is_silent() || peer.state().is_starting);
+        is_absent && self.view.is_running(node) && self.config.has(Condition::ElectConnected)
     }
 
     pub(super) fn reaches_quorum(&mut self) -> bool {
@@ -188,7 +188,7 @@ impl Cluster {
     /// Returns whether a node has started and knows a row, or `None` before its first lease.
     pub(super) fn has_rows(&self, node: Instance) -> Option<bool> {
         let state = self.peers.get(&node).filter(|peer| peer.has_sent_lease())?.state();
-        Some(!state.is_detached && state.table_hash != 0)
+        Some(!state.is_starting && state.table_hash != 0)
     }
 
     pub(super) fn all_have_same_table(&self) -> bool {
@@ -276,8 +276,12 @@ impl Cluster {
     pub(super) fn send_leases(&mut self) {
         for (node, peer) in &mut self.peers {
             if peer.due_since().is_some() && (!peer.is_silent() || self.view.is_running(*node)) {
-                let lease = peer.grant(self.now, self.state, !peer.renews_unasked(self.now));
-                self.outputs.push(Output::Send(*node, Message::Lease(lease)));
+                let message = if peer.is_silent() && self.config.has(Condition::SilenceIsMutual) {
+                    Message::Probe
+                } else {
+                    Message::Lease(peer.grant(self.now, self.state, !peer.renews_unasked(self.now)))
+                };
+                self.outputs.push(Output::Send(*node, message));
             }
         }
     }

@@ -88,6 +88,8 @@ pub enum Message {
         /// The rows of the blocks that differ.
         rows: Vec<(Slot, Row)>,
     },
+    /// The heartbeat to a silent node. It asks for a lease.
+    Probe,
 }
 
 /// A step of an election, or of the repair of a row.
@@ -147,6 +149,6 @@ pub(super) struct NodeState {
     pub(super) ring: u64,
     pub(super) watermark: u64,
     pub(super) is_full: bool,
-    /// It cannot take part in the receiver's elections: it is starting, or does not hear the receiver.
-    pub(super) is_detached: bool,
+    /// It cannot vote yet.
+    pub(super) is_starting: bool,
 }

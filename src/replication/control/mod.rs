@@ -218,7 +218,7 @@ impl Control {
         }
         let is_heartbeat = is_heartbeat || self.cluster.is_heartbeat_due();
         self.join.take_if(|join| join.is_complete(&self.cluster));
-        self.cluster.state.is_detached = self.join.is_some();
+        self.cluster.state.is_starting = self.join.is_some();
         if self.join.is_none() {
             self.postponed = VecDeque::new();
             self.urgent = VecDeque::new();
@@ -331,8 +331,11 @@ impl Control {
 
     fn receive(&mut self, sender: Instance, message: Message) {
         let now = self.cluster.now;
-        self.cluster.peer(sender).hear(now);
+        if !matches!(message, Message::Probe) {
+            self.cluster.peer(sender).hear(now);
+        }
         match message {
+            Message::Probe => self.cluster.send_lease(sender, true),
             Message::Lease(lease) => self.on_lease(sender, &lease),
             Message::Slot(slot, epoch, step) if self.join.is_none() => {
                 self.on_step(sender, slot, epoch, step);

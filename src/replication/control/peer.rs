@@ -100,7 +100,6 @@ impl Peer {
             self.expect(now);
         }
         let revoked = self.revoked.iter().map(|(slot, epoch, _)| (*slot, *epoch)).collect();
-        let state = NodeState { is_detached: state.is_detached || self.is_silent, ..state };
         Lease { sent: now, echo: self.stamp, revoked, wants_reply, state }
     }
 

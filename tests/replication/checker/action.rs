@@ -79,6 +79,8 @@ pub(crate) enum Action {
     /// The same between these nodes and all others, instead of any earlier cut. Gossip notices it if the scenario
     /// has partitions.
     CutOff(Set),
+    /// The same for the messages to one node, which can still send.
+    Firewall(u8),
     /// Restores one link of a partition.
     Reconnect(u8, u8),
     Heal,
@@ -152,6 +154,7 @@ impl Action {
                 each_with(scenario.nodes, Action::Block),
             ),
             (has(Fault::Partition) || has(Fault::Suspicion), 4, subsets(scenario.nodes - 1, Action::CutOff)),
+            (is_random && has(Fault::Partition), 2, each(Action::Firewall)),
             (true, if has(Fault::Suspicion) { 5 } else { 2 }, vec![Action::Heal]),
         ];
         groups
@@ -199,6 +202,7 @@ impl Action {
             Action::Break(from, to) => format!("link {}-{} breaks", name(from), name(to)),
             Action::Block(from, to) => format!("link {}>{} breaks", name(from), name(to)),
             Action::CutOff(nodes) => format!("cut off {nodes}"),
+            Action::Firewall(node) => format!("{} receives nothing", name(node)),
             Action::Stabilize => "stabilize".into(),
             Action::Heal => "the network heals".into(),
             Action::Endure => "endure".into(),

@@ -72,8 +72,9 @@ fn each_condition_has_a_counterexample() {
             scenario::random().into_iter().map(|scenario| Scenario { without: Some(*condition), ..scenario });
         // A trigger is there for progress. Any other condition must show harm to a client.
         let is_trigger = format!("{condition:?}").starts_with("Elect");
-        let weakened =
-            weakened.filter(|scenario| scenario.quorum == 0 || format!("{condition:?}").ends_with("Quorum"));
+        let needs_quorum =
+            matches!(condition, Condition::Quorum | Condition::ElectForQuorum | Condition::SilenceIsMutual);
+        let weakened = weakened.filter(|scenario| scenario.quorum == 0 || needs_quorum);
         // With one slot and the real length of a history, a counterexample is easier to read and to believe.
         let weakened =
             weakened.filter(|scenario| scenario.slots == 1 && scenario.history_epochs == History::EPOCHS_MAX);

@@ -41,7 +41,7 @@ pub(crate) enum Content {
 
 impl Content {
     pub(crate) fn is_lease(&self) -> bool {
-        matches!(self, Content::Control(control::Message::Lease(_)))
+        matches!(self, Content::Control(control::Message::Lease(_) | control::Message::Probe))
     }
 
     /// Returns whether it stays within a node, where it cannot be lost.
@@ -66,6 +66,7 @@ impl Content {
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Content::Control(control::Message::Lease(_)) => "Lease",
+            Content::Control(control::Message::Probe) => "LeaseProbe",
             Content::Control(control::Message::Compare { .. }) => "Compare",
             Content::Control(control::Message::Rows { .. }) => "Rows",
             Content::Control(control::Message::Slot(_, _, step)) => match step {

@@ -79,7 +79,9 @@ impl Budget {
     pub(crate) fn account(&mut self, scenario: &Scenario, action: Action) -> Option<&mut u8> {
         let is_cut_free = scenario.faults.contains(&Suspicion) && !scenario.is_exhaustive;
         match action {
-            Action::Break(..) | Action::Block(..) | Action::CutOff(_) if !is_cut_free => {
+            Action::Break(..) | Action::Block(..) | Action::CutOff(_) | Action::Firewall(_)
+                if !is_cut_free =>
+            {
                 Some(&mut self.faults)
             }
             Action::Crash(_) | Action::Pause(_) | Action::Resign(_) => Some(&mut self.faults),
@@ -169,6 +171,7 @@ pub(crate) fn random() -> Vec<Scenario> {
         new("two-clusters-history",    3, 2, ONE_KEY,   &[Partition], 0).two_clusters().history(2),
         new("quorum",                  3, 2, GUARDED,   &[Partition], 1).quorum(2),
         new("quorum-mixed",            3, 2, MIXED,     &[Partition], 1).quorum(2),
+        new("lasting-partition",       3, 2, GUARDED,   &[Partition], 1).enduring().quorum(2),
         new("quorum-of-all",           3, 2, GUARDED,   &[Pause, Link], 1).quorum(3),
     ]
 }
@@ -229,7 +232,11 @@ impl Scenario {
             backlog_bytes_max: self.backlog_bytes_max,
             batch_slots: self.slots / self.shards,
             // Removing a member for lag is a fault, and packets are late without limit in every scenario.
-            lag_ms: if self.faults.contains(&Suspicion) || self.endures { config.lag_ms } else { u64::MAX },
+            lag_ms: if self.faults.contains(&Suspicion) || (self.endures && self.faults.contains(&Link)) {
+                config.lag_ms
+            } else {
+                u64::MAX
+            },
             without: self.without,
             ..config
         }

@@ -133,7 +133,7 @@ impl<'a> World<'a> {
             Action::Resume(node) => running.has(node) && !awake.has(node),
             Action::Break(one, other) => one < other && self.may_cut(),
             Action::Block(from, to) => from != to && self.may_cut(),
-            Action::CutOff(_) => self.may_cut(),
+            Action::CutOff(_) | Action::Firewall(_) => self.may_cut(),
             Action::Reconnect(one, other) => one < other && self.topology.is_cut(one, other),
             Action::Heal => self.topology.has_cut(),
         }
@@ -209,6 +209,10 @@ impl<'a> World<'a> {
             Action::CutOff(side) => {
                 self.topology.heal();
                 self.cut(|from, to| side.has(from) != side.has(to));
+            }
+            Action::Firewall(node) => {
+                self.topology.heal();
+                self.cut(|from, to| from != node && to == node);
             }
             Action::Stabilize => {
                 self.perform(Action::Run(3))?;
