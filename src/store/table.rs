@@ -233,7 +233,9 @@ impl Table {
 
     fn list_to_evict(&mut self) -> Option<usize> {
         let (last, left) = self.evicting;
-        if left > 0 && self.lists[last].oldest.is_some_and(|oldest| oldest <= self.evicting_until) {
+        // After a transfer, the list's next item need not be its oldest.
+        let next = || self.lists[last].lru.peek_lru();
+        if left > 0 && next().is_some_and(|(item, ())| item.used_at() <= self.evicting_until) {
             return Some(last);
         }
         // Start the search just after the previously chosen list, so that ties are broken in round-robin
@@ -480,6 +482,22 @@ mod tests {
 
     use super::*;
     use shoal_types::{Entry, Version};
+
+    #[test]
+    fn batch_of_evictions_ends_when_a_transfer_has_replaced_the_oldest_items() {
+        let key = |number: i64| Key::parse(number.to_string()).unwrap();
+        let insert = |table: &mut Table, number, used_ms| {
+            let item = Item::new(&key(number), &crate::tests::entry(1, 1), false, Moment::from_ms(used_ms));
+            table.insert(key(number).position(), item);
+        };
+        let mut table = Table::new(7);
+        (0..200).for_each(|number| insert(&mut table, number, number));
+        insert(&mut table, 200, 9000);
+        table.take_oldest();
+        insert(&mut table, 201, 5000);
+        (1..200).for_each(|number| _ = table.take(&key(number)));
+        assert_eq!(table.take_oldest().unwrap().to_key(), key(201));
+    }
 
     /// Checks `List::buckets` against the capacity of a standard `HashMap`, which grows by the same rules.
     /// The `HashMap` may report a lower capacity, because it does not count buckets that hold deletion

@@ -27,7 +27,7 @@ fn tagged(number: usize) -> Key {
     Key::parse(format!("{{tag}}{number}")).unwrap()
 }
 
-fn entry(time: u64, bytes: usize) -> Entry {
+pub(crate) fn entry(time: u64, bytes: usize) -> Entry {
     Entry {
         value: vec![time as u8; bytes].into(),
         kind: shoal_types::Kind::String,
