@@ -269,7 +269,7 @@ impl Workload {
         for client in clients {
             client.await?;
         }
-        sleep_until(self.recovered_ms).await;
+        self.await_recovery().await;
         if let Err(reason) = self.check_agreement(self.schedule.total_nodes()).await {
             self.fail(format!("membership did not converge: {reason}"));
         }

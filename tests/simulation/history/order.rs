@@ -88,7 +88,7 @@ fn check_unique_versions(
         if lasting[value] != version
             && let Some(write) = writes.iter().find(|write| write.action.value() == Some(value))
         {
-            let anomaly = anomalies.discarded_attempt(write.context());
+            let anomaly = anomalies.discarded_attempt(write.context(), operation.context());
             verdicts.push(
                 anomaly.map(Some).ok_or_else(|| format!("write applied twice: {write}\n  {operation}")),
             );

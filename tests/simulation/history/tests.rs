@@ -223,6 +223,8 @@ fn one_failure_gives_no_value_a_second_version() {
     assert_eq!(history(12, &[CRASH_1]), twice);
     assert_eq!(history(20, &[CRASH_1]), twice);
     assert_eq!(history(12, &[(Fault::Leave { node: 1 }, 10, 20)]), twice);
+    // The reader is on the side of the writer, and that side has a replica.
+    assert_eq!(history(20, &[(Fault::Isolate { node: 1 }, 10, 30)]), twice);
 }
 
 #[test]

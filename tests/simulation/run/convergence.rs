@@ -3,13 +3,32 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::{CLIENTS, Workload};
+use super::{CLIENTS, Workload, sleep_until};
 use crate::client::{Client, HttpResponse};
 use crate::operation::{Action, Outcome};
 
+/// The hold-down time of a member that was excluded three times.
+const HOLD_DOWN_MS: u64 = 20_000;
+/// The time from the return of a member until its slots have moved.
+const MOVE_MS: u64 = 3_000;
+
 impl Workload {
+    /// Waits until the final checks may start. A member that has flapped stays out of the ring for a hold-down time,
+    /// and its return must not move slots in the middle of them.
+    pub(super) async fn await_recovery(&self) {
+        let mut client = Client::new(self.access.clone());
+        for start_ms in (self.recovered_ms..=self.recovered_ms + HOLD_DOWN_MS).step_by(1000) {
+            sleep_until(start_ms - MOVE_MS).await;
+            let diagnosis = self.json(&mut client, 0, "/admin/diagnosis").await;
+            if diagnosis.is_ok_and(|diagnosis| diagnosis["excluded"] == json!([])) {
+                return sleep_until(start_ms).await;
+            }
+        }
+        self.fail("a member is still excluded after its hold-down time".into());
+    }
+
     /// Checks that the first `nodes` nodes all use the same ring, and that each reports exactly that many
     /// healthy members.
     pub(super) async fn check_agreement(&self, nodes: usize) -> Result<(), String> {

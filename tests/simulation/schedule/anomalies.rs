@@ -168,10 +168,11 @@ impl AllowedAnomalies<'_> {
         self.missing_value(earlier, later).filter(|_| self.schedule.has_skew())
     }
 
-    /// Returns the anomaly, if any, that allows a reader to see an attempt of `write` that does not last. That takes a
-    /// fault that could also have hidden an acknowledged write from the retry.
-    pub(crate) fn discarded_attempt(&self, write: OpContext) -> Option<Anomaly> {
-        self.missing_value(write, write)
+    /// Returns the anomaly, if any, that allows `read` to see an attempt of `write` that does not last. That takes a
+    /// fault that could also have hidden an acknowledged write from the retry, or a partition that hides the retry
+    /// from `read`.
+    pub(crate) fn discarded_attempt(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
+        self.missing_value(write, write).or_else(|| self.partitioned(write, read))
     }
 
     /// Returns the anomaly, if any, that allows `other` to miss or overwrite the acknowledged `append`.
