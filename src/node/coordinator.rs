@@ -133,7 +133,7 @@ impl Coordinator {
         if operation.is_write() || operation.has_script() {
             return Some(row.primary());
         }
-        let first = row.isr.iter().position(|member| *member == self.replicas.me()).unwrap_or(0);
+        let first = self.replicas.first_reader(row);
         Some(row.isr[(first + attempt) % row.isr.len()])
     }
 

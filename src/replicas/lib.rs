@@ -28,6 +28,7 @@ mod transfer;
 use std::collections::BTreeMap;
 use std::num::NonZeroU8;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -98,6 +99,8 @@ pub struct Replicas {
     shards: Arc<Shards>,
     control: Arc<ControlPlane>,
     slots: SlotSet,
+    /// The [`Instance`] of the next member of the ring, in the order of node IDs.
+    successor: AtomicU64,
 }
 
 impl Replicas {
@@ -145,7 +148,13 @@ impl Replicas {
         let shared = context.clone();
         tasks.spawn(task(critical_forever("replication", async move { shared.outbox.flush_late().await })));
         tasks.spawn(task(critical_forever("expiry", maintenance::run(shards.clone()))));
-        Replicas { context, shards, control, slots: Slot::all().take(Slot::used()).collect() }
+        Replicas {
+            context,
+            shards,
+            control,
+            slots: Slot::all().take(Slot::used()).collect(),
+            successor: me.0.into(),
+        }
     }
 
     /// Starts to vote and to hold slots. The last view must have the nodes of the cluster that has admitted this one.
@@ -165,6 +174,9 @@ impl Replicas {
         } else {
             view.without_suspects()
         });
+        let members = ring.members().iter().map(|id| instances[id]);
+        let successor = members.clone().skip_while(|node| *node != self.me()).skip(1).chain(members).next();
+        self.successor.store(successor.unwrap_or(self.me()).0, Relaxed);
         self.context.outbox.set_peers(nodes.into_iter().map(|(peer, _)| peer));
         if self.context.view.swap(view.clone()) != view {
             self.context.changed.notify_one();
@@ -280,6 +292,13 @@ impl Replicas {
     /// Returns the last row of `slot` that this node has committed.
     pub fn row(&self, slot: Slot) -> Option<Row> {
         self.context.routes.read().row(slot).cloned()
+    }
+
+    /// Returns the place in `row` of the member to read from first: this node, its successor, or else the primary.
+    /// Reads that go to the same node share their frames, and each node has another successor.
+    pub fn first_reader(&self, row: &Row) -> usize {
+        let preferred = [self.me(), Instance(self.successor.load(Relaxed))];
+        preferred.iter().find_map(|node| row.isr.iter().position(|member| member == node)).unwrap_or(0)
     }
 
     /// Returns whether a read of `slot` at this node is worth trying.
