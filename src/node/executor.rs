@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 use tokio::time::Instant;
 
-use super::message::{Attempts, Execute, Request};
+use super::message::{Attempts, Execute, Item, Request};
 use super::operation::{Operation, first_page};
 use super::throttle::Throttle;
 use crate::commands::{Context, Error, Flags, Program, Reply, ReplySize, RunScript, Txn, Write};
@@ -61,6 +61,7 @@ impl Executor {
         deadline: Instant,
         reply: impl FnOnce(Attempts) + Send + 'static,
     ) {
+        self.prefetch(&items);
         let results = smallvec![Err(Retry::Interrupted); items.len()];
         let sink = Arc::new(Collector(Mutex::new(Some((results, reply)))));
         for (index, item) in items.into_iter().enumerate() {
@@ -99,6 +100,18 @@ impl Executor {
                 result => result,
             },
         )
+    }
+
+    /// A batch of writes is sorted by slot, so those of one shard are adjacent.
+    fn prefetch(&self, items: &[Item]) {
+        let slot = |item: &Item| item.operation.key().slot();
+        let shard_of = |item: &Item| self.replicas.store().shard_of(slot(item));
+        for group in
+            items.chunk_by(|one, next| shard_of(one) == shard_of(next)).filter(|group| group.len() > 1)
+        {
+            let keys = group.iter().map(|item| item.operation.key());
+            self.replicas.lock(slot(&group[0]), 0).prefetch(group.iter().map(slot), keys);
+        }
     }
 
     fn write(self: &Arc<Self>, job: Job) {

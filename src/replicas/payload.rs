@@ -46,6 +46,22 @@ impl DataMessage {
             DataMessage::Used(key) => key.slot(),
         }
     }
+
+    /// Returns the first key that the receiver will look up.
+    pub(crate) fn key(&self) -> Option<&Key> {
+        match self {
+            DataMessage::Used(key) => Some(key),
+            DataMessage::Protocol(message) => match &message.body {
+                streams::Body::Evict(victim) => Some(&victim.key),
+                streams::Body::Append(record, _) => match &record.change {
+                    streams::Change::Effects(Effects::Writes(effects)) => Some(&effects.first()?.key),
+                    streams::Change::Remove(victim) => Some(&victim.key),
+                    _ => None,
+                },
+                _ => None,
+            },
+        }
+    }
 }
 
 /// The [`Payload`] of a node.

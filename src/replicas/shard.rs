@@ -150,16 +150,23 @@ impl Shards {
     }
 
     /// Handles the messages of a packet of `bytes` bytes.
-    pub(crate) fn receive(&self, from: Instance, messages: Vec<DataMessage>, bytes: usize) {
+    pub(crate) fn receive(&self, from: Instance, mut messages: Vec<DataMessage>, bytes: usize) {
         let Context { store, clock, .. } = &*self.context;
         let now = clock.uptime_ms();
         drop(store.reserve_copy(bytes, now));
         let shard_of = |message: &DataMessage| store.shard_of(message.slot());
+        // Only the order within a shard matters.
+        messages.sort_by_key(shard_of);
         let mut messages = messages.into_iter();
         while let Some(number) = messages.as_slice().first().map(shard_of) {
             let next = messages.as_slice().iter().take(MESSAGES_PER_LOCK);
             let count = next.take_while(|message| shard_of(message) == number).count();
             let mut shard = self.lock_at(number, now);
+            if count > 1 {
+                let next = messages.as_slice()[..count].iter();
+                let steps = next.clone().filter(|message| matches!(message, DataMessage::Protocol(_)));
+                shard.prefetch(steps.map(DataMessage::slot), next.filter_map(DataMessage::key));
+            }
             for message in messages.by_ref().take(count) {
                 match message {
                     DataMessage::Protocol(message) => shard.receive(from, message),
@@ -205,6 +212,13 @@ impl Shard<'_> {
         } else {
             Err(self.not_serving(key.slot()))
         }
+    }
+
+    /// Loads what the next operations need into the CPU's cache, so that their misses overlap (group prefetching;
+    /// Chen et al. 2004).
+    pub fn prefetch<'k>(&self, slots: impl Iterator<Item = Slot>, keys: impl Iterator<Item = &'k Key>) {
+        slots.for_each(|slot| self.state.streams.prefetch(slot));
+        keys.for_each(|key| self.store.prefetch(key));
     }
 
     /// Marks a key as used at all replicas.

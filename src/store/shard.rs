@@ -106,6 +106,12 @@ impl Shard {
         self.read_live(key, now, Item::to_entry)
     }
 
+    /// Loads a key's entry and counters into the CPU's cache. The misses of consecutive calls overlap.
+    pub fn prefetch(&self, key: &Key) {
+        self.slots.prefetch(key);
+        std::hint::black_box(self.tables.iter().find_map(|table| table.peek(key, |_| ())));
+    }
+
     /// Like [`Shard::peek`], but copies only the version.
     pub fn version(&mut self, key: &Key, now: UptimeMs) -> Option<Version> {
         self.read_live(key, now, Item::version)

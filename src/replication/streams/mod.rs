@@ -188,6 +188,11 @@ impl<P: Payload> Streams<P> {
         }
     }
 
+    /// Loads a slot's state into the CPU's cache. The misses of consecutive calls overlap, unlike those of steps.
+    pub fn prefetch(&self, slot: Slot) {
+        self.replica(slot).inspect(|replica| replica.prefetch());
+    }
+
     /// Returns whether this node orders the slot's writes.
     pub fn is_primary(&self, slot: Slot) -> bool {
         self.replica(slot).is_some_and(Replica::is_primary)

@@ -95,6 +95,11 @@ impl<P: Payload> Replica<P> {
         !self.log.is_empty()
     }
 
+    pub(super) fn prefetch(&self) {
+        std::hint::black_box((self.row.epoch, self.is_primary(), self.log.end(), self.pending.len()));
+        self.lineage.prefetch();
+    }
+
     pub(super) fn needs_ticks(&self) -> bool {
         self.has_backlog() || self.is_learner() || !self.pending.is_empty()
     }
