@@ -130,6 +130,7 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
         node.eviction_policy(),
         node.scripts.cache().len(tenant)
     );
+    node.replicas.record_statistics();
     let commands = statistics::of_redis(&metrics.commands).map(CommandStats::calls).sum();
     let stats = format!(
         "total_connections_received:{} total_commands_processed:{commands} instantaneous_ops_per_sec:{} \
