@@ -149,13 +149,15 @@ impl Cluster {
         self.is_silent(node) && !self.view.is_running(node)
     }
 
-    /// Returns those of `nodes` that are not gone, and starts to check the ones that gossip does not vouch for.
+    /// Returns those of `nodes` that may still serve a row: they are not gone, or still send probes. Starts to check the
+    /// ones that gossip does not vouch for.
     pub(super) fn remaining(&mut self, nodes: &Arc<[Instance]>) -> Arc<[Instance]> {
         if nodes.iter().all(|node| self.view.is_running(*node)) {
             return nodes.clone();
         }
         nodes.iter().for_each(|node| self.expect(*node));
-        nodes.iter().copied().filter(|node| !self.is_gone(*node)).collect()
+        let is_probing = |node: &Instance| self.peers.get(node).is_some_and(|peer| peer.is_probing(self.now));
+        nodes.iter().copied().filter(|node| !self.is_gone(*node) || is_probing(node)).collect()
     }
 
     pub(super) fn is_excluded(&self, node: Instance) -> bool {

@@ -331,8 +331,9 @@ impl Control {
 
     fn receive(&mut self, sender: Instance, message: Message) {
         let now = self.cluster.now;
-        if !matches!(message, Message::Probe) {
-            self.cluster.peer(sender).hear(now);
+        match message {
+            Message::Probe => self.cluster.peer(sender).receive_probe(now),
+            _ => self.cluster.peer(sender).hear(now),
         }
         match message {
             Message::Probe => self.cluster.send_lease(sender, true),

@@ -17,6 +17,7 @@ pub(super) struct Peer {
     due_since: Option<UptimeMs>,
     is_silent: bool,
     excluded_until: UptimeMs,
+    probing_until: UptimeMs,
     /// The latest timestamp from the peer, on its clock.
     stamp: Option<UptimeMs>,
     held_until: UptimeMs,
@@ -47,6 +48,14 @@ impl Peer {
     pub(super) fn hear(&mut self, now: UptimeMs) {
         self.due_since = self.shares_slots().then_some(now);
         self.is_silent = false;
+    }
+
+    pub(super) fn receive_probe(&mut self, now: UptimeMs) {
+        self.probing_until = now + SILENCE_MS;
+    }
+
+    pub(super) fn is_probing(&self, now: UptimeMs) -> bool {
+        now < self.probing_until
     }
 
     pub(super) fn restart_silence(&mut self, now: UptimeMs) {

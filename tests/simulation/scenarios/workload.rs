@@ -76,6 +76,14 @@ fn either_of_two_nodes_that_receives_nothing_does_not_serve_alone() {
 }
 
 #[test]
+fn sole_owner_that_receives_nothing_keeps_its_slots() {
+    for nodes in [2, 4] {
+        let (schedule, owners) = cluster(nodes, 1);
+        check(schedule, [(Fault::Unreachable { node: owners[0] }, 2_000..6_000)]);
+    }
+}
+
+#[test]
 fn one_way_delay_is_not_mistaken_for_clock_skew() {
     let (schedule, owners) = cluster(3, 2);
     check(schedule, [(Fault::OneWayPartition { from: owners[0], to: owners[1] }, 2_000..9_000)]);
