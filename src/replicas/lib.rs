@@ -2,7 +2,7 @@
 //!
 //! This crate is the protocol's *driver*. It carries messages, applies records and keeps time, but it decides
 //! nothing about who may read or write. Invariant: an entry changes only under its [`Shard`]'s lock, by a record, a
-//! chunk, or an eviction that the state machine is told about before the next read or write.
+//! chunk, or an eviction that the state machine is told about before it can affect a read or a write.
 //!
 //! | module | responsibility |
 //! | --- | --- |

@@ -1,6 +1,7 @@
 //! One shard of the store together with its [`Streams`]: reads, writes, and what the state machine asks for.
 //!
-//! Invariant: between two calls on a [`Shard`], the store has every record, and `Streams` knows of every eviction.
+//! Invariant: between two calls on a [`Shard`], the store has every record. `Streams` knows of a slot's evictions before
+//! the slot's next step, and before a read finds a key missing.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -207,6 +208,9 @@ impl Shard<'_> {
     /// # Errors
     /// [`Retry::NotServing`].
     pub fn read(&mut self, key: &Key) -> Result<Option<Entry>, Retry> {
+        if self.store.deferred_slot().is_some() && self.version(key).is_none() {
+            self.report_evictions(key.slot());
+        }
         if self.state.streams.can_read(self.now, &self.shards.context.routes.read(), key.slot(), key) {
             Ok(self.get(key))
         } else {
@@ -313,6 +317,7 @@ impl Shard<'_> {
         if let Err(retry) = self.validate(slot, since) {
             return answer.send(Err(retry));
         }
+        self.report_evictions(slot);
         let state = &mut *self.state;
         state.last_barrier += 1;
         let id = RequestId { coordinator: Instance(0), number: state.last_barrier };
@@ -386,6 +391,7 @@ impl Shard<'_> {
 
     fn order(&mut self, permit: Permit, write: streams::Write<Cache>, answer: Answer) {
         let Request { id, slot, .. } = *permit.request();
+        self.report_evictions(slot);
         let State { streams, outputs, answers, .. } = &mut *self.state;
         let ordered =
             streams.write(self.now, &self.shards.context.routes.read(), permit.clone(), write, outputs);
@@ -416,8 +422,7 @@ impl Shard<'_> {
     /// Deletes the expired entries of one LRU list. Returns how many entries it has visited, or `None` if there is
     /// nothing to do now.
     pub(crate) fn sweep(&mut self, sweep: Sweep) -> Option<usize> {
-        // Each delete is a record, and clients need room for theirs.
-        if self.state.streams.backlog_bytes() > self.shards.context.config.backlog_bytes_max / 8 {
+        if !self.has_room_for_deletes() {
             return None;
         }
         let visited = self.store.sweep(sweep, self.now);
@@ -445,6 +450,7 @@ impl Shard<'_> {
 
     /// Sends the chunk that a learner has asked for, and returns the size of its entries.
     pub(crate) fn send_chunk(&mut self, fetch: &Fetch) -> usize {
+        self.report_evictions(fetch.slot);
         let mut chunk = transfer::read(&mut self.store, fetch, self.now);
         let outbox = &self.shards.context.outbox;
         // The learner would evict such an entry at once.
@@ -470,6 +476,7 @@ impl Shard<'_> {
         {
             return;
         }
+        self.report_evictions(message.slot);
         self.is_eviction = match &message.body {
             Body::Append(record, _) => matches!(record.change, Change::Remove(_)),
             body => matches!(body, Body::Evict(_)),
@@ -478,12 +485,25 @@ impl Shard<'_> {
     }
 
     fn obey(&mut self, slot: Slot, command: Command) {
+        self.report_evictions(slot);
         if let Command::Activate = command {
             let index = slot.index() - self.state.first_slot;
             self.state.activated[index] = self.shards.activations.fetch_add(1, Relaxed) + 1;
         }
         self.step(Input::Command(slot, command));
         self.store.set_primary(slot, self.state.streams.is_primary(slot));
+    }
+
+    /// Each delete is a record, and clients need room for theirs.
+    fn has_room_for_deletes(&self) -> bool {
+        self.state.streams.backlog_bytes() <= self.shards.context.config.backlog_bytes_max / 8
+    }
+
+    /// Reports the evictions that the store has deferred in a slot.
+    fn report_evictions(&mut self, slot: Slot) {
+        if self.store.recall_dropped(slot) {
+            self.settle();
+        }
     }
 
     fn step(&mut self, input: Input<Cache>) {
@@ -504,6 +524,9 @@ impl Shard<'_> {
                 outputs.drain(..).for_each(|output| self.carry_out(output));
                 outputs.append(&mut self.state.outputs);
                 self.state.outputs = outputs;
+            }
+            if let Some(slot) = self.store.deferred_slot().filter(|_| self.has_room_for_deletes()) {
+                self.store.recall_dropped(slot);
             }
             let State { streams, outputs, dropped, .. } = &mut *self.state;
             self.store.take_dropped(dropped);

@@ -206,9 +206,22 @@ impl Shard {
 
     /// Appends the entries that the shard has dropped by itself since the last call, except those whose key has
     /// been put again. Buffers and resizing drop entries too, so call this regularly even for an idle shard.
+    ///
+    /// Most of a burst is *deferred*, and comes only after [`Shard::recall_dropped`].
     #[inline]
     pub fn take_dropped(&mut self, out: &mut Vec<Dropped>) {
         self.dropped.drain_into(out);
+    }
+
+    /// Returns a slot whose dropped entries are deferred, if there is one.
+    #[inline]
+    pub fn deferred_slot(&self) -> Option<Slot> {
+        self.dropped.first_deferred()
+    }
+
+    /// Passes a slot's deferred entries to [`Shard::take_dropped`]. Returns whether it had any.
+    pub fn recall_dropped(&mut self, slot: Slot) -> bool {
+        self.dropped.recall(slot)
     }
 
     /// Drops the expired entries of one LRU list; see [`Shard::set_primary`]. Returns the number of entries visited,

@@ -94,7 +94,12 @@ fn sweep(store: &Store, sweep: Sweep, now: UptimeMs) -> usize {
 
 fn dropped(store: &Store) -> Vec<(Key, u64)> {
     let mut dropped = Vec::new();
-    (0..store.shards()).for_each(|shard| store.lock(shard).take_dropped(&mut dropped));
+    for mut shard in (0..store.shards()).map(|shard| store.lock(shard)) {
+        while let Some(slot) = shard.deferred_slot() {
+            shard.recall_dropped(slot);
+        }
+        shard.take_dropped(&mut dropped);
+    }
     dropped.into_iter().map(|Dropped { key, idle_ms, .. }| (key, idle_ms)).collect()
 }
 

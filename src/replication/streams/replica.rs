@@ -299,6 +299,10 @@ impl<P: Payload> Replica<P> {
     fn resolve(&mut self, turn: &mut Turn<P>, key: &P::Key) {
         if self.pending.remove(key) {
             turn.shard.backlog_bytes -= P::key_bytes(key);
+            // An emptied tree keeps a node, which is larger than the replica.
+            if self.pending.is_empty() {
+                self.pending = BTreeSet::new();
+            }
         }
     }
 

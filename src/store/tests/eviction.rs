@@ -110,7 +110,7 @@ fn transferred_entries_are_evicted_by_the_time_of_their_last_use() {
         store.lock(0).put(&key(number), &entry(1, 100), false, used_at.into(), now);
     };
     send(100_000, NOW);
-    assert_eq!(dropped(&store).pop(), Some((key(100_000), written as u64)));
+    assert!(dropped(&store).contains(&(key(100_000), written as u64)));
     // Transfer 40,000 entries, about twice the store's capacity: 1,000 that were used recently, then 39,000
     // that were not.
     (100_000..101_000).for_each(|number| send(number, NOW + 28_000));
@@ -118,6 +118,18 @@ fn transferred_entries_are_evicted_by_the_time_of_their_last_use() {
     assert!(holds(&store, 22_000..written) && holds(&store, 100_000..101_000));
     (200_000..208_000).for_each(|number| put_at(&store, number, &entry(1, 100), now));
     assert!(holds(&store, 27_000..written) && holds(&store, 100_000..101_000));
+}
+
+#[test]
+fn burst_of_evictions_is_deferred_but_reported_once() {
+    let (store, written) = full();
+    put_at(&store, 5000, &entry(2, 100), NOW + written as u64);
+    let mut first = Vec::new();
+    store.lock(0).take_dropped(&mut first);
+    assert!(first.len() < 1100);
+    let rest = dropped(&store);
+    assert_eq!(first.len() + rest.len() + store.len(), written);
+    assert!(rest.iter().all(|(key, _)| store.lock(0).base(key).is_none()));
 }
 
 #[test]
