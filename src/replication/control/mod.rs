@@ -348,7 +348,7 @@ impl Control {
             }
             Message::Rows { from, next, rows } => self.on_rows(sender, from, next, rows),
             Message::Slot(slot, epoch, Step::Prepare) => {
-                self.cluster.send(sender, slot, epoch, Step::Abstain)
+                self.cluster.send(sender, slot, epoch, Step::Abstain);
             }
             Message::Slot(slot, epoch, Step::Commit(isr, _)) => {
                 self.adopt_row(slot, Row { epoch, isr });

@@ -123,12 +123,15 @@ fn transferred_entries_are_evicted_by_the_time_of_their_last_use() {
 #[test]
 fn burst_of_evictions_is_deferred_but_reported_once() {
     let (store, written) = full();
-    put_at(&store, 5000, &entry(2, 100), NOW + written as u64);
+    let earlier = dropped(&store).len();
+    put_at(&store, written, &entry(1, 1 << 20), NOW + written as u64);
+    assert!(!holds(&store, earlier + 3000..earlier + 3001));
+    put_at(&store, earlier + 3000, &entry(2, 100), NOW + written as u64);
     let mut first = Vec::new();
     store.lock(0).take_dropped(&mut first);
     assert!(first.len() < 1100);
     let rest = dropped(&store);
-    assert_eq!(first.len() + rest.len() + store.len(), written);
+    assert_eq!(earlier + first.len() + rest.len() + store.len(), written + 1);
     assert!(rest.iter().all(|(key, _)| store.lock(0).base(key).is_none()));
 }
 
