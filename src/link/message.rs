@@ -112,8 +112,8 @@ pub trait Carries<Request, Reply>: Message {
 pub enum LinkReply {
     /// The reply is too large for `Lane::Requests`. The caller should repeat the request on `Lane::Bulk`.
     ///
-    /// For a request that is not idempotent, this means that too many are in flight, and that it was not executed.
-    /// The caller should repeat it on `Lane::Writes`, where it can wait.
+    /// For a request that is not idempotent, this means that it was not executed, because too many are in flight or
+    /// it has arrived late. The caller should repeat it on `Lane::Writes`, where it can wait.
     RetryOnBulk,
     /// Too many requests are in flight on this connection. The request was not executed.
     Overloaded,

@@ -16,13 +16,13 @@ use futures_util::FutureExt;
 use shoal_runtime::spawn_critical;
 use shoal_security::Encryptor;
 use shoal_telemetry::{Metrics, traces};
-use shoal_types::UptimeMs;
+use shoal_types::{UptimeMs, is_injected};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::buffers::{Inbox, Outbox};
-use super::config::{BULK_BYTES, LinkConfig, ONE_WAY_ID, OUTSTANDING_MAX};
+use super::config::{BULK_BYTES, LinkConfig, ONE_WAY_ID, OUTSTANDING_MAX, SILENCE_TIMEOUT};
 use super::frame::{Frame, FrameError, Tag};
 use super::handshake::Ciphers;
 use super::memory::{Flow, FrameMemory, Reservation, SmallWrite};
@@ -244,7 +244,10 @@ impl<S: Service> ServerConnection<S> {
             Instant::now() + Duration::from_millis(tag.deadline_ms.saturating_sub(delay_ms).into());
         let info = RequestInfo { id: tag.id, is_idempotent: message.is_idempotent() };
         let is_small_write = self.lane == Lane::Requests && !info.is_idempotent && tag.id != ONE_WAY_ID;
-        let small_write = is_small_write.then(|| self.memory.admit_small_write(bytes));
+        // After this long, the sender may have given up, and run the write on its own side of a partition.
+        let is_late =
+            Duration::from_millis(delay_ms.into()) >= SILENCE_TIMEOUT && !is_injected("late-write-runs");
+        let small_write = is_small_write.then(|| self.memory.admit_small_write(bytes).filter(|_| !is_late));
         if let Some(None) = small_write {
             return self.send_reply(info, &LinkReply::RetryOnBulk.into());
         }

@@ -515,7 +515,12 @@ type Job = Box<dyn FnOnce(&mut Client) -> LocalBoxFuture<'_, ()>>;
 
 impl Cluster {
     fn new(seed: u64, hosts: usize) -> Cluster {
-        let (mut world, mut access) = (World::new(seed, hosts, 2), Access::new(seed, false));
+        Cluster::with_copies(seed, hosts, 2)
+    }
+
+    fn with_copies(seed: u64, hosts: usize, copies: u8) -> Cluster {
+        let mut world = World::new(seed, hosts, copies);
+        let mut access = Access::new(seed, false);
         access.pads_values = true;
         let (jobs, mut waiting) = mpsc::unbounded_channel::<Job>();
         world.run_clients(async move {

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::{Cluster, nodes_by_role, seeds};
 use crate::client::{redis, redis_pipeline};
+use crate::operation::{Action, Outcome};
 use crate::run::transfers::{ACCOUNTS_KEY, read_accounts, sum, transfer};
 use crate::schedule::{Direction, Schedule};
 use crate::world::{NetworkFaults, SMALL_NODE_BYTES, World};
@@ -75,6 +76,27 @@ fn commit_of_a_stalling_primary_is_confirmed_after_its_exclusion() {
             assert!(reply == "+OK", "seed {seed}, after {after_ms} ms: wrong reply: {reply}");
         }
     }
+}
+
+/// The first attempt waits in the network, and arrives before its deadline.
+#[test]
+fn write_that_ran_on_its_own_side_of_a_partition_does_not_run_again() {
+    let owner = Schedule { nodes: 2, copies: 1, ..Schedule::default() }.owners(0)[0];
+    let other = 1 - owner;
+    let mut cluster = Cluster::with_copies(1, 2, 1);
+    cluster.start(0..2);
+    cluster.put(other, 0..1, "before");
+    let cut = |pairs| NetworkFaults { pairs, ..NetworkFaults::default() };
+    cluster.world.set_network_faults(cut([(owner, other), (other, owner)].into()));
+    cluster.put(other, 0..1, "first");
+    cluster.put(owner, 0..1, "second");
+    cluster.world.set_network_faults(cut([(owner, other)].into()));
+    cluster.wait(50);
+    let read = cluster.perform(owner, 0, Action::Get);
+    assert!(
+        matches!(&read, Outcome::Found { value, .. } if value == "second"),
+        "seed 1: wrong value: {read:?}"
+    );
 }
 
 #[test]
