@@ -13,7 +13,7 @@ use crate::{Position, WriteSet};
 /// A larger record travels on the bulk lane.
 const SMALL_RECORD_BYTES_MAX: usize = 64 << 10;
 /// The capacity, in records, that an empty backlog may keep.
-const SPARE_RECORDS_MAX: usize = 256;
+const SPARE_RECORDS_MAX: usize = 32;
 
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Log<P: Payload> {

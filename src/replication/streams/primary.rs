@@ -96,8 +96,8 @@ impl Primary {
             (_, None) => turn.send_on(Lane::Bulk, from, Body::Unsubscribed),
             (Body::Ack(sequence), Some(index)) => self.acknowledge(turn, log, index, sequence),
             (Body::Resend(sequence), Some(index)) => self.resend(turn, log, index, sequence),
-            // The follower asks again in each tick, and a large entry can take longer than that.
-            (Body::Evict(key), Some(index)) if self.followers[index].awaits_entry(log, &key) => {}
+            // The follower asks again in each tick, and the answer can take longer than that.
+            (Body::Evict(key), Some(index)) if self.followers[index].awaits_key(log, &key) => {}
             (Body::Evict(key), _) => turn.outputs.push(Output::EvictionRequested(turn.slot, key)),
             (Body::Fetch(cursor, digest), Some(index)) if !self.followers[index].awaits_chunk => {
                 self.followers[index].awaits_chunk = true;
@@ -202,13 +202,14 @@ impl Follower {
         Follower { node, is_member, acknowledged, waited_ticks: 0, has_resent: false, awaits_chunk: false }
     }
 
-    /// Returns whether a record that replaces `key` is on its way on the bulk lane.
-    fn awaits_entry<P: Payload>(&self, log: &Log<P>, key: &P::Key) -> bool {
+    /// Returns whether a record that replaces or deletes `key` is on its way.
+    fn awaits_key<P: Payload>(&self, log: &Log<P>, key: &P::Key) -> bool {
         let replaces = |record: &Arc<Record<P>>| match &record.change {
             Change::Effects(effects) => P::replaced_keys(effects).any(|other| other == *key),
+            Change::Remove(other) => other == key,
             _ => false,
         };
-        log.lane(self.acknowledged) == Lane::Bulk && log.between(self.acknowledged, log.end()).any(replaces)
+        log.between(self.acknowledged, log.end()).any(replaces)
     }
 
     fn lane<P: Payload>(&self, log: &Log<P>) -> Lane {
